@@ -206,15 +206,19 @@ async fn delete_all(machine: &Machine, objects: Objects) {
     assert_eq!(objects.check(singles, &deleted.prev_kvs), objects.count);
 }
 
-/// Lists all objects with one range in a transaction that also writes.
+/// Lists the objects with one range in a transaction that also writes.
 async fn list_in_a_write(machine: &Machine, objects: Objects) {
+    // A write must be applied within the request timeout, which is too short for millions of keys.
+    // The range is still larger than `LIST_MIB_MAX`.
+    let count = objects.count.min(200_000);
+    let range = pb::RangeRequest { range_end: Objects::key(count), ..all() };
     let put = pb::PutRequest { key: "other".into(), ..Default::default() };
-    let request = txn([Request::RequestPut(put), Request::RequestRange(all())]);
+    let request = txn([Request::RequestPut(put), Request::RequestRange(range)]);
     let mut done = kv(machine).await.txn(request).await.unwrap().into_inner();
     let Some(Response::ResponseRange(range)) = done.responses.remove(1).response else {
         panic!("the second response is no range")
     };
-    assert_eq!(objects.check(0, &range.kvs), objects.count);
+    assert_eq!(objects.check(0, &range.kvs), count);
 }
 
 /// Makes a backup, and returns its path.
