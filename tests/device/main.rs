@@ -248,15 +248,15 @@ async fn cost_of_idle_minute(linger: Duration) -> Counters {
     let before = log.card.counters();
     for window in windows(&idle_minute(), u64::try_from(linger.as_millis()).unwrap()) {
         let pending: Vec<_> = window.iter().map(|urgency| log.append(1, *urgency)).collect();
-        if window.last() != Some(&Urgency::Urgent) {
-            // Without an urgent write, the writer sleeps until the linger of the first write
-            // expires.
-            while !clock.advance_to_next() {
-                tokio::task::yield_now().await;
+        let mut durable = std::pin::pin!(futures_util::future::try_join_all(pending));
+        // Without an urgent write, the writer sleeps until the linger of the first write expires.
+        // It sleeps a second time if the clock advances just after it has read it.
+        loop {
+            match tokio::time::timeout(Duration::from_millis(5), &mut durable).await {
+                Ok(all) => break drop(all.unwrap()),
+                Err(_) if window.last() == Some(&Urgency::Urgent) => {}
+                Err(_) => _ = clock.advance_to_next(),
             }
-        }
-        for durable in pending {
-            durable.await.unwrap();
         }
     }
     let cost = log.card.counters() - before;
