@@ -46,6 +46,11 @@ const END: &str = "/registry/secrets0";
 /// The size of the API server's pages.
 const PAGE_KEYS: i64 = 10_000;
 
+/// The most keys that one write reads or deletes. A write must be applied within the request
+/// timeout, which is too short for millions of keys. So many small objects still exceed
+/// [`LIST_MIB_MAX`].
+const WRITE_KEYS_MAX: usize = 200_000;
+
 /// The objects in the datastore.
 #[derive(Clone, Copy)]
 struct Objects {
@@ -193,7 +198,7 @@ async fn receive(
 }
 
 /// Deletes all objects through `machine`: the first half one by one if they are large, and the rest
-/// with one request that returns them.
+/// with ranges that return them.
 async fn delete_all(machine: &Machine, objects: Objects) {
     let mut kv = kv(machine).await;
     let singles = if objects.value_bytes < 100_000 { 0 } else { objects.count / 2 };
@@ -201,16 +206,17 @@ async fn delete_all(machine: &Machine, objects: Objects) {
         let key = Objects::key(number);
         kv.delete_range(pb::DeleteRangeRequest { key, ..Default::default() }).await.unwrap();
     }
-    let rest = pb::DeleteRangeRequest { key: PREFIX.into(), range_end: END.into(), prev_kv: true };
-    let deleted = kv.delete_range(rest).await.unwrap().into_inner();
-    assert_eq!(objects.check(singles, &deleted.prev_kvs), objects.count);
+    for first in (singles..objects.count).step_by(WRITE_KEYS_MAX) {
+        let end = objects.count.min(first + WRITE_KEYS_MAX);
+        let (key, range_end) = (Objects::key(first), Objects::key(end));
+        let deleted = kv.delete_range(pb::DeleteRangeRequest { key, range_end, prev_kv: true });
+        assert_eq!(objects.check(first, &deleted.await.unwrap().into_inner().prev_kvs), end);
+    }
 }
 
 /// Lists the objects with one range in a transaction that also writes.
 async fn list_in_a_write(machine: &Machine, objects: Objects) {
-    // A write must be applied within the request timeout, which is too short for millions of keys.
-    // The range is still larger than `LIST_MIB_MAX`.
-    let count = objects.count.min(200_000);
+    let count = objects.count.min(WRITE_KEYS_MAX);
     let range = pb::RangeRequest { range_end: Objects::key(count), ..all() };
     let put = pb::PutRequest { key: "other".into(), ..Default::default() };
     let request = txn([Request::RequestPut(put), Request::RequestRange(range)]);
