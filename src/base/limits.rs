@@ -98,7 +98,7 @@ pub const RESPONSE_MEMORY_SINGLE_MAX: u64 = 24 * MIB;
 pub const REVISION_EVENTS_BYTES_MAX: u64 = 4 * MIB;
 
 /// The size of the cache of recent events, for watchers that are slightly behind.
-pub const WATCH_CACHE_BYTES: u64 = 4 * MIB;
+pub const WATCH_CACHE_BYTES: u64 = 2 * MIB;
 
 /// The size of the events that are queued for all watchers together.
 pub const WATCH_QUEUES_BYTES_MAX: u64 = 16 * MIB;
@@ -181,8 +181,9 @@ pub const WAL_SLOTS_MIN: usize = 9;
 pub const WAL_SLOTS_MAX: usize = 16;
 
 /// The size of the memory cache of recent entries, for replication and applying. Entries that are
-/// not durable yet stay cached even above this size.
-pub const WAL_CACHE_BYTES: u64 = 8 * MIB;
+/// not durable yet stay cached even above this size. It holds about a second of the highest write
+/// rate, and a follower that lags further is served from the kernel's page cache.
+pub const WAL_CACHE_BYTES: u64 = 2 * MIB;
 
 /// The time that lease renewals may wait to share an fsync with other entries (`wal-linger`).
 pub const WAL_LINGER: Duration = Duration::from_millis(250);

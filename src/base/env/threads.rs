@@ -50,6 +50,16 @@ fn use_one_arena() {
     }
 }
 
+/// Returns the heap's unused pages to the kernel. By itself, glibc returns only those at its end.
+#[allow(unsafe_code, reason = "neither nix nor rustix has this call")]
+pub fn trim_heap() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the call takes an integer, and touches only free memory under the allocator's lock.
+    unsafe {
+        nix::libc::malloc_trim(0);
+    }
+}
+
 /// Runs slow work on the current thread, while another thread takes over the other tasks.
 pub fn blocking<T>(work: impl FnOnce() -> T) -> T {
     let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());

@@ -13,11 +13,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
-use k3s_server_base::env::Env;
-use k3s_server_base::env::io_priority;
+use k3s_server_base::env::{Env, io_priority, threads};
 
 use super::map::{self, COPIES, MapRecord, Root};
 use super::overlay::EpochWrites;
@@ -28,6 +29,10 @@ use super::space::{
 };
 use super::turn::Turn;
 use super::{BackendFailure, BackendOperation, Epoch, Shared};
+
+/// The time for which the write buffer must stay empty before its memory is returned to the kernel.
+/// A bulk load refills the buffer sooner, and would have to fault every page in again.
+const TRIM_DELAY: Duration = Duration::from_millis(250);
 
 /// The worker that writes buffered epochs to the state file, and the file's only writer. See
 /// [`super`] for the order of its writes.
@@ -112,9 +117,22 @@ impl WriteBehind {
             match writes {
                 Some(writes) => self.write_epoch(&writes).await?,
                 None if closing => return Ok(()),
-                None => work.await,
+                None => self.rest_until(work).await,
             }
         }
+    }
+
+    /// Waits for `work`, and meanwhile releases the memory of the epochs that have been written.
+    async fn rest_until(&self, work: impl Future<Output = ()>) {
+        let mut work = pin!(work);
+        let has_own_thread = self.shared.lock().threaded;
+        if has_own_thread {
+            if tokio::time::timeout(TRIM_DELAY, &mut work).await.is_ok() {
+                return;
+            }
+            threads::trim_heap();
+        }
+        work.await;
     }
 
     async fn write_epoch(&mut self, writes: &EpochWrites) -> Result<(), BackendFailure> {
