@@ -55,7 +55,8 @@ impl QuorumLossDetector {
         led: bool,
     ) -> Option<QuorumLoss> {
         let silent: BTreeSet<NodeId> = voters.difference(responding).copied().collect();
-        if led && majority(voters.len()) <= voters.len() - silent.len() {
+        // A new member knows no voters until it has installed the snapshot.
+        if voters.is_empty() || (led && majority(voters.len()) <= voters.len() - silent.len()) {
             self.since = None;
             return None;
         }
@@ -184,6 +185,13 @@ mod tests {
             let expected = expected.map(|silent| QuorumLoss { since: start, silent: ids(silent) });
             assert_eq!(latest, expected, "{responding:?} {led}");
         }
+    }
+
+    #[test]
+    fn new_member_that_knows_no_voters_reports_no_loss() {
+        let (start, nobody, mut detector) = (Instant::now(), ids(&[]), detector());
+        detector.record_probe(start, &nobody, &nobody, true);
+        assert_eq!(detector.record_probe(start + TIMEOUT_MIN, &nobody, &nobody, true), None);
     }
 
     #[test]
