@@ -327,7 +327,8 @@ fn notes(
     let is_up = state.board_of(&volume.node).is_some_and(|board| board.is_up);
     if !is_up && matches!(chosen.source, Source::Generation { .. }) {
         notes.push(format!(
-            "{} is unreachable, so there is no last copy: what the app wrote after that time stays there",
+            "{} is unreachable, so no newer copy can be made: anything that the app wrote after that \
+             time stays there",
             volume.node
         ));
     }
