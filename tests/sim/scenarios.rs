@@ -44,6 +44,7 @@ pub(crate) const NAMES: &[&str] = &[
     "a_restarted_leader_is_elected_anew",
     "nothing_is_committed_without_a_majority",
     "a_leader_whose_card_forgot_elects_nobody_who_lacks_its_entries",
+    "a_leader_whose_card_forgot_does_not_stand_when_it_starts",
     "a_leader_that_is_cut_off_answers_no_reads",
     "a_leader_that_is_there_keeps_its_place",
     "a_leader_of_3_that_loses_large_packets_resigns",
@@ -141,6 +142,9 @@ async fn scenario(name: String, world: World) {
         "nothing_is_committed_without_a_majority" => scene.no_majority().await,
         "a_leader_whose_card_forgot_elects_nobody_who_lacks_its_entries" => {
             scene.leader_with_lost_entries().await
+        }
+        "a_leader_whose_card_forgot_does_not_stand_when_it_starts" => {
+            scene.restart_with_lost_entries().await
         }
         "a_leader_that_is_cut_off_answers_no_reads" => scene.reads_cut_off().await,
         "a_leader_that_is_there_keeps_its_place" => scene.leader_that_stays().await,

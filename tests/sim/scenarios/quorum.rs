@@ -47,10 +47,9 @@ impl Scenario {
         self.end().await
     }
 
-    /// Checks that no leader is elected without a committed entry. The leader commits with one
-    /// follower and then loses the entry with its card. While that follower is unreachable, the
-    /// other two nodes are a quorum, but must not elect a leader.
-    pub(super) async fn leader_with_lost_entries(&mut self) -> Result<(), String> {
+    /// Lets the leader commit entries with one follower, and then lose them with its card. Returns
+    /// the leader, which is off, the follower that keeps the entries, and the one that lacks them.
+    async fn lose_committed_entries(&mut self) -> Result<[NodeId; 3], String> {
         let leader = self.form(3).await?;
         self.write(&leader).await?;
         let id = leader.node.status().node;
@@ -58,12 +57,8 @@ impl Scenario {
         let (Some(keeps), Some(lacks)) = (others.next(), others.next()) else {
             return Err("the cluster has fewer than three nodes".to_owned());
         };
-        let network = &self.cluster.sim.network;
-        let cut = |one: NodeId, other: NodeId| {
-            network.cut(one, other);
-            network.cut(other, one);
-        };
-        cut(id, lacks);
+        self.cluster.sim.network.cut(id, lacks);
+        self.cluster.sim.network.cut(lacks, id);
         let machine = self.machine(id);
         let image = machine.card.image();
         for _ in 0..4 {
@@ -73,6 +68,35 @@ impl Scenario {
         }
         machine.expect_fault();
         machine.roll_back(&image);
+        Ok([id, keeps, lacks])
+    }
+
+    /// Checks that a leader that has lost committed entries does not stand for election at its
+    /// start, when the follower that lacks them would elect it. openraft's default is to stand.
+    pub(super) async fn restart_with_lost_entries(&mut self) -> Result<(), String> {
+        let [id, keeps, lacks] = self.lose_committed_entries().await?;
+        let network = &self.cluster.sim.network;
+        network.heal();
+        network.cut(keeps, lacks);
+        network.cut(lacks, keeps);
+        // A follower refuses all candidates for as long as it trusts its leader.
+        sleep(Duration::from_secs(5)).await;
+        let machine = self.machine(id);
+        machine.start();
+        let elected = self.cluster.wait(ELECTED_WITHIN, || self.cluster.leader()).await;
+        let elected = elected.ok_or("no leader was elected")?.node.status().node;
+        machine.clear_fault();
+        if elected != keeps {
+            return Err(format!("node {elected} was elected without the committed entries"));
+        }
+        self.end().await
+    }
+
+    /// Checks that no leader is elected without a committed entry. While the only follower that has
+    /// it is unreachable, the other two nodes are a quorum, but must not elect a leader.
+    pub(super) async fn leader_with_lost_entries(&mut self) -> Result<(), String> {
+        let [id, keeps, lacks] = self.lose_committed_entries().await?;
+        let machine = self.machine(id);
         machine.start();
         let network = &self.cluster.sim.network;
         let live = self.cluster.wait(Duration::from_secs(20), || machine.live()).await;
