@@ -150,7 +150,8 @@ impl Cluster {
         }
         self.launch(index)?;
         let begin = Instant::now();
-        while self.applied(index).await.unwrap_or(0) < there {
+        let mut connection = None;
+        while self.applied(index, &mut connection).await.unwrap_or(0) < there {
             if begin.elapsed() > START_LIMIT {
                 return Err(format!(
                     "server {} did not catch up in time\n{}",
@@ -159,15 +160,27 @@ impl Cluster {
                 )
                 .into());
             }
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(Duration::from_millis(200)).await;
         }
         Ok(())
     }
 
-    async fn applied(&self, index: usize) -> Result<u64, Box<dyn Error>> {
+    /// Returns the applied index of a server. `connection` is reused, because a handshake for
+    /// every call would count as the server's processor time.
+    async fn applied(
+        &self,
+        index: usize,
+        connection: &mut Option<Client>,
+    ) -> Result<u64, Box<dyn Error>> {
         // A starting etcd listens without accepting, and the client's timeouts omit the handshake.
         let limit = Duration::from_secs(1);
-        let status = async { Ok(self.connect(index, limit).await?.status().await?) };
+        let status = async {
+            let client = match connection {
+                Some(client) => client,
+                None => connection.insert(self.connect(index, limit).await?),
+            };
+            Ok(client.status().await?)
+        };
         let status: Result<_, Box<dyn Error>> = tokio::time::timeout(2 * limit, status).await?;
         Ok(status?.raft_applied_index())
     }

@@ -7,14 +7,21 @@ use crate::cluster::Cluster;
 use crate::load::{Random, puts};
 use crate::measures::Measures;
 
-/// These objects make 280 MB. They are more than etcd keeps in its log, so it also sends a snapshot.
+/// These objects make 280 MB. They are more than either datastore keeps in its log, so both send a
+/// snapshot.
 const OBJECTS: u64 = 40_000;
 const OBJECT_BYTES: usize = 7_000;
+
+/// Returns an object of which only one half can be compressed, like a Secret. Objects that compress
+/// better would all fit into our log, and the new member would replay that instead.
+fn object(random: &mut Random) -> Vec<u8> {
+    [random.object(OBJECT_BYTES / 2), random.noise(OBJECT_BYTES / 2)].concat()
+}
 
 /// Fills the cluster, and lets its last server join.
 pub async fn measure(cluster: &mut Cluster) -> Result<Measures, Box<dyn Error>> {
     let connections = cluster.connections(2, Duration::from_secs(60)).await?;
-    puts::fill_with(&connections, OBJECTS, |random: &mut Random| random.object(OBJECT_BYTES)).await;
+    puts::fill_with(&connections, OBJECTS, object).await;
     cluster.wait_until_quiet().await?;
     let (leader, new) = (cluster.term_and_leader().await?.1, cluster.len() - 1);
     let (before, began) = (cluster.process(leader)?.cpu_s, Instant::now());
