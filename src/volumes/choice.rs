@@ -119,7 +119,7 @@ impl fmt::Display for Candidate {
             }
             Source::Directory(VolumeDirectory { node, path, .. }) => {
                 let (path, time) = (path.display(), to_the_minute(self.time));
-                let when = if self.bytes.is_some() { "changed" } else { "last copied" };
+                let when = if self.bytes.is_some() { "changed" } else { "last copied or restored" };
                 write!(f, "the directory {node}:{path} ({when} {time}{bytes})")
             }
         }
