@@ -43,7 +43,7 @@ test-servers:
 test-system: setup
 	@.ci/test system
 
-# Runs failures and maintenance on a real K3s with pods; see docs/reference/tested.md. Needs root, 12 GB of memory, and about 90 minutes.
+# Runs failures and maintenance on a real K3s with pods; see docs/reference/tested.md. Needs root, 12 GB of memory, and up to three hours.
 #   make test-k3s                          downloads the pinned K3s; K3S=/path/to/k3s uses that binary
 #   make test-k3s ONLY=reboot,dead-worker  only these events
 #   make test-k3s IMAGES=DIRECTORY         image archives, such as K3s' air-gap images: adds CoreDNS and local-path
