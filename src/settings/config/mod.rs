@@ -263,10 +263,11 @@ fn network_errors(settings: &MergedSettings, values: &ConfigValues, host: &HostF
 }
 
 /// The instructions shown on a server that has no configuration.
-pub const FIRST_STEPS: &str = "nothing is configured yet. To start a new cluster, write `cluster-init: true` into \
-     /etc/k3s/config.yaml on its first server. To join a cluster or to replace a card, write the \
-     output of `k3s-server config new-board NAME` on a running server into that file instead. \
-     Then run `systemctl start k3s-server`, and `k3s-server k3s install` if K3s is not installed";
+pub const FIRST_STEPS: &str = "nothing is configured yet. On the first server of a new cluster, write \
+     `cluster-init: true` into /etc/k3s/config.yaml. On every other server, and on a card that \
+     replaces any server, write `server: https://ADDRESS:6443` with a running server's address, \
+     and `token: TEXT` with the output of `k3s-server token --show` on that server. Then run \
+     `systemctl start k3s-server`, and `k3s-server k3s install` if K3s is not installed";
 
 impl fmt::Debug for ConfigSources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
