@@ -173,7 +173,7 @@ transcripts:
 
 # Simulates 400 clusters for two minutes each. SIM passes more arguments, such as `--seeds 0..40 --case-dir cases`.
 sim:
-	cargo test --workspace --test sim -- --seeds 0..400 --seconds 120 $(SIM)
+	cargo test --test sim -- --seeds 0..400 --seconds 120 $(SIM)
 
 # Crashes bootstrap and join at every disk operation and every await; `make test` tries a third of these points.
 cuts:
