@@ -155,7 +155,7 @@ pub fn everything() -> Vec<Group> {
         small,
         group("good-a2", 3, puts(256).collect()),
         group("bad-old", 3, puts(256).chain([Work::Idle]).collect()),
-        group("none", 3, [&busy[..], &[Work::NewMember]].concat()),
+        group("none", 3, busy.clone()),
         group("none", 1, busy),
     ]
 }
