@@ -181,8 +181,8 @@ pub const WAL_SLOTS_MIN: usize = 9;
 pub const WAL_SLOTS_MAX: usize = 16;
 
 /// The size of the memory cache of recent entries, for replication and applying. Entries that are
-/// not durable yet stay cached even above this size. It holds about a second of the highest write
-/// rate, and a follower that lags further is served from the kernel's page cache.
+/// not durable yet stay cached even above this size. It holds about 5,000 small writes. For a
+/// follower that lags further, the leader reads the log's files.
 pub const WAL_CACHE_BYTES: u64 = 2 * MIB;
 
 /// The time that lease renewals may wait to share an fsync with other entries (`wal-linger`).
