@@ -58,6 +58,7 @@ pub use self::environment::CommandEnvironment;
 use self::failure::CommandFailure;
 pub use self::failure::Exit;
 use self::options::{AFTER_HELP, with_two_dashes};
+use k3s_server_base::fix_steps;
 use k3s_server_base::wrap::hanging;
 
 const NAME: &str = "k3s-server";
@@ -192,7 +193,10 @@ pub fn run_in(world: &CommandEnvironment, out: &mut dyn Write, err: &mut dyn Wri
         return Exit::Done;
     };
     if failure.exit != Exit::Done && !failure.text.is_empty() {
-        let fix = failure.fix.map_or(String::new(), |fix| format!("\n  fix: {fix}"));
+        let fix = failure.fix.map_or(String::new(), |fix| match fix_steps::steps(&fix).len() {
+            0 | 1 => format!("\n  fix: {fix}"),
+            _ => format!("\n{}", fix_steps::wrapped("  fix: ", &fix)),
+        });
         // If this cannot be written either, there is no other place to report it.
         drop(writeln!(err, "{}{fix}", failure.text));
     }

@@ -67,6 +67,9 @@ impl Notification {
 
     fn text(&self) -> String {
         let mut text = match &self.about {
+            NotificationSubject::Begin(one) if one.remedy.contains('\n') => {
+                format!("{}.\nFix:\n{}", one.sentence, one.remedy)
+            }
             NotificationSubject::Begin(one) => format!("{}.\nFix: {}", one.sentence, one.remedy),
             NotificationSubject::End(one) => format!("Resolved: {}.", one.sentence),
             NotificationSubject::Test => {

@@ -44,7 +44,9 @@ fn worst_page(text: &str) -> String {
         for number in 0..50 {
             let name = format!("{step}-{number}");
             let mut one = condition(Kind::BackupFailed, Some(&name), Severity::Warning, 0);
-            (one.sentence, one.remedy) = (hostile(), format!("`{text}`"));
+            one.sentence = hostile();
+            one.remedy =
+                k3s_server_base::fix_steps::numbered(vec![format!("`{text}`"); 1 + number % 2]);
             overview.conditions.push(one);
         }
         monitor.show(overview.clone());
@@ -63,6 +65,7 @@ fn untrusted_text_is_escaped_everywhere() {
     let escaped = "&quot;&gt;&lt;script&gt;x&lt;/script&gt;&amp;";
     let (page, expected) = (worst_page(hostile), worst_page(harmless));
     assert!(50 < expected.matches(harmless).count());
+    assert!(expected.contains("<ol class=\"steps\"><li><code>harmless</code></li><li>"));
     assert_eq!(page, expected.replace(harmless, escaped));
 
     let monitor = ConditionMonitor::new("pi-1", Arc::new(ManualClock::new()));

@@ -3,6 +3,7 @@
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
+use k3s_server_base::fix_steps;
 use k3s_server_base::systemd::phase::PhaseReport;
 
 use super::board::board;
@@ -181,12 +182,18 @@ fn prose(text: &str) -> Markup {
 
 fn condition(condition: &Condition, wall: i64) -> Markup {
     let tone = SeverityStyle::of(Some(condition.severity));
+    let steps = fix_steps::steps(&condition.remedy);
     html! {
         li class={ "panel " (tone.0) } {
             (tone.sign())
             div {
                 p.sentence { (condition.sentence) "." }
-                p { b { "Fix: " } (prose(&condition.remedy)) "." }
+                @if 1 < steps.len() {
+                    p { b { "Fix:" } }
+                    ol.steps { @for step in steps { li { (prose(step)) } } }
+                } @else {
+                    p { b { "Fix: " } (prose(&condition.remedy)) "." }
+                }
                 p.quiet {
                     span.severity { (condition.severity.word()) }
                     " · began " (ago(condition.since, wall)) " · " (condition.id)

@@ -9,6 +9,7 @@ use crate::cli::table;
 use k3s_server_appliance::conditions::formatting::{one_line, size, to_the_minute};
 use k3s_server_appliance::conditions::{BoardOverview, ClusterOverview, Condition, HealthOverview};
 use k3s_server_appliance::rollout::certificates::day;
+use k3s_server_base::fix_steps;
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 
@@ -91,7 +92,7 @@ fn condition(condition: &Condition, out: &mut dyn Write) -> io::Result<()> {
     let Condition { id, severity, since, sentence, remedy, .. } = condition;
     let lead = format!("{}: ", severity.word().to_uppercase());
     let what = format!("{sentence} ({id}, since {})", to_the_minute(*since));
-    writeln!(out, "{}\n{}", hanging(&lead, &what), hanging("  fix: ", remedy))
+    writeln!(out, "{}\n{}", hanging(&lead, &what), fix_steps::wrapped("  fix: ", remedy))
 }
 
 pub(super) fn as_json(overview: &HealthOverview, volumes: &[LocalVolume]) -> Json {
