@@ -121,6 +121,14 @@ kinds! {
     VolumeDirectoryStale = "volume-directory-stale",
     /// A directory that a volume no longer uses has changes that were never copied.
     VolumeDirectoryLeftBehind = "volume-directory-left-behind",
+    /// A claim was created again, and the data of its earlier volume can be restored.
+    VolumeClaimRecreated = "volume-claim-recreated",
+    /// A restore or a move waits for a board that is unreachable.
+    VolumeRestoreWaiting = "volume-restore-waiting",
+    /// A target has copies of volumes that this cluster cannot read, such as a lost cluster's.
+    VolumeCopiesUnreadable = "volume-copies-unreadable",
+    /// A server's setting for volume backups is not in effect.
+    VolumeSettingIgnored = "volume-setting-ignored",
     /// K3s' certificates on a node expire soon or have expired.
     CertificateEnding = "certificate-ending",
     /// K3s' certificates on a node are not valid yet, according to its clock.

@@ -294,7 +294,46 @@ pub struct NodeAffinity {
 #[derive(Clone, PartialEq, Message)]
 pub struct PodAffinity {
     #[prost(message, repeated, tag = "1")]
-    pub required: Vec<PresenceMarker>,
+    pub required: Vec<PodAffinityTerm>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct PodAffinityTerm {
+    #[prost(message, optional, tag = "1")]
+    pub selector: Option<PodLabelSelector>,
+    #[prost(string, repeated, tag = "2")]
+    pub namespaces: Vec<String>,
+    #[prost(string, tag = "3")]
+    pub topology_key: String,
+    #[prost(message, optional, tag = "4")]
+    pub namespace_selector: Option<PresenceMarker>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct PodLabelSelector {
+    #[prost(btree_map = "string, string", tag = "1")]
+    pub labels: BTreeMap<String, String>,
+    #[prost(message, repeated, tag = "2")]
+    pub expressions: Vec<NodeSelectorRequirement>,
+}
+
+/// A Deployment or a StatefulSet. A pod's template has the field numbers of a pod.
+#[derive(Clone, PartialEq, Message)]
+pub struct Workload {
+    #[prost(message, required, tag = "1")]
+    pub metadata: ObjectMeta,
+    #[prost(message, required, tag = "2")]
+    pub spec: WorkloadSpec,
+}
+
+impl Object for Workload {
+    const PREFIX: &'static str = Deployment::PREFIX;
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct WorkloadSpec {
+    #[prost(message, required, tag = "3")]
+    pub template: Pod,
 }
 
 #[derive(Clone, PartialEq, Message)]

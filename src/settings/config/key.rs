@@ -45,6 +45,8 @@ pub enum ValueKind {
     Window,
     /// The URL of a directory on a web server.
     Mirror,
+    /// A boolean, `s3` or `SERVER:PATH`.
+    VolumeBackups,
     /// Any text that must never be printed.
     Secret,
 }
@@ -72,6 +74,7 @@ impl ValueKind {
             Self::Path => "PATH",
             Self::Schedule => "SCHEDULE",
             Self::Window => "TIME",
+            Self::VolumeBackups => "TARGET",
             Self::Mirror => "URL",
             Self::Secret => "SECRET",
         }

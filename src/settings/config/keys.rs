@@ -69,6 +69,10 @@ pub static KEYS: &[ConfigKey] = &[
     ConfigKey::new("k3s-mirror", K::Mirror, G::Store, "Base URL from which this board downloads K3s during an upgrade, as URL/VERSION/FILE")
         .default_note("the official K3s releases")
         .ours(),
+    ConfigKey::new("volume-backups", K::VolumeBackups, G::Store, "Back up the apps' volumes to another server (true), and also to the etcd-s3 bucket (s3) \
+         or to a disk (SERVER:PATH)")
+        .default_note("off until `k3s-server volume enable`")
+        .ours(),
     ConfigKey::new("backup-copies", K::Int(0, 1_000_000), G::Store, "Disk space in MiB that this server uses for copies of the other servers' backups; 0 \
          disables copies")
         .default("512")

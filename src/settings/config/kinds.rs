@@ -15,6 +15,7 @@ use super::schedule::CronSchedule;
 use super::suggest;
 use super::upgrades;
 use super::url::ServerUrl;
+use super::volume_backups::VolumeBackups;
 
 pub use super::primitives::{ParseProblem, boolean, duration, integer};
 
@@ -39,6 +40,7 @@ pub fn check(kind: ValueKind, text: &str) -> Result<(), ParseProblem> {
         ValueKind::Schedule => CronSchedule::parse(text).map(drop),
         ValueKind::Window => upgrades::window_or_never(text),
         ValueKind::Mirror => upgrades::mirror(text),
+        ValueKind::VolumeBackups => VolumeBackups::parse(text).map(drop),
         ValueKind::Secret => secret(text),
         ValueKind::Text | ValueKind::Path => plain(text),
     }

@@ -56,6 +56,7 @@ mod url;
 mod usable_networks;
 mod validate;
 mod values;
+mod volume_backups;
 mod yaml;
 
 use std::fmt;
@@ -92,6 +93,7 @@ pub use values::{
     ClusterNetworks, ConfigValues, DatastoreArgument, ListenAddresses, Passthrough, StartMode,
     StorageMedium, TokenSource,
 };
+pub use volume_backups::VolumeBackups;
 
 /// The facts about this host from which defaults are derived.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
