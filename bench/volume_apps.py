@@ -259,6 +259,24 @@ class SqliteRollback(SqliteWal):
     JOURNAL = "delete"
 
 
+class Thumbnails(Sqlite):
+    """The same history with 30 MB, beside 200,000 idle files in 2,000 directories."""
+    SHARE, DIRECTORY = 1 / 10, "thumbnails/{}"
+
+    def __init__(self, volume, scale):
+        for number in range(int(200_000 * scale)):
+            directory = f"{volume}/{self.DIRECTORY.format(number // 100)}"
+            os.makedirs(directory, exist_ok=True)
+            with open(f"{directory}/{number}.jpg", "w") as file:
+                file.write(str(number))
+        super().__init__(volume, scale)
+
+
+class FlatThumbnails(Thumbnails):
+    """The worst case: all idle files are in the directory in which the journal comes and goes."""
+    JOURNAL, DIRECTORY = "delete", "."
+
+
 class Log:
     """A log of 80 MB with numbered lines."""
 
@@ -310,7 +328,8 @@ def embedded(engine):
 
 
 APPS = {"mariadb": MariaDb, "postgres": Postgres, "sqlite": embedded(Sqlite), "sqlite-wal": embedded(SqliteWal),
-        "sqlite-rollback": embedded(SqliteRollback), "prometheus": Prometheus, "etcd": Etcd, "log": embedded(Log)}
+        "sqlite-rollback": embedded(SqliteRollback), "prometheus": Prometheus, "etcd": Etcd, "log": embedded(Log),
+        "thumbnails": embedded(Thumbnails), "thumbnails-flat": embedded(FlatThumbnails)}
 
 if __name__ == "__main__":
     running = globals()[sys.argv[1]](sys.argv[2], float(sys.argv[3]))

@@ -12,6 +12,7 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
 
 use super::file_system::FreeSpace;
+use super::idle::IdleEntries;
 use super::inventory::{Inventory, Peculiarities, is_restored};
 use super::scan::{EntryKind, Stamp, Stamps, TreeScan, VolumeRoot, unless_gone};
 use super::stage::{KEPT_SECONDS, Reading, Stage, copy_path};
@@ -42,6 +43,8 @@ pub struct Capture {
     is_settled: bool,
     /// The entries that the base has, and that have not been seen to change.
     cold: Stamps,
+    /// The cold entries that are in neither `tree` nor `cold` during a pause.
+    idle: IdleEntries,
     /// The other entries of the tree, as far as they have been read.
     hot: BTreeMap<PathBuf, Entry>,
     /// The nodes of the base that are not cold.
@@ -133,8 +136,18 @@ impl Capture {
         let peculiar = cold.keys().filter_map(inspect).collect();
         let stage = Stage::open(stage).cannot(format!("create {}", stage.display()))?;
         let hot = BTreeMap::new();
-        let mut capture =
-            Self { root, stage, tree, is_settled: true, cold, hot, outdated, names, peculiar };
+        let mut capture = Self {
+            root,
+            stage,
+            tree,
+            is_settled: true,
+            cold,
+            idle: IdleEntries::default(),
+            hot,
+            outdated,
+            names,
+            peculiar,
+        };
         capture.update_cold();
         Ok(capture)
     }
@@ -166,9 +179,35 @@ impl Capture {
         outdated.extend(heated);
     }
 
+    /// Returns the number of entries that a scan looks at, and how many of them are hot.
+    pub(super) fn entries(&self) -> (usize, usize) {
+        (self.tree.len(), self.tree.len() - self.cold.len())
+    }
+
+    /// Makes scans skip all but `watched` cold directories and files, until [`Self::check_idle`].
+    pub(super) fn skip_idle(&mut self, watched: usize) {
+        let is_proven = |path: &Path, stamp: &Stamp| {
+            self.hot.get(path).is_some_and(|it| it.is_settled && it.stamp() == *stamp)
+        };
+        self.idle = IdleEntries::split_off(&mut self.tree, &mut self.cold, watched, is_proven);
+    }
+
+    /// Ends [`Self::skip_idle`], and returns a skipped entry that may have changed meanwhile.
+    pub(super) fn check_idle(&mut self) -> Result<Option<PathBuf>> {
+        let mut idle = std::mem::take(&mut self.idle);
+        let changed = idle.changed(&self.root, &self.tree);
+        self.tree.append(&mut idle.stamps.clone());
+        self.cold.append(&mut idle.stamps);
+        changed
+    }
+
+    fn stamps(&mut self, how: Reading) -> Result<Stamps> {
+        self.root.scan(how, |path, stamp| self.idle.names(&self.root, path, stamp))
+    }
+
     /// Scans the volume again.
     pub(super) fn scan(&mut self, how: Reading) -> Result<()> {
-        (self.tree, self.is_settled) = (self.root.scan(how)?, false);
+        (self.tree, self.is_settled) = (self.stamps(how)?, false);
         self.update_cold();
         self.hot.retain(|path, entry| {
             self.tree.get(path).is_some_and(|stamp| stamp.kind == entry.stamp().kind)
@@ -206,10 +245,10 @@ impl Capture {
 
     /// Reads the entries that have changed. Returns the time that this took apart from writing.
     pub(super) fn read(&mut self, how: Reading) -> Result<Duration> {
-        let (began, writing) = (Instant::now(), self.stage.writing);
         // A pause does not rely on the stamps of the files that have just changed, because one of
         // their asynchronous writes may have been delayed where no counter shows it.
         let paths = self.unproven(matches!(how, Reading::Frozen(_)));
+        let (began, writing) = (Instant::now(), self.stage.writing);
         self.hot.values_mut().for_each(|entry| entry.is_fresh = false);
         for path in paths {
             self.read_entry(&path, how)?;
@@ -262,8 +301,8 @@ impl Capture {
 
     /// Returns an entry that has changed since the last scan, or could not be read. After
     /// [`Self::read_again`], the files that it has compared may change.
-    pub(super) fn confirm(&self, how: Reading) -> Result<Option<PathBuf>> {
-        let now = self.root.scan(how)?;
+    pub(super) fn confirm(&mut self, how: Reading) -> Result<Option<PathBuf>> {
+        let now = self.stamps(how)?;
         let is_compared = |path: &Path| {
             let entry = self.hot.get(path).filter(|_| how == Reading::Compared);
             entry.is_some_and(|entry| !entry.is_settled && entry.metadata.is_file())

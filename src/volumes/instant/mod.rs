@@ -17,6 +17,7 @@ mod block_hash;
 mod capture;
 mod excludes;
 mod file_system;
+mod idle;
 mod inventory;
 mod pause;
 mod scan;

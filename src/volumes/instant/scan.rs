@@ -1,6 +1,6 @@
 //! Records the stamps of a directory tree, and compares a snapshot's listing with them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, SeekFrom};
+use rustix::fs::{Mode, OFlags, RawDir, ResolveFlags, SeekFrom};
 use serde::Deserialize;
 
 use super::VOLUME;
@@ -127,13 +127,21 @@ impl VolumeRoot {
         Ok(rustix::fs::openat2(&self.directory, path, flags, Mode::empty(), resolve)?.into())
     }
 
-    /// Returns the names in a directory.
-    fn names(&self, path: &Path) -> io::Result<Vec<OsString>> {
+    /// Returns the names in a directory, except some.
+    pub(super) fn names(
+        &self,
+        path: &Path,
+        skipped: &HashSet<OsString>,
+    ) -> io::Result<Vec<OsString>> {
         let mut names = Vec::new();
-        for entry in Dir::new(self.open(path)?)? {
-            names.push(OsStr::from_bytes(entry?.file_name().to_bytes()).to_owned());
+        let mut buffer = Vec::with_capacity(32 << 10);
+        let mut entries = RawDir::new(self.open(path)?, buffer.spare_capacity_mut());
+        while let Some(entry) = entries.next().transpose()? {
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if name != "." && name != ".." && !skipped.contains(name) {
+                names.push(name.to_owned());
+            }
         }
-        names.retain(|name| name != "." && name != "..");
         Ok(names)
     }
 
@@ -145,15 +153,19 @@ impl VolumeRoot {
         VolumeFailure::other(format!("cannot copy {}: {error}", self.path.join(path).display()))
     }
 
-    /// Returns the stamps of all entries that are not excluded.
-    pub(super) fn scan(&self, how: Reading) -> Result<Stamps> {
+    /// Returns the stamps of all entries that are not excluded. `names` lists a directory.
+    pub(super) fn scan(
+        &self,
+        how: Reading,
+        mut names: impl FnMut(&Path, Stamp) -> io::Result<Vec<OsString>>,
+    ) -> Result<Stamps> {
         let (mut found, mut queue) = (Vec::new(), vec![PathBuf::new()]);
         while let Some(path) = queue.pop() {
             let failure = |error| self.failure(&path, &error);
             how.check_deadline().map_err(failure)?;
             let Some(metadata) = self.metadata(&path).map_err(failure)? else { continue };
             if metadata.is_dir() {
-                let names = unless_gone(self.names(&path)).map_err(failure)?;
+                let names = unless_gone(names(&path, Stamp::of(&metadata))).map_err(failure)?;
                 let children = names.into_iter().flatten().map(|name| path.join(name));
                 queue.extend(children.filter(|child| !self.excludes.matches(child)));
             }
@@ -250,7 +262,8 @@ impl TreeScan {
         let directory = File::open(path).cannot(format!("open {}", path.display()))?;
         let device = directory.metadata().cannot(format!("inspect {}", path.display()))?.dev();
         let root = VolumeRoot { path: path.to_owned(), directory, device, excludes };
-        let (unmatched, mut lossy) = (root.scan(Reading::Live)?, BTreeMap::<_, Vec<_>>::new());
+        let unmatched = root.scan(Reading::Live, |path, _| root.names(path, &HashSet::new()))?;
+        let mut lossy = BTreeMap::<_, Vec<_>>::new();
         for path in unmatched.keys() {
             let text = as_restic_prints(path);
             if text.contains(char::REPLACEMENT_CHARACTER) {

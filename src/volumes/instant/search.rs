@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::capture::Capture;
 use super::file_system::wait_for_writes;
+use super::idle::WATCHED;
 use super::pause::{LiftedLimits, PAUSE_MAX, Pods};
 use super::scan::TICK;
 use super::stage::Reading;
@@ -50,17 +51,26 @@ fn run_rounds(
         let reading = reading.sum::<Result<Duration>>()?;
         let began = Instant::now();
         captures.iter_mut().try_for_each(|it| it.scan(Reading::Live))?;
+        let scanning = began.elapsed();
         if captures.iter().all(|capture| capture.changed().is_none()) {
             return Ok(None);
         }
         // A pause repeats the reading and scans twice. One that would run out of time only harms.
-        let expected = reading + 2 * began.elapsed();
-        if PAUSE_MAX < expected {
-            let seconds = expected.as_secs_f32();
-            let message = format!("the app would have to be paused for {seconds:.1} s");
+        let all: usize = captures.iter().map(|it| it.entries().0).sum();
+        let few: usize = captures.iter().map(|it| it.entries().1 + 2 * WATCHED).sum();
+        let expected =
+            |entries: usize| reading + scanning.mul_f64(2.0 * entries.min(all) as f64 / all as f64);
+        if PAUSE_MAX < expected(few) {
+            let seconds = expected(few).as_secs_f32();
+            let message = format!(
+                "the app would have to be paused for {seconds:.1} s to read its changing files"
+            );
             obstacle = Some(VolumeFailureKind::Inconsistent.because(message));
         } else if ROUNDS_BEFORE_PAUSE <= round {
-            match read_in_pause(captures, pods, pauses) {
+            // The last pause looks at every entry if it can, so that no idle one can spoil it.
+            let watched =
+                if tries + 1 == PAUSES && expected(all) <= PAUSE_MAX { all } else { WATCHED };
+            match pause_without_idle(captures, watched, |it| read_in_pause(it, pods, pauses)) {
                 Ok(()) => return Ok(None),
                 Err(failure) if failure.kind != VolumeFailureKind::Inconsistent => {
                     return Err(failure);
@@ -74,6 +84,25 @@ fn run_rounds(
         captures.iter_mut().try_for_each(Capture::settle)?;
     }
     Ok(obstacle.or_else(|| Some(VolumeFailureKind::Inconsistent.because("no pause was possible"))))
+}
+
+/// Runs a pause that looks at only `watched` cold directories and files, and checks the rest after it.
+pub(super) fn pause_without_idle(
+    captures: &mut [Capture],
+    watched: usize,
+    pause: impl FnOnce(&mut [Capture]) -> Result<()>,
+) -> Result<()> {
+    captures.iter_mut().for_each(|capture| capture.skip_idle(watched));
+    let mut result = pause(captures);
+    for capture in captures {
+        if let Some(path) = capture.check_idle()? {
+            result = result.and(Err(VolumeFailureKind::Inconsistent.because(format!(
+                "the old file ./{} changed too, and a pause cannot look at all {} files; exclude those that need no copy",
+                path.display(), capture.entries().0
+            ))));
+        }
+    }
+    result
 }
 
 fn read_in_pause(

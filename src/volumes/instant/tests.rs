@@ -146,6 +146,49 @@ fn every_kind_of_change_around_the_pass_ends_in_the_final_tree() {
 }
 
 #[test]
+fn a_pause_that_skips_idle_entries_has_the_exact_tree_or_does_not_count() {
+    // What the app does just before and just after the pause, and whether the pause counts.
+    let cases = [
+        (":", ":", true),
+        ("echo 2 >d/db; echo j >d/journal", "echo 3 >d/db; rm d/journal", true),
+        ("mkdir -p d/new/deep; mv d/db d/new/deep", "rm -r d/new", true),
+        ("echo x >z/y/cold", ":", false),
+        ("echo x >z/y/new", "rm z/y/new", false),
+        ("rm d/idle", ":", false),
+        ("mv d/idle d/other", "mv d/other d/idle", false),
+        ("mv d away", "mv away d", false),
+        ("mv d away; mkdir d; echo x >d/idle", "rm -r d; mv away d", false),
+        ("ln d/idle twin", ":", false),
+    ];
+    for (before, after, counts) in cases {
+        let mut pass = Pass::new(&["d/db", "d/idle", "z/y/cold"]);
+        let scan = pass.scan();
+        pass.shell("echo 1 >d/db");
+        pass.read_base();
+        let mut captures = [pass.capture(scan).unwrap()];
+        captures[0].read(Reading::Live).unwrap();
+        let mut expected = BTreeMap::new();
+        let paused = search::pause_without_idle(&mut captures, 0, |captures| {
+            assert_eq!(captures[0].entries().0, 3, "only the top, d and d/db are scanned");
+            pass.shell(before);
+            expected = contents(&pass.live);
+            captures[0].scan(Reading::Live)?;
+            captures[0].read(Reading::Live)?;
+            assert_eq!(captures[0].confirm(Reading::Live)?, None);
+            pass.shell(after);
+            captures[0].flush()
+        });
+        assert_eq!(paused.is_ok(), counts, "{before}");
+        let [mut capture] = captures;
+        if !counts {
+            capture.read_unverified().unwrap();
+            expected = contents(&pass.live);
+        }
+        assert_eq!(pass.restore(capture).unwrap(), expected, "{before}");
+    }
+}
+
+#[test]
 fn a_file_that_the_scan_missed_within_one_clock_tick_is_kept() {
     let mut pass = Pass::new(&["d/a", "d/late"]);
     let mut scan = pass.scan();
