@@ -19,7 +19,7 @@ OPTIONS.update(argument.split("=", 1) for argument in sys.argv[1:-3] if not argu
 CARDS, SCALE, PROGRAM = sys.argv[-3:], float(OPTIONS["scale"]), os.path.abspath(OPTIONS["ours"])
 WORK = tempfile.mkdtemp(prefix="bench-volumes-", dir="/var/tmp")
 VOLUME = f"{WORK}/card/storage/pvc-1"  # The agent refuses a path below /run, where the cards are.
-BACKGROUND = ["nice", "-n10", "ionice", "-c3"]  # as in the units
+BACKGROUND = ["nice", "-n10", "ionice", "-c2", "-n7"]  # as in the units
 UID = os.environ.get("BENCH_POD_UID") or f"{random.getrandbits(64):x}"
 IS_V2 = os.path.exists("/sys/fs/cgroup/cgroup.controllers")
 POD_CGROUP = f"/sys/fs/cgroup{'' if IS_V2 else '/freezer'}/kubepods-pod{UID}.slice"

@@ -147,8 +147,9 @@ fn unit_has_the_settings_that_the_daemon_needs() {
 }
 
 #[test]
-fn volume_backups_run_in_the_idle_io_class() {
+fn volume_backups_neither_starve_on_a_busy_card_nor_name_a_target() {
     for name in ["k3s-server-volume-agent.service", "k3s-server-volume-store.service"] {
-        assert_eq!(values(&file(name), "IOSchedulingClass"), ["idle"], "{name}");
+        assert_eq!(values(&file(name), "IOSchedulingClass"), ["best-effort"], "{name}");
+        assert!(values(&file(name), "ReadWritePaths").is_empty(), "{name}");
     }
 }
