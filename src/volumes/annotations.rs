@@ -52,6 +52,14 @@ impl BackupAnnotations {
         }
     }
 
+    /// Applies the annotations of a deleted claim. These cannot be changed any more, so a wrong one
+    /// is not reported, and the volume's own [`BACKUP`] takes precedence.
+    pub fn apply_remembered(&mut self, annotations: &BTreeMap<String, String>) {
+        let own = self.is_included;
+        annotations.iter().for_each(|(key, value)| drop(self.set(key, value)));
+        self.is_included = own.or(self.is_included);
+    }
+
     fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         match key {
             BACKUP => self.is_included = Some(boolean(value)?),

@@ -11,14 +11,15 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::changes::VolumeChanges;
 use crate::failure::{Context as _, Result};
-use crate::records::{BackupPolicy, VolumeRecord};
-use crate::restore_plan::{self, ClaimUsage};
-use crate::state::{self, VolumeClusterState};
+use crate::records::BackupPolicy;
+use crate::state::{self, Volume, VolumeClusterState};
 use k3s_server_appliance::boards::record::{self, RevisedRecord};
 use k3s_server_base::announce;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::events::EventId;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_cluster::client::ClientTarget;
 
 /// The name of the file in the datastore's directory.
@@ -100,14 +101,18 @@ impl RememberedVolumes {
     ) -> Option<BackupPolicy> {
         let later = self.policy.as_ref().filter(|_| revision < self.policy_revision)?;
         let Some(stored) = stored else { return Some(later.clone()) };
-        let merged = BackupPolicy {
-            is_enabled: later.is_enabled || stored.is_enabled,
-            enabled_at: later.enabled_at,
-            interval_seconds: later.interval_seconds,
-            keep: later.keep,
-            is_keep_explicit: later.is_keep_explicit,
-            second_target: later.second_target.clone().or(stored.second_target.clone()),
-            ..stored.clone()
+        let merged = if stored.server_secret == later.server_secret {
+            BackupPolicy { password: stored.password.clone(), ..later.clone() }
+        } else {
+            // The remembered policy may be that of an empty cluster on new cards, whose defaults
+            // must not delete generations of the restored one.
+            BackupPolicy {
+                is_enabled: later.is_enabled || stored.is_enabled,
+                keep: later.keep.max(stored.keep),
+                is_keep_explicit: later.is_keep_explicit && stored.is_keep_explicit,
+                second_target: later.second_target.clone().or(stored.second_target.clone()),
+                ..stored.clone()
+            }
         };
         (merged != *stored).then_some(merged)
     }
@@ -134,13 +139,15 @@ impl RememberedVolumes {
     }
 }
 
-/// Updates a restored record for a move that came after it.
-pub fn record_move(record: &mut VolumeRecord, from: &str, to: &str) {
-    record.former_nodes.insert(from.to_owned());
-    record.former_nodes.remove(to);
+/// Returns the transaction that repeats a move which came after the restored state.
+pub fn repeated_move(state: &VolumeClusterState, volume: &Volume, to: &str) -> Result<TxnRequest> {
+    let mut changes = VolumeChanges::to(state);
+    changes.place(volume, to)?;
     // The request and the directories are from before the move.
+    let record = changes.record(&volume.name);
     (record.request, record.choice) = (None, None);
     record.directories.clear();
+    Ok(changes.into_transaction())
 }
 
 async fn move_again(
@@ -150,10 +157,9 @@ async fn move_again(
     node: &str,
 ) -> Result<()> {
     let Some(volume) = state.volumes.get(name) else { return Ok(()) };
-    let (usage, mut record) = (ClaimUsage::read(datastore, volume).await?, state.record(name));
-    record_move(&mut record, &volume.node, node);
-    let changes = restore_plan::completion(state, volume, &usage, node)?;
-    if state::commit(datastore, restore_plan::transaction(state, name, &record, changes)).await? {
+    let mut state = state.clone();
+    state.read_pods(datastore).await?;
+    if state::commit(datastore, repeated_move(&state, volume, node)?).await? {
         let (claim, restored) = (&volume.claim, &volume.node);
         announce!(
             EventId::VolumeDirectoryChanged,

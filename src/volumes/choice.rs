@@ -1,24 +1,32 @@
-//! Chooses the data for a volume among its directories and generations. Every function is pure.
+//! Chooses the data for a volume among the directories and generations of its claim. Every
+//! function is pure.
 //!
 //! The choice is the one state that descends from all others. If there is none, or it is
 //! unreachable, the operator decides.
+//!
+//! A claim may have had other volumes. Their data takes part in the choice if it is later than the
+//! present volume, as after a restore of the datastore. Otherwise they are *predecessors*, whose
+//! data only a command that asks for it brings back.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::failure::{VolumeFailure, VolumeFailureKind};
 use crate::history;
-use crate::records::{BackupTarget, DirectoryState, Generation, Repository, VolumeDirectory};
-use crate::state::{Volume, VolumeClusterState};
+use crate::records::{
+    BackupTarget, DirectoryState, Generation, NEVER, Repository, VolumeDirectory,
+};
+use crate::state::{BEING_DELETED, Volume, VolumeClusterState};
 use k3s_server_appliance::conditions::formatting::{size, to_the_minute};
+
+/// The age in seconds from which a recreated claim may have data that is worth more than the old.
+const ESTABLISHED_AFTER: i64 = 86_400;
 
 /// The place of some data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
     /// A generation in a repository.
     Generation {
-        /// The PersistentVolume that the repository belongs to.
-        volume: String,
         /// The place of the repository.
         target: BackupTarget,
         /// The generation.
@@ -31,6 +39,8 @@ pub enum Source {
 /// Data that a volume could be given.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
+    /// The PersistentVolume that it belongs to.
+    pub volume: String,
     /// Its place.
     pub source: Source,
     /// The id of its state.
@@ -41,7 +51,7 @@ pub struct Candidate {
     past: BTreeSet<String>,
     /// The time of its last change, in seconds since 1970.
     pub time: i64,
-    /// The total size of its files, if that is known.
+    /// The total size of its files, or else that of its last copy.
     pub bytes: Option<u64>,
     /// The reason why it cannot be read now.
     pub obstacle: Option<String>,
@@ -56,10 +66,10 @@ pub enum Choice {
     Newest(Box<Candidate>),
     /// The operator has to decide.
     Undecided {
-        /// The newest state of each line of history, and of each reachable one.
+        /// The newest state of each line of history, and of each reachable one, the largest first.
         among: Vec<Candidate>,
         /// The unreachable places whose content is unknown, each with the cause.
-        unknown: Vec<String>,
+        unknown: Vec<(BackupTarget, String)>,
     },
 }
 
@@ -83,20 +93,41 @@ impl Candidate {
 
     /// Returns whether this is the directory that the volume's pods get.
     pub fn is_live_directory_of(&self, volume: &Volume) -> bool {
-        matches!(&self.source, Source::Directory(it) if it.node == volume.node && it.path == volume.path)
+        self.volume == volume.name
+            && self.directory().is_some_and(|it| it.node == volume.node && it.path == volume.path)
     }
 
-    /// Returns the number of a generation.
-    pub const fn number(&self) -> Option<u64> {
+    /// Returns the generation, if it is one.
+    pub const fn generation(&self) -> Option<&Generation> {
         match &self.source {
-            Source::Generation { generation, .. } => Some(generation.number),
+            Source::Generation { generation, .. } => Some(generation),
             Source::Directory(_) => None,
         }
     }
 
+    /// Returns the directory, if it is one.
+    pub const fn directory(&self) -> Option<&VolumeDirectory> {
+        match &self.source {
+            Source::Directory(directory) => Some(directory),
+            Source::Generation { .. } => None,
+        }
+    }
+
     /// Returns whether this is an unverified generation.
-    pub const fn is_unverified(&self) -> bool {
-        matches!(&self.source, Source::Generation { generation, .. } if generation.is_unverified)
+    pub fn is_unverified(&self) -> bool {
+        self.generation().is_some_and(|generation| generation.is_unverified)
+    }
+
+    /// Returns whether this data of one claim and the other of another are one state of their app.
+    pub fn has_instant_of(&self, other: &Self) -> bool {
+        let directories = self.directory().zip(other.directory());
+        directories.is_some_and(|(a, b)| a.node == b.node && a.synced_at == b.synced_at)
+            || self.generation().zip(other.generation()).is_some_and(|(a, b)| a.has_instant_of(b))
+    }
+
+    /// Returns whether this data was made from that of another volume, or chosen over it.
+    fn follows(&self, other: &Self) -> bool {
+        self.past.contains(other.tip.as_ref().unwrap_or(&other.id))
     }
 
     /// Returns whether the operator has given up this state of another directory, or it was copied.
@@ -117,9 +148,9 @@ impl fmt::Display for Candidate {
             Source::Directory(VolumeDirectory { node, path, .. }) if self.time == 0 => {
                 write!(f, "the directory {node}:{} (time of the last copy unknown)", path.display())
             }
-            Source::Directory(VolumeDirectory { node, path, .. }) => {
+            Source::Directory(VolumeDirectory { node, path, bytes: measured, .. }) => {
                 let (path, time) = (path.display(), to_the_minute(self.time));
-                let when = if self.bytes.is_some() { "changed" } else { "last copied or restored" };
+                let when = if measured.is_some() { "changed" } else { "last copied or restored" };
                 write!(f, "the directory {node}:{path} ({when} {time}{bytes})")
             }
         }
@@ -128,39 +159,35 @@ impl fmt::Display for Candidate {
 
 impl Choice {
     /// Returns the choice among the newest states and the newest of `all` that are reachable.
-    pub fn among(mut among: Vec<Candidate>, all: &[Candidate], unknown: Vec<String>) -> Self {
+    pub fn among(
+        mut among: Vec<Candidate>,
+        all: &[Candidate],
+        unknown: Vec<(BackupTarget, String)>,
+    ) -> Self {
         if among.iter().any(|it| it.obstacle.is_some()) {
             let reachable: Vec<_> =
                 all.iter().filter(|it| it.obstacle.is_none()).cloned().collect();
             let others = newest(&reachable).into_iter().filter(|it| !among.contains(it));
             among.extend(others.collect::<Vec<_>>());
         }
+        sort_by_size(&mut among);
         Self::Undecided { among, unknown }
     }
 }
 
-/// Returns the reason why a target cannot be read now, if there is one.
-fn obstacle(state: &VolumeClusterState, target: &BackupTarget) -> Option<String> {
-    if !state.has_target(target) {
-        return Some(format!("{target} is no longer a target"));
-    }
-    let store = match state.store_of(target) {
-        Ok(store) => store,
-        Err(failure) => return Some(failure.message),
-    };
-    let server = state.boards.iter().find(|board| board.store == Some(store))?;
-    let mut failures = state.surveys.get(&server.node)?.failures.iter();
-    failures.find(|(failed, _)| failed == target).map(|(_, cause)| cause.clone())
+/// Puts the candidate that keeps the most data first.
+fn sort_by_size(all: &mut [Candidate]) {
+    all.sort_by_key(|it| Reverse((it.bytes, it.past.len(), it.time)));
 }
 
 fn generations_of(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
     let record = state.record(name);
     let known = record.generations();
     let of_repository = |repository: &Repository| {
-        let obstacle = obstacle(state, &repository.target).or(repository.unreadable.clone());
+        let obstacle = state.obstacle(&repository.target).or(repository.unreadable.clone());
         let candidate = |generation: &Generation| Candidate {
+            volume: name.to_owned(),
             source: Source::Generation {
-                volume: name.to_owned(),
                 target: repository.target.clone(),
                 generation: generation.clone(),
             },
@@ -176,55 +203,76 @@ fn generations_of(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
     record.repositories.iter().flat_map(of_repository).collect()
 }
 
+fn directories_of(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
+    let record = state.record(name);
+    let volume = state.volumes.get(name);
+    let known = record.generations();
+    let candidate = |directory: &VolumeDirectory| {
+        let VolumeDirectory { node, path, past, changes, .. } = directory;
+        let obstacle = match &directory.state {
+            DirectoryState::Present => {
+                (!state.is_up(node)).then(|| format!("{node} is unreachable"))
+            }
+            DirectoryState::Unmounted(point) if !past.is_empty() => {
+                Some(format!("{} is not mounted on {node}", point.display()))
+            }
+            DirectoryState::Unmounted(_) | DirectoryState::Empty | DirectoryState::Missing => {
+                return None;
+            }
+        };
+        let is_at = |it: &Volume| (&it.node, &it.path) == (node, path);
+        let is_live = volume.is_some_and(is_at);
+        let is_taken = volume.is_none_or(|it| it.is_released) && state.bound_volumes().any(is_at);
+        // A deleted volume's directory is gone, unless a survey has examined it since.
+        let is_deleted = volume
+            .map_or(directory.bytes.is_none(), |it| is_live && it.exclusion == Some(BEING_DELETED));
+        // What a cancelled move has left is only another instance of its generation.
+        let origin = directory.restored_from.as_ref().filter(|_| !is_live && changes.is_none());
+        let copy = known.iter().filter(|it| past.contains(&it.id)).max_by_key(|it| it.number);
+        (!is_taken && !is_deleted).then(|| Candidate {
+            volume: name.to_owned(),
+            source: Source::Directory(directory.clone()),
+            id: origin.map_or(directory.id(), String::as_str).to_owned(),
+            tip: origin.or(past.last()).cloned(),
+            past: history::completed(past, &known),
+            time: directory.changed_at,
+            bytes: directory.bytes.or(copy.map(|copy| copy.bytes)),
+            obstacle,
+        })
+    };
+    record.directories.iter().filter_map(candidate).collect()
+}
+
 /// Returns every generation and every directory with files that the record of a volume has. Of
 /// equal states, the one that is best to use comes first.
 pub fn everything(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
-    let (record, mut all) = (state.record(name), generations_of(state, name));
-    let (known, volume) = (record.generations(), state.volumes.get(name));
-    for directory in &record.directories {
-        let is_up = state.board_of(&directory.node).is_some_and(|board| board.is_up);
-        let obstacle = match &directory.state {
-            DirectoryState::Present => {
-                (!is_up).then(|| format!("{} is unreachable", directory.node))
-            }
-            DirectoryState::Unmounted(point) if !directory.past.is_empty() => {
-                Some(format!("{} is not mounted", point.display()))
-            }
-            DirectoryState::Unmounted(_) | DirectoryState::Empty | DirectoryState::Missing => {
-                continue;
-            }
-        };
-        all.push(Candidate {
-            source: Source::Directory(directory.clone()),
-            id: directory.id().to_owned(),
-            tip: directory.past.last().cloned(),
-            past: history::completed(&directory.past, &known),
-            time: directory.changed_at,
-            bytes: directory.bytes,
-            obstacle,
-        });
-    }
+    let mut all = generations_of(state, name);
+    all.extend(directories_of(state, name));
+    let volume = state.volumes.get(name);
     let is_live = |it: &Candidate| volume.is_some_and(|volume| it.is_live_directory_of(volume));
     all.sort_by_key(|it| (it.obstacle.is_some(), !is_live(it)));
     // A repository that was copied or whose server was renamed has the same generations twice.
     let mut seen = BTreeSet::new();
-    all.retain(|it| it.number().is_none() || seen.insert(it.id.clone()));
+    all.retain(|it| it.generation().is_none() || seen.insert(it.id.clone()));
     all
 }
 
-/// Returns the data that a restore may choose by itself. It leaves out unverified generations,
-/// directories that a restore has replaced, and directories that may belong to something else.
-pub fn candidates(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
-    let (record, mut all) = (state.record(name), everything(state, name));
+/// Returns the data of one volume that a restore may choose by itself. It leaves out unverified
+/// generations, directories that a restore has replaced, and directories that may belong to
+/// something else.
+pub fn of_volume(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
+    let record = state.record(name);
     let volume = state.volumes.get(name);
+    let path = volume.map(|volume| &*volume.path).or(record.path());
     // Only the path ties a directory without a past to a volume whose node was renamed or removed.
-    let has_no_node = volume.is_some_and(|volume| state.board_of(&volume.node).is_none());
-    all.retain(|it| match (&it.source, volume) {
-        (Source::Generation { generation, .. }, _) => !generation.is_unverified,
-        (Source::Directory(found), Some(volume)) if found.path == volume.path => {
-            found.node == volume.node || !found.past.is_empty() || has_no_node
+    let node = volume.map(|volume| &volume.node).filter(|node| state.board_of(node).is_some());
+    let mut all = everything(state, name);
+    all.retain(|it| match &it.source {
+        Source::Generation { generation, .. } => !generation.is_unverified,
+        Source::Directory(found) if Some(&*found.path) == path => {
+            node.is_none_or(|node| *node == found.node) || !found.past.is_empty()
         }
-        (Source::Directory(found), _) => !found.is_rejected && !found.past.is_empty(),
+        Source::Directory(found) => !found.is_rejected && !found.past.is_empty(),
     });
     // The generation that the operator went back to is the newest state, until that is copied.
     let restored = record.choice.as_ref().and_then(|choice| {
@@ -234,11 +282,92 @@ pub fn candidates(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
         let (id, past) = (choice.past.last()?.clone(), choice.past.iter().cloned().collect());
         Some(Candidate { tip: Some(id.clone()), id, past, time: choice.time, ..original })
     });
-    let position = all.iter().position(|it| it.obstacle.is_some());
-    let position = position.filter(|_| restored.as_ref().is_some_and(|it| it.obstacle.is_none()));
-    let position = position.unwrap_or(all.len());
-    all.splice(position..position, restored);
+    all.extend(restored);
+    all.sort_by_key(|it| it.obstacle.is_some());
     all
+}
+
+/// Returns whether the data of another volume of the claim is later than a volume's `own`.
+fn is_later(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    own: &[Candidate],
+    name: &str,
+    its: &[Candidate],
+) -> bool {
+    let is_unknown = state.record(name).expires_at == Some(NEVER);
+    let id = history::id_of_volume(&volume.name);
+    let own = || own.iter().filter(|own| own.volume == volume.name);
+    (is_unknown && its.iter().all(|it| volume.created_at < it.time))
+        || its.iter().any(|it| it.past.contains(&id) || own().any(|own| it.follows(own)))
+}
+
+/// Returns the data that a restore may give a volume by itself: its own, and that of the later
+/// volumes of its claim.
+pub fn candidates(state: &VolumeClusterState, volume: &Volume) -> Vec<Candidate> {
+    let mut all = of_volume(state, &volume.name);
+    for name in state.other_volumes(volume) {
+        let its = of_volume(state, name);
+        if is_later(state, volume, &all, name, &its) && !state.record(name).is_dismissed {
+            all.extend(its);
+        }
+    }
+    all
+}
+
+/// Returns the newest data of each of these volumes, the largest first. It leaves out a volume that
+/// is empty, or that another one has continued.
+pub fn lines(state: &VolumeClusterState, names: &[&str]) -> Vec<Candidate> {
+    let all: Vec<_> = names.iter().flat_map(|name| of_volume(state, name)).collect();
+    let mut found = newest(&all);
+    sort_by_size(&mut found);
+    let mut seen = BTreeSet::new();
+    found.retain(|it| it.bytes != Some(0) && seen.insert(it.volume.clone()));
+    found
+}
+
+/// Returns the [`lines`] of a volume's predecessors about which the operator has not decided.
+pub fn predecessors(state: &VolumeClusterState, volume: &Volume) -> Vec<Candidate> {
+    let mut found = lines(state, &state.other_volumes(volume));
+    found.retain(|line| {
+        let present = candidates(state, volume);
+        let record = state.record(&line.volume);
+        let id = history::id_of_volume(&line.volume);
+        let is_decided =
+            |it: &Candidate| it.volume == line.volume || it.past.contains(&id) || it.follows(line);
+        // A new volume may have been given the directory of the old one.
+        let shared = record.directory(&volume.node, &volume.path);
+        let is_in_cluster = record
+            .repositories
+            .iter()
+            .any(|it| it.newest().is_some() && state.has_target(&it.target))
+            || line.directory().is_some_and(|it| state.board_of(&it.node).is_some());
+        is_in_cluster
+            && !record.is_dismissed
+            && !present.iter().any(is_decided)
+            && shared.is_none_or(|it| it.past.is_empty())
+    });
+    found
+}
+
+/// Returns whether a recreated claim has been in use for so long that it has more data than these
+/// predecessors.
+pub fn has_outgrown(state: &VolumeClusterState, volume: &Volume, earlier: &[Candidate]) -> bool {
+    let own = lines(state, &[&volume.name]).first().and_then(|own| own.bytes);
+    ESTABLISHED_AFTER < state.now - volume.created_at && earlier.iter().all(|it| it.bytes < own)
+}
+
+/// Returns whether an app has started again without its data, so that the volume's directory is
+/// neither the original one nor a copy that the owner has made of that.
+pub fn has_started_empty(volume: &Volume, all: &[Candidate]) -> bool {
+    let own = all.iter().find(|it| it.is_live_directory_of(volume)).and_then(Candidate::directory);
+    own.is_some_and(|own| {
+        let is_older = |it: &&Candidate| own.born_at.is_none_or(|born| it.time <= born);
+        let mut others = all.iter().filter(|it| !it.is_live_directory_of(volume)).filter(is_older);
+        (own.past.is_empty() && own.inherited_at.is_none_or(|time| time < volume.created_at))
+            && others
+                .any(|it| volume.is_host_path || own.bytes.is_some_and(|own| Some(own) < it.bytes))
+    })
 }
 
 /// Returns the candidates that no other one covers: one for each line of history.
@@ -252,21 +381,23 @@ pub fn newest(all: &[Candidate]) -> Vec<Candidate> {
 }
 
 /// Returns the targets that may hold generations which the records lack, each with the cause.
-fn unknown_places(state: &VolumeClusterState, volume: &Volume) -> Vec<String> {
+fn unknown_places(state: &VolumeClusterState, volume: &Volume) -> Vec<(BackupTarget, String)> {
     let record = state.record(&volume.name);
-    let second = state.policy.as_ref().and_then(|policy| policy.second_target.clone());
+
     let servers = state.boards.iter().filter(|board| board.is_server && board.node != volume.node);
-    let targets = servers.map(|board| BackupTarget::Server(board.name.clone())).chain(second);
+    let targets =
+        servers.map(|board| BackupTarget::Server(board.name.clone())).chain(state.second_target());
     let unknown = |target: BackupTarget| {
         let repository = record.repository(&target);
         if let Some(cause) = repository.and_then(|it| it.unreadable.as_ref()) {
-            return Some(format!("{target}: {cause}"));
+            return Some((target, cause.clone()));
         }
-        let cause = obstacle(state, &target)?;
-        let serves = |name: &str| match &target {
-            BackupTarget::Server(server) | BackupTarget::Disk { server, .. } => server == name,
-            BackupTarget::S3 => true,
-        };
+        let is_late =
+            state.surveyor_of(&target).is_some_and(|it| state.survey_of(&it.node).is_none());
+        let cause = state
+            .obstacle(&target)
+            .or_else(|| is_late.then(|| "its server has not listed it yet".to_owned()))?;
+        let serves = |name: &str| target.server().is_none_or(|server| server == name);
         let servers = state.boards.iter().filter(|board| board.is_server && serves(&board.name));
         let surveys = servers.filter_map(|board| Some((board, state.surveys.get(&board.node)?)));
         let surveys: Vec<_> = surveys.filter(|(_, survey)| !survey.is_unsupported).collect();
@@ -277,13 +408,13 @@ fn unknown_places(state: &VolumeClusterState, volume: &Volume) -> Vec<String> {
             .any(|(board, it)| it.member == board.member && it.listed.contains(&target));
         let is_complete =
             (was_listed || surveys.is_empty()) && !repository.is_some_and(|it| it.is_running);
-        (!is_complete).then(|| format!("{target}: {cause}"))
+        (!is_complete).then_some((target, cause))
     };
     targets.filter_map(unknown).collect()
 }
 
 /// Chooses the data for a volume among its [`candidates`]. With `gives_up_own`, the directory that
-/// the volume has now is not among them.
+/// the volume has now is not among them, nor is anything else on its board if that is unreachable.
 pub fn choose(
     state: &VolumeClusterState,
     volume: &Volume,
@@ -298,7 +429,18 @@ pub fn choose(
             matches!(it.source, Source::Generation { .. }) || it.covers(&own) || !own.covers(it)
         });
     }
-    let (found, unknown) = (newest(&all), unknown_places(state, volume));
+    let mut unknown = unknown_places(state, volume);
+    if gives_up_own && !state.is_up(&volume.node) {
+        let board = state.board_of(&volume.node).map_or(&volume.node, |board| &board.name);
+        unknown.retain(|(target, _)| target.server() != Some(board));
+        all.retain(|it| match &it.source {
+            Source::Generation { target, .. } => {
+                target.server() != Some(board) || it.obstacle.is_none()
+            }
+            Source::Directory(directory) => directory.node != volume.node,
+        });
+    }
+    let found = newest(&all);
     match &found[..] {
         [] if all.is_empty() && unknown.is_empty() => Choice::Nothing,
         // Keeping the present directory changes nothing, so it needs no certainty.
@@ -311,121 +453,4 @@ pub fn choose(
         [] => Choice::among(all.clone(), &all, unknown),
         [..] => Choice::among(found, &all, unknown),
     }
-}
-
-/// Returns the name by which commands find a volume: its claim, unless another volume has that now.
-pub fn name_of(volume: &Volume) -> &str {
-    if volume.is_released { &volume.name } else { &volume.claim }
-}
-
-/// Returns the node that a volume is best restored to: its own if that runs, or else a running one.
-pub fn destination<'a>(state: &'a VolumeClusterState, volume: &Volume) -> Option<&'a str> {
-    let record = state.record(&volume.name);
-    let running = state.boards.iter().filter(|board| board.is_up);
-    let best = running.min_by_key(|board| {
-        (
-            board.node != volume.node,
-            record
-                .directory(&board.node, &volume.path)
-                .is_none_or(|it| it.state != DirectoryState::Present),
-            // With `with-node-id`, a new card gives the same board another Node.
-            !volume.node.starts_with(&format!("{}-", board.name)),
-            record.repository(&BackupTarget::Server(board.name.clone())).is_some(),
-        )
-    });
-    best.map(|board| board.node.as_str())
-}
-
-/// Returns the command that gives a volume its newest data, and that changes nothing if repeated.
-pub fn command_for_newest(
-    state: &VolumeClusterState,
-    volume: &Volume,
-    newest: &Candidate,
-) -> String {
-    let node = match &newest.source {
-        Source::Directory(directory) => &directory.node,
-        Source::Generation { .. } => destination(state, volume).unwrap_or(&volume.node),
-    };
-    format!("k3s-server volume restore {} --to {node}", name_of(volume))
-}
-
-/// Returns the command with which the operator chooses this data for a volume.
-pub fn command_for(
-    state: &VolumeClusterState,
-    volume: &Volume,
-    chosen: &Candidate,
-    to: Option<&str>,
-) -> String {
-    let name = name_of(volume);
-    let (option, to) = match &chosen.source {
-        Source::Directory(_) if chosen.is_live_directory_of(volume) => {
-            return format!("k3s-server volume backup {name} --force");
-        }
-        Source::Directory(VolumeDirectory { node, path, .. }) => {
-            (format!("--use {}", quoted(&format!("{node}:{}", path.display()))), to)
-        }
-        Source::Generation { volume: source, generation, .. } => {
-            let known = state.record(source).generations();
-            let is_tied =
-                known.iter().any(|it| it.number == generation.number && it.id != generation.id);
-            let at = if is_tied {
-                format!("id:{}", generation.id)
-            } else {
-                generation.number.to_string()
-            };
-            let from =
-                if *source == volume.name { String::new() } else { format!(" --from {source}") };
-            let elsewhere = destination(state, volume).filter(|node| *node != volume.node);
-            (format!("--at {at}{from}"), to.or(elsewhere))
-        }
-    };
-    let to = to.map(|node| format!(" --to {node}")).unwrap_or_default();
-    format!("k3s-server volume restore {name} {option}{to}")
-}
-
-/// Returns a word as a shell reads it literally.
-pub fn quoted(word: &str) -> String {
-    let is_plain = word.chars().all(|it| it.is_ascii_alphanumeric() || "/:._-".contains(it));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
-}
-
-/// Returns the failure that shows the operator the alternatives, one on each line.
-pub fn refusal(
-    state: &VolumeClusterState,
-    volume: &Volume,
-    choice: &Choice,
-    to: Option<&str>,
-) -> VolumeFailure {
-    let Choice::Undecided { among, unknown } = choice else {
-        let unverified =
-            everything(state, &volume.name).into_iter().filter(Candidate::is_unverified);
-        return match unverified.max_by_key(|it| it.time) {
-            Some(only) => VolumeFailure::other(format!("it has no consistent copy, but {only}"))
-                .with_fix(format!("to use that, run `{}`", command_for(state, volume, &only, to))),
-            None => VolumeFailure::other("it has no copy"),
-        };
-    };
-    let is_diverged = unknown.is_empty() && among.iter().all(|it| it.obstacle.is_none());
-    let (mut lines, mut commands) = (Vec::new(), Vec::new());
-    lines.push(match is_diverged {
-        true => "its data has diverged, and none of these contains the others:".to_owned(),
-        false => "a place that may hold its newest data cannot be read:".to_owned(),
-    });
-    lines.extend(unknown.iter().cloned());
-    for one in among {
-        let command = command_for(state, volume, one, to);
-        lines.push(match &one.obstacle {
-            Some(obstacle) => format!("{one}: {obstacle}"),
-            None => format!("{one}: `{command}`"),
-        });
-        commands.extend(one.obstacle.is_none().then(|| format!("`{command}`")));
-    }
-    let fix = match (is_diverged, commands.join(" or ")) {
-        (true, commands) => format!("choose one with {commands}; no directory is deleted"),
-        (false, none) if none.is_empty() => "bring that place back, and repeat the command".into(),
-        (false, commands) => {
-            format!("bring that place back and repeat the command, or do without it: {commands}")
-        }
-    };
-    VolumeFailureKind::Diverged.because(lines.join("\n")).with_fix(fix)
 }

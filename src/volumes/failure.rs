@@ -24,6 +24,8 @@ pub enum VolumeFailureKind {
     Damaged,
     /// A pod uses the directory that a restore would replace.
     InUse,
+    /// The data has changed since a restore was planned, so the restore has to be planned again.
+    Outdated,
     /// Any other cause, including the kinds of later releases.
     #[serde(other)]
     Other,
@@ -57,8 +59,9 @@ impl VolumeFailureKind {
             Self::Inconsistent => "run `k3s-server volume backup` while the app is idle or stopped",
             Self::Missing => "run `k3s-server volume restore`",
             Self::Diverged => {
-                "stop the app and run `k3s-server volume restore CLAIM`; to keep the directory as \
-                 it is instead, run `k3s-server volume backup CLAIM --force`"
+                "1. compare the directory with its copies: `k3s-server volume list CLAIM`\n\
+                 2. keep the directory as it is: `k3s-server volume backup CLAIM --force`\n\
+                 3. or go back to the newest copy: `k3s-server volume restore CLAIM --restart`"
             }
             Self::Full => {
                 "free space on the target, or lower `k3s-server volume enable --keep`; then run \
@@ -68,7 +71,8 @@ impl VolumeFailureKind {
                 "move the repository's directory away on the target, and run `k3s-server volume \
                  backup`"
             }
-            Self::InUse => "stop the app with `kubectl scale --replicas=0`, and repeat the command",
+            Self::InUse => "repeat the command with --restart, or stop the app first",
+            Self::Outdated => "repeat the command",
             Self::Unmounted | Self::Other => return None,
         })
     }
@@ -88,6 +92,19 @@ impl VolumeFailure {
     /// Returns the fix for the volume that the operator calls `claim`.
     pub fn remedy(&self, claim: &str) -> Option<String> {
         self.fix.clone().or_else(|| Some(self.kind.remedy()?.replace("CLAIM", claim)))
+    }
+
+    /// Returns the failure as that of the volume which the operator calls `claim`.
+    pub fn of(self, claim: &str) -> Self {
+        Self { fix: self.remedy(claim), message: format!("{claim}: {self}"), kind: self.kind }
+    }
+
+    /// Fails with the messages of all failures and the first of their fixes, if there are any.
+    pub fn check_all(failures: &[Self]) -> Result<()> {
+        let messages: Vec<_> = failures.iter().map(|failure| &*failure.message).collect();
+        let fix = failures.iter().find_map(|failure| failure.fix.clone());
+        let all = |first: &Self| Self { kind: first.kind, message: messages.join("\n"), fix };
+        failures.first().map(all).map_or(Ok(()), Err)
     }
 
     /// Returns the failure for a directory whose disk is not mounted.

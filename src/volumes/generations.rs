@@ -5,8 +5,8 @@
 //! list of paths to remove from the base. The changes are written last and name their base in a
 //! tag, so a generation is committed atomically, and a base alone never counts.
 //!
-//! The tags also name the claim, the volume, the node and the ancestors, so a repository can be
-//! understood without the datastore.
+//! The tags also name the claim, the volume, the node, the app and the ancestors, so a repository
+//! can be understood without the datastore.
 
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
@@ -68,6 +68,7 @@ impl ResticSnapshot {
             is_unverified: self.has(UNVERIFIED_TAG),
             node: self.value("board").unwrap_or_default().to_owned(),
             past: self.value("past").map(|ids| ids.split_terminator('.').map(From::from).collect()),
+            app: self.value("app").map(str::to_owned),
         };
         let unverified = match self.value("unverified").map(|range| range.split_once("..")) {
             Some(range) => Some((range?.0.parse().ok()?, range?.1.parse().ok()?)),
@@ -84,7 +85,8 @@ fn is_short_id(id: &str) -> bool {
 impl StoredGeneration {
     /// Returns the tags that commit this generation.
     pub fn tags(&self) -> Vec<String> {
-        let Generation { number, id, time, bytes, is_unverified, node, past } = &self.generation;
+        let Generation { number, id, time, bytes, is_unverified, node, past, app } =
+            &self.generation;
         let mut tags = vec![
             if *is_unverified { UNVERIFIED_TAG } else { CHANGES_TAG }.to_owned(),
             format!("generation={number}"),
@@ -94,6 +96,7 @@ impl StoredGeneration {
         ];
         tags.extend((!node.is_empty()).then(|| format!("board={node}")));
         tags.extend(past.as_ref().map(|past| format!("past={}", past.join("."))));
+        tags.extend(app.as_ref().map(|app| format!("app={app}")));
         tags.extend(self.unverified.map(|(first, last)| format!("unverified={first}..{last}")));
         tags
     }

@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::failure::{Result, VolumeFailureKind};
 use crate::protocol::VolumeJob;
-use crate::records::{Generation, RestoreOrder, VolumeDirectory};
+use crate::records::{DirectoryState, Generation, RestoreOrder, VolumeDirectory};
 
 /// The number of ids that a past keeps in addition to those of the states that still exist.
 const EXTRA_IDS: usize = 64;
@@ -19,6 +19,12 @@ const EXTRA_IDS: usize = 64;
 /// Returns an id that depends only on a text.
 pub fn id_of(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..6])
+}
+
+/// Returns the id that stands in a past for a former volume of the claim, once the operator has
+/// decided about that volume's data.
+pub fn id_of_volume(name: &str) -> String {
+    id_of(&format!("volume {name}"))
 }
 
 /// Returns the ids of a generation and of its ancestors.
@@ -48,8 +54,9 @@ pub fn lacks<'a>(past: &[String], known: &'a [Generation]) -> Option<&'a Generat
 /// Returns the ids of these generations, and of the present and last recorded states of these
 /// directories.
 pub fn all_ids(known: &[Generation], directories: &[VolumeDirectory]) -> Vec<String> {
-    let of_directories =
-        directories.iter().flat_map(|it| it.past.last().into_iter().chain(&it.changes));
+    let of_directories = directories
+        .iter()
+        .flat_map(|it| it.past.last().into_iter().chain(&it.changes).chain(&it.restored_from));
     let all: BTreeSet<_> = known.iter().map(|it| &it.id).chain(of_directories).collect();
     all.into_iter().cloned().collect()
 }
@@ -67,7 +74,7 @@ fn extended(past: &[String], added: &[String], existing: &[String]) -> Vec<Strin
 
 /// Returns the past of the next generation of a directory. Fails unless the directory descends from
 /// all known generations, because its copies would otherwise push out data that it lacks. With
-/// `force`, the directory supersedes them and all other directories.
+/// `force`, the directory supersedes them and all other data of its claim.
 pub fn before_backup(
     job: &VolumeJob,
     past: &[String],
@@ -81,7 +88,7 @@ pub fn before_backup(
             newest.number
         )));
     }
-    let existing = all_ids(known, &job.directories);
+    let existing = [all_ids(known, &job.directories), job.related.clone()].concat();
     let mut added = if force { existing.clone() } else { all_ids(known, &[]) };
     added.retain(|id| !past.contains(id));
     Ok(extended(past, &added, &existing))
@@ -97,7 +104,19 @@ pub fn after_restore(
     let mut added = all_ids(known, &[]);
     added.extend(order.basis.iter().flat_map(|basis| basis.supersedes.clone()));
     added.push(id_of(&format!("restore {:?}", job.request)));
-    extended(origin, &added, &added)
+    extended(origin, &added, &[&added[..], &job.related].concat())
+}
+
+/// Checks the premise of an order: that a directory has no data besides what the order supersedes.
+/// `views` describe the one directory, with its files examined or not.
+pub fn check_superseded(order: &RestoreOrder, views: &[VolumeDirectory]) -> Result<()> {
+    let Some((basis, first)) = order.basis.as_ref().zip(views.first()) else { return Ok(()) };
+    let is_known = |it: &VolumeDirectory| basis.supersedes.iter().any(|id| id == it.id());
+    if first.state != DirectoryState::Present || views.iter().any(is_known) {
+        return Ok(());
+    }
+    let place = format!("{}:{}", first.node, first.path.display());
+    Err(VolumeFailureKind::Outdated.because(format!("{place} has changed since the restore began")))
 }
 
 /// Returns the generation that an order means among those of its repository.

@@ -1,5 +1,6 @@
 //! The daemon's task for volume backups. It publishes their state, starts the store and the
-//! agent through files in `/run`, and repeats what a restore of the datastore has undone.
+//! agent through files in `/run`, and repeats what a restore of the datastore has undone. On the
+//! leader it also applies `volume-backups`, and ends the holds of interrupted commands.
 //!
 //! On a cluster that never turned backups on, the task reads one key, on a tick that it shares with
 //! the other background tasks. It writes nothing, and publishes only its `StoreFacts`.
@@ -10,13 +11,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::carry_over::RememberedVolumes;
+use crate::changes::{self, VolumeChanges};
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::protocol::store_address;
 use crate::records::{BackupPolicy, BoardSurvey};
 use crate::sealing::Sealer;
 use crate::state::{self, PREFIXES, VolumeClusterState};
 use crate::store::StoreSettings;
-use crate::{overview, schedule, secrets, survey};
+use crate::{policy, report, schedule, secrets, survey};
 use k3s_server_appliance::boards::volume_jobs::{AgentRequest, VolumeJobs};
 use k3s_server_appliance::boards::{ReportRegistry, ReportedBoard, record};
 use k3s_server_appliance::conditions::formatting::unix;
@@ -29,7 +31,7 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::AuthorityHash;
 use k3s_server_k3s::disks;
 use k3s_server_k3s::objects::{self, secret};
-use k3s_server_raft::Node;
+use k3s_server_raft::{Node, Role};
 use k3s_server_settings::config::{Config, S3Texts};
 
 /// The file in the daemon's runtime directory that keeps the store running.
@@ -86,15 +88,23 @@ impl Monitor {
                 if boards.own::<VolumeJobs>().is_some() {
                     boards.publish(&VolumeJobs::default());
                 }
-                let conditions = Vec::from_iter(blocking(|| unmounted_storage(boards, config)));
+                let servers = VolumeClusterState::new(&[], &boards.all(), 0)?.boards;
+                let is_wanted = remembered.as_ref().is_some_and(RememberedVolumes::has_policy)
+                    || servers
+                        .iter()
+                        .filter_map(policy::PolicyChange::configured_on)
+                        .any(|it| it.is_enabled);
+                let state =
+                    is_wanted.then(|| blocking(|| read_state(node, &boards.all()))).transpose()?;
+                let mut conditions =
+                    state.as_ref().map(|it| report::report(it).conditions).unwrap_or_default();
+                conditions.extend(blocking(|| unmounted_storage(boards, config)));
                 if !conditions.is_empty() || boards.own::<VolumeReport>().is_some() {
                     boards.publish(&VolumeReport { conditions, ..VolumeReport::default() });
                 }
                 blocking(|| keep_store_running(None))?;
-                if !remembered.as_ref().is_some_and(RememberedVolumes::has_policy) {
-                    return Ok(());
-                }
-                blocking(|| read_state(node, &boards.all()))?
+                let Some(state) = state else { return Ok(()) };
+                state
             }
         };
         let Some(remembered) = remembered else { return Ok(()) };
@@ -112,10 +122,44 @@ impl Monitor {
         let writes = async {
             let reapplied = remembered.reapply(&datastore, &state, &policy).await;
             survey_after_start(&datastore, &state, reachable).await;
+            if node.status().role == Role::Leader {
+                lead(&datastore, &state).await?;
+            }
             reapplied
         };
         tokio::time::timeout(WRITE_TIMEOUT, writes).await.unwrap_or(Ok(()))
     }
+}
+
+/// Makes the writes that only one server has to make.
+async fn lead(datastore: &ClientTarget, state: &VolumeClusterState) -> Result<()> {
+    if let Some(change) = policy::due(state) {
+        policy::change(datastore, change).await?;
+        tracing::info!("applied `volume-backups` of the servers' configuration");
+    }
+    for volume in state.volumes.values().filter(|it| changes::is_hold_abandoned(state, it)) {
+        let mut state = state.clone();
+        state.read_pods(datastore).await?;
+        let mut changes = VolumeChanges::to(&state);
+        changes.end_hold(volume);
+        if state::commit(datastore, changes.into_transaction()).await? {
+            tracing::info!(
+                "{}: its pods may start again, because no restore is running",
+                volume.claim
+            );
+        }
+    }
+    for volume in state.bound_volumes().filter(|it| state.records.contains_key(&it.name)) {
+        let remembered = &state.record(&volume.name).claim_annotations;
+        if let Some(claim) =
+            state.claims.get(&volume.claim).filter(|it| it.annotations != *remembered)
+        {
+            let mut changes = VolumeChanges::to(state);
+            changes.record(&volume.name).claim_annotations.clone_from(&claim.annotations);
+            state::commit(datastore, changes.into_transaction()).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Makes a survey due on each board that has become reachable, because it may have another card.
@@ -136,8 +180,8 @@ async fn survey_after_start(
     *reachable = now;
 }
 
-/// Returns the condition for a storage path whose disk is not mounted on this server. K3s runs
-/// without that disk, because the cluster needs the server, but creates new volumes on the card.
+/// Returns the condition for a storage path whose disk is not mounted on this server. K3s waits
+/// for that disk at its start, but one that is already running creates new volumes on the card.
 fn unmounted_storage(boards: &ReportRegistry, config: &Config) -> Option<Condition> {
     let path = Some(config.text("default-local-storage-path")).filter(|it| it.starts_with('/'))?;
     let missing = disks::find_missing(&[Path::new(path)])?;
@@ -149,7 +193,7 @@ fn unmounted_storage(boards: &ReportRegistry, config: &Config) -> Option<Conditi
         id,
         severity: Severity::Warning,
         since: since.unwrap_or_else(|| unix(host::env().clock.wall())),
-        sentence: format!("New volumes on {name} are created on its card, because {missing}"),
+        sentence: format!("The volumes on {name} cannot be used, because {missing}"),
         remedy: VolumeFailure::unmounted(&name, missing.mount_point()).fix?,
         board: Some(name),
     })
@@ -176,7 +220,9 @@ fn update(
     if let Some(found) = s3.secret().and_then(|name| secret::s3(&view, name).ok()) {
         s3 = s3.under(&S3Texts::new(found));
     }
-    let has_s3 = s3.is_on() && s3.read().is_ok();
+    let bucket =
+        s3.read().ok().filter(|_| s3.is_on()).map(|it| format!("{}/{}", it.bucket, it.folder));
+    let has_s3 = bucket.is_some();
     drop(view);
 
     let reports = boards.all();
@@ -186,9 +232,9 @@ fn update(
         .iter()
         .filter(|it| survey::is_due(&state, it) || schedule::next_job(&state, &it.node).is_some());
     let busy = busy.map(|board| board.name.clone()).collect();
-    let jobs = VolumeJobs { boards: busy, has_s3, makes_surveys: true };
+    let jobs = VolumeJobs { boards: busy, has_s3, bucket, makes_surveys: true };
     boards.publish(&jobs);
-    let mut report = overview::report(&state);
+    let mut report = report::report(&state);
     let is_new = |new: &Condition| report.conditions.iter().all(|it| it.key() != new.key());
     let unmounted = unmounted_storage(boards, config).filter(is_new);
     report.conditions.extend(unmounted);
@@ -223,8 +269,7 @@ fn update(
     Ok(state)
 }
 
-/// Writes or removes the store's settings. The store exits when they change, and its path unit
-/// starts it for as long as they exist.
+/// Writes or removes the store's settings. The store runs for as long as they exist.
 fn keep_store_running(settings: Option<&StoreSettings>) -> Result<()> {
     let Some(path) = run_dir::own().map(|own| own.join(STORE_FILE)) else { return Ok(()) };
     let done = match settings.map(|it| serde_json::to_vec(it).unwrap_or_default()) {

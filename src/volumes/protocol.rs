@@ -16,7 +16,7 @@
 //! A board authenticates with its name and key (HTTP Basic), and restic with a session's token. The
 //! body of an error response is a `VolumeFailure`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -42,21 +42,33 @@ pub fn store_address(peer_url: &str) -> Option<SocketAddr> {
 pub struct BackupTask {
     /// The place of the repository.
     pub target: BackupTarget,
-    /// The number of generations to keep.
-    pub keep: u16,
+    /// The generations to keep.
+    #[serde(flatten)]
+    pub retention: Retention,
     /// Whether an empty or diverged directory is accepted.
     pub force: bool,
     /// The number of earlier successes, which selects the part of the repository to check.
     pub successes: u32,
-    /// Whether the owner chose `keep`. Otherwise daily and weekly generations are kept as well.
-    #[serde(default)]
-    pub is_keep_explicit: bool,
     /// How the volume is read.
     #[serde(default)]
     pub options: CopyOptions,
     /// The backups of the other volumes of the same pods, which are copied at the same instant.
     #[serde(default)]
     pub companions: Vec<VolumeJob>,
+}
+
+/// The input of the rule that keeps generations (`retention`), apart from the repository's own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Retention {
+    /// The number of the newest generations to keep.
+    pub keep: u16,
+    /// Whether the owner chose `keep`. Otherwise daily and weekly generations are kept as well.
+    pub is_keep_explicit: bool,
+    /// The volume's generations on the cards of the other servers.
+    pub elsewhere: Vec<Generation>,
+    /// The times of the generations that the app's other claims keep because they have shrunk.
+    pub pinned: Vec<i64>,
 }
 
 /// What a claim's annotations and pods mean for reading its volume.
@@ -69,24 +81,29 @@ pub struct CopyOptions {
     pub is_pause_forbidden: bool,
     /// The patterns of the paths that are left out, relative to the volume's directory.
     pub excludes: Vec<String>,
+    /// The id of the app that writes to the volume (`apps`), if that is known.
+    pub app: Option<String>,
 }
 
 /// The work that a job asks for.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum VolumeTask {
     /// Adds a generation to a repository.
     Backup(BackupTask),
     /// Restores a generation into the volume's path.
     Restore(RestoreOrder),
+    /// Examines the directory of a volume whose move is about to be completed.
+    Verify,
     /// Renames the directory of a volume that was moved to another node.
     Quarantine,
     /// Lists a repository. It is a part of a survey, and no store hands it out.
+    #[default]
     List,
 }
 
 /// One task on one volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeJob {
     /// The name of the PersistentVolume.
     pub volume: String,
@@ -110,6 +127,15 @@ pub struct VolumeJob {
     /// The directories that the cluster knows of, on all nodes.
     #[serde(default)]
     pub directories: Vec<VolumeDirectory>,
+    /// The ids of the claim's other volumes and of their states, which a past must not forget.
+    #[serde(default)]
+    pub related: Vec<String>,
+    /// Whether no pod gets the directory at `path` on this node, so that it does not change.
+    #[serde(default)]
+    pub is_unused: bool,
+    /// The restores of the app's other volumes. No directory is replaced before all are fetched.
+    #[serde(default)]
+    pub restored_with: Vec<Self>,
 }
 
 /// A comparison of the records with one board's directories and repositories.
@@ -121,6 +147,12 @@ pub struct SurveyJob {
     pub volumes: Vec<(VolumeJob, bool)>,
     /// The targets whose repositories are listed.
     pub targets: Vec<SurveyedTarget>,
+    /// The directories that are searched for the directories of other volumes.
+    #[serde(default)]
+    pub storage_paths: BTreeSet<PathBuf>,
+    /// The names of the volumes that this search skips.
+    #[serde(default)]
+    pub known_volumes: BTreeSet<String>,
 }
 
 /// A target in a survey.
@@ -153,6 +185,9 @@ pub enum SurveyFinding {
     Directories {
         /// The name of the PersistentVolume.
         volume: String,
+        /// Its claim, which the datastore may not know.
+        #[serde(default)]
+        claim: String,
         /// All of its directories on the board.
         found: Vec<VolumeDirectory>,
     },

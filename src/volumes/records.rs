@@ -5,7 +5,7 @@
 //! directories are the authority on what exists. A volume's record is a cache of what the last job
 //! or survey found there.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -19,6 +19,9 @@ pub const RECORD_PREFIX: &str = "/k3s-server/volumes/";
 
 /// The prefix of the keys of [`BoardSurvey`]s. The name of the node follows it.
 pub const SURVEY_PREFIX: &str = "/k3s-server/volume-surveys/";
+
+/// The prefix of the keys with the time at which a command last renewed its hold on a volume.
+pub const HOLD_PREFIX: &str = "/k3s-server/volume-holds/";
 
 /// The expiry of copies that a survey found without a volume, which is in the year 9999. Nothing
 /// shows that this cluster deleted their volume, so only `volume forget` deletes them.
@@ -37,7 +40,7 @@ const RESUME_TIMEOUT: u64 = 24 * 3_600;
 pub struct BackupPolicy {
     /// Whether backups are scheduled. Restores also work while they are not.
     pub is_enabled: bool,
-    /// The time at which backups were last turned on, in seconds since 1970.
+    /// The time at which backups or their second target were last turned on, in seconds since 1970.
     pub enabled_at: i64,
     /// The time between two backups of a volume.
     pub interval_seconds: u32,
@@ -75,6 +78,21 @@ pub enum BackupTarget {
     S3,
 }
 
+impl BackupTarget {
+    /// Returns whether this is a server's card, and not the second target.
+    pub const fn is_card(&self) -> bool {
+        matches!(self, Self::Server(_))
+    }
+
+    /// Returns the server to which the card or the disk belongs.
+    pub fn server(&self) -> Option<&str> {
+        match self {
+            Self::Server(server) | Self::Disk { server, .. } => Some(server),
+            Self::S3 => None,
+        }
+    }
+}
+
 impl fmt::Display for BackupTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -107,6 +125,17 @@ pub struct Generation {
     /// a release that stored no ancestry, and descends from all with a lower number.
     #[serde(default)]
     pub past: Option<Vec<String>>,
+    /// The id of the app that wrote to the volume (`apps`), if that was known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub app: Option<String>,
+}
+
+impl Generation {
+    /// Returns whether one job has made both generations. A board runs one job at a time, and each
+    /// takes more than a second.
+    pub fn has_instant_of(&self, other: &Self) -> bool {
+        !self.node.is_empty() && self.node == other.node && self.time == other.time
+    }
 }
 
 /// What is at a directory's path.
@@ -146,6 +175,15 @@ pub struct VolumeDirectory {
     pub bytes: Option<u64>,
     /// Whether a restore has replaced it, so that it is used again only on request.
     pub is_rejected: bool,
+    /// The time of its last backup or restore, which the directories of one app have in common.
+    pub synced_at: Option<i64>,
+    /// The id of the generation that it was restored from, until its next backup.
+    pub restored_from: Option<String>,
+    /// The time at which it was created, if its file system records that.
+    pub born_at: Option<i64>,
+    /// The latest modification time in it that is earlier than the directory itself. Such a time
+    /// shows that files were copied into it.
+    pub inherited_at: Option<i64>,
 }
 
 impl VolumeDirectory {
@@ -196,6 +234,8 @@ pub struct BoardSurvey {
     pub time: i64,
     /// Whether the board runs a release without surveys.
     pub is_unsupported: bool,
+    /// Whether the board's agent knows `VolumeTask::Verify`. An earlier one drops this field.
+    pub can_verify: bool,
     /// The member id of the server at the time of `listed`.
     pub member: u64,
     /// The targets whose repositories this member has listed at least once.
@@ -246,11 +286,12 @@ pub struct RestoreOrder {
     pub source: String,
     /// The place of that repository.
     pub target: BackupTarget,
-    /// The generation to restore; `None` for the newest one in the repository.
+    /// The number of the generation. Earlier releases order the newest one with `None`.
     pub generation: Option<u64>,
     /// The node that receives the data. If the volume is on another node, it is moved.
     pub node: String,
-    /// Whether an existing directory with data is left alone instead of being renamed.
+    /// Whether an existing directory with data is left alone instead of being renamed. Only
+    /// earlier releases order that.
     pub only_if_missing: bool,
     /// The basis of the order; `None` if it is from a release that did not record one.
     #[serde(default)]
@@ -292,10 +333,23 @@ pub enum VolumeAction {
     Restore(RestoreOrder),
 }
 
+/// The part of a restore that is done.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RestoreStage {
+    /// The order's node does not have the data yet.
+    #[default]
+    Ordered,
+    /// The order's node has the data, and has reported this summary.
+    Installed(String),
+    /// In addition, the node that the volume leaves has found its directory unchanged.
+    Verified(String),
+}
+
 /// The operator's last command for a volume, with its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRequest {
-    /// A random number that identifies the request.
+    /// A random number that identifies the request. Volumes that are restored together share it.
     pub id: u64,
     /// The requested action.
     pub action: VolumeAction,
@@ -307,9 +361,18 @@ pub struct VolumeRequest {
     pub progress: String,
     /// A summary of the success, or the failure.
     pub outcome: Option<Result<String>>,
+    /// The part of a restore that is done.
+    #[serde(default)]
+    pub stage: RestoreStage,
 }
 
 impl VolumeRequest {
+    /// Returns a request that no board has started.
+    pub const fn new(id: u64, action: VolumeAction, time: i64) -> Self {
+        let stage = RestoreStage::Ordered;
+        Self { id, action, time, starts: 0, progress: String::new(), outcome: None, stage }
+    }
+
     /// Returns whether a board may still start or continue this request.
     pub const fn is_pending(&self, now: i64) -> bool {
         let timeout = if self.starts == 0 { START_TIMEOUT } else { RESUME_TIMEOUT };
@@ -335,6 +398,10 @@ pub struct VolumeRecord {
     pub directories: Vec<VolumeDirectory>,
     /// The operator's choice that the repositories do not show yet.
     pub choice: Option<RestoredChoice>,
+    /// The claim's annotations on backups, which still apply after the claim was deleted.
+    pub claim_annotations: BTreeMap<String, String>,
+    /// Whether the operator no longer wants to be told of this former volume's data.
+    pub is_dismissed: bool,
 }
 
 impl VolumeRecord {
@@ -367,6 +434,17 @@ impl VolumeRecord {
     /// Returns the generations of all repositories.
     pub fn generations(&self) -> Vec<Generation> {
         self.repositories.iter().flat_map(|repository| repository.generations.clone()).collect()
+    }
+
+    /// Returns the generation that was made last.
+    pub fn last_generation(&self) -> Option<&Generation> {
+        let last = self.repositories.iter().filter_map(|it| it.generations.last());
+        last.max_by_key(|generation| generation.number)
+    }
+
+    /// Returns the path that the volume had. The path of a renamed directory begins with it.
+    pub fn path(&self) -> Option<&Path> {
+        self.directories.iter().map(|directory| &*directory.path).min()
     }
 
     /// Returns the directory at a path of a node.

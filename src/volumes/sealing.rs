@@ -62,14 +62,18 @@ impl Sealer {
         let change = match policy.cannot("read the policy") {
             Ok(Some(policy)) => blocking(|| self.decide(node, boards, config, &policy)),
             Ok(None) => {
-                boards.publish(&StoreFacts::default());
+                boards.publish(&StoreFacts::of(config));
                 return Ok(());
             }
             Err(failure) => Err(failure),
         };
         let is_volatile = blocking(|| hardware::is_volatile(Path::new(STORE_DIRECTORY)));
         let is_password_unreadable = self.unreadable.is_some();
-        boards.publish(&StoreFacts { is_volatile, is_password_unreadable });
+        boards.publish(&StoreFacts {
+            is_volatile,
+            is_password_unreadable,
+            ..StoreFacts::of(config)
+        });
         let Some((transaction, conversion)) = change? else { return Ok(()) };
         let datastore = ClientTarget::of(config);
         let written = tokio::time::timeout(WRITE_TIMEOUT, state::commit(&datastore, transaction));

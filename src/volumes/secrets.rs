@@ -12,6 +12,7 @@
 //! the policy has a password, and its `server_secret` applies; see `sealing`.
 
 use std::fs;
+use std::path::PathBuf;
 
 use ring::{aead, hkdf, hmac};
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,7 @@ use k3s_server_appliance::boards::record::ClusterRecord;
 use k3s_server_base::env::{Env, host};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::{Password, sealed};
+use k3s_server_settings::config::Config;
 
 /// The directory of the repositories on a server's card.
 pub const STORE_DIRECTORY: &str = "/var/lib/k3s-server-volumes";
@@ -139,6 +141,23 @@ pub struct StoreFacts {
     pub is_volatile: bool,
     /// Whether neither the CA's key nor a token decrypts the keyring. Only the leader tries.
     pub is_password_unreadable: bool,
+    /// The value of `volume-backups` in the server's configuration.
+    pub setting: Option<String>,
+    /// The directory in which the server's configuration has K3s create volumes.
+    pub storage_path: Option<PathBuf>,
+}
+
+impl StoreFacts {
+    /// Returns the facts that follow from a configuration alone.
+    pub fn of(config: &Config) -> Self {
+        let value = |key| Some(config.text(key)).filter(|text| !text.is_empty());
+        let storage = value("default-local-storage-path").map(PathBuf::from);
+        Self {
+            setting: value("volume-backups").map(str::to_owned),
+            storage_path: storage.or_else(|| Some(config.data_dir.join("storage"))),
+            ..Self::default()
+        }
+    }
 }
 
 impl ReportSection for StoreFacts {

@@ -1,19 +1,20 @@
 //! Reads the volumes, records and boards that the decisions of this package depend on.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::annotations::{BackupAnnotations, InvalidAnnotation};
+use crate::annotations::{BACKUP, BackupAnnotations, InvalidAnnotation};
 use crate::failure::{Context as _, Result, VolumeFailure};
-use crate::pod_groups::{self, ClaimUser};
+use crate::pods::ClaimUser;
 use crate::protocol::{CopyOptions, store_address};
 use crate::records::{
-    BackupPolicy, BackupTarget, BoardSurvey, RECORD_PREFIX, SURVEY_PREFIX, SurveyRequest,
-    VolumeRecord,
+    BackupPolicy, BackupTarget, BoardSurvey, HOLD_PREFIX, RECORD_PREFIX, Repository, SURVEY_PREFIX,
+    SurveyRequest, VolumeDirectory, VolumeRecord,
 };
 use crate::secrets::{ClusterKey, Keyring, PendingChange, SealedKeyring, StoreFacts};
 use k3s_server_appliance::boards::record::ClusterRecord;
@@ -29,7 +30,9 @@ use k3s_server_base::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::versions::FORMAT_HOLD_KEY;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_k3s::objects::schema::{NodeObject, PersistentVolume, PersistentVolumeClaim, Pod};
+use k3s_server_k3s::objects::schema::{
+    Deployment, NodeObject, PersistentVolume, PersistentVolumeClaim, Pod, StatefulSet, Workload,
+};
 use k3s_server_k3s::objects::{self, Object as _, ObjectChange};
 
 /// The prefix of k3s-server's own records.
@@ -41,6 +44,9 @@ pub const PREFIXES: [&str; 4] =
 
 /// The node of a volume that is not tied to one. No Node can have this name.
 pub const NO_NODE: &str = "(any)";
+
+/// The exclusion of a volume whose directory the provisioner is about to delete.
+pub const BEING_DELETED: &str = "being deleted";
 
 /// The time after which a job that has not reported its end is no longer waited for, in seconds.
 const JOB_DURATION_MAX: u64 = 24 * 3_600;
@@ -77,16 +83,34 @@ pub struct Volume {
     pub omission: Option<Omission>,
     /// Whether its claim was deleted. A new claim of that name has another volume.
     pub is_released: bool,
+    /// Whether its own annotation or that of its claim includes it.
+    pub is_included: bool,
+    /// Whether it is a `hostPath` volume, whose missing directory the kubelet may create.
+    pub is_host_path: bool,
+    /// Whether it has a node affinity, which its pods have to follow.
+    pub is_pinned: bool,
+    /// Whether a restore keeps pods from starting on it.
+    pub is_held: bool,
     /// The arguments for `kubectl annotate` that name its claim, or itself if it has none.
     pub annotated_object: String,
     /// The annotations of the volume and its claim that are wrong.
     pub invalid_annotations: Vec<InvalidAnnotation>,
-    /// How it is read. [`VolumeClusterState::read_pods`] completes this and `companions`.
+    /// How it is read, as far as its annotations say. `apps::copy_options` adds its pods.
     pub options: CopyOptions,
-    /// The names of the other volumes that its pods use on the same node.
-    pub companions: Vec<String>,
     /// The stored object, which a move changes.
     pub object: KeyValue,
+}
+
+impl Volume {
+    /// Returns the name by which commands find it: its claim, unless another volume may have that.
+    pub fn label(&self) -> &str {
+        if self.is_released { &self.name } else { &self.claim }
+    }
+
+    /// Returns the namespace of its claim.
+    pub fn namespace(&self) -> &str {
+        self.claim.split('/').next().unwrap_or_default()
+    }
 }
 
 /// A server or a worker.
@@ -106,6 +130,8 @@ pub struct VolumeHost {
     pub store: Option<SocketAddr>,
     /// Whether its store can reach S3.
     pub has_s3: bool,
+    /// The bucket and the folder of its settings for S3.
+    pub bucket: Option<String>,
     /// Its member id; 0 for a worker.
     pub member: u64,
     /// Whether it is a server whose release makes no surveys.
@@ -135,6 +161,12 @@ pub struct ClaimFacts {
     pub owning_pod: Option<String>,
     /// Whether its annotation forbids pausing its pods, wherever its volume is.
     pub is_pause_forbidden: bool,
+    /// Its annotations on backups.
+    pub annotations: BTreeMap<String, String>,
+    /// Whether it has a volume, of any kind.
+    pub is_bound: bool,
+    /// Whether it was deleted, and only waits for its pods to end.
+    pub is_deleted: bool,
 }
 
 /// The state of the cluster at one revision.
@@ -162,6 +194,14 @@ pub struct VolumeClusterState {
     pub surveys: BTreeMap<String, BoardSurvey>,
     /// The operator's last request for surveys.
     pub survey_request: SurveyRequest,
+    /// The revision of `survey_request`.
+    pub survey_request_revision: i64,
+    /// The time at which the hold on each volume was last renewed.
+    pub holds: BTreeMap<String, i64>,
+    /// The pods and their templates, after [`Self::read_pods`].
+    pub users: Vec<ClaimUser>,
+    /// The keys of the pods that cannot be decoded.
+    pub unreadable_pods: Vec<String>,
     /// The servers by name, then the workers.
     pub boards: Vec<VolumeHost>,
     /// The digests of the workers' keys.
@@ -182,42 +222,57 @@ impl VolumeClusterState {
             sealed_revision: revision::<SealedKeyring>(&keys),
             is_format_held: keys.contains_key(FORMAT_HOLD_KEY.as_bytes()),
             survey_request: cluster_record(&keys)?.unwrap_or_default(),
+            survey_request_revision: revision::<SurveyRequest>(&keys),
             workers,
             boards: boards(reports),
             now,
             ..Self::default()
         };
         // In the order of the keys, the volumes come after everything that they depend on.
-        for stored in keys.values() {
-            let key = String::from_utf8_lossy(&stored.key);
-            if let Some(name) = key.strip_prefix(RECORD_PREFIX) {
-                let record = serde_json::from_slice(&stored.value).cannot(format!("read {key}"))?;
-                state.records.insert(name.to_owned(), (record, stored.mod_revision));
-            } else if key.starts_with(NodeObject::PREFIX) {
-                state.nodes.extend(NodeObject::read(&stored.value));
-            } else if let Some(name) = key.strip_prefix(PersistentVolumeClaim::PREFIX) {
-                let claim = PersistentVolumeClaim::read(&stored.value).unwrap_or_default();
-                state.claims.insert(name.to_owned(), ClaimFacts::of(claim));
-            } else if let Some(node) = key.strip_prefix(SURVEY_PREFIX) {
-                let survey = serde_json::from_slice(&stored.value).unwrap_or_default();
-                state.surveys.insert(node.to_owned(), survey);
-            } else if key.starts_with(PersistentVolume::PREFIX) {
-                // An unreadable volume must not be mistaken for a deleted one.
-                let object = PersistentVolume::read(&stored.value).ok_or("it is not protobuf");
-                let object = object.cannot(format!("read {key}"))?;
-                let volume = state.volume(stored, &object, &keys);
-                state.volumes.extend(volume.map(|volume| (volume.name.clone(), volume)));
-            }
-        }
+        keys.values().try_for_each(|stored| state.add(stored))?;
         Ok(state)
     }
 
-    fn volume(
-        &self,
-        stored: &KeyValue,
-        object: &PersistentVolume,
-        keys: &BTreeMap<&[u8], &KeyValue>,
-    ) -> Option<Volume> {
+    /// Adds a stored record or object. A volume, a pod and a workload need their claims first.
+    pub fn add(&mut self, stored: &KeyValue) -> Result<()> {
+        let key = String::from_utf8_lossy(&stored.key);
+        let value = &*stored.value;
+        if let Some(name) = key.strip_prefix(RECORD_PREFIX) {
+            let record = serde_json::from_slice(value).cannot(format!("read {key}"))?;
+            self.records.insert(name.to_owned(), (record, stored.mod_revision));
+        } else if let Some(node) = key.strip_prefix(SURVEY_PREFIX) {
+            self.surveys.insert(node.to_owned(), serde_json::from_slice(value).unwrap_or_default());
+        } else if let Some(name) = key.strip_prefix(HOLD_PREFIX) {
+            self.holds.insert(name.to_owned(), serde_json::from_slice(value).unwrap_or_default());
+        } else if key.starts_with(NodeObject::PREFIX) {
+            self.nodes.extend(NodeObject::read(value));
+        } else if let Some(name) = key.strip_prefix(PersistentVolumeClaim::PREFIX) {
+            let claim = PersistentVolumeClaim::read(value).unwrap_or_default();
+            self.claims.insert(name.to_owned(), ClaimFacts::of(claim));
+        } else if key.starts_with(PersistentVolume::PREFIX) {
+            // An unreadable volume must not be mistaken for a deleted one.
+            let object = PersistentVolume::read(value).ok_or("it is not protobuf");
+            let volume = self.volume(stored, &object.cannot(format!("read {key}"))?);
+            self.volumes.extend(volume.map(|volume| (volume.name.clone(), volume)));
+        } else if key.starts_with(Pod::PREFIX) {
+            match Pod::read(value) {
+                Some(pod) if pod.has_ended() => {}
+                Some(pod) => {
+                    let uid = Some(pod.metadata.uid.clone());
+                    let is_own =
+                        |it: &str| self.claims.get(it).is_some_and(|it| it.owning_pod == uid);
+                    self.users.push(ClaimUser::of(pod, Some(stored.clone()), is_own));
+                }
+                None => self.unreadable_pods.push(key.into_owned()),
+            }
+        } else if let Some(workload) = Workload::read(value) {
+            self.users
+                .extend(ClaimUser::of_workload(workload, &Vec::from_iter(self.claims.keys())));
+        }
+        Ok(())
+    }
+
+    fn volume(&self, stored: &KeyValue, object: &PersistentVolume) -> Option<Volume> {
         let (name, path) = (object.metadata.name.clone(), object.path()?.into());
         let claim = object.spec.claim.as_ref().map(|it| format!("{}/{}", it.namespace, it.name));
         let bound = claim.as_deref().filter(|_| !object.is_released());
@@ -226,9 +281,10 @@ impl VolumeClusterState {
         annotations.apply(&annotated_object, &object.metadata.annotations);
         if let Some(claim) = bound {
             annotated_object = format!("-n {}", claim.replacen('/', " pvc ", 1));
-            let found = keys.get(&*PersistentVolumeClaim::key(claim));
-            let found = found.and_then(|it| PersistentVolumeClaim::read(&it.value));
-            annotations.apply(&annotated_object, &found.unwrap_or_default().metadata.annotations);
+        }
+        match bound.and_then(|claim| self.claims.get(claim)) {
+            Some(claim) => annotations.apply(&annotated_object, &claim.annotations),
+            None => annotations.apply_remembered(&self.record(&name).claim_annotations),
         }
         let BackupAnnotations { is_included, is_pause_forbidden, excludes, invalid } = annotations;
         let is_ephemeral = bound.and_then(|it| self.claims.get(it)?.owning_pod.as_ref()).is_some();
@@ -239,7 +295,7 @@ impl VolumeClusterState {
         } else if is_ephemeral && is_included.is_none() {
             (Some("ephemeral"), None)
         } else if object.is_released() && object.spec.reclaim_policy == "Delete" {
-            (Some("being deleted"), None)
+            (Some(BEING_DELETED), None)
         } else if object.spec.mode == "Block" {
             (Some("a block device"), Some(Omission::BlockDevice))
         } else if node.is_none() {
@@ -263,44 +319,22 @@ impl VolumeClusterState {
             annotated_object,
             invalid_annotations: invalid,
             options: CopyOptions { is_pause_forbidden, excludes, ..CopyOptions::default() },
-            companions: Vec::new(),
+            is_included: is_included == Some(true),
+            is_host_path: object.spec.source.host_path.is_some(),
+            is_pinned: object.spec.affinity.required.is_some(),
+            is_held: object.is_held(),
             object: stored.clone(),
         })
     }
 
-    /// Reads the pods from a quorum, and calls [`Self::add_pods`]. Only a job that is handed out
-    /// needs them. A pod that cannot be decoded is not paused.
+    /// Adds the pods and the workloads from a quorum. Only commands and jobs need them.
     pub async fn read_pods(&mut self, datastore: &ClientTarget) -> Result<()> {
-        let mut users = Vec::new();
-        let mut add = |stored: &KeyValue| {
-            let owner_of = |claim: &str| self.claims.get(claim)?.owning_pod.as_deref();
-            users.extend(Pod::read(&stored.value).map(|pod| ClaimUser::of(&pod, owner_of)));
-        };
-        objects::each(datastore, Pod::PREFIX, false, &mut add).await.cannot("list the pods")?;
-        self.add_pods(&users);
-        Ok(())
-    }
-
-    /// Sets each volume's pods and companions, and forbids the pause if any of their claims does.
-    pub fn add_pods(&mut self, users: &[ClaimUser]) {
-        let bound = || self.volumes.values().filter(|volume| !volume.is_released);
-        let by_claim: BTreeMap<_, _> = bound().map(|it| (it.claim.clone(), it.clone())).collect();
-        for volume in self.volumes.values_mut().filter(|volume| !volume.is_released) {
-            let copied = |claim: &str| {
-                by_claim.get(claim).filter(|it| it.exclusion.is_none() && it.node == volume.node)
-            };
-            let pods =
-                pod_groups::writers(users, &volume.claim, &volume.node, |it| copied(it).is_some());
-            let forbids = |claim: &String| {
-                self.claims.get(claim).is_some_and(|it| it.is_pause_forbidden)
-                    || by_claim.get(claim).is_some_and(|it| it.options.is_pause_forbidden)
-            };
-            let written = pods.iter().flat_map(|pod| &pod.written).filter_map(|it| copied(it));
-            let others = written.map(|it| it.name.clone()).filter(|name| *name != volume.name);
-            volume.companions = others.collect::<BTreeSet<_>>().into_iter().collect();
-            volume.options.is_pause_forbidden |= pods.iter().flat_map(|it| &it.claims).any(forbids);
-            volume.options.pod_uids = pods.iter().map(|pod| pod.uid.clone()).collect();
+        for prefix in [Pod::PREFIX, Deployment::PREFIX, StatefulSet::PREFIX] {
+            // Only a record or a volume can fail to be added.
+            let add = &mut |stored: &KeyValue| drop(self.add(stored));
+            objects::each(datastore, prefix, false, add).await.cannot("list the pods")?;
         }
+        Ok(())
     }
 
     /// Returns the stored volume as it is after a move to a node; `None` if nothing changes.
@@ -338,9 +372,10 @@ impl VolumeClusterState {
 
     /// Returns the policy, or a failure if backups were never turned on.
     pub fn policy(&self) -> Result<&BackupPolicy> {
-        self.policy
-            .as_ref()
-            .ok_or_else(|| VolumeFailure::other("volume backups were never turned on"))
+        self.policy.as_ref().ok_or_else(|| {
+            VolumeFailure::other("volume backups were never turned on")
+                .with_fix("run `k3s-server volume enable`")
+        })
     }
 
     /// Returns the passwords of the repositories.
@@ -380,7 +415,7 @@ impl VolumeClusterState {
     /// Returns the pending targets at the start of a change of the password.
     pub fn change_on_all_targets(&self) -> Vec<PendingChange> {
         let servers = self.boards.iter().filter(|board| board.is_server);
-        let second = self.policy.as_ref().and_then(|policy| policy.second_target.clone());
+        let second = self.second_target();
         let targets = servers.map(|board| BackupTarget::Server(board.name.clone())).chain(second);
         targets.map(|target| PendingChange { target, failure: None }).collect()
     }
@@ -407,8 +442,80 @@ impl VolumeClusterState {
     }
 
     /// Returns a volume's record; an empty one if it has none.
-    pub fn record(&self, volume: &str) -> VolumeRecord {
-        self.records.get(volume).map(|(record, _)| record.clone()).unwrap_or_default()
+    pub fn record(&self, volume: &str) -> &VolumeRecord {
+        static EMPTY: LazyLock<VolumeRecord> = LazyLock::new(VolumeRecord::default);
+        self.records.get(volume).map_or(&EMPTY, |(record, _)| record)
+    }
+
+    /// Returns the volumes whose claims exist.
+    pub fn bound_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.volumes.values().filter(|volume| !volume.is_released)
+    }
+
+    /// Returns the names of the other volumes that a volume's claim has had.
+    pub fn other_volumes(&self, volume: &Volume) -> Vec<&str> {
+        let all = self.records.iter().filter(|(name, (record, _))| {
+            record.claim == volume.claim && **name != volume.name && !volume.is_released
+        });
+        all.map(|(name, _)| name.as_str()).collect()
+    }
+
+    /// Returns the directory that a volume's pods get, as its board has last reported it.
+    pub fn live_directory(&self, volume: &Volume) -> Option<&VolumeDirectory> {
+        self.record(&volume.name).directory(&volume.node, &volume.path)
+    }
+
+    /// Returns the repositories without a volume that this cluster has never been able to read.
+    pub fn unreadable_copies(&self) -> impl Iterator<Item = (&String, &Repository)> {
+        self.records.iter().filter_map(|(name, (record, _))| {
+            let is_unread = |it: &&Repository| {
+                it.unreadable.is_some() && it.generations.is_empty() && self.has_target(&it.target)
+            };
+            let found = record.repositories.iter().find(is_unread)?;
+            (!self.volumes.contains_key(name) && !record.is_dismissed).then_some((name, found))
+        })
+    }
+
+    /// Returns whether backups are scheduled.
+    pub fn is_enabled(&self) -> bool {
+        self.policy.as_ref().is_some_and(|policy| policy.is_enabled)
+    }
+
+    /// Returns the disk or the bucket that gets copies too.
+    pub fn second_target(&self) -> Option<BackupTarget> {
+        self.policy.as_ref()?.second_target.clone()
+    }
+
+    /// Returns whether a running board is this node.
+    pub fn is_up(&self, node: &str) -> bool {
+        self.board_of(node).is_some_and(|board| board.is_up)
+    }
+
+    /// Returns the member ids of all servers as one number. A restore of the datastore changes it.
+    pub fn membership(&self) -> u64 {
+        self.boards.iter().fold(0, |all, board| all ^ board.member)
+    }
+
+    /// Returns a node's survey, unless it is from before the servers last changed.
+    pub fn survey_of(&self, node: &str) -> Option<&BoardSurvey> {
+        self.surveys.get(node).filter(|survey| survey.membership == self.membership())
+    }
+
+    /// Returns the running server that lists a target in its surveys.
+    pub fn surveyor_of(&self, target: &BackupTarget) -> Option<&VolumeHost> {
+        let store = self.store_of(target).ok()?;
+        self.boards.iter().find(|board| board.store == Some(store) && !board.lacks_surveys)
+    }
+
+    /// Returns the reason why a target cannot be read now, if there is one.
+    pub fn obstacle(&self, target: &BackupTarget) -> Option<String> {
+        if !self.has_target(target) {
+            return Some(format!("{target} is no longer a target"));
+        } else if let Err(failure) = self.store_of(target) {
+            return Some(failure.message);
+        }
+        let mut failures = self.surveys.get(&self.surveyor_of(target)?.node)?.failures.iter();
+        failures.find(|(failed, _)| failed == target).map(|(_, cause)| cause.clone())
     }
 
     /// Returns the board that runs a node.
@@ -418,12 +525,8 @@ impl VolumeClusterState {
 
     /// Returns the address of a running store that serves a target.
     pub fn store_of(&self, target: &BackupTarget) -> Result<SocketAddr> {
-        let serves = |board: &&VolumeHost| match target {
-            BackupTarget::Server(name) | BackupTarget::Disk { server: name, .. } => {
-                board.name == *name
-            }
-            BackupTarget::S3 => board.has_s3,
-        };
+        let serves =
+            |board: &&VolumeHost| target.server().map_or(board.has_s3, |it| it == board.name);
         let running = self.boards.iter().filter(|board| board.is_up);
         running.filter(serves).find_map(|board| board.store).ok_or_else(|| {
             VolumeFailure::other(match target {
@@ -471,7 +574,14 @@ impl ClaimFacts {
         annotations.apply("", &claim.metadata.annotations);
         let mut owners = claim.metadata.owners.into_iter();
         let owning_pod = owners.find(|it| it.is_controller && it.kind == "Pod").map(|it| it.uid);
-        Self { owning_pod, is_pause_forbidden: annotations.is_pause_forbidden }
+        let all = claim.metadata.annotations.into_iter();
+        Self {
+            owning_pod,
+            is_pause_forbidden: annotations.is_pause_forbidden,
+            annotations: all.filter(|(key, _)| key.starts_with(BACKUP)).collect(),
+            is_bound: !claim.spec.volume_name.is_empty(),
+            is_deleted: claim.metadata.deletion_timestamp.is_some(),
+        }
     }
 }
 
@@ -489,7 +599,8 @@ fn revision<R: ClusterRecord>(keys: &BTreeMap<&[u8], &KeyValue>) -> i64 {
     keys.get(key_of::<R>().as_bytes()).map_or(0, |stored| stored.mod_revision)
 }
 
-fn writing<R: ClusterRecord>(record: &R, mod_revision: i64) -> TxnRequest {
+/// Returns the transaction that writes a record of the cluster, if that still has this revision.
+pub fn writing<R: ClusterRecord>(record: &R, mod_revision: i64) -> TxnRequest {
     let stored = KeyValue { key: key_of::<R>().into(), mod_revision, ..KeyValue::default() };
     let value = serde_json::to_vec(record).unwrap_or_default();
     objects::unless_changed(&stored, ObjectChange::Write(value))
@@ -516,6 +627,7 @@ fn boards(reports: &[ReportedBoard]) -> Vec<VolumeHost> {
             has_seen_policy: jobs.is_some(),
             member: report.member.id.get(),
             lacks_surveys: jobs.as_ref().is_some_and(|jobs| !jobs.makes_surveys),
+            bucket: jobs.as_ref().and_then(|jobs| jobs.bucket.clone()),
             has_s3: jobs.is_some_and(|jobs| jobs.has_s3),
         }
     });

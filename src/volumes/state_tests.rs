@@ -1,22 +1,24 @@
 //! Tests which volumes are found in Kubernetes' objects, and what is reported about them.
 
+use std::collections::BTreeSet;
+
 use prost::Message;
 
 use crate::annotations::{BACKUP, EXCLUDE, PAUSE};
-use crate::coverage;
-use crate::pod_groups::ClaimUser;
-use crate::records::{BackupPolicy, BackupTarget, VolumeRecord};
+use crate::policy::{self, PolicyChange};
+use crate::records::{BackupPolicy, BackupTarget, Generation, VolumeRecord};
 use crate::schedule;
 use crate::sealing::{Conversion, conversion};
 use crate::secrets::StoreFacts;
-use crate::state::{NO_NODE, VolumeClusterState, VolumeHost};
+use crate::state::{NO_NODE, Volume, VolumeClusterState, VolumeHost};
+use crate::{apps, report};
 use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::Object;
 use k3s_server_k3s::objects::schema::*;
+use k3s_server_k3s::objects::{self, Object};
 
-const HOSTNAME: &str = "kubernetes.io/hostname";
+pub const HOSTNAME: &str = "kubernetes.io/hostname";
 const SLOT: &str = "home.example/slot";
-const SELECTED: &str = "local.path.provisioner/selected-node";
+pub const SELECTED: &str = "local.path.provisioner/selected-node";
 const BY: &str = "pv.kubernetes.io/provisioned-by";
 
 type Pairs<'a> = &'a [(&'a str, &'a str)];
@@ -26,14 +28,14 @@ fn metadata(name: &str, annotations: Pairs<'_>) -> ObjectMeta {
     ObjectMeta { name: name.into(), namespace: "home".into(), annotations, ..Default::default() }
 }
 
-fn stored<T: Object>(path: &str, object: &T) -> KeyValue {
+pub fn stored<T: Object>(path: &str, object: &T) -> KeyValue {
     let mut value = b"k8s\0".to_vec();
     prost::encoding::bytes::encode(2, &Message::encode_to_vec(object), &mut value);
     KeyValue { key: T::key(path), value: value.into(), ..KeyValue::default() }
 }
 
 /// Returns a `local` volume whose claim has the same name.
-fn volume(name: &str, annotations: Pairs<'_>, affinity: Pairs<'_>) -> PersistentVolume {
+pub fn volume(name: &str, annotations: Pairs<'_>, affinity: Pairs<'_>) -> PersistentVolume {
     let mut volume =
         PersistentVolume { metadata: metadata(name, annotations), ..Default::default() };
     volume.spec.source.local = Some(NamedField { name: format!("/srv/{name}") });
@@ -48,6 +50,20 @@ fn volume(name: &str, annotations: Pairs<'_>, affinity: Pairs<'_>) -> Persistent
     let terms: Vec<_> = affinity.iter().map(term).collect();
     volume.spec.affinity.required = (!terms.is_empty()).then_some(NodeSelector { terms });
     volume
+}
+
+/// Returns a pod that mounts claims, each read-only or not.
+pub fn pod(uid: &str, node: &str, claims: &[(&str, bool)]) -> Pod {
+    let mut pod = Pod { metadata: metadata(uid, &[]), ..Pod::default() };
+    (pod.metadata.uid, pod.spec.node_name) = (uid.into(), node.into());
+    for &(name, read_only) in claims {
+        let claim = Some(NamedVolume { name: name.into(), read_only: false });
+        let source = PodVolumeSource { claim, ..Default::default() };
+        pod.spec.volumes.push(PodVolume { name: name.into(), source });
+        let mounts = vec![NamedVolume { name: name.into(), read_only }];
+        pod.spec.containers.push(Container { mounts });
+    }
+    pod
 }
 
 fn provisioned(name: &str) -> KeyValue {
@@ -72,6 +88,9 @@ fn cluster(objects: &[KeyValue]) -> VolumeClusterState {
         let (name, mut node) = (format!("pi-{number}"), NodeObject::default());
         (node.metadata.name, node.metadata.labels) =
             (name.clone(), metadata("", labels).annotations);
+        node.status
+            .conditions
+            .push(ObjectCondition { kind: "Ready".into(), status: "True".into() });
         keys.push(stored(&name, &node));
         boards.push(VolumeHost {
             node: name.clone(),
@@ -89,7 +108,7 @@ fn cluster(objects: &[KeyValue]) -> VolumeClusterState {
 }
 
 fn conditions(state: &VolumeClusterState) -> Vec<String> {
-    coverage::conditions(state).into_iter().map(|condition| condition.id).collect()
+    report::report(state).conditions.into_iter().map(|condition| condition.id).collect()
 }
 
 #[test]
@@ -157,7 +176,7 @@ fn ephemeral_volume_is_skipped_and_a_released_one_ignores_the_new_claim_of_its_n
 #[test]
 fn invalid_annotation_is_a_condition_and_the_volume_is_still_copied() {
     let state = cluster(&[provisioned("a"), claim("a", &[(BACKUP, "no"), (EXCLUDE, "cache")])]);
-    let (volume, found) = (&state.volumes["a"], coverage::conditions(&state));
+    let (volume, found) = (&state.volumes["a"], report::report(&state).conditions);
     assert_eq!((volume.exclusion, &volume.options.excludes[..]), (None, &["cache".to_owned()][..]));
     assert_eq!(conditions(&state), ["volume-annotation-invalid"]);
     assert!(found[0].remedy.contains("kubectl annotate -n home pvc a k3s-server.io/backup-`"));
@@ -180,18 +199,6 @@ fn move_uses_the_labels_of_the_destination_and_is_refused_without_them() {
 
 #[test]
 fn pods_that_write_to_connected_claims_form_one_group() {
-    let pod = |uid: &str, node: &str, claims: &[(&str, bool)]| {
-        let mut pod = Pod { metadata: metadata(uid, &[]), ..Pod::default() };
-        (pod.metadata.uid, pod.spec.node_name) = (uid.into(), node.into());
-        for &(name, read_only) in claims {
-            let claim = Some(NamedVolume { name: name.into(), read_only: false });
-            let source = PodVolumeSource { claim, ..Default::default() };
-            pod.spec.volumes.push(PodVolume { name: name.into(), source });
-            let mounts = vec![NamedVolume { name: name.into(), read_only }];
-            pod.spec.containers.push(Container { mounts });
-        }
-        pod
-    };
     let mut ended = pod("job", "pi-1", &[("data", false), ("films", false)]);
     ended.status.phase = "Succeeded".into();
     let pods = [
@@ -204,15 +211,129 @@ fn pods_that_write_to_connected_claims_form_one_group() {
     ];
     let mut objects = ["data", "log", "archive", "cache", "films"].map(provisioned).to_vec();
     objects.extend([claim("cache", &[(BACKUP, "false")]), claim("nfs", &[(PAUSE, "false")])]);
-    let mut state = cluster(&objects);
-    state.add_pods(&pods.map(|pod| ClaimUser::of(&pod, |_| None)));
+    objects.extend(pods.iter().map(|pod| stored(&pod.metadata.name, pod)));
+    let state = cluster(&objects);
     let group = |name: &str| {
-        let (options, companions) = (&state.volumes[name].options, &state.volumes[name].companions);
-        (options.pod_uids.join(" "), companions.join(" "), options.is_pause_forbidden)
+        let all = apps::copied_together(&state, &state.volumes[name]);
+        let options: Vec<_> = all.iter().map(|volume| apps::copy_options(&state, volume)).collect();
+        let pods: BTreeSet<_> = options.iter().flat_map(|it| it.pod_uids.clone()).collect();
+        (
+            Vec::from_iter(pods).join(" "),
+            names(&all),
+            options.iter().any(|it| it.is_pause_forbidden),
+        )
     };
-    assert_eq!(group("data"), ("db archiver".into(), "archive log".into(), false));
-    assert_eq!(group("archive"), ("db archiver".into(), "data log".into(), false));
-    assert_eq!(group("films"), ("player".into(), String::new(), true));
+    assert_eq!(group("data"), ("archiver db".into(), "data log archive".into(), false));
+    assert_eq!(group("films"), ("player".into(), "films".into(), true));
+    assert_eq!(apps::moved_together(&state, &state.volumes["archive"]).len(), 5);
+    assert_eq!(names(&apps::restored_together(&state, &state.volumes["log"])), "log");
+}
+
+fn names(volumes: &[&Volume]) -> String {
+    Vec::from_iter(volumes.iter().map(|volume| &*volume.name)).join(" ")
+}
+
+#[test]
+fn the_claims_of_a_stopped_replica_belong_together_and_avoid_its_siblings() {
+    let mut template = pod("db", "", &[("data", false), ("log", false)]);
+    template.spec.volumes.clear();
+    template.metadata.labels = [("app".into(), "db".into())].into();
+    template.spec.affinity.pod_anti.required.push(PodAffinityTerm {
+        selector: Some(PodLabelSelector {
+            labels: template.metadata.labels.clone(),
+            ..Default::default()
+        }),
+        topology_key: HOSTNAME.into(),
+        ..Default::default()
+    });
+    let mut sibling = template.clone();
+    sibling.spec.node_name = "pi-2".into();
+    let claims = ["data-db-0", "log-db-0", "data-db-1", "log-db-1"];
+    let mut state = cluster(&[claims.map(provisioned), claims.map(|it| claim(it, &[]))].concat());
+    let set = Workload { metadata: metadata("db", &[]), spec: WorkloadSpec { template } };
+    state.add(&stored("home/db", &set)).unwrap();
+    state.add(&stored("home/db-1", &sibling)).unwrap();
+    let replica = apps::restored_together(&state, &state.volumes["data-db-0"]);
+    assert_eq!(names(&replica), "data-db-0 log-db-0");
+    let takes = |node| apps::check_placement(&state, &replica, node).is_ok();
+    assert_eq!(["pi-2", "pi-3"].map(takes), [false, true]);
+}
+
+#[test]
+fn a_hold_keeps_the_node_survives_a_move_and_leaves_no_trace() {
+    let original = stored("a", &volume("a", &[], &[(SLOT, "one")]));
+    let with = |value: Vec<u8>| cluster(&[KeyValue { value: value.into(), ..original.clone() }]);
+    let held = objects::volume::held(&original.value).unwrap();
+    assert_eq!(objects::volume::without_hold(&held).unwrap(), original.value);
+    let affinity = PersistentVolume::read(&held).unwrap().spec.affinity.required.unwrap();
+    let state = with(held);
+    assert!(state.nodes.iter().all(|node| !node.matches(&affinity)));
+    let moved = with(state.moved(&state.volumes["a"], "pi-2").unwrap().unwrap());
+    assert_eq!(
+        [&state, &moved].map(|it| (&*it.volumes["a"].node, it.volumes["a"].is_held)),
+        [("pi-1", true), ("pi-2", true)]
+    );
+}
+
+#[test]
+fn a_released_volume_is_copied_only_if_it_was_before_or_asks_for_it() {
+    // Its own annotation, that of its deleted claim, whether it has a copy, and whether it gets one.
+    for (own, remembered, has_copy, expected) in [
+        (None, None, false, false),
+        (None, None, true, true),
+        (None, Some("false"), true, false),
+        (Some("true"), Some("false"), false, true),
+    ] {
+        let mut released = volume("a", &[(SELECTED, "pi-1")], &[(HOSTNAME, "pi-1")]);
+        released.metadata.annotations.extend(own.map(|it| (BACKUP.into(), it.into())));
+        released.status.phase = "Released".into();
+        let mut state = cluster(&[]);
+        let record = &mut state.records.entry("a".into()).or_default().0;
+        record.claim_annotations.extend(remembered.map(|it| (BACKUP.into(), it.into())));
+        record
+            .repository_mut(&BackupTarget::S3)
+            .generations
+            .extend(has_copy.then(Generation::default));
+        state.add(&stored("a", &released)).unwrap();
+        assert_eq!(
+            schedule::is_scheduled(&state, &state.volumes["a"]),
+            expected,
+            "{own:?} {remembered:?}"
+        );
+    }
+}
+
+#[test]
+fn the_servers_keys_apply_unless_they_contradict_each_other() {
+    // The keys of two servers, whether the policy changes, and the number of conditions.
+    for (keys, is_due, count) in [
+        (["true", "s3"], true, 0),
+        (["true", "on"], false, 0),
+        (["s3", "pi-1:/mnt"], false, 2),
+        (["true", "false"], false, 1),
+    ] {
+        let mut state = cluster(&[]);
+        for (board, key) in state.boards.iter_mut().zip(keys) {
+            board.facts.as_mut().unwrap().setting = Some(key.to_owned());
+        }
+        assert_eq!(policy::due(&state).is_some(), is_due, "{keys:?}");
+        assert_eq!(conditions(&state), vec!["volume-setting-ignored"; count], "{keys:?}");
+        assert!(
+            PolicyChange::default().contradicted_by(&state).is_some(),
+            "`volume disable` is refused"
+        );
+    }
+}
+
+#[test]
+fn a_bucket_that_only_some_servers_name_is_a_condition() {
+    let mut state = cluster(&[]);
+    state.policy.as_mut().unwrap().second_target = Some(BackupTarget::S3);
+    for (board, bucket) in state.boards.iter_mut().zip(["a/", "a/", "b/"]) {
+        board.has_s3 = true;
+        board.bucket = Some(bucket.to_owned());
+    }
+    assert_eq!(conditions(&state), ["volume-setting-ignored"]);
 }
 
 #[test]

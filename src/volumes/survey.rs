@@ -8,35 +8,31 @@ use crate::protocol::{SurveyFinding, SurveyJob, SurveyedTarget, VolumeTask};
 use crate::records::{
     BackupTarget, BoardSurvey, DirectoryState, NEVER, START_TIMEOUT, SURVEY_PREFIX, VolumeRecord,
 };
-use crate::schedule;
-use crate::state::{VolumeClusterState, VolumeHost};
+use crate::state::{Volume, VolumeClusterState, VolumeHost};
+use crate::{history, jobs, schedule};
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::{self, ObjectChange};
+use k3s_server_settings::config::is_file_name;
 
 /// The time between two looks at a board's directories, in seconds. Such a survey reads no
 /// repository and normally no file of a volume.
 const INTERVAL: u64 = 5 * 60;
 
-fn membership(state: &VolumeClusterState) -> u64 {
-    state.boards.iter().fold(0, |all, board| all ^ board.member)
-}
-
 /// Returns whether a node has made a survey since it started and the servers last changed.
 pub fn is_current(state: &VolumeClusterState, node: &str) -> bool {
-    state.surveys.get(node).is_some_and(|it| it.time != 0 && it.membership == membership(state))
+    state.survey_of(node).is_some_and(|survey| survey.time != 0)
 }
 
 /// Returns whether a board has yet to respond to the operator's request.
 pub fn is_awaited(state: &VolumeClusterState, board: &VolumeHost, serial: u64) -> bool {
-    let last = state.surveys.get(&board.node);
+    let last = state.survey_of(&board.node);
     board.is_up && !board.lacks_surveys && last.map_or(0, |last| last.serial) < serial
 }
 
 /// Returns the targets that a board lists: those that its store serves.
 fn targets(state: &VolumeClusterState, board: &VolumeHost) -> Vec<BackupTarget> {
-    let second = state.policy.as_ref().and_then(|policy| policy.second_target.clone());
-    let all = [BackupTarget::Server(board.name.clone())].into_iter().chain(second);
+    let all = [BackupTarget::Server(board.name.clone())].into_iter().chain(state.second_target());
     all.filter(|it| board.store.is_some() && state.store_of(it).ok() == board.store).collect()
 }
 
@@ -47,8 +43,7 @@ fn due(state: &VolumeClusterState, board: &VolumeHost) -> Option<Vec<BackupTarge
     if is_recent && is_awaited(state, board, request.serial) {
         return Some(targets);
     }
-    let is_enabled = state.policy.as_ref().is_some_and(|policy| policy.is_enabled);
-    if !is_enabled || !board.is_up || board.lacks_surveys {
+    if !state.is_enabled() || !board.is_up || board.lacks_surveys {
         return None;
     }
     let last = state.surveys.get(&board.node).filter(|_| is_current(state, &board.node));
@@ -89,7 +84,11 @@ pub fn next(state: &VolumeClusterState, node: &str) -> Option<SurveyJob> {
     };
     let targets = due(state, board)?.into_iter().filter_map(surveyed).collect();
     let is_requested = is_awaited(state, board, request.serial);
-    let volumes = state.volumes.values().filter(|volume| {
+    let all: Vec<_> = state.volumes.values().cloned().chain(deleted_volumes(state)).collect();
+    let configured = state.boards.iter().filter_map(|it| it.facts.as_ref()?.storage_path.clone());
+    let storage_paths =
+        all.iter().filter_map(|it| Some(it.path.parent()?.to_owned())).chain(configured);
+    let volumes = all.iter().filter(|volume| {
         volume.exclusion.is_none() || !state.record(&volume.name).repositories.is_empty()
     });
     let volumes = volumes.map(|volume| {
@@ -98,14 +97,35 @@ pub fn next(state: &VolumeClusterState, node: &str) -> Option<SurveyJob> {
     });
     let last = state.surveys.get(node).filter(|last| last.member == board.member);
     let survey = BoardSurvey {
-        membership: membership(state),
+        membership: state.membership(),
+        can_verify: true,
         serial: request.serial,
         time: state.now,
         member: board.member,
         listed: last.map(|last| last.listed.clone()).unwrap_or_default(),
         ..BoardSurvey::default()
     };
-    Some(SurveyJob { survey, volumes: volumes.collect(), targets })
+    Some(SurveyJob {
+        survey,
+        volumes: volumes.collect(),
+        targets,
+        storage_paths: storage_paths.collect(),
+        known_volumes: all.iter().map(|it| it.name.clone()).collect(),
+    })
+}
+
+/// Returns the volumes that only a record describes, as far as a survey needs them.
+fn deleted_volumes(state: &VolumeClusterState) -> impl Iterator<Item = Volume> {
+    let deleted = state.records.iter().filter(|(name, _)| !state.volumes.contains_key(*name));
+    deleted.filter_map(|(name, (record, _))| {
+        Some(Volume {
+            name: name.clone(),
+            claim: record.claim.clone(),
+            path: record.path()?.to_owned(),
+            is_released: true,
+            ..Volume::default()
+        })
+    })
 }
 
 /// Returns the name and the new record of the volume that a node's finding is about, unless the
@@ -115,31 +135,44 @@ pub fn apply(
     node: &str,
     finding: SurveyFinding,
 ) -> Option<(String, VolumeRecord)> {
+    let record_of = |name: &str| {
+        let mut record = state.record(name).clone();
+        if !state.volumes.contains_key(name) && !state.records.contains_key(name) {
+            record.expires_at = Some(NEVER);
+        }
+        record
+    };
     match finding {
-        SurveyFinding::Directories { volume: name, mut found } => {
-            let (volume, mut record) = (state.volumes.get(&name)?, state.record(&name));
-            let has_files = |record: &VolumeRecord| {
-                let own = record.directory(&volume.node, &volume.path);
-                own.map(|own| own.state == DirectoryState::Present)
-            };
-            let had_files = has_files(&record);
+        SurveyFinding::Directories { volume: name, claim, mut found } => {
+            let mut record = record_of(&name);
             found.truncate(DIRECTORIES_MAX);
             record.set_directories(node, &found);
-            if (had_files, has_files(&record)) == (Some(false), Some(true)) {
-                schedule::clear_directory_failures(&mut record);
+            let Some(volume) = state.volumes.get(&name) else {
+                if record.claim.is_empty() {
+                    record.claim = claim;
+                }
+                return is_file_name(&name).then_some((name, record));
+            };
+            let can_be_copied = |record: &VolumeRecord| {
+                let own = record.directory(&volume.node, &volume.path)?;
+                let is_newest = history::lacks(&own.past, &record.generations()).is_none();
+                Some(own.state == DirectoryState::Present && is_newest)
+            };
+            if (can_be_copied(state.record(&name)), can_be_copied(&record))
+                == (Some(false), Some(true))
+            {
+                jobs::clear_directory_failures(&mut record);
             }
             record.claim.clone_from(&volume.claim);
             Some((name, record))
         }
         SurveyFinding::Repository { volume: name, target, recorded, content } => {
-            let mut record = state.record(&name);
+            let mut record = record_of(&name);
             let listing = record.repository(&target).map_or("", |it| &it.listing);
             if listing != recorded.trim_end_matches('?') || !may_list(state, node, &target) {
                 return None;
             }
-            if !state.volumes.contains_key(&name) && !state.records.contains_key(&name) {
-                record.expires_at = Some(NEVER);
-            }
+
             let repository = record.repository_mut(&target);
             match content {
                 Ok(content) => {
@@ -147,6 +180,8 @@ pub fn apply(
                         (content.generations, content.listing);
                     repository.unreadable = None;
                     if record.claim.is_empty() {
+                        // Only the notice on an unreadable repository can have been dismissed.
+                        record.is_dismissed = false;
                         record.claim = content.claim;
                     }
                 }

@@ -2,17 +2,23 @@
 
 use std::time::Duration;
 
+use crate::carry_over::RememberedVolumes;
 use crate::failure::{VolumeFailure, VolumeFailureKind};
 use crate::generations::{self, BASE_TAG, ResticSnapshot, StoredGeneration};
-use crate::protocol::{JobResult, SessionRequest, VolumeTask};
+use crate::pods::ClaimUser;
+use crate::protocol::{JobResult, Retention, SessionRequest, VolumeTask};
 use crate::records::{
     BackupPolicy, BackupTarget, Generation, RestoreOrder, VolumeAction, VolumeRecord, VolumeRequest,
 };
-use crate::restore_plan::{self, ClaimUsage, GenerationChoice, RestoreOptions, RestoreStep};
+use crate::restore::advice::VolumeRestore;
+use crate::restore::command::{self, GenerationChoice, RestoreCommand};
 use crate::state::{Volume, VolumeClusterState, VolumeHost};
-use crate::{operator, overview, schedule};
+use crate::{jobs, report, retention, schedule};
 use k3s_server_appliance::conditions::Severity;
-use k3s_server_k3s::objects::schema::Pod;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_base::proto::etcdserverpb::request_op::Request;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::schema::{NodeObject, Taint};
 
 const NOW: i64 = 1_800_000_000;
 const HOUR: i64 = 3_600;
@@ -62,18 +68,25 @@ fn receiver(state: &VolumeClusterState) -> BackupTarget {
     schedule::targets(state, &state.volumes["pv"]).remove(0)
 }
 
+fn apply(state: &mut VolumeClusterState, transaction: TxnRequest) {
+    for operation in transaction.success {
+        let Some(Request::RequestPut(put)) = operation.request else { continue };
+        state.add(&KeyValue { key: put.key, value: put.value, ..KeyValue::default() }).unwrap();
+    }
+}
+
 /// Runs the job that is due on `pi-1`.
 fn attempt(state: &mut VolumeClusterState, failure: Option<VolumeFailureKind>) {
-    let (job, volume) = (schedule::next_job(state, "pi-1").unwrap(), state.volumes["pv"].clone());
-    schedule::record_start(record(state), &job);
+    let job = schedule::next_job(state, "pi-1").unwrap();
+    apply(state, jobs::start(state, job.clone()).0);
     let generations = failure.is_none().then(|| vec![generation(1, job.time)]);
     let outcome = failure.map_or(Ok(String::new()), |kind| Err(kind.because("cause")));
     let result = JobResult { generations, ..JobResult::new(job, outcome) };
-    schedule::record_result(record(state), &volume, "pi-1", &result);
+    apply(state, jobs::finish(state, "pi-1", &result).unwrap());
 }
 
 fn conditions(state: &VolumeClusterState) -> Vec<(String, Severity)> {
-    overview::report(state).conditions.into_iter().map(|it| (it.id, it.severity)).collect()
+    report::report(state).conditions.into_iter().map(|it| (it.id, it.severity)).collect()
 }
 
 fn request_move(state: &mut VolumeClusterState, node: &str) {
@@ -86,9 +99,7 @@ fn request_move(state: &mut VolumeClusterState, node: &str) {
         only_if_missing: false,
         basis: None,
     };
-    let (action, progress) = (VolumeAction::Restore(order), String::new());
-    record(state).request =
-        Some(VolumeRequest { id: 7, action, time: NOW, starts: 0, progress, outcome: None });
+    record(state).request = Some(VolumeRequest::new(7, VolumeAction::Restore(order), NOW));
 }
 
 #[test]
@@ -120,7 +131,7 @@ fn failures_back_off_and_become_conditions_until_a_backup_succeeds() {
     state.now += HOUR;
     let overdue = ("volume-backup-overdue".to_owned(), Severity::Warning);
     assert_eq!(conditions(&state), [inconsistent(Severity::Warning), overdue]);
-    assert!(overview::report(&state).volumes[0].has_copy);
+    assert!(report::report(&state).volumes[0].has_copy);
     attempt(&mut state, None);
     assert_eq!(conditions(&state), []);
 }
@@ -153,11 +164,11 @@ fn copies_expire_30_days_after_their_volume_is_deleted_and_only_by_a_synchronize
         (30, true, true),
     ] {
         state.now = NOW + days * 24 * HOUR;
-        let is_expired = schedule::update_retention(&state, "pv", &mut record, is_clock_right);
+        let is_expired = retention::update_expiry(&state, "pv", &mut record, is_clock_right);
         assert_eq!(is_expired, expected, "after {days} days");
     }
     state.volumes = volumes;
-    assert!(!schedule::update_retention(&state, "pv", &mut record, true));
+    assert!(!retention::update_expiry(&state, "pv", &mut record, true));
     assert_eq!(record.expires_at, None);
 }
 
@@ -165,9 +176,9 @@ fn copies_expire_30_days_after_their_volume_is_deleted_and_only_by_a_synchronize
 fn a_move_blocks_backups_only_while_its_destination_is_reachable() {
     let mut state = cluster();
     request_move(&mut state, "pi-4");
-    assert!(schedule::is_being_restored(&state, &state.record("pv")));
+    assert!(schedule::is_being_restored(&state, "pv"));
     state.boards[3].is_up = false;
-    assert!(!schedule::is_being_restored(&state, &state.record("pv")));
+    assert!(!schedule::is_being_restored(&state, "pv"));
 }
 
 #[test]
@@ -188,6 +199,8 @@ fn the_receiver_stays_through_a_reboot_and_changes_when_it_is_gone_or_full() {
     state.boards[2].is_up = false;
     state.boards[2].silent_for = Duration::from_mins(10);
     assert_eq!(receiver(&state), server("pi-3"));
+    assert_eq!(schedule::targets_now(&state, &state.volumes["pv"]), [server("pi-2")]);
+    assert!(!report::report(&state).volumes[0].has_copy);
     state.boards[2].silent_for = Duration::from_hours(2);
     assert_eq!(receiver(&state), server("pi-2"));
     state.boards[2] = cluster().boards.remove(2);
@@ -197,19 +210,41 @@ fn the_receiver_stays_through_a_reboot_and_changes_when_it_is_gone_or_full() {
 }
 
 #[test]
-fn an_old_repository_is_superseded_only_by_a_full_set_of_newer_generations() {
-    let mut state = cluster();
-    record(&mut state).repository_mut(&server("pi-1")).generations.push(generation(1, NOW));
-    assert!(!overview::report(&state).volumes[0].has_copy);
-    for (number, expected) in [(2, false), (3, true)] {
+fn a_previous_receiver_keeps_its_repository_while_the_rule_keeps_a_generation_of_it() {
+    // Whether `keep` is explicit, the size of the old generation, and the days until it can go.
+    for (is_keep_explicit, bytes, days) in [(true, 1, 2), (false, 1, 7), (true, 1 << 20, 35)] {
+        let mut state = cluster();
+        state.policy.as_mut().unwrap().is_keep_explicit = is_keep_explicit;
         record(&mut state)
-            .repository_mut(&server("pi-2"))
+            .repository_mut(&server("pi-1"))
             .generations
-            .push(generation(number, NOW));
-        let (volume, all) = (&state.volumes["pv"], state.record("pv").repositories);
-        assert_eq!(schedule::is_superseded(&state, volume, &all[0]), expected);
-        assert!(!schedule::is_superseded(&state, volume, &all[1]));
+            .push(Generation { bytes, ..generation(1, NOW) });
+        assert!(!report::report(&state).volumes[0].has_copy);
+        for day in 1..=days {
+            let next = generation(day + 1, NOW + day.cast_signed() * 24 * HOUR);
+            record(&mut state).repository_mut(&server("pi-2")).generations.push(next);
+            let all = state.record("pv").repositories.iter();
+            let can_go = all.map(|it| {
+                retention::is_superseded(&state, &state.volumes["pv"], it, &server("pi-2"))
+            });
+            assert!(can_go.eq([day == days, false]), "day {day} of {days}");
+        }
     }
+}
+
+#[test]
+fn a_restore_of_the_datastore_undoes_no_setting_and_an_empty_cluster_removes_none() {
+    let state = cluster();
+    let mut remembered = RememberedVolumes::default();
+    remembered.observe(&state, 9);
+    let mut restored = BackupPolicy {
+        second_target: Some(BackupTarget::S3),
+        keep: 50,
+        ..state.policy.clone().unwrap()
+    };
+    assert!(remembered.undone_policy(Some(&restored), 5) == state.policy);
+    restored.server_secret = "of the lost cluster".into();
+    assert!(remembered.undone_policy(Some(&restored), 5).is_none());
 }
 
 #[test]
@@ -232,18 +267,21 @@ fn a_request_lapses_if_its_board_is_off_and_fails_if_it_is_interrupted_repeatedl
     state.now += HOUR;
     assert_eq!(schedule::next_job(&state, "pi-4"), None);
     state.now = NOW;
-    for _ in 0..=schedule::STARTS_MAX {
+    for _ in 0..=jobs::STARTS_MAX {
         let job = schedule::next_job(&state, "pi-4").unwrap();
         assert!(matches!(job.task, VolumeTask::Restore(_)));
-        schedule::record_start(record(&mut state), &job);
+        let (transaction, _) = jobs::start(&state, job);
+        apply(&mut state, transaction);
     }
-    assert!(matches!(state.record("pv").request.unwrap().outcome, Some(Err(VolumeFailure { .. }))));
+    assert!(matches!(
+        state.record("pv").request.clone().unwrap().outcome,
+        Some(Err(VolumeFailure { .. }))
+    ));
 }
 
 #[test]
 fn a_move_needs_a_node_that_is_confirmed_down_or_an_app_that_is_stopped() {
-    let mut pod = Pod::default();
-    pod.spec.node_name = "pi-1".to_owned();
+    let pod = crate::state_tests::pod("app", "pi-1", &[("data", false)]);
     // Whether the app runs, the Node is marked, and the board reports; and whether it may move.
     let cases = [
         (true, false, true, false),
@@ -255,10 +293,18 @@ fn a_move_needs_a_node_that_is_confirmed_down_or_an_app_that_is_stopped() {
     for (runs, is_node_marked_down, is_up, expected) in cases {
         let mut state = cluster();
         state.boards[0].is_up = is_up;
-        let pods = runs.then(|| (pod.clone(), Default::default())).into_iter().collect();
-        let (usage, volume) = (ClaimUsage { pods, is_node_marked_down }, &state.volumes["pv"]);
-        assert_eq!(restore_plan::check(&state, volume, &usage, "pi-4").is_ok(), expected);
-        assert!(restore_plan::check(&state, volume, &usage, "pi-9").is_err());
+        state
+            .users
+            .extend(runs.then(|| ClaimUser::of(pod.clone(), Some(KeyValue::default()), |_| false)));
+        let mut node = NodeObject::default();
+        node.metadata.name = "pi-1".into();
+        let taint = Taint { key: "board.k3s-server.io/off".into(), ..Taint::default() };
+        node.spec.taints.extend(is_node_marked_down.then_some(taint));
+        state.nodes.push(node);
+        let checked = jobs::check_stopped(&state, &state.volumes["pv"]);
+        assert_eq!(checked.is_ok(), expected);
+        let fix = checked.err().and_then(|failure| failure.fix).unwrap_or_default();
+        assert_eq!(fix.contains("kubectl taint node pi-1 "), !is_up && !expected);
     }
 }
 
@@ -269,30 +315,32 @@ fn a_generation_is_chosen_by_number_and_never_silently_replaced_by_an_older_one(
     record(&mut state).repository_mut(&server("pi-2")).generations = older;
     record(&mut state).repository_mut(&server("pi-3")).generations = vec![generation(3, NOW + 5)];
     let chosen = |state: &VolumeClusterState, at| {
-        let options = RestoreOptions { at, ..RestoreOptions::default() };
-        let plan = restore_plan::plan(state, &state.volumes["pv"], &options, false).ok()?;
-        let RestoreStep::Order(order) = plan.step else { panic!("{plan:?}") };
-        u64::from_str_radix(&order.basis?.id, 16).ok()
+        let command =
+            &RestoreCommand { claim: Some("data".into()), at, ..RestoreCommand::default() };
+        let data = VolumeRestore { state, volume: &state.volumes["pv"], command }
+            .select(command.intent())
+            .ok()?;
+        u64::from_str_radix(&data.candidate()?.id, 16).ok()
     };
-    assert_eq!(chosen(&state, GenerationChoice::Newest), Some(3));
-    assert_eq!(chosen(&state, GenerationChoice::NotAfter(NOW)), Some(1));
-    assert_eq!(chosen(&state, GenerationChoice::Number(4)), None);
+    assert_eq!(chosen(&state, None), Some(3));
+    assert_eq!(chosen(&state, Some(GenerationChoice::NotAfter(NOW))), Some(1));
+    assert_eq!(chosen(&state, Some(GenerationChoice::Number(4))), None);
     state.boards[2].is_up = false;
-    assert_eq!(chosen(&state, GenerationChoice::Newest), None);
-    assert_eq!(chosen(&state, GenerationChoice::Number(2)), Some(2));
+    assert_eq!(chosen(&state, None), None);
+    assert_eq!(chosen(&state, Some(GenerationChoice::Number(2))), Some(2));
 
     state.boards[2].is_up = true;
     let unverified = Generation { is_unverified: true, ..generation(4, NOW + 2 * HOUR) };
     record(&mut state).repository_mut(&server("pi-3")).generations.push(unverified);
-    assert_eq!(chosen(&state, GenerationChoice::Newest), Some(3));
-    assert_eq!(chosen(&state, GenerationChoice::NotAfter(NOW + 3 * HOUR)), Some(2));
-    assert_eq!(chosen(&state, GenerationChoice::Number(4)), Some(4));
+    assert_eq!(chosen(&state, None), Some(3));
+    assert_eq!(chosen(&state, Some(GenerationChoice::NotAfter(NOW + 3 * HOUR))), Some(2));
+    assert_eq!(chosen(&state, Some(GenerationChoice::Number(4))), Some(4));
 
     let twin = Generation { id: "000000ff".to_owned(), ..generation(3, NOW) };
     record(&mut state).repository_mut(&server("pi-2")).generations.push(twin);
-    assert_eq!(chosen(&state, GenerationChoice::Newest), None);
-    assert_eq!(chosen(&state, GenerationChoice::Number(3)), None);
-    assert_eq!(chosen(&state, GenerationChoice::Id(0xff)), Some(0xff));
+    assert_eq!(chosen(&state, None), None);
+    assert_eq!(chosen(&state, Some(GenerationChoice::Number(3))), None);
+    assert_eq!(chosen(&state, Some(GenerationChoice::Id(0xff))), Some(0xff));
 }
 
 #[test]
@@ -301,24 +349,14 @@ fn a_claim_is_found_by_any_of_its_names_unless_that_is_ambiguous() {
     let deleted = VolumeRecord { claim: "home/data".to_owned(), ..VolumeRecord::default() };
     state.records.insert("old".to_owned(), (deleted, 1));
     for (text, name) in [("data", "pv"), ("home/data", "pv"), ("pv", "pv"), ("old", "old")] {
-        assert_eq!(operator::resolve(&state, text).unwrap(), name);
+        assert_eq!(command::resolve(&state, text).unwrap(), name);
     }
     let twin = Volume { name: "pv2".into(), claim: "media/data".into(), ..Volume::default() };
     state.volumes.insert("pv2".to_owned(), twin);
-    assert!(operator::resolve(&state, "data").is_err());
+    assert!(command::resolve(&state, "data").is_err());
     state.volumes.get_mut("pv").unwrap().is_released = true;
-    assert_eq!(operator::resolve(&state, "data").unwrap(), "pv2");
-    assert_eq!(operator::resolve_except(&state, "home/data", "pv").unwrap(), "old");
-}
-
-#[test]
-fn a_move_off_a_board_that_is_not_confirmed_down_names_the_taint() {
-    let (mut state, mut pod) = (cluster(), Pod::default());
-    pod.spec.node_name = "pi-1".to_owned();
-    state.boards[0].is_up = false;
-    let usage = ClaimUsage { pods: vec![(pod, Default::default())], is_node_marked_down: false };
-    let failure = restore_plan::check(&state, &state.volumes["pv"], &usage, "pi-4").unwrap_err();
-    assert!(failure.fix.unwrap().contains("kubectl taint node pi-1 "));
+    assert_eq!(command::resolve(&state, "data").unwrap(), "pv2");
+    assert_eq!(command::named(&state, "home/data").unwrap(), ["pv", "old"]);
 }
 
 #[test]
@@ -326,7 +364,7 @@ fn a_condition_counts_volumes_and_not_their_targets() {
     let mut state = cluster();
     state.policy.as_mut().unwrap().second_target = Some(BackupTarget::S3);
     state.now += 2 * HOUR;
-    assert!(!overview::report(&state).conditions[0].sentence.contains("more"));
+    assert!(!report::report(&state).conditions[0].sentence.contains("more"));
 }
 
 #[test]
@@ -343,9 +381,9 @@ fn retention_counts_only_complete_generations_and_spares_foreign_snapshots() {
     let complete = generations::complete(&all);
     assert_eq!(complete.iter().map(|it| it.generation.number).collect::<Vec<_>>(), [1, 2, 3]);
     assert_eq!(complete[0].unverified, Some((-1, 2)));
-    let obsolete = crate::retention::obsolete(
+    let obsolete = retention::obsolete(
         &all,
-        crate::retention::Retention { keep: 2, has_calendar: false },
+        &Retention { keep: 2, is_keep_explicit: true, ..Retention::default() },
     );
     assert_eq!(obsolete, ["00000001ff", "c1", "00000004ff", "00000005ff", "c6"]);
 }
@@ -358,10 +396,8 @@ fn the_schedules_backup_after_a_restore_completes_only_the_request_for_that_back
         repository.generations.push(Generation::default());
         (repository.is_outdated, repository.is_running) = (is_outdated, is_running);
         let action = VolumeAction::Backup { target, force: false, follows_restore };
-        let (progress, outcome) = (String::new(), None);
-        record.request =
-            Some(VolumeRequest { id: 1, action, time: 0, starts: 0, progress, outcome });
-        schedule::complete_backup_after_restore(&mut record, "copied");
+        record.request = Some(VolumeRequest::new(1, action, 0));
+        jobs::complete_backup_after_restore(&mut record, "copied");
         record.request.unwrap().outcome.is_some()
     };
     assert!(is_completed(true, false, false));

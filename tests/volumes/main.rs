@@ -13,6 +13,7 @@ mod support;
 mod s3;
 
 mod as_root {
+    mod apps;
     mod backups;
     mod copies;
     mod discovery;
@@ -20,7 +21,9 @@ mod as_root {
     mod lab;
     mod port;
     mod power;
+    mod released;
     mod restores;
     mod round_trip;
     mod secrets;
+    mod targets;
 }

@@ -25,6 +25,8 @@ pub struct VolumeJobs {
     pub boards: BTreeSet<String>,
     /// Whether this server has usable settings for S3.
     pub has_s3: bool,
+    /// The bucket and the folder of those settings.
+    pub bucket: Option<String>,
     /// Whether this server's release compares the records with its directories and repositories.
     pub makes_surveys: bool,
 }

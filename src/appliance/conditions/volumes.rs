@@ -20,6 +20,8 @@ pub struct VolumeCopy {
     pub generations: usize,
     /// Whether this generation is unverified, because the target has no consistent one.
     pub is_unverified: bool,
+    /// Whether the target cannot be read now.
+    pub is_unreachable: bool,
 }
 
 impl VolumeCopy {
@@ -28,10 +30,15 @@ impl VolumeCopy {
         span(u64::try_from(now.saturating_sub(self.time)).unwrap_or(0))
     }
 
+    /// Returns the target, marked if it cannot be read now.
+    pub fn place(&self) -> String {
+        format!("{}{}", self.target, if self.is_unreachable { " (unreachable)" } else { "" })
+    }
+
     /// Returns the target, the age and the size in one line.
     pub fn summary(&self, now: i64) -> String {
         let mark = if self.is_unverified { ", unverified" } else { "" };
-        format!("{}, {} old, {}{mark}", self.target, self.age(now), size(self.bytes))
+        format!("{}, {} old, {}{mark}", self.place(), self.age(now), size(self.bytes))
     }
 }
 
@@ -45,7 +52,7 @@ pub struct VolumeOverview {
     pub claim: String,
     /// The node that has the volume; empty if the volume was deleted.
     pub node: String,
-    /// Whether a copy would survive the loss of that node's card.
+    /// Whether a reachable copy would survive the loss of that node's card.
     pub has_copy: bool,
     /// The copies.
     pub copies: Vec<VolumeCopy>,

@@ -21,7 +21,7 @@ pub(super) fn section(volumes: &[VolumeOverview], wall: i64) -> Markup {
                             @if !volume.node.is_empty() { " on " (volume.node) }
                         }
                         @for copy in &volume.copies { p { "Copy on " (copy.summary(wall)) } }
-                        @if !volume.has_copy { p { b { "No copy on another device" } } }
+                        @if !volume.has_copy { p { b { "No reachable copy on another device" } } }
                         @if !volume.note.is_empty() { p.quiet { (volume.note) } }
                     }
                     @if 0 < hidden {

@@ -7,19 +7,16 @@ use crate::cli::admin::AdminError;
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_volumes::operator::VolumeCommand;
-use k3s_server_volumes::records::BackupTarget;
-use k3s_server_volumes::restore_plan::ClaimUsage;
+use k3s_server_volumes::operator::{Operator, ServerAccess};
+use k3s_server_volumes::restore::advice;
 use k3s_server_volumes::state::{Volume, VolumeClusterState};
-use k3s_server_volumes::{choice, schedule};
+use k3s_server_volumes::{apps, schedule};
 
 /// The volumes that are backed up from a member's board.
 #[derive(Default)]
 pub(super) struct VolumesOfMember {
     server: String,
     volumes: Vec<Volume>,
-    /// The commands that move them.
-    moves: Vec<String>,
 }
 
 impl VolumesOfMember {
@@ -41,23 +38,21 @@ impl VolumesOfMember {
             return Ok(Self::default());
         };
         let board = state.boards.remove(index);
-        let is_there = |target: &BackupTarget| match target {
-            BackupTarget::Server(server) | BackupTarget::Disk { server, .. } => {
-                *server == board.name
-            }
-            BackupTarget::S3 => false,
-        };
         let mut found = Self { server: board.name.clone(), ..Self::default() };
         for volume in state.volumes.values().filter(|it| schedule::is_scheduled(&state, it)) {
-            let (record, name) = (state.record(&volume.name), choice::name_of(volume));
+            let (record, name) = (state.record(&volume.name), volume.label());
             let copies = || record.repositories.iter().filter(|it| it.newest().is_some());
             if volume.node == board.node {
                 found.volumes.push(volume.clone());
-                let node = choice::destination(&state, volume);
-                found.moves.extend(
-                    node.map(|node| format!("k3s-server volume restore {name} --to {node}")),
-                );
-            } else if copies().any(|it| is_there(&it.target)) {
+                if !volume.options.excludes.is_empty() {
+                    let paths = volume.options.excludes.join(", ");
+                    let line = format!(
+                        "no copy of {name} has {paths}; these paths stay in {}",
+                        volume.path.display()
+                    );
+                    writeln!(out, "{}", one_line(&line))?;
+                }
+            } else if copies().any(|it| it.target.server() == Some(&board.name)) {
                 let has_another = copies().any(|it| state.has_target(&it.target));
                 let which = if has_another { "a copy" } else { "the only copy" };
                 let line = format!(
@@ -75,35 +70,32 @@ impl VolumesOfMember {
         datastore: &ClientTarget,
         out: &mut dyn Write,
     ) -> Result<(), AdminError> {
-        for volume in &self.volumes {
-            let claim = choice::name_of(volume);
-            let print =
-                &mut |line: &str| drop(writeln!(out, "{}", one_line(&format!("{claim}: {line}"))));
-            let copied = async {
-                let pods = ClaimUsage::read(datastore, volume).await?.pods_on(&volume.node);
-                if !pods.is_empty() {
-                    print(&format!(
-                        "{} has not stopped, so its later writes get no copy",
-                        pods.join(", ")
-                    ));
-                }
-                let mut command = VolumeCommand { datastore, name: &volume.name, print };
-                command.last_copy(Some(&self.server)).await
-            };
-            if let Err(failure) = copied.await {
-                return Err(AdminError::Refused(one_line(&format!(
-                    "nothing was removed, because the last backup of {claim} failed (use \
-                     --without-last-copy to remove the member anyway): {failure}"
-                ))));
-            }
+        if self.volumes.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let refused = |failure| {
+            AdminError::Refused(one_line(&format!(
+                "nothing was removed, because a last backup failed (use --without-last-copy to \
+                 remove the member anyway): {failure}"
+            )))
+        };
+        let state = Operator::new(ServerAccess { datastore, out }).read().await.map_err(refused)?;
+        for volume in &self.volumes {
+            let mut line = format!("{}: making a last backup on {}", volume.label(), volume.node);
+            let pods = apps::names(&apps::pods_on(&state, volume, &volume.node));
+            if !pods.is_empty() {
+                line += &format!("; {pods} has not stopped, so its later writes get no copy");
+            }
+            drop(writeln!(out, "{}", one_line(&line)));
+        }
+        let names: Vec<_> = self.volumes.iter().map(|volume| volume.name.clone()).collect();
+        let mut operator = Operator::new(ServerAccess { datastore, out });
+        operator.last_copy(&names, Some(&self.server)).await.map_err(refused)
     }
 
-    /// Prints the commands that bring the volumes to the remaining boards.
+    /// Prints the command that brings the volumes to the remaining boards.
     pub(super) fn print_moves(&self, out: &mut dyn Write) -> io::Result<()> {
-        self.moves
-            .iter()
-            .try_for_each(|it| writeln!(out, "to move a volume, run `{}`", one_line(it)))
+        let Some(volume) = self.volumes.first() else { return Ok(()) };
+        writeln!(out, "to move its apps, run `{}`", one_line(&advice::move_command(&volume.node)))
     }
 }

@@ -1,7 +1,10 @@
-//! Finds the directory and the node of a PersistentVolume, and changes that node.
+//! Finds the directory and the node of a PersistentVolume, changes that node, and keeps pods from
+//! starting on the volume.
+
+use prost::Message as _;
 
 use super::Object as _;
-use super::schema::{NodeObject, NodeSelectorRequirement, Pair, PersistentVolume};
+use super::schema::{NodeObject, NodeSelector, NodeSelectorRequirement, Pair, PersistentVolume};
 use super::wire::{self, EncodedFields, METADATA, SPEC};
 
 const ANNOTATIONS: u32 = 12;
@@ -24,6 +27,10 @@ const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 const NAME_FIELD: &str = "metadata.name";
 
+/// A label that no Node has. While a volume's affinity requires it, the scheduler places no pod
+/// with that volume, and the kubelet does not mount it.
+const HOLD_LABEL: &str = "k3s-server.io/volume-is-being-restored";
+
 impl PersistentVolume {
     /// Returns the path of a `local` or `hostPath` volume.
     pub fn path(&self) -> Option<&str> {
@@ -44,12 +51,25 @@ impl PersistentVolume {
         matches!(&*self.status.phase, "Released" | "Failed")
     }
 
+    /// Returns whether [`held`] keeps pods from starting on the volume.
+    pub fn is_held(&self) -> bool {
+        self.own_affinity() != self.spec.affinity.required
+    }
+
+    /// Returns the node affinity without a hold.
+    fn own_affinity(&self) -> Option<NodeSelector> {
+        let mut affinity = self.spec.affinity.required.clone()?;
+        affinity.terms.iter_mut().for_each(|term| term.labels.retain(|it| it.key != HOLD_LABEL));
+        Some(affinity)
+    }
+
     /// Returns the name of the Node that has the volume's directory, unless that is ambiguous.
     ///
     /// The affinity decides, because the scheduler follows it. It selects by any label, whose value
     /// need not be a Node's name. If no Node matches, that Node was deleted or has lost its label.
     pub fn node(&self, nodes: &[NodeObject]) -> Option<String> {
-        let affinity = self.spec.affinity.required.as_ref();
+        let affinity = self.own_affinity();
+        let affinity = affinity.as_ref();
         let matching = nodes.iter().filter(|node| affinity.is_none_or(|it| node.matches(it)));
         let matching: Vec<_> = matching.map(|node| &node.metadata.name).collect();
         let selected = self.metadata.annotations.get(SELECTED_NODE).filter(|it| !it.is_empty());
@@ -96,16 +116,14 @@ pub fn moved(volume: &[u8], to: &str, nodes: &[NodeObject]) -> Result<Option<Vec
             annotation.set(PAIR_VALUE, to);
         }
     };
-    let affinity =
-        |affinity: &mut EncodedFields| affinity.each(REQUIRED, |it| it.each(TERMS, term));
     let edited = wire::edited(volume, |volume| {
         volume.each(METADATA, |metadata| metadata.each(ANNOTATIONS, annotation));
-        volume.each(SPEC, |spec| spec.each(NODE_AFFINITY, affinity));
+        each_term(volume, &term);
     });
     let Some(result) = PersistentVolume::read(edited.as_deref().unwrap_or(volume)) else {
         return Ok(None);
     };
-    match result.spec.affinity.required {
+    match result.own_affinity() {
         Some(affinity) if node.matches(&affinity) => Ok(edited),
         Some(affinity) => {
             let rules = affinity.terms.into_iter().flat_map(|term| term.labels);
@@ -115,4 +133,29 @@ pub fn moved(volume: &[u8], to: &str, nodes: &[NodeObject]) -> Result<Option<Vec
         }
         None => Err("it has no node affinity, so every node uses the same path".to_owned()),
     }
+}
+
+/// Returns the stored volume with an affinity that no Node satisfies, or `None` if it has no
+/// affinity. Running pods are not affected.
+pub fn held(volume: &[u8]) -> Option<Vec<u8>> {
+    let hold = NodeSelectorRequirement {
+        key: HOLD_LABEL.to_owned(),
+        operator: "Exists".to_owned(),
+        values: Vec::new(),
+    };
+    wire::edited(volume, |it| {
+        each_term(it, &|term| term.add(MATCH_EXPRESSIONS, hold.encode_to_vec()))
+    })
+}
+
+/// Undoes [`held`]. Returns `None` if the volume has no hold.
+pub fn without_hold(volume: &[u8]) -> Option<Vec<u8>> {
+    let is_hold =
+        |rule: &[u8]| NodeSelectorRequirement::decode(rule).is_ok_and(|it| it.key == HOLD_LABEL);
+    wire::edited(volume, |it| each_term(it, &|term| term.remove(MATCH_EXPRESSIONS, is_hold)))
+}
+
+fn each_term(volume: &mut EncodedFields, edit: &dyn Fn(&mut EncodedFields)) {
+    let affinity = |it: &mut EncodedFields| it.each(REQUIRED, |it| it.each(TERMS, edit));
+    volume.each(SPEC, |spec| spec.each(NODE_AFFINITY, affinity));
 }

@@ -60,6 +60,9 @@ pub(super) fn run(volumes: &[(JobLink<'_>, &BackupTask)]) -> Vec<JobResult> {
 }
 
 fn result(copy: &VolumeCopy<'_>, outcome: Result<String>) -> JobResult {
+    if outcome.as_ref().is_err_and(|it| it.kind != VolumeFailureKind::Inconsistent) {
+        copy.restic.discard_cache();
+    }
     let content = survey::content(&copy.snapshots);
     let (generations, listing) = (Some(content.generations), content.listing);
     JobResult { generations, listing, ..JobResult::new(copy.link.job.clone(), outcome) }
@@ -91,6 +94,7 @@ fn plan(copy: &mut VolumeCopy<'_>) -> Result<Planned> {
         time: job.time,
         node: job.node.clone(),
         past,
+        app: copy.task.options.app.clone(),
         ..Generation::default()
     };
     Ok(Planned { generation, fingerprint })
@@ -145,8 +149,10 @@ fn check(copy: &VolumeCopy<'_>) -> Result<()> {
     copy.link.step("checking the repository")?;
     let part = copy.task.successes / CHECK_EVERY % CHECK_PARTS + 1;
     let subset = format!("--read-data-subset={part}/{CHECK_PARTS}");
-    copy.restic.run(SandboxAccess::Nothing, &["check", &subset]).map_err(|failure| {
-        let is_damage = failure.message.contains("repository contains errors");
-        if is_damage { VolumeFailureKind::Damaged.because(failure.message) } else { failure }
-    })
+    copy.restic.run(SandboxAccess::Nothing, &["check", "--with-cache", &subset]).map_err(
+        |failure| {
+            let is_damage = failure.message.contains("repository contains errors");
+            if is_damage { VolumeFailureKind::Damaged.because(failure.message) } else { failure }
+        },
+    )
 }

@@ -10,7 +10,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -56,7 +56,8 @@ fn agent(trust: TrustedCertificates) -> Agent {
 /// Tries one store after the other until a call succeeds.
 fn any_store<T>(stores: &[SocketAddr], call: impl Fn(SocketAddr) -> Result<T>) -> Result<T> {
     let mut failure = VolumeFailure::other("no server is known");
-    for round in 0..ROUNDS {
+    let began = Instant::now();
+    for round in (0..ROUNDS).take_while(|_| began.elapsed() < 2 * CALL_TIMEOUT) {
         thread::sleep(ROUND_PAUSE * round.min(1));
         for store in stores {
             match call(*store) {

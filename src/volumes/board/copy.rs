@@ -14,7 +14,7 @@ use crate::instant::{
     self, BaseReuse, Capture, Excludes, FreeSpace, Pods, StagedChanges, TreeScan, VOLUME,
 };
 use crate::protocol::{BackupTask, SessionRequest};
-use crate::retention::{self, Retention};
+use crate::retention;
 use k3s_server_appliance::conditions::formatting::size;
 
 /// The passes of one attempt. A pass is repeated if what changed meanwhile cannot be staged. The
@@ -173,7 +173,7 @@ impl<'a> VolumeCopy<'a> {
         instant::remove_abandoned_stages(&lineage::state_directory(link.job))?;
         let (volume, target) = (link.job.volume.clone(), task.target.clone());
         let restic = Restic::open(link, &SessionRequest { volume, target, writes: true })?;
-        let snapshots = restic.snapshots()?;
+        let snapshots = restic.snapshots().inspect_err(|_| restic.discard_cache())?;
         let parent = Parent::newest(&snapshots);
         Ok(Self { link, task, restic, snapshots, had_data: false, notes: Vec::new(), parent })
     }
@@ -292,8 +292,7 @@ impl<'a> VolumeCopy<'a> {
 
     /// Forgets obsolete snapshots and frees their space.
     pub(super) fn clean_up(&mut self, failure: Option<VolumeFailureKind>) -> Result<()> {
-        let (keep, has_calendar) = (self.task.keep, !self.task.is_keep_explicit);
-        let obsolete = retention::obsolete(&self.snapshots, Retention { keep, has_calendar });
+        let obsolete = retention::obsolete(&self.snapshots, &self.task.retention);
         if obsolete.is_empty() && failure != Some(VolumeFailureKind::Full) {
             return Ok(());
         }

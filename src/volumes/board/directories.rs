@@ -9,11 +9,13 @@ use std::path::Path;
 use sha2::{Digest as _, Sha256};
 
 use super::lineage::{self, Lineage, OWN_PREFIX};
+use super::location;
 use crate::failure::{Result, VolumeFailure};
 use crate::history;
 use crate::protocol::VolumeJob;
 use crate::records::{DirectoryState, VolumeDirectory};
 use crate::survey::DIRECTORIES_MAX;
+use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_k3s::disks;
 
 /// The facts about all files of a directory.
@@ -21,7 +23,9 @@ pub(super) struct Measurement {
     /// A digest of their names, sizes and modification times.
     pub(super) fingerprint: String,
     changed_at: i64,
-    bytes: u64,
+    /// The latest modification time that is earlier than the directory itself.
+    inherited_at: Option<i64>,
+    pub(super) bytes: u64,
 }
 
 /// Returns whether an entry at the top of a volume is the app's.
@@ -38,6 +42,10 @@ fn top_entries(directory: &Path) -> impl Iterator<Item = DirEntry> {
 pub(super) fn measure(top: &Path) -> Measurement {
     let (mut sum, mut changed_at, mut bytes) = (0_u64, 0, 0);
     let mut directories = vec![top.to_owned()];
+    let own = fs::metadata(top).ok();
+    let born = own.as_ref().and_then(|it| it.created().ok());
+    let inherited = |it: &fs::Metadata| (it.modified().ok() < born).then(|| it.mtime());
+    let mut inherited_at = own.as_ref().and_then(inherited);
     while let Some(directory) = directories.pop() {
         let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
         for entry in entries.filter(|it| directory != top || is_data(&it.file_name())) {
@@ -51,14 +59,17 @@ pub(super) fn measure(top: &Path) -> Measurement {
             let digest = digest.finalize().first_chunk().copied().unwrap_or_default();
             sum = sum.wrapping_add(u64::from_le_bytes(digest));
             (changed_at, bytes) = (changed_at.max(found.ctime()), bytes + length);
+            inherited_at = inherited_at.max(inherited(&found));
             directories.extend(found.is_dir().then_some(path));
         }
     }
-    Measurement { fingerprint: format!("{sum:016x}"), changed_at, bytes }
+    Measurement { fingerprint: format!("{sum:016x}"), changed_at, inherited_at, bytes }
 }
 
-/// Fails if the disk that holds the volume is not mounted, because its path is then on the card.
-pub(super) fn check_mounted(job: &VolumeJob) -> Result<()> {
+/// Fails if a job's path cannot be that of a volume, or if its disk is not mounted, because the path
+/// is then on the card.
+pub(super) fn check(job: &VolumeJob) -> Result<()> {
+    location::check(&job.path)?;
     let node = if job.node.is_empty() { "the board" } else { &job.node };
     let missing = disks::find_missing(&[&job.path]);
     missing.map_or(Ok(()), |missing| Err(VolumeFailure::unmounted(node, missing.mount_point())))
@@ -94,6 +105,10 @@ pub(super) fn describe(job: &VolumeJob, path: &Path, examines: bool) -> VolumeDi
         state,
         identity,
         changed_at: changed_at.max(lineage.time),
+        born_at: fs::metadata(path).and_then(|it| it.created()).ok().map(unix),
+        synced_at: tip.map(|_| lineage.time),
+        restored_from: lineage.restored_from,
+        inherited_at: measured.as_ref().and_then(|it| it.inherited_at).filter(|_| tip.is_none()),
         bytes: measured.map(|measured| measured.bytes),
         is_rejected: lineage.is_rejected && path != job.path,
         past: lineage.ancestors,
@@ -119,7 +134,8 @@ pub(super) fn find(job: &VolumeJob, examines: bool) -> Vec<VolumeDirectory> {
     let described = paths.take(DIRECTORIES_MAX).map(|path| {
         let quick = describe(job, &path, false);
         // The directory that an app normally uses changes all the time, and is the newest data.
-        let is_current = path == job.path && history::lacks(&quick.past, &job.known).is_none();
+        let is_used = path == job.path && !job.is_unused;
+        let is_current = is_used && history::lacks(&quick.past, &job.known).is_none();
         let is_same = |it: &&VolumeDirectory| {
             (&it.path, &it.identity, &it.state) == (&path, &quick.identity, &quick.state)
                 && it.bytes.is_some()
@@ -128,7 +144,7 @@ pub(super) fn find(job: &VolumeJob, examines: bool) -> Vec<VolumeDirectory> {
         let mut found = match recorded().find(is_same) {
             _ if examines => describe(job, &path, true),
             _ if is_current => quick,
-            Some(earlier) if path != job.path => earlier.clone(),
+            Some(earlier) if !is_used => earlier.clone(),
             Some(_) | None => describe(job, &path, true),
         };
         // A rejected directory supersedes nothing, so its past would only enlarge the record.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::Path;
+use std::process::{Command, Output};
 
 use super::client::JobLink;
 use super::restic::Restic;
@@ -73,6 +74,18 @@ pub(super) fn fetch(
             "generation {number} does not contain a directory"
         )));
     }
+    sync(staging)
+}
+
+/// Copies a directory that cannot be renamed into a new one, as [`fetch`] would write it.
+pub(super) fn copy_directory(source: &Path, bytes: u64, staging: &Path) -> Result<()> {
+    let action = format!("copy {}", source.display());
+    instant::remove_tree(staging)?;
+    fs::create_dir(staging).cannot(&action)?;
+    check_space(staging, Needs { bytes, inodes: 0 }, RESERVE_PERCENT)?;
+    let copied = Command::new("cp").arg("-axT").arg(source).arg(staging.join(VOLUME)).output();
+    let Output { status, stderr, .. } = copied.cannot(&action)?;
+    status.success().then_some(()).ok_or(String::from_utf8_lossy(&stderr)).cannot(action)?;
     sync(staging)
 }
 

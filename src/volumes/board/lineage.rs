@@ -3,9 +3,12 @@
 //! The file is `.k3s-server/VOLUME.json` beside the directories, where the app cannot reach it and
 //! where it stays with the data if the disk is moved. An entry belongs to a directory by its inode
 //! and birth time, so it follows a rename, and a directory that was created again has none.
+//! If the file itself is a copy, as on a card that was cloned file by file, its latest entry belongs
+//! to the directory at the volume's path.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, DirEntryExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -35,6 +38,8 @@ pub(super) struct Lineage {
     pub(super) ancestors: Vec<String>,
     /// The request that restored the directory, with the summary of that restore.
     pub(super) restored_by: Option<(u64, String)>,
+    /// The id of the generation that it was restored from, until its next backup.
+    pub(super) restored_from: Option<String>,
     /// The fingerprint of its files in the last of those states; empty if that is not certain, and
     /// `None` in an entry of a release that took none.
     pub(super) fingerprint: Option<String>,
@@ -72,11 +77,58 @@ struct LineageFile {
 }
 
 impl LineageFile {
+    fn read(path: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(path).ok()?).ok()
+    }
+
     fn entries(job: &VolumeJob) -> impl Iterator<Item = Lineage> {
-        let stored = fs::read(file(job)).ok();
-        let stored = stored.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
+        let mut stored = Self::read(&file(job));
+        // Only a copy that has kept its modification time is younger than that time.
+        let is_copy =
+            fs::metadata(file(job)).is_ok_and(|it| it.modified().ok() < it.created().ok());
+        if let Some(stored) = stored.as_mut().filter(|_| is_copy) {
+            stored.latest.directory = id_of(&job.path).unwrap_or_default();
+        }
         stored.into_iter().flat_map(|it| [it.latest].into_iter().chain(it.others))
     }
+}
+
+/// Returns the volumes that have a directory in a storage path, by their names. A directory is known
+/// by its history, or by the name that local-path-provisioner gives it.
+pub(super) fn volumes_in(storage: &Path) -> BTreeMap<String, VolumeJob> {
+    let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
+    let files: Vec<_> =
+        entries(&storage.join(OWN_PREFIX)).filter_map(|it| LineageFile::read(&it.path())).collect();
+    let found = entries(storage).filter_map(|entry| {
+        let name = entry
+            .file_name()
+            .into_string()
+            .ok()
+            .filter(|_| entry.file_type().is_ok_and(|it| it.is_dir()))?;
+        let name = name.split(REPLACED).next()?;
+        // The inode number comes first, because it needs no access to a mount that may hang.
+        let has_it = |file: &&LineageFile| {
+            file.latest.directory.0 == entry.ino()
+                && Some(file.latest.directory) == id_of(&entry.path()).ok()
+        };
+        let (volume, claim) = match Vec::from_iter(name.split('_'))[..] {
+            [volume, namespace, claim] if volume.starts_with("pvc-") => {
+                (volume.to_owned(), format!("{namespace}/{claim}"))
+            }
+            _ => files.iter().find(has_it).map(|it| (it.volume.clone(), it.claim.clone()))?,
+        };
+        Some((
+            volume.clone(),
+            VolumeJob {
+                volume,
+                claim,
+                path: storage.join(name),
+                is_unused: true,
+                ..VolumeJob::default()
+            },
+        ))
+    });
+    found.collect()
 }
 
 /// Returns the directory for the agent's own files beside a volume.

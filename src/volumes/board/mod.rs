@@ -21,8 +21,8 @@ use std::fs::File;
 use std::path::Path;
 
 use self::client::{JobLink, StoreClient};
-use crate::failure::{Context as _, Result, VolumeFailure};
-use crate::protocol::{JobResult, PRESENT, VolumeJob, VolumeTask};
+use crate::failure::{Context as _, Result};
+use crate::protocol::{JobResult, VolumeJob, VolumeTask};
 use k3s_server_appliance::boards::volume_jobs::AgentRequest;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
@@ -40,15 +40,13 @@ pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
             tracing::info!("the survey of this board is postponed: {failure}");
         }
         let Some(job) = client.next_job()? else { return Ok(()) };
-        let mut results = work(&JobLink { client: &client, job: &job, scratch });
-        // The operator's command ends with the result of its own volume, so that comes last.
-        results.sort_by_key(|result| result.job.volume == job.volume);
-        for mut result in results {
-            if !result.is_skipped {
+        for mut result in work(&JobLink { client: &client, job: &job, scratch }) {
+            let is_examined = job.task == VolumeTask::Verify;
+            if !result.is_skipped && !is_examined {
                 log(&result.job, &result.outcome);
             }
             let is_volume = location::check(&result.job.path).is_ok();
-            result.directories = is_volume.then(|| directories::find(&result.job, false));
+            result.directories = is_volume.then(|| directories::find(&result.job, is_examined));
             client.report(&result)?;
         }
     }
@@ -56,14 +54,12 @@ pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
 
 /// Does a job, and returns its result and those of its companions.
 fn work(link: &JobLink<'_>) -> Vec<JobResult> {
-    let (job, mut is_skipped) = (link.job, false);
-    let check =
-        |job: &VolumeJob| location::check(&job.path).and_then(|()| directories::check_mounted(job));
+    let job = link.job;
     let outcome = match &job.task {
         VolumeTask::Backup(task) => {
             let (mut results, mut volumes) = (Vec::new(), Vec::new());
             for job in [job].into_iter().chain(&task.companions) {
-                match (check(job), &job.task) {
+                match (directories::check(job), &job.task) {
                     (Ok(()), VolumeTask::Backup(task)) => {
                         volumes.push((JobLink { job, ..*link }, task))
                     }
@@ -72,27 +68,27 @@ fn work(link: &JobLink<'_>) -> Vec<JobResult> {
                 }
             }
             results.extend(backup::run(&volumes));
+            // The operator's command ends with the result of its own volume, so that comes last.
+            results.sort_by_key(|result| result.job.volume == job.volume);
             return results;
         }
-        VolumeTask::Restore(order) => check(job).and_then(|()| {
-            is_skipped = order.only_if_missing && restore::is_present(job)?;
-            if is_skipped { Ok(PRESENT.to_owned()) } else { restore::run(link, order) }
-        }),
-        VolumeTask::Quarantine => check(job).and_then(|()| restore::quarantine(job)),
-        VolumeTask::List => Err(VolumeFailure::other("a listing is not a job")),
+        VolumeTask::Restore(_) => return restore::run(link),
+        VolumeTask::Quarantine => directories::check(job).and_then(|()| restore::quarantine(job)),
+        // Every result describes the directories.
+        VolumeTask::Verify | VolumeTask::List => Ok(String::new()),
     };
-    vec![JobResult { is_skipped, ..JobResult::new(job.clone(), outcome) }]
+    vec![JobResult::new(job.clone(), outcome)]
 }
 
 fn log(job: &VolumeJob, outcome: &Result<String>) {
     let claim = &job.claim;
     match (&job.task, outcome) {
         (VolumeTask::Backup(_), Ok(done)) => announce!(EventId::VolumeBackedUp, "{claim}: {done}"),
-        (VolumeTask::Restore(_) | VolumeTask::Quarantine | VolumeTask::List, Ok(done)) => {
+        (_, Ok(done)) => {
             announce!(EventId::VolumeDirectoryChanged, "{claim}: {done}");
         }
         (_, Err(failure)) => {
-            let fix = failure.remedy(claim);
+            let fix = failure.remedy(claim).map(|fix| fix.replace('\n', " "));
             let fix = fix.as_deref().or(EventId::VolumeJobFailed.remedy());
             announce!(EventId::VolumeJobFailed, fix: fix, "{claim}: {failure}");
         }

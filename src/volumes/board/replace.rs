@@ -18,7 +18,7 @@ use crate::failure::{Context as _, Result};
 use crate::protocol::VolumeJob;
 
 /// Returns whether the volume's directory is the top of a mount, a dataset or a subvolume.
-fn is_mount_point(job: &VolumeJob) -> bool {
+pub(super) fn is_mount_point(job: &VolumeJob) -> bool {
     let Ok(own) = fs::metadata(&job.path) else { return false };
     let details = rustix::fs::statx(CWD, &job.path, AtFlags::empty(), StatxFlags::empty());
     fs::metadata(job.path.join("..")).is_ok_and(|parent| parent.dev() != own.dev())

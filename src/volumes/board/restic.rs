@@ -1,6 +1,8 @@
 //! Runs restic against a store, in a sandbox.
 
+use std::fs::DirBuilder;
 use std::io::{self, BufRead as _, BufReader, Read};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -8,12 +10,14 @@ use std::thread;
 use std::time::Duration;
 
 use super::client::JobLink;
+use super::lineage;
 pub(super) use super::sandbox::SandboxAccess;
 use super::sandbox::{self, find_program};
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::generations::ResticSnapshot;
-use crate::instant::{ListedNode, RESTORED_ATTRIBUTES, SparseFile};
-use crate::protocol::SessionRequest;
+use crate::instant::{self, FreeSpace, ListedNode, RESTORED_ATTRIBUTES, SparseFile};
+use crate::protocol::{SessionRequest, VolumeJob};
+use crate::records::BackupTarget;
 
 /// The number of failed requests after which restic is stopped. By itself, restic 0.17 and later
 /// would retry each request for 15 minutes.
@@ -32,16 +36,10 @@ const TUNING: [(&str, &str); 5] = [
 ];
 
 /// restic's path in the sandbox, and the options of every command.
-const RESTIC: [&str; 4] =
-    ["/restic", "--cacert=/ca.crt", "--no-cache", "--option=rest.connections=2"];
+const RESTIC: [&str; 3] = ["/restic", "--cacert=/ca.crt", "--option=rest.connections=2"];
 
-/// Writes one file with its holes. The arguments are the owner, the mode, the time, the number of
-/// paths, these paths, and the command that prints the content.
-const WRITE_SPARSE: &str = r#"set -eo pipefail
-"${@:5+$4}" | dd of=/target/partial bs=4096 iflag=fullblock conv=sparse status=none
-chown -- "$1" /target/partial; chmod -- "$2" /target/partial; touch -d "$3" /target/partial
-for path in "${@:5:$4}"; do mkdir -p "/target${path%/*}"; ln -fT /target/partial "/target$path"; done
-rm /target/partial"#;
+/// The share of a file system that must be free for a cache.
+const CACHE_RESERVE_PERCENT: u64 = 15;
 
 /// The longest time between two checks of a running restore.
 const WATCH_EVERY: Duration = Duration::from_millis(100);
@@ -52,6 +50,41 @@ pub(super) struct Restic {
     authority: PathBuf,
     variables: [(&'static str, String); 2],
     token: String,
+    cache: MetadataCache,
+}
+
+/// The place of restic's cache. Without one, restic makes a request for each directory.
+enum MetadataCache {
+    /// Requests to a card or a disk cost less than a cache does.
+    None,
+    /// The memory of the sandbox, for one command.
+    Memory,
+    /// A directory beside the volume. It only receives what a backup adds.
+    Directory(PathBuf),
+}
+
+impl MetadataCache {
+    fn of(job: &VolumeJob, request: &SessionRequest) -> Self {
+        if request.target != BackupTarget::S3 {
+            return Self::None;
+        }
+        request.writes.then(|| Self::directory(job)).flatten().map_or(Self::Memory, Self::Directory)
+    }
+
+    /// Returns the directory for this mount. restic does not sync its cache, so the one from before
+    /// a power cut is removed.
+    fn directory(job: &VolumeJob) -> Option<PathBuf> {
+        let top = lineage::state_directory(job).join("cache");
+        let of_mount = top.join(instant::mount_identity(job.path.parent()?).ok()?);
+        let own = of_mount.join(&job.volume);
+        let has_space =
+            0 < FreeSpace::of(job.path.parent()?).ok()?.bytes_above(CACHE_RESERVE_PERCENT);
+        if !has_space || !of_mount.exists() {
+            instant::remove_tree(&top).ok()?;
+        }
+        (has_space && DirBuilder::new().recursive(true).mode(0o700).create(&own).is_ok())
+            .then_some(own)
+    }
 }
 
 enum Line {
@@ -76,7 +109,13 @@ impl Restic {
         let url = format!("rest:https://session:{}@{store}/repository/", session.token);
         let variables = [("RESTIC_REPOSITORY", url), ("RESTIC_PASSWORD", session.password)];
         let authority = link.client.authority.clone();
-        let restic = Self { program, authority, variables, token: session.token };
+        let restic = Self {
+            program,
+            authority,
+            variables,
+            token: session.token,
+            cache: MetadataCache::of(link.job, request),
+        };
         match (session.is_initialized, request.writes) {
             (true, _) => {}
             (false, true) => restic.run(SandboxAccess::Nothing, &["init"])?,
@@ -88,6 +127,13 @@ impl Restic {
             }
         }
         Ok(restic)
+    }
+
+    /// Removes the cache after a failure, which it may have caused.
+    pub(super) fn discard_cache(&self) {
+        if let MetadataCache::Directory(path) = &self.cache {
+            drop(instant::remove_tree(path));
+        }
     }
 
     /// Returns the 18 of restic 0.18.1, or the largest number for a later or unknown version.
@@ -111,9 +157,14 @@ impl Restic {
         arguments: &[&str],
     ) -> Result<Command> {
         let files = [(&*self.program, RESTIC[0]), (&*self.authority, "/ca.crt")];
-        let mut command = sandbox::command(access, &files)?;
+        let (option, cache) = match &self.cache {
+            MetadataCache::None => ("--no-cache", None),
+            MetadataCache::Memory => ("--cache-dir=/tmp/cache", None),
+            MetadataCache::Directory(path) => ("--cache-dir=/cache", Some(&**path)),
+        };
+        let mut command = sandbox::command(access, &files, cache)?;
         command.envs(TUNING).envs(self.variables.clone());
-        command.args(wrapper).args(RESTIC).args(arguments);
+        command.args(wrapper).args(RESTIC).arg(option).args(arguments);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(command)
     }
@@ -214,7 +265,7 @@ impl Restic {
         let first = paths.first().ok_or("a file has no path").cannot("restore a sparse file")?;
         let values = [format!("+{user}:+{group}"), format!("{mode:o}"), modified.clone()];
         let values = [&values[..], &[paths.len().to_string()], paths].concat();
-        let mut wrapper = vec!["bash", "-c", WRITE_SPARSE, "bash"];
+        let mut wrapper = vec!["bash", "-c", include_str!("write-sparse.sh"), "bash"];
         wrapper.extend(values.iter().map(String::as_str));
         let dump = ["dump", "--no-lock", "--", snapshot, first];
         let command = self.command(SandboxAccess::Write(target), &wrapper, &dump)?;
@@ -289,5 +340,6 @@ fn fatal_message(text: &str, retries: usize) -> Option<VolumeFailure> {
         return Some(VolumeFailureKind::Full.because(message));
     }
     let is_refused = ["401 Unauthorized", "403 Forbidden"].iter().any(|it| text.contains(it));
-    (is_refused || RETRIES_MAX <= retries).then(|| VolumeFailure::other(format!("restic: {text}")))
+    (is_refused || RETRIES_MAX <= retries)
+        .then(|| VolumeFailure::other(format!("restic failed: {text}")))
 }

@@ -1,49 +1,84 @@
-//! Gives a volume the data that an order names: a generation, or a directory of this board.
+//! Gives the volumes of an app the data that their orders name: a generation, or a directory of
+//! this board.
 //!
-//! A generation is restored beside the volume's path, and takes its place after everything is
-//! durable. After a power cut at any step the store hands out the job again, which either finds the
-//! restore complete or starts over.
+//! The data of all volumes is prepared beside their paths, and takes their places only after all of
+//! it is durable and the premises of all orders hold. After a power cut at any step the store hands
+//! out the job again, which either finds a volume complete or starts over.
 
-use std::path::Path;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 
 use super::client::JobLink;
-use super::fetch::{fetch, sync};
+use super::fetch::{copy_directory, fetch, sync};
 use super::lineage::{self, Lineage};
 use super::restic::Restic;
-use super::{directories, replace};
-use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
+use super::{directories, location, replace};
+use crate::failure::{Result, VolumeFailureKind};
 use crate::instant::{self, VOLUME, remove_tree};
-use crate::protocol::{SessionRequest, VolumeJob};
+use crate::protocol::{JobResult, PRESENT, SessionRequest, VolumeJob, VolumeTask};
 use crate::records::{DirectoryState, RestoreOrder};
 use crate::{generations, history};
 use k3s_server_appliance::conditions::formatting::to_the_minute;
 
-/// Returns the summary of this job's request, if it has already been carried out.
-fn earlier_summary(job: &VolumeJob) -> Option<String> {
-    let restored_by = Lineage::read(job, &job.path).restored_by;
-    restored_by.filter(|it| Some(it.0) == job.request).map(|(_, summary)| summary)
+/// The state of one volume's restore.
+enum Prepared {
+    /// The volume has its data, and this is the summary.
+    Done(String),
+    /// This directory has to take the volume's place, with this history.
+    Ready { source: PathBuf, lineage: Box<Lineage>, summary: String },
 }
 
-/// Returns whether a volume has its data, so that a restore of missing volumes skips it. Fails if
-/// the directory holds other data, which only a restore that names the claim may replace.
-pub(super) fn is_present(job: &VolumeJob) -> Result<bool> {
-    let found = directories::describe(job, &job.path, false);
-    let newest = job.known.iter().max_by_key(|generation| generation.number);
-    match found.state {
-        _ if earlier_summary(job).is_some() => Ok(false),
-        DirectoryState::Missing | DirectoryState::Unmounted(_) => Ok(false),
-        DirectoryState::Empty => Ok(newest.is_none_or(|newest| newest.bytes == 0)),
-        DirectoryState::Present if history::lacks(&found.past, &job.known).is_none() => Ok(true),
-        DirectoryState::Present => {
-            let message = format!("{} holds other data than its copy", job.path.display());
-            Err(VolumeFailureKind::Diverged.because(message))
+/// Runs the restores of a job. The results end with the first failure.
+pub(super) fn run(link: &JobLink<'_>) -> Vec<JobResult> {
+    let jobs = [link.job].into_iter().chain(&link.job.restored_with);
+    let all = Vec::from_iter(jobs.filter_map(|job| {
+        let VolumeTask::Restore(order) = &job.task else { return None };
+        Some((JobLink { job, ..*link }, order))
+    }));
+    let is_present =
+        || directories::describe(link.job, &link.job.path, false).state == DirectoryState::Present;
+    if all.iter().any(|(_, order)| order.only_if_missing) && is_present() {
+        return vec![JobResult {
+            is_skipped: true,
+            ..JobResult::new(link.job.clone(), Ok(PRESENT.to_owned()))
+        }];
+    }
+    let mut results = Vec::new();
+    let mut current = link.job;
+    let mut restore_all = || {
+        let mut prepared = Vec::new();
+        for (link, order) in &all {
+            current = link.job;
+            prepared.push(prepare(link, order)?);
+        }
+        for ((link, order), prepared) in all.iter().zip(&prepared) {
+            current = link.job;
+            check_premises(link, order, prepared)?;
+        }
+        for ((link, _), prepared) in all.iter().zip(prepared) {
+            current = link.job;
+            results.push(JobResult::new(current.clone(), Ok(install(current, prepared)?)));
+        }
+        Ok(())
+    };
+    if let Err(failure) = restore_all() {
+        results.push(JobResult::new(current.clone(), Err(failure)));
+    }
+    for job in all.iter().map(|(link, _)| link.job).filter(|job| directories::check(job).is_ok()) {
+        // An exchange that has begun needs the rest of the restored entries.
+        if Lineage::read(job, &job.path).exchange.is_none()
+            && let Err(failure) = remove_tree(&replace::staging(job))
+        {
+            tracing::warn!("{failure}");
         }
     }
+    results
 }
 
-/// Runs a restore, and returns its summary.
-pub(super) fn run(link: &JobLink<'_>, order: &RestoreOrder) -> Result<String> {
+fn prepare(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> {
     let job = link.job;
+    directories::check(job)?;
     if let Some(exchange) = Lineage::read(job, &job.path).exchange {
         check_unused(link, "ending an interrupted restore")?;
         replace::end_exchange(job)?;
@@ -51,11 +86,12 @@ pub(super) fn run(link: &JobLink<'_>, order: &RestoreOrder) -> Result<String> {
         // The volume now has the data that the operator chose last.
         let is_explicit = order.basis.as_ref().is_none_or(|basis| basis.is_explicit);
         if let Some((_, summary)) = exchange.result.restored_by.filter(|_| !is_explicit) {
-            return Ok(summary);
+            return Ok(Prepared::Done(summary));
         }
     }
-    if let Some(summary) = earlier_summary(job) {
-        return sync(&job.path).map(|()| summary);
+    let restored_by = Lineage::read(job, &job.path).restored_by;
+    if let Some((_, summary)) = restored_by.filter(|it| Some(it.0) == job.request) {
+        return sync(&job.path).map(|()| Prepared::Done(summary));
     }
     match order.basis.as_ref().and_then(|basis| basis.directory.as_ref()) {
         Some(directory) => use_directory(link, order, directory),
@@ -63,26 +99,40 @@ pub(super) fn run(link: &JobLink<'_>, order: &RestoreOrder) -> Result<String> {
     }
 }
 
-fn use_directory(link: &JobLink<'_>, order: &RestoreOrder, path: &Path) -> Result<String> {
+fn use_directory(link: &JobLink<'_>, order: &RestoreOrder, path: &Path) -> Result<Prepared> {
     let job = link.job;
-    let is_ours = path == job.path || lineage::renamed(job).iter().any(|it| it == path);
-    if !is_ours || !path.is_dir() {
-        return Err(VolumeFailure::other(format!("{} is no longer there", path.display())));
+    location::check(path)?;
+    let is_own = order.source == job.volume;
+    let former =
+        VolumeJob { volume: order.source.clone(), path: path.to_owned(), ..VolumeJob::default() };
+    if !path.is_dir()
+        || (is_own && path != job.path && !lineage::renamed(job).iter().any(|it| it == path))
+    {
+        return Err(
+            VolumeFailureKind::Outdated.because(format!("{} is no longer there", path.display()))
+        );
     }
-    let found = Lineage::read(job, path);
+    let found = Lineage::read(if is_own { job } else { &former }, path);
     // The directory still has changes that no generation has, so it gets no fingerprint.
     let past = history::after_restore(job, order, &found.ancestors, &job.known);
-    let mut lineage = Lineage::new(job, past, String::new());
-    if path != job.path {
-        return install(link, order, path, lineage, format!("restored {}", path.display()));
+    let lineage = Lineage::new(job, past, String::new()).into();
+    if path == job.path {
+        let summary = format!("kept the directory on {} as it is", order.node);
+        return Ok(Prepared::Ready { source: path.to_owned(), lineage, summary });
     }
-    link.step("keeping the directory")?;
-    let summary = format!("kept the directory on {} as it is", order.node);
-    lineage.restored_by = job.request.map(|request| (request, summary.clone()));
-    lineage::write(job, vec![(path, lineage)]).map(|()| summary)
+    lineage::create_state_directory(job)?;
+    let staging = replace::staging(job);
+    let device = |path: &Path| Some(fs::metadata(path.parent()?).ok()?.dev());
+    let mut source = path.to_owned();
+    if device(path) != device(&staging) || replace::is_mount_point(&former) {
+        link.step(format!("copying {}", path.display()))?;
+        copy_directory(path, directories::measure(path).bytes, &staging)?;
+        source = staging.join(VOLUME);
+    }
+    Ok(Prepared::Ready { source, lineage, summary: format!("restored {}", path.display()) })
 }
 
-fn use_generation(link: &JobLink<'_>, order: &RestoreOrder) -> Result<String> {
+fn use_generation(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> {
     let job = link.job;
     check_unused(link, "reading the repository")?;
     let (volume, target) = (order.source.clone(), order.target.clone());
@@ -91,7 +141,8 @@ fn use_generation(link: &JobLink<'_>, order: &RestoreOrder) -> Result<String> {
     let all: Vec<_> = stored.iter().map(|it| it.generation.clone()).collect();
     let chosen = history::ordered(order, &all);
     let chosen = stored.iter().find(|it| Some(&it.generation) == chosen).ok_or_else(|| {
-        VolumeFailure::other(format!("{} does not have that generation", order.target))
+        VolumeFailureKind::Outdated
+            .because(format!("{} does not have that generation", order.target))
     })?;
     let generation = &chosen.generation;
     let mark = if generation.is_unverified { "the unverified " } else { "" };
@@ -104,17 +155,13 @@ fn use_generation(link: &JobLink<'_>, order: &RestoreOrder) -> Result<String> {
 
     lineage::create_state_directory(job)?;
     let staging = replace::staging(job);
-    let installed = fetch(link, &restic, chosen, &staging).and_then(|()| {
-        let (restored, known) = (staging.join(VOLUME), [&all[..], &job.known].concat());
-        let origin = generation.past.as_deref().unwrap_or_default();
-        let past = history::after_restore(job, order, origin, &known);
-        let lineage = Lineage::new(job, past, directories::measure(&restored).fingerprint);
-        install(link, order, &restored, lineage, summary)
-    });
-    // An exchange that has begun needs the rest of the restored entries.
-    let is_needed = Lineage::read(job, &job.path).exchange.is_some();
-    let removed = if is_needed { Ok(()) } else { remove_tree(&staging) };
-    installed.and_then(|summary| removed.map(|()| summary))
+    fetch(link, &restic, chosen, &staging)?;
+    let source = staging.join(VOLUME);
+    let origin = generation.past.as_deref().unwrap_or_default();
+    let past = history::after_restore(job, order, origin, &[&all[..], &job.known].concat());
+    let lineage = Lineage::new(job, past, directories::measure(&source).fingerprint);
+    let lineage = Lineage { restored_from: Some(generation.id.clone()), ..lineage }.into();
+    Ok(Prepared::Ready { source, lineage, summary })
 }
 
 /// Fails if the request was replaced, or if a pod may be using the existing directory.
@@ -127,34 +174,37 @@ fn check_unused(link: &JobLink<'_>, step: &str) -> Result<()> {
     Err(VolumeFailureKind::InUse.because(message))
 }
 
-/// Puts a directory in the place of the volume's.
-fn install(
-    link: &JobLink<'_>,
-    order: &RestoreOrder,
-    source: &Path,
-    mut lineage: Lineage,
-    mut summary: String,
-) -> Result<String> {
+/// Checks what the plan has assumed. A disk may have returned, or an app may have run, since then.
+fn check_premises(link: &JobLink<'_>, order: &RestoreOrder, prepared: &Prepared) -> Result<()> {
     let job = link.job;
-    check_unused(link, "renaming the restored directory")?;
-    directories::check_mounted(job)?;
-    // A disk may have returned, or an app may have run, since the order was decided.
-    if let Some(basis) = order.basis.as_ref().filter(|basis| !basis.is_explicit) {
-        let [quick, exact] = [false, true].map(|it| directories::describe(job, &job.path, it));
-        let is_superseded =
-            [quick.id(), exact.id()].iter().any(|id| basis.supersedes.iter().any(|it| it == id));
-        if exact.state == DirectoryState::Present && !is_superseded {
-            let message =
-                format!("{} has data that the restore did not know of", job.path.display());
-            return Err(VolumeFailureKind::Diverged
-                .because(message)
-                .with_fix("repeat the command"));
-        }
+    let Prepared::Ready { source, .. } = prepared else { return Ok(()) };
+    if *source == job.path {
+        return link.step("keeping the directory").map(drop);
     }
-    let kept = replace::kept_path(job);
+    directories::check(job)?;
+    if order.basis.as_ref().is_some_and(|basis| !basis.is_explicit) {
+        history::check_superseded(
+            order,
+            &[false, true].map(|it| directories::describe(job, &job.path, it)),
+        )?;
+    }
+    check_unused(link, "renaming the restored directory")
+}
+
+/// Puts the prepared directory in the place of the volume's, and returns the summary.
+fn install(job: &VolumeJob, prepared: Prepared) -> Result<String> {
+    let (source, mut lineage, mut summary) = match prepared {
+        Prepared::Done(summary) => return Ok(summary),
+        Prepared::Ready { source, lineage, summary } => (source, *lineage, summary),
+    };
+    let kept = replace::kept_path(job).filter(|_| source != job.path);
     summary.extend(kept.iter().map(|kept| format!("; the previous data is in {}", kept.display())));
     lineage.restored_by = job.request.map(|request| (request, summary.clone()));
-    replace::run(job, kept.as_deref(), Some((source, lineage))).map(|()| summary)
+    match source == job.path {
+        true => lineage::write(job, vec![(&source, lineage)])?,
+        false => replace::run(job, kept.as_deref(), Some((&source, lineage)))?,
+    }
+    Ok(summary)
 }
 
 /// Renames the directory of a volume that now lives on another node, so that no pod starts on it.

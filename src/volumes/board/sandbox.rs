@@ -86,8 +86,13 @@ fn usable_bubblewrap() -> Result<Option<PathBuf>> {
     Ok(KEEPS_CAPABILITIES.get_or_init(probe).then_some(program))
 }
 
-/// Returns a command that runs its further arguments in a sandbox, which also has these files.
-pub(super) fn command(access: SandboxAccess<'_>, files: &[(&Path, &str)]) -> Result<Command> {
+/// Returns a command that runs its further arguments in a sandbox, which also has these files, and
+/// can write to `cache` as `/cache`.
+pub(super) fn command(
+    access: SandboxAccess<'_>,
+    files: &[(&Path, &str)],
+    cache: Option<&Path>,
+) -> Result<Command> {
     let (capabilities, mut binds): (&[&str], Vec<Bind>) = match access {
         SandboxAccess::Nothing => (&READING, Vec::new()),
         SandboxAccess::Read(directory, at) => (&READING, vec![read_only(directory, at)]),
@@ -100,12 +105,13 @@ pub(super) fn command(access: SandboxAccess<'_>, files: &[(&Path, &str)]) -> Res
         }
     };
     binds.extend(files.iter().map(|(source, at)| read_only(source, at)));
+    binds.extend(cache.map(|cache| ("--bind", cache.to_owned(), "/cache".to_owned())));
     Ok(confined(usable_bubblewrap()?.as_deref(), capabilities, binds))
 }
 
 /// Removes the paths in a NUL-separated list, relative to a directory and confined to it.
 pub(super) fn remove_listed(directory: &Path, list: &[u8]) -> Result<()> {
-    let mut command = command(SandboxAccess::Write(directory), &[])?;
+    let mut command = command(SandboxAccess::Write(directory), &[], None)?;
     command.args(["env", "--chdir=/target", "xargs", "-0r", "rm", "-rf", "--"]);
     let action = "remove the outdated files of the base snapshot";
     let mut child = command.stdin(Stdio::piped()).spawn().cannot(action)?;

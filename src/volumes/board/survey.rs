@@ -1,17 +1,16 @@
 //! Compares the records with this board's directories and with its store's repositories.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::client::{JobLink, StoreClient};
 use super::restic::Restic;
-use super::{directories, location};
+use super::{directories, lineage, location};
 use crate::failure::Result;
 use crate::generations::{self, ResticSnapshot};
 use crate::history;
 use crate::protocol::{
     RepositoryContent, SessionRequest, SurveyFinding, SurveyJob, SurveyedTarget, VolumeJob,
-    VolumeTask,
 };
 
 /// Returns what a record stores about a repository with these snapshots.
@@ -28,17 +27,22 @@ pub(super) fn content(snapshots: &[ResticSnapshot]) -> RepositoryContent {
 /// Makes the survey that is due, if one is.
 pub(super) fn run(client: &StoreClient, scratch: &Path) -> Result<()> {
     // A store of an earlier release refuses the request.
-    let Ok(Some(SurveyJob { mut survey, volumes, targets })) =
+    let Ok(Some(SurveyJob { mut survey, mut volumes, targets, storage_paths, known_volumes })) =
         client.ask(None, "next-survey", &())?
     else {
         return Ok(());
     };
+    let found = storage_paths.iter().flat_map(|path| lineage::volumes_in(path));
+    volumes.extend(
+        found.filter(|(name, _)| !known_volumes.contains(name)).map(|(_, job)| (job, true)),
+    );
     for (job, examines) in volumes.into_iter().filter(|(job, _)| location::check(&job.path).is_ok())
     {
         let mut found = directories::find(&job, examines);
         found.sort_by(|a, b| a.path.cmp(&b.path));
         if !found.iter().eq(job.directories.iter().filter(|it| it.node == job.node)) {
-            let finding = SurveyFinding::Directories { volume: job.volume, found };
+            let finding =
+                SurveyFinding::Directories { volume: job.volume, claim: job.claim, found };
             client.ask::<()>(None, "survey-finding", &finding)??;
         }
     }
@@ -62,18 +66,7 @@ fn list(client: &StoreClient, scratch: &Path, surveyed: &SurveyedTarget) -> Resu
         if recorded == listing {
             continue;
         }
-        let job = VolumeJob {
-            volume: volume.clone(),
-            claim: String::new(),
-            path: PathBuf::new(),
-            request: None,
-            time: 0,
-            known: Vec::new(),
-            store: Some(*store),
-            task: VolumeTask::List,
-            node: String::new(),
-            directories: Vec::new(),
-        };
+        let job = VolumeJob { store: Some(*store), ..VolumeJob::default() };
         let (volume, target) = (volume.clone(), target.clone());
         let session =
             SessionRequest { volume: volume.clone(), target: target.clone(), writes: false };

@@ -15,16 +15,17 @@ use crate::protocol::{
     JobResult, RepositorySession, RequestProgress, SessionRequest, SurveyFinding, VolumeTask,
 };
 use crate::records::{BackupTarget, BoardSurvey};
-use crate::restore_plan::{self, ClaimUsage};
-use crate::secrets::{self, digest};
+
+use crate::secrets::{self, ClusterKey, digest};
 use crate::state::{self, VolumeClusterState};
-use crate::{schedule, survey};
+use crate::{apps, jobs, schedule, survey};
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::env::host;
+use k3s_server_base::fix_steps;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_cluster::token::Password;
 
-const BODY_BYTES_MAX: usize = 256 << 10;
+const BODY_BYTES_MAX: usize = 2 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request of an authenticated board.
@@ -41,11 +42,8 @@ pub(super) async fn respond(
     path: &str,
     body: Body,
 ) -> HandlerResult {
-    let mut state = VolumeClusterState::read(&service.datastore, false).await?;
+    let state = VolumeClusterState::read(&service.datastore, false).await?;
     let node = authenticate(service, &state, board, key)?;
-    if path == "/next-job" {
-        state.read_pods(&service.datastore).await?;
-    }
     let call = Call { service, node, state };
     match path {
         "/next-survey" => Ok(json(&survey::next(&call.state, &call.node))),
@@ -100,9 +98,10 @@ impl Call<'_> {
             return Err(Rejection::new(StatusCode::FORBIDDEN, message));
         }
         let unusable = |failure| Rejection(StatusCode::FAILED_DEPENDENCY, failure);
-        let any = self.service.storage(&self.state, &target, "any").map_err(unusable)?;
-        let s3 = self.service.s3.clone();
-        Ok(json(&blocking(move || any.listings_beside(s3.as_ref())).await.map_err(unusable)?))
+        // After a restore of the datastore, the agent retries until the leader has the passwords.
+        self.state.keyring(&ClusterKey::beside(&self.service.datastore)?)?;
+        let storage = self.service.open(&self.state, &target).await.map_err(unusable)?;
+        Ok(json(&blocking(move || storage.listings()).await.map_err(unusable)?))
     }
 
     async fn finding(&self, finding: SurveyFinding) -> HandlerResult {
@@ -117,21 +116,31 @@ impl Call<'_> {
         Ok(json(&()))
     }
 
-    async fn next_job(&self, makes_surveys: bool) -> HandlerResult {
+    async fn next_job(mut self, makes_surveys: bool) -> HandlerResult {
         // The daemon would otherwise start an agent of an earlier release again and again.
         if let Some(job) = survey::next(&self.state, &self.node).filter(|_| !makes_surveys) {
             self.survey_result(BoardSurvey { is_unsupported: true, ..job.survey }).await?;
         }
+        if schedule::next_job(&self.state, &self.node).is_some() {
+            self.state.read_pods(&self.service.datastore).await?;
+        }
         let Some(job) = schedule::next_job(&self.state, &self.node) else { return Ok(json(&())) };
-        let mut record = self.state.record(&job.volume);
-        schedule::record_start(&mut record, &job);
-        self.commit(self.state.replacing(&job.volume, Some(&record))).await?;
-        let has_lapsed = job.request.is_some() && record.pending(job.time).is_none();
-        Ok(json(&(!has_lapsed).then_some(job)))
+        let (transaction, job) = jobs::start(&self.state, job);
+        self.commit(transaction).await?;
+        Ok(json(&job))
     }
 
-    async fn progress(&self, RequestProgress { job, step }: RequestProgress) -> HandlerResult {
-        let mut record = self.state.record(&job.volume);
+    /// Adds the pods to the state, if a job depends on them after its start.
+    async fn read_pods_for(&mut self, task: &VolumeTask) -> Result<()> {
+        if matches!(task, VolumeTask::Restore(_) | VolumeTask::Verify) {
+            self.state.read_pods(&self.service.datastore).await?;
+        }
+        Ok(())
+    }
+
+    async fn progress(mut self, RequestProgress { job, step }: RequestProgress) -> HandlerResult {
+        self.read_pods_for(&job.task).await?;
+        let mut record = self.state.record(&job.volume).clone();
         let volume = self.state.volumes.get(&job.volume).filter(|volume| {
             let order = record.pending_restore(job.time);
             *order.map_or(&volume.node, |order| &order.node) == self.node
@@ -141,45 +150,26 @@ impl Call<'_> {
         let Some((request, volume)) = request.zip(volume) else {
             return Err(Rejection::new(StatusCode::GONE, "the request was replaced or has lapsed"));
         };
+        for restore in schedule::pending_restores(&self.state, request.id) {
+            let outdated = |failure| Rejection(StatusCode::PRECONDITION_FAILED, failure);
+            jobs::check_premises(&self.state, &restore).map_err(outdated)?;
+        }
         request.progress = one_line(&step);
         self.commit(self.state.replacing(&job.volume, Some(&record))).await?;
-        let usage = match job.task {
-            VolumeTask::Restore(_) => ClaimUsage::read(&self.service.datastore, volume).await?,
-            VolumeTask::Backup(_) | VolumeTask::Quarantine | VolumeTask::List => {
-                ClaimUsage::default()
-            }
-        };
-        Ok(json(&usage.pods_on(&self.node)))
+        let pods = apps::pods_on(&self.state, volume, &self.node);
+        Ok(json(&Vec::from_iter(pods.iter().map(|user| &user.pod.metadata.name))))
     }
 
-    async fn result(&self, mut result: JobResult) -> HandlerResult {
-        let (state, name) = (&self.state, result.job.volume.clone());
-        let Some(volume) = state.volumes.get(&name) else { return Ok(json(&())) };
-        let (mut record, mut changes) = (state.record(&name), Vec::new());
-        if let VolumeTask::Restore(order) = &mut result.job.task {
-            // Only the operator's own pending order may move a volume.
-            let is_requested = record.pending(state.now).map(|it| it.id) == result.job.request;
-            let Some(stored) = record.pending_restore(state.now).filter(|_| is_requested) else {
-                return Ok(json(&()));
-            };
-            order.clone_from(stored);
-            if result.outcome.is_ok() && !result.is_skipped && order.node == self.node {
-                let usage = ClaimUsage::read(&self.service.datastore, volume).await?;
-                let checked = restore_plan::check(state, volume, &usage, &order.node);
-                match checked
-                    .and_then(|()| restore_plan::completion(state, volume, &usage, &order.node))
-                {
-                    Ok(completion) => changes = completion,
-                    Err(failure) => result.outcome = Err(failure),
-                }
-            }
-        }
+    async fn result(mut self, mut result: JobResult) -> HandlerResult {
+        self.read_pods_for(&result.job.task).await?;
         if let Err(failure) = &mut result.outcome {
             failure.message = one_line(&failure.message);
-            failure.fix = failure.fix.as_deref().map(one_line);
+            failure.fix = failure
+                .fix
+                .as_deref()
+                .map(|fix| fix_steps::numbered(fix_steps::steps(fix).into_iter().map(one_line)));
         }
-        schedule::record_result(&mut record, volume, &self.node, &result);
-        self.commit(restore_plan::transaction(state, &name, &record, changes)).await?;
+        self.commit(jobs::finish(&self.state, &self.node, &result)?).await?;
         Ok(json(&()))
     }
 
@@ -193,9 +183,12 @@ impl Call<'_> {
             return Err(Rejection::new(StatusCode::FORBIDDEN, message));
         }
         let unusable = |failure| Rejection(StatusCode::FAILED_DEPENDENCY, failure);
-        let storage = service.storage(&self.state, &request.target, &request.volume);
-        let storage = storage.map_err(unusable)?;
-        let _writing = service.writing.lock().await;
+        let target = service.open(&self.state, &request.target).await.map_err(unusable)?;
+        let storage = target.repository(&request.volume).map_err(unusable)?;
+        if request.writes {
+            blocking(move || target.check_writable()).await.map_err(unusable)?;
+        }
+        let _writing = service.queue(&storage).writing.lock().await;
         let probed = storage.clone();
         let is_initialized = blocking(move || probed.is_initialized()).await.map_err(unusable)?;
         let token = Password::random(&host::env());

@@ -37,7 +37,7 @@ impl KeyCopy {
         }
         for name in ["config".to_owned(), format!("keys/{key}")] {
             let file = RepositoryFile::parse(&name).ok_or(&name).cannot(action)?;
-            let bytes = storage.read(&file, 0, u64::MAX)?.ok_or("it is gone").cannot(action)?;
+            let bytes = storage.read(file, 0, u64::MAX)?.ok_or("it is gone").cannot(action)?;
             fs::write(copy.0.join(name), bytes).cannot(action)?;
         }
         Ok(copy)
@@ -133,7 +133,7 @@ impl<'a> KnownKeys<'a> {
             return Ok(());
         };
         let (added, bytes) = KeyCopy::of(self.storage, key)?.add((key, password), current)?;
-        self.storage.write(&key_file(&added)?, &bytes)?;
+        self.storage.write(key_file(&added)?, bytes.into())?;
         if !opens(self.storage, &added, current)? {
             return Err(VolumeFailure::other("the new password does not open the key made for it"));
         }
@@ -145,6 +145,6 @@ impl<'a> KnownKeys<'a> {
     pub(super) fn remove_retired(&self) -> Result<()> {
         let mut obsolete =
             self.retired().filter(|_| self.password() == Some(&self.keyring.current));
-        obsolete.try_for_each(|key| self.storage.remove(&key_file(key)?))
+        obsolete.try_for_each(|key| self.storage.remove(key_file(key)?))
     }
 }

@@ -17,12 +17,14 @@ mod upkeep;
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
 
 use self::service::StoreService;
 use crate::failure::{Context as _, Result};
@@ -50,8 +52,24 @@ pub struct StoreSettings {
     pub s3: BTreeMap<String, String>,
 }
 
-/// Serves the repositories below `directory` until the file of settings changes or is removed.
+/// Serves the repositories below `directory` until the file of settings is removed, or SIGTERM.
+///
+/// A thread that hangs on a NAS may keep the process from ending. So the store takes new settings
+/// without a restart, and closes its ports itself.
 pub fn run(settings_file: &Path, directory: &Path) -> Result<()> {
+    loop {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.cannot("start the runtime")?;
+        if runtime.block_on(serve(settings_file, directory))?.is_break() {
+            runtime.shutdown_background();
+            return Ok(());
+        }
+    }
+}
+
+/// Serves with the present settings, and returns whether new ones follow.
+async fn serve(settings_file: &Path, directory: &Path) -> Result<ControlFlow<()>> {
+    let mut terminate = signal(SignalKind::terminate()).cannot("handle SIGTERM")?;
     let action = format!("read {}", settings_file.display());
     let bytes = fs::read(settings_file).cannot(&action)?;
     let StoreSettings { name, addresses, endpoints, tls, s3 } =
@@ -61,19 +79,21 @@ pub fn run(settings_file: &Path, directory: &Path) -> Result<()> {
     let datastore = ClientTarget { endpoints, files: ClientPaths { authority, certificate, key } };
     let (directory, s3) = (directory.to_owned(), S3Texts::new(s3).read().ok());
     let service = Arc::new(StoreService::new(name, directory, datastore, s3));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.cannot("start the runtime")?.block_on(async {
-        for address in addresses {
-            let listener =
-                TcpListener::bind(address).await.cannot(format!("listen on {address}"))?;
-            tokio::spawn(http::serve(listener, tls.clone(), Arc::clone(&service)));
-            tracing::info!("the volume store listens on {address}");
+
+    for address in addresses {
+        let listener = TcpListener::bind(address).await.cannot(format!("listen on {address}"))?;
+        tokio::spawn(http::serve(listener, tls.clone(), Arc::clone(&service)));
+        tracing::info!("the volume store listens on {address}");
+    }
+    tokio::spawn(passwords::run(Arc::clone(&service)));
+    tokio::spawn(upkeep::run(service));
+    let interval = Timings::of_process().pause(SETTINGS_INTERVAL);
+    while tokio::time::timeout(interval, terminate.recv()).await.is_err() {
+        match fs::read(settings_file) {
+            Ok(current) if current == bytes => {}
+            Ok(_) => return Ok(ControlFlow::Continue(())),
+            Err(_) => break,
         }
-        tokio::spawn(passwords::run(Arc::clone(&service)));
-        tokio::spawn(upkeep::run(service));
-        while fs::read(settings_file).is_ok_and(|current| current == bytes) {
-            tokio::time::sleep(Timings::of_process().pause(SETTINGS_INTERVAL)).await;
-        }
-        Ok(())
-    })
+    }
+    Ok(ControlFlow::Break(()))
 }

@@ -103,10 +103,11 @@ async fn convert_target(
     keyring: &Keyring,
     may_remove: bool,
 ) -> Result<()> {
-    let names = service.repositories(state, target).await?;
+    let target = service.open(state, target).await?;
+    let listed = target.clone();
     let mut result = Ok(());
-    for name in names {
-        let storage = service.storage(state, target, &name)?;
+    for name in blocking(move || listed.listings()).await?.into_keys() {
+        let storage = target.repository(&name)?;
         let converted = convert(service, storage, keyring, may_remove).await;
         result = result.and(converted.cannot(format!("change the password of {name}")));
     }
@@ -119,7 +120,7 @@ async fn convert(
     keyring: &Keyring,
     may_remove: bool,
 ) -> Result<()> {
-    let (_writing, keyring) = (service.writing.lock().await, keyring.clone());
+    let (_writing, keyring) = (service.queue(&storage).writing.lock().await, keyring.clone());
     blocking(move || {
         if !storage.is_initialized()? {
             return Ok(());

@@ -9,7 +9,6 @@ use axum::body::{Body, to_bytes};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RANGE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use sha2::{Digest as _, Sha256};
-use tokio::sync::Semaphore;
 
 use super::service::{HandlerResult, OpenSession, Rejection, StoreService, blocking, json};
 use super::storage::{FILE_BYTES_MAX, RepositoryFile, RepositoryFileKind};
@@ -19,9 +18,6 @@ use crate::state::VolumeClusterState;
 const API_VERSION: HeaderValue = HeaderValue::from_static("application/vnd.x.restic.rest.v2");
 
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Bounds the memory of uploads, which are verified before they are written.
-static UPLOADS: Semaphore = Semaphore::const_new(2);
 
 /// Returns the session that a token belongs to.
 pub(super) fn session(service: &StoreService, token: &str) -> Result<OpenSession, Rejection> {
@@ -62,13 +58,13 @@ pub(super) async fn respond(
             Ok(Response::default())
         }
         (Method::POST, ..) if path.is_empty() => {
-            let _writing = service.writing.lock().await;
+            let _writing = service.queue(&storage).writing.lock().await;
             session(service, token)?;
             Ok(blocking(move || storage.create()).await.map(|()| Response::default())?)
         }
         (Method::GET, Some(kind), _) => Ok(listing(&blocking(move || storage.list(kind)).await?)),
         (Method::HEAD, _, Some(file)) => {
-            let size = blocking(move || storage.size(&file)).await?.ok_or_else(not_found)?;
+            let size = blocking(move || storage.size(file)).await?.ok_or_else(not_found)?;
             let mut response = Response::default();
             response.headers_mut().insert(CONTENT_LENGTH, size.into());
             Ok(response)
@@ -76,16 +72,16 @@ pub(super) async fn respond(
         (Method::GET, _, Some(file)) => {
             let range = request.headers().get(RANGE).map(parse_range).transpose()?;
             let (from, length) = range.unwrap_or((0, u64::MAX));
-            let bytes = blocking(move || storage.read(&file, from, length)).await?;
+            let bytes = blocking(move || storage.read(file, from, length)).await?;
             let mut response = Response::new(Body::from(bytes.ok_or_else(not_found)?));
             *response.status_mut() = range.map_or(StatusCode::OK, |_| StatusCode::PARTIAL_CONTENT);
             Ok(response)
         }
         (Method::POST, _, Some(file)) => save(service, token, file, request).await,
         (Method::DELETE, _, Some(file)) => {
-            let _writing = service.writing.lock().await;
+            let _writing = service.queue(&storage).writing.lock().await;
             session(service, token)?;
-            Ok(blocking(move || storage.remove(&file)).await.map(|()| Response::default())?)
+            Ok(blocking(move || storage.remove(file)).await.map(|()| Response::default())?)
         }
         _ => Err(not_found()),
     }
@@ -116,12 +112,13 @@ async fn save(
     file: RepositoryFile,
     request: Request<Body>,
 ) -> HandlerResult {
-    let _upload = UPLOADS.acquire().await;
+    let queue = service.queue(&session(service, token)?.storage);
+    let _upload = queue.uploads.acquire().await;
     let bytes = upload(request).await?;
     if !file.is_name_of(&bytes) {
         return Err(Rejection::new(StatusCode::BAD_REQUEST, "the name is not the content's hash"));
     }
-    let _writing = service.writing.lock().await;
+    let _writing = queue.writing.lock().await;
     let OpenSession { storage, node, request, .. } = session(service, token)?;
     // A snapshot can commit a generation, and the volume may have moved since the session began.
     if file.kind == RepositoryFileKind::Snapshots
@@ -133,5 +130,5 @@ async fn save(
     {
         return Err(Rejection::new(StatusCode::FORBIDDEN, "the volume is moved or being restored"));
     }
-    Ok(blocking(move || storage.write(&file, &bytes)).await.map(|()| Response::default())?)
+    Ok(blocking(move || storage.write(file, bytes)).await.map(|()| Response::default())?)
 }

@@ -1,7 +1,5 @@
 //! The state that the parts of a store share, and its responses.
 
-use std::collections::BTreeSet;
-use std::fs;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -10,7 +8,7 @@ use http::{Response, StatusCode};
 use serde::Serialize;
 
 use super::keys::KnownKeys;
-use super::storage::RepositoryStorage;
+use super::storage::{RepositoryStorage, TargetStorage};
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::SessionRequest;
 use crate::records::{BackupPolicy, BackupTarget};
@@ -20,8 +18,8 @@ use k3s_server_appliance::boards::record;
 use k3s_server_appliance::rollout::RegisteredWorkers;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::Password;
-use k3s_server_data::backup::s3::objects::ObjectFolder;
-use k3s_server_settings::config::{S3, is_file_name};
+
+use k3s_server_settings::config::S3;
 
 /// A running store.
 pub(super) struct StoreService {
@@ -30,12 +28,20 @@ pub(super) struct StoreService {
     /// The directory of the repositories on this server's card.
     pub(super) directory: PathBuf,
     pub(super) datastore: ClientTarget,
-    pub(super) s3: Option<S3>,
+    s3: Option<S3>,
     sessions: Mutex<Vec<OpenSession>>,
     /// The repositories in which a retired password was found, as on a disk that was unplugged.
     outdated: Mutex<Vec<RepositoryStorage>>,
     /// Limits the reads that callers cause before they are authenticated to one at a time.
     unauthenticated: tokio::sync::Mutex<()>,
+    card: TargetQueue,
+    second_target: TargetQueue,
+}
+
+/// The limits on the writes to one target. Each target has its own, so that it delays no other.
+pub(super) struct TargetQueue {
+    /// Bounds the memory of uploads, which are verified before they are written.
+    pub(super) uploads: tokio::sync::Semaphore,
     /// Held while a file is written or a session is replaced. One write at a time keeps the card's
     /// queue short, and no write of a replaced session can follow the start of its successor.
     pub(super) writing: tokio::sync::Mutex<()>,
@@ -94,8 +100,27 @@ impl StoreService {
         datastore: ClientTarget,
         s3: Option<S3>,
     ) -> Self {
-        let (sessions, outdated, unauthenticated, writing) = Default::default();
-        Self { name, directory, datastore, s3, sessions, outdated, unauthenticated, writing }
+        let queue =
+            || TargetQueue { uploads: tokio::sync::Semaphore::new(2), writing: Default::default() };
+        Self {
+            name,
+            directory,
+            datastore,
+            s3,
+            sessions: Mutex::default(),
+            outdated: Mutex::default(),
+            unauthenticated: Default::default(),
+            card: queue(),
+            second_target: queue(),
+        }
+    }
+
+    pub(super) const fn queue(&self, storage: &RepositoryStorage) -> &TargetQueue {
+        if matches!(storage.target, TargetStorage::Card(_)) {
+            &self.card
+        } else {
+            &self.second_target
+        }
     }
 
     /// Refuses a caller whose key belongs to no board. It reads two records of the local state,
@@ -143,70 +168,32 @@ impl StoreService {
         Ok(password)
     }
 
-    /// Returns the names of all directories on a target that may be repositories.
-    pub(super) async fn repositories(
-        &self,
-        state: &VolumeClusterState,
-        target: &BackupTarget,
-    ) -> Result<BTreeSet<String>> {
-        // This fails for a disk that is not mounted, whose mount point would be listed as empty.
-        self.storage(state, target, "any")?;
-        let directory = match target {
-            BackupTarget::Server(_) => Some(self.directory.clone()),
-            BackupTarget::Disk { path, .. } => Some(path.clone()),
-            BackupTarget::S3 => None,
-        };
-        let s3 = self.s3.clone();
-        let names: Vec<String> = blocking(move || match (directory, s3) {
-            (Some(directory), _) => {
-                let entries =
-                    fs::read_dir(&directory).cannot(format!("list {}", directory.display()))?;
-                let repositories =
-                    entries.flatten().filter(|it| it.path().join("config").is_file());
-                Ok(repositories.filter_map(|it| it.file_name().into_string().ok()).collect())
-            }
-            (None, Some(s3)) => {
-                let objects = ObjectFolder::open(&s3, "volumes").and_then(|it| it.list(""));
-                let objects = objects.cannot("list S3")?.into_iter();
-                Ok(objects
-                    .filter_map(|(it, _)| it.strip_suffix("/config").map(Into::into))
-                    .collect())
-            }
-            (None, None) => Ok(Vec::new()),
-        })
-        .await?;
-        Ok(names.into_iter().filter(|name| is_file_name(name)).collect())
-    }
-
     pub(super) fn sessions(&self) -> MutexGuard<'_, Vec<OpenSession>> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends the session of a repository, if it has one. The caller holds [`Self::writing`].
+    /// Ends the session of a repository, if it has one. The caller holds [`TargetQueue::writing`].
     pub(super) fn end_session(&self, volume: &str, target: &BackupTarget) {
         self.sessions().retain(|it| it.request.volume != volume || it.request.target != *target);
     }
 
-    /// Returns the storage of a volume's repository on a target that this store serves.
-    pub(super) fn storage(
+    /// Returns a target that this store serves, after a check that it is mounted and responds.
+    pub(super) async fn open(
         &self,
         state: &VolumeClusterState,
         target: &BackupTarget,
-        volume: &str,
-    ) -> Result<RepositoryStorage> {
+    ) -> Result<TargetStorage> {
+        let storage = match target {
+            _ if !state.has_target(target) || target.server().is_some_and(|it| it != self.name) => {
+                None
+            }
+            BackupTarget::Server(_) => Some(TargetStorage::Card(self.directory.clone())),
+            BackupTarget::Disk { path, .. } => Some(TargetStorage::Disk(path.clone())),
+            BackupTarget::S3 => self.s3.clone().map(|s3| TargetStorage::S3(s3.into())),
+        };
         let not_served = || VolumeFailure::other(format!("{} does not serve {target}", self.name));
-        match target {
-            _ if !state.has_target(target) => Err(not_served()),
-            BackupTarget::Server(name) if *name == self.name => {
-                RepositoryStorage::on_card(&self.directory, volume)
-            }
-            BackupTarget::Disk { server, path } if *server == self.name => {
-                RepositoryStorage::on_disk(path, &self.directory, volume)
-            }
-            BackupTarget::S3 => {
-                RepositoryStorage::in_s3(self.s3.as_ref().ok_or_else(not_served)?, volume)
-            }
-            BackupTarget::Server(_) | BackupTarget::Disk { .. } => Err(not_served()),
-        }
+        let storage = storage.ok_or_else(not_served)?;
+        let on_card = self.directory.clone();
+        blocking(move || storage.check(on_card).map(|()| storage)).await
     }
 }

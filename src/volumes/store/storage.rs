@@ -5,6 +5,7 @@
 //! - A file is durable and complete under its name when a write returns, or absent. restic orders
 //!   its writes so that this keeps a repository usable after any power cut.
 //! - A write never takes the free space below the reserve.
+//! - No access to the second target blocks for longer than its timeout.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,8 +14,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
@@ -22,6 +24,7 @@ use crate::generations;
 use k3s_server_base::env::{Open, host, small_file};
 use k3s_server_cluster::client::block_on;
 use k3s_server_data::backup::s3::objects::ObjectFolder;
+use k3s_server_k3s::backup_target;
 use k3s_server_settings::config::{S3, is_file_name};
 
 /// The size of the largest file. restic is told to make packs of 4 MiB.
@@ -35,6 +38,9 @@ const CARD_RESERVE_PERCENT: u64 = 20;
 
 /// The share of a separate disk that stays free.
 const DISK_RESERVE_PERCENT: u64 = 5;
+
+/// The time that the second target gets for one file or listing.
+const TRANSFER_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The file that a write goes to before it is renamed. The next write replaces a leftover.
 const INCOMING: &str = "incoming";
@@ -112,9 +118,23 @@ impl RepositoryFile {
     }
 }
 
+/// The place of a target's repositories. All methods block.
+#[derive(Clone)]
+pub(super) enum TargetStorage {
+    Card(PathBuf),
+    Disk(PathBuf),
+    S3(Arc<S3>),
+}
+
 /// The place of one repository. All methods block.
 #[derive(Clone)]
-pub(super) enum RepositoryStorage {
+pub(super) struct RepositoryStorage {
+    pub(super) target: TargetStorage,
+    files: Files,
+}
+
+#[derive(Clone)]
+enum Files {
     Directory { path: PathBuf, reserve_percent: u64 },
     S3(Arc<ObjectFolder>),
 }
@@ -131,46 +151,85 @@ fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-impl RepositoryStorage {
-    pub(super) fn on_card(directory: &Path, volume: &str) -> Result<Self> {
-        let path = directory.join(checked(volume)?);
-        Ok(Self::Directory { path, reserve_percent: CARD_RESERVE_PERCENT })
-    }
-
-    /// Fails if the disk is not mounted, because its mount point is then on the card.
-    pub(super) fn on_disk(directory: &Path, on_card: &Path, volume: &str) -> Result<Self> {
-        let device = |path: &Path| {
-            fs::metadata(path).map(|found| found.dev()).cannot(format!("use {}", path.display()))
+impl TargetStorage {
+    /// Runs an access, and gives it up if the second target does not respond.
+    fn access<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let name = match self {
+            Self::Card(_) => return work(),
+            Self::Disk(path) => path,
+            Self::S3(_) => Path::new("S3"),
         };
-        let (own, shown) = (device(directory)?, directory.display());
-        if own == device(on_card)? || own == device(Path::new("/"))? {
-            return Err(VolumeFailure::other(format!(
-                "{shown} is on the server's card, not on a disk"
-            )));
-        }
-        let writable = rustix::fs::access(directory, rustix::fs::Access::WRITE_OK);
-        writable.cannot(format!("write to {shown} as the user k3s-server"))?;
-        let path = directory.join(checked(volume)?);
-        Ok(Self::Directory { path, reserve_percent: DISK_RESERVE_PERCENT })
+        let timed_out = |_| VolumeFailure::other(format!("{} is not responding", name.display()));
+        backup_target::call(name, timeout, || Ok(work())).map_err(timed_out)?
     }
 
-    pub(super) fn in_s3(s3: &S3, volume: &str) -> Result<Self> {
-        let folder = ObjectFolder::open(s3, &format!("volumes/{}", checked(volume)?));
-        Ok(Self::S3(Arc::new(folder.cannot("use S3")?)))
+    /// Fails if the target does not respond, or is a disk that is not mounted, whose mount point is
+    /// then on the card. `on_card` is a directory of that card.
+    pub(super) fn check(&self, on_card: PathBuf) -> Result<()> {
+        let target = self.clone();
+        self.access(backup_target::TIMEOUT, move || {
+            let Self::Disk(directory) = &target else {
+                return target.repository("any")?.files.size(&CONFIG).map(drop);
+            };
+            let action = format!("use {}", directory.display());
+            backup_target::check_mounted(directory).cannot(&action)?;
+            let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).cannot(&action);
+            if [device(&on_card)?, device(Path::new("/"))?].contains(&device(directory)?) {
+                return Err("it is on the server's card, not on a disk").cannot(action);
+            }
+            // Unlike the attributes above, a NAS cannot serve these from the cache.
+            rustix::fs::statvfs(directory).map(drop).cannot(action)
+        })
     }
 
-    /// Returns the digest of the snapshots of each repository on the same target as this one, by
-    /// the repository's name. `s3` has the settings from which this storage was opened.
-    pub(super) fn listings_beside(&self, s3: Option<&S3>) -> Result<BTreeMap<String, String>> {
+    /// Fails if the target is a disk that this user cannot write to. It can still serve a restore.
+    pub(super) fn check_writable(&self) -> Result<()> {
+        let Self::Disk(directory) = self.clone() else { return Ok(()) };
+        self.access(backup_target::TIMEOUT, move || {
+            let writable = rustix::fs::access(&directory, rustix::fs::Access::WRITE_OK);
+            writable.cannot(format!("write to {} as the user k3s-server", directory.display()))
+        })
+    }
+
+    /// Returns the place of a volume's repository, without an access.
+    pub(super) fn repository(&self, volume: &str) -> Result<RepositoryStorage> {
+        let volume = checked(volume)?;
+        let files = match self {
+            Self::Card(top) => {
+                Files::Directory { path: top.join(volume), reserve_percent: CARD_RESERVE_PERCENT }
+            }
+            Self::Disk(top) => {
+                Files::Directory { path: top.join(volume), reserve_percent: DISK_RESERVE_PERCENT }
+            }
+            Self::S3(s3) => Files::S3(
+                ObjectFolder::open(s3, &format!("volumes/{volume}")).cannot("use S3")?.into(),
+            ),
+        };
+        Ok(RepositoryStorage { target: self.clone(), files })
+    }
+
+    /// Returns the digest of the snapshots of everything that may be a repository, by its name.
+    pub(super) fn listings(&self) -> Result<BTreeMap<String, String>> {
+        let target = self.clone();
+        let mut snapshots = self.access(TRANSFER_TIMEOUT, move || target.snapshots())?;
+        snapshots.retain(|name, _| is_file_name(name));
+        let listing = |ids: Vec<String>| generations::listing(ids.iter().map(String::as_str));
+        Ok(snapshots.into_iter().map(|(name, ids)| (name, listing(ids))).collect())
+    }
+
+    fn snapshots(&self) -> Result<BTreeMap<String, Vec<String>>> {
         let mut snapshots = BTreeMap::<String, Vec<String>>::new();
-        match (self, s3) {
-            (Self::Directory { path, .. }, _) => {
-                let top = path.parent().unwrap_or(path);
+        match self {
+            Self::Card(top) | Self::Disk(top) => {
                 for entry in fs::read_dir(top).cannot(format!("list {}", top.display()))? {
                     let path = entry.cannot(format!("list {}", top.display()))?.path();
                     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                     if path.is_dir() && name != "lost+found" {
-                        let files = Self::Directory { path, reserve_percent: 0 };
+                        let files = Files::Directory { path, reserve_percent: 0 };
                         let files = files.list(RepositoryFileKind::Snapshots);
                         // A name that is no hash stands for the unreadable content.
                         let files = files.unwrap_or_else(|_| vec![("unknown".to_owned(), 0)]);
@@ -178,25 +237,58 @@ impl RepositoryStorage {
                     }
                 }
             }
-            (Self::S3(_), Some(s3)) => {
-                let folder = ObjectFolder::open(s3, "volumes").cannot("use S3")?;
-                for (key, _) in folder.list("").cannot("list S3")? {
-                    if let Some((name, id)) =
-                        key.split_once("/snapshots/").filter(|it| is_hash(it.1))
-                    {
-                        snapshots.entry(name.to_owned()).or_default().push(id.to_owned());
-                    }
+            Self::S3(s3) => {
+                let keys = ObjectFolder::open(s3, "volumes")
+                    .and_then(|it| it.list(""))
+                    .cannot("list S3")?;
+                for (name, file) in keys.iter().filter_map(|(key, _)| key.split_once('/')) {
+                    let id = file.strip_prefix("snapshots/").filter(|id| is_hash(id));
+                    snapshots.entry(name.to_owned()).or_default().extend(id.map(str::to_owned));
                 }
             }
-            (Self::S3(_), None) => {}
         }
-        snapshots.retain(|name, ids| is_file_name(name) && !ids.is_empty());
-        let listing = |ids: Vec<String>| generations::listing(ids.iter().map(String::as_str));
-        Ok(snapshots.into_iter().map(|(name, ids)| (name, listing(ids))).collect())
+        Ok(snapshots)
+    }
+}
+
+impl RepositoryStorage {
+    fn access<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(Files) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let files = self.files.clone();
+        self.target.access(TRANSFER_TIMEOUT, || work(files))
+    }
+
+    /// Returns the names and sizes of the files of a kind.
+    pub(super) fn list(&self, kind: RepositoryFileKind) -> Result<Vec<(String, u64)>> {
+        self.access(move |files| files.list(kind))
+    }
+
+    pub(super) fn size(&self, file: RepositoryFile) -> Result<Option<u64>> {
+        self.access(move |files| files.size(&file))
+    }
+
+    /// Reads at most `length` bytes from an offset on.
+    pub(super) fn read(
+        &self,
+        file: RepositoryFile,
+        from: u64,
+        length: u64,
+    ) -> Result<Option<Vec<u8>>> {
+        self.access(move |files| files.read(&file, from, length))
+    }
+
+    pub(super) fn write(&self, file: RepositoryFile, bytes: Bytes) -> Result<()> {
+        self.access(move |files| files.write(&file, &bytes))
+    }
+
+    pub(super) fn remove(&self, file: RepositoryFile) -> Result<()> {
+        self.access(move |files| files.remove(&file))
     }
 
     pub(super) fn is_initialized(&self) -> Result<bool> {
-        Ok(self.size(&CONFIG)?.is_some())
+        Ok(self.size(CONFIG)?.is_some())
     }
 
     /// Prepares `restic init`. It removes the key of an interrupted one, which would make restic
@@ -208,8 +300,29 @@ impl RepositoryStorage {
         self.remove_kind(RepositoryFileKind::Keys)
     }
 
-    /// Returns the names and sizes of the files of a kind.
-    pub(super) fn list(&self, kind: RepositoryFileKind) -> Result<Vec<(String, u64)>> {
+    fn remove_kind(&self, kind: RepositoryFileKind) -> Result<()> {
+        if kind == RepositoryFileKind::Config {
+            return self.remove(CONFIG);
+        }
+        self.list(kind)?
+            .into_iter()
+            .try_for_each(|(hash, _)| self.remove(RepositoryFile { kind, hash }))
+    }
+
+    /// Deletes the whole repository.
+    pub(super) fn destroy(&self) -> Result<()> {
+        RepositoryFileKind::ALL.into_iter().try_for_each(|kind| self.remove_kind(kind))?;
+        self.access(|files| {
+            let Files::Directory { path, .. } = files else { return Ok(()) };
+            if_found(fs::remove_dir_all(&path))
+                .map(drop)
+                .cannot(format!("remove {}", path.display()))
+        })
+    }
+}
+
+impl Files {
+    fn list(&self, kind: RepositoryFileKind) -> Result<Vec<(String, u64)>> {
         let mut files = match self {
             Self::Directory { path, .. } => list_directory(&path.join(kind.name()))
                 .cannot(format!("list {}", path.display()))?,
@@ -222,7 +335,7 @@ impl RepositoryStorage {
         Ok(files)
     }
 
-    pub(super) fn size(&self, file: &RepositoryFile) -> Result<Option<u64>> {
+    fn size(&self, file: &RepositoryFile) -> Result<Option<u64>> {
         let name = file.path();
         match self {
             Self::Directory { path, .. } => {
@@ -236,13 +349,7 @@ impl RepositoryStorage {
         }
     }
 
-    /// Reads at most `length` bytes from an offset on.
-    pub(super) fn read(
-        &self,
-        file: &RepositoryFile,
-        from: u64,
-        length: u64,
-    ) -> Result<Option<Vec<u8>>> {
+    fn read(&self, file: &RepositoryFile, from: u64, length: u64) -> Result<Option<Vec<u8>>> {
         let length = length.min(FILE_BYTES_MAX as u64);
         match self {
             Self::Directory { path, .. } => {
@@ -258,7 +365,7 @@ impl RepositoryStorage {
         }
     }
 
-    pub(super) fn write(&self, file: &RepositoryFile, bytes: &[u8]) -> Result<()> {
+    fn write(&self, file: &RepositoryFile, bytes: &[u8]) -> Result<()> {
         match self {
             Self::Directory { path, reserve_percent } => {
                 // Pruning has to write an index before it can free space.
@@ -272,7 +379,7 @@ impl RepositoryStorage {
         }
     }
 
-    pub(super) fn remove(&self, file: &RepositoryFile) -> Result<()> {
+    fn remove(&self, file: &RepositoryFile) -> Result<()> {
         match self {
             Self::Directory { path, .. } => {
                 let path = path.join(file.path());
@@ -283,22 +390,6 @@ impl RepositoryStorage {
             }
             Self::S3(folder) => folder.remove(&file.path()).cannot("delete from S3"),
         }
-    }
-
-    fn remove_kind(&self, kind: RepositoryFileKind) -> Result<()> {
-        if kind == RepositoryFileKind::Config {
-            return self.remove(&CONFIG);
-        }
-        self.list(kind)?
-            .into_iter()
-            .try_for_each(|(hash, _)| self.remove(&RepositoryFile { kind, hash }))
-    }
-
-    /// Deletes the whole repository.
-    pub(super) fn destroy(&self) -> Result<()> {
-        RepositoryFileKind::ALL.into_iter().try_for_each(|kind| self.remove_kind(kind))?;
-        let Self::Directory { path, .. } = self else { return Ok(()) };
-        if_found(fs::remove_dir_all(path)).map(drop).cannot(format!("remove {}", path.display()))
     }
 }
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 use super::service::{StoreService, blocking};
 use super::storage::RepositoryFileKind;
 use crate::failure::Result;
-use crate::records::{BackupTarget, Repository, VolumeRecord};
-use crate::schedule;
+use crate::records::{DirectoryState, Repository, VolumeRecord};
 use crate::state::{self, VolumeClusterState};
+use crate::{retention, schedule};
 use k3s_server_base::announce;
 use k3s_server_base::env::host;
 use k3s_server_base::events::EventId;
@@ -39,7 +39,7 @@ async fn round(service: &StoreService) -> Result<()> {
     let mut result = Ok(());
     for (name, (record, _)) in &state.records {
         let mut updated = record.clone();
-        let is_expired = schedule::update_retention(&state, name, &mut updated, is_clock_right);
+        let is_expired = retention::update_expiry(&state, name, &mut updated, is_clock_right);
         result = result.and(update(service, &state, name, updated, is_expired).await);
     }
     result
@@ -57,40 +57,66 @@ async fn update(
     if orders.any(|order| order.source == name) {
         return Ok(());
     }
-    let is_obsolete = |repository: &Repository| {
-        let volume = state.volumes.get(name);
-        // A repository that no password of this cluster has opened may belong to another one.
-        let is_ours = repository.unreadable.is_none() || !repository.generations.is_empty();
-        (is_expired && is_ours)
-            || volume.is_some_and(|it| schedule::is_superseded(state, it, repository))
-    };
     for repository in record.repositories.clone() {
-        let target = &repository.target;
-        let is_gone = match service.storage(state, target, name) {
-            Ok(storage) if is_obsolete(&repository) => {
-                let _writing = service.writing.lock().await;
-                // A backup that still runs must fail, because its base is about to be deleted.
-                service.end_session(name, target);
-                blocking(move || storage.destroy()).await?;
-                let claim = &record.claim;
-                announce!(EventId::VolumeCopiesDeleted, "{claim}: deleted the copies on {target}");
-                true
-            }
-            // This server may have a new card, and then the record promises copies that are lost.
-            Ok(storage) if matches!(target, BackupTarget::Server(_)) => {
-                !repository.generations.is_empty()
-                    && blocking(move || storage.list(RepositoryFileKind::Snapshots))
-                        .await?
-                        .is_empty()
-            }
-            Ok(_) | Err(_) => is_expired && !state.has_target(target),
+        let is_gone = match state.is_served_by(&repository.target, &service.name)
+            && state.has_target(&repository.target)
+        {
+            true => clear(service, state, name, &repository, is_expired).await,
+            false => Ok(is_expired && !state.has_target(&repository.target)),
         };
-        record.repositories.retain(|known| !is_gone || known.target != *target);
+        // A second target that fails is tried again in the next round, and its backups report it.
+        let is_gone = if repository.target.is_card() { is_gone? } else { is_gone.unwrap_or(false) };
+        record.repositories.retain(|known| !is_gone || known.target != repository.target);
     }
-    let record = Some(record).filter(|record| !is_expired || !record.repositories.is_empty());
+    // A directory stays listed until the operator deletes it.
+    let has_files = record
+        .directories
+        .iter()
+        .any(|it| it.state == DirectoryState::Present && state.board_of(&it.node).is_some());
+    let is_needed = if state.volumes.contains_key(name) { !is_expired } else { has_files };
+    let record = Some(&record).filter(|record| is_needed || !record.repositories.is_empty());
     if record != Some(state.record(name)) {
         // After a conflict the next round decides again.
-        state::commit(&service.datastore, state.replacing(name, record.as_ref())).await?;
+        state::commit(&service.datastore, state.replacing(name, record)).await?;
     }
     Ok(())
+}
+
+/// Deletes a repository of this store if it is obsolete, and returns whether it is gone. It does not
+/// wake the second target otherwise.
+async fn clear(
+    service: &StoreService,
+    state: &VolumeClusterState,
+    name: &str,
+    repository: &Repository,
+    is_expired: bool,
+) -> Result<bool> {
+    let Repository { target, generations, listing, unreadable, .. } = repository;
+    if !is_expired && !target.is_card() {
+        return Ok(false);
+    }
+    let storage = service.open(state, target).await?.repository(name)?;
+    let listed = storage.clone();
+    let is_empty = blocking(move || listed.list(RepositoryFileKind::Snapshots)).await?.is_empty();
+    // Snapshots that no password of this cluster has opened may belong to another one.
+    let is_ours =
+        is_empty || !generations.is_empty() || (!listing.is_empty() && unreadable.is_none());
+    let is_superseded = state.volumes.get(name).is_some_and(|volume| {
+        schedule::receiver(state, volume)
+            .is_some_and(|it| retention::is_superseded(state, volume, repository, &it))
+    });
+    if !is_ours || !(is_expired || is_superseded) {
+        // This server may have a new card, and then the record promises copies that are lost.
+        return Ok(is_expired || (is_empty && !generations.is_empty()));
+    }
+    let _writing = service.queue(&storage).writing.lock().await;
+    // A backup that still runs must fail, because its base is about to be deleted.
+    service.end_session(name, target);
+    blocking(move || storage.destroy()).await?;
+    announce!(
+        EventId::VolumeCopiesDeleted,
+        "{}: deleted the copies on {target}",
+        state.record(name).claim
+    );
+    Ok(true)
 }

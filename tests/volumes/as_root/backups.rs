@@ -84,7 +84,7 @@ fn a_missing_empty_or_recreated_directory_never_replaces_the_copies() {
         assert!(lab.fails(&["backup"]).contains(fix), "{change}");
         assert_eq!(lab.generations(), [1]);
     }
-    assert_eq!(lab.condition("volume-backup-failed")["board"], "pi-2");
+    assert_eq!(lab.condition("volume-directory-stale")["board"], "pi-2");
     lab.fails(&["restore"]);
     assert_eq!(shell(&storage, "cat pvc-1/data"), "fresh\n");
     lab.succeeds(&["backup", CLAIM, "--force"]);

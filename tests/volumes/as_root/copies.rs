@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use k3s_server::k3s::objects::schema::{AnyObject, NamedField, PersistentVolume, Pod};
+use k3s_server::k3s::objects::schema::{AnyObject, Pod};
 use k3s_server::k3s::objects::{Object as _, stored};
 use prost::Message as _;
 
@@ -35,15 +35,20 @@ struct App {
     cgroup: PathBuf,
 }
 
+/// Stores a pod on `pi-2` with the claims [`CLAIM`] and `tables`.
+pub fn add_pod(lab: &Lab) -> Pod {
+    let mut pod = Pod::read(stored::FILES_POD).unwrap();
+    pod.metadata.uid = format!("{:x}", getrandom::u64().unwrap());
+    let mut tables = pod.spec.volumes.iter().find(|it| it.source.claim.is_some()).unwrap().clone();
+    tables.source.claim.as_mut().unwrap().name = "tables".to_owned();
+    pod.spec.volumes.push(tables);
+    lab.put(POD_KEY, &envelope(&pod.encode_to_vec()));
+    pod
+}
+
 impl App {
     fn start(lab: &Lab) -> Self {
-        let mut pod = Pod::read(stored::FILES_POD).unwrap();
-        pod.metadata.uid = format!("{:x}", getrandom::u64().unwrap());
-        let mut tables =
-            pod.spec.volumes.iter().find(|it| it.source.claim.is_some()).unwrap().clone();
-        tables.source.claim.as_mut().unwrap().name = "tables".to_owned();
-        pod.spec.volumes.push(tables);
-        lab.put(POD_KEY, &envelope(&pod.encode_to_vec()));
+        let pod = add_pod(lab);
         let hierarchies = ["", "/unified", "/freezer"].map(|it| format!("/sys/fs/cgroup{it}"));
         let top = hierarchies.iter().find(|it| Path::new(it).join("cgroup.procs").exists());
         let cgroup =
@@ -106,16 +111,7 @@ fn a_busy_app_is_paused_and_later_backups_stage_only_its_changed_pages() {
 #[test]
 fn the_claims_of_one_pod_are_copied_at_one_instant() {
     let mut lab = Lab::new(2, "");
-    lab.add_volume("pvc-2");
-    let key = format!("{}pvc-2", PersistentVolume::PREFIX);
-    let mut second = PersistentVolume::read(stored::VOLUME).unwrap();
-    let path = lab.cluster.dir().join("mounted/storage/pvc-2").display().to_string();
-    let provisioner = ("pv.kubernetes.io/provisioned-by".into(), "rancher.io/local-path".into());
-    second.metadata.annotations.extend([provisioner]);
-    second.metadata.name = "pvc-2".to_owned();
-    second.spec.claim.as_mut().unwrap().name = "tables".to_owned();
-    second.spec.source.local = Some(NamedField { name: path });
-    lab.put(&key, &envelope(&second.encode_to_vec()));
+    lab.add_claim("pvc-2", "tables");
     lab.enable(&[]);
     shell(&lab.volume(OWNER), "ln -s ../pvc-2/table table");
     let app = App::start(&lab);

@@ -3,24 +3,8 @@
 
 use std::fs;
 
-use k3s_server::k3s::objects::Object as _;
-use k3s_server::k3s::objects::schema::PersistentVolume;
-
 use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, fingerprint, shell};
 use crate::support::machine::until;
-
-/// Runs the first command of k3s-server that a condition's fix prints, and waits until it is gone.
-fn apply_fix(lab: &Lab, id: &str) {
-    until(id, || {
-        lab.work_everywhere();
-        lab.cluster.any().cli(&["volume", "list", "-o", "json"]).out.contains(id)
-    });
-    let condition = lab.condition(id);
-    let fix = condition["remedy"].as_str().or(condition["fix"].as_str()).unwrap();
-    let command = fix.split('`').find_map(|it| it.strip_prefix("k3s-server volume ")).unwrap();
-    lab.succeeds(&command.split(' ').collect::<Vec<_>>());
-    assert!(!lab.cluster.any().cli(&["volume", "list", "-o", "json"]).out.contains(id));
-}
 
 #[test]
 fn a_restore_of_the_datastore_keeps_a_move_and_the_backups() {
@@ -60,9 +44,9 @@ fn the_generation_that_the_operator_went_back_to_survives_the_card() {
     lab.cluster.machines[OWNER].kill();
     lab.new_card(OWNER);
     until("pi-2 is away", || !lab.state().boards[OWNER].is_up);
-    assert!(lab.fails(&["restore"]).contains("--to pi-"));
+    assert!(lab.fails(&["restore"]).contains("--from-node pi-2"));
     lab.cluster.machines[OWNER].up();
-    apply_fix(&lab, "volume-directory-missing");
+    lab.apply_fix("volume-directory-missing", 0);
     assert_eq!(shell(&lab.volume(OWNER), "cat data"), "1\n");
 }
 
@@ -83,11 +67,11 @@ fn a_directory_that_arrives_with_its_disk_is_kept_and_changes_on_both_need_a_cho
 
     // An image from before that returns, and the app writes to it.
     lab.swap_card(RECEIVER, "cp second.img card.img");
-    shell(&lab.volume(RECEIVER), "sleep 1; echo night >data");
+    shell(&lab.volume(RECEIVER), "sleep 1; echo night >>data");
     let printed = lab.fails(&["restore", CLAIM, "--to=pi-1"]);
     assert!(printed.contains("--at 2") && printed.contains("--force"), "{printed}");
-    apply_fix(&lab, "volume-directory-stale");
-    assert_eq!(shell(&lab.volume(RECEIVER), "cat data"), "night\n");
+    lab.apply_fix("volume-directory-stale", 0);
+    assert_eq!(shell(&lab.volume(RECEIVER), "cat data"), "evening\nnight\n");
 }
 
 #[test]
@@ -106,7 +90,7 @@ fn removing_a_running_member_makes_a_last_copy_or_refuses() {
     let command = printed.split('`').rfind(|it| it.starts_with("k3s-server volume restore"));
     let command: Vec<_> = command.unwrap().split(' ').skip(2).collect();
     assert!(lab.succeeds(&command).contains(" old"), "it says how old the data is");
-    let board = if command.ends_with(&["pi-1"]) { 0 } else { 2 };
+    let board = if lab.state().volumes[VOLUME].node == "pi-1" { 0 } else { 2 };
     assert_eq!(shell(&lab.volume(board), "cat data"), "last\n");
 }
 
@@ -162,13 +146,13 @@ fn a_new_cluster_adopts_a_disk_with_only_its_password() {
     drop(old);
 
     let mut lab = Lab::new(2, "");
-    lab.cluster.any().ctl(&["del", &format!("{}{VOLUME}", PersistentVolume::PREFIX)]);
+    lab.delete_volume(VOLUME);
+    shell(&lab.card(OWNER), "rm -r storage/pvc-1");
     lab.add_volume("pvc-2");
     let (saved, top) = (saved.path().display(), lab.cluster.dir().display().to_string());
     let mount = format!("mkdir disk; mount -t tmpfs disk disk; cp -a {saved}/{VOLUME} disk");
     shell(lab.cluster.dir(), &mount);
-    lab.cluster.any().run(&["volume", "enable"]);
-    lab.revive_stores();
+    lab.start_stores_with(&[]);
     let disk = format!("--disk=pi-1:{top}/disk");
     lab.fails(&["enable", &disk, &format!("--password-file={saved}/wrong")]);
     let printed = lab.succeeds(&["enable", &disk, &format!("--password-file={saved}/password")]);

@@ -82,6 +82,9 @@ impl Lab {
         let cluster = Cluster::with(servers, lines, |machine| {
             let run = machine.dir.join("run").display().to_string();
             machine.environment.push(("RUNTIME_DIRECTORY", &*run.leak()));
+            machine
+                .environment
+                .extend((machine.name == "pi-1").then_some(("K3S_TOKEN", "a-long-random-text")));
             shell(&machine.dir, "mkdir run scratch card");
         });
         let mut lab = Self { stores: (0..servers).map(|_| None).collect(), cluster };
@@ -96,7 +99,13 @@ impl Lab {
     }
 
     pub fn add_volume(&self, name: &str) {
+        self.add_claim(name, CLAIM);
+    }
+
+    /// Creates a claim's volume on `pi-2` with one file.
+    pub fn add_claim(&self, name: &str, claim: &str) {
         let mut volume = PersistentVolume::read(stored::VOLUME).unwrap();
+        claim.clone_into(&mut volume.spec.claim.as_mut().unwrap().name);
         name.clone_into(&mut volume.metadata.name);
         let provisioner =
             ("pv.kubernetes.io/provisioned-by".into(), "rancher.io/local-path".into());
@@ -113,10 +122,16 @@ impl Lab {
         );
     }
 
+    /// Runs `volume enable`, and starts the stores that it waits for.
+    pub fn start_stores_with(&mut self, options: &[&str]) {
+        let mut command = self.start(&[&["enable"], options].concat());
+        self.revive_stores();
+        assert!(command.ended().success(), "{}", command.printed());
+    }
+
     /// Turns backups on, and waits for the first one.
     pub fn enable(&mut self, options: &[&str]) {
-        self.cluster.any().run(&[&["volume", "enable"], options].concat());
-        (0..self.stores.len()).for_each(|board| self.start_store(board));
+        self.start_stores_with(options);
         until("the first backup", || {
             self.work_everywhere();
             let state = self.state();
@@ -342,6 +357,35 @@ impl Lab {
             found.is_some()
         });
         found.unwrap()
+    }
+
+    /// Types the command of `k3s-server volume` at this position in a text, which must succeed.
+    pub fn type_printed(&self, text: &str, position: usize) -> String {
+        let mut all = text.split('`').filter_map(|it| it.strip_prefix("k3s-server volume "));
+        let command = all.nth(position).unwrap_or_else(|| panic!("{text}"));
+        self.succeeds(&command.split(' ').collect::<Vec<_>>())
+    }
+
+    /// Types a command of a condition's fix, and checks that the condition is gone.
+    pub fn apply_fix(&self, id: &str, position: usize) {
+        let fix = || {
+            let list = self.cluster.any().cli(&["volume", "list", "-o", "json"]).json();
+            let found = list["conditions"].as_array()?.iter().find(|it| it["id"] == id)?;
+            found["remedy"].as_str().map(str::to_owned)
+        };
+        self.condition(id);
+        let mut found = None;
+        until(id, || {
+            self.work_everywhere();
+            found = fix();
+            found.is_some()
+        });
+        self.type_printed(&found.unwrap(), position);
+        assert_eq!(fix(), None);
+    }
+
+    pub fn delete_volume(&self, name: &str) {
+        self.cluster.any().ctl(&["del", &format!("{}{name}", PersistentVolume::PREFIX)]);
     }
 
     /// Runs a script in a new directory, with restic set to the repository on a board's card.

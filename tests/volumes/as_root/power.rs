@@ -93,12 +93,12 @@ fn a_restore_whose_result_was_lost_is_not_repeated_over_the_apps_new_data() {
     lab.enable(&[]);
     lab.succeeds(&["restore", CLAIM]);
     shell(&lab.volume(OWNER), "echo newer >data");
-    let mut record = lab.state().record(VOLUME);
+    let mut record = lab.state().record(VOLUME).clone();
     record.request.as_mut().unwrap().outcome = None;
     lab.put("/k3s-server/volumes/pvc-1", &serde_json::to_vec(&record).unwrap());
     until("the request ends again", || {
         lab.work(OWNER);
-        lab.state().record(VOLUME).request.unwrap().outcome.is_some_and(|it| it.is_ok())
+        lab.state().record(VOLUME).request.clone().unwrap().outcome.is_some_and(|it| it.is_ok())
     });
     assert_eq!(shell(&lab.volume(OWNER), "cat data"), "newer\n");
     assert_eq!(lab.replaced(OWNER).len(), 1);

@@ -17,7 +17,7 @@ fn an_older_generation_replaces_only_a_directory_that_no_pod_uses_and_keeps_it()
     lab.succeeds(&["backup"]);
     shell(&volume, "echo 3 >data");
     lab.put(POD_KEY, stored::FILES_POD);
-    assert!(lab.fails(&["restore", CLAIM, "--at=1"]).contains("`kubectl "));
+    assert!(lab.fails(&["restore", CLAIM, "--at=1"]).contains("--restart"));
     lab.cluster.any().ctl(&["del", POD_KEY]);
     lab.fails(&["restore", CLAIM, "--at=9"]);
     lab.succeeds(&["restore", CLAIM, "--at=1"]);

@@ -1,0 +1,268 @@
+//! Decides how the start and the end of a job change the records and Kubernetes' objects. Every
+//! function is pure.
+//!
+//! The restores of one app share a request. They are completed in one transaction, when every board
+//! has done its part and the premises of their plan still hold.
+
+use crate::changes::VolumeChanges;
+use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
+use crate::protocol::{BackupTask, JobResult, VolumeJob, VolumeTask};
+use crate::records::{
+    DirectoryState, Repository, RestoreStage, RestoredChoice, VolumeAction, VolumeRecord,
+};
+use crate::schedule::{self, PendingRestore};
+use crate::state::{Volume, VolumeClusterState};
+use crate::{apps, history};
+use k3s_server_base::fix_steps;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+
+/// The number of times that a step of a request is started before the request counts as failed.
+pub const STARTS_MAX: u32 = 3;
+
+/// The taints that confirm a node as down: the two that the servers set, and the operator's.
+const DOWN_TAINTS: [&str; 3] = [
+    "board.k3s-server.io/off",
+    "board.k3s-server.io/shut-down",
+    "node.kubernetes.io/out-of-service",
+];
+
+/// Returns the transaction that records the start of a job, and the job unless it was started too
+/// often. A start is recorded first, so that a job that crashes its board is not repeated at once.
+pub fn start(state: &VolumeClusterState, job: VolumeJob) -> (TxnRequest, Option<VolumeJob>) {
+    let mut changes = VolumeChanges::to(state);
+    if let VolumeTask::Backup(backup) = &job.task {
+        let repository = changes.record(&job.volume).repository_mut(&backup.target);
+        if repository.is_running {
+            repository.failures += 1;
+            repository.failure = Some(VolumeFailure::other("the last attempt was interrupted"));
+        }
+        (repository.attempted_at, repository.is_running) = (job.time, true);
+    }
+    let request =
+        state.record(&job.volume).request.as_ref().filter(|it| Some(it.id) == job.request);
+    let is_given_up = request.is_some_and(|request| STARTS_MAX <= request.starts);
+    for name in job.request.iter().flat_map(|id| requested(state, *id)) {
+        let Some(request) = &mut changes.record(name).request else { continue };
+        request.starts += 1;
+        let message = format!("the board was interrupted {STARTS_MAX} times");
+        request.outcome = is_given_up.then(|| Err(VolumeFailure::other(message)));
+    }
+    (changes.into_transaction(), (!is_given_up).then_some(job))
+}
+
+/// Returns the names of the volumes that have a pending request with this id.
+pub fn requested(state: &VolumeClusterState, id: u64) -> impl Iterator<Item = &String> {
+    let has_it =
+        move |name: &&String| state.record(name).pending(state.now).is_some_and(|it| it.id == id);
+    state.records.keys().filter(has_it)
+}
+
+/// Returns the transaction that records the result of a node's job.
+pub fn finish(state: &VolumeClusterState, node: &str, result: &JobResult) -> Result<TxnRequest> {
+    let mut changes = VolumeChanges::to(state);
+    let Some(volume) = state.volumes.get(&result.job.volume) else {
+        return Ok(TxnRequest::default());
+    };
+    let record = changes.record(&volume.name);
+    record.set_directories(node, result.directories.as_deref().unwrap_or_default());
+    match &result.job.task {
+        VolumeTask::Backup(task) if volume.node == node => finish_backup(record, task, result),
+        VolumeTask::Restore(_) | VolumeTask::Verify => {
+            advance_restore(state, &mut changes, node, result)?
+        }
+        VolumeTask::Quarantine => drop(record.former_nodes.remove(node)),
+        VolumeTask::Backup(_) | VolumeTask::List => {}
+    }
+    Ok(changes.into_transaction())
+}
+
+fn finish_backup(record: &mut VolumeRecord, task: &BackupTask, result: &JobResult) {
+    let JobResult { job, generations, outcome, .. } = result;
+    record.choice.take_if(|_| outcome.is_ok());
+    let repository = record.repository_mut(&task.target);
+    if let Some(generations) = generations {
+        repository.generations.clone_from(generations);
+        (repository.listing, repository.unreadable) = (result.listing.clone(), None);
+    }
+    (repository.is_running, repository.failure) = (false, outcome.clone().err());
+    repository.attempted_at = job.time;
+    repository.failures = if outcome.is_ok() { 0 } else { repository.failures + 1 };
+    repository.successes += u32::from(outcome.is_ok());
+    repository.is_outdated &= outcome.is_err();
+    if let Ok(summary) = outcome {
+        complete_backup_after_restore(record, summary);
+    }
+    if let Some(request) = record.request.as_mut().filter(|it| Some(it.id) == job.request) {
+        request.outcome = Some(outcome.clone());
+    }
+}
+
+/// Returns the stage that a node's result brings a restore to; `None` if it is not that node's turn.
+fn next_stage(
+    restore: &PendingRestore<'_>,
+    node: &str,
+    result: &JobResult,
+) -> Option<Result<RestoreStage>> {
+    let PendingRestore { volume, request, order } = restore;
+    if result.job.task != VolumeTask::Verify {
+        return (order.node == node).then(|| result.outcome.clone().map(RestoreStage::Installed));
+    }
+    let RestoreStage::Installed(summary) = &request.stage else { return None };
+    let own = result.directories.iter().flatten().find(|it| it.path == volume.path).cloned();
+    let checked = history::check_superseded(order, own.as_slice());
+    (volume.node == node).then(|| checked.map(|()| RestoreStage::Verified(summary.clone())))
+}
+
+/// Records a board's part of a restore, and ends the restore if that was the last part or failed.
+fn advance_restore(
+    state: &VolumeClusterState,
+    changes: &mut VolumeChanges<'_>,
+    node: &str,
+    result: &JobResult,
+) -> Result<()> {
+    // Only the operator's own pending order may move a volume.
+    let all =
+        result.job.request.map(|id| schedule::pending_restores(state, id)).unwrap_or_default();
+    let own = all.iter().find(|it| it.volume.name == result.job.volume);
+    let Some(reached) = own.and_then(|own| next_stage(own, node, result)) else { return Ok(()) };
+    let stage_of = |it: &PendingRestore<'_>| match &reached {
+        Ok(stage) if it.volume.name == result.job.volume => stage.clone(),
+        Ok(_) | Err(_) => it.request.stage.clone(),
+    };
+    let is_done =
+        |it| stage_of(it) != RestoreStage::Ordered && !it.awaits_verification(state, &stage_of(it));
+    let end = match &reached {
+        Ok(_) => {
+            all.iter().all(is_done).then(|| all.iter().try_for_each(|it| check_premises(state, it)))
+        }
+        Err(failure) => Some(Err(failure.clone())),
+    };
+    for restore @ PendingRestore { volume, order, .. } in &all {
+        let stage = stage_of(restore);
+        let summary = match &stage {
+            RestoreStage::Installed(summary) | RestoreStage::Verified(summary) => {
+                Some(summary.clone())
+            }
+            RestoreStage::Ordered => None,
+        };
+        if let Some(end) = end.as_ref().filter(|_| summary.is_some() && !result.is_skipped) {
+            if end.is_ok() || order.node == volume.node {
+                changes.place(volume, &order.node)?;
+                clear_directory_failures(changes.record(&volume.name));
+                record_choice(changes.record(&volume.name), restore, state.now);
+                if order.source != volume.name && order.generation.is_none() {
+                    // The directory has left its former volume, whose next survey describes what remains.
+                    let path = order.basis.as_ref().and_then(|basis| basis.directory.as_ref());
+                    let all = changes.record(&order.source).directories.iter_mut();
+                    all.filter(|it| it.node == order.node && Some(&it.path) == path)
+                        .for_each(|it| it.state = DirectoryState::Missing);
+                }
+            } else {
+                changes.record(&volume.name).former_nodes.insert(order.node.clone());
+            }
+        }
+        if let Some(request) = &mut changes.record(&volume.name).request {
+            request.outcome = end.clone().map(|end| end.map(|()| summary.unwrap_or_default()));
+            request.stage = stage;
+            request.starts = 1;
+        }
+    }
+    Ok(())
+}
+
+/// Checks the premises of a move that the records show. The boards check their directories.
+pub fn check_premises(state: &VolumeClusterState, restore: &PendingRestore<'_>) -> Result<()> {
+    let PendingRestore { volume, order, .. } = restore;
+    if order.node == volume.node {
+        return Ok(());
+    }
+    let last = state.record(&volume.name).last_generation().filter(|_| restore.moves_newest());
+    if last.zip(order.basis.as_ref()).is_some_and(|(it, basis)| !basis.supersedes.contains(&it.id))
+    {
+        return Err(
+            VolumeFailureKind::Outdated.because("a newer copy was made since the move began")
+        );
+    }
+    state.moved(volume, &order.node)?;
+    check_stopped(state, volume)
+}
+
+/// Returns whether the pods of a volume cannot start, because its running board lacks its directory.
+pub fn is_unmountable(state: &VolumeClusterState, volume: &Volume) -> bool {
+    let own = state.live_directory(volume).filter(|_| state.is_up(&volume.node));
+    own.is_some_and(|own| own.state == DirectoryState::Missing)
+}
+
+/// Checks that no pod can be writing to a volume's directory.
+pub fn check_stopped(state: &VolumeClusterState, volume: &Volume) -> Result<()> {
+    let namespace = format!("/pods/{}/", volume.namespace());
+    if let Some(key) = state.unreadable_pods.iter().find(|key| key.contains(&namespace)) {
+        return Err(VolumeFailure::other(format!("cannot read {key}: it is not protobuf")));
+    }
+    let node = &volume.node;
+    let pods = apps::pods_on(state, volume, node);
+    if pods.is_empty() || is_unmountable(state, volume) {
+        return Ok(());
+    }
+    let message = format!("these pods use the volume on {node}: {}", apps::names(&pods));
+    if state.is_up(node) {
+        return Err(VolumeFailureKind::InUse.because(message));
+    }
+    // No kubelet confirms that a pod on an unreachable board has stopped.
+    let taints = apps::node(state, node).map(|node| &node.spec.taints);
+    if taints.is_none_or(|all| all.iter().any(|taint| DOWN_TAINTS.contains(&&*taint.key))) {
+        return Ok(());
+    }
+    let failure = VolumeFailure::other(format!("{node} is not confirmed down, and {message}"));
+    Err(failure.with_fix(fix_steps::numbered([
+        &format!("make sure that {node} is powered off"),
+        &format!("run `kubectl taint node {node} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`"),
+        "repeat the command",
+    ])))
+}
+
+/// Completes a request for the backup after a restore if its target already has that backup. A
+/// second one would push out a generation that the operator may want to try next.
+pub fn complete_backup_after_restore(record: &mut VolumeRecord, summary: &str) {
+    let Some(request) = record.request.as_mut().filter(|it| it.outcome.is_none()) else { return };
+    let VolumeAction::Backup { target, follows_restore: true, .. } = &request.action else {
+        return;
+    };
+    let is_current = |it: &Repository| {
+        let is_settled = !it.is_outdated && !it.is_running && it.failure.is_none();
+        it.target == *target && is_settled && it.newest().is_some()
+    };
+    if record.repositories.iter().any(is_current) {
+        request.outcome = Some(Ok(summary.to_owned()));
+    }
+}
+
+/// Makes a backup due on all targets after a restore that they do not show, and remembers the
+/// restore until then. Otherwise the rejected data would return if the card died first.
+fn record_choice(record: &mut VolumeRecord, restore: &PendingRestore<'_>, time: i64) {
+    let PendingRestore { volume, order, .. } = restore;
+    let Some(basis) = order.basis.as_ref().filter(|basis| basis.needs_backup) else { return };
+    record.repositories.iter_mut().for_each(|repository| repository.is_outdated = true);
+    let restored =
+        record.directory(&order.node, &volume.path).filter(|_| basis.directory.is_none());
+    record.choice = restored.map(|restored| RestoredChoice {
+        source: order.source.clone(),
+        id: basis.id.clone(),
+        past: restored.past.clone(),
+        time,
+    });
+}
+
+/// Forgets the failed backups whose cause was the directory, after that was replaced or is back.
+pub fn clear_directory_failures(record: &mut VolumeRecord) {
+    use VolumeFailureKind::{Diverged, Missing, Unmounted};
+    for repository in &mut record.repositories {
+        if repository
+            .failure
+            .take_if(|it| matches!(it.kind, Missing | Diverged | Unmounted))
+            .is_some()
+        {
+            repository.failures = 0;
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Implements `volume backup`, and the backups before and after a restore.
+
+use std::collections::BTreeMap;
+
+use super::requests::{ClusterAccess, Operator};
+use crate::failure::{Result, VolumeFailure};
+use crate::records::{BackupTarget, Repository, VolumeAction};
+use crate::restore::{advice, command};
+use crate::state::{Volume, VolumeClusterState};
+use crate::{apps, schedule};
+use k3s_server_appliance::conditions::formatting::size;
+
+/// The reason for a requested backup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BackupPurpose {
+    /// A new generation is wanted.
+    Copy,
+    /// The directory has to supersede all other data.
+    Force,
+    /// The targets have to show a restore.
+    AfterRestore,
+}
+
+/// The attempts of one volume.
+type Attempts = Vec<(BackupTarget, Result<()>)>;
+
+impl<A: ClusterAccess> Operator<A> {
+    /// Backs up one claim or all of them.
+    pub async fn backup(&mut self, claim: Option<&str>, force: bool) -> Result<()> {
+        let state = self.read().await?;
+        let volumes = match claim {
+            Some(claim) => vec![command::existing(&state, &command::resolve(&state, claim)?)?],
+            None => {
+                state.volumes.values().filter(|it| schedule::is_scheduled(&state, it)).collect()
+            }
+        };
+        let names: Vec<_> = volumes.iter().map(|volume| volume.name.clone()).collect();
+        if names.is_empty() {
+            self.access.print("No volume qualifies; `k3s-server volume list` shows them all.");
+        } else if force {
+            // The directory supersedes all others, so the cluster has to know those.
+            let others = state.other_volumes(volumes[0]).into_iter().map(str::to_owned);
+            self.refresh(&Vec::from_iter(others.chain(names.clone()))).await?;
+        }
+        self.copy_to_all(&names, if force { BackupPurpose::Force } else { BackupPurpose::Copy })
+            .await
+    }
+
+    /// Backs up volumes, and fails unless every target has got its copies.
+    pub(super) async fn copy_to_all(
+        &mut self,
+        names: &[String],
+        purpose: BackupPurpose,
+    ) -> Result<()> {
+        self.copy(names, purpose, &|attempts| attempts.into_iter().try_for_each(|it| it.1)).await
+    }
+
+    /// Backs up volumes before they leave their node, or before the server `leaving` leaves the
+    /// cluster. One copy that stays reachable is enough.
+    pub async fn last_copy(&mut self, names: &[String], leaving: Option<&str>) -> Result<()> {
+        self.copy(names, BackupPurpose::Copy, &|attempts| {
+            let staying =
+                attempts.into_iter().filter(|it| leaving.is_none() || it.0.server() != leaving);
+            let none = || Err(VolumeFailure::other("no target would remain to hold a copy"));
+            staying.map(|it| it.1).min_by_key(Result::is_err).unwrap_or_else(none)
+        })
+        .await
+    }
+
+    /// Backs up each volume once to each of its targets, and lets `judge` rate its attempts. All
+    /// copies between servers come first, because the second target may be slow or hang.
+    async fn copy(
+        &mut self,
+        names: &[String],
+        purpose: BackupPurpose,
+        judge: &dyn Fn(Attempts) -> Result<()>,
+    ) -> Result<()> {
+        let mut attempts = BTreeMap::<String, Attempts>::new();
+        let mut state = self.read().await?;
+        loop {
+            let volumes = names.iter().filter_map(|name| state.volumes.get(name));
+            let all = volumes.flat_map(|it| {
+                targets(&state, it).into_iter().flatten().map(|to| (it.name.clone(), to))
+            });
+            let open = all.filter(|(name, target)| {
+                let is_done = |(to, result): &(BackupTarget, Result<()>)| {
+                    to == target || (result.is_ok() && to.is_card() == target.is_card())
+                };
+                !attempts.get(name).is_some_and(|made| made.iter().any(is_done))
+            });
+            let Some((name, target)) = open.min_by_key(|(_, target)| !target.is_card()) else {
+                break;
+            };
+            let action = VolumeAction::Backup {
+                target: target.clone(),
+                force: purpose == BackupPurpose::Force,
+                follows_restore: purpose == BackupPurpose::AfterRestore,
+            };
+            let result = self.request(&[(name.clone(), action)]).await;
+            let before = std::mem::replace(&mut state, self.read().await?);
+            for (other, repository) in companions(&before, &state, &name, &target) {
+                if let Some(made) = repository.newest().filter(|_| repository.failure.is_none()) {
+                    self.access.print(&format!(
+                        "{}: generation {} ({}) is on {target}",
+                        other.claim,
+                        made.number,
+                        size(made.bytes)
+                    ));
+                }
+                let result = repository.failure.clone().map_or(Ok(()), Err);
+                attempts.entry(other.name.clone()).or_default().push((target.clone(), result));
+            }
+            attempts.entry(name).or_default().push((target, result));
+        }
+        let mut failures = Vec::new();
+        for name in names {
+            let volume = command::existing(&state, name)?;
+            let mut made = attempts.remove(name).unwrap_or_default();
+            // Another server may have taken the place of a receiver that has failed.
+            let has_receiver =
+                made.iter().any(|(target, result)| target.is_card() && result.is_ok());
+            made.retain(|(target, result)| result.is_ok() || !target.is_card() || !has_receiver);
+            let result = targets(&state, volume).and_then(|_| judge(made));
+            failures.extend(result.err().map(|failure| failure.of(volume.label())));
+        }
+        VolumeFailure::check_all(&failures)
+    }
+}
+
+/// Returns the targets of a requested backup, or the reason why none can be made.
+fn targets(state: &VolumeClusterState, volume: &Volume) -> Result<Vec<BackupTarget>> {
+    let targets = schedule::targets_now(state, volume);
+    match volume.exclusion {
+        Some(reason) => Err(VolumeFailure::other(format!("it is {reason}"))),
+        None if !state.is_up(&volume.node) => Err(advice::unreachable(&volume.node)),
+        None if targets.is_empty() => {
+            Err(VolumeFailure::other("no other server, disk or S3 bucket can receive a copy")
+                .with_fix("add a server, or run `k3s-server volume enable` with --disk or --s3"))
+        }
+        None => Ok(targets),
+    }
+}
+
+/// Returns the other volumes that the job of a volume has copied to a target since `before`.
+fn companions<'a>(
+    before: &VolumeClusterState,
+    state: &'a VolumeClusterState,
+    name: &str,
+    target: &BackupTarget,
+) -> Vec<(&'a Volume, &'a Repository)> {
+    let time =
+        |state: &VolumeClusterState| Some(state.record(name).repository(target)?.attempted_at);
+    let volume = state.volumes.get(name).filter(|_| time(state) != time(before));
+    let others = volume.into_iter().flat_map(|it| apps::copied_together(state, it)).skip(1);
+    let all = others.filter_map(|it| Some((it, state.record(&it.name).repository(target)?)));
+    all.filter(|(_, repository)| Some(repository.attempted_at) == time(state)).collect()
+}

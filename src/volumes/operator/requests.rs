@@ -1,0 +1,285 @@
+//! Stores the operator's requests in the datastore, and follows them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::time::Duration;
+
+use crate::changes::{HOLD_TIMEOUT, VolumeChanges};
+use crate::failure::{Context as _, Result, VolumeFailure};
+use crate::records::{START_TIMEOUT, VolumeAction, VolumeRequest};
+use crate::restore::command;
+use crate::state::{self, VolumeClusterState};
+use crate::{choice, jobs, schedule, survey};
+use k3s_server_appliance::conditions::formatting::one_line;
+use k3s_server_base::env::host;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_cluster::client::ClientTarget;
+
+const POLL: Duration = Duration::from_millis(500);
+
+/// The seconds for which a command waits for surveys while no record changes. A board may be busy
+/// with a long backup.
+const SURVEY_TIMEOUT: u64 = 90;
+
+/// The seconds after which a command reports that no board has started its request.
+const SLOW_START: u64 = 30;
+
+/// The kind of a read of the cluster's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StateRead {
+    /// From one server, which needs no quorum and may be stale.
+    Local,
+    /// From a quorum, with the pods.
+    Complete,
+}
+
+/// All I/O of a command. The simulation runs the commands on its own implementation.
+pub trait ClusterAccess {
+    /// Reads the state.
+    fn read(&mut self, how: StateRead) -> impl Future<Output = Result<VolumeClusterState>>;
+    /// Runs a transaction, and returns whether its comparisons held.
+    fn commit(&mut self, transaction: TxnRequest) -> impl Future<Output = Result<bool>>;
+    /// Lets the boards work for a moment.
+    fn wait(&mut self) -> impl Future<Output = ()>;
+    /// Shows a line to the operator.
+    fn print(&mut self, line: &str);
+    /// Returns the id for a new request.
+    fn new_id(&mut self) -> u64;
+}
+
+/// The access through a server.
+pub struct ServerAccess<'a> {
+    /// The server.
+    pub datastore: &'a ClientTarget,
+    /// The command's output.
+    pub out: &'a mut dyn Write,
+}
+
+impl ClusterAccess for ServerAccess<'_> {
+    async fn read(&mut self, how: StateRead) -> Result<VolumeClusterState> {
+        let mut state = VolumeClusterState::read(self.datastore, how == StateRead::Local).await?;
+        if how == StateRead::Complete {
+            state.policy()?;
+            state.read_pods(self.datastore).await?;
+        }
+        Ok(state)
+    }
+
+    async fn commit(&mut self, transaction: TxnRequest) -> Result<bool> {
+        state::commit(self.datastore, transaction).await
+    }
+
+    async fn wait(&mut self) {
+        tokio::time::sleep(POLL).await;
+    }
+
+    fn print(&mut self, line: &str) {
+        // The boards continue if the output is closed, so the command does too.
+        drop(writeln!(self.out, "{}", one_line(line)));
+    }
+
+    fn new_id(&mut self) -> u64 {
+        host::env().entropy.next_u64()
+    }
+}
+
+/// A running command.
+pub struct Operator<A> {
+    pub(super) access: A,
+    /// The volumes whose holds it renews.
+    pub(super) held: BTreeSet<String>,
+}
+
+impl<A: ClusterAccess> Operator<A> {
+    /// Starts a command.
+    pub const fn new(access: A) -> Self {
+        Self { access, held: BTreeSet::new() }
+    }
+
+    /// Reads the state from a quorum.
+    pub async fn read(&mut self) -> Result<VolumeClusterState> {
+        self.access.read(StateRead::Complete).await
+    }
+
+    /// Commits the changes that `decide` makes, and decides again after a conflict.
+    pub(super) async fn change<T>(
+        &mut self,
+        decide: &dyn Fn(&VolumeClusterState, &mut VolumeChanges<'_>) -> Result<T>,
+    ) -> Result<T> {
+        loop {
+            let state = self.read().await?;
+            let mut changes = VolumeChanges::to(&state);
+            let value = decide(&state, &mut changes)?;
+            if self.access.commit(changes.into_transaction()).await? {
+                return Ok(value);
+            }
+        }
+    }
+
+    /// Waits for a moment, and returns the state. It renews the holds, except while the board that
+    /// has to restore the volume is away, so that the app can run again.
+    pub(super) async fn poll(&mut self) -> Result<VolumeClusterState> {
+        self.access.wait().await;
+        let state = self.access.read(StateRead::Local).await;
+        let state = state.cannot("follow the request, which continues")?;
+        for volume in self.held.iter().filter_map(|name| state.volumes.get(name)) {
+            let is_old = |time: &i64| HOLD_TIMEOUT / 4 < state.now.abs_diff(*time);
+            let order = state.record(&volume.name).pending_restore(state.now);
+            if state.holds.get(&volume.name).is_some_and(is_old)
+                && order.is_none_or(|it| state.is_up(&it.node))
+            {
+                let mut changes = VolumeChanges::to(&state);
+                changes.hold(volume);
+                // The next poll repeats a renewal that fails.
+                drop(self.access.commit(changes.into_transaction()).await);
+            }
+        }
+        Ok(state)
+    }
+
+    /// Has all running boards compare the records with their directories and repositories, and
+    /// examine the files of `volumes`. Returns whether all of them finished in time.
+    pub async fn refresh(&mut self, volumes: &[String]) -> Result<bool> {
+        let request = loop {
+            let state = self.read().await?;
+            let mut request = state.survey_request;
+            // Another command may still be waiting for its volumes.
+            request.volumes.retain(|_| state.now.abs_diff(request.time) < SURVEY_TIMEOUT);
+            request.volumes.extend(volumes.iter().cloned());
+            request.serial += 1;
+            request.time = state.now;
+            if self.access.commit(state::writing(&request, state.survey_request_revision)).await? {
+                break request;
+            }
+        };
+        let mut seen = None;
+        let mut changed_at = request.time;
+        loop {
+            let state = self.poll().await?;
+            let revision = state.records.values().map(|(_, revision)| *revision).max();
+            if std::mem::replace(&mut seen, revision) != revision {
+                changed_at = state.now;
+            }
+            let awaited =
+                || state.boards.iter().filter(|it| survey::is_awaited(&state, it, request.serial));
+            if awaited().next().is_none() {
+                return Ok(true);
+            } else if SURVEY_TIMEOUT < state.now.abs_diff(changed_at)
+                || START_TIMEOUT < state.now.abs_diff(request.time)
+            {
+                for board in awaited() {
+                    self.access.print(&format!(
+                        "{} is busy or has no volume agent, so its last report is used",
+                        board.name
+                    ));
+                }
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Stores one request for these volumes in place of their earlier ones, and waits for its end.
+    pub(super) async fn request(&mut self, actions: &[(String, VolumeAction)]) -> Result<()> {
+        let id = self.access.new_id();
+        self.change(&|state, changes| {
+            for (name, action) in actions {
+                if matches!(action, VolumeAction::Backup { .. })
+                    && schedule::is_being_restored(state, name)
+                {
+                    return Err(VolumeFailure::other("a restore of it has not finished"));
+                }
+                // The rest of a replaced request must not go on alone.
+                let replaced = state.record(name).pending(state.now);
+                for other in replaced.iter().flat_map(|it| jobs::requested(state, it.id)) {
+                    let order = state.record(other).pending_restore(state.now);
+                    let record = changes.record(other);
+                    record.request.take_if(|request| request.id != id);
+                    record.former_nodes.extend(order.map(|order| order.node.clone()));
+                }
+                let record = changes.record(name);
+                record.request = Some(VolumeRequest::new(id, action.clone(), state.now));
+                jobs::complete_backup_after_restore(record, "the restored data has a copy");
+            }
+            Ok(())
+        })
+        .await?;
+        let mut printed = BTreeMap::new();
+        loop {
+            let mut state = self.poll().await?;
+            let find = |state: &VolumeClusterState, name| {
+                state.record(name).request.clone().filter(|it| it.id == id)
+            };
+            // The server may not have applied the request yet.
+            if actions.iter().any(|(name, _)| find(&state, name).is_none()) {
+                state = self.read().await?;
+            }
+            for (name, _) in actions {
+                let request = find(&state, name)
+                    .ok_or_else(|| VolumeFailure::other("another command replaced it"))?;
+                let line = progress(&state, name, request)?;
+                if !line.is_empty() && printed.insert(name, line.clone()).as_ref() != Some(&line) {
+                    self.access
+                        .print(&format!("{}: {line}", command::existing(&state, name)?.label()));
+                }
+            }
+            if jobs::requested(&state, id).next().is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Has the copies of a deleted or excluded volume deleted now, and returns its name.
+    pub async fn forget(&mut self, text: &str) -> Result<String> {
+        self.change(&|state, changes| {
+            let name = command::resolve(state, text)?;
+            if state.volumes.get(&name).is_some_and(|volume| volume.exclusion.is_none()) {
+                return Err(VolumeFailure::other(
+                    "only the copies of a deleted or excluded claim can go",
+                ));
+            }
+            changes.record(&name).expires_at = Some(0);
+            Ok(name)
+        })
+        .await
+    }
+
+    /// Ends the notices on the predecessors of one claim, or else on the copies that this cluster
+    /// cannot read. With a namespace, it does so for all of its claims. Returns the number of volumes.
+    pub async fn dismiss(&mut self, scope: &command::RestoreCommand) -> Result<usize> {
+        self.change(&|state, changes| {
+            let names: Vec<_> = match scope.claim.as_ref().or(scope.namespace.as_ref()) {
+                Some(_) => {
+                    let all = scope
+                        .volumes(state)?
+                        .into_iter()
+                        .flat_map(|it| choice::predecessors(state, it));
+                    all.map(|it| it.volume).collect()
+                }
+                None => state.unreadable_copies().map(|(name, _)| name.clone()).collect(),
+            };
+            names.iter().for_each(|name| changes.record(name).is_dismissed = true);
+            Ok(names.len())
+        })
+        .await
+    }
+}
+
+/// Returns the line that describes a volume's request now, or its failure.
+fn progress(state: &VolumeClusterState, name: &str, request: VolumeRequest) -> Result<String> {
+    let volume = command::existing(state, name)?;
+    let node = state.record(name).pending_restore(state.now).map_or(&volume.node, |it| &it.node);
+    if !request.is_pending(state.now) {
+        let lapsed =
+            || Err(VolumeFailure::other("its board did not carry out the request in time"));
+        return request.outcome.unwrap_or_else(lapsed);
+    }
+    Ok(if !state.is_up(node) {
+        let cancel = (*node != volume.node && state.is_up(&volume.node))
+            .then(|| format!("; `k3s-server volume backup {}` cancels the move", volume.label()));
+        format!("waiting until {node} is reachable again{}", cancel.unwrap_or_default())
+    } else if request.starts == 0 && SLOW_START < state.now.abs_diff(request.time) {
+        format!("waiting for {node}; see `journalctl -u k3s-server-volume-agent` there")
+    } else {
+        request.progress
+    })
+}

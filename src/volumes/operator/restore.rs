@@ -1,0 +1,302 @@
+//! Implements `volume restore`: it carries out the plan of one app after the other.
+
+use std::collections::BTreeSet;
+
+use super::backup::BackupPurpose;
+use super::requests::{ClusterAccess, Operator};
+use crate::changes::VolumeChanges;
+use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
+use crate::records::VolumeAction;
+use crate::restore::advice::{self, VolumeRestore};
+use crate::restore::command::{RestoreCommand, RestoreIntent, existing};
+use crate::restore::plan::{RestorePlan, RestoreProgress, RestoreStep};
+use crate::state::{Volume, VolumeClusterState};
+use crate::{apps, choice};
+
+/// The number of times that a restore is planned again after its premises have failed.
+const REPLANS_MAX: u32 = 2;
+
+/// The seconds for which a command waits until new claims have volumes.
+const BIND_TIMEOUT: u64 = 120;
+
+/// The seconds for which a command waits until pods have ended. K3s may still be starting.
+const STOP_TIMEOUT: u64 = 600;
+
+/// The volumes that a command has dealt with.
+#[derive(Default)]
+struct RestoreSummary {
+    planned: BTreeSet<String>,
+    has_changes: bool,
+    needs_backup: BTreeSet<String>,
+}
+
+impl<A: ClusterAccess> Operator<A> {
+    /// Restores or moves the apps that a command is about, and continues after a failure.
+    pub async fn restore(&mut self, command: &RestoreCommand) -> Result<()> {
+        let mut state = self.read().await?;
+        let began = state.now;
+        while !command.is_dry_run
+            && unbound(&state, command).is_some()
+            && state.now.abs_diff(began) < BIND_TIMEOUT
+        {
+            state = self.poll().await?;
+        }
+        self.refresh(&examined(&state, command)?).await?;
+        let state = self.read().await?;
+        let volumes = command.volumes(&state)?;
+        let mut summary = RestoreSummary::default();
+        let mut failures = Vec::from_iter(unbound(&state, command));
+        let mut skipped = Vec::new();
+        for volume in &volumes {
+            if command.intent() == RestoreIntent::Missing && !state.is_up(&volume.node) {
+                self.access.print(&format!(
+                    "{}: skipped, because {} is unreachable",
+                    volume.claim, volume.node
+                ));
+                skipped.push(advice::unreachable(&volume.node).of(&volume.claim));
+            } else if !summary.planned.contains(&volume.name) {
+                summary.planned.extend(
+                    apps::restored_together(&state, volume).iter().map(|it| it.name.clone()),
+                );
+                failures.extend(self.restore_app(volume, command, &mut summary).await.err());
+                self.end_holds().await?;
+            }
+        }
+        remarks(&state, command, &volumes).iter().for_each(|line| self.access.print(line));
+        // The restore has succeeded whatever happens here, and the schedule repeats a failed backup.
+        let restored = Vec::from_iter(summary.needs_backup);
+        if let Err(failure) = self.copy_to_all(&restored, BackupPurpose::AfterRestore).await {
+            self.access.print(&format!("not every target has the restored data yet: {failure}"));
+        }
+        if !summary.has_changes || command.may_restart {
+            failures.extend(skipped);
+        }
+        if volumes.is_empty() {
+            failures.extend(unknown_scope(&state, command));
+        }
+        VolumeFailure::check_all(&failures)
+    }
+
+    async fn restore_app(
+        &mut self,
+        volume: &Volume,
+        command: &RestoreCommand,
+        summary: &mut RestoreSummary,
+    ) -> Result<()> {
+        let mut progress = RestoreProgress::default();
+        loop {
+            let state = &self.read().await?;
+            let volume = existing(state, &volume.name)?;
+            let plan = VolumeRestore { state, volume, command }.plan(&progress)?;
+            let names: Vec<_> = plan.destinations.keys().cloned().collect();
+            summary.planned.extend(names.clone());
+            summary.has_changes |= !plan.steps.is_empty();
+            // An interrupted command may have left its holds.
+            let held = names.iter().filter(|name| state.volumes[*name].is_held);
+            self.held.extend(held.filter(|_| command.may_restart && !command.is_dry_run).cloned());
+            lines(state, command, &plan, &progress).iter().for_each(|line| self.access.print(line));
+            let orders = match plan.steps.into_iter().next().filter(|_| !command.is_dry_run) {
+                None => return Ok(()),
+                Some(RestoreStep::Stop(stopped)) => {
+                    if self.stop(&stopped).await.map_err(|it| it.of(volume.label()))? {
+                        progress.copied.clear();
+                        self.refresh(&names).await?;
+                    }
+                    continue;
+                }
+                Some(RestoreStep::LastCopy(copied)) => {
+                    self.last_copy(&copied, None).await?;
+                    progress.copied.extend(copied);
+                    continue;
+                }
+                Some(RestoreStep::Restore(orders)) => orders,
+            };
+            let actions =
+                orders.iter().map(|(name, it)| (name.clone(), VolumeAction::Restore(it.clone())));
+            progress.copied.clear();
+            if let Err(failure) = self.request(&Vec::from_iter(actions)).await {
+                let is_outdated =
+                    matches!(failure.kind, VolumeFailureKind::Outdated | VolumeFailureKind::InUse);
+                if !is_outdated || progress.outdated == REPLANS_MAX {
+                    return Err(failure.of(volume.label()));
+                }
+                self.access
+                    .print(&format!("{}: planning again, because {failure}", volume.label()));
+                progress.outdated += 1;
+                self.refresh(&names).await?;
+                continue;
+            }
+            progress.restored = plan.destinations;
+            for (name, order) in orders {
+                let volume = existing(state, &name)?;
+                if order.node != volume.node {
+                    self.access.print(&format!(
+                        "{}: moved from {} to {}",
+                        volume.label(),
+                        volume.node,
+                        order.node
+                    ));
+                }
+                if order.basis.is_some_and(|basis| basis.needs_backup) && volume.exclusion.is_none()
+                {
+                    summary.needs_backup.insert(name);
+                }
+            }
+        }
+    }
+
+    /// Holds volumes, and waits until their pods have ended. Returns whether they had any.
+    async fn stop(&mut self, names: &[String]) -> Result<bool> {
+        self.held.extend(names.iter().cloned());
+        // The hold comes first, so that the scheduler sees it before a controller replaces a pod.
+        let began = self
+            .change(&|state, changes| {
+                names
+                    .iter()
+                    .filter_map(|name| state.volumes.get(name))
+                    .for_each(|it| changes.hold(it));
+                Ok(state.now)
+            })
+            .await?;
+        let stop = |state: &VolumeClusterState, changes: &mut VolumeChanges<'_>| {
+            let volumes = names.iter().filter_map(|name| state.volumes.get(name));
+            let pods: Vec<_> = volumes.flat_map(|it| apps::pods_on(state, it, &it.node)).collect();
+            pods.iter().for_each(|pod| changes.stop(pod));
+            if !pods.is_empty() && STOP_TIMEOUT < state.now.abs_diff(began) {
+                return Err(VolumeFailure::other(format!(
+                    "these pods have not ended: {}",
+                    apps::names(&pods)
+                ))
+                .with_fix(
+                    "check K3s on their node with `k3s-server status`, and repeat the command",
+                ));
+            }
+            Ok(!pods.is_empty())
+        };
+        let mut had_pods = false;
+        while self.change(&stop).await? {
+            had_pods = true;
+            self.poll().await?;
+        }
+        Ok(had_pods)
+    }
+
+    /// Lets the pods start again, except where a board is still replacing their data.
+    async fn end_holds(&mut self) -> Result<()> {
+        let held = std::mem::take(&mut self.held);
+        if held.is_empty() {
+            return Ok(());
+        }
+        self.change(&|state, changes| {
+            let ended =
+                held.iter().filter(|it| state.record(it).pending_restore(state.now).is_none());
+            ended.filter_map(|name| state.volumes.get(name)).for_each(|it| changes.end_hold(it));
+            Ok(())
+        })
+        .await
+    }
+}
+
+/// Returns the lines that announce the next step of a plan, or all of them in a dry run.
+fn lines(
+    state: &VolumeClusterState,
+    command: &RestoreCommand,
+    plan: &RestorePlan,
+    progress: &RestoreProgress,
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    for step in plan.steps.iter().take(if command.is_dry_run { usize::MAX } else { 1 }) {
+        let (RestoreStep::Stop(names) | RestoreStep::LastCopy(names)) = step else { continue };
+        for volume in names.iter().filter_map(|name| state.volumes.get(name)) {
+            let pods = apps::names(&apps::pods_on(state, volume, &volume.node));
+            if matches!(step, RestoreStep::LastCopy(_)) {
+                lines.push(format!("{}: making a last backup on {}", volume.label(), volume.node));
+            } else if !pods.is_empty() {
+                lines.push(format!(
+                    "{}: stopping {pods} until the data is in place",
+                    volume.label()
+                ));
+            }
+        }
+    }
+    let is_decided = matches!(plan.steps[..], [] | [RestoreStep::Restore(_)]);
+    if command.is_dry_run || (is_decided && progress.restored.is_empty()) {
+        lines.extend(plan.notes.iter().cloned());
+    }
+    lines
+}
+
+/// Returns the volumes whose files a survey has to examine before a command is planned.
+fn examined(state: &VolumeClusterState, command: &RestoreCommand) -> Result<Vec<String>> {
+    let all = command.volumes(state)?.into_iter().flat_map(|it| apps::moved_together(state, it));
+    let names = all.flat_map(|volume| {
+        let mut names = state.other_volumes(volume);
+        if command.intent() != RestoreIntent::Missing || !names.is_empty() {
+            names.push(&volume.name);
+        }
+        names
+    });
+    Ok(names.map(str::to_owned).collect())
+}
+
+/// Returns the claims of a command's namespace that have data, but no volume.
+fn without_volume<'a>(
+    state: &'a VolumeClusterState,
+    command: &RestoreCommand,
+) -> BTreeSet<&'a String> {
+    let all = state.records.iter().filter(|(name, (record, _))| {
+        record.claim.split('/').next() == command.namespace.as_deref()
+            && state.bound_volumes().all(|volume| volume.claim != record.claim)
+            && !choice::of_volume(state, name).is_empty()
+    });
+    all.map(|(_, (record, _))| &record.claim).collect()
+}
+
+/// Returns the failure for a recreated claim that waits for its volume.
+fn unbound(state: &VolumeClusterState, command: &RestoreCommand) -> Option<VolumeFailure> {
+    let waits = |claim: &&String| state.claims.get(*claim).is_some_and(|it| !it.is_bound);
+    let claim = without_volume(state, command).into_iter().find(waits)?;
+    let failure = VolumeFailure::other("it has no volume yet, because no pod has used it");
+    Some(failure.with_fix("start its app, and repeat the command").of(claim))
+}
+
+/// Returns the lines on the data that a command without a claim leaves where it is.
+fn remarks(
+    state: &VolumeClusterState,
+    command: &RestoreCommand,
+    volumes: &[&Volume],
+) -> Vec<String> {
+    let absent = without_volume(state, command).into_iter();
+    let mut lines = Vec::from_iter(absent.map(|it| {
+        format!("{it}: skipped, because it has no volume; repeat the command when it has one")
+    }));
+    for volume in volumes.iter().filter(|_| command.claim.is_none()) {
+        let earlier = choice::predecessors(state, volume);
+        if !earlier.is_empty()
+            && (command.namespace.is_none() || choice::has_outgrown(state, volume, &earlier))
+        {
+            lines.push(format!("{}: the data from before the claim was created again is not used; `k3s-server status` has the command for that", volume.claim));
+        }
+    }
+    lines.extend(
+        volumes
+            .is_empty()
+            .then(|| "No volume qualifies; `k3s-server volume list` shows them all.".to_owned()),
+    );
+    lines.extend(
+        command.is_dry_run.then(|| "This was a dry run, and nothing was changed.".to_owned()),
+    );
+    lines
+}
+
+/// Returns the failure for a command that has found no volume, unless that is its goal.
+fn unknown_scope(state: &VolumeClusterState, command: &RestoreCommand) -> Option<VolumeFailure> {
+    if let Some(namespace) = &command.namespace {
+        let failure =
+            VolumeFailure::other(format!("the namespace {namespace:?} has no local volume"));
+        return Some(failure.with_fix("apply its manifests again, and repeat the command"));
+    }
+    let node = command.from_node.as_ref().filter(|node| state.board_of(node).is_none())?;
+    let was_left = state.records.values().any(|(record, _)| record.former_nodes.contains(node));
+    (!was_left).then(|| VolumeFailure::other(format!("no node is named {node:?}")))
+}

@@ -1,0 +1,152 @@
+//! Changes the cluster's settings for volume backups, by command or from `volume-backups`.
+//!
+//! That key decides whether backups are on, and the second target if it names one. A command may
+//! change everything else. While the servers' keys contradict each other, none of them applies.
+
+use std::time::{Duration, Instant};
+
+use tokio::net::TcpStream;
+
+use crate::failure::{Result, VolumeFailure};
+use crate::records::{BackupPolicy, BackupTarget};
+use crate::state::{self, VolumeClusterState, VolumeHost};
+use crate::{password, secrets};
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_settings::config::VolumeBackups;
+
+const DEFAULT_INTERVAL_SECONDS: u32 = 6 * 3_600;
+const DEFAULT_KEEP: u16 = 8;
+
+const POLL: Duration = Duration::from_millis(500);
+
+/// The time for which `volume enable` waits until a server has seen the policy, and then until its
+/// store listens.
+const STORE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The generations that each target keeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeptGenerations {
+    /// The newest eight, and daily and weekly ones.
+    Default,
+    /// So many of the newest.
+    Newest(u16),
+}
+
+/// A change of the policy. An absent value keeps the current one.
+#[derive(Clone, Debug, Default)]
+pub struct PolicyChange {
+    /// Whether backups are scheduled.
+    pub is_enabled: bool,
+    /// The time between two backups.
+    pub interval_seconds: Option<u32>,
+    /// The generations to keep.
+    pub keep: Option<KeptGenerations>,
+    /// The second target; `Some(None)` removes it.
+    pub second_target: Option<Option<BackupTarget>>,
+}
+
+impl PolicyChange {
+    /// Returns what a server's `volume-backups` asks for.
+    pub fn configured_on(board: &VolumeHost) -> Option<Self> {
+        let setting = VolumeBackups::parse(board.facts.as_ref()?.setting.as_ref()?).ok()?;
+        let is_enabled = setting != VolumeBackups::Off;
+        let second = match setting {
+            VolumeBackups::Off | VolumeBackups::On => None,
+            VolumeBackups::S3 => Some(BackupTarget::S3),
+            VolumeBackups::Disk { server, path } => Some(BackupTarget::Disk { server, path }),
+        };
+        Some(Self { is_enabled, second_target: second.map(Some), ..Self::default() })
+    }
+
+    /// Returns whether the cluster has the switch and the second target of this change.
+    pub fn is_in_effect(&self, state: &VolumeClusterState) -> bool {
+        self.is_enabled == state.is_enabled()
+            && self.second_target.as_ref().is_none_or(|it| *it == state.second_target())
+    }
+
+    /// Returns a server whose `volume-backups` contradicts this change.
+    pub fn contradicted_by<'a>(&self, state: &'a VolumeClusterState) -> Option<&'a VolumeHost> {
+        state.boards.iter().find(|board| {
+            Self::configured_on(board).is_some_and(|its| {
+                let targets = self.second_target.as_ref().zip(its.second_target.as_ref());
+                self.is_enabled != its.is_enabled || targets.is_some_and(|(a, b)| a != b)
+            })
+        })
+    }
+
+    fn applied_to(self, mut policy: BackupPolicy, now: i64) -> BackupPolicy {
+        let second = self.second_target.unwrap_or(policy.second_target.clone());
+        if !policy.is_enabled || (second.is_some() && second != policy.second_target) {
+            policy.enabled_at = now;
+        }
+        policy.is_enabled = self.is_enabled;
+        policy.second_target = second;
+        policy.interval_seconds = self.interval_seconds.unwrap_or(policy.interval_seconds);
+        match self.keep {
+            Some(KeptGenerations::Default) => {
+                BackupPolicy { keep: DEFAULT_KEEP, is_keep_explicit: false, ..policy }
+            }
+            Some(KeptGenerations::Newest(keep)) => {
+                BackupPolicy { keep, is_keep_explicit: true, ..policy }
+            }
+            None => policy,
+        }
+    }
+}
+
+/// Returns the change that the servers' configuration asks for. The first policy waits for the
+/// reports of all servers, so that its password is never stored unencrypted.
+pub fn due(state: &VolumeClusterState) -> Option<PolicyChange> {
+    let mut all = state.boards.iter().filter_map(PolicyChange::configured_on);
+    let change = all.find(|it| !it.is_in_effect(state) && it.contradicted_by(state).is_none());
+    change.filter(|_| state.policy.is_some() || state.allows_encryption())
+}
+
+/// Changes the policy. Turning backups off keeps the copies and their password.
+pub async fn change(datastore: &ClientTarget, change: PolicyChange) -> Result<()> {
+    let state = VolumeClusterState::read(datastore, false).await?;
+    if let Some(VolumeHost { name, .. }) = change.contradicted_by(&state) {
+        let message =
+            format!("`volume-backups` in the configuration of {name} asks for something else");
+        let fix = "change or remove that key on every server, and run `systemctl restart k3s-server` there";
+        return Err(VolumeFailure::other(message).with_fix(fix));
+    }
+    let password = match (change.is_enabled, &state.policy) {
+        (true, _) => password::establish(datastore).await?,
+        (false, Some(policy)) => policy.password.clone(),
+        (false, None) => return Ok(()),
+    };
+    let policy = state.policy.unwrap_or_else(|| BackupPolicy {
+        interval_seconds: DEFAULT_INTERVAL_SECONDS,
+        keep: DEFAULT_KEEP,
+        password,
+        server_secret: secrets::random(),
+        ..BackupPolicy::default()
+    });
+    let write = state::writing(&change.applied_to(policy, state.now), state.policy_revision);
+    let conflict = || VolumeFailure::other("another command changed the settings at the same time");
+    state::commit(datastore, write).await?.then_some(()).ok_or_else(conflict)
+}
+
+/// Waits until the stores of the running servers accept connections, and returns the names of the
+/// servers whose stores do not.
+pub async fn wait_for_stores(datastore: &ClientTarget) -> Result<Vec<String>> {
+    let began = Instant::now();
+    let mut polls = 0..STORE_TIMEOUT.as_millis() / POLL.as_millis();
+    loop {
+        let mut servers = VolumeClusterState::read(datastore, true).await?.boards;
+        servers.retain(|board| board.is_server && board.is_up);
+        let is_unreported =
+            servers.iter().any(|it| it.store.is_none()) && began.elapsed() < STORE_TIMEOUT;
+        let mut late = Vec::new();
+        for VolumeHost { name, store, .. } in servers {
+            let connection = tokio::time::timeout(POLL, TcpStream::connect(store.as_slice())).await;
+            late.extend((!matches!(connection, Ok(Ok(_)))).then_some(name));
+        }
+        if late.is_empty() || (!is_unreported && polls.next().is_none()) {
+            return Ok(late);
+        }
+        tokio::time::sleep(Timings::of_process().pause(POLL)).await;
+    }
+}

@@ -1,0 +1,236 @@
+//! Finds the volumes that do not have the newest data of their claims. A fix names a restore only
+//! if that can be planned, and otherwise repeats the alternatives with which it would stop.
+
+use super::problem::Problem;
+use crate::choice::{self, Candidate};
+use crate::failure::{Result, VolumeFailure};
+use crate::records::DirectoryState;
+use crate::restore::advice::{self, VolumeRestore};
+use crate::restore::command::RestoreCommand;
+use crate::restore::plan::RestoreProgress;
+use crate::state::{Volume, VolumeClusterState};
+use crate::{apps, survey};
+use k3s_server_appliance::conditions::formatting::to_the_minute;
+use k3s_server_appliance::conditions::{Kind, Severity};
+use k3s_server_base::fix_steps;
+
+/// Returns at most one problem for each volume whose records are current.
+pub(super) fn problems(state: &VolumeClusterState) -> Vec<Problem> {
+    let problem = |volume: &Volume| {
+        let record = state.record(&volume.name);
+        if record.pending(state.now).is_some() || volume.is_held {
+            return waiting_restore(state, volume);
+        }
+        let is_copied = record
+            .repositories
+            .iter()
+            .any(|it| it.is_running && state.obstacle(&it.target).is_none());
+        match state.board_of(&volume.node) {
+            Some(board) if !board.is_up || is_copied || !survey::is_current(state, &board.node) => {
+                None
+            }
+            Some(_) | None => wrong_directory(state, volume).or_else(|| recreated(state, volume)),
+        }
+    };
+    let mut all: Vec<_> =
+        state.bound_volumes().filter(|it| it.exclusion.is_none()).filter_map(problem).collect();
+    // After a new card or a fire, one command repairs all volumes.
+    let lost: Vec<_> = all.iter_mut().filter(|problem| problem.is_wrong_directory()).collect();
+    if 1 < lost.len() && works(state, &RestoreCommand { may_restart: true, ..Default::default() }) {
+        for problem in lost {
+            let others = fix_steps::steps(&problem.fix).into_iter().skip(1);
+            problem.fix = fix_steps::numbered(
+                ["run `k3s-server volume restore --restart`"].into_iter().chain(others),
+            );
+        }
+    }
+    all
+}
+
+fn waiting_restore(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
+    let record = state.record(&volume.name);
+    let node = &record.pending_restore(state.now).filter(|it| !state.is_up(&it.node))?.node;
+    let other = match state.is_up(&volume.node) {
+        true => format!("or cancel the move: `k3s-server volume backup {}`", volume.claim),
+        false => format!("or use another node: `{}`", advice::move_command(&volume.node)),
+    };
+    let fix = fix_steps::numbered([format!("start {node}, and the restore continues"), other]);
+    let cause = format!("waits for its restore on {node}, which is unreachable");
+    Some(
+        Problem::of(state, volume, Kind::VolumeRestoreWaiting, &cause, fix)
+            .since(record.request.as_ref()?.time),
+    )
+}
+
+/// Checks that a command can be planned for a volume's app.
+fn try_command(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    command: &RestoreCommand,
+) -> Result<()> {
+    VolumeRestore { state, volume, command }.plan(&RestoreProgress::default()).map(drop)
+}
+
+/// Returns whether a command can be planned for all volumes that it is about.
+fn works(state: &VolumeClusterState, command: &RestoreCommand) -> bool {
+    command
+        .volumes(state)
+        .is_ok_and(|all| all.iter().all(|it| try_command(state, it, command).is_ok()))
+}
+
+/// Returns the fix that gives a volume its newest data, or `None` if its app lacks a copy.
+fn restore_fix(state: &VolumeClusterState, volume: &Volume) -> Option<String> {
+    let Volume { claim, node, .. } = volume;
+    let from_node = (!state.is_up(node)).then(|| node.clone());
+    let to = state.is_up(node).then(|| node.clone());
+    let command = RestoreCommand { from_node, to, may_restart: true, ..RestoreCommand::default() };
+    let alone = match try_command(state, volume, &command) {
+        Ok(()) => "",
+        Err(VolumeFailure { fix: Some(fix), .. }) => return Some(fix),
+        Err(_) => {
+            try_command(state, volume, &RestoreCommand { is_alone: true, ..command.clone() })
+                .ok()?;
+            " --alone"
+        }
+    };
+    let scope = match state.is_up(node) {
+        true => format!("{claim} --to"),
+        false if works(state, &command) => "--from-node".to_owned(),
+        false => format!("{claim} --from-node"),
+    };
+    Some(format!(
+        "run `k3s-server volume restore {scope} {}{alone} --restart`",
+        advice::quoted(node)
+    ))
+}
+
+/// Returns the fix that restores a volume, followed by the command that does without its data.
+fn restore_or(state: &VolumeClusterState, volume: &Volume, action: &str, command: &str) -> String {
+    match restore_fix(state, volume) {
+        Some(fix) if fix.contains(command) => fix,
+        Some(fix) => with_step(&fix, &format!("or {action}: `{command}`")),
+        None => format!("{action}: `{command}`"),
+    }
+}
+
+fn wrong_directory(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
+    let all = choice::candidates(state, volume);
+    let newest = choice::newest(&all);
+    let since = all.iter().map(|it| it.time).max().unwrap_or(volume.created_at);
+    let problem =
+        |kind, cause: &str, fix| Some(Problem::of(state, volume, kind, cause, fix).since(since));
+    let missing = |cause: &str, fix| problem(Kind::VolumeDirectoryMissing, cause, fix);
+    let keep = format!("k3s-server volume backup {} --force", volume.claim);
+    let restore_or_keep = || restore_or(state, volume, "keep the directory as it is", &keep);
+    if state.board_of(&volume.node).is_none() {
+        let delete = format!("kubectl delete {}", volume.annotated_object);
+        let first =
+            restore_fix(state, volume).unwrap_or_else(|| format!("bring back {}", volume.node));
+        let fix = with_step(
+            &first,
+            &format!("or give up the data with `{delete}`, and create the claim again"),
+        );
+        // A Node without k3s-server has no board either, and its volumes work.
+        let is_gone = !all.is_empty() || apps::node(state, &volume.node).is_none();
+        return missing("cannot be used, because no board of the cluster is that node", fix)
+            .filter(|_| is_gone);
+    }
+    match &state.live_directory(volume)?.state {
+        DirectoryState::Unmounted(point) => {
+            let failure = VolumeFailure::unmounted(&volume.node, point);
+            missing(&format!("cannot be used, because {failure}"), failure.fix?)
+        }
+        DirectoryState::Missing => {
+            let path = advice::quoted(&volume.path.to_string_lossy());
+            let create = format!("start without data, by running this on {}", volume.node);
+            let fix = restore_or(state, volume, &create, &format!("mkdir -p -m 777 {path}"));
+            missing(
+                if all.is_empty() {
+                    "has no directory and no copy"
+                } else {
+                    "has no directory, so its app lacks its data"
+                },
+                fix,
+            )
+        }
+        DirectoryState::Empty if newest.iter().all(|it| it.bytes == Some(0)) => None,
+        DirectoryState::Empty => missing("is empty, although it had data", restore_or_keep()),
+        DirectoryState::Present => {
+            let own = all.iter().find(|it| it.is_live_directory_of(volume))?;
+            let Some(other) = newest.iter().find(|it| *it != own) else {
+                return all.iter().find_map(|other| left_behind(state, volume, own, other));
+            };
+            let relation = match other.covers(own) {
+                _ if choice::has_started_empty(volume, &all) => "began empty, and lacks",
+                true => "is older than",
+                false => "has diverged from",
+            };
+            problem(
+                Kind::VolumeDirectoryStale,
+                &format!("has a directory that {relation} {other}"),
+                restore_or_keep(),
+            )
+        }
+    }
+}
+
+fn with_step(fix: &str, step: &str) -> String {
+    fix_steps::numbered(fix_steps::steps(fix).into_iter().chain([step]))
+}
+
+/// Returns the problem of a directory whose changes are nowhere else, and which the operator has
+/// not seen when the volume moved.
+fn left_behind(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    own: &Candidate,
+    other: &Candidate,
+) -> Option<Problem> {
+    let directory =
+        other.directory().filter(|it| it.changes.is_some() && other.obstacle.is_none())?;
+    if other == own || own.has_absorbed(other) {
+        return None;
+    }
+    let place = format!("{}:{}", directory.node, directory.path.display());
+    let cause = format!("lacks changes up to {} that only {place} has", to_the_minute(other.time));
+    let restore = VolumeRestore { state, volume, command: &RestoreCommand::default() };
+    let fix = fix_steps::numbered([
+        format!("copy what you need from there, and run `{}`", restore.command_for(own)),
+        format!("or go back to that directory: `{}`", restore.command_for(other)),
+    ]);
+    Some(Problem::of(state, volume, Kind::VolumeDirectoryLeftBehind, &cause, fix).since(other.time))
+}
+
+/// Returns the notice on a claim that was created again, and has not got its earlier data.
+fn recreated(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
+    let earlier = choice::predecessors(state, volume);
+    let largest = earlier.first()?;
+    let namespace = volume.namespace();
+    let command = &RestoreCommand {
+        namespace: Some(namespace.to_owned()),
+        may_restart: true,
+        ..RestoreCommand::default()
+    };
+    let restore = VolumeRestore { state, volume, command };
+    let dismiss = |scope: &str| {
+        format!("keep the new data, and end this notice: `k3s-server volume dismiss {scope}`")
+    };
+    let fix = if choice::has_outgrown(state, volume, &earlier) {
+        restore.offer(String::new(), Some(dismiss(&volume.claim)), &earlier).fix?
+    } else if works(state, command) {
+        let scope = format!("--namespace {namespace}");
+        let fix =
+            format!("bring back the earlier data: `k3s-server volume restore {scope} --restart`");
+        with_step(&fix, &format!("or {}", dismiss(&scope)))
+    } else {
+        let refusal = try_command(state, volume, command).err().and_then(|failure| failure.fix);
+        let fix = refusal.or_else(|| restore.offer(String::new(), None, &earlier).fix)?;
+        with_step(&fix, &format!("or {}", dismiss(&volume.claim)))
+    };
+    let cause = format!(
+        "was created again without its earlier data, which is in {}",
+        restore.describe(largest)
+    );
+    let problem = Problem::of(state, volume, Kind::VolumeClaimRecreated, &cause, fix);
+    Some(problem.with(Severity::Notice).since(volume.created_at))
+}

@@ -1,0 +1,163 @@
+//! Words the alternatives of a restore as commands that work as they are printed.
+
+use super::command::RestoreCommand;
+use crate::apps;
+use crate::choice::{self, Candidate, Choice, Source};
+use crate::failure::{VolumeFailure, VolumeFailureKind};
+use crate::records::{BackupTarget, VolumeDirectory};
+use crate::state::{Volume, VolumeClusterState};
+use k3s_server_base::fix_steps;
+
+/// Returns a word as a shell reads it literally.
+pub fn quoted(word: &str) -> String {
+    let is_plain = word.chars().all(|it| it.is_ascii_alphanumeric() || "/:._-".contains(it));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+/// Returns the command that moves all apps off a node.
+pub fn move_command(node: &str) -> String {
+    format!("k3s-server volume restore --from-node {}", quoted(node))
+}
+
+/// Returns the failure for a volume whose board does not run.
+pub fn unreachable(node: &str) -> VolumeFailure {
+    VolumeFailure::other(format!("its node {node} is unreachable")).with_fix(fix_steps::numbered([
+        format!("start {node}, and repeat the command"),
+        format!("or move its apps with their last copies: `{}`", move_command(node)),
+    ]))
+}
+
+/// Returns the reachable data of a volume's claim that is of the same instant as `chosen`.
+pub fn partner(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    chosen: &Candidate,
+) -> Option<Candidate> {
+    let names = [&*volume.name].into_iter().chain(state.other_volumes(volume));
+    let all = names.flat_map(|name| choice::everything(state, name));
+    let same = all.filter(|it| it.obstacle.is_none() && it.has_instant_of(chosen));
+    same.min_by_key(|it| it.time.abs_diff(chosen.time))
+}
+
+/// One volume, and the command that is about it.
+#[derive(Clone, Copy)]
+pub struct VolumeRestore<'a> {
+    pub state: &'a VolumeClusterState,
+    pub volume: &'a Volume,
+    pub command: &'a RestoreCommand,
+}
+
+impl VolumeRestore<'_> {
+    /// Returns the command with these options for the data. It keeps the destination.
+    pub fn command_with(&self, options: &str) -> String {
+        let Self { state, volume, command } = self;
+        let is_up = state.is_up(&volume.node);
+        let place = match &command.to {
+            Some(node) => format!(" --to {}", quoted(node)),
+            None if !is_up || command.moves(volume) => {
+                format!(" --from-node {}", quoted(&volume.node))
+            }
+            None => String::new(),
+        };
+        format!("k3s-server volume restore {} {options}{place} --restart", volume.label())
+    }
+
+    /// Returns whether all other claims of the volume's app have data of this instant.
+    pub fn has_partners(&self, chosen: &Candidate) -> bool {
+        let others = apps::restored_together(self.state, self.volume);
+        others.iter().skip(1).all(|other| partner(self.state, other, chosen).is_some())
+    }
+
+    /// Returns the command with which the operator chooses this data.
+    pub fn command_for(&self, chosen: &Candidate) -> String {
+        let mut options = match &chosen.source {
+            Source::Directory(_) if chosen.is_live_directory_of(self.volume) => {
+                return format!("k3s-server volume backup {} --force", self.volume.label());
+            }
+            Source::Directory(VolumeDirectory { node, path, .. }) => {
+                format!("--use {}", quoted(&format!("{node}:{}", path.display())))
+            }
+            Source::Generation { generation, .. } => {
+                let known = self.state.record(&chosen.volume).generations();
+                match known
+                    .iter()
+                    .any(|it| it.number == generation.number && it.id != generation.id)
+                {
+                    true => format!("--at id:{}", generation.id),
+                    false => format!("--at {}", generation.number),
+                }
+            }
+        };
+        if chosen.generation().is_some() && chosen.volume != self.volume.name {
+            options += &format!(" --from {}", chosen.volume);
+        }
+        if self.command.is_alone || !self.has_partners(chosen) {
+            options += " --alone";
+        }
+        self.command_with(&options)
+    }
+
+    /// Describes some data, with the name of its volume if that is another one.
+    pub fn describe(&self, data: &Candidate) -> String {
+        match data.volume == self.volume.name {
+            true => data.to_string(),
+            false => format!("{data} of the volume {}", data.volume),
+        }
+    }
+
+    /// Returns a failure whose fix is `first`, or the choice of one of the reachable candidates.
+    pub fn offer(
+        &self,
+        message: String,
+        first: Option<String>,
+        among: &[Candidate],
+    ) -> VolumeFailure {
+        let step = |it: &Candidate| {
+            let verb = if it.is_live_directory_of(self.volume) { "keep" } else { "use" };
+            format!("{verb} {}: `{}`", self.describe(it), self.command_for(it))
+        };
+        let reachable = among.iter().filter(|it| it.obstacle.is_none());
+        let mut steps: Vec<_> = first.into_iter().chain(reachable.map(step)).collect();
+        steps.iter_mut().skip(1).for_each(|step| step.insert_str(0, "or "));
+        VolumeFailureKind::Diverged.because(message).with_fix(fix_steps::numbered(steps))
+    }
+
+    /// Returns the failure for a choice that has no result.
+    pub fn refusal(&self, choice: &Choice) -> VolumeFailure {
+        let Choice::Undecided { among, unknown } = choice else {
+            let all = choice::everything(self.state, &self.volume.name).into_iter();
+            return match all
+                .filter(|it| it.obstacle.is_none() && it.is_unverified())
+                .max_by_key(|it| it.time)
+            {
+                Some(only) => self.offer("it has no consistent copy".to_owned(), None, &[only]),
+                None => VolumeFailure::other("it has no copy"),
+            };
+        };
+        let mut causes: Vec<_> =
+            unknown.iter().map(|(it, cause)| format!("{it}: {cause}")).collect();
+        causes
+            .extend(among.iter().filter_map(|it| Some(format!("{it}: {}", it.obstacle.as_ref()?))));
+        let blocked = among.iter().filter(|it| it.obstacle.is_some()).map(|it| match &it.source {
+            Source::Generation { target, .. } => self.way_back(target),
+            Source::Directory(directory) => format!("bring back {} with its disks", directory.node),
+        });
+        let Some(way) = blocked.chain(unknown.iter().map(|it| self.way_back(&it.0))).next() else {
+            let message = "its data has diverged, so you have to choose; no directory is deleted";
+            return self.offer(message.to_owned(), None, among);
+        };
+        let first = format!("{way}, after which `k3s-server status` prints the next command");
+        let message = format!("its newest data may be unreadable now:\n{}", causes.join("\n"));
+        self.offer(message, Some(first), among)
+    }
+
+    fn way_back(&self, target: &BackupTarget) -> String {
+        let option = match target {
+            BackupTarget::Server(server) => return format!("bring back the server {server}"),
+            _ if self.state.has_target(target) => return format!("make {target} readable again"),
+            BackupTarget::Disk { .. } => format!("--disk {}", quoted(&target.to_string())),
+            BackupTarget::S3 => "--s3".to_owned(),
+        };
+        format!("run `k3s-server volume enable {option}`")
+    }
+}

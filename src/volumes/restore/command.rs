@@ -1,0 +1,132 @@
+//! The meaning of the arguments of `volume restore`, and of the names in them.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use crate::failure::{Result, VolumeFailure};
+use crate::state::{Volume, VolumeClusterState};
+
+/// The operator's choice of a generation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GenerationChoice {
+    /// The generation with this number.
+    Number(u64),
+    /// The generation with this id, where two have the same number.
+    Id(u32),
+    /// The newest consistent generation that is not later than this time, in seconds since 1970.
+    NotAfter(i64),
+}
+
+/// The arguments of `volume restore`. `cli::volume` describes them.
+#[derive(Clone, Debug, Default)]
+pub struct RestoreCommand {
+    pub claim: Option<String>,
+    pub namespace: Option<String>,
+    pub from_node: Option<String>,
+    pub to: Option<String>,
+    pub at: Option<GenerationChoice>,
+    pub from: Option<String>,
+    pub directory: Option<(String, PathBuf)>,
+    pub is_alone: bool,
+    pub may_restart: bool,
+    pub is_dry_run: bool,
+}
+
+/// The data that a command asks for. The manual has the same table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoreIntent<'a> {
+    /// The newest data, but no directory with files is replaced.
+    Missing,
+    /// The newest data, which may be the present directory.
+    Newest,
+    /// The newest data apart from the present directory.
+    LastCopy,
+    /// The data from before the claim was created again, or else as [`Self::Missing`].
+    Predecessor,
+    /// The newest data of the named volume or claim.
+    Volume(&'a str),
+    /// A generation of the volume, or of the named volume or claim.
+    Generation(GenerationChoice, Option<&'a str>),
+    /// The directory on a node and at a path.
+    Directory(&'a (String, PathBuf)),
+}
+
+impl RestoreCommand {
+    /// Returns the data that the command asks for.
+    pub fn intent(&self) -> RestoreIntent<'_> {
+        match self {
+            Self { directory: Some(directory), .. } => RestoreIntent::Directory(directory),
+            Self { at: Some(at), from, .. } => RestoreIntent::Generation(*at, from.as_deref()),
+            Self { from: Some(from), .. } => RestoreIntent::Volume(from),
+            Self { to: Some(_), .. } | Self { from_node: Some(_), .. } => RestoreIntent::Newest,
+            Self { claim: Some(_), .. } => RestoreIntent::LastCopy,
+            Self { namespace: Some(_), .. } => RestoreIntent::Predecessor,
+            Self { .. } => RestoreIntent::Missing,
+        }
+    }
+
+    /// Returns whether the command moves a volume off its node.
+    pub fn moves(&self, volume: &Volume) -> bool {
+        let is_left = self.from_node.as_ref() == Some(&volume.node);
+        self.to.as_ref().map_or(is_left, |to| *to != volume.node)
+    }
+
+    /// Returns the volumes that the command is about.
+    pub fn volumes<'a>(&self, state: &'a VolumeClusterState) -> Result<Vec<&'a Volume>> {
+        if let Some(claim) = &self.claim {
+            return Ok(vec![existing(state, &resolve(state, claim)?)?]);
+        }
+        let all = state.bound_volumes().filter(|volume| {
+            volume.exclusion.is_none()
+                && self.namespace.as_ref().is_none_or(|it| it == volume.namespace())
+                && self.from_node.as_ref().is_none_or(|it| *it == volume.node)
+        });
+        Ok(all.collect())
+    }
+}
+
+/// Returns the volume of a name, or says how the data of a deleted one comes back.
+pub fn existing<'a>(state: &'a VolumeClusterState, name: &str) -> Result<&'a Volume> {
+    state.volumes.get(name).ok_or_else(|| {
+        let claim = &state.record(name).claim;
+        VolumeFailure::other(format!("the volume {name} of {claim} was deleted")).with_fix(format!(
+            "install the app again, and run `k3s-server volume restore {claim} --from {name} --restart`"
+        ))
+    })
+}
+
+/// Returns the volumes that the operator may mean by `NAMESPACE/CLAIM`, by a claim's name alone, or
+/// by a volume's own name. They have one claim, and the one that is bound to it comes first.
+pub fn named<'a>(state: &'a VolumeClusterState, text: &str) -> Result<Vec<&'a str>> {
+    let existing =
+        state.volumes.values().map(|it| (u8::from(it.is_released), &*it.name, &*it.claim));
+    let deleted = state.records.iter().filter(|(name, _)| !state.volumes.contains_key(*name));
+    let mut all: Vec<_> =
+        existing.chain(deleted.map(|(name, it)| (2, &**name, &*it.0.claim))).collect();
+    all.retain(|&(_, name, claim)| {
+        [name, claim, claim.rsplit('/').next().unwrap_or(claim)].contains(&text)
+    });
+    all.sort_unstable();
+    let best = all.iter().filter(|it| it.0 == all[0].0);
+    match Vec::from_iter(best.map(|it| it.2).collect::<BTreeSet<_>>())[..] {
+        [claim] => Ok(all.iter().filter(|it| it.2 == claim).map(|it| it.1).collect()),
+        [] => Err(VolumeFailure::other(format!("no local volume or claim is named {text:?}"))
+            .with_fix("run `k3s-server volume list`, which shows them all")),
+        ref claims => Err(ambiguous(text, claims)),
+    }
+}
+
+/// Returns the one volume that a name means: the existing one of a claim, or its only deleted one.
+pub fn resolve(state: &VolumeClusterState, text: &str) -> Result<String> {
+    let kind = |name| state.volumes.get(name).map(|volume: &Volume| volume.is_released);
+    let all = named(state, text)?;
+    match all[..] {
+        [first, second, ..] if kind(first) == kind(second) => Err(ambiguous(text, &all)),
+        _ => Ok(all[0].to_owned()),
+    }
+}
+
+fn ambiguous(text: &str, meanings: &[&str]) -> VolumeFailure {
+    VolumeFailure::other(format!("{text:?} is ambiguous: {}", meanings.join(", ")))
+        .with_fix("repeat the command with one of these names")
+}

@@ -1,0 +1,391 @@
+//! Plans the restore or the move of one app.
+//!
+//! The command carries out the first step of a plan, and then plans again from the new state. So
+//! no step rests on what an earlier one has changed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::advice::{self, VolumeRestore};
+use super::command::{RestoreIntent, existing};
+use super::selection::SelectedData;
+use crate::choice::{self, Candidate, Source};
+use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
+use crate::protocol::PRESENT;
+use crate::records::{BackupTarget, DirectoryState, RestoreBasis, RestoreOrder};
+use crate::state::{Volume, VolumeClusterState};
+use crate::{apps, history, jobs, schedule};
+use k3s_server_appliance::conditions::formatting::span;
+use k3s_server_base::fix_steps;
+use k3s_server_k3s::objects::schema::PodSpec;
+
+/// What a command has done for an app.
+#[derive(Clone, Debug, Default)]
+pub struct RestoreProgress {
+    /// The volumes that have had their last copy.
+    pub copied: BTreeSet<String>,
+    /// The destination of each volume, once all of them have their data.
+    pub restored: BTreeMap<String, String>,
+    /// The number of orders that have failed because their premises no longer held.
+    pub outdated: u32,
+}
+
+/// One step of a restore, with the names of its volumes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RestoreStep {
+    /// Holds these volumes, and ends the pods that use them.
+    Stop(Vec<String>),
+    /// Backs up the directories whose data goes to another node or volume.
+    LastCopy(Vec<String>),
+    /// Has the boards carry out these orders together.
+    Restore(Vec<(String, RestoreOrder)>),
+}
+
+/// The steps that can be planned now.
+#[derive(Clone, Debug, Default)]
+pub struct RestorePlan {
+    /// The steps; none if the app has its data on the right node.
+    pub steps: Vec<RestoreStep>,
+    /// The node on which each volume ends.
+    pub destinations: BTreeMap<String, String>,
+    /// The lines that tell the operator which data each claim gets, and what it does not get.
+    pub notes: Vec<String>,
+}
+
+/// One volume of the app, with its data and its destination.
+struct Part<'a> {
+    volume: &'a Volume,
+    data: SelectedData,
+    node: &'a str,
+}
+
+impl<'a> VolumeRestore<'a> {
+    /// Plans the command for the volume's app, from records that a survey has just refreshed.
+    pub fn plan(&self, progress: &'a RestoreProgress) -> Result<RestorePlan> {
+        let restored = progress.restored.iter().map(|(name, node)| {
+            Ok(Part { volume: existing(self.state, name)?, data: SelectedData::Present, node })
+        });
+        let parts = if progress.restored.is_empty() {
+            self.parts()?
+        } else {
+            restored.collect::<Result<_>>()?
+        };
+        let mut plan = RestorePlan::default();
+        let mut stopped = Vec::new();
+        let mut copied = Vec::new();
+        let mut orders = Vec::new();
+        for part @ Part { volume, data, node } in &parts {
+            let own = Self { volume, ..*self };
+            let of_volume = |failure: VolumeFailure| failure.of(volume.label());
+            plan.destinations.insert(volume.name.clone(), (*node).to_owned());
+            plan.notes.extend(
+                own.notes(part, &parts).iter().map(|it| format!("{}: {it}", volume.label())),
+            );
+            if data.candidate().is_none() && *node == volume.node {
+                continue;
+            }
+            if own.has_to_stop(part, progress).map_err(of_volume)? {
+                stopped.push(volume.name.clone());
+            }
+            let chosen = match own.needs_copy_of(part) {
+                Some(source) if !progress.copied.contains(source) => {
+                    copied.push(source.to_owned());
+                    continue;
+                }
+                Some(source) => last_copy(self.state, source),
+                None => data.candidate().cloned(),
+            };
+            let chosen = chosen.ok_or_else(|| of_volume(VolumeFailure::other("it has no copy")))?;
+            orders.push((volume.name.clone(), own.order(part, &chosen)));
+        }
+        plan.steps.extend((!stopped.is_empty()).then_some(RestoreStep::Stop(stopped)));
+        plan.steps.extend((!copied.is_empty()).then_some(RestoreStep::LastCopy(copied)));
+        plan.steps.extend((!orders.is_empty()).then_some(RestoreStep::Restore(orders)));
+        Ok(plan)
+    }
+
+    /// Returns the volumes of the app, and those that have to follow it to another node.
+    fn parts(&self) -> Result<Vec<Part<'a>>> {
+        let Self { state, volume, command } = *self;
+        if !state.is_up(&volume.node) && !command.moves(volume) {
+            return Err(advice::unreachable(&volume.node).of(volume.label()));
+        }
+        let mut selected = self.select_for_app()?;
+        let mut group = apps::moved_together(state, volume);
+        group.retain(|it| {
+            it.name == volume.name || !command.is_alone || command.intent() != RestoreIntent::Newest
+        });
+        let node = self.destination(&group, &selected).map_err(|it| it.of(volume.label()))?;
+        if node == volume.node && command.to.is_none() {
+            let stays = |(volume, data): (&'a Volume, _)| Part { volume, data, node: &volume.node };
+            return Ok(selected.into_iter().map(stays).collect());
+        }
+        group.retain(|it| it.node != node && selected.iter().all(|known| known.0.name != it.name));
+        for volume in group {
+            match (Self { volume, ..*self }).select_to_follow() {
+                Ok(data) => selected.push((volume, data)),
+                // Each claim of a lost node may need a choice of its own, and no pod runs anyway.
+                Err(_)
+                    if command.is_alone
+                        || (matches!(selected[0].1, SelectedData::Named(_))
+                            && !state.is_up(&volume.node)) => {}
+                Err(failure) => return Err(failure.of(volume.label())),
+            }
+        }
+        Ok(selected.into_iter().map(|(volume, data)| Part { volume, data, node }).collect())
+    }
+
+    fn select_to_follow(&self) -> Result<SelectedData> {
+        let Volume { exclusion, annotated_object: object, node, .. } = self.volume;
+        let Some(reason) = exclusion else { return self.select(RestoreIntent::Newest) };
+        let message =
+            format!("it has to move with its pod, but has no copy because it is {reason}");
+        Err(VolumeFailure::other(message).with_fix(fix_steps::numbered([
+            &format!("while {node} runs, include it: `kubectl annotate --overwrite {object} k3s-server.io/backup=true`"),
+            &format!("or give up its files: `kubectl delete --wait=false {object}`"),
+            "repeat the command, and create a deleted claim again",
+        ])))
+    }
+
+    /// Returns the node for a group of volumes: the named one, or the best that can run their pods.
+    fn destination(
+        &self,
+        group: &[&Volume],
+        selected: &[(&Volume, SelectedData)],
+    ) -> Result<&'a str> {
+        let Self { state, volume, command } = *self;
+        let directories_on = |node: &str| {
+            let is_there = |(volume, data): &&(&Volume, SelectedData)| match data.candidate() {
+                Some(data) => data.directory().is_some_and(|it| it.node == node),
+                None => volume.node == node,
+            };
+            selected.iter().filter(is_there).count()
+        };
+        let mut boards: Vec<_> = state.boards.iter().filter(|board| board.is_up).collect();
+        boards.retain(|it| {
+            command
+                .to
+                .as_ref()
+                .map_or(command.from_node.as_ref() != Some(&it.node), |to| *to == it.node)
+        });
+        boards.sort_by_key(|board| {
+            let is_move = board.node != volume.node;
+            (
+                // A directory on another node is no reason to move the volumes of other apps.
+                group
+                    .iter()
+                    .filter(|it| {
+                        it.node != board.node && selected.iter().all(|own| own.0.name != it.name)
+                    })
+                    .count(),
+                Reverse(directories_on(&board.node)),
+                is_move,
+                // With `with-node-id`, a new card gives the same board another Node.
+                !volume.node.starts_with(&format!("{}-", board.name)),
+                apps::node(state, &board.node).is_some_and(|it| !it.takes(&PodSpec::default())),
+                state
+                    .record(&volume.name)
+                    .repository(&BackupTarget::Server(board.name.clone()))
+                    .is_some(),
+                state.bound_volumes().filter(|it| it.node == board.node).count(),
+            )
+        });
+        let mut causes = Vec::new();
+        for board in boards {
+            let checked = match &command.to {
+                None if board.node == volume.node => Ok(()),
+                Some(to) if command.is_alone => state.moved(volume, to).map(drop),
+                Some(_) | None => apps::check_placement(state, group, &board.node),
+            };
+            match checked {
+                Ok(()) => return Ok(&board.node),
+                Err(failure) => causes.push(failure.message),
+            }
+        }
+        let running = state.boards.iter().filter(|board| board.is_up).map(|board| &*board.node);
+        let running = Vec::from_iter(running).join(", ");
+        Err(match causes.is_empty() {
+            true => VolumeFailure::other(format!("no running board can be its destination; these nodes run: {running}"))
+                .with_fix("start another board, or name a running one with --to"),
+            false => VolumeFailure::other(causes.join("\n"))
+                .with_fix("change the pod's rules or the Node, or name another node with --to; --alone moves one claim regardless of its pod"),
+        })
+    }
+
+    /// Returns whether the volume's pods have to be stopped first. Fails if they may not be.
+    fn has_to_stop(&self, part: &Part<'_>, progress: &RestoreProgress) -> Result<bool> {
+        let Self { state, volume, command } = *self;
+        match state.live_directory(volume).map(|own| &own.state) {
+            _ if !state.is_up(part.node) => return Err(advice::unreachable(part.node)),
+            Some(DirectoryState::Unmounted(point)) if part.node == volume.node => {
+                return Err(VolumeFailure::unmounted(part.node, point));
+            }
+            Some(_) | None => {}
+        }
+        let can_start =
+            !jobs::is_unmountable(state, volume) || volume.is_host_path || 0 < progress.outdated;
+        let pods = apps::pods_on(state, volume, &volume.node);
+        let bare = pods.iter().find(|user| user.pod.controller().is_none());
+        if command.may_restart
+            && can_start
+            && state.is_up(&volume.node)
+            && volume.is_pinned
+            && bare.is_none()
+        {
+            return Ok(!volume.is_held || !pods.is_empty());
+        }
+        jobs::check_stopped(state, volume).map(|()| false).map_err(|failure| match bare {
+            _ if failure.kind != VolumeFailureKind::InUse => failure,
+            Some(bare) => failure.with_fix(fix_steps::numbered([
+                &format!(
+                    "run `kubectl delete pod {} --namespace={}`",
+                    bare.pod.metadata.name,
+                    volume.namespace()
+                ),
+                "repeat the command",
+                "create that pod again, because it has no controller",
+            ])),
+            None if volume.is_pinned => failure,
+            None => failure.with_fix("stop the app, and repeat the command"),
+        })
+    }
+
+    /// Returns the volume whose directory has the data and keeps it, so that a copy has to carry it.
+    fn needs_copy_of(&self, part: &Part<'_>) -> Option<&'a str> {
+        let Some(data) = part.data.candidate() else { return Some(&self.volume.name) };
+        let other =
+            self.state.volumes.get(&data.volume).filter(|it| it.name != self.volume.name)?;
+        let can_be_copied = other.exclusion.is_none()
+            && history::lacks(
+                &data.directory()?.past,
+                &self.state.record(&other.name).generations(),
+            )
+            .is_none();
+        (data.is_live_directory_of(other) && can_be_copied).then_some(&other.name)
+    }
+
+    /// Returns the order that gives the volume the chosen data, which supersedes all that is known.
+    fn order(&self, part: &Part<'_>, chosen: &Candidate) -> RestoreOrder {
+        let Self { state, volume, command } = *self;
+        let record = state.record(&volume.name);
+        let is_named = matches!(part.data, SelectedData::Named(_));
+        let is_foreign = chosen.volume != volume.name;
+        // Changes on a board that is off are not given up unless the operator has chosen other data,
+        // so they are reported when that board returns.
+        let mut directories = record.directories.clone();
+        for directory in directories.iter_mut().filter(|it| !is_named && !state.is_up(&it.node)) {
+            directory.changes = None;
+        }
+        let mut supersedes = history::all_ids(&record.generations(), &directories);
+        supersedes.extend(record.choice.iter().filter_map(|it| it.past.last().cloned()));
+        let later =
+            choice::candidates(state, volume).into_iter().filter(|it| it.volume != volume.name);
+        supersedes.extend(later.map(|it| it.id));
+        supersedes.extend(schedule::related_ids(state, volume).into_iter().filter(|_| is_foreign));
+        let basis = RestoreBasis {
+            id: chosen.generation().map(|it| it.id.clone()).unwrap_or_default(),
+            directory: chosen.directory().map(|it| it.path.clone()),
+            supersedes,
+            is_explicit: is_named || command.intent() == RestoreIntent::LastCopy,
+            needs_backup: is_named
+                || is_foreign
+                || part.node != volume.node
+                || record.choice.is_some()
+                || chosen.directory().is_some(),
+        };
+        let (target, node) = match &chosen.source {
+            Source::Generation { target, .. } => (target.clone(), part.node),
+            // No server has this name, so a release that ignores the basis restores nothing.
+            Source::Directory(directory) => (BackupTarget::Server(String::new()), &*directory.node),
+        };
+        RestoreOrder {
+            source: chosen.volume.clone(),
+            target,
+            generation: chosen.generation().map(|it| it.number),
+            node: node.to_owned(),
+            only_if_missing: false,
+            basis: Some(basis),
+        }
+    }
+
+    /// Returns which data the volume gets, what that leaves out, and which claims it separates.
+    fn notes(&self, part: &Part<'_>, parts: &[Part<'_>]) -> Vec<String> {
+        let Self { state, volume, .. } = *self;
+        let Volume { node: old, path, .. } = volume;
+        let part_of = |other: &Volume| parts.iter().find(|it| it.volume.name == other.name);
+        let mut notes = Vec::new();
+        if part.node != old {
+            notes.push(format!("moving from {old} to {}", part.node));
+            for other in apps::moved_together(state, volume) {
+                if part_of(other).is_none() && other.node != part.node {
+                    notes.push(format!(
+                        "{} stays on {}, so a pod with both claims cannot start",
+                        other.claim, other.node
+                    ));
+                }
+            }
+        }
+        let is_changed = part.node != old || part.data.candidate().is_some();
+        if !is_changed {
+            return vec![PRESENT.to_owned()];
+        } else if !volume.options.excludes.is_empty() && !jobs::is_unmountable(state, volume) {
+            let paths = volume.options.excludes.join(", ");
+            notes.push(format!(
+                "no copy has {paths}; these paths stay in {old}:{}, which is renamed",
+                path.display()
+            ));
+        }
+        let Some(chosen) = part.data.candidate() else { return notes };
+        notes.extend(self.notes_on(chosen));
+        // A command without a claim deals with the shared claims too.
+        let others = if self.command.claim.is_some() {
+            apps::copied_together(state, volume)
+        } else {
+            apps::restored_together(state, volume)
+        };
+        for other in others.into_iter().skip(1) {
+            let cause = match part_of(other).and_then(|it| it.data.candidate()) {
+                None => "is not restored with it",
+                Some(its)
+                    if its.has_instant_of(chosen)
+                        || its.directory().and(chosen.directory()).is_some() =>
+                {
+                    continue;
+                }
+                Some(_) => "has no data of the same instant",
+            };
+            notes.push(format!("{} {cause}, so the two claims may not match", other.claim));
+        }
+        notes
+    }
+
+    /// Returns how old the chosen data is, and what newer data it leaves out.
+    fn notes_on(&self, chosen: &Candidate) -> Vec<String> {
+        let Self { state, volume, .. } = *self;
+        let time = chosen.generation().map_or(chosen.time, |generation| generation.time);
+        let age = span(state.now.saturating_sub(time).try_into().unwrap_or(0));
+        let mut notes = vec![format!("using {}, which is {age} old", self.describe(chosen))];
+        let mut newer = choice::everything(state, &volume.name);
+        newer.retain(|it| !chosen.covers(it));
+        if !state.is_up(&volume.node) && chosen.generation().is_some() {
+            notes.push(format!(
+                "{} is unreachable, so anything that the app wrote after that time stays there",
+                volume.node
+            ));
+        } else if let Some(own) =
+            newer.iter().find(|it| it.is_live_directory_of(volume) && it.obstacle.is_none())
+        {
+            notes.push(format!("{own} has other data, and is kept under another name"));
+        }
+        let unverified = newer.iter().filter(|it| it.is_unverified()).max_by_key(|it| it.time);
+        notes.extend(unverified.map(|it| format!("{it} is newer, and only --at restores it")));
+        notes
+    }
+}
+
+/// Returns the generation that a [`RestoreStep::LastCopy`] has made.
+fn last_copy(state: &VolumeClusterState, name: &str) -> Option<Candidate> {
+    let all = choice::everything(state, name).into_iter().filter(|it| !it.is_unverified());
+    let copies = all.filter_map(|it| Some((it.generation()?.number, it)));
+    copies.max_by_key(|it| it.0).map(|it| it.1)
+}

@@ -1,0 +1,102 @@
+//! Runs the real commands against the simulated cluster.
+
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+
+use super::boards::PowerCut;
+use super::world::{Fault, World};
+use crate::failure::Result;
+use crate::operator::{ClusterAccess, Operator, StateRead};
+use crate::protocol::VolumeTask;
+use crate::restore::command::{GenerationChoice, RestoreCommand};
+use crate::state::VolumeClusterState;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+
+/// The seconds for which a board is off after a power cut. A hold ends sooner.
+const OUTAGE: i64 = 150;
+
+struct Terminal<'a> {
+    world: &'a mut World,
+    /// The power cut that the next restore gets.
+    cut: Option<PowerCut>,
+    /// The board that it has hit, with the time of its return.
+    outage: Option<(usize, i64)>,
+}
+
+impl ClusterAccess for Terminal<'_> {
+    async fn read(&mut self, _: StateRead) -> Result<VolumeClusterState> {
+        Ok(self.world.view())
+    }
+
+    async fn commit(&mut self, transaction: TxnRequest) -> Result<bool> {
+        self.world.apply(transaction);
+        Ok(true)
+    }
+
+    async fn wait(&mut self) {
+        let world = &mut *self.world;
+        world.state.now += if self.outage.is_some() { 40 } else { 1 };
+        if let Some((board, _)) = self.outage.take_if(|it| it.1 < world.state.now) {
+            // The apps may have run meanwhile, and no pod shows that any more.
+            world.are_apps_stopped = true;
+            world.boot(board);
+        }
+        world.end_holds();
+        world.run_apps();
+        world.survey();
+        for board in 0..3 {
+            let Some(job) = world.next_job(board) else { continue };
+            let cut = self.cut.take_if(|_| matches!(job.task, VolumeTask::Restore(_)));
+            world.work(board, job, cut);
+            if cut.is_some() {
+                world.state.boards[board].is_up = false;
+                self.outage = Some((board, world.state.now + OUTAGE));
+            }
+        }
+    }
+
+    fn print(&mut self, line: &str) {
+        self.world.log.push(format!("  {line}"));
+    }
+
+    fn new_id(&mut self) -> u64 {
+        self.world.unique().into()
+    }
+}
+
+/// Runs the words after `k3s-server volume`.
+pub fn run(world: &mut World, line: &str, cut: Option<PowerCut>) -> Result<()> {
+    world.log.push(format!("$ {line}"));
+    let words: Vec<_> = line.split(' ').collect();
+    let value = |flag| Some(words[words.iter().position(|it| *it == flag)? + 1].to_owned());
+    let command = RestoreCommand {
+        claim: words.get(1).filter(|it| !it.starts_with('-')).map(|it| (*it).to_owned()),
+        namespace: value("--namespace"),
+        from_node: value("--from-node"),
+        to: value("--to"),
+        at: value("--at").map(|at| match at.strip_prefix("id:") {
+            Some(id) => GenerationChoice::Id(u32::from_str_radix(id, 16).unwrap()),
+            None => GenerationChoice::Number(at.parse().unwrap()),
+        }),
+        from: value("--from"),
+        directory: value("--use")
+            .and_then(|it| it.split_once(':').map(|it| (it.0.into(), it.1.into()))),
+        is_alone: words.contains(&"--alone") || world.fault == Some(Fault::ClaimsAlone),
+        may_restart: words.contains(&"--restart"),
+        is_dry_run: false,
+    };
+    let mut operator = Operator::new(Terminal { world, cut, outage: None });
+    let running = async {
+        match words[0] {
+            "restore" => operator.restore(&command).await,
+            "backup" => operator.backup(command.claim.as_deref(), words.contains(&"--force")).await,
+            "dismiss" => operator.dismiss(&command).await.map(drop),
+            other => panic!("the simulation lacks the command {other}"),
+        }
+    };
+    let polled = pin!(running).poll(&mut Context::from_waker(Waker::noop()));
+    let Poll::Ready(result) = polled else { unreachable!("the simulated cluster never blocks") };
+    world.log.push(format!("  {result:?}"));
+    world.are_apps_stopped = false;
+    result
+}
