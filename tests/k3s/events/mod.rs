@@ -9,6 +9,7 @@ mod large_lists;
 mod rollouts;
 mod stopping;
 mod volume_annotations;
+mod volume_apps;
 mod volume_pauses;
 mod volumes;
 
@@ -117,6 +118,19 @@ pub const EVENTS: &[Event] = &[
         "`member remove`, and the move that it prints",
         volumes::member_remove,
     ),
+    with_addons("volume-namespace", "a namespace is deleted, thrice", volume_apps::namespace),
+    with_addons(
+        "volume-two-claims",
+        "`--at` for one of two claims; their board dies",
+        volume_apps::two_claims,
+    ),
+    with_addons(
+        "volume-interrupted",
+        "a move loses its destination",
+        volume_apps::interrupted_move,
+    ),
+    with_addons("volume-clone", "a new receiver; a cloned card", volume_apps::receiver_and_clone),
+    with_addons("volume-recreated", "`restore` to before a claim", volume_apps::recreated),
     ours("encryption", "`flags set secrets-encryption true`", rollouts::encryption),
     // This event is the last, because its Secrets stay in the history until a compaction.
     ours("large-lists", "all API servers start with 420 MB of Secrets", large_lists::large_lists),

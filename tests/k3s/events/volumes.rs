@@ -11,8 +11,8 @@ use crate::home::{self, BOARDS, WORKER, eventually, until};
 use crate::scene::Scene;
 
 const SETS: &str = "/apis/apps/v1/namespaces/default/statefulsets";
-const VOLUMES: &str = "/api/v1/persistentvolumes";
-const ALL_KINDS: [&str; 5] = ["web", "files", "db", "job", "bare"];
+pub(super) const VOLUMES: &str = "/api/v1/persistentvolumes";
+pub(super) const ALL_KINDS: [&str; 5] = ["web", "files", "db", "job", "bare"];
 
 /// A StatefulSet with a `local-path` volume. At each start it copies the file `note` to `seen`.
 struct Notes {
@@ -160,22 +160,27 @@ fn join_with_new_card(scene: &mut Scene<'_>, at: usize, file: &str) {
 }
 
 /// Returns the arguments of the last `k3s-server volume` command in a text, or of the first.
-fn printed_command(text: &str, is_last: bool) -> Vec<String> {
+pub(super) fn printed_command(text: &str, is_last: bool) -> Vec<String> {
     let mut all = text.split('`').filter_map(|it| it.strip_prefix("k3s-server volume "));
     let command = if is_last { all.next_back() } else { all.next() };
     command.unwrap_or_else(|| panic!("{text}")).split(' ').map(str::to_owned).collect()
 }
 
-/// Waits for a condition, and returns the arguments of the first command in its fix.
-fn wait_for_fix(scene: &mut Scene<'_>, id: &str) -> Vec<String> {
+/// Waits for a condition whose id begins so, and returns the arguments of its fix's first command.
+pub(super) fn wait_for_fix(scene: &mut Scene<'_>, id: &str) -> Vec<String> {
     let condition = eventually(id, || {
         let all = scene.conditions();
-        all.iter().find(|condition| condition["id"] == id).cloned().ok_or(all)
+        let has_fix = |it: &&Json| {
+            it["id"].as_str().unwrap().starts_with(id)
+                && it.to_string().contains("`k3s-server volume ")
+        };
+        all.iter().find(has_fix).cloned().ok_or(all)
     });
+    println!("{}: {}", condition["sentence"], condition["remedy"]);
     printed_command(&condition.to_string(), false)
 }
 
-fn run_printed(scene: &Scene<'_>, command: &[String]) {
+pub(super) fn run_printed(scene: &Scene<'_>, command: &[String]) {
     let arguments: Vec<_> =
         ["volume"].into_iter().chain(command.iter().map(String::as_str)).collect();
     print!("{}", scene.run(&arguments));
@@ -351,7 +356,7 @@ pub fn member_remove(scene: &mut Scene<'_>) {
     let file = scene.run(&["config", "new-board", BOARDS[at]]);
     let command = printed_command(&scene.run(&["member", "remove", BOARDS[at], "--yes"]), true);
     run_printed(scene, &command);
-    let to = BOARDS.iter().position(|board| Some(*board) == command.last().map(String::as_str));
+    let to = BOARDS.iter().position(|board| notes.listed(scene)["node"] == *board);
     notes.runs_with(scene, to.unwrap(), "latest");
     notes.remove(scene);
     scene.cut_power(at);
