@@ -108,3 +108,37 @@ debian_sources() { # suite, components
     security=$(archive_of security '^$')
     [ -z "$security" ] || printf 'deb [signed-by=%s] %s %s-security %s\n' "$keyring" "$security" "$1" "$2"
 }
+
+private_apt() {
+    apt-get -qq -o Acquire::Retries=3 -o Dir::Etc::sourcelist="$PRIVATE/sources.list" -o Dir::Etc::sourceparts=- \
+        -o Dir::Etc::preferences=- -o Dir::Etc::preferencesparts=- \
+        -o Dir::State::lists="$PRIVATE/lists" -o Dir::Cache="$PRIVATE/cache" -o Dir::State::status=/dev/null \
+        -o APT::Sandbox::User="$(id -un)" -o Acquire::Languages=none -o APT::Get::List-Cleanup=false \
+        -o Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false \
+        -o Acquire::IndexTargets::deb::Contents-deb::DefaultEnabled=false \
+        -o APT::Architecture="$architecture" -o APT::Architectures="$architecture" "$@" </dev/null
+}
+
+# Downloads packages into an existing directory, with an apt state of their own that leaves this machine's unchanged.
+download_debian() ( # directory, lines of sources.list, architecture, packages
+    cd "$1" || exit 1
+    PRIVATE=$PWD architecture=$3
+    printf '%s\n' "$2" >sources.list
+    shift 3
+    mkdir -p lists/partial cache/archives/partial
+    private_apt update >log 2>&1 && private_apt download "$@" >log 2>&1 || fail "cannot download $*: $(cat log)"
+)
+
+# Makes a package of a tree. The source directory has the template `control` and the maintainer `scripts`.
+assemble_package() { # tree, source directory, architecture, output directory
+    name=$(sed -n 's/^Package: //p' "$2/control")
+    mkdir -p "$1/usr/share/doc/$name" "$1/DEBIAN" "$4"
+    debian_changelog | gzip -9n >"$1/usr/share/doc/$name/changelog.Debian.gz"
+    sed -e "s/@VERSION@/$(version)-1/" -e "s/@MAINTAINER@/$(maintainer)/" -e "s/@ARCHITECTURE@/$3/" \
+        -e "s/@SIZE@/$(du -sk --apparent-size "$1/usr" | cut -f 1)/" "$2/control" >"$1/DEBIAN/control"
+    (cd "$1" && find usr -type f | LC_ALL=C sort | xargs md5sum >DEBIAN/md5sums)
+    install -m 755 "$2"/scripts/* "$1/DEBIAN/"
+    # The modes must not depend on the umask of the checkout.
+    chmod -R u=rwX,go=rX "$1"
+    SOURCE_DATE_EPOCH=$(source_date) dpkg-deb --root-owner-group -Zxz -z1 --build "$1" "$4/${name}_$(version)-1_$3.deb" >/dev/null
+}

@@ -22,7 +22,7 @@ use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::pki::{CertificateClock, ClientFilesError, ClientPaths, call_with_files};
-use k3s_server_base::env::host;
+use k3s_server_base::env::{BoxFuture, host};
 use k3s_server_base::layout::TLS;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{FlagsReply, FlagsRequest};
@@ -142,7 +142,15 @@ impl ClientTarget {
     }
 
     /// Connects to the first reachable endpoint, with a custom timeout for each request.
-    pub async fn open_for(&self, timeout: Duration) -> Result<Channel, ConnectionError> {
+    ///
+    /// The future is boxed, because every package that awaits an `async fn` compiles it again, and
+    /// this one contains the whole HTTP/2 client.
+    #[inline(never)]
+    pub fn open_for(&self, timeout: Duration) -> BoxFuture<'_, Result<Channel, ConnectionError>> {
+        Box::pin(self.open_first(timeout))
+    }
+
+    async fn open_first(&self, timeout: Duration) -> Result<Channel, ConnectionError> {
         let mut tried = Vec::new();
         for endpoint in &self.endpoints {
             let connector = self.connector(endpoint)?;

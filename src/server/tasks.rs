@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 
-use k3s_server_base::env::Clock;
+use k3s_server_base::env::{BoxFuture, Clock};
 use k3s_server_base::panics;
 use k3s_server_base::systemd::{Shutdown, StopReason};
 use k3s_server_base::task_health::{self, TaskHealth};
@@ -36,6 +36,11 @@ impl Tasks {
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
+        self.spawn_boxed(name, Box::pin(work));
+    }
+
+    /// Takes a boxed future, so that tokio's task is compiled once and not for each kind of work.
+    fn spawn_boxed(&mut self, name: &'static str, work: BoxFuture<'static, ()>) {
         #[cfg(feature = "testkit")]
         let work = task_health::planted::in_task(name, work);
         let watched = self.task_status.watch(name, &self.clock, work);

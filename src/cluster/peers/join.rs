@@ -12,6 +12,7 @@ use tonic::transport::Channel;
 
 use super::dial;
 use crate::pki::{self, ChannelBinding};
+use k3s_server_base::env::BoxFuture;
 
 /// The maximum size of a join message in either direction.
 pub const MESSAGE_BYTES_MAX: usize = 64 * 1024;
@@ -32,8 +33,8 @@ pub struct JoinConnection {
 }
 
 /// Connects to the join service at `address`, without verifying the server's identity.
-pub async fn connect(address: SocketAddr) -> io::Result<JoinConnection> {
-    let connecting = async {
+pub fn connect(address: SocketAddr) -> BoxFuture<'static, io::Result<JoinConnection>> {
+    let connecting = async move {
         let config = pki::unverified_client_config().map_err(io::Error::other)?;
         let stream = dial::tls(address, config).await?;
         let connection = stream.get_ref().1;
@@ -48,7 +49,8 @@ pub async fn connect(address: SocketAddr) -> io::Result<JoinConnection> {
         let channel = dial::http2(stream).await.map_err(io::Error::other)?;
         Ok(JoinConnection { channel, chain, binding })
     };
-    tokio::time::timeout(CONNECT_TIMEOUT, connecting)
-        .await
-        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    Box::pin(async {
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
+        connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    })
 }

@@ -1,4 +1,4 @@
-//! Installs the package's files into a directory. The asset list for cargo-deb in `Cargo.toml` is
+//! Installs the package's files into a directory. The asset list in `Cargo.toml` is
 //! the only list of these files.
 
 use std::fs::{self, File};
@@ -63,14 +63,10 @@ pub fn install(from: &Path, to: &Path, mode: u32) {
 }
 
 /// Installs the package's files under a directory, with the binary that was built for this test.
-/// Leaves out the files that only packaging generates (`target/…`).
 pub fn lay_out(below: &Path) {
     let program = Path::new(env!("CARGO_BIN_EXE_k3s-server"));
     for Asset { source, destination, mode } in assets() {
         let is_program = destination == "usr/bin/";
-        if source.starts_with("target/") && !is_program {
-            continue;
-        }
         let sources = if is_program { vec![program.to_owned()] } else { sources(&source) };
         for from in sources {
             let mut to = below.join(&destination);

@@ -27,12 +27,11 @@ pub fn build(host: &Host, version: &str) -> PathBuf {
         let to = tree.join("DEBIAN").join(script);
         install(&root().join("packaging/scripts").join(script), &to, 0o755);
     }
-    let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
-    let depends = manifest.lines().find_map(|line| line.strip_prefix("depends = ")).unwrap();
+    let template = fs::read_to_string(root().join("packaging/control")).unwrap();
+    let depends = template.lines().find(|line| line.starts_with("Depends:")).unwrap();
     let control = format!(
         "Package: k3s-server\nVersion: {version}\nArchitecture: all\nMaintainer: a test <a@test.invalid>\n\
-         Depends: {}\nDescription: a test\n",
-        depends.trim_matches('"')
+         {depends}\nDescription: a test\n"
     );
     fs::write(tree.join("DEBIAN/control"), control).unwrap();
     let package = host.parts.disk.join(format!("{version}.deb"));
