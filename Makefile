@@ -44,7 +44,7 @@ test-system: setup
 	@.ci/test system
 
 # Runs failures and maintenance on a real K3s with pods; see docs/reference/tested.md. Needs root, 12 GB of memory, and up to three hours.
-#   make test-k3s                          downloads the pinned K3s; K3S=/path/to/k3s uses that binary
+#   make test-k3s                          downloads K3s with its add-ons' images; K3S=/path/to/k3s uses that binary
 #   make test-k3s ONLY=reboot,dead-worker  only these events
 #   make test-k3s IMAGES=DIRECTORY         image archives, such as K3s' air-gap images: adds CoreDNS and local-path
 #   make test-k3s STOCK=1                  on K3s' embedded etcd, for comparison
@@ -90,7 +90,7 @@ release:
 # Raspberry Pi OS Lite with our packages and K3s, in target/image; BASE=debian builds a Debian test image instead. See docs/reference/image.md.
 # Needs root.
 image:
-	PROFILE=$${PROFILE:-dist} image/build
+	PROFILE=$(PROFILE) image/build
 
 # Boots the Debian test image on two emulated boards, cuts their power, and boots them again.
 test-image:
@@ -103,6 +103,7 @@ lint:
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo test --quiet --package tidy
+	.ci/shellcheck
 
 # Checks the dependencies for advisories, yanked releases and licences. Needs cargo-deny and the internet.
 audit:
@@ -177,7 +178,7 @@ sim:
 
 # Crashes bootstrap and join at every disk operation and every await; `make test` tries a third of these points.
 cuts:
-	CUT_ALL=1 cargo test --workspace --lib server::instance::tests -- --nocapture
+	CUT_ALL=1 cargo test --workspace --lib -- --nocapture server::instance::tests join::server_list
 
 # Plants one bug at a time; the simulator must detect each one.
 sim-mutants:

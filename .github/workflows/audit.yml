@@ -17,5 +17,6 @@ jobs:
       - uses: actions/checkout@v7.0.1
         with:
           persist-credentials: false
-      - run: cargo install --locked cargo-deny
+      # A later release may need a newer Rust than rust-toolchain.toml has.
+      - run: cargo install --locked cargo-deny@0.22.3
       - run: make audit

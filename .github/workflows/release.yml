@@ -1,10 +1,13 @@
 # A tag `vVERSION` publishes a release, and then starts pages.yml. docs/internals/releasing.md lists the settings that the
 # repository needs. Any job can be run again after a failure.
+#
+# A run that is started by hand tests and builds the same files, keeps them as an artifact, and publishes nothing.
 name: release
 
 on:
   push:
     tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -20,7 +23,9 @@ jobs:
       - uses: actions/checkout@v7.0.1
         with:
           persist-credentials: false
+      - run: packaging/release --check
       - run: packaging/github check "$GITHUB_REF_NAME"
+        if: github.event_name == 'push'
         env:
           GH_TOKEN: ${{ github.token }}
           KEY: ${{ secrets.SIGNING_KEY }}
@@ -72,14 +77,24 @@ jobs:
           name: arm64
           path: target/in-debian/built/arm64
       - run: >-
-          .ci/in-debian make release TAG="$GITHUB_REF_NAME" BUILT=target/built
+          .ci/in-debian make release BUILT=target/built
           RELEASE_URL="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
       - run: packaging/github release "$GITHUB_REF_NAME" target/in-debian/publish/k3s-server-*
+        if: github.event_name == 'push'
         env:
           GH_TOKEN: ${{ github.token }}
+      - uses: actions/upload-artifact@v7
+        if: github.event_name != 'push'
+        with:
+          name: release
+          path: target/in-debian/publish
+          if-no-files-found: error
+          overwrite: true
+          retention-days: 7
 
   pages:
     needs: release
+    if: github.event_name == 'push'
     runs-on: ubuntu-24.04
     permissions:
       actions: write
