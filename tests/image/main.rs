@@ -22,6 +22,7 @@ mod boot;
 #[cfg(target_arch = "x86_64")]
 mod build_hosts;
 mod card;
+mod k3s_release;
 mod names;
 mod recipes;
 mod settings;
