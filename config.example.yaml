@@ -87,6 +87,9 @@
 # Environment: K3S_AGENT_TOKEN_FILE.
 #agent-token-file:
 
+# Names or addresses of all servers, the same on every board. A new board joins through any of them, and a cluster is initialized only when all of them report that they have no data.
+#cluster-servers: []
+
 # URL of a server to join; if the port is 6443 or omitted, the datastore joins through port 2380.
 # Environment: K3S_URL.
 #server:
@@ -98,7 +101,7 @@
 # Initialize an empty cluster even if this host has K3s data, which is left unchanged.
 #cluster-init-empty: false
 
-# Join the cluster at `server` as a worker, which runs pods and has no datastore.
+# Join the cluster as a worker, which runs pods and has no datastore.
 #agent: false
 
 # Floating IPv4 address for the cluster, held by one healthy server at a time; must be unused and in the servers' network. The cluster stores it.

@@ -13,6 +13,7 @@
 //!          backups/          backups, unless `etcd-snapshot-dir` is set
 //!
 //!          contacts          the peers' addresses, for a server without a membership
+//!          first-server      the vote of a server without data for the one that bootstraps
 //!          joining           marks a join that has certificates but no identity yet
 //!          leaving           marks that the next start leaves this cluster
 //!          import.json       the progress of an import; import-* is its partial output

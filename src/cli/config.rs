@@ -1,7 +1,7 @@
 //! The `config` command, which shows the configuration or generates one for a new board.
 
 use std::io::{self, Write};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use clap::{Args, Subcommand};
 use serde_json::{Value as Json, json};
@@ -15,6 +15,9 @@ use k3s_server_appliance::cluster_address::setting;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_cluster::pki::renewal;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
+use k3s_server_k3s::existing_config::shared;
+use k3s_server_k3s::handover::settings::K3sSetting;
 use k3s_server_k3s::node_sync::new_board::NewBoard;
 use k3s_server_k3s::owner_file::problems_of;
 use k3s_server_k3s::server_file;
@@ -48,8 +51,8 @@ pub(super) enum ConfigCommand {
 
 /// Print a configuration file for a new board or SD card
 ///
-/// The file contains the cluster's address, its token, and the settings that must be equal on all
-/// servers. Run it as root on a server. A card that has the name of a failed server replaces that
+/// The file contains the cluster's servers or address, its token, and all settings that the servers
+/// share. Run it as root on a server. A card that has the name of a failed server replaces that
 /// server.
 #[derive(Args)]
 pub(super) struct NewBoardArgs {
@@ -58,8 +61,8 @@ pub(super) struct NewBoardArgs {
     /// Name of the new board [default: its host name]
     #[arg(value_name = "NAME")]
     board: Option<String>,
-    /// Host name or address at which the new board reaches the cluster [default: the cluster
-    /// address, or else a server's address]
+    /// Host name or address at which the new board reaches the cluster [default: cluster-servers,
+    /// the cluster address, or else a server's address]
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
     /// Configure a worker, which runs pods and has no datastore
@@ -75,7 +78,10 @@ pub(super) fn run(
         ConfigCommand::Show { format, all, .. } => {
             Ok(show(&call.config()?, format.output, all, call.out)?)
         }
-        ConfigCommand::NewBoard(args) => new_board(&call.config_of_k3s()?, &args, call.out),
+        ConfigCommand::NewBoard(args) => {
+            let config = call.config_of_k3s()?;
+            new_board(&config, &EffectiveConfig::of(&config, &call.paths()), &args, call.out)
+        }
         ConfigCommand::Get { key, .. } => {
             let written = config::written(&call.request());
             let key = config::keys::find(&key).filter(|key| !key.is_secret());
@@ -87,6 +93,7 @@ pub(super) fn run(
 
 fn new_board(
     config: &Config,
+    k3s: &EffectiveConfig,
     args: &NewBoardArgs,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
@@ -104,11 +111,25 @@ fn new_board(
     let theirs = std::fs::read(server_file(&config.data_dir, "tls/server-ca.crt"));
     let is_other =
         args.worker && theirs.is_ok_and(|found| found != renewal::original(&taken.authority));
-    let token = if is_other { taken.password.text() } else { taken.token };
-    let server = server_url(config, args)?;
-    let flags = (!args.worker).then_some(&known.record);
-    let file =
-        NewBoard { name: args.board.as_deref(), server: &server, token: &token, flags }.file();
+    let has_list = args.host.is_none() && !config.cluster_servers.is_empty();
+    // A token that pins the CA could not form a cluster after the loss of all cards.
+    let token = if is_other || has_list { taken.password.text() } else { taken.token };
+    let address = client::block_on(setting::fetch(config))?.ok().flatten();
+    let contact = if has_list {
+        K3sSetting::new(config::CLUSTER_SERVERS, texts(&config.texts(config::CLUSTER_SERVERS)))
+    } else {
+        K3sSetting::new("server", vec![server_url(config, args, address)?])
+    };
+    let address = address.map(|it| K3sSetting::new("cluster-address", vec![it.to_string()]));
+    let file = NewBoard {
+        name: args.board.as_deref(),
+        contact,
+        token: &token,
+        flags: (!args.worker).then_some(&known.record),
+        shared: address.into_iter().chain(shared::settings(config, k3s)).collect(),
+        local_keys: shared::local_keys(config),
+    }
+    .file();
     if let Some(problems) = problems_of(&[("the new file".into(), file.clone())]) {
         return Err(CommandFailure::failed(format!(
             "the generated configuration is not valid:\n{problems}"
@@ -119,10 +140,13 @@ fn new_board(
 
 /// Returns the `server` URL for the new board: `--host`, or else the cluster address, or else this
 /// server's address. If the new card replaces this very board, another server's address is used.
-fn server_url(config: &Config, args: &NewBoardArgs) -> Result<String, CommandFailure> {
+fn server_url(
+    config: &Config,
+    args: &NewBoardArgs,
+    shared: Option<Ipv4Addr>,
+) -> Result<String, CommandFailure> {
     let is_own =
         args.board.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(&config.node_name));
-    let shared = client::block_on(setting::fetch(config))?.ok().flatten();
     let found = if let Some(address) = shared {
         Some(address.to_string())
     } else if is_own {

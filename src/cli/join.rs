@@ -35,7 +35,10 @@ pub(super) fn run(args: &JoinArgs, call: &mut CommandContext<'_>) -> Result<(), 
     let config = &call.config()?;
     become_owner(&config.db_dir).map_err(failed)?;
     let refusal = || match refusal(config, Arc::new(join::NetworkDialer)) {
-        Some(refusal) if refusal.certain => Some(refusal.text),
+        // With the list, a server without a cluster to join could end up in a new, empty one.
+        Some(refusal) if refusal.certain || !config.cluster_servers.is_empty() => {
+            Some(refusal.text)
+        }
         Some(doubt) => {
             // The cluster may be reachable by the time this server starts.
             drop(writeln!(

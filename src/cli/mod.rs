@@ -49,7 +49,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use clap::{FromArgMatches as _, Subcommand};
 use clap_complete::Shell;
 
@@ -140,6 +140,16 @@ const HEADINGS: [(&str, &str); 5] = [
     ("For systemd units and scripts", "server"),
 ];
 
+/// Words that operators try as commands, each with the commands that do the job.
+const SYNONYMS: [(&str, &str); 3] = [
+    (
+        "backup",
+        "`k3s-server etcd-snapshot save` backs up the datastore, and `k3s-server volume backup` the volumes",
+    ),
+    ("shutdown", "`k3s-server poweroff` shuts all boards down"),
+    ("uninstall", "`k3s-server k3s uninstall` removes K3s from this board"),
+];
+
 const SHELLS: [&str; 3] = ["bash", "zsh", "fish"];
 
 impl Command {
@@ -211,7 +221,10 @@ fn carry_out(world: &CommandEnvironment, out: &mut dyn Write) -> Result<(), Comm
         }
         Err(error) => {
             let text = error.render().to_string().trim_end().to_owned();
-            return Err(CommandFailure { exit: Exit::Usage, text, fix: None });
+            let typed = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string);
+            let meant = SYNONYMS.iter().find(|(word, _)| Some(*word) == typed.as_deref());
+            let fix = meant.map(|(_, fix)| (*fix).into());
+            return Err(CommandFailure { exit: Exit::Usage, text, fix });
         }
     };
     command.run(&mut CommandContext::new(world, &matches, out))

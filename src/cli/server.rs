@@ -15,6 +15,7 @@ use k3s_server_base::systemd::{Notifier, Phases};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::listen::Inherited;
 use k3s_server_k3s::existing_config::start_refusal;
+use k3s_server_k3s::install::plan::BOOT_PARTITION_FILE;
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::{self, LoadedConfig};
 
@@ -78,7 +79,17 @@ fn run_worker(loaded: &LoadedConfig) -> Result<(), CommandFailure> {
 /// Fails if no configuration exists. This keeps the unit from starting unconfigured, because the
 /// first start bootstraps or joins a cluster.
 pub(super) fn first_steps(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    if is_configured(&call.world.paths) { Ok(()) } else { Err(failed(config::FIRST_STEPS)) }
+    if is_configured(&call.world.paths) {
+        return Ok(());
+    }
+    if !Path::new(BOOT_PARTITION_FILE).exists() {
+        return Err(failed(config::FIRST_STEPS));
+    }
+    Err(failed(format!(
+        "found {BOOT_PARTITION_FILE}, which the package k3s-server-board applies at every boot. \
+         Run `k3s-server k3s install` if K3s is not installed, and then `reboot`. \
+         k3s-server.status.txt beside that file shows any errors in it"
+    )))
 }
 
 /// Returns whether a configuration file, a drop-in or an environment file exists. An empty file

@@ -210,7 +210,7 @@ impl TaskInputs<'_> {
         tasks.spawn_idle("publish conditions", condition_view.clone().follow(boards.clone()));
         #[cfg(feature = "testkit")]
         tasks.spawn_idle("test the watchdog", super::upkeep::liveness::hang_on_signal(self.node()));
-        if self.config.boolean("cluster-init") {
+        if self.config.boolean("cluster-init") && self.config.cluster_servers.is_empty() {
             tasks.spawn_idle(
                 "check cluster-init after bootstrap",
                 copied_card::advise_first_server(self.node()),

@@ -12,6 +12,7 @@ use k3s_server_appliance::notify::SharedConditionView;
 use k3s_server_base::env::Env;
 use k3s_server_base::systemd::{Notifier, Phases, Shutdown};
 use k3s_server_base::task_health::TaskHealth;
+use k3s_server_base::timings::Timings;
 use k3s_server_cluster::listen::Inherited;
 use k3s_server_host::telemetry::repeat::RepeatFilter;
 use k3s_server_settings::config::LoadedConfig;
@@ -19,6 +20,7 @@ use k3s_server_settings::config::LoadedConfig;
 /// The state that all node instances in one server process share.
 pub(super) struct ProcessContext {
     pub(super) env: Env,
+    pub(super) timings: Timings,
     pub(super) notifier: Notifier,
     pub(super) shutdown: Shutdown,
     pub(super) phases: Phases,
@@ -70,6 +72,7 @@ impl ProcessContext {
         let (inherited, sockets) = (Inherited::default(), HeldSockets::default());
         Ok(Self {
             env,
+            timings: Timings::of_process(),
             notifier,
             shutdown,
             phases,

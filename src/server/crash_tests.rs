@@ -10,6 +10,8 @@
 
 #[path = "crash_operator_tests.rs"]
 mod operator_actions;
+#[path = "crash_list_tests.rs"]
+mod server_list;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -197,6 +199,7 @@ impl Server {
             let repeats = RepeatFilter::new(Arc::clone(&env.clock));
             let context =
                 ProcessContext::new(&self.loaded, env.clone(), notifier, phases, repeats)?;
+            let context = ProcessContext { timings: Timings::small(), ..context };
             let begun = begin(&self.loaded.config, &context, Duration::ZERO).await;
             let lived = match begun {
                 Ok(ControlFlow::Continue((running, unsettled))) => {
@@ -298,7 +301,8 @@ impl Server {
             let name = path.file_name().unwrap().to_str().unwrap();
             // A running server saves the member list, and may crash while doing so.
             let is_later = name == "contacts.new";
-            let left = name.ends_with(".new") && !is_later || name == "joining";
+            let left =
+                name.ends_with(".new") && !is_later || ["joining", "first-server"].contains(&name);
             assert!(!left, "{} is left", path.display());
         }
         let identity = self.identity().unwrap();

@@ -55,7 +55,7 @@ fn as_root_bake_adds_our_parts_keeps_the_boot_chain_and_refuses_a_base_that_brea
         boot("card", "cmdline.txt"),
         boot("base.img", "cmdline.txt").replace('\n', " cgroup_enable=memory\n")
     );
-    assert!(boot("card", "k3s-server.yaml").contains("#cluster-init: true"));
+    assert!(boot("card", "k3s-server.yaml").contains("#cluster-servers: ["));
     must(&mut shell(dir, "cmp -n 462 base.img card; grep -q /kernel8.img card.boot-chain.txt"));
     assert!(root("cat /etc/fstab").contains("commit=60"));
     assert!(root("stat /etc/systemd/system/userconfig.service").contains("/dev/null"));

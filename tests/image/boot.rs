@@ -12,7 +12,8 @@ use crate::support::require;
 
 /// The account that the operator enters in Raspberry Pi Imager.
 const OWNER: &str = "owner";
-const TOKEN: &str = "token: a-long-random-text\r\n";
+/// The file for both cards, as an editor on Windows saves it.
+const FILE: &str = "token: a-long-random-text\r\ncluster-servers: [pi-1.local, pi-2.local]\r\n";
 /// Longer than the 45 s after which NetworkManager gives up by default.
 const ROUTER_IS_LATE: Duration = Duration::from_secs(60);
 const ETCDCTL: &str = "etcdctl --endpoints=https://127.0.0.1:2379 --command-timeout=60s --dial-timeout=30s \
@@ -48,6 +49,7 @@ const IMAGE_CHECKS: &[ImageCheck] = &[
     ("echo $(uname -m) $(getconf PAGESIZE)", |output| {
         matches!(output, "aarch64 16384" | "x86_64 4096")
     }),
+    ("bwrap --ro-bind / / restic version", |output| output.starts_with("restic 0.")),
     ("cat /proc/cmdline", |output| output.ends_with(" cgroup_enable=memory")),
     ("systemctl is-enabled fstrim.timer ssh.socket systemd-networkd", |output| {
         output == "enabled\ndisabled\ndisabled"
@@ -144,6 +146,10 @@ fn can_be_reached_without_a_leader_and_hides_the_token(board: &Board) {
     board.until(OWNER, "systemctl show --value -p SubState k3s-server | grep -x start");
     assert_eq!(board.run(OWNER, "hostname"), "pi-2", "the name from Imager");
     assert!(!board.ssh(OWNER, "systemctl is-active multi-user.target").0);
+    board.until(
+        OWNER,
+        "sudo systemctl start k3s-server-report; sudo grep 'waiting.*pi-1.local' /boot/firmware/k3s-server.status.txt",
+    );
     for file in ["/boot/firmware/k3s-server.yaml", "/etc/k3s/config.yaml"] {
         let (read, output) = board.ssh(OWNER, &format!("cat {file}"));
         assert!(!read && output.contains("Permission denied"), "{file}: {output}");
@@ -156,9 +162,9 @@ fn flashed_cards_form_a_cluster_carry_pods_and_survive_a_power_cut() {
     let image = require::input("K3S_TEST_IMAGE");
     let mut home = Home::new(&image);
     let (mut first, mut second) = (home.flash(1), home.flash(2));
-    first.put_file("k3s-server.yaml", format!("cluster-init: true\r\nnode-name: pi-1\r\n{TOKEN}"));
+    first.put_file("k3s-server.yaml", format!("{FILE}node-name: pi-1\r\n"));
     first.put_file("authorized_keys", home.public_key());
-    second.put_file("k3s-server.yaml", format!("server: https://pi-1.local:6443\r\n{TOKEN}"));
+    second.put_file("k3s-server.yaml", FILE);
     customise(&second, "pi-2", &home.public_key());
 
     second.plug();

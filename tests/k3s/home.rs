@@ -19,7 +19,7 @@ pub const SERVERS: [usize; 3] = [0, 1, 2];
 pub const WORKER: usize = 3;
 
 pub const CONFIG: &str = "/etc/k3s/config.yaml";
-const CLUSTER_ADDRESS: &str = "10.88.0.50";
+pub const CLUSTER_ADDRESS: &str = "10.88.0.50";
 
 /// The timeout of every wait. Stock K3s evicts after 350 s, and the machine may be slow.
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -87,12 +87,16 @@ impl Home {
         let switch = File::open(format!("/proc/{}/ns/net", lab.switch())).unwrap();
         setns(switch, CloneFlags::CLONE_NEWNET).unwrap();
         let (messages, images) = (clients::phone(), vec![apps::IMAGE.to_owned()]);
+        publish_names(&lab);
         for (at, host) in lab.hosts.iter().enumerate() {
             install(host, &setup.first, &setup, &images);
             configure(host, at, setup.is_stock, &first_lines(at, &setup));
             // K3s' etcd takes one new member at a time.
-            until("K3s starts", || host.command(&["systemctl", "is-active", unit(at)]).0 == 0);
+            if setup.is_stock {
+                wait_for_k3s(host, at);
+            }
         }
+        lab.hosts.iter().enumerate().for_each(|(at, host)| wait_for_k3s(host, at));
         let (api, app_addresses) =
             (Api::of(&lab.hosts[0], Addresses::default()), Addresses::default());
         point(&lab, setup.is_stock, [&api.addresses, &app_addresses]);
@@ -146,6 +150,7 @@ impl Home {
         thread::sleep(Duration::from_secs(4));
         self.lab.give_address(at);
         self.lab.hosts[at].wait_for_init();
+        publish_names(&self.lab);
         point(&self.lab, self.setup.is_stock, [&self.api.addresses, &self.app_addresses]);
     }
 
@@ -214,6 +219,21 @@ fn point(lab: &Lab, is_stock: bool, users: [&Addresses; 2]) {
     users.iter().for_each(|user| user.set(addresses.clone()));
 }
 
+/// Writes the names that a router's DNS server would know into every board's `/etc/hosts`.
+fn publish_names(lab: &Lab) {
+    let line = |host: &Host| format!("{} {}.lan\n", host.parts.address, host.name());
+    let names: String = lab.hosts.iter().map(line).collect();
+    for host in lab.hosts.iter().filter(|host| host.is_on()) {
+        // A board that is shutting down gets the names at its next boot.
+        host.command(&["sh", "-c", &format!("echo '{names}127.0.0.1 localhost' >/etc/hosts")]);
+    }
+}
+
+/// Waits until K3s runs on a board.
+pub fn wait_for_k3s(host: &Host, at: usize) {
+    until("K3s starts", || host.command(&["systemctl", "is-active", unit(at)]).0 == 0);
+}
+
 fn exits(host: &Host) -> usize {
     let line =
         ["journalctl", "-b", "-o", "cat", "_PID=1", "UNIT=k3s.service", "UNIT=k3s-agent.service"];
@@ -253,14 +273,18 @@ fn install(host: &Host, k3s: &str, setup: &Setup, images: &[String]) {
 
 fn first_lines(at: usize, setup: &Setup) -> String {
     let disabled = if setup.images.is_some() { DISABLED_WITH_IMAGES } else { DISABLED };
-    let role = match (at, setup.is_stock) {
-        (0, true) => "cluster-init: true".to_owned(),
-        (0, false) => format!("cluster-init: true\ncluster-address: {CLUSTER_ADDRESS}"),
-        (_, true) => "server: https://10.88.0.1:6443".to_owned(),
-        (WORKER, false) => format!("agent: true\nserver: https://{CLUSTER_ADDRESS}:6443"),
-        (_, false) => format!("server: https://{CLUSTER_ADDRESS}:6443"),
+    let one_file = format!(
+        "cluster-servers: [pi-1.lan, pi-2.lan, pi-3.lan]\ncluster-address: {CLUSTER_ADDRESS}\n\
+         status-page: true\n{disabled}"
+    );
+    let lines = match (at, setup.is_stock) {
+        (WORKER, false) => format!("agent: true\n{one_file}"),
+        (_, false) => one_file,
+        (0, true) => format!("cluster-init: true\n{disabled}"),
+        (WORKER, true) => "server: https://10.88.0.1:6443\n".to_owned(),
+        (_, true) => format!("server: https://10.88.0.1:6443\n{disabled}"),
     };
-    format!("{role}\ntoken: a-long-random-text\n{}", if at == WORKER { "" } else { disabled })
+    format!("token: a-long-random-text\n{lines}")
 }
 
 /// Writes a board's configuration from `lines` and the lab's own settings, and starts the board.
@@ -277,8 +301,16 @@ pub fn configure(host: &Host, at: usize, is_stock: bool, lines: &str) {
         return;
     }
     // A real board detects its SD card by itself.
-    let of_server = format!("storage-medium: sd\nnotify-url: http://{PHONE}/\n");
-    host.write(CONFIG, text + if at == WORKER { "" } else { &of_server });
+    let text = format!("{text}storage-medium: sd\nnotify-url: http://{PHONE}/\n");
+    // A file from `config new-board` has some of the lab's settings already.
+    let mut keys = std::collections::BTreeSet::new();
+    let lines = text.split_inclusive('\n').filter(|line| keys.insert(line.split(':').next()));
+    start_with(host, &lines.collect::<String>());
+}
+
+/// Gives a board exactly this configuration, and starts it.
+pub fn start_with(host: &Host, file: &str) {
+    host.write(CONFIG, file);
     host.shell(&format!("chgrp k3s-server {CONFIG} && chmod 640 {CONFIG} && sync"));
     host.run(&["systemctl", "start", "--no-block", "k3s-server"]);
 }

@@ -132,7 +132,8 @@ impl Node {
                 };
                 let join = crate::listeners::join_routes();
                 let nodes = peers::serve(&peers, answer, statuses, incoming.nodes);
-                let joiners = peers::serve_join(join, incoming.joiners, std::future::pending());
+                let joiners =
+                    peers::serve_join(join, incoming.joiners, Box::pin(std::future::pending()));
                 tokio::select! {
                     ended = nodes => ended.unwrap(),
                     ended = joiners => ended.unwrap(),

@@ -155,6 +155,10 @@ kinds! {
     DatastoreVolatile = "datastore-volatile",
     /// A setting in K3s' own configuration contradicts k3s-server's.
     K3sConfigConflict = "k3s-config-conflict",
+    /// A setting that changes what the cluster does has different values on the servers.
+    SettingsDiffer = "settings-differ",
+    /// A CA that the operator has given K3s lacks the key usage `keyCertSign`.
+    AuthorityUnusable = "ca-unusable",
     /// A worker with k3s-server runs pods, but has never reported to a server.
     WorkerNotReporting = "worker-not-reporting",
 }

@@ -38,6 +38,7 @@ mod recent;
 mod resets;
 mod sections;
 mod sensors;
+mod server_settings;
 mod servers;
 mod setup_checks;
 mod space_by_kind;

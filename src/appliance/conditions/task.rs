@@ -188,6 +188,7 @@ impl Checker {
         of_all.extend(cluster_feature_checks::waiting(&view));
         of_all.extend(slow.quota.iter().map(super::quota::QuotaUsage::finding));
         of_all.extend(super::k3s_versions::evaluate(&reports, &view));
+        of_all.extend(super::server_settings::evaluate(&reports));
         let clock_of = |board: &str| clock(&overview, Some(board), wall);
         of_all.extend(super::certificate_dates::not_yet_valid(&view.boards, clock_of));
         of_all.extend(kubernetes::evaluate(&view.boards, &boards.own().unwrap_or_default()));
@@ -220,6 +221,7 @@ impl Checker {
         let (IoCheckInputs { node, boards, config, .. }, facts) = (&self.inputs, &mut self.facts);
         facts.measurements = self.sensors.measurements(node);
         boards.publish(&facts.measurements);
+        boards.publish(&super::server_settings::ServerSettings::read(config));
         let supply = self.sensors.supply();
         facts.is_voltage_low = supply.is_some_and(|supply| supply.is_low);
         facts.last_undervoltage = supply.and_then(|supply| supply.undervoltage_events?.last);

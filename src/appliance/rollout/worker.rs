@@ -154,7 +154,7 @@ impl<'a> Worker<'a> {
     fn new(config: &'a Config, env: &'a Env) -> Self {
         let bytes = fs::read(config.db_dir.join(MEMBERSHIP_FILE)).unwrap_or_default();
         let mut known: Membership = serde_json::from_slice(&bytes).unwrap_or_default();
-        if known.configured != config.text("server") {
+        if known.configured != config.named_servers_text() {
             known.servers.clear();
         }
         let (proof_after, proof_backoff) = (env.clock.now(), PROOF_BACKOFF_MIN);
@@ -169,9 +169,8 @@ impl<'a> Worker<'a> {
         {
             return Ok(response);
         }
-        let urls = [vec![self.config.text("server").to_owned()], self.known.servers.clone()];
-        let urls: Vec<_> =
-            urls.concat().iter().filter_map(|url| ServerUrl::parse(url).ok()).collect();
+        let mut urls = self.config.named_servers();
+        urls.extend(self.known.servers.iter().filter_map(|url| ServerUrl::parse(url).ok()));
         let ports = |url: &ServerUrl| [Some(url.join_port()), url.fallback_port()];
         let targets = urls
             .iter()
@@ -208,7 +207,7 @@ impl<'a> Worker<'a> {
             serde_json::from_slice(&response.map_err(text)??).map_err(text)?;
         let key = if response.key.is_empty() { &self.known.key } else { &response.key };
         let (authority, servers) = (visit.authority().to_string(), response.servers.clone());
-        let configured = self.config.text("server").to_owned();
+        let configured = self.config.named_servers_text();
         let mut k3s = self.known.k3s.clone();
         if authority != self.known.authority || k3s.authorities.is_empty() {
             k3s.authorities = vec![authority.clone()];

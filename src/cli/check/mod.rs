@@ -25,9 +25,10 @@ use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::{self, flags};
 use k3s_server_cluster::pki::CertificateOwner;
 use k3s_server_data::data_dir;
-use k3s_server_data::recovery::configured_server::RelationQuery;
+use k3s_server_data::recovery::configured_server::closest_relation;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{carry, conflicts, differences};
+use k3s_server_k3s::handover::own_authority;
 use k3s_server_k3s::install::companions;
 use k3s_server_k3s::{K3sPaths, worker};
 use k3s_server_settings::config::{
@@ -41,8 +42,8 @@ use k3s_server_settings::config::{
 /// cluster's.
 ///
 /// The cluster's flags come from the first available source: the server running on this host, the
-/// datastore on this disk, or the cluster named by `server` and `token`. With --server on the
-/// command line, that cluster is always used.
+/// datastore on this disk, or the cluster named by `cluster-servers` or `server`. With --server on
+/// the command line, that cluster is always used.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct CheckArgs {
@@ -70,6 +71,11 @@ pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(),
     if let Ok(loaded) = &mut result {
         loaded.problems.extend(config::refused_labels(&effective.all, "so K3s will not start"));
         loaded.problems.extend(config::refused_taints(&effective.all));
+        for path in own_authority::unusable(&loaded.config.data_dir) {
+            let what = format!("the CA {} {}", path.display(), own_authority::UNUSABLE);
+            let warning = Problem::warning(ValueOrigin::Default, what);
+            loaded.problems.push(warning.fix(own_authority::UNUSABLE_FIX));
+        }
     }
     let is_named = call.given.iter().any(|given| given.key.name == "server");
     let valid = result.as_ref().ok().filter(|loaded| !loaded.problems.has_errors());
@@ -130,8 +136,7 @@ fn evaluate(config: &Config, effective: &EffectiveConfig, server_named: bool) ->
     let neighbour = || {
         let identity = on_disk?;
         let own = CertificateOwner { cluster: identity.cluster, node: identity.node };
-        let query = RelationQuery::of(config, own)?;
-        block_on(query.send(&join::NetworkDialer)).ok().flatten()
+        Some(block_on(closest_relation(config, own, &join::NetworkDialer)).ok()??.1)
     };
     let removed = || {
         let target = ClientTarget::of(config);

@@ -27,7 +27,9 @@ use k3s_server_base::proto::node::FlagsRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::{self, ClientTarget, ConnectionError};
 use k3s_server_cluster::identity::{Identity, MembershipPhase};
-use k3s_server_cluster::join::enrol::{Dial, is_own};
+use k3s_server_cluster::join::enrol::Dial;
+use k3s_server_cluster::join::server_list::decision::{ListDecision, ServerState, Wait, decide};
+use k3s_server_cluster::join::server_list::survey::Survey;
 use k3s_server_cluster::join::{
     Enrolment, JoinError, PlanError, StartPlan, has_others, remedy_of_removal, start_plan,
 };
@@ -36,7 +38,7 @@ use k3s_server_cluster::token::{EstablishTokenError, ObtainError, obtain};
 use k3s_server_data::import::bootstrap_guard;
 use k3s_server_data::recovery::configured_server::ServerRelation;
 use k3s_server_data::recovery::reset_flag;
-use k3s_server_settings::config::{Config, Problem, Problems, StartMode, TokenSource};
+use k3s_server_settings::config::{Config, Problem, Problems, StartMode, TokenSource, ValueOrigin};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, Mismatches, matching};
 
 /// The predicted outcome of starting a server.
@@ -210,13 +212,13 @@ pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
     let token = match plan {
         Ok(StartPlan::Bootstrap) => bootstrap_token(config),
         Ok(StartPlan::Continue { .. } | StartPlan::Reset { .. }) => kept_token(config),
-        Ok(StartPlan::Join(_)) | Err(_) => None,
+        Ok(StartPlan::Join(_) | StartPlan::Listed { .. }) | Err(_) => None,
     };
     let (mut warnings, mut refusals) = (Problems::default(), rights::refused(config));
     warnings.extend(other_cluster_warning(config, sources));
     warnings.extend(missing_backup_directory(config));
     warnings.extend(rights::unwritable_backup_directory(config));
-    if let Ok(StartPlan::Bootstrap) = plan {
+    if let Ok(StartPlan::Bootstrap | StartPlan::Listed { imports: true }) = plan {
         warnings.extend(awaited_token(config));
         match bootstrap_guard::describe_first_start(config, &host::env(), &config.db_dir) {
             Ok(None) => refusals.append(config.network_errors().clone()),
@@ -230,6 +232,12 @@ pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
                 .push(Problem::error(config.origin("data-dir"), refusal.why).fix(refusal.fix)),
         }
     }
+    if let Ok(StartPlan::Listed { imports: false }) = plan {
+        let first_start =
+            bootstrap_guard::describe_first_start(config, &host::env(), &config.db_dir);
+        let warning = |why| Problem::warning(config.origin("data-dir"), why);
+        warnings.extend(first_start.err().map(|refusal| warning(refusal.why).fix(refusal.fix)));
+    }
     if let Ok(StartPlan::Reset { .. }) = plan {
         refusals.extend(completed_reset(config));
     }
@@ -240,35 +248,39 @@ pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
     CheckOutcome { plan, token, refusals, flags, warnings }
 }
 
-/// Warns if `server` is set but the datastore on disk belongs to another cluster. The datastore
-/// takes precedence, so a board that bootstrapped its own cluster would never join.
+/// Warns if other servers are named but the datastore on disk belongs to another cluster. The
+/// datastore takes precedence, so a board that bootstrapped its own cluster would never join.
 fn other_cluster_warning(config: &Config, sources: &RecordSources<'_>) -> Option<Problem> {
-    let (StartMode::Join(server), Some(own), false) =
-        (&config.start, sources.on_disk, sources.named)
-    else {
-        return None;
+    let own = sources.on_disk.filter(|_| !sources.named)?;
+    let (key, server) = match &config.start {
+        StartMode::Join(server) => ("server", server.to_string()),
+        StartMode::Listed => ("cluster-servers", "a listed server".to_owned()),
+        StartMode::Standalone | StartMode::Bootstrap | StartMode::Reset { .. } => return None,
     };
     let found = match (sources.neighbour)() {
         Some(ServerRelation::OtherCluster(cluster)) => {
             format!("{server} belongs to the cluster {cluster}")
         }
-        None if sources.others.is_empty() && own.phase == MembershipPhase::Member => {
+        None if key == "server"
+            && sources.others.is_empty()
+            && own.phase == MembershipPhase::Member =>
+        {
             "a cluster with no other servers".to_owned()
         }
         Some(ServerRelation::SameCluster | ServerRelation::Copy) | None => return None,
     };
     Some(
         Problem::warning(
-            config.origin("server"),
+            config.origin(key),
             format!(
-                "this server already has data of the cluster {}, so `server` has no effect",
+                "this server already has data of the cluster {}, so `{key}` has no effect",
                 own.cluster
             ),
         )
         .found(found)
         .fix(format!(
             "to join {server}, run `k3s-server join`, which keeps the old data in quarantine; \
-             to stay in the current cluster, remove `server`"
+             to stay in the current cluster, remove `{key}`"
         )),
     )
 }
@@ -370,7 +382,7 @@ fn compare(
     can_join: bool,
 ) -> FlagComparison {
     let own = CriticalFlags::of(config);
-    let server = config.text("server");
+    let server = config.named_servers_text();
     let cluster =
         || compare_for_join(&own, format!("the cluster of {server}"), (sources.cluster)());
     if !server.is_empty() && sources.named {
@@ -488,7 +500,8 @@ fn running(config: &Config) -> Option<(String, FlagsRecord)> {
 /// Authenticates with the token to the server named by `server`, and returns the record from its
 /// response. Nothing is stored.
 pub fn query_cluster_flags(config: &Config, dial: Arc<dyn Dial>) -> FlagsRecord {
-    let (StartMode::Join(server), Some(source)) = (&config.start, &config.token) else {
+    let (Some(server), Some(source)) = (config.named_servers().into_iter().next(), &config.token)
+    else {
         return Err(FlagsFetchError {
             text: "both `server` and `token` must be set".to_owned(),
             certain: true,
@@ -503,18 +516,37 @@ pub fn query_cluster_flags(config: &Config, dial: Arc<dyn Dial>) -> FlagsRecord 
             path.display()
         )));
     }
-    let (listens, local) =
-        (config.peer_listen.addresses(&config.node_ips), config.node_ips.clone());
     let call = client::block_on(async {
         let env = host::env();
         let token = obtain(&env, source).await?;
-        let is_own = Box::new(move |address| is_own(address, &listens, &local));
-        let server = server.clone();
-        let enrolment = Enrolment { env, dial, server, token, is_own, discovery: None };
-        let enrolled = enrolment.attempt().await?;
+        if config.start == StartMode::Listed && config.origin("server") != ValueOrigin::CommandLine
+        {
+            return query_listed(Survey { env: &env, config, dial, token }).await;
+        }
+        let enrolled = Enrolment::of(&env, config, dial, server, token).attempt().await?;
         Ok((!enrolled.flags.is_empty()).then_some(enrolled.flags))
     });
     call.unwrap_or_else(|error| Err(FlagsFetchError::for_now(error)))
+}
+
+/// Returns the record of the cluster that a start would join, or `None` if the listed servers would
+/// bootstrap one.
+async fn query_listed(survey: Survey<'_>) -> FlagsRecord {
+    let local = survey.initial_state();
+    let mut seen = survey.run(&local, Vec::new()).await;
+    for one in &mut seen {
+        // The other servers cannot have voted for a start that has not happened yet.
+        if let ServerState::Waiting(_, state) = &mut one.state {
+            state.vote = Some(local.process);
+        }
+    }
+    match decide(&local, &seen) {
+        ListDecision::Join(_, enrolled) => Ok(Some(enrolled.flags.clone())),
+        ListDecision::Bootstrap | ListDecision::Vote(..) => Ok(None),
+        ListDecision::Wait(Wait { why, fix }) => {
+            Err(FlagsFetchError::for_now(format!("{why}\n  fix: {fix}")))
+        }
+    }
 }
 
 /// Returns the reason why the cluster named by `server` would not admit this server now. If the
@@ -529,6 +561,9 @@ pub fn refusal(config: &Config, dial: Arc<dyn Dial>) -> Option<FlagsFetchError> 
             Some(FlagsFetchError { text: error.to_string(), certain: error.is_configuration() })
         }
         FlagComparison::Unavailable { reason, .. } => Some(reason),
+        FlagComparison::Nothing(_) if config.start == StartMode::Listed => {
+            Some(FlagsFetchError::for_now("no other server in cluster-servers has a cluster"))
+        }
         FlagComparison::With { result: Ok(()), .. }
         | FlagComparison::Outdated { .. }
         | FlagComparison::Corrects { .. }

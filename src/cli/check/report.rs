@@ -117,6 +117,12 @@ fn start(plan: &StartPlan) -> Json {
     let (word, text) = match plan {
         StartPlan::Bootstrap => ("found", "bootstrap a new cluster".to_owned()),
         StartPlan::Join(url) => ("join", format!("join the cluster of {url}")),
+        StartPlan::Listed { .. } => (
+            "join-or-found",
+            "join through a server in cluster-servers, or bootstrap a new cluster if all of them \
+             report that they have no data"
+                .to_owned(),
+        ),
         StartPlan::Continue { .. } => ("continue", "use the existing datastore on disk".to_owned()),
         StartPlan::Reset { .. } => ("reset", "make this server the only member".to_owned()),
     };

@@ -35,7 +35,7 @@ pub(in crate::cli) struct InstallK3sArgs {
     /// Install this K3s binary instead of downloading one
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
-    #[arg(long, help = format!("K3s release [default: {PINNED}, unless a newer one is installed]"))]
+    #[arg(long, help = format!("K3s release [default: on a new board the newest {}, or else at least {PINNED}]", PINNED.channel()))]
     version: Option<K3sVersion>,
     /// Expected SHA-256 checksum of the binary [default for a download: the built-in checksum, or
     /// else the one published with the release]

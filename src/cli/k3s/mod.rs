@@ -30,7 +30,7 @@ use k3s_server_settings::config::Config;
 const LABEL_ATTEMPTS: u32 = 50;
 const LABEL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Install or uninstall K3s, or choose whether k3s-server manages its configuration
+/// Install or uninstall K3s, renew its certificates, or choose who manages its configuration
 #[derive(Subcommand)]
 pub(super) enum K3sCommand {
     /// Let k3s-server manage the configuration of K3s

@@ -203,7 +203,7 @@ impl Page {
         let has_k3s = installed.is_some();
         let directory = &config.db_dir;
         let identity = Identity::load(&host::env(), directory).map_err(|error| error.to_string());
-        let worker_of = is_worker(config).then(|| config.text("server").to_owned());
+        let worker_of = is_worker(config).then(|| config.named_servers_text());
         let server = match &worker_of {
             Some(_) => Err("a worker has no datastore".to_owned()),
             None => fetch_status(connection).await.map_err(|error| {

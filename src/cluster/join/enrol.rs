@@ -33,12 +33,12 @@ use k3s_server_base::events::fields;
 use k3s_server_base::proto::node::join_client::JoinClient;
 use k3s_server_base::proto::node::{
     BeginReply, BeginRequest, Credentials, FinishReply, FinishRequest, IntroduceReply,
-    IntroduceRequest, StoredMembership,
+    IntroduceRequest, StoredMembership, WaitingServer,
 };
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::ClusterId;
 use k3s_server_base::versions;
-use k3s_server_settings::config::ServerUrl;
+use k3s_server_settings::config::{Config, ServerUrl};
 
 /// The timeout of one request. K3s uses the same 15 s for its bootstrap.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -125,6 +125,15 @@ impl fmt::Debug for Enrolled {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Enrolled").field("cluster", &self.cluster).finish_non_exhaustive()
     }
+}
+
+/// The response of a server that has proved that it knows the token.
+#[derive(Debug)]
+pub enum JoinResponse {
+    /// The server has a cluster.
+    Member(Box<Enrolled>),
+    /// The server at this address has no cluster yet.
+    Waiting(SocketAddr, WaitingServer),
 }
 
 /// An error obtaining the cluster's credentials.
@@ -285,6 +294,20 @@ pub struct Enrolment {
 }
 
 impl Enrolment {
+    /// Returns the parameters with which a server with this configuration joins through `server`.
+    pub fn of(
+        env: &Env,
+        config: &Config,
+        dial: Arc<dyn Dial>,
+        server: ServerUrl,
+        token: Token,
+    ) -> Self {
+        let listens = config.peer_listen.addresses(&config.node_ips);
+        let local = config.node_ips.clone();
+        let is_own = Box::new(move |address| is_own(address, &listens, &local));
+        Self { env: env.clone(), dial, server, token, is_own, discovery: None }
+    }
+
     /// Retries with backoff until a server returns the credentials or the error is permanent. Each
     /// transient error is passed to `on_retry`, and some are logged.
     pub async fn run(&self, on_retry: impl Fn(&JoinError)) -> Result<Enrolled, JoinError> {
@@ -312,9 +335,31 @@ impl Enrolment {
         }
     }
 
-    /// Tries to join once: at the port in the URL, and then at the default peer port if the first
-    /// one does not speak the join protocol.
+    /// Tries to join once.
     pub async fn attempt(&self) -> Result<Enrolled, JoinError> {
+        let JoinResponse::Member(enrolled) = self.query().await? else {
+            let found = "that server has no cluster yet".to_owned();
+            return Err(JoinError::Later { server: self.server(), found });
+        };
+        if self.token.authority.is_none() {
+            // Warn only after success, because there may be many attempts before it.
+            tracing::warn!(
+                "Cluster CA certificate is not trusted by the host CA bundle, but the token does not include a CA hash. \
+                 Use the full token from the server's token file to enable Cluster CA validation. \
+                 The certificate presented has the hash {}",
+                AuthorityHash::of(&enrolled.authority_pem)
+            );
+        }
+        Ok(*enrolled)
+    }
+
+    /// Runs the join protocol once: at the port in the URL, and then at the default peer port if
+    /// the first one does not speak that protocol.
+    pub fn query(&self) -> BoxFuture<'_, Result<JoinResponse, JoinError>> {
+        Box::pin(self.query_both_ports())
+    }
+
+    async fn query_both_ports(&self) -> Result<JoinResponse, JoinError> {
         let (first, port) =
             match (self.attempt_at(self.server.join_port()).await, self.server.fallback_port()) {
                 (Err(error), Some(port))
@@ -337,7 +382,7 @@ impl Enrolment {
     }
 
     /// Tries each address of the server at this port, until one of them returns the credentials.
-    async fn attempt_at(&self, port: u16) -> Result<Enrolled, JoinError> {
+    async fn attempt_at(&self, port: u16) -> Result<JoinResponse, JoinError> {
         let addresses = self.with_timeout(self.dial.resolve(self.server.host(), port)).await;
         let addresses =
             addresses.map_err(|found| JoinError::Unknown { server: self.server(), found })?;
@@ -348,18 +393,23 @@ impl Enrolment {
             return Err(JoinError::OwnAddress { address: *address });
         }
         let mut last = self.unreachable("the host name resolves to no address".to_owned());
+        let mut waiting = None;
         for address in others {
             let connection = self.with_timeout(self.dial.connect(address)).await;
             last = match connection {
-                Ok(connection) => match self.request_credentials(&connection).await {
-                    Ok(enrolled) => return Ok(enrolled),
+                Ok(connection) => match self.request_credentials(&connection, address).await {
+                    Ok(member @ JoinResponse::Member(_)) => return Ok(member),
+                    Ok(response @ JoinResponse::Waiting(..)) => {
+                        waiting.get_or_insert(response);
+                        continue;
+                    }
                     Err(error) if error.is_transient() => error,
                     Err(error) => return Err(error),
                 },
                 Err(found) => self.unreachable(format!("{address}: {found}")),
             };
         }
-        Err(last)
+        waiting.ok_or(last)
     }
 
     fn server(&self) -> String {
@@ -419,25 +469,19 @@ impl Enrolment {
     async fn request_credentials(
         &self,
         connection: &UnverifiedServer,
-    ) -> Result<Enrolled, JoinError> {
+        address: SocketAddr,
+    ) -> Result<JoinResponse, JoinError> {
         let introduced = self.introduce(connection).await?;
         let context = ExchangeContext {
             authority: introduced.hash,
             cluster: introduced.cluster,
             exporter: *connection.binding.bytes(),
         };
-        let credentials = self.exchange(connection, context).await?;
-        let enrolled = self.enrolled(&introduced, credentials)?;
-        if self.token.authority.is_none() {
-            // Warn only after success, because there may be many attempts before it.
-            tracing::warn!(
-                "Cluster CA certificate is not trusted by the host CA bundle, but the token does not include a CA hash. \
-                 Use the full token from the server's token file to enable Cluster CA validation. \
-                 The certificate presented has the hash {}",
-                introduced.hash
-            );
+        if introduced.cluster == pki::NO_CLUSTER {
+            return Ok(JoinResponse::Waiting(address, self.exchange(connection, context).await?));
         }
-        Ok(enrolled)
+        let credentials = self.exchange(connection, context).await?;
+        Ok(JoinResponse::Member(Box::new(self.enrolled(&introduced, credentials)?)))
     }
 
     /// Requests the server's CA and versions, and verifies them as far as possible without the
@@ -451,6 +495,8 @@ impl Enrolment {
             wire_version_max: *versions::own().wire.end(),
             release: versions::own().name.to_owned(),
             format: versions::own().format,
+            // A token with a CA hash is used only with servers that have that CA.
+            accepts_waiting: self.token.authority.is_none(),
         };
         let reply = self.call(connection.calls.introduce(request)).await?;
         let hash = AuthorityHash::of(&reply.authority_pem);
@@ -489,12 +535,12 @@ impl Enrolment {
     }
 
     /// Runs the key exchange, in which both sides prove that they know the password, and decrypts
-    /// the credentials.
-    async fn exchange(
+    /// the response.
+    async fn exchange<T: Message + Default>(
         &self,
         connection: &UnverifiedServer,
         context: ExchangeContext,
-    ) -> Result<Credentials, JoinError> {
+    ) -> Result<T, JoinError> {
         let invalid = |found: String| JoinError::InvalidResponse { server: self.server(), found };
         let entropy = &*self.env.entropy;
         let (joiner, exchange) = Joiner::begin(entropy, &self.token.password, context);
@@ -514,7 +560,7 @@ impl Enrolment {
         };
         let confirmed = expecting.confirm(&finished.confirmation).map_err(failed)?;
         let opened = confirmed.open(&finished.sealed).map_err(failed)?;
-        Credentials::decode(opened.as_slice()).map_err(|error| invalid(error.to_string()))
+        T::decode(opened.as_slice()).map_err(|error| invalid(error.to_string()))
     }
 
     fn enrolled(

@@ -4,6 +4,7 @@
 //! - [`flags`] compares the server's critical flags with the cluster's.
 //! - [`pake`] proves that both sides know the token, and [`attempts`] rate limits it.
 //! - [`service`] is the member's side of the protocol, and [`enrol`] the joiner's side.
+//! - [`server_list`] chooses between join and bootstrap if `cluster-servers` is set.
 //! - [`adopt`](mod@adopt) stores the received credentials.
 //! - [`admission`] requests that the leader add the node as a member.
 //! - [`worker_session`] lets a worker send messages to a server without becoming a member.
@@ -30,6 +31,7 @@ pub mod enrol;
 pub mod service;
 
 pub mod adopt;
+pub mod server_list;
 pub mod worker_session;
 
 pub mod admission;

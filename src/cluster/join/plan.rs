@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | a datastore | anything but a reset | continue; first-start arguments are ignored and logged, as in K3s, but `server` still helps to find the other servers |
 //! | a datastore | `cluster-reset` | reset |
+//! | nothing | `cluster-servers` and a token | as `server_list` decides; `server` is one more server to query, and `cluster-init` only requests an import |
 //! | nothing | `server` and a token | join |
 //! | nothing | `cluster-init`, or nothing | bootstrap |
 //! | nothing | `server` without a token | error (K3s would start a new, separate datastore) |
@@ -23,8 +24,8 @@ use std::path::PathBuf;
 use crate::identity::{Identity, MembershipPhase};
 use crate::token::Token;
 use k3s_server_settings::config::{
-    Config, DatastoreArgument, Problem, Problems, ServerUrl, StartMode, TokenSource,
-    first_misleading_character, is_unfilled,
+    CLUSTER_SERVERS, Config, DatastoreArgument, Problem, Problems, ServerUrl, StartMode,
+    TokenSource, first_misleading_character, is_unfilled,
 };
 
 /// The action that a starting server takes.
@@ -34,6 +35,11 @@ pub enum StartPlan {
     Bootstrap,
     /// Join a cluster through the server with this URL.
     Join(ServerUrl),
+    /// Join through a server of `cluster-servers`, or bootstrap if none of them has data.
+    Listed {
+        /// Whether `cluster-init` is set too.
+        imports: bool,
+    },
     /// Continue with the datastore on disk.
     Continue {
         /// The configured arguments that only apply to a first start.
@@ -49,6 +55,10 @@ pub enum StartPlan {
 impl StartPlan {
     /// Returns a log message that lists the ignored arguments, if there are any.
     pub fn note(&self) -> Option<String> {
+        if let Self::Listed { imports: true } = self {
+            let note = "beside cluster-servers, cluster-init only requests the import of K3s' data";
+            return Some(note.to_owned());
+        }
         let Self::Continue { ignored } = self else { return None };
         // `server` is still used to find the peers if all addresses changed while the cluster was
         // off.
@@ -92,9 +102,10 @@ pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<StartPl
     if let Some(on_disk) = on_disk {
         return Ok(match start {
             StartMode::Reset { restore } => StartPlan::Reset { restore },
-            StartMode::Standalone | StartMode::Bootstrap | StartMode::Join(_) => {
-                StartPlan::Continue { ignored: ignored(on_disk.phase, config) }
-            }
+            StartMode::Standalone
+            | StartMode::Bootstrap
+            | StartMode::Join(_)
+            | StartMode::Listed => StartPlan::Continue { ignored: ignored(on_disk.phase, config) },
         });
     }
     let mut problems = config.first_start_errors().clone();
@@ -106,6 +117,7 @@ pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<StartPl
     }
     match &start {
         StartMode::Join(url) => refuse_join(url, config, &mut problems),
+        StartMode::Listed => problems.extend(list_without_token(config)),
         StartMode::Reset { restore: None } => problems.push(nothing_to_reset(config)),
         StartMode::Standalone | StartMode::Bootstrap | StartMode::Reset { restore: Some(_) } => {}
     }
@@ -114,6 +126,7 @@ pub fn start_plan(on_disk: Option<&Identity>, config: &Config) -> Result<StartPl
     }
     Ok(match start {
         StartMode::Join(url) => StartPlan::Join(url),
+        StartMode::Listed => StartPlan::Listed { imports: config.boolean("cluster-init") },
         StartMode::Reset { restore } => StartPlan::Reset { restore },
         StartMode::Standalone | StartMode::Bootstrap => StartPlan::Bootstrap,
     })
@@ -165,7 +178,7 @@ fn unusable_token(config: &Config, start: &StartMode) -> Option<Problem> {
         Ok(token) => token,
         Err(error) => return Some(problem(&error.to_string()).fix(error.remedy())),
     };
-    if matches!(start, StartMode::Join(_)) {
+    if matches!(start, StartMode::Join(_) | StartMode::Listed) {
         return None;
     }
     let another = token.check_for_bootstrap(None).err()?;
@@ -192,6 +205,14 @@ fn nothing_to_reset(config: &Config) -> Problem {
     )
     .found(format!("no node.json in {}", config.db_dir.display()))
     .fix("correct `db-dir`, or remove `cluster-reset`")
+}
+
+fn list_without_token(config: &Config) -> Option<Problem> {
+    config.token.is_none().then(|| {
+        Problem::error(config.origin(CLUSTER_SERVERS), "cluster-servers needs token or token-file")
+            .expected("the same token on all boards")
+            .fix("add `token:` with a long random text, or with the token of the running cluster")
+    })
 }
 
 fn refuse_join(url: &ServerUrl, config: &Config, problems: &mut Problems) {

@@ -21,7 +21,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::attempts::{Attempts, LogLimiter, RateLimited, SessionId};
 use super::pake::{self, Confirmed, ExchangeContext, MESSAGE_BYTES, PakeError, Session};
-use crate::pki::{Caller, ChannelBinding};
+use crate::pki::{Caller, ChannelBinding, NO_CLUSTER};
 use crate::start_check::discovery_request::{DiscoveryRequest, PreviousMember};
 use crate::token::AuthorityHash;
 use crate::token::rotation::Current;
@@ -31,7 +31,7 @@ use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::join_server::{Join, JoinServer};
 use k3s_server_base::proto::node::{
     BeginReply, BeginRequest, Credentials, FinishReply, FinishRequest, IntroduceReply,
-    IntroduceRequest,
+    IntroduceRequest, WaitingServer,
 };
 use k3s_server_base::types::ClusterId;
 use k3s_server_base::versions;
@@ -44,6 +44,11 @@ pub trait JoinGrant: Send + Sync + 'static {
     /// Returns the current credentials, or the reason why this server cannot provide them yet. The
     /// joiner retries after an error.
     fn credentials(&self) -> Result<Credentials, String>;
+
+    /// Returns the state that a server without a cluster sends instead of credentials.
+    fn waiting(&self) -> Option<WaitingServer> {
+        None
+    }
 
     /// Records a discovery request from a cluster member that has proved that it knows the token.
     /// Such a caller receives no credentials.
@@ -215,10 +220,14 @@ impl JoinService {
                 "this server is not a member of the requested cluster".to_owned(),
             ));
         }
+        let seal = |plain: Vec<u8>| {
+            confirmed.seal(&plain).map_err(|error| JoinRefused::NotReady(error.to_string()))
+        };
+        if let Some(state) = self.grant.waiting() {
+            return Ok(FinishReply { confirmation, sealed: seal(state.encode_to_vec())? });
+        }
         let credentials = self.grant.credentials().map_err(JoinRefused::NotReady)?;
-        let sealed = confirmed
-            .seal(&credentials.encode_to_vec())
-            .map_err(|error| JoinRefused::NotReady(error.to_string()))?;
+        let sealed = seal(credentials.encode_to_vec())?;
         tracing::info!(
             { fields::CODE } = "credentials-issued",
             "sent the cluster's credentials to a joining server at {}",
@@ -309,6 +318,10 @@ impl Join for JoinService {
         &self,
         request: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceReply>, Status> {
+        // Such a caller would take the temporary CA for that of another cluster, and give up.
+        if self.cluster_info.cluster == NO_CLUSTER && !request.get_ref().accepts_waiting {
+            return Err(JoinRefused::NotReady("this server has no cluster yet".to_owned()).into());
+        }
         let introduced = self.introduction(request.get_ref());
         if let (Err(refused), Ok(join_caller)) = (&introduced, join_caller(&request)) {
             self.log_rejection(&join_caller, refused.clone());

@@ -119,6 +119,7 @@ impl WorkerSession {
             release: own.name.to_owned(),
             // A worker reads no stored data, so its release may be older than the cluster's format.
             format: u32::MAX,
+            accepts_waiting: false,
         };
         let mut join = JoinClient::new(connection.channel.clone());
         let reply = join.introduce(request).await?.into_inner();

@@ -297,6 +297,27 @@ impl Listeners {
         PeersIncoming { nodes, joiners }
     }
 
+    /// Starts accepting only joining nodes, for a server that has no certificates yet. The sockets
+    /// stay open when the returned stream is dropped.
+    pub fn accept_joiners(
+        &self,
+        tls: Arc<ServerConfig>,
+        metrics: ConnectionMetrics,
+    ) -> io::Result<IncomingConnections> {
+        let sockets = self.duplicates()?.into_iter().map(|socket| take_over(socket.into()));
+        let duplicate = Self {
+            listeners: sockets.collect::<io::Result<_>>()?,
+            security: Security::ClosedUntilTls,
+            purpose: self.purpose,
+            floating: self.floating.clone(),
+        };
+        let (sender, receiver) = mpsc::channel(QUEUE);
+        let slots = ConnectionSlots::new(ConnectionLimits::JOINERS);
+        let for_joiners = JoinAcceptor { tls, slots, sender };
+        let accepting = duplicate.run(None, Some(for_joiners), ConnectionLimits::PEERS, metrics);
+        Ok(IncomingConnections { receiver, ..accepting })
+    }
+
     fn run(
         self,
         tls: Option<Arc<ServerConfig>>,
@@ -496,7 +517,6 @@ impl Acceptor {
                 accepted = listener.accept() => accepted,
                 // Remove finished handshakes, so that the set does not grow.
                 Some(_) = handshakes.join_next() => continue,
-                () = self.sender.closed() => return,
                 _closing = closing.wait_for(|closing| *closing) => break,
             };
             match accepted {
@@ -570,9 +590,9 @@ impl Acceptor {
         tune(&stream)?;
         let local = stream.local_addr()?;
         let caller = Caller { remote, local, identity: None, binding: None, is_raw_stream: false };
-        let Some(tls) = self.tls.clone() else {
+        if self.tls.is_none() && self.for_joiners.is_none() {
             return self.enqueue(&self.sender, Io::Plain(stream), caller, slot).await;
-        };
+        }
         let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
         if let Some(for_joiners) = &self.for_joiners
             && wants_to_join(&hello.client_hello())
@@ -581,9 +601,8 @@ impl Acceptor {
             drop(slot);
             return self.establish_joiner(for_joiners, hello, caller).await;
         }
-        if self.is_floating && self.for_joiners.is_some() {
-            return Ok(());
-        }
+        let is_only_for_joiners = self.is_floating && self.for_joiners.is_some();
+        let Some(tls) = self.tls.clone().filter(|_| !is_only_for_joiners) else { return Ok(()) };
         let stream = self.run_handshake(hello, tls).await?;
         let is_raw_stream = stream.get_ref().1.alpn_protocol() == Some(ALPN_RAW_STREAM);
         let caller = Caller { identity: Some(owner(&stream)?), is_raw_stream, ..caller };

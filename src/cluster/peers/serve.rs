@@ -1,7 +1,6 @@
 //! Serves the connections that `listen` has accepted on port 2380, from members and from joining
 //! nodes.
 
-use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, TryStreamExt, future};
+use futures_util::{FutureExt as _, Stream, TryStreamExt, future};
 use http::{Request, Response};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -26,7 +25,9 @@ use super::raw_stream;
 use super::service::{PeerStatuses, Service};
 use super::tracked::Tracked;
 use super::transport::Peers;
+use crate::listen::IncomingConnections;
 use crate::pki::Caller;
+use k3s_server_base::env::BoxFuture;
 use k3s_server_base::proto::node::peers_server::PeersServer;
 use k3s_server_raft::transport::RequestHandler;
 
@@ -91,14 +92,11 @@ where
 
 /// Serves `routes` to nodes that only have a token, with tight limits on request size and
 /// connection age.
-pub async fn serve_join<IO>(
+pub fn serve_join(
     routes: Routes,
-    incoming: impl Stream<Item = io::Result<IO>>,
-    shutdown: impl Future<Output = ()>,
-) -> Result<(), tonic::transport::Error>
-where
-    IO: AsyncRead + AsyncWrite + Connected<ConnectInfo = Caller> + Unpin + Send + 'static,
-{
+    incoming: IncomingConnections,
+    shutdown: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
     Server::builder()
         .max_concurrent_streams(JOIN_STREAMS_MAX)
         .timeout(JOIN_CALL_TIMEOUT)
@@ -111,7 +109,7 @@ where
         .initial_stream_window_size(JOIN_WINDOW_BYTES)
         .initial_connection_window_size(JOIN_WINDOW_BYTES)
         .serve_with_incoming_shutdown(SizeLimit(routes.prepare()), incoming, shutdown)
-        .await
+        .boxed()
 }
 
 /// A middleware that rejects oversized join requests before they are buffered.

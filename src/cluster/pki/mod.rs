@@ -46,6 +46,7 @@ mod issue;
 mod names;
 pub mod renewal;
 mod store;
+mod temporary;
 mod tls;
 pub mod validity;
 
@@ -56,5 +57,6 @@ pub use first_contact::{introduced, unverified_client_config};
 pub use identity::{CertificateIdentity, CertificateOwner, CertificateRole, WrongIdentity};
 pub use names::Names;
 pub use store::{ClientPaths, IssuedCertificate, Pki, check_authority_pair};
+pub use temporary::{NO_CLUSTER, TemporaryAuthority};
 pub use tls::{ALPN_JOIN, ALPN_RAW_STREAM, Port};
 pub use validity::{CertificateClock, IssueReason, clock_is_unset};

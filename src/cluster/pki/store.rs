@@ -259,7 +259,7 @@ fn wanted(role: CertificateRole, names: &Names) -> Names {
 }
 
 /// Combines a certificate and its key into the form that rustls signs with.
-fn certified(
+pub(super) fn certified(
     certificate: &CertificateDer<'static>,
     key: &KeyPair,
 ) -> Result<Arc<CertifiedKey>, TlsError> {

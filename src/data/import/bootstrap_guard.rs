@@ -13,7 +13,7 @@ use crate::conversion::ConversionError;
 use crate::conversion::description::ImportRefusal;
 use crate::conversion::stage::{self, ImportStage};
 use k3s_server_base::env::Env;
-use k3s_server_settings::config::{Config, StartMode};
+use k3s_server_settings::config::Config;
 
 /// The configuration key with which the operator requests an empty cluster despite an existing K3s
 /// datastore.
@@ -66,7 +66,7 @@ pub fn describe_first_start(
         Ok(Some(ImportStage::Refused(_) | ImportStage::Copied(..)) | None) | Err(_) => {}
     }
     match find::search(&config.data_dir) {
-        Ok(ImportCandidates::Datastore(found)) if config.start == StartMode::Bootstrap => {
+        Ok(ImportCandidates::Datastore(found)) if config.boolean("cluster-init") => {
             Ok(Some(format!(
                 "the first start will import K3s' {} from {}",
                 found.kind.words(),

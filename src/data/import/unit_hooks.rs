@@ -31,7 +31,7 @@ use crate::conversion::stage::{self, ImportStage};
 use k3s_server_base::env::host;
 use k3s_server_cluster::identity;
 use k3s_server_cluster::join::{StartPlan, start_plan};
-use k3s_server_settings::config::{Config, StartMode};
+use k3s_server_settings::config::Config;
 
 /// Drops network access and the ability to gain privileges. systemd runs the hooks as root without
 /// the unit's sandbox, but they only need files. Errors are ignored, because the import works
@@ -53,15 +53,18 @@ pub(super) fn before(
     }
     let paths = ImportPaths::of(&config.data_dir);
     match start_plan(None, config) {
-        Ok(StartPlan::Bootstrap) => {}
+        Ok(StartPlan::Bootstrap | StartPlan::Listed { imports: true }) => {
+            paths.forget_join(&host::env())?;
+        }
+        // Such a server may still join, and its data prevents a bootstrap.
+        Ok(StartPlan::Listed { imports: false }) => before_join(&paths)?,
         Ok(StartPlan::Join(_)) => return before_join(&paths),
         // The server's own start reports any error.
         Ok(StartPlan::Continue { .. } | StartPlan::Reset { .. }) | Err(_) => return Ok(()),
     }
-    paths.forget_join(&host::env())?;
     // An import also counts as requested if the operator ran it manually without setting
     // `cluster-init`.
-    let is_requested = config.start == StartMode::Bootstrap
+    let is_requested = config.boolean("cluster-init")
         || matches!(stage::load(&host::env(), &config.db_dir), Ok(Some(ImportStage::Converted(_))));
     let word = match find::search(&config.data_dir)? {
         _ if config.boolean(EMPTY) => ReplyHeader::Nothing,

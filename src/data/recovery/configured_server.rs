@@ -10,7 +10,7 @@ use std::time::Duration;
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_cluster::join::enrol::{Dial, is_own};
 use k3s_server_cluster::pki;
-use k3s_server_settings::config::{Config, ServerUrl, StartMode};
+use k3s_server_settings::config::{Config, ServerUrl};
 
 /// The timeout for one address. The start does not wait for this query.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,9 +40,13 @@ pub struct RelationQuery {
 impl RelationQuery {
     /// Returns the query, or `None` if the configuration names no server.
     pub fn of(config: &Config, own: pki::CertificateOwner) -> Option<Self> {
-        let StartMode::Join(server) = &config.start else { return None };
+        Some(Self::to(config.server()?, config, own))
+    }
+
+    /// Returns the query to one server.
+    fn to(server: ServerUrl, config: &Config, own: pki::CertificateOwner) -> Self {
         let listens = config.peer_listen.addresses(&config.node_ips);
-        Some(Self { server: server.clone(), own, listens, local: config.node_ips.clone() })
+        Self { server, own, listens, local: config.node_ips.clone() }
     }
 
     /// Returns the relation, or `None` if no other server responds at that address.
@@ -56,7 +60,9 @@ impl RelationQuery {
             let was_here = self.is_here(address);
             let response = tokio::time::timeout(RESPONSE_TIMEOUT, dial.connect(address)).await;
             let Ok(Ok(unknown_peer)) = response else { continue };
-            if let Some(Ok(shown)) = unknown_peer.chain.first().map(pki::CertificateIdentity::of) {
+            if let Some(Ok(shown)) = unknown_peer.chain.first().map(pki::CertificateIdentity::of)
+                && shown.cluster != pki::NO_CLUSTER
+            {
                 let named = classify(self.own, shown.cluster, shown.node);
                 let is_itself =
                     named == ServerRelation::Copy && (was_here || self.is_here(address));
@@ -79,6 +85,26 @@ impl RelationQuery {
             && self.listens.iter().any(|own| own.port() == address.port())
             && source() == Some(address.ip())
     }
+}
+
+/// Queries all servers that the configuration names. Returns one of this server's cluster if there
+/// is one, and else another one that has a cluster.
+pub async fn closest_relation(
+    config: &Config,
+    own: pki::CertificateOwner,
+    dial: &dyn Dial,
+) -> Option<(ServerUrl, ServerRelation)> {
+    let mut found = None;
+    for server in config.named_servers() {
+        match RelationQuery::to(server.clone(), config, own).send(dial).await {
+            Some(ServerRelation::SameCluster) => {
+                return Some((server, ServerRelation::SameCluster));
+            }
+            Some(relation) => found = Some((server, relation)),
+            None => {}
+        }
+    }
+    found
 }
 
 fn classify(own: pki::CertificateOwner, cluster: ClusterId, node: NodeId) -> ServerRelation {

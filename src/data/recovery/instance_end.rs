@@ -58,3 +58,15 @@ pub async fn stopped(mut stopping: watch::Receiver<bool>) {
     // A dropped sender also means stop.
     drop(stopping.wait_for(|stop| *stop).await);
 }
+
+/// Runs a task whose end does not end the instance, and completes when the node must stop serving.
+pub async fn until_stopped(
+    task: impl Future<Output = ()>,
+    stopping: watch::Receiver<bool>,
+) -> AfterInstance {
+    tokio::select! {
+        () = task => stopped(stopping).await,
+        () = stopped(stopping.clone()) => {}
+    }
+    AfterInstance::Stop
+}

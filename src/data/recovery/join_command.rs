@@ -78,8 +78,12 @@ pub fn run(
     confirm: &dyn Fn(&str) -> bool,
     out: &mut dyn Write,
 ) -> Result<(), JoinCommandError> {
-    let StartPlan::Join(server) = plan::start_plan(None, config)? else {
-        return Err(JoinCommandError::NoServer);
+    let server = match plan::start_plan(None, config)? {
+        StartPlan::Join(server) => server.to_string(),
+        StartPlan::Listed { .. } => "the other servers in cluster-servers".to_owned(),
+        StartPlan::Bootstrap | StartPlan::Continue { .. } | StartPlan::Reset { .. } => {
+            return Err(JoinCommandError::NoServer);
+        }
     };
     let dir: &Path = &config.db_dir;
     let Some(previous) = Identity::load(env, dir)? else {

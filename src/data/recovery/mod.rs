@@ -38,6 +38,7 @@ pub mod inventory;
 pub mod join_command;
 pub mod last_write;
 pub mod leave_cluster;
+pub mod listed_cluster;
 pub mod quarantine;
 pub mod quarantined;
 pub mod rejoin;

@@ -170,8 +170,8 @@ impl RestoreError {
                 "let that restore finish; if it was cancelled, run this one again in a minute"
             }
             Self::NoSpare(_) => {
-                "run it on a spare board whose configuration has the token, and neither \
-                 `server` nor `cluster-address`"
+                "run it on a spare board whose configuration has the token, and none of \
+                 `cluster-servers`, `server` and `cluster-address`"
             }
             Self::TrialOverData(_) => "use a spare board, or add `--replace-data`",
             Self::OrderRefused(_) => {

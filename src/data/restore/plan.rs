@@ -262,6 +262,7 @@ fn check_spare(config: &Config, here: &LocalData, server: &Member) -> Result<(),
     let found = match (names(peers), &config.start) {
         (peers, _) if !peers.is_empty() => format!("this server is in a cluster with {peers}"),
         (_, StartMode::Join(_)) => "this server's configuration has `server`".to_owned(),
+        (_, StartMode::Listed) => "this server's configuration has `cluster-servers`".to_owned(),
         _ if config.cluster_address.is_some() => {
             "this server's configuration has `cluster-address`".to_owned()
         }

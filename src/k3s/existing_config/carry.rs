@@ -196,8 +196,9 @@ impl CarriedSettings {
         });
         // A K3s with SQLite was a cluster of its own, so its files do not describe the cluster that
         // this board joins.
-        let is_same_cluster =
-            !matches!(own.start, StartMode::Join(_)) || datastore != K3sDatastore::Sqlite;
+        let joins = matches!(own.start, StartMode::Join(_))
+            || (own.start == StartMode::Listed && !own.boolean("cluster-init"));
+        let is_same_cluster = !joins || datastore != K3sDatastore::Sqlite;
         let is_wanted = |key: &ConfigKey| match key.name {
             name if worker::is_worker(own) => key.agent && NODE_KEYS.contains(&name),
             name if key.critical => is_same_cluster || effective.is_argument(name),

@@ -117,12 +117,13 @@ fn value_differs(
 /// server that has bootstrapped a cluster and is still its only member, which means that the URL
 /// was written too late. An imported server may have named a load balancer.
 fn names_another_cluster(url: &str, config: &Config, host: &HostFacts) -> bool {
-    let host_of = |url: &str| ServerUrl::parse(url).ok().map(|url| url.host().to_owned());
+    let named = config.named_servers();
     if worker::is_worker(config) {
-        return host_of(url) != host_of(config.text("server"));
+        let is_named = |url: ServerUrl| named.iter().any(|ours| ours.host() == url.host());
+        return !ServerUrl::parse(url).is_ok_and(is_named);
     }
     let seen = flags::seen(&host::env(), &config.db_dir).ok().flatten().unwrap_or_default();
-    config.text("server").is_empty()
+    named.is_empty()
         && seen.client_urls.is_empty()
         && !is_this_host(url, &config.node_name, host)
         && !server_file(&config.data_dir, "db").read_dir().is_ok_and(|mut db| db.next().is_some())

@@ -59,16 +59,7 @@ pub(crate) fn readable_token(config: &Config, path: String) -> (&'static str, St
 
 /// Returns whether a `server` URL names this host, by one of its addresses or by its name.
 pub(crate) fn is_this_host(url: &str, node_name: &str, host: &HostFacts) -> bool {
-    let Ok(url) = ServerUrl::parse(url) else { return false };
-    if let Some(address) = url.address() {
-        return address.is_loopback()
-            || host.address == Some(address)
-            || host.addresses.contains(&address);
-    }
-    // Other hosts know `pi-1` as `pi-1.local` or `pi-1.lan`.
-    let label = |name: &str| name.split('.').next().unwrap_or(name).to_ascii_lowercase();
-    let mut names = [node_name, "localhost"].into_iter().chain(host.name.as_deref());
-    names.any(|name| label(name) == label(url.host()))
+    ServerUrl::parse(url).is_ok_and(|url| url.is_loopback() || url.names_host(node_name, host))
 }
 
 /// Returns the password in a token, which may have the long form `K10HASH::USER:PASSWORD`.

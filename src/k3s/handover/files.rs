@@ -129,7 +129,7 @@ pub enum HandoverError {
     )]
     AuthorityKey(PathBuf),
     /// A worker lacks `server` or a token.
-    #[error("`agent` needs `server` and `token`")]
+    #[error("`agent` needs `token`, and `cluster-servers` or `server`")]
     Incomplete,
 }
 
@@ -227,7 +227,7 @@ impl Handover<'_> {
             }
             None => return Err(HandoverError::Incomplete),
         };
-        if self.config.text("server").is_empty() {
+        if self.config.named_servers().is_empty() {
             return Err(HandoverError::Incomplete);
         }
         self.wait_for_address().await;

@@ -9,7 +9,7 @@ pub mod config_owner;
 pub mod files;
 pub mod finalizers;
 pub mod lease_policy;
-mod own_authority;
+pub mod own_authority;
 pub mod sequence;
 pub mod settings;
 pub mod variables;

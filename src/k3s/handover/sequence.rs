@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use thiserror::Error;
 
 use super::files::{Handover, HandoverError, HandoverOutcome};
-use super::{finalizers, lease_policy, settings, variables};
+use super::{finalizers, lease_policy, own_authority, settings, variables};
 use crate::address_choice::HostNetwork;
 use crate::existing_config::effective::EffectiveConfig;
-use crate::existing_config::{conflicts, differences};
+use crate::existing_config::{conflicts, differences, shared};
 use crate::node_sync::{address, password};
-use crate::worker::mdns::{self, ResolvedServer};
+use crate::worker::server_address::{self, ResolvedServer};
 use crate::{K3sPaths, own_address, program, units};
 use k3s_server_base::env::host;
 use k3s_server_base::run_dir;
@@ -64,11 +64,12 @@ pub fn resolve_server(
     paths: &K3sPaths,
     starts_k3s: bool,
 ) -> io::Result<Option<ResolvedServer>> {
-    let server = block_on(mdns::look_up(config))?;
-    if starts_k3s && server.as_ref().is_some_and(|server| mdns::has_moved(server, paths)) {
+    let server = block_on(server_address::look_up(config))?;
+    if starts_k3s && server.as_ref().is_some_and(|server| server_address::has_moved(server, paths))
+    {
         units::stop(K3S_AGENT, Path::new(run_dir::HANDOVER))?;
     }
-    block_on(mdns::remember(&host::env(), config, server.as_ref()))??;
+    block_on(server_address::remember(&host::env(), config, server.as_ref()))??;
     Ok(server)
 }
 
@@ -176,6 +177,8 @@ impl HandoverSequence<'_> {
                 (given, conflicts::find(config, effective, &self.sources.host))
             }
         };
+        shared::publish(directory, config, effective)?;
+        own_authority::publish(directory, &config.data_dir)?;
         conflicts::publish(directory, &conflicts)?;
         variables::leave(directory, &given)
     }
@@ -196,7 +199,7 @@ impl HandoverSequence<'_> {
             prepared = prepared.and_then(|()| with_retries(remove));
         }
         units::start(unit, runtime_dir).and(prepared)?;
-        self.resolved_server.map_or(Ok(()), mdns::confirm)
+        self.resolved_server.map_or(Ok(()), server_address::confirm)
     }
 
     /// Stops a K3s whose address is gone, and records the address that its next start will use.

@@ -21,7 +21,7 @@ use crate::existing_config::effective::{EffectiveConfig, texts};
 
 use k3s_server_settings::config::keys::find;
 use k3s_server_settings::config::{
-    Config, ConfigKey, KeyRole, PEER_PORT, RepeatMode, ValueKind, default_dns,
+    Config, ConfigKey, KeyRole, RepeatMode, ServerUrl, ValueKind, default_dns,
 };
 use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, Flag, FlagValue};
 
@@ -172,18 +172,16 @@ pub fn agent(config: &Config, token_file: &Path) -> Vec<K3sSetting> {
     let given = config.passthrough.iter().filter(|(key, _)| key.agent);
     let mut settings: Vec<_> =
         given.map(|(key, values)| K3sSetting::new(key.name, values.to_vec())).collect();
-    settings.push(K3sSetting::new("server", vec![server_url(config.text("server"))]));
+    let first = server_urls(config).into_iter().next();
+    settings.extend(first.map(|url| K3sSetting::new("server", vec![url.to_string()])));
     settings.push(K3sSetting::new("token-file", vec![token_file.display().to_string()]));
     settings
 }
 
-/// Returns K3s' URL for a `server` value. Port 2380, or no port, stands for K3s' default port.
-fn server_url(text: &str) -> String {
-    let text = text.trim_end_matches('/');
-    let text = text.strip_suffix(&format!(":{PEER_PORT}")).unwrap_or(text);
-    let after_host = text.rsplit_once(']').map_or(text, |(_, after)| after);
-    let authority = after_host.rsplit_once('/').map_or(after_host, |(_, authority)| authority);
-    if authority.contains(':') { text.to_owned() } else { format!("{text}:{K3S_PORT}") }
+/// Returns K3s' URLs of the servers that a worker's configuration names.
+pub(crate) fn server_urls(config: &Config) -> Vec<ServerUrl> {
+    let port = config.text("https-listen-port").parse().unwrap_or(K3S_PORT);
+    config.named_servers().iter().map(|url| url.of_k3s(port)).collect()
 }
 
 /// Returns the critical flags with the cluster's values. A flag with K3s' default value is included

@@ -183,7 +183,8 @@ fn workers_call_the_port_of_k3s_and_not_that_of_the_store() {
         ("https://[fd00::1]", "https://[fd00::1]:6443"),
         ("https://[fd00::1]:2380", "https://[fd00::1]:6443"),
     ] {
-        assert_eq!(server_url(given), expected);
+        let urls = server_urls(&config(&format!("server: {given}\n"), &[]));
+        assert_eq!(urls[0].to_string(), expected);
     }
 }
 

@@ -36,7 +36,7 @@ use self::download::ReleaseDownload;
 pub use self::download::{newest_in, newest_patch};
 pub use self::error::InstallError;
 use self::place::{BinaryLocation, CopyError};
-use self::release::{Architecture, Checksum, K3sVersion, PINNED};
+use self::release::{Architecture, CHANNELS, Checksum, K3sVersion, PINNED, RELEASES};
 use crate::detect::K3sInstallation;
 use crate::handover::variables;
 use crate::program;
@@ -59,7 +59,7 @@ const LINKS: [&str; 3] = ["kubectl", "crictl", "ctr"];
 pub struct InstallRequest {
     /// A local binary to install instead of a download.
     pub file: Option<PathBuf>,
-    /// The release to install instead of the pinned one.
+    /// The release to install instead of the default one.
     pub version: Option<K3sVersion>,
     /// The checksum that the binary must have.
     pub checksum: Option<Checksum>,
@@ -135,7 +135,10 @@ pub async fn install(
         synced.map_err(InstallError::at(directory))?;
     }
     location.discard()?;
-    let change = replace(&location, request, report).await;
+    let change = match install_newest_patch(&location, request, report).await {
+        Some(change) => Ok(change),
+        None => replace(&location, request, report).await,
+    };
     let discarded = location.discard();
     let change = change?;
     discarded?;
@@ -180,6 +183,37 @@ pub async fn keep_proxy(
     }
     let written = small_file::replace(env, path, variables::text(&proxy).as_bytes()).await;
     written.map(|()| Some(path)).map_err(InstallError::at(path))
+}
+
+/// Installs the newest patch release of the pinned minor version, if the board has no K3s and the
+/// request names none. Returns `None` if the request must be carried out as it is.
+async fn install_newest_patch(
+    location: &BinaryLocation<'_>,
+    request: &InstallRequest,
+    report: &mut dyn FnMut(String),
+) -> Option<BinaryChange> {
+    let is_named =
+        request.file.is_some() || request.version.is_some() || request.checksum.is_some();
+    if is_named || location.program.symlink_metadata().is_ok() {
+        return None;
+    }
+    let channels = if request.releases == RELEASES { CHANNELS } else { &request.releases };
+    let installed = match newest_patch(channels, PINNED) {
+        Ok(newest) if newest <= PINNED => return None,
+        Ok(newest) => {
+            let request = InstallRequest { version: Some(newest), ..request.clone() };
+            replace(location, &request, report).await.or_else(|it| location.discard().and(Err(it)))
+        }
+        Err(error) => Err(error),
+    };
+    let fall_back = |error| {
+        report(format!(
+            "warning: cannot get the newest K3s {}: {error}\ninstalling the pinned {PINNED} \
+             instead, which may lack security fixes; `auto-upgrade` installs them later",
+            PINNED.channel()
+        ));
+    };
+    installed.map_err(fall_back).ok()
 }
 
 async fn replace(

@@ -240,7 +240,10 @@ fn check_first_start(config: &Config, skips_start: bool) -> Result<(), InstallRe
             StartPlan::Bootstrap => {
                 check_networks(config.network_errors()).map_err(InstallRefusal::plain)
             }
-            StartPlan::Join(_) | StartPlan::Continue { .. } | StartPlan::Reset { .. } => Ok(()),
+            StartPlan::Join(_)
+            | StartPlan::Listed { .. }
+            | StartPlan::Continue { .. }
+            | StartPlan::Reset { .. } => Ok(()),
         };
     }
     let may_be_incomplete = skips_start && identity.is_none();
@@ -286,7 +289,7 @@ pub fn download(
     // The pinned release must not replace the one that this board has received from its cluster.
     let is_named = arguments.version.is_some() || arguments.channel.is_some();
     let has_joined =
-        !config.text("server").is_empty() && certificates::has_joined(&config.data_dir);
+        !config.named_servers().is_empty() && certificates::has_joined(&config.data_dir);
     if has_joined && !is_named && program::version().is_some() {
         return Ok(None);
     }

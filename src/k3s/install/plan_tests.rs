@@ -181,7 +181,7 @@ fn command_line_that_cannot_work_is_refused_with_its_cause() {
         REFUSED node-taint contains a control character
         REFUSED the token's password is too short: found 6 characters, expected at least 12
           fix: omit `token` on the first server to have a strong one generated, or create one with `openssl rand -hex 32`
-        REFUSED command line: `agent` needs `server` and `token`
+        REFUSED command line: `agent` needs `token`, and `cluster-servers` or `server`
           fix: add `server: https://HOST:6443` and `token:`, as on the other boards
         REFUSED environment variable K3S_URL: server needs token or token-file to join: expected the cluster's token, which `k3s-server token --show` prints on any of its servers
           fix: add `token:` or `token-file:`; to bootstrap a new cluster instead, remove `server`

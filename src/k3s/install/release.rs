@@ -12,7 +12,8 @@ pub const RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";
 /// The base URL of K3s' release channels.
 pub const CHANNELS: &str = "https://update.k3s.io/v1-release";
 
-/// The default release. `image/k3s` pins the same one.
+/// The release that a new board gets if no newer patch release is available. `image/k3s` pins the
+/// same one.
 pub const PINNED: K3sVersion = K3sVersion([1, 36, 3, 1]);
 
 /// The supported architectures, with the checksums of [`PINNED`] from the release's

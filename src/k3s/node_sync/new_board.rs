@@ -1,42 +1,59 @@
 //! Generates the configuration file with which a new board, or a new SD card, joins this cluster.
 
+use std::path::Path;
+
+use crate::handover::settings::{self, K3sSetting};
+use k3s_server_settings::config::{is_used_by_worker, keys};
 use k3s_server_settings::critical_flags::{ClusterFlags, FlagValue, line};
 
 /// The settings of the generated file.
 pub struct NewBoard<'a> {
     /// The `node-name`. Without one, the board uses its host name.
     pub name: Option<&'a str>,
-    /// The URL at which the board finds the cluster.
-    pub server: &'a str,
+    /// The setting with which the board finds the cluster: `cluster-servers` or `server`.
+    pub contact: K3sSetting,
     /// The cluster's token.
     pub token: &'a str,
     /// The cluster's critical flags, or `None` for a worker, whose K3s gets them from a server.
     pub flags: Option<&'a ClusterFlags>,
+    /// The other settings that the servers share.
+    pub shared: Vec<K3sSetting>,
+    /// The keys that are left out, because they describe one board.
+    pub local_keys: Vec<&'static str>,
 }
 
 impl NewBoard<'_> {
     /// Returns the text of the file.
-    pub fn file(&self) -> String {
-        // A JSON string is also a valid YAML string.
-        let quoted = |key: &str, text: &str| format!("{key}: {}", serde_json::Value::from(text));
-        let mut lines = vec![
-            "# /etc/k3s/config.yaml, or k3s-server.yaml on the boot partition of a new card."
-                .into(),
-            "# The token gives full access to the cluster.".into(),
-            quoted("server", self.server),
-            quoted("token", self.token),
+    pub fn file(mut self) -> String {
+        let one = |key: &str, text: &str| K3sSetting::new(key, vec![text.to_owned()]);
+        let head = [
+            "/etc/k3s/config.yaml, or k3s-server.yaml on the boot partition of a new card.",
+            "The token gives full access to the cluster.",
         ];
-        lines.extend(self.name.map(|name| quoted("node-name", name)));
-        match self.flags {
-            Some(flags) => {
-                let sides = flags.sides();
-                let set = sides.filter(|(flag, side)| {
-                    FlagValue::default_of(*flag).as_ref() != Some(side.value())
-                });
-                lines.extend(set.map(|(flag, side)| line(flag, side.value())));
+        let mut first = vec![self.contact, one("token", self.token)];
+        first.extend(self.name.map(|name| one("node-name", name)));
+        let mut text = settings::file(&head.map(str::to_owned), &first);
+        if let Some(flags) = self.flags {
+            for (flag, side) in flags.sides() {
+                if FlagValue::default_of(flag).as_ref() != Some(side.value()) {
+                    text += &format!("{}\n", line(flag, side.value()));
+                }
             }
-            None => lines.push("agent: true".into()),
+        } else {
+            text += "agent: true\n";
+            self.shared.retain(|it| keys::find(&it.key).is_some_and(is_used_by_worker));
         }
-        lines.iter().map(|line| format!("{line}\n")).collect()
+        text += &settings::file(&[], &self.shared);
+        let values =
+            self.shared.iter().filter(|it| !["log", "write-kubeconfig"].contains(&&*it.key));
+        let paths = values.flat_map(|it| &it.values).filter_map(|value| value.rsplit('=').next());
+        for file in paths.map(Path::new).filter(|path| path.is_absolute() && path.is_file()) {
+            text += &format!("# The new board also needs the file {file:?}.\n");
+        }
+        if !self.local_keys.is_empty() {
+            text +=
+                &format!("# Left out, as settings of one board: {}\n", self.local_keys.join(", "));
+        }
+        text
     }
 }

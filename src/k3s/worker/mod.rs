@@ -1,11 +1,11 @@
-//! The daemon on a board with `agent: true`. It follows the address of its server ([`mdns`]),
-//! reports to the servers ([`link`]) and counts under-voltage events.
+//! The daemon on a board with `agent: true`. It follows the address of its server
+//! ([`server_address`]), reports to the servers ([`link`]) and counts under-voltage events.
 //!
 //! A worker has no datastore. Its unit is active nevertheless, so that `systemctl start`, `stop`
 //! and `status k3s-server` behave the same on every board.
 
 pub mod link;
-pub mod mdns;
+pub mod server_address;
 
 use std::io;
 use std::time::Duration;
@@ -44,9 +44,9 @@ pub fn is_worker(config: &Config) -> bool {
 /// data directory belongs to a server.
 pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
     let problem = |what: &str| Problem::error(config.origin("agent"), what);
-    if config.text("server").is_empty() || config.token.is_none() {
+    if config.named_servers().is_empty() || config.token.is_none() {
         return Some(
-            problem("`agent` needs `server` and `token`")
+            problem("`agent` needs `token`, and `cluster-servers` or `server`")
                 .fix("add `server: https://HOST:6443` and `token:`, as on the other boards"),
         );
     }
@@ -67,7 +67,7 @@ pub fn run(
 ) -> io::Result<()> {
     let config = &loaded.config;
     let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());
-    let text = format!("worker of {}, no datastore here", config.text("server"));
+    let text = format!("worker of {}, no datastore here", config.named_servers_text());
     let filter = std::env::var("K3S_SERVER_LOG").ok();
     let _logs =
         logging::init(&LogOptions { debug: config.debug, filter }).map_err(io::Error::other)?;
@@ -87,7 +87,7 @@ pub fn run(
         };
         tokio::select! {
             _ = shutdown.begun() => {}
-            _ = join5(alive, mdns::follow(config, clock), own_address::follow(clock), undervoltage::count(clock), tasks) => {}
+            _ = join5(alive, server_address::follow(config, clock), own_address::follow(clock), undervoltage::count(clock), tasks) => {}
         }
         notifier.stopping();
         on_shutdown.await;
@@ -117,7 +117,7 @@ mod tests {
         for text in
             ["agent: true\nserver: https://pi-1:6443\n", "agent: true\ntoken: 123456789012\n"]
         {
-            assert!(why(text, false).contains("needs `server` and `token`"));
+            assert!(why(text, false).contains("needs `token`"));
         }
     }
 }

@@ -18,7 +18,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use futures_util::TryFutureExt as _;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use tokio::task::JoinSet;
 
 use super::bootstrap_or_join::identify;
@@ -50,9 +50,9 @@ use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, AuthorityHash, Token};
 use k3s_server_data::data_dir::{BatchTuning, DataDir, LockedDataDir, medium_of, tuning};
 use k3s_server_data::recovery::copied_card::{self, CopiedCardCheck};
-use k3s_server_data::recovery::instance_end::AfterInstance;
+use k3s_server_data::recovery::instance_end::{AfterInstance, until_stopped};
 use k3s_server_data::recovery::inventory::Inspector;
-use k3s_server_data::recovery::{damaged, last_write};
+use k3s_server_data::recovery::{damaged, last_write, listed_cluster};
 use k3s_server_data::restore;
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::transport::Transport;
@@ -161,7 +161,7 @@ pub(crate) async fn enter(
     let flags = Arc::new(CriticalFlags::of(config));
     let ports = Ports::bind(config, context)?;
     let locked = LockedDataDir::take(env, &config.db_dir)?;
-    let identity = match identify(config, context, follower, &locked, &flags).await? {
+    let identity = match identify(config, context, follower, &locked, &flags, &ports.peers).await? {
         ControlFlow::Continue(identity) => identity,
         ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
     };
@@ -226,6 +226,8 @@ async fn connect_and_check(
     let mut serving = links.serve(env, &dir, &pki, &password, incoming, &follower.stopping);
     let card_check = CopiedCardCheck::of(config, env, &dir, alone);
     serving.spawn(copied_card::watch(card_check, follower.stopping.clone()).err_into());
+    let list_check = listed_cluster::watch(env.clone(), config.clone(), identity);
+    serving.spawn(until_stopped(list_check, follower.stopping.clone()).map(Ok));
     context.metrics_server.add_peer_metrics(&links.peers);
     let activity = "checking with the other servers that this one has lost no data";
     context.phases.set(StartupPhase::Meeting, activity);

@@ -51,7 +51,10 @@ pub(super) fn wait_for_k3s(config: &Config, env: &Env) -> Result<(), RunError> {
     let path = &config.db_dir;
     // An unreadable file is reported when the data directory is opened.
     let begins = matches!(Identity::load(env, path), Ok(None))
-        && matches!(start_plan(None, config), Ok(StartPlan::Bootstrap))
+        && matches!(
+            start_plan(None, config),
+            Ok(StartPlan::Bootstrap | StartPlan::Listed { imports: true })
+        )
         && !config.boolean(bootstrap_guard::EMPTY);
     if !begins {
         return Ok(());
@@ -86,10 +89,16 @@ pub(super) async fn install_staged_import(
     if Identity::load(env, path)?.is_none() {
         match start_plan(None, config)? {
             // The operator requested an empty cluster.
-            StartPlan::Bootstrap if config.boolean(bootstrap_guard::EMPTY) => {
+            StartPlan::Bootstrap | StartPlan::Listed { .. }
+                if config.boolean(bootstrap_guard::EMPTY) =>
+            {
                 return Ok(stage::abandon(env, path)?);
             }
             StartPlan::Bootstrap => check_token(config, env).await?,
+            StartPlan::Listed { .. } => match stage::load(env, path)? {
+                Some(ImportStage::Converted(_)) => check_token(config, env).await?,
+                Some(_) | None => return Ok(()),
+            },
             // A joining server takes the cluster's data, not this board's.
             StartPlan::Join(_) => return Ok(stage::abandon(env, path)?),
             StartPlan::Continue { .. } | StartPlan::Reset { .. } => return Ok(()),

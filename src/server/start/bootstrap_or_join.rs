@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{bootstrap_checks, early_flags_check};
+use super::{bootstrap_checks, early_flags_check, listed_servers};
 use crate::server::context::ProcessContext;
 use crate::server::error::RunError;
 use crate::server::host::address::AddressWatcher;
@@ -18,12 +18,15 @@ use k3s_server_base::events::EventId;
 use k3s_server_base::systemd::StartupPhase;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::dial::NetworkDialer;
-use k3s_server_cluster::join::{self, Enrolment, JoinError, StartPlan, enrol, start_plan};
+use k3s_server_cluster::join::server_list::waiting;
+use k3s_server_cluster::join::{self, Enrolled, Enrolment, JoinError, StartPlan, start_plan};
+use k3s_server_cluster::listen::Listeners;
 use k3s_server_cluster::token;
+use k3s_server_data::conversion::stage;
 use k3s_server_data::data_dir::LockedDataDir;
 use k3s_server_data::recovery::instance_end::AfterInstance;
 use k3s_server_data::recovery::{leave_cluster, quarantine};
-use k3s_server_settings::config::{Config, ServerUrl, StartMode};
+use k3s_server_settings::config::{Config, StartMode};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 
 /// Loads or creates this node's identity, and increments its start counter.
@@ -33,6 +36,7 @@ pub(super) async fn identify(
     follower: &AddressWatcher,
     locked: &LockedDataDir,
     flags: &CriticalFlags,
+    peer_port: &Listeners,
 ) -> Result<ControlFlow<AfterInstance, Identity>, RunError> {
     let (ProcessContext { env, phases, .. }, path) = (context, &locked.path);
     if matches!(config.start, StartMode::Reset { .. }) {
@@ -63,22 +67,19 @@ pub(super) async fn identify(
     if matches!(plan, StartPlan::Continue { .. }) {
         early_flags_check::refuse_differing_flags(config, env, flags).await?;
     }
-    let identity = match (found, plan) {
-        (Some(identity), _) => identity,
-        (None, StartPlan::Join(server)) => {
-            phases.set(StartupPhase::Joining, format!("requesting to join through {server}"));
-            let joined = enrol_and_adopt(config, context, follower, locked, flags, server).await?;
-            let ControlFlow::Continue(identity) = joined else { return Ok(joined) };
+    let identity = match found {
+        Some(identity) => identity,
+        None => {
+            let search = find_cluster(config, context, path, peer_port, plan);
+            let enrolled = match follower.unless_moved(search).await {
+                ControlFlow::Continue(enrolled) => enrolled?,
+                ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
+            };
             phases.set(StartupPhase::Opening, "opening the log and the state");
-            identity
-        }
-        (None, _) => {
-            bootstrap_checks::permit(config, env, path).await?;
-            let identity = Identity::random(env);
-            identity.store(env, path).await?;
-            identity
+            create_identity(config, env, path, flags, enrolled).await?
         }
     };
+    waiting::remove_vote(env, path)?;
     let identity = identity.next_epoch(env, path).await?;
     let (identity, quarantine_dir) = quarantine::finish(env, path, identity).await?;
     if let Some(quarantine_dir) = quarantine_dir {
@@ -90,7 +91,7 @@ pub(super) async fn identify(
 /// Quarantines the old data after `k3s-server join` or on a copied card. Fails if the configuration
 /// names no server to join.
 async fn leave(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> {
-    if !matches!(start_plan(None, config)?, StartPlan::Join(_)) {
+    if !matches!(start_plan(None, config)?, StartPlan::Join(_) | StartPlan::Listed { .. }) {
         return Err(RunError::NowhereToJoin(path.join(leave_cluster::REQUEST)));
     }
     let quarantine_dir =
@@ -103,33 +104,55 @@ async fn leave(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> 
     Ok(())
 }
 
-async fn enrol_and_adopt(
+/// Returns the credentials of the cluster that this server joins, or `None` if it bootstraps one.
+async fn find_cluster(
     config: &Config,
-    ProcessContext { env, phases, .. }: &ProcessContext,
-    follower: &AddressWatcher,
-    locked: &LockedDataDir,
-    flags: &CriticalFlags,
-    server: ServerUrl,
-) -> Result<ControlFlow<AfterInstance, Identity>, RunError> {
-    let Some(source) = &config.token else { unreachable!("a plan to join always has a token") };
-    let token = token::obtain(env, source).await?;
-    announce!(EventId::Joining, "joining through {server}");
-    let listens = config.peer_listen.addresses(&config.node_ips);
-    let local = config.node_ips.clone();
-    let enrolment = Enrolment {
-        env: env.clone(),
-        dial: Arc::new(NetworkDialer),
-        server,
-        token,
-        is_own: Box::new(move |address| enrol::is_own(address, &listens, &local)),
-        discovery: None,
+    context: &ProcessContext,
+    path: &Path,
+    peer_port: &Listeners,
+    plan: StartPlan,
+) -> Result<Option<Enrolled>, RunError> {
+    let ProcessContext { env, phases, .. } = context;
+    let token = || match &config.token {
+        Some(source) => token::obtain(env, source),
+        None => unreachable!("a plan to join always has a token"),
     };
-    let waits =
-        |error: &JoinError| phases.set(StartupPhase::Joining, format!("waiting, because {error}"));
-    let enrolled = match follower.unless_moved(enrolment.run(waits)).await {
-        ControlFlow::Continue(enrolled) => enrolled?,
-        ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
+    match plan {
+        StartPlan::Join(server) => {
+            phases.set(StartupPhase::Joining, format!("requesting to join through {server}"));
+            let token = token().await?;
+            announce!(EventId::Joining, "joining through {server}");
+            let enrolment = Enrolment::of(env, config, Arc::new(NetworkDialer), server, token);
+            let waits = |error: &JoinError| {
+                phases.set(StartupPhase::Joining, format!("waiting, because {error}"));
+            };
+            Ok(Some(enrolment.run(waits).await?))
+        }
+        StartPlan::Listed { .. } => {
+            listed_servers::wait(config, context, path, peer_port, token().await?).await
+        }
+        StartPlan::Bootstrap | StartPlan::Continue { .. } | StartPlan::Reset { .. } => Ok(None),
+    }
+}
+
+/// Stores the identity of a joining server, or without `enrolled` that of a first server.
+async fn create_identity(
+    config: &Config,
+    env: &Env,
+    path: &Path,
+    flags: &CriticalFlags,
+    enrolled: Option<Enrolled>,
+) -> Result<Identity, RunError> {
+    let Some(enrolled) = enrolled else {
+        bootstrap_checks::permit(config, env, path).await?;
+        let identity = Identity::random(env);
+        identity.store(env, path).await?;
+        return Ok(identity);
     };
     let matched = matching::against(flags, &enrolled.flags).inspect_err(FlagsError::announce)?;
-    Ok(ControlFlow::Continue(join::adopt(env, &locked.path, &enrolled, matched).await?))
+    // A joining server takes the cluster's data, not this board's.
+    if stage::load(env, path)?.is_some() {
+        stage::abandon(env, path)?;
+    }
+    Ok(join::adopt(env, path, &enrolled, matched).await?)
 }

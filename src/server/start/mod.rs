@@ -15,6 +15,7 @@ pub(super) mod ready;
 mod bootstrap_checks;
 mod bootstrap_or_join;
 mod join_addresses;
+mod listed_servers;
 mod member;
 mod missing_peers;
 mod peer_links;

@@ -69,13 +69,11 @@ impl PeerLinks {
         let call_metadata = CallMetadata::new(cluster, epoch, &*env.entropy);
         let incarnation = call_metadata.incarnation;
         let peers = Peers::new(pki.clone(), call_metadata, member, Arc::clone(&env.entropy));
-        let named = match &config.start {
-            StartMode::Join(server) => Location::new(server.host(), server.join_port()),
-            StartMode::Standalone | StartMode::Bootstrap | StartMode::Reset { .. } => None,
-        };
+        let named = config.named_servers();
+        let named = named.iter().filter_map(|url| Location::new(url.host(), url.join_port()));
         let known = stored::membership(&dir.store.read()?).map_err(RunError::StartupCheck)?;
         let seen_at = unrecorded_addresses(&start_check::members(&known), contacts);
-        peers.hint(named.into_iter().chain(seen_at).collect());
+        peers.hint(named.chain(seen_at).collect());
         let peer_records = Arc::new(PeerRecords::default());
         let transport: Arc<dyn Transport> =
             Arc::new(RecordingTransport::new(Arc::new(peers.clone()), Arc::clone(&peer_records)));
@@ -134,7 +132,7 @@ impl PeerLinks {
         let routes = routes
             .add_service(WorkerListener::service(join_service, Arc::clone(&self.worker_endpoint)));
         let routes = routes.add_service(FileServer::service());
-        let stop = stopped(stopping.clone());
+        let stop = Box::pin(stopped(stopping.clone()));
         serving.spawn(async move {
             peers::serve_join(routes, incoming.joiners, stop).await?;
             Ok(AfterInstance::Stop)

@@ -3,8 +3,6 @@
 //! These are warnings rather than errors, because the datastore itself can run with each of them,
 //! and a running server must still start after an upgrade.
 
-use std::net::IpAddr;
-
 use super::check::Validator;
 use super::kinds;
 use super::problem::Problem;
@@ -65,11 +63,9 @@ impl Validator<'_> {
             );
         }
         let peers = listeners("peer-listen");
-        let is_local = |url: &ServerUrl| {
-            url.host() == "localhost" || url.address().as_ref().is_some_and(IpAddr::is_loopback)
-        };
-        let joins_another_host =
-            ServerUrl::parse(self.text("server")).is_ok_and(|url| !is_local(&url));
+        let named = ["server", "cluster-servers"].map(|key| self.settings.items(key));
+        let mut urls = named.into_iter().flatten().map(|it| ServerUrl::parse_listed(&it.text));
+        let joins_another_host = urls.any(|url| url.is_ok_and(|url| !url.is_loopback()));
         if joins_another_host && !peers.is_empty() && peers.iter().all(|at| at.ip().is_loopback()) {
             let what =
                 "peer-listen has only loopback addresses, so the other servers cannot connect";

@@ -35,6 +35,8 @@ pub enum ValueKind {
     Component,
     /// A URL of the form `https://host[:port]`.
     ServerUrl,
+    /// A host name or an address of a server, with an optional port.
+    ListedServer,
     /// An argument for a component, written `name=value`.
     Argument,
     /// A path.
@@ -65,7 +67,7 @@ impl ValueKind {
             Self::SocketAddress => "IP:PORT",
             Self::PortRange => "FIRST-LAST",
             Self::Domain | Self::Label | Self::Host => "NAME",
-            Self::Registry => "HOST[:PORT]",
+            Self::Registry | Self::ListedServer => "HOST[:PORT]",
             Self::Component => "ITEM",
             Self::ServerUrl => "URL",
             Self::Argument => "NAME=VALUE",

@@ -98,6 +98,10 @@ pub static KEYS: &[ConfigKey] = &[
         .env(&["K3S_AGENT_TOKEN"]),
     ConfigKey::new("agent-token-file", K::Path, G::Cluster, "File that contains the agent token; takes precedence over agent-token")
         .env(&["K3S_AGENT_TOKEN_FILE"]),
+    ConfigKey::new("cluster-servers", K::ListedServer, G::Cluster, "Names or addresses of all servers, the same on every board. A new board joins through any \
+         of them, and a cluster is initialized only when all of them report that they have no data")
+        .split()
+        .ours(),
     ConfigKey::new("server", K::ServerUrl, G::Cluster, "URL of a server to join; if the port is 6443 or omitted, the datastore joins through \
          port 2380")
         .short('s')
@@ -111,7 +115,7 @@ pub static KEYS: &[ConfigKey] = &[
     ConfigKey::new("cluster-init-empty", K::Bool, G::Cluster, "Initialize an empty cluster even if this host has K3s data, which is left unchanged")
         .default("false")
         .ours(),
-    ConfigKey::new("agent", K::Bool, G::Cluster, "Join the cluster at `server` as a worker, which runs pods and has no datastore")
+    ConfigKey::new("agent", K::Bool, G::Cluster, "Join the cluster as a worker, which runs pods and has no datastore")
         .default("false")
         .ours(),
     ConfigKey::new("cluster-address", K::Address, G::Cluster, "Floating IPv4 address for the cluster, held by one healthy server at a time; must be \

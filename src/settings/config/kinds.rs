@@ -35,6 +35,7 @@ pub fn check(kind: ValueKind, text: &str) -> Result<(), ParseProblem> {
         ValueKind::Registry => registry(text),
         ValueKind::Component => component(text),
         ValueKind::ServerUrl => ServerUrl::parse(text).map(drop),
+        ValueKind::ListedServer => ServerUrl::parse_listed(text).map(drop),
         ValueKind::Argument => argument(text).map(drop),
         ValueKind::Schedule => CronSchedule::parse(text).map(drop),
         ValueKind::Window => upgrades::window_or_never(text),

@@ -97,6 +97,9 @@ pub fn read(name: &str, bytes: &[u8]) -> (ConfigLayer, Problems) {
             );
         }
         if let Some(items) = items(key, &entry, &mut problems) {
+            if key.kind == ValueKind::ListedServer && items.is_empty() && !entry.append {
+                ignored.empty_list(&entry);
+            }
             layer.assignments.push(Assignment {
                 key,
                 append: entry.append,

@@ -34,6 +34,10 @@ const BOOTSTRAP_KEYS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "cluster-servers",
+        &["server-list", "cluster-nodes", "cluster-members", "cluster-hosts", "cluster-peers"],
+    ),
+    (
         "cluster-init",
         &["init", "init-cluster", "initialize-cluster", "cluster-initialize", "new-cluster"],
     ),

@@ -46,6 +46,7 @@ mod s3;
 mod scalar;
 mod schedule;
 mod secret;
+mod server_list;
 mod suggest;
 mod suspicious_text;
 mod syntax_hints;
@@ -82,12 +83,14 @@ pub use s3::{S3, S3Error, S3Texts};
 pub use scalar::upstream_reading;
 pub use schedule::CronSchedule;
 pub use secret::{REDACTED, Secret};
+pub use server_list::CLUSTER_SERVERS;
 pub use suggest::nearest;
 pub use suspicious_text::{first_misleading_character, is_unfilled};
 pub use text::{NoText, decode as decode_text};
 pub use upgrades::UpgradeWindow;
 pub use url::{PEER_PORT, ServerUrl};
 pub use usable_networks::divides_pod_network;
+pub use validate::is_used_by_worker;
 pub use values::{
     ClusterNetworks, ConfigValues, DatastoreArgument, ListenAddresses, Passthrough, StartMode,
     StorageMedium, TokenSource,
@@ -189,6 +192,24 @@ impl Config {
         Some(self.text("heartbeat-url")).filter(|url| !url.is_empty()).map(Secret::new)
     }
 
+    /// Returns the URL in `server`, if it is set.
+    pub fn server(&self) -> Option<ServerUrl> {
+        ServerUrl::parse(self.text("server")).ok()
+    }
+
+    /// Returns the servers that the configuration names: `server`, and then `cluster-servers`.
+    pub fn named_servers(&self) -> Vec<ServerUrl> {
+        self.server().into_iter().chain(self.cluster_servers.iter().cloned()).collect()
+    }
+
+    /// Returns `server` as it is written, or else the entries of `cluster-servers`.
+    pub fn named_servers_text(&self) -> String {
+        match self.text("server") {
+            "" => self.texts(CLUSTER_SERVERS).join(", "),
+            server => server.to_owned(),
+        }
+    }
+
     /// Returns the place where a key was set.
     pub fn origin(&self, name: &str) -> ValueOrigin {
         self.settings.origin(name)
@@ -263,10 +284,10 @@ fn network_errors(settings: &MergedSettings, values: &ConfigValues, host: &HostF
 }
 
 /// The instructions shown on a server that has no configuration.
-pub const FIRST_STEPS: &str = "nothing is configured yet. On the first server of a new cluster, write \
-     `cluster-init: true` into /etc/k3s/config.yaml. On every other server, and on a card that \
-     replaces any server, write `server: https://ADDRESS:6443` with a running server's address, \
-     and `token: TEXT` with the output of `k3s-server token --show` on that server. Then run \
+pub const FIRST_STEPS: &str = "nothing is configured yet. Write `token: TEXT` with a long random text, and \
+     `cluster-servers: [ADDRESSES]` with the names or addresses of all servers, into \
+     /etc/k3s/config.yaml on every server. If the cluster exists already, \
+     `k3s-server config new-board` on one of its servers prints the file. Then run \
      `systemctl start k3s-server`, and `k3s-server k3s install` if K3s is not installed";
 
 impl fmt::Debug for ConfigSources {

@@ -101,6 +101,7 @@ mod tests {
             client-listen
             peer-listen
             insecure-http
+            cluster-servers
             server
             cluster-init
             cluster-init-empty

@@ -30,6 +30,14 @@ impl IgnoredLines {
         self.warnings.push(problem);
     }
 
+    /// Reports an empty `cluster-servers`, with which every board would bootstrap a cluster.
+    pub(super) fn empty_list(&mut self, entry: &YamlEntry) {
+        let origin = ValueOrigin::File(entry.position.clone());
+        let problem = Problem::error(origin, "cluster-servers is empty");
+        self.first_start_errors
+            .push(problem.fix("list the servers, as in [pi-1.local, pi-2.local]"));
+    }
+
     /// Reports an entry whose name is not a known key.
     pub(super) fn no_key(&mut self, entry: &YamlEntry) {
         let origin = ValueOrigin::File(entry.position.clone());

@@ -1,8 +1,9 @@
 //! The URL of a server to join.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+use super::HostFacts;
 use super::primitives::{ParseProblem, integer, without_zeros};
 
 /// The port of K3s' supervisor. In a `server` URL it stands for the default peer port.
@@ -64,6 +65,72 @@ impl ServerUrl {
         Ok(url)
     }
 
+    /// Parses an entry of `cluster-servers`: a host name or an address with an optional port, or a
+    /// URL.
+    pub fn parse_listed(text: &str) -> Result<Self, ParseProblem> {
+        let wrong = || {
+            ParseProblem::new("has an invalid entry", "a host name or an address")
+                .advice("separate the servers with commas, as in [pi-1.local, pi-2.local]")
+        };
+        let mut url = if text.contains("://") {
+            Self::parse(text)?
+        } else if text.parse::<Ipv6Addr>().is_ok() {
+            Self { host: text.to_owned(), port: None }
+        } else if split_authority(text).is_some() {
+            Self::parse(&format!("https://{text}"))?
+        } else {
+            return Err(wrong());
+        };
+        url.host = match url.address() {
+            Some(address) if address.is_unspecified() || address.is_multicast() => Err(wrong()),
+            Some(address) => Ok(address.to_string()),
+            None if url.host.starts_with(['.', '-']) => Err(wrong()),
+            None => Ok(url.host.trim_end_matches('.').to_owned()),
+        }?;
+        if url.is_for_clients() {
+            let what = "has the port of the etcd client API, which does not accept joins";
+            return Err(ParseProblem::new(what, "no port").value(url.host));
+        }
+        Ok(url)
+    }
+
+    /// Returns the canonical form as an entry of `cluster-servers`.
+    pub fn listed(&self) -> String {
+        match (self.join_port(), self.address()) {
+            (PEER_PORT, _) => self.host.clone(),
+            (port, Some(address)) => SocketAddr::new(address, port).to_string(),
+            (port, None) => format!("{}:{port}", self.host),
+        }
+    }
+
+    /// Returns the URL of K3s on this server. The peer port, or none, stands for `default_port`.
+    #[must_use]
+    pub fn of_k3s(&self, default_port: u16) -> Self {
+        let port = self.port.filter(|port| *port != PEER_PORT).unwrap_or(default_port);
+        Self { host: self.host.clone(), port: Some(port) }
+    }
+
+    /// Returns the port as it is written, or else that of K3s' supervisor.
+    pub fn port(&self) -> u16 {
+        self.port.unwrap_or(SUPERVISOR_PORT)
+    }
+
+    /// Returns whether the URL names this host, by one of its addresses or by its name.
+    pub fn names_host(&self, node_name: &str, host: &HostFacts) -> bool {
+        if let Some(address) = self.address() {
+            return host.address == Some(address) || host.addresses.contains(&address);
+        }
+        // Other hosts know `pi-1` as `pi-1.local` or `pi-1.lan`.
+        let label = |name: &str| name.split('.').next().unwrap_or(name).to_ascii_lowercase();
+        let mut names = [node_name].into_iter().chain(host.name.as_deref());
+        names.any(|name| label(name) == label(&self.host))
+    }
+
+    /// Returns whether the host is `localhost` or a loopback address.
+    pub fn is_loopback(&self) -> bool {
+        self.host == "localhost" || self.address().is_some_and(|it| it.is_loopback())
+    }
+
     /// Returns the host name or IP address. An IPv6 address has no brackets.
     pub fn host(&self) -> &str {
         &self.host
@@ -81,9 +148,8 @@ impl ServerUrl {
     /// Returns the port to try if no k3s-server responds at [`Self::join_port`]. A port other than
     /// 6443 may be a custom `peer-listen` port, or K3s' `https-listen-port`, or a load balancer's.
     pub fn fallback_port(&self) -> Option<u16> {
-        let is_local =
-            self.host == "localhost" || self.address().is_some_and(|it| it.is_loopback());
-        (self.join_port() != PEER_PORT && !self.is_for_clients() && !is_local).then_some(PEER_PORT)
+        (self.join_port() != PEER_PORT && !self.is_for_clients() && !self.is_loopback())
+            .then_some(PEER_PORT)
     }
 
     /// Returns whether the URL has the default port of the etcd client API, which does not accept
@@ -124,6 +190,12 @@ pub(super) fn split_authority(authority: &str) -> Option<(&str, Option<&str>)> {
         && host.len() <= 253
         && host.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'.' || b == b'_');
     host_is_plain.then_some((host, port))
+}
+
+impl From<SocketAddr> for ServerUrl {
+    fn from(address: SocketAddr) -> Self {
+        Self { host: address.ip().to_string(), port: Some(address.port()) }
+    }
 }
 
 impl fmt::Display for ServerUrl {

@@ -22,6 +22,7 @@ use super::merge::MergedSettings;
 use super::origin::ValueOrigin;
 use super::problem::{Problem, ProblemSeverity, Problems};
 use super::secret::Secret;
+use super::server_list::CLUSTER_SERVERS;
 use super::suspicious_text;
 use super::url::{CLIENT_PORT, ServerUrl};
 use super::values::{
@@ -36,12 +37,14 @@ const LINGER_MAX: Duration = Duration::from_secs(1);
 const CERTIFICATE_NAMES_MAX: usize = 64;
 
 /// The keys that k3s-server uses on a worker, in addition to those of `k3s agent`.
-const WORKER_KEYS: [&str; 11] = [
+const WORKER_KEYS: [&str; 13] = [
     "agent",
+    "cluster-servers",
     "config",
     "db-dir",
     "debug",
     "default-local-storage-path",
+    "https-listen-port",
     "k3s-mirror",
     "pod-shutdown-timeout",
     "renew-certificates",
@@ -49,6 +52,11 @@ const WORKER_KEYS: [&str; 11] = [
     "token",
     "token-file",
 ];
+
+/// Returns whether a key has an effect on a worker.
+pub fn is_used_by_worker(key: &ConfigKey) -> bool {
+    key.agent || WORKER_KEYS.contains(&key.name)
+}
 
 /// Runs all checks. The values are `None` exactly if one of the problems is an error.
 pub fn validate(settings: &MergedSettings, host: &HostFacts) -> (Option<ConfigValues>, Problems) {
@@ -58,6 +66,7 @@ pub fn validate(settings: &MergedSettings, host: &HostFacts) -> (Option<ConfigVa
     let start = check.start();
     let token = check.token(host);
     let node_name = check.node_name(host);
+    let cluster_servers = check.server_list(&node_name, host);
     let datastore_arguments = check.datastore(host);
     check.contradictions();
     check.combinations();
@@ -79,6 +88,7 @@ pub fn validate(settings: &MergedSettings, host: &HostFacts) -> (Option<ConfigVa
         cluster_address: check.cluster_address(&network),
         tls_sans: settings.items("tls-san").iter().map(|item| item.text.clone()).collect(),
         start,
+        cluster_servers,
         datastore_arguments,
         token,
         client_listen: check.client_listen(insecure_http),
@@ -127,8 +137,15 @@ impl Validator<'_> {
             return;
         }
         let keys = self.settings.set().map(|(key, _)| key);
-        for key in keys.filter(|key| !key.agent && !WORKER_KEYS.contains(&key.name)) {
-            let (name, origin) = (key.name, self.settings.origin(key.name));
+        let unused = keys.filter(|key| !is_used_by_worker(key));
+        let unused: Vec<_> = unused.map(|key| key.name).collect();
+        // A file with the list is meant for all boards, so the servers' keys belong in it.
+        if !unused.is_empty() && !self.settings.items(CLUSTER_SERVERS).is_empty() {
+            let what = format!("only the servers use {}", unused.join(", "));
+            return self.problems.push(Problem::note(self.settings.origin("agent"), what));
+        }
+        for name in unused {
+            let origin = self.settings.origin(name);
             let what = format!("{name} has no effect on a worker, which uses the servers' setting");
             self.problems.push(Problem::warning(origin, what).fix(format!("remove `{name}` here")));
         }
@@ -337,6 +354,7 @@ impl Validator<'_> {
                 );
                 StartMode::Standalone
             }
+            (_, false, _) if !self.settings.items(CLUSTER_SERVERS).is_empty() => StartMode::Listed,
             (Some((url, _)), false, _) => StartMode::Join(url),
             (None, true, _) => StartMode::Reset { restore },
             (None, false, true) => StartMode::Bootstrap,

@@ -23,6 +23,9 @@ pub enum StartMode {
     /// `server` is set: resume, or join through that server. Whether this fits the data on disk is
     /// decided later.
     Join(ServerUrl),
+    /// `cluster-servers` is set: resume, join through a listed server, or bootstrap together with
+    /// all of them.
+    Listed,
     /// `cluster-reset` is set: become the only member, optionally from a backup.
     Reset {
         /// The backup to restore (`cluster-reset-restore-path`).
@@ -144,6 +147,8 @@ pub struct ConfigValues {
     pub tls_sans: Vec<String>,
     /// The action requested for the first start.
     pub start: StartMode,
+    /// The entries of `cluster-servers`, sorted.
+    pub cluster_servers: Vec<ServerUrl>,
     /// The settings which show that the data is or was in another datastore: `datastore-endpoint`,
     /// unless it points at this daemon, and its related keys.
     pub datastore_arguments: Vec<DatastoreArgument>,

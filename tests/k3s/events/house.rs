@@ -46,15 +46,6 @@ pub fn new_addresses(scene: &mut Scene<'_>) {
         *address = format!("10.88.0.{}", last + 10);
         scene.power_on(at);
     }
-    // No host name resolves in the lab, so do what `status` advises and configure the first
-    // server's address.
-    let first = &scene.host(0).parts.address;
-    for host in &scene.lab.hosts[1..3] {
-        host.shell(&format!(
-            "sed -i 's,^server: .*,server: https://{first}:6443,' /etc/k3s/config.yaml
-             systemctl restart --no-block k3s-server"
-        ));
-    }
     for (at, board) in BOARDS.iter().enumerate() {
         until("the Node has the new address", || {
             let node = scene.api.get(&format!("/api/v1/nodes/{board}"));

@@ -6,6 +6,7 @@ mod false_alarms;
 mod house;
 mod jobs;
 mod large_lists;
+mod one_file;
 mod rollouts;
 mod stopping;
 mod volume_annotations;
@@ -40,6 +41,7 @@ const fn with_addons(name: &'static str, what: &'static str, happens: fn(&mut Sc
 /// All events, in the order of a full run.
 pub const EVENTS: &[Event] = &[
     ours("upgrade", "`upgrade --k3s`", rollouts::upgrade),
+    ours("first-day", "four new cards with one file", one_file::first_day),
     both("idle", "nothing, for 5 minutes", jobs::idle),
     both("slow-k3s", "a server's K3s takes 90 s to restart", boards::slow_k3s),
     both("worker-k3s-away", "the worker's K3s is away for 43 s", boards::worker_k3s_away),
@@ -86,6 +88,11 @@ pub const EVENTS: &[Event] = &[
     ours("token", "`token rotate`", rollouts::token),
     ours("tolerations", "pods with the legacy toleration of 12 s", jobs::tolerations),
     ours("restore", "`restore`, with one server off", jobs::restore),
+    ours(
+        "dead-first-card",
+        "the first server and the worker get new cards",
+        one_file::dead_first_card,
+    ),
     ours("new-card", "a new card, whose first start loses its power", jobs::new_card),
     ours("volume-pause", "a backup pauses an app; the agent stalls", volume_pauses::pause),
     ours("volume-dead-card", "a card dies; `volume restore`", volumes::dead_card),

@@ -27,6 +27,7 @@ mod links;
 mod lost_board;
 mod membership;
 mod messages;
+mod one_file;
 mod outages;
 mod outside;
 mod owners;

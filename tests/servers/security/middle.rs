@@ -86,8 +86,11 @@ impl Attacker {
                 let incoming = listeners.unwrap().accept_peers(acceptors, metrics.connections);
                 tokio::spawn(async move {
                     let _nodes = incoming.nodes;
-                    let served =
-                        peers::serve_join(impostor, incoming.joiners, std::future::pending());
+                    let served = peers::serve_join(
+                        impostor,
+                        incoming.joiners,
+                        Box::pin(std::future::pending()),
+                    );
                     served.await.unwrap();
                 })
             }

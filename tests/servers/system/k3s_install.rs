@@ -89,7 +89,14 @@ fn download_must_be_complete_and_match_its_checksum() {
     let cut = "v1.37.0+k3s1";
     let mut half = whole(&k3s(cut));
     half.truncate(half.len() - k3s(cut).len() / 2);
+    let patch = "v1.36.9+k3s1";
     let answers = BTreeMap::from([
+        ("/channels/v1.36".to_owned(), whole(patch)),
+        (path(patch, &list), line(&k3s(patch))),
+        (path(patch, own.file), whole(forged)),
+        ("/new/channels/v1.36".to_owned(), whole(patch)),
+        (format!("/new{}", path(patch, &list)), line(&k3s(patch))),
+        (format!("/new{}", path(patch, own.file)), whole(&k3s(patch))),
         (path(&pinned, &list), line(forged)),
         (path(&pinned, own.file), whole(forged)),
         (path(cut, &list), line(&k3s(cut))),
@@ -101,7 +108,7 @@ fn download_must_be_complete_and_match_its_checksum() {
     let mirror = serve(host, answers).replace("://", "://user:a-password@");
     let from = |more: &[&'static str]| [&["--mirror", mirror.as_str()], more].concat();
 
-    // The pinned release must match the built-in checksum, whatever the server lists.
+    // The newest release is damaged, and the pinned one must match the built-in checksum.
     let output = refused(host, &from(&[]));
     assert_mentions(&output, &[&own.pinned(PINNED).unwrap().to_string(), &checksum(forged)]);
     assert!(!output.contains("a-password"), "{output}");
@@ -110,12 +117,15 @@ fn download_must_be_complete_and_match_its_checksum() {
     let output = refused(host, &from(&["--version", cut]));
     assert!(!output.contains(&checksum(&k3s(cut))), "expected a download error: {output}");
     expect_fix(&output, &["--file"]);
+    // A new board gets the newest patch release, and is not bound to it when it joins.
+    assert_mentions(&install(host, &["--mirror", &format!("{mirror}/new")]), &[patch]);
+    host.shell("test ! -e /usr/local/lib/k3s-server/k3s.requested");
     host.write("/root/k3s", k3s(cut));
     install(host, &["--file", "/root/k3s"]);
 
     let output = install(host, &from(&["--version", NEXT]));
     // The replaced version, and the first steps on a board without a configuration.
-    assert_mentions(&output, &[cut, "cluster-init"]);
+    assert_mentions(&output, &[cut, "cluster-servers"]);
     assert!(host.run(&["kubectl", "--version"]).contains(NEXT));
     host.shell("sha256sum --check /usr/local/lib/k3s-server/k3s.sha256");
     for again in [from(&[]), from(&["--version", NEXT])] {

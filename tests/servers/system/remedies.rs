@@ -23,19 +23,18 @@ fn two_hosts_form_a_cluster_by_the_printed_steps() {
     let lab = Lab::boot(2);
     let [first, second] = &lab.hosts[..] else { unreachable!("two hosts") };
     first.run(&["systemctl", "start", UNIT]);
-    assert_mentions(&first.journal(), &[CONFIG, "cluster-init: true"]);
+    assert_mentions(&first.journal(), &[CONFIG, "cluster-servers:"]);
     let steps = command_output(first, &["status"]);
-    let [init, server, token, show, start] =
-        ["cluster-init:", "server:", "token:", "k3s-server token", "systemctl start"]
+    let [token, list, new_board, start] =
+        ["token:", "cluster-servers:", "k3s-server config", "systemctl start"]
             .map(|start| quoted(&steps, start));
-    first.write(CONFIG, format!("{init}\n"));
-    first.shell(start);
-    second.write(CONFIG, format!("{init}\n"));
-    second.shell(start);
+    for host in [first, second] {
+        let file = format!("{token}\n{list}\n").replace("TEXT", "a-long-random-text");
+        host.write(CONFIG, file.replace("ADDRESSES", &host.parts.address));
+        host.shell(start);
+    }
 
-    let server = server.replace("ADDRESS", &first.parts.address);
-    let token = format!("{} {}", token.split_once(' ').unwrap().0, first.shell(show).trim());
-    second.write(CONFIG, format!("{server}\n{token}\n"));
+    second.write(CONFIG, first.shell(new_board));
     let checked = command_output(second, &["check"]);
     let join = quoted(&checked, "k3s-server join");
     let asked = second.shell(&format!("{join} --yes"));

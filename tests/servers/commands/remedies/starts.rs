@@ -84,13 +84,18 @@ fn first_steps_of_check_and_status_form_a_cluster() {
         let steps = output.split_whitespace().collect::<Vec<_>>().join(" ");
         assert_mentions(&steps, &["systemctl start k3s-server"]);
 
-        let init = quoted(&steps, "cluster-init:");
-        let first = Machine::configured("pi-1", &format!("{init}\n")).started();
-        let show: Vec<&str> = quoted(&steps, "k3s-server token").split(' ').skip(1).collect();
-        let server = quoted(&steps, "server:").replace("ADDRESS", &first.address.to_string());
-        let (key, _placeholder) = quoted(&steps, "token:").split_once(' ').unwrap();
-        let lines = format!("{server}\n{key} {}", first.cli(&show).done());
-        assert_eq!(Machine::configured("pi-2", &lines).started().quorum(), (2, 2));
+        let mut both = ["pi-1", "pi-2"].map(|name| Machine::configured(name, ""));
+        let addresses = format!("{}, {}", both[0].address, both[1].address);
+        let token = quoted(&steps, "token:").replace("TEXT", "a-long-random-text");
+        let list = quoted(&steps, "cluster-servers:").replace("ADDRESSES", &addresses);
+        for machine in &mut both {
+            machine.configure(&format!("{token}\n{list}\n"));
+            machine.start();
+        }
+        for machine in &mut both {
+            machine.ready();
+        }
+        crate::support::machine::until("both servers vote", || both[1].quorum() == (2, 2));
     }
 }
 

@@ -1,9 +1,11 @@
-//! Gives a worker's K3s the address of a server whose name ends in `.local`.
+//! Gives a worker's K3s the address of a server from `cluster-servers`, or of a `server` whose name
+//! ends in `.local`.
 //!
-//! K3s uses Go's resolver, which queries DNS and never avahi. The handover therefore resolves the
-//! name before each start of K3s ([`look_up`]), and the worker's daemon keeps resolving it
-//! ([`follow`]). When the server appears or changes its address, the daemon requests a handover,
-//! which restarts K3s with the new address. Pods keep running.
+//! K3s takes one URL, and uses Go's resolver, which queries DNS and never avahi. The handover
+//! therefore resolves a name before each start of K3s ([`look_up`]), and the worker's daemon keeps
+//! resolving the names ([`follow`]). When the server changes its address, or K3s reaches no server
+//! although a listed one runs, the daemon requests a handover, which restarts K3s with the new
+//! address. Pods keep running.
 //!
 //! # Invariants
 //!
@@ -20,7 +22,8 @@ use std::time::Duration;
 
 use k3s_server_base::env::{Clock, Env, small_file};
 use k3s_server_cluster::peers::names;
-use k3s_server_settings::config::{Config, ServerUrl};
+use k3s_server_settings::config::Config;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::K3sPaths;
@@ -38,6 +41,9 @@ const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The timeout for connecting to a server on the local network.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The time in which K3s' load balancer finds a running server if it knows one.
+const BALANCER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The file below `data-dir` in which K3s saves the addresses of all servers.
 const BALANCER: &str = "agent/etc/k3s-agent-load-balancer.json";
@@ -66,7 +72,7 @@ impl fmt::Display for ResolvedServer {
     }
 }
 
-/// A configured server that has an mDNS name.
+/// A configured server whose address K3s gets instead of its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Server {
     name: String,
@@ -74,12 +80,19 @@ struct Server {
 }
 
 impl Server {
-    fn of(config: &Config) -> Option<Self> {
-        let mut settings = settings::agent(config, Path::new("")).into_iter();
-        let url = settings.find(|setting| setting.key == "server")?.values.pop()?;
-        let name = ServerUrl::parse(&url).ok()?.host().trim_end_matches('.').to_owned();
-        let port = url.rsplit(':').next()?.parse().ok()?;
-        (config.boolean("agent") && name.ends_with(".local")).then_some(Self { name, port })
+    /// Returns the candidates, or none if K3s gets `server` as it is written. A name in the DNS may
+    /// be that of a load balancer, whose address is not in K3s' certificate.
+    fn all(config: &Config) -> Vec<Self> {
+        let is_unchanged = config.server().is_some_and(|url| match url.address() {
+            Some(_) => config.cluster_servers.is_empty(),
+            None => !url.host().trim_end_matches('.').ends_with(".local"),
+        });
+        if is_unchanged || !config.boolean("agent") {
+            return Vec::new();
+        }
+        let urls = settings::server_urls(config).into_iter();
+        urls.map(|url| Self { name: url.host().trim_end_matches('.').to_owned(), port: url.port() })
+            .collect()
     }
 
     fn at(&self, ip: IpAddr) -> ResolvedServer {
@@ -105,10 +118,17 @@ impl Server {
 /// lookup, or K3s' previous address. The daemon can reach DNS servers that the handover's sandbox
 /// blocks.
 pub async fn look_up(config: &Config) -> Option<ResolvedServer> {
-    let server = Server::of(config)?;
-    let found = server.resolve().await;
-    let found = found.or_else(|| server.noted_in(&Path::new(run_dir::DAEMON).join(FILE)));
-    found.or_else(|| server.noted_in(&note(config)))
+    let servers = Server::all(config);
+    let of_daemon = noted(&servers, &Path::new(run_dir::DAEMON).join(FILE));
+    match of_daemon.or_else(|| noted(&servers, &note(config))) {
+        Some((server, last)) => server.resolve().await.or(Some(last)),
+        None => servers.first()?.resolve().await,
+    }
+}
+
+/// Returns the server that a file names, with its address there.
+fn noted<'a>(servers: &'a [Server], file: &Path) -> Option<(&'a Server, ResolvedServer)> {
+    servers.iter().find_map(|server| Some((server, server.noted_in(file)?)))
 }
 
 /// Returns the file that keeps the address across reboots.
@@ -130,10 +150,11 @@ pub async fn remember(
     found: Option<&ResolvedServer>,
 ) -> io::Result<()> {
     let note = note(config);
-    let (Some(server), Some(found)) = (Server::of(config), found) else {
+    let servers = Server::all(config);
+    let (Some(server), Some(found)) = (servers.first(), found) else {
         return if note.exists() { small_file::remove(&*env.disk, &note) } else { Ok(()) };
     };
-    let before = server.noted_in(&note);
+    let before = noted(&servers, &note).map(|(_, before)| before);
     let path = config.data_dir.join(BALANCER);
     let list = fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
     if let Some(serde_json::Value::Object(mut list)) = list
@@ -158,9 +179,12 @@ pub fn confirm(found: &ResolvedServer) -> io::Result<()> {
 /// Resolves the name periodically until the future is dropped. A new address triggers handovers
 /// until one of them confirms it.
 pub async fn follow(config: &Config, clock: &dyn Clock) {
-    let (Some(server), Some(runtime_dir)) = (Server::of(config), run_dir::own()) else { return };
+    let servers = Server::all(config);
+    let (Some(first), Some(runtime_dir)) = (servers.first(), run_dir::own()) else { return };
     let mut last = None;
     loop {
+        let (server, given) = noted(&servers, &Path::new(run_dir::HANDOVER).join(FILE)).unzip();
+        let server = server.unwrap_or(first);
         let found = server.resolve().await;
         if last.replace(found.clone()).as_ref() != Some(&found) {
             match &found {
@@ -173,16 +197,45 @@ pub async fn follow(config: &Config, clock: &dyn Clock) {
                 ),
             }
         }
-        let given = server.noted_in(&Path::new(run_dir::HANDOVER).join(FILE));
+        let moved = found.filter(|found| given.as_ref() != Some(found));
         // A board with both Ethernet and Wi-Fi responds with either address, and both work.
-        if let Some(found) = found.filter(|found| given.as_ref() != Some(found))
+        if (moved.is_some() || 1 < servers.len())
             && !accepts(given.as_ref(), clock).await
+            && let Some(found) = match moved {
+                Some(moved) => Some(moved),
+                None => substitute(config, &servers, clock).await,
+            }
             && let Err(error) = found.note(runtime_dir).and_then(|()| RootRequest::Handover.make())
         {
             tracing::debug!(%error, "cannot pass the server's address to the handover");
         }
         clock.sleep(INTERVAL).await;
     }
+}
+
+/// Returns a running server if K3s reaches none. A K3s that has failed over by itself needs no
+/// restart.
+async fn substitute(config: &Config, all: &[Server], clock: &dyn Clock) -> Option<ResolvedServer> {
+    for server in all {
+        let found = server.resolve().await;
+        if accepts(found.as_ref(), clock).await {
+            let is_connected = tokio::select! {
+                response = request_through_balancer(config) => response.is_ok(),
+                () = clock.sleep(BALANCER_TIMEOUT) => false,
+            };
+            return found.filter(|_| !is_connected);
+        }
+    }
+    None
+}
+
+/// Returns the first byte of a server's response through K3s' local load balancer. A server
+/// responds to plain HTTP with an error page, and the balancer itself sends nothing.
+async fn request_through_balancer(config: &Config) -> io::Result<u8> {
+    let mut stream =
+        TcpStream::connect(format!("localhost:{}", config.text("lb-server-port"))).await?;
+    stream.write_all(b"GET /ping HTTP/1.0\r\n\r\n").await?;
+    stream.read_u8().await
 }
 
 async fn accepts(server: Option<&ResolvedServer>, clock: &dyn Clock) -> bool {
@@ -216,8 +269,20 @@ mod tests {
             ("https://10.0.0.1:6443", None),
         ] {
             let expected = expected.map(|port| Server { name: "pi-1.local".to_owned(), port });
-            assert_eq!(Server::of(&worker(url, "")), expected, "{url}");
+            assert_eq!(Server::all(&worker(url, "")).pop(), expected, "{url}");
         }
+    }
+
+    #[tokio::test]
+    async fn worker_with_a_list_keeps_the_server_that_k3s_had() {
+        let dir = tempfile::tempdir().unwrap();
+        let lines = "agent: true\ncluster-servers: [10.0.0.2, 10.0.0.1]\nhttps-listen-port: 7443";
+        let config = config(&format!("{lines}\ndata-dir: {}\n", dir.path().display()), &[]);
+        assert_eq!(look_up(&config).await.unwrap().url(), "https://10.0.0.1:7443");
+
+        let second = Server::all(&config)[1].resolve().await;
+        remember(&host::env(), &config, second.as_ref()).await.unwrap();
+        assert_eq!(look_up(&config).await.unwrap().url(), "https://10.0.0.2:7443");
     }
 
     #[tokio::test]
@@ -235,7 +300,7 @@ mod tests {
             fs::create_dir_all(balancer.parent().unwrap()).unwrap();
             fs::write(&balancer, list(listed).to_string()).unwrap();
             fs::write(note(&config), noted).unwrap();
-            let server = Server::of(&config).unwrap();
+            let server = Server::all(&config).remove(0);
             let found = server.at([10, 0, 0, 9].into());
 
             remember(&host::env(), &config, Some(&found)).await.unwrap();

@@ -1,0 +1,132 @@
+//! The settings that the servers of a cluster share, besides the critical flags.
+//!
+//! `config new-board` prints all of them. The servers also compare those whose difference changes
+//! what the cluster does. They exchange digests, because a value may be secret.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::{fs, io};
+
+use sha2::{Digest as _, Sha256};
+
+use super::effective::EffectiveConfig;
+use crate::handover::settings::{self, K3sSetting};
+use k3s_server_base::env::small_file;
+use k3s_server_settings::config::keys::KEYS;
+use k3s_server_settings::config::{CLUSTER_SERVERS, Config, ConfigKey, ServerUrl};
+
+/// The file in the handover's runtime directory. Only root can read K3s' own configuration.
+const FILE: &str = "shared-settings";
+
+/// The prefixes of the keys that describe one board: its name, addresses, disks and roles.
+const OF_ONE_BOARD: &[&str] = &[
+    "advertise-address",
+    "apiserver-bind-address",
+    "bind-address",
+    "client-listen",
+    "container-runtime-endpoint",
+    "data-dir",
+    "db-dir",
+    "disable-agent",
+    "disable-apiserver",
+    "disable-controller-manager",
+    "disable-scheduler",
+    "docker",
+    "flannel-iface",
+    "image-service-endpoint",
+    "metrics-listen",
+    "node-",
+    "peer-listen",
+    "storage-medium",
+    "wal-linger",
+    "with-node-id",
+];
+
+/// The prefixes of the keys that choose a cluster, or whose value the cluster stores itself.
+const OF_MEMBERSHIP: &[&str] = &["cluster-", "config", "datastore-", "server", "token"];
+
+/// The settings that apply to the whole cluster, with the value of whichever server acts.
+pub const CLUSTER_WIDE: &[&str] = &[
+    "default-local-storage-path",
+    "etcd-disable-snapshots",
+    "etcd-snapshot-schedule-cron",
+    "helm-controller-arg",
+    "helm-job-image",
+    "kube-apiserver-arg",
+    "kube-cloud-controller-manager-arg",
+    "kube-controller-manager-arg",
+    "kube-scheduler-arg",
+];
+
+/// The settings that may be on some servers only, unless the servers are meant to share one file.
+pub const OF_ONE_FILE: &[&str] =
+    &["auto-upgrade", CLUSTER_SERVERS, "etcd-s3-bucket", "heartbeat-url", "notify-url"];
+
+/// The digests of a server's compared settings, by key. A key without a value is absent.
+pub type SettingDigests = BTreeMap<String, String>;
+
+fn is_among(key: &ConfigKey, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| key.name.starts_with(prefix))
+}
+
+/// Returns the values that are in force, without those that name this board.
+fn values(key: &ConfigKey, config: &Config, k3s: Option<&EffectiveConfig>) -> Vec<String> {
+    let ours = config.settings().items(key.name);
+    let mut values = match k3s.filter(|_| settings::is_passed_on(key)) {
+        Some(k3s) if ours.is_empty() || settings::extends_k3s_list(config, key) => {
+            k3s.values(key.name)
+        }
+        Some(_) | None => Vec::new(),
+    };
+    values.extend(ours.iter().map(|item| item.text.clone()));
+    let local: Vec<_> = config.node_ips.iter().map(|address| format!("={address}")).collect();
+    values.retain(|value| !value.is_empty() && !local.iter().any(|end| value.ends_with(end)));
+    values
+}
+
+/// Returns the settings that another server needs in order to do the same jobs as this one.
+pub fn settings(config: &Config, k3s: &EffectiveConfig) -> Vec<K3sSetting> {
+    let shared = KEYS.iter().filter(|key| !key.critical && key.name != "agent");
+    let shared = shared.filter(|key| !is_among(key, OF_ONE_BOARD) && !is_among(key, OF_MEMBERSHIP));
+    let settings = shared.map(|key| K3sSetting::new(key.name, values(key, config, Some(k3s))));
+    settings.filter(|setting| !setting.values.is_empty()).collect()
+}
+
+/// Returns the keys that this server sets only for itself, except for its name.
+pub fn local_keys(config: &Config) -> Vec<&'static str> {
+    let set = config.settings().set().map(|(key, _)| key).filter(|key| is_among(key, OF_ONE_BOARD));
+    set.map(|key| key.name).filter(|name| *name != "node-name").collect()
+}
+
+fn digests(config: &Config, k3s: Option<&EffectiveConfig>) -> SettingDigests {
+    let digest = |key: &ConfigKey| {
+        let mut values = match key.name {
+            CLUSTER_SERVERS => config.cluster_servers.iter().map(ServerUrl::listed).collect(),
+            _ => values(key, config, k3s),
+        };
+        values.sort();
+        values.dedup();
+        let text = values.join("\n");
+        let text = text.trim_end_matches('/');
+        // So few bits find a difference, and cannot confirm a guess of a long secret.
+        let digest = hex::encode(&Sha256::digest(text)[..3]);
+        (!text.is_empty() && text != key.default).then(|| (key.name.to_owned(), digest))
+    };
+    let is_compared = |key: &&ConfigKey| [CLUSTER_WIDE, OF_ONE_FILE].concat().contains(&key.name);
+    KEYS.iter().filter(is_compared).filter_map(digest).collect()
+}
+
+/// Publishes the digests of the settings that K3s gets, for the daemon.
+pub(crate) fn publish(directory: &Path, config: &Config, k3s: &EffectiveConfig) -> io::Result<()> {
+    let mut digests = digests(config, Some(k3s));
+    digests
+        .retain(|name, _| KEYS.iter().any(|key| key.name == name && settings::is_passed_on(key)));
+    small_file::publish(&directory.join(FILE), &serde_json::to_vec(&digests)?, 0o644)
+}
+
+/// Returns the digests of the daemon's settings, and of those that the last handover gave K3s.
+pub fn in_force(config: &Config, handover: Option<&Path>) -> SettingDigests {
+    let bytes = handover.and_then(|directory| fs::read(directory.join(FILE)).ok());
+    let of_k3s = bytes.and_then(|bytes| serde_json::from_slice::<SettingDigests>(&bytes).ok());
+    digests(config, None).into_iter().chain(of_k3s.into_iter().flatten()).collect()
+}
