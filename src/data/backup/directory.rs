@@ -101,7 +101,7 @@ impl BackupDirectory {
     fn label(&self, name: &str) -> io::Result<BackupLabel> {
         let file = self.env.disk.open(&self.path.join(name), Open::Read)?;
         let bytes = file.len()?;
-        label::read(bytes, &|from| Ok(Box::new(RangeReader::new(Arc::clone(&file), from..bytes))))
+        label::read(bytes, &|range| Ok(Box::new(RangeReader::new(Arc::clone(&file), range))))
     }
 
     /// Lists the backups, including those of K3s and of other clusters, oldest first.

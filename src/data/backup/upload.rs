@@ -209,8 +209,8 @@ impl Folder {
         let describe = |entry: &ListedFile| {
             // Stop at a transient error, because every further object would time out as well.
             let transient_error = Cell::new(None);
-            let open = |from| -> io::Result<Box<dyn io::Read>> {
-                let download = self.bucket.get(&entry.name, from).map_err(|error| {
+            let open = |range| -> io::Result<Box<dyn io::Read>> {
+                let download = self.bucket.get(&entry.name, range).map_err(|error| {
                     let text = error.to_string();
                     transient_error.set(Some(error).filter(BucketError::is_transient));
                     io::Error::other(text)
@@ -340,7 +340,7 @@ fn download(
         let text = format!("{name} needs {needed} MiB on this card, but only {free} MiB are free");
         return Err(io::Error::new(io::ErrorKind::StorageFull, text).into());
     }
-    let (mut from, file) = (bucket.get(name, 0)?, disk.open(out, Open::Create)?);
+    let (mut from, file) = (bucket.get(name, 0..entry.bytes)?, disk.open(out, Open::Create)?);
     let (mut piece, mut at) = (vec![0; 256 << 10], 0);
     loop {
         let length = from.read(&mut piece)?;

@@ -12,6 +12,7 @@
 //! memory, one piece at a time.
 
 use std::io::{self, ErrorKind, Read};
+use std::ops::Range;
 use std::sync::Arc;
 
 use flate2::read::DeflateDecoder;
@@ -99,21 +100,21 @@ impl From<BackupStamp> for BackupLabel {
     }
 }
 
-/// A callback that opens a file for reading at the given offset.
-pub type ContentReader<'a> = dyn Fn(u64) -> io::Result<Box<dyn Read + 'a>> + 'a;
+/// A callback that opens a range of a file for reading.
+pub type ContentReader<'a> = dyn Fn(Range<u64>) -> io::Result<Box<dyn Read + 'a>> + 'a;
 
 /// Classifies a file of `bytes` bytes. Fails only if `content` does.
 pub fn read(bytes: u64, content: &ContentReader<'_>) -> io::Result<BackupLabel> {
     if bytes == 0 {
         return Ok(BackupLabel::NoBackup);
     }
-    let end = |length: u64| first(content(bytes.saturating_sub(length))?, length);
-    let head = first(content(0)?, HEAD_BYTES)?;
+    let end = |length: u64| first(content(bytes.saturating_sub(length)..bytes)?, length);
+    let head = first(content(0..bytes.min(HEAD_BYTES))?, HEAD_BYTES)?;
     if head.starts_with(ZIP) {
         if let Some(stamp) = BackupStamp::of_comment(&end(COMMENT_BYTES)?) {
             return Ok(stamp.into());
         }
-        return match unpack(content(0)?) {
+        return match unpack(content(0..bytes)?) {
             Err(error) if DAMAGE.contains(&error.kind()) => Ok(BackupLabel::NoBackup),
             label => label,
         };
@@ -283,9 +284,12 @@ mod tests {
         BackupStamp { cluster: CLUSTER, serial: 1_800_000_007, server: "attic".into() }
     }
 
+    fn part(file: &[u8], range: Range<u64>) -> &[u8] {
+        &file[usize::try_from(range.start).unwrap()..usize::try_from(range.end).unwrap()]
+    }
+
     fn label(file: &[u8]) -> BackupLabel {
-        let from = |at| &file[usize::try_from(at).unwrap()..];
-        read(file.len() as u64, &|at| Ok(Box::new(from(at)))).unwrap()
+        read(file.len() as u64, &|range| Ok(Box::new(part(file, range)))).unwrap()
     }
 
     #[test]
@@ -302,17 +306,13 @@ mod tests {
     #[test]
     fn a_stamp_is_read_from_the_two_ends_of_the_file() {
         let file = backup(60, 1, &[origin(), stamp().rows().to_vec()].concat());
-        let earliest = Cell::new(u64::MAX);
-        let found = read(file.len() as u64, &|at| {
-            let rest = &file[usize::try_from(at).unwrap()..];
-            if at == 0 {
-                return Ok(Box::new(&rest[..8 << 10]));
-            }
-            earliest.set(earliest.get().min(at));
-            Ok(Box::new(rest))
+        let requested = Cell::new(0);
+        let found = read(file.len() as u64, &|range| {
+            requested.set(requested.get() + range.end - range.start);
+            Ok(Box::new(part(&file, range)))
         });
         assert_eq!(found.unwrap(), stamp().into());
-        assert_eq!(earliest.get(), file.len() as u64 - TAIL_BYTES);
+        assert_eq!(requested.get(), HEAD_BYTES + TAIL_BYTES);
         assert_eq!(BackupStamp::of_comment(stamp().comment().as_bytes()), Some(stamp()));
     }
 

@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use k3s_server::backup::s3::objects::ObjectFolder;
+use k3s_server::config::S3Texts;
 use serde_json::Value;
 
 use crate::cluster::backups::save;
@@ -182,4 +184,28 @@ fn s3_tls_errors_name_the_setting_that_fixes_them() {
         let (status, output) = save(storage, "127.0.0.1", flag);
         assert_eq!((status, storage.names().len()), (0, 1), "{flag}: {output}");
     }
+}
+
+#[test]
+fn ranges_share_one_connection_and_are_right_however_the_service_sends_them() {
+    let storage = Storage::new();
+    let lines = storage.lines();
+    let s3 = S3Texts::new(lines.lines().filter_map(|line| line.split_once(": "))).read().unwrap();
+    let folder = ObjectFolder::open(&s3, "volumes").unwrap();
+    let content: Vec<u8> = (0..500_000_u32).flat_map(u32::to_le_bytes).collect();
+    folder.write("pack", &content).unwrap();
+    let read_ranges = |fault| {
+        storage.inject(fault);
+        for (from, length) in [(7, 1_500_000), (0, 9), (235, 468), (1_999_990, 99), (2_000_000, 9)]
+        {
+            let read = folder.read("pack", from as u64, length as u64).unwrap().unwrap();
+            assert!(read == content[from..content.len().min(from + length)], "{fault:?} at {from}");
+        }
+    };
+
+    read_ranges(Fault::None);
+    read_ranges(Fault::RangeWithStatusOk);
+    assert_eq!(storage.connections(), 1);
+    read_ranges(Fault::RangeIgnored);
+    read_ranges(Fault::CutOff);
 }

@@ -1,8 +1,10 @@
-//! An S3 server on loopback that checks signatures. A test can make it busy or full.
+//! An S3 server on loopback that checks signatures, and requires checksums as a bucket with Object
+//! Lock does. A test can inject faults.
 
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use hyper::body::Incoming;
@@ -29,12 +31,19 @@ pub enum Fault {
     Busy(u32),
     /// Every upload is rejected.
     Full,
+    /// A range is sent with the status 200, as by `rclone serve s3`.
+    RangeWithStatusOk,
+    /// The whole object is sent in place of a range.
+    RangeIgnored,
+    /// The next download ends after half of its bytes.
+    CutOff,
 }
 
 pub struct Storage {
     dir: TempDir,
     address: SocketAddr,
     fault: Arc<Mutex<Fault>>,
+    connections: Arc<AtomicUsize>,
     _runtime: Runtime,
 }
 
@@ -47,6 +56,9 @@ fn answer(status: StatusCode, code: &str) -> Response<s3s::Body> {
 
 /// Returns the error response for a request, if the injected fault applies to it.
 fn refusal(fault: &Mutex<Fault>, request: &Request<Incoming>) -> Option<Response<s3s::Body>> {
+    if request.method() == Method::PUT && !request.headers().contains_key("content-md5") {
+        return Some(answer(StatusCode::BAD_REQUEST, "InvalidRequest"));
+    }
     let mut fault = fault.lock().unwrap();
     match *fault {
         Fault::Busy(left @ 1..) => {
@@ -56,28 +68,54 @@ fn refusal(fault: &Mutex<Fault>, request: &Request<Incoming>) -> Option<Response
         Fault::Full if *request.method() == Method::PUT => {
             Some(answer(StatusCode::INSUFFICIENT_STORAGE, "XMinioStorageFull"))
         }
-        Fault::None | Fault::Busy(_) | Fault::Full => None,
+        Fault::None
+        | Fault::Busy(_)
+        | Fault::Full
+        | Fault::RangeWithStatusOk
+        | Fault::RangeIgnored
+        | Fault::CutOff => None,
     }
+}
+
+async fn respond(
+    service: S3Service,
+    fault: Arc<Mutex<Fault>>,
+    mut request: Request<Incoming>,
+) -> Result<Response<s3s::Body>, s3s::HttpError> {
+    if let Some(refusal) = refusal(&fault, &request) {
+        return Ok(refusal);
+    }
+    let injected = *fault.lock().unwrap();
+    if injected == Fault::RangeIgnored {
+        request.headers_mut().remove("range");
+    }
+    let mut response = Service::call(&service, request).await?;
+    if injected == Fault::RangeWithStatusOk && response.status() == StatusCode::PARTIAL_CONTENT {
+        *response.status_mut() = StatusCode::OK;
+    }
+    if injected == Fault::CutOff {
+        *fault.lock().unwrap() = Fault::None;
+        let announced = response.body_mut().store_all_limited(usize::MAX).await.unwrap();
+        let half = Ok::<_, std::io::Error>(announced.slice(..announced.len() / 2));
+        *response.body_mut() =
+            s3s::dto::StreamingBlob::wrap(futures_util::stream::iter([half])).into();
+    }
+    Ok(response)
 }
 
 async fn serve(
     listener: TcpListener,
     service: S3Service,
     fault: Arc<Mutex<Fault>>,
+    connections: Arc<AtomicUsize>,
     tls: Option<TlsAcceptor>,
 ) {
     loop {
         let Ok((socket, _)) = listener.accept().await else { continue };
         let (service, fault) = (service.clone(), Arc::clone(&fault));
-        let service = service_fn(move |request: Request<Incoming>| {
-            let (service, refusal) = (service.clone(), refusal(&fault, &request));
-            async move {
-                match refusal {
-                    Some(refusal) => Ok(refusal),
-                    None => Service::call(&service, request).await,
-                }
-            }
-        });
+        let service =
+            service_fn(move |request| respond(service.clone(), Arc::clone(&fault), request));
+        connections.fetch_add(1, Ordering::Relaxed);
         let connection = hyper::server::conn::http1::Builder::new();
         let tls = tls.clone();
         tokio::spawn(async move {
@@ -121,8 +159,15 @@ impl Storage {
         let runtime = Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let (address, fault) = (listener.local_addr().unwrap(), Arc::default());
-        runtime.spawn(serve(listener, builder.build(), Arc::clone(&fault), tls));
-        Self { dir, address, fault, _runtime: runtime }
+        let connections = Arc::default();
+        runtime.spawn(serve(
+            listener,
+            builder.build(),
+            Arc::clone(&fault),
+            Arc::clone(&connections),
+            tls,
+        ));
+        Self { dir, address, fault, connections, _runtime: runtime }
     }
 
     /// Returns the configuration lines that select this storage.
@@ -136,6 +181,11 @@ impl Storage {
 
     pub const fn port(&self) -> u16 {
         self.address.port()
+    }
+
+    /// Returns the number of connections that the server has accepted.
+    pub fn connections(&self) -> usize {
+        self.connections.load(Ordering::Relaxed)
     }
 
     pub fn inject(&self, fault: Fault) {

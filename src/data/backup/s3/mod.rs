@@ -6,12 +6,16 @@
 //!
 //! - An object is either complete or absent, because S3 shows an upload only once it is completed.
 //! - Memory use does not depend on the size of a backup: only one part is in memory at a time.
+//! - Every upload carries `Content-MD5`, which a bucket with Object Lock requires.
+//! - A download requests no more than its reader needs, because a connection with an unread
+//!   response cannot be used again.
 //! - A request that fails with a transient error is retried. Any other error is reported with the
 //!   service's own message.
 
 pub mod objects;
 
 use std::io::{self, Read};
+use std::ops::Range;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
@@ -19,6 +23,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use jiff::Timestamp;
 use k3s_server_settings::config::{S3, S3Error};
+use md5::{Digest as _, Md5};
 use rustls::CertificateError;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -164,8 +169,17 @@ impl BucketError {
 /// A callback that fills a buffer with a file's bytes from the given offset.
 pub(super) type ReadAtOffset<'a> = dyn FnMut(u64, &mut [u8]) -> io::Result<()> + 'a;
 
-/// A client for one folder of an S3 bucket.
-#[derive(Debug)]
+/// The part of a request that is not in its URL.
+#[derive(Clone, Copy)]
+enum Payload<'a> {
+    None,
+    Body(&'a [u8]),
+    /// The bytes to download. The range must not be empty.
+    Range(&'a Range<u64>),
+}
+
+/// A client for one folder of an S3 bucket. Clones share their connections.
+#[derive(Clone, Debug)]
 pub(super) struct BucketClient {
     agent: Agent,
     endpoint_bucket: Place,
@@ -262,6 +276,25 @@ fn refused(status: StatusCode, xml: &str) -> BucketError {
     BucketError::Refused { status, code, text }
 }
 
+/// Adds the checksum of `body` to the signed headers of an upload.
+fn with_checksum<'a, A: S3Action<'a>>(mut action: A, body: &[u8]) -> A {
+    action.headers_mut().insert("content-md5", BASE64.encode(Md5::digest(body)));
+    action
+}
+
+/// Returns the offset at which the response to a request for the bytes from `from` on begins, or
+/// `None` if the response lacks the first of these bytes.
+///
+/// The status alone does not show that: rclone sends a range with the status 200, and other
+/// services use that status when they ignore the range.
+fn first_byte(status: StatusCode, content_range: Option<&str>, from: u64) -> Option<u64> {
+    let Some(content_range) = content_range else {
+        return Some(if status == StatusCode::PARTIAL_CONTENT { from } else { 0 });
+    };
+    let (first, _) = content_range.strip_prefix("bytes ")?.split_once('-')?;
+    first.parse().ok().filter(|first| *first <= from)
+}
+
 impl BucketClient {
     /// Creates a client, without sending a request.
     pub(super) fn open(s3: &S3) -> Result<Self, BucketError> {
@@ -303,41 +336,48 @@ impl BucketClient {
         BucketError::Unreachable { url, source }
     }
 
+    fn invalid_response(&self) -> BucketError {
+        BucketError::InvalidResponse(self.endpoint_bucket.base_url().to_string())
+    }
+
     /// Sends a request, and retries it after transient errors.
-    fn send<'a, A: S3Action<'a>>(
+    fn send<'a>(
         &self,
-        action: &A,
-        body: Option<&[u8]>,
-        from: u64,
+        mut action: impl S3Action<'a>,
+        payload: Payload<'_>,
     ) -> Result<Response<Body>, BucketError> {
         let mut backoff = INITIAL_BACKOFF;
         for _ in 1..ATTEMPTS {
-            match self.send_once(action, body, from) {
+            match self.send_once(&mut action, payload) {
                 Err(error) if error.is_transient() => thread::sleep(backoff),
                 response => return response,
             }
             backoff *= 2;
         }
-        self.send_once(action, body, from)
+        self.send_once(&mut action, payload)
     }
 
     fn send_once<'a, A: S3Action<'a>>(
         &self,
-        action: &A,
-        body: Option<&[u8]>,
-        from: u64,
+        action: &mut A,
+        payload: Payload<'_>,
     ) -> Result<Response<Body>, BucketError> {
         let url = action.sign(SIGNED_FOR);
         let mut request = Request::builder().method(A::METHOD.to_str()).uri(url.as_str());
-        if from != 0 {
-            request = request.header("range", format!("bytes={from}-"));
+        for (name, value) in action.headers_mut().iter() {
+            request = request.header(name, value);
+        }
+        if let Payload::Range(range) = payload {
+            request = request.header("range", format!("bytes={}-{}", range.start, range.end - 1));
         }
         let unreachable = |error: ureq::Error| self.unreachable(error);
-        let response = match body {
-            Some(body) => {
+        let response = match payload {
+            Payload::Body(body) => {
                 self.agent.run(request.body(body).map_err(|error| unreachable(error.into()))?)
             }
-            None => self.agent.run(request.body(()).map_err(|error| unreachable(error.into()))?),
+            Payload::None | Payload::Range(_) => {
+                self.agent.run(request.body(()).map_err(|error| unreachable(error.into()))?)
+            }
         };
         let mut response = response.map_err(unreachable)?;
         if response.status().is_success() {
@@ -349,8 +389,6 @@ impl BucketClient {
 
     /// Lists the objects in the folder.
     pub(super) fn list(&self) -> Result<Vec<ListedFile>, BucketError> {
-        let invalid_response =
-            || BucketError::InvalidResponse(self.endpoint_bucket.base_url().to_string());
         let prefix = self.key("");
         let (mut objects, mut next): (Vec<ListedFile>, Option<String>) = (Vec::new(), None);
         for _ in 0..LIST_PAGES_MAX {
@@ -361,11 +399,11 @@ impl BucketClient {
             if let Some(token) = next.take() {
                 action.with_continuation_token(token);
             }
-            let mut response = self.send(&action, None, 0)?;
+            let mut response = self.send(action, Payload::None)?;
             let xml =
                 text(&mut response, LIST_BYTES_MAX).map_err(|error| self.unreachable(error))?;
             let page = ListObjectsV2::parse_response(&in_namespace(&xml))
-                .map_err(|_error| invalid_response())?;
+                .map_err(|_error| self.invalid_response())?;
 
             objects.extend(page.contents.into_iter().filter_map(|object| {
                 let name = object
@@ -385,7 +423,7 @@ impl BucketClient {
                 return Ok(objects);
             }
         }
-        Err(invalid_response())
+        Err(self.invalid_response())
     }
 
     /// Uploads a backup, replacing any object with the same name.
@@ -400,23 +438,21 @@ impl BucketClient {
             let mut all = vec![0; usize::try_from(bytes).unwrap_or(usize::MAX)];
             source(0, &mut all)?;
             let action = self.endpoint_bucket.put_object(Some(&self.credentials), &key);
-            return self.send(&action, Some(&all), 0).map(drop);
+            return self.send(with_checksum(action, &all), Payload::Body(&all)).map(drop);
         }
         let action = self.endpoint_bucket.create_multipart_upload(Some(&self.credentials), &key);
-        let mut response = self.send(&action, Some(&[]), 0)?;
+        let mut response = self.send(action, Payload::Body(&[]))?;
         let xml = text(&mut response, ERROR_BYTES_MAX).map_err(|error| self.unreachable(error))?;
-        let created =
-            CreateMultipartUpload::parse_response(&in_namespace(&xml)).map_err(|_error| {
-                BucketError::InvalidResponse(self.endpoint_bucket.base_url().to_string())
-            })?;
+        let created = CreateMultipartUpload::parse_response(&in_namespace(&xml))
+            .map_err(|_error| self.invalid_response())?;
         let upload = created.upload_id();
         let done = self.put_parts(&key, upload, bytes, source);
         if done.is_err() {
             // Abort the upload, because its parts use storage. Errors are ignored in favour of the
             // first one.
-            let action =
+            let mut action =
                 self.endpoint_bucket.abort_multipart_upload(Some(&self.credentials), &key, upload);
-            drop(self.send_once(&action, None, 0));
+            drop(self.send_once(&mut action, Payload::None));
         }
         done
     }
@@ -435,11 +471,9 @@ impl BucketClient {
             part.resize(usize::try_from(length).unwrap_or(usize::MAX), 0);
             source(at, &mut part)?;
             let action = self.endpoint_bucket.upload_part(credentials, key, number, upload);
-            let response = self.send(&action, Some(&part), 0)?;
+            let response = self.send(with_checksum(action, &part), Payload::Body(&part))?;
             let tag = response.headers().get("etag").and_then(|tag| tag.to_str().ok());
-            let invalid_response =
-                || BucketError::InvalidResponse(self.endpoint_bucket.base_url().to_string());
-            tags.push(tag.ok_or_else(invalid_response)?.to_owned());
+            tags.push(tag.ok_or_else(|| self.invalid_response())?.to_owned());
             at += length;
             if at == bytes {
                 break;
@@ -450,31 +484,50 @@ impl BucketClient {
             self.endpoint_bucket.complete_multipart_upload(credentials, key, upload, tags());
         let body =
             self.endpoint_bucket.complete_multipart_upload(credentials, key, upload, tags()).body();
-        let mut response = self.send(&action, Some(body.as_bytes()), 0)?;
+        let mut response = self.send(action, Payload::Body(body.as_bytes()))?;
         // The body may contain an error despite the success status.
         let xml = text(&mut response, ERROR_BYTES_MAX).map_err(|error| self.unreachable(error))?;
         let completed = CompleteMultipartUploadResponse::parse(&in_namespace(&xml));
         completed.map(drop).map_err(|_error| refused(response.status(), &xml))
     }
 
-    /// Downloads an object, starting at offset `from`.
-    pub(super) fn get(&self, name: &str, from: u64) -> Result<ObjectReader<'_>, BucketError> {
+    /// Downloads the part of an object that lies within `range`.
+    pub(super) fn get(
+        &self,
+        name: &str,
+        range: Range<u64>,
+    ) -> Result<ObjectReader<'_>, BucketError> {
+        let reader = |body, left| ObjectReader {
+            bucket: self,
+            name: name.to_owned(),
+            body,
+            left,
+            broken: 0,
+        };
+        if range.is_empty() {
+            return Ok(reader(None, range));
+        }
         let key = self.key(name);
-        let response =
-            self.send(&self.endpoint_bucket.get_object(Some(&self.credentials), &key), None, from)?;
-        // A service may ignore the range and send the whole object.
-        let begin = if response.status() == StatusCode::PARTIAL_CONTENT { from } else { 0 };
-        let end = response.body().content_length().map(|left| begin + left);
+        let action = self.endpoint_bucket.get_object(Some(&self.credentials), &key);
+        let response = match self.send(action, Payload::Range(&range)) {
+            Err(BucketError::Refused { status: StatusCode::RANGE_NOT_SATISFIABLE, .. }) => {
+                return Ok(reader(None, range));
+            }
+            response => response?,
+        };
+        let content_range = response.headers().get("content-range").and_then(|it| it.to_str().ok());
+        let begin = first_byte(response.status(), content_range, range.start)
+            .ok_or_else(|| self.invalid_response())?;
         let mut body = response.into_body().into_with_config().limit(u64::MAX).reader();
-        let skipped = io::copy(&mut (&mut body).take(from - begin), &mut io::sink());
+        let skipped = io::copy(&mut (&mut body).take(range.start - begin), &mut io::sink());
         skipped.map_err(|error| self.unreachable(error.into()))?;
-        Ok(ObjectReader { bucket: self, name: name.to_owned(), body, at: from, end, broken: 0 })
+        Ok(reader(Some(body), range))
     }
 
     /// Deletes a backup. Deleting a missing object is not an error.
     pub(super) fn remove(&self, name: &str) -> Result<(), BucketError> {
         let key = self.key(name);
-        self.send(&self.endpoint_bucket.delete_object(Some(&self.credentials), &key), None, 0)
+        self.send(self.endpoint_bucket.delete_object(Some(&self.credentials), &key), Payload::None)
             .map(drop)
     }
 }
@@ -483,21 +536,21 @@ impl BucketClient {
 pub(super) struct ObjectReader<'a> {
     bucket: &'a BucketClient,
     name: String,
-    body: BodyReader<'static>,
-    at: u64,
-    end: Option<u64>,
+    /// The response, or `None` if the object has no bytes in the range.
+    body: Option<BodyReader<'static>>,
+    /// The part of the range that has not been read.
+    left: Range<u64>,
     broken: u32,
 }
 
 impl Read for ObjectReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            let error = match self.body.read(buffer) {
-                Ok(0) if !buffer.is_empty() && self.end.is_some_and(|end| self.at < end) => {
-                    io::ErrorKind::UnexpectedEof.into()
-                }
+            let Some(body) = &mut self.body else { return Ok(0) };
+            // A response that ends before its announced length is an error.
+            let error = match body.take(self.left.end - self.left.start).read(buffer) {
                 Ok(length) => {
-                    self.at += length as u64;
+                    self.left.start += length as u64;
                     return Ok(length);
                 }
                 Err(error) => error,
@@ -507,7 +560,7 @@ impl Read for ObjectReader<'_> {
                 return Err(io::Error::other(self.bucket.unreachable(ureq::Error::Io(error))));
             }
             thread::sleep(INITIAL_BACKOFF);
-            let again = self.bucket.get(&self.name, self.at).map_err(io::Error::other)?;
+            let again = self.bucket.get(&self.name, self.left.clone()).map_err(io::Error::other)?;
             *self = Self { broken, ..again };
         }
     }
@@ -516,6 +569,21 @@ impl Read for ObjectReader<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn content_range_decides_where_a_response_begins() {
+        for (status, content_range, expected) in [
+            (StatusCode::PARTIAL_CONTENT, Some("bytes 10-19/50"), Some(10)),
+            (StatusCode::OK, Some("bytes 10-19/50"), Some(10)),
+            (StatusCode::PARTIAL_CONTENT, Some("bytes 0-49/50"), Some(0)),
+            (StatusCode::OK, None, Some(0)),
+            (StatusCode::PARTIAL_CONTENT, None, Some(10)),
+            (StatusCode::PARTIAL_CONTENT, Some("bytes 11-19/50"), None),
+            (StatusCode::OK, Some("bytes */50"), None),
+        ] {
+            assert_eq!(first_byte(status, content_range, 10), expected, "{content_range:?}");
+        }
+    }
 
     #[test]
     fn listing_is_parsed_in_any_xml_namespace() {
