@@ -90,7 +90,10 @@ fn carry_over(
     let Some(carried) = carry::plan(&loaded, &paths) else { return Ok(loaded.config) };
     match request {
         ImportRequest::Back | ImportRequest::AfterStart => return Ok(loaded.config),
-        ImportRequest::DryRun(_) => carried.show(out)?,
+        ImportRequest::DryRun(_) => {
+            carried.show(out)?;
+            return Ok(carried.for_dry_run);
+        }
         ImportRequest::Import(_) | ImportRequest::BeforeStart => {
             if let Err(error) = carried.keep(&paths, out) {
                 // The import then fails if the cluster would end up with different settings.

@@ -16,6 +16,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use crate::existing_config::effective::EffectiveConfig;
+use crate::server_file;
 use k3s_server_base::env::{Clock, small_file};
 use k3s_server_base::hardware;
 use k3s_server_settings::config::Config;
@@ -25,8 +26,11 @@ use k3s_server_settings::config::keys::{DEFAULT_DATA_DIR, DEFAULT_DB_DIR};
 /// covers disks that a script mounts.
 pub(crate) const MOUNT_RECORD: &str = "/etc/k3s/.mounts";
 
+/// The record of the directory in which this board's datastore last ran.
+pub const DATASTORE_RECORD: &str = "/etc/k3s/.datastore";
+
 /// The name of the datastore's directory inside a `data-dir` that is on a separate disk.
-const DATASTORE_DIRECTORY: &str = "datastore";
+pub const DATASTORE_DIRECTORY: &str = "datastore";
 
 /// The time for which one start attempt waits. The units retry, and the boot can finish meanwhile.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -89,10 +93,19 @@ impl MountPoints {
         }
         // An automount point has an `autofs` entry even while its disk is absent.
         let mounts = hardware::host_mounts().into_iter().filter(|mount| mount.kind != "autofs");
+        let mounts: Vec<_> = mounts.collect();
+        // A lookup on a NAS may hang, so links there are not followed.
+        let is_remote =
+            |kind: &str| ["nfs", "cifs", "smb", "fuse"].iter().any(|it| kind.starts_with(it));
+        let resolved = |point: PathBuf| {
+            let mut above =
+                mounts.iter().filter(|mount| is_separate_mount_of(&mount.point, &point));
+            if above.any(|mount| is_remote(&mount.kind)) { point } else { resolve(&point) }
+        };
         Self {
-            declared: declared.iter().map(|point| resolve(point)).collect(),
+            declared: declared.into_iter().map(resolved).collect(),
             recorded: read(Path::new(MOUNT_RECORD)).lines().map(PathBuf::from).collect(),
-            mounted: mounts.map(|mount| mount.point).collect(),
+            mounted: mounts.into_iter().map(|mount| mount.point).collect(),
         }
     }
 
@@ -126,7 +139,7 @@ fn fstab_mount_points(fstab: &str) -> BTreeSet<PathBuf> {
 
 /// Follows the symbolic links in a path. Unlike [`fs::canonicalize`], this also follows a link
 /// whose target is missing, such as a link to a disk that is not mounted.
-pub(crate) fn resolve(path: &Path) -> PathBuf {
+pub fn resolve(path: &Path) -> PathBuf {
     fn follow(path: &Path, links_left: &mut u8) -> PathBuf {
         let mut resolved = PathBuf::new();
         for component in path.components() {
@@ -180,15 +193,21 @@ pub fn directories_of_k3s(config: &Config, effective: &EffectiveConfig) -> [Path
     [data_dir, storage]
 }
 
-/// Records the mount points that hold the data directories now.
+/// Records the mount points that hold the data directories and the backups now.
 pub fn record_mounts(config: &Config, effective: &EffectiveConfig) -> io::Result<()> {
     let MountPoints { recorded, mounted, .. } = MountPoints::of_host();
     let of_k3s = directories_of_k3s(config, effective);
     let directories: Vec<_> = of_k3s.iter().chain([&config.db_dir]).map(|it| resolve(it)).collect();
     // A recorded disk stays in the record while it is absent and the directory is still empty.
     let absent = of_k3s.iter().filter_map(|it| Some(find_missing(&[it])?.mount_point));
+    // The backup directory is not accessed, because its disk may hang.
+    let holds_backups =
+        |point: &Path| config.backups.dir.iter().any(|dir| is_separate_mount_of(point, dir));
     let mut points: BTreeSet<PathBuf> = mounted.into_iter().chain(absent).collect();
-    points.retain(|point| directories.iter().any(|path| is_separate_mount_of(point, path)));
+    points.extend(recorded.iter().filter(|point| holds_backups(point)).cloned());
+    points.retain(|point| {
+        holds_backups(point) || directories.iter().any(|path| is_separate_mount_of(point, path))
+    });
     if points == recorded {
         return Ok(());
     }
@@ -196,11 +215,31 @@ pub fn record_mounts(config: &Config, effective: &EffectiveConfig) -> io::Result
     small_file::publish(Path::new(MOUNT_RECORD), text.as_bytes(), 0o644)
 }
 
-/// Returns the `db-dir` for a new server whose `data-dir` the operator has moved to another disk.
-/// K3s keeps its etcd in `data-dir`, and most operators move it to take etcd off the SD card.
-pub(crate) fn db_dir_beside(data_dir: &Path) -> Option<PathBuf> {
-    let device =
-        |path: &Path| path.ancestors().find_map(|path| Some(fs::metadata(path).ok()?.dev()));
+/// Returns the file system of a path, or of its nearest parent that exists.
+fn device(path: &Path) -> Option<u64> {
+    path.ancestors().find_map(|path| Some(fs::metadata(path).ok()?.dev()))
+}
+
+/// Returns the `db-dir` on the disk that the operator has chosen for K3s' own datastore, or `None`
+/// if the default applies. That disk may be mounted or linked anywhere above the datastore.
+pub(crate) fn db_dir_on_disk_of_k3s(data_dir: &Path) -> Option<PathBuf> {
+    // An import renames `etcd`, and must get the same result when it resumes.
+    let names = ["db/etcd", "db/etcd.before-k3s-server", "db/state.db", "db", ""];
+    let mut paths = names.iter().map(|name| resolve(&server_file(data_dir, name)));
+    let found = paths.find(|path| path.exists());
+    // On an overlay, only directories have the device number of their file system.
+    let found = found.and_then(|path| path.ancestors().find(|it| it.is_dir()).map(Path::to_owned));
+    let Some(found) = found.filter(|path| device(path) != device(data_dir)) else {
+        return db_dir_beside(data_dir);
+    };
+    let root = device(Path::new("/"));
+    let mount_point = found.ancestors().take_while(|path| device(path) == device(&found)).last()?;
+    (device(&found) != root && device(Path::new(DEFAULT_DB_DIR)) == root)
+        .then(|| mount_point.join("k3s-server-datastore"))
+}
+
+/// Returns the `db-dir` for a server whose `data-dir` the operator has moved to another disk.
+fn db_dir_beside(data_dir: &Path) -> Option<PathBuf> {
     let (resolved, root) = (resolve(data_dir), device(Path::new("/")));
     let declared = MountPoints::of_host().declared;
     let is_moved = resolved != Path::new(DEFAULT_DATA_DIR)

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
-use super::{K3sPaths, disks};
+use super::detect::service;
+use super::{K3sPaths, backup_target, disks, server_file};
 use k3s_server_base::env::account::{Access, Account};
 use k3s_server_base::env::{host, small_file};
 use k3s_server_cluster::client::block_on;
@@ -22,8 +23,14 @@ pub(crate) const SERVICE_ACCOUNT: &str = "k3s-server";
 /// The directories that the unit's sandbox hides.
 const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 
-/// The drop-in that makes the backup directory writable inside the sandbox.
-pub(crate) const BACKUP_DROPIN: &str = "k3s-server.service.d/00-from-k3s.conf";
+/// The directories that stay read-only in the sandbox of a server with a backup directory.
+const PROTECTED: [&str; 5] = ["/usr", "/boot", "/etc", "/home", "/root"];
+
+/// The drop-in that opens the sandbox for backups. Its name sorts after the operator's drop-ins.
+pub(crate) const BACKUP_DROPIN: &str = "k3s-server.service.d/zz-backups.conf";
+
+/// The drop-in in which releases before 0.5.0 named the backup directory.
+pub(crate) const OLD_BACKUP_DROPIN: &str = "k3s-server.service.d/00-from-k3s.conf";
 
 /// The drop-in that makes `db-dir` writable inside the sandbox.
 pub(crate) const DB_DIR_DROPIN: &str = "k3s-server.service.d/00-db-dir.conf";
@@ -57,9 +64,13 @@ fn access(config: &Config, path: &Path) -> Access {
     account.and_then(|account| account.access(path)).unwrap_or(Access::Reads)
 }
 
-/// Returns whether the daemon cannot reach a path, regardless of the path's own mode.
-pub(crate) fn is_hidden(config: &Config, path: &Path) -> bool {
-    access(config, path) == Access::Hidden
+/// Returns whether the daemon cannot reach a backup directory, regardless of its own mode.
+pub(crate) fn is_hidden(config: &Config, dir: &Path) -> bool {
+    let config = config.clone();
+    let path = dir.to_owned();
+    let found =
+        backup_target::call(dir, backup_target::TIMEOUT, move || Ok(access(&config, &path)));
+    found.is_ok_and(|access| access == Access::Hidden)
 }
 
 /// Returns whether the daemon can read a file.
@@ -67,14 +78,22 @@ pub(crate) fn is_readable(config: &Config, path: &Path) -> bool {
     access(config, path) == Access::Reads
 }
 
+/// Returns whether a resolved path is one of the private directories above K3s' own datastore. A
+/// disk for the datastore may be mounted there, so [`db_dir`] lets the daemon pass through them.
+fn is_above_k3s_datastore(path: &Path, data_dir: &Path) -> bool {
+    ["", "db", "db/etcd"].iter().any(|name| disks::resolve(&server_file(data_dir, name)) == path)
+}
+
 /// Returns the parent directory that keeps the daemon from reaching `dir`, which need not exist.
 /// The installer's dry run calls this before the package has created the account.
-pub(crate) fn blocking_parent(dir: &Path) -> Option<PathBuf> {
+pub(crate) fn blocking_parent(dir: &Path, data_dir: &Path) -> Option<PathBuf> {
     let (dir, account) = (disks::resolve(dir), Account::named(SERVICE_ACCOUNT));
     let is_closed = |parent: &Path| {
         let denies_others = fs::metadata(parent).is_ok_and(|found| found.mode() & 0o001 == 0);
         let access = || account.as_ref().and_then(|account| account.access(&parent.join(".")));
-        denies_others && access().is_none_or(|access| access == Access::Hidden)
+        denies_others
+            && !is_above_k3s_datastore(parent, data_dir)
+            && access().is_none_or(|access| access == Access::Hidden)
     };
     let hidden = HIDDEN.iter().map(Path::new).find(|hidden| dir.starts_with(hidden));
     hidden.or_else(|| dir.ancestors().skip(1).find(|parent| is_closed(parent))).map(Path::to_owned)
@@ -86,7 +105,7 @@ pub fn file(config: &Config, path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Durably replaces a file, and creates its directory if necessary.
-pub(crate) fn replace(path: &Path, text: &str, group: Option<u32>, mode: u32) -> io::Result<()> {
+pub fn replace(path: &Path, text: &str, group: Option<u32>, mode: u32) -> io::Result<()> {
     let set_access = |path: &Path, mode| {
         chown(path, None, group)?;
         fs::set_permissions(path, Permissions::from_mode(mode))
@@ -116,54 +135,115 @@ pub fn db_dir(config: &Config, paths: &K3sPaths, out: &mut dyn Write) -> io::Res
         fs::set_permissions(path, Permissions::from_mode(0o755))?;
         host::env().disk.sync_dir(&path.join(".."))?;
     }
+    for parent in dir.ancestors().skip(1).filter(|it| is_above_k3s_datastore(it, &config.data_dir))
+    {
+        let found = fs::metadata(parent)?;
+        let may_pass = if found.gid() == user.gid.as_raw() { 0o010 } else { 0o001 };
+        if found.mode() & may_pass == 0 {
+            fs::set_permissions(parent, Permissions::from_mode(found.mode() & !0o070 | 0o010))?;
+            chown(parent, None, Some(user.gid.as_raw()))?;
+            writeln!(out, "the group {} may now pass through {}", user.name, parent.display())?;
+        }
+    }
     let is_unused = fs::read_dir(&dir)?.flatten().all(|entry| entry.file_name() == "lost+found");
     if is_unused && fs::metadata(&dir)?.uid() != user.uid.as_raw() {
         fs::set_permissions(&dir, Permissions::from_mode(0o700))?;
         chown(&dir, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
         writeln!(out, "{} now belongs to the user {}", dir.display(), user.name)?;
     }
-    open_sandbox(paths, DB_DIR_DROPIN, "db-dir", &dir, out)
+    open_sandbox(paths, DB_DIR_DROPIN, "db-dir", Some(writable(&dir)), out)
 }
 
-/// Lets the daemon write to the backup directory, and reports the changes that this needed.
-pub(crate) fn backup_dir(
-    config: &Config,
-    paths: &K3sPaths,
-    dir: &Path,
-    out: &mut dyn Write,
-) -> io::Result<()> {
-    let Some(user) = daemon_user(config) else { return Ok(()) };
-    if is_service(config) {
-        open_sandbox(paths, BACKUP_DROPIN, "etcd-snapshot-dir", dir, out)?;
-    }
-    let found = fs::metadata(dir)?;
-    let group_has_access = found.gid() == user.gid.as_raw() && found.mode() & 0o070 == 0o070;
-    if found.uid() != user.uid.as_raw() && !group_has_access && found.mode() & 0o007 != 0o007 {
-        chown(dir, None, Some(user.gid.as_raw()))?;
-        fs::set_permissions(dir, Permissions::from_mode(found.mode() | SHARED_MODE))?;
-        writeln!(out, "the group {} may now add files to {}", user.name, dir.display())?;
+/// Lets the daemon write to the backup directory, and reports the change that this needed.
+pub(crate) fn backup_dir(config: &Config, dir: &Path, out: &mut dyn Write) -> io::Result<()> {
+    let Some(User { uid, gid, name, .. }) = daemon_user(config) else { return Ok(()) };
+    let path = dir.to_owned();
+    let was_closed = backup_target::call(dir, backup_target::TIMEOUT, move || {
+        backup_target::check_mounted(&path)?;
+        let found = fs::metadata(&path)?;
+        let group_has_access = found.gid() == gid.as_raw() && found.mode() & 0o070 == 0o070;
+        let is_closed =
+            found.uid() != uid.as_raw() && !group_has_access && found.mode() & 0o007 != 0o007;
+        if is_closed {
+            chown(&path, None, Some(gid.as_raw()))?;
+            fs::set_permissions(&path, Permissions::from_mode(found.mode() | SHARED_MODE))?;
+        }
+        Ok(is_closed)
+    })?;
+    if was_closed {
+        writeln!(out, "the group {name} may now add files to {}", dir.display())?;
     }
     Ok(())
 }
 
-/// Writes a drop-in that makes `dir` writable for the unit, even for a start that is in progress.
+/// Opens the sandbox for `etcd-snapshot-dir` and for the paths in the operator's `ReadWritePaths=`,
+/// without accessing any of them.
+pub fn backup_sandbox(config: &Config, paths: &K3sPaths, out: &mut dyn Write) -> io::Result<()> {
+    let mut targets =
+        service::writable_paths(paths, systemctl::DATASTORE, &[BACKUP_DROPIN, DB_DIR_DROPIN]);
+    targets.extend(config.backups.dir.clone());
+    let settings = backup_settings(&targets, &disks::resolve(&config.db_dir));
+    open_sandbox(paths, BACKUP_DROPIN, "etcd-snapshot-dir", settings, out)
+}
+
+/// Returns the unit's settings for these backup directories, if it needs any.
+///
+/// systemd fails or hangs at a path in `ReadWritePaths=` whose NAS is off, even with the prefix
+/// `-`. The settings therefore name no target, and leave mounted disks to the file permissions.
+fn backup_settings(targets: &[PathBuf], db_dir: &Path) -> Option<String> {
+    let mut settings = "ProtectSystem=full\nReadWritePaths=\n".to_owned();
+    for path in targets.iter().map(PathBuf::as_path).chain([db_dir]) {
+        if PROTECTED.iter().any(|top| path.starts_with(top)) {
+            // A NAS is mounted below a directory such as /usr/local or /home/pi, not at it.
+            settings += &writable(&path.components().take(3).collect::<PathBuf>());
+        }
+    }
+    (!targets.is_empty()).then_some(settings)
+}
+
+fn writable(dir: &Path) -> String {
+    // systemd accepts JSON's quoting and escapes.
+    let quoted = serde_json::Value::from(format!("-{}", dir.display())).to_string();
+    format!("ReadWritePaths={}\n", quoted.replace('%', "%%"))
+}
+
+/// Writes or removes a drop-in of the unit. The change applies even to a start that is in progress.
 fn open_sandbox(
     paths: &K3sPaths,
     dropin: &str,
     key: &str,
-    dir: &Path,
+    settings: Option<String>,
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let Some(path) = paths.units.first().map(|units| units.join(dropin)) else { return Ok(()) };
-    // systemd accepts JSON's quoting and escapes.
-    let quoted = serde_json::Value::from(format!("-{}", dir.display())).to_string();
-    let quoted = quoted.replace('%', "%%");
     let text =
-        format!("# Written by k3s-server for `{key}`.\n[Service]\nReadWritePaths={quoted}\n");
-    if fs::read_to_string(&path).is_ok_and(|found| found == text) {
+        settings.map(|lines| format!("# Written by k3s-server for `{key}`.\n[Service]\n{lines}"));
+    if fs::read_to_string(&path).ok() == text {
         return Ok(());
     }
-    replace(&path, &text, None, 0o644)?;
-    writeln!(out, "{} opens the unit's sandbox for {}", path.display(), dir.display())?;
+    if let Some(text) = text {
+        replace(&path, &text, None, 0o644)?;
+        writeln!(out, "{} opens the unit's sandbox for `{key}`", path.display())?;
+    } else {
+        fs::remove_file(&path)?;
+    }
     if systemctl::is_booted() { systemctl::run(&["daemon-reload"]) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sandbox_names_no_backup_directory_and_stays_strict_without_one() {
+        let settings = |targets: &[&str], db_dir: &str| {
+            backup_settings(&Vec::from_iter(targets.iter().map(PathBuf::from)), Path::new(db_dir))
+        };
+        let open = "ProtectSystem=full\nReadWritePaths=\n";
+        let local = format!("{open}ReadWritePaths=\"-/usr/local\"\n");
+        assert_eq!(settings(&[], "/mnt/ssd/db"), None);
+        assert_eq!(settings(&["/mnt", "/nas/k3s"], "/mnt/ssd/db").unwrap(), open);
+        assert_eq!(settings(&["/usr/local/nas/k3s"], DEFAULT_DB_DIR).unwrap(), local);
+        assert_eq!(settings(&["/nas"], "/usr/local/db").unwrap(), local);
+    }
 }

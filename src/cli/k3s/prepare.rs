@@ -4,11 +4,19 @@ use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_cluster::client::block_on;
+use k3s_server_data::import;
 use k3s_server_k3s::handover::sequence::{self, HandoverSequence};
 use k3s_server_k3s::worker;
 
 pub(super) fn run(starts_k3s: bool, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let (config, sources, paths) = (call.config_of_k3s()?, call.request(), call.paths());
+    if let Some(etcd) = import::etcd_left_in_place(&config) {
+        let why =
+            format!("K3s would use its own etcd, because {} has not been renamed", etcd.display());
+        let fix = "remove the cause that `journalctl -u k3s-server` shows, then run \
+                   `systemctl stop k3s && systemctl restart k3s-server`";
+        return Err(CommandFailure::configuration(why).fix(fix));
+    }
     let mut resolved_server = None;
     if worker::is_worker(&config) {
         resolved_server = sequence::resolve_server(&config, &paths, starts_k3s)

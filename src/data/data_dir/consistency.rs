@@ -20,7 +20,8 @@ use thiserror::Error;
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::log_dir;
 use k3s_server_base::types::{ClusterId, LogId};
-use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::identity::{Identity, MembershipPhase};
+use k3s_server_cluster::join::has_others;
 use k3s_server_raft as raft;
 use k3s_server_store::mvcc::{ReadTxn, Store, StoreError};
 use k3s_server_store::wal::{self, HardState, inspect};
@@ -28,6 +29,9 @@ use k3s_server_store::wal::{self, HardState, inspect};
 /// A contradiction between the parts of a data directory.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum Inconsistency {
+    /// Only the identity of a single server is left.
+    #[error("node.json names a member of a cluster, but its log and its state are missing")]
+    OnlyIdentity,
     /// There is no log at all.
     #[error("there is no log, but the state has applied entry {applied}")]
     LogMissing {
@@ -65,7 +69,10 @@ impl Inconsistency {
     /// cluster's.
     pub(crate) const fn is_loss(&self) -> bool {
         match self {
-            Self::LogMissing { .. } | Self::LogTooShort { .. } | Self::StateTooOld { .. } => true,
+            Self::OnlyIdentity
+            | Self::LogMissing { .. }
+            | Self::LogTooShort { .. }
+            | Self::StateTooOld { .. } => true,
             Self::Cluster { .. } => false,
         }
     }
@@ -123,6 +130,8 @@ pub(super) fn check(
         }
     } else if let Some(applied) = applied {
         return Err(Inconsistency::LogMissing { applied }.into());
+    } else if identity.phase == MembershipPhase::Member && !has_others(env, path, identity.node) {
+        return Err(Inconsistency::OnlyIdentity.into());
     }
     if found.is_none() {
         store.write(|txn| {

@@ -8,6 +8,7 @@
 //! - `start_over` decides when a single voter may replace a damaged log. `repair` is the command
 //!   for the cases that startup rejects.
 //! - `scrub` finds damage before the data is needed. `stamp` stores when that was last done.
+//! - `replaced` detects that the directory of a running server was moved.
 //! - `inspect` implements `wal verify`, `wal dump` and the reads of `check`.
 //!
 //! # Out of scope
@@ -18,6 +19,7 @@ mod consistency;
 mod inspect;
 mod open;
 mod repair;
+pub mod replaced;
 pub mod scrub;
 pub(crate) mod stamp;
 mod start_over;

@@ -43,6 +43,13 @@ pub enum DataDirError {
     /// This node's identity cannot be read.
     #[error(transparent)]
     Identity(#[from] IdentityError),
+    /// Another data directory has taken the place of the open one.
+    #[error("the data directory {path} was replaced while the server was running")]
+    Replaced { path: String },
+    /// The open data directory is no longer at its path. An automatic restart would create that
+    /// path again, in the middle of the operator's move.
+    #[error("the data directory {path} was moved or deleted while the server was running")]
+    Gone { path: String },
     /// The path exists but is not a directory.
     #[error("{path} is a file, expected a directory")]
     NotADirectory { path: String },
@@ -122,6 +129,11 @@ impl DataDirError {
             Self::InUse { .. } => {
                 "stop the other process (see `systemctl status k3s-server`), or set a different \
                  `db-dir`".to_owned()
+            }
+            Self::Replaced { .. } | Self::Gone { .. } => {
+                "finish the move, set `db-dir` if the path has changed, and run `systemctl start \
+                 k3s-server`; keep the old directory until the server runs"
+                    .to_owned()
             }
             Self::NotADirectory { path } => {
                 format!("set `db-dir` to a directory, or move the file {path} away")

@@ -1,4 +1,5 @@
-//! Decides whether a new cluster may be bootstrapped on a host that already has K3s.
+//! Decides whether a new cluster may be bootstrapped on a host that already has K3s, or that has had
+//! a cluster ([`last_datastore`]).
 //!
 //! To the operator, an empty cluster next to an existing datastore looks like total data loss. A
 //! cluster is therefore bootstrapped only after the root process, which can read K3s' files, has
@@ -9,15 +10,13 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use super::find::{self, ImportCandidates, SourceDatastore};
+use super::last_datastore;
+pub use super::last_datastore::EMPTY;
 use crate::conversion::ConversionError;
 use crate::conversion::description::ImportRefusal;
 use crate::conversion::stage::{self, ImportStage};
 use k3s_server_base::env::Env;
 use k3s_server_settings::config::{Config, StartMode};
-
-/// The configuration key with which the operator requests an empty cluster despite an existing K3s
-/// datastore.
-pub const EMPTY: &str = "cluster-init-empty";
 
 /// Returns the error for an existing K3s datastore whose import was not requested.
 pub(super) fn not_requested(found: &SourceDatastore) -> ImportRefusal {
@@ -38,6 +37,9 @@ pub(super) fn not_requested(found: &SourceDatastore) -> ImportRefusal {
 /// Checks that a cluster may be bootstrapped, using the result that the import recorded before this
 /// start or, if there is none, K3s' files.
 pub fn may_bootstrap(config: &Config, env: &Env, dir: &Path) -> Result<(), ImportRefusal> {
+    if let Some(missing) = last_datastore::missing(config, env) {
+        return missing.refuse_unless_members_may_call(config);
+    }
     if config.boolean(EMPTY) {
         return Ok(());
     }
@@ -52,6 +54,10 @@ pub fn describe_first_start(
     env: &Env,
     dir: &Path,
 ) -> Result<Option<String>, ImportRefusal> {
+    let is_staged = matches!(stage::load(env, dir), Ok(Some(ImportStage::Converted(_))));
+    if let Some(missing) = last_datastore::missing(config, env).filter(|_| !is_staged) {
+        return Err(missing.refusal(config));
+    }
     if config.boolean(EMPTY) {
         return Ok(None);
     }

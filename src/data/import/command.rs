@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::bootstrap_guard::EMPTY;
 use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
+use super::last_datastore;
 use super::protocol::ReplyHeader;
 use super::report::{self, DryRun};
 use super::root_side::{ImportCommandError, import, refused, run_child};
@@ -48,7 +49,7 @@ pub(super) fn run_manually(
     if let ImportOutcome::Refused(refusal) = taken {
         return Err(ImportCommandError::Refused(refusal));
     }
-    report::taken(&taken, datastore.as_ref(), out)?;
+    report::taken(config, &taken, datastore.as_ref(), out)?;
     Ok(writeln!(out, "run `systemctl start k3s-server` to start with the imported data")?)
 }
 
@@ -158,6 +159,7 @@ pub(super) fn back(config: &Config, out: &mut dyn Write) -> Result<(), ImportCom
             false,
         ));
     }
+    last_datastore::forget(config)?;
     if paths.give_back(&env)? {
         writeln!(out, "{} is K3s' datastore again", paths.etcd().display())?;
     } else {

@@ -11,6 +11,7 @@ use std::time::SystemTime;
 
 use crate::conversion::description::{DatastoreKind, ImportRefusal};
 use k3s_server_base::env::{Env, Open};
+use k3s_server_base::hardware;
 use k3s_server_k3s as k3s;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
@@ -94,17 +95,39 @@ impl ImportPaths {
         Ok(last)
     }
 
+    /// Returns the directory whose renaming hides the etcd from K3s. A mount point cannot be
+    /// renamed, so the directory inside it is.
+    fn movable_etcd(&self) -> PathBuf {
+        let etcd = self.etcd();
+        let resolved = k3s::disks::resolve(&self.db).join("etcd");
+        let is_mounted = hardware::host_mounts().iter().any(|mount| mount.point == resolved);
+        if is_mounted { etcd.join("member") } else { etcd }
+    }
+
     fn moved_etcd_paths(&self) -> impl Iterator<Item = PathBuf> {
+        let movable = self.movable_etcd();
         let numbered = (2_u32..).map(|number| format!("{MOVED_ETCD}-{number}"));
-        std::iter::once(MOVED_ETCD.to_owned()).chain(numbered).map(|name| self.db.join(name))
+        std::iter::once(MOVED_ETCD.to_owned())
+            .chain(numbered)
+            .map(move |name| movable.with_file_name(name))
+    }
+
+    fn rename(&self, env: &Env, from: &Path, to: &Path) -> io::Result<()> {
+        let renamed = env.disk.rename(from, to);
+        renamed.and_then(|()| env.disk.sync_dir(to.parent().unwrap_or(&self.db))).map_err(|error| {
+            io::Error::other(format!(
+                "cannot rename {} to {}: {error}",
+                from.display(),
+                to.display()
+            ))
+        })
     }
 
     /// Renames the etcd directory so that K3s no longer uses it, and returns the new path.
     pub(super) fn rename_etcd_directory(&self, env: &Env) -> io::Result<PathBuf> {
         for path in self.moved_etcd_paths() {
             if !fs::exists(&path)? {
-                env.disk.rename(&self.etcd(), &path)?;
-                env.disk.sync_dir(&self.db)?;
+                self.rename(env, &self.movable_etcd(), &path)?;
                 return Ok(path);
             }
         }
@@ -115,8 +138,7 @@ impl ImportPaths {
     pub(super) fn give_back(&self, env: &Env) -> io::Result<bool> {
         self.forget_join(env)?;
         let Some(last_moved_etcd) = self.last_moved_etcd()? else { return Ok(false) };
-        env.disk.rename(&last_moved_etcd, &self.etcd())?;
-        env.disk.sync_dir(&self.db)?;
+        self.rename(env, &last_moved_etcd, &self.movable_etcd())?;
         Ok(true)
     }
 

@@ -44,6 +44,7 @@ mod etcd;
 mod etcd_log;
 mod find;
 mod kine;
+pub mod last_datastore;
 mod protocol;
 mod report;
 mod root_side;
@@ -60,6 +61,7 @@ use std::path::PathBuf;
 
 pub use child::take;
 pub use root_side::{ImportCommandError, TAKE};
+pub use unit_hooks::etcd_left_in_place;
 
 use crate::conversion::description::ImportRefusal;
 use k3s_server_settings::config::Config;

@@ -6,6 +6,8 @@ use std::time::Duration;
 use super::find::{ImportPaths, SourceDatastore};
 use super::unprivileged_side::ImportOutcome;
 use crate::conversion::convert::ConversionSummary;
+use k3s_server_base::layout::BACKUPS;
+use k3s_server_settings::config::Config;
 
 /// The result of a dry run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +25,7 @@ pub(super) fn nothing(paths: &ImportPaths, out: &mut dyn Write) -> io::Result<()
 
 /// Prints the outcome of an import.
 pub(super) fn taken(
+    config: &Config,
     taken: &ImportOutcome,
     datastore: Option<&SourceDatastore>,
     out: &mut dyn Write,
@@ -34,12 +37,25 @@ pub(super) fn taken(
             });
             let verified = if summary.loss_warning.is_none() { " and verified" } else { "" };
             writeln!(out, "imported{verified}{from}: {}", short(summary))?;
-            print_data_warnings(summary, out)
+            print_data_warnings(summary, out)?;
+            backup_jobs(config, out)
         }
         ImportOutcome::Member => writeln!(out, "the data directory already contains a node"),
         ImportOutcome::Nothing => writeln!(out, "nothing to import"),
         ImportOutcome::Refused(refusal) => writeln!(out, "{}\n  fix: {}", refusal.why, refusal.fix),
     }
+}
+
+/// Prints what the operator's own backup jobs must copy. They would otherwise keep succeeding with
+/// files that no longer change.
+pub(super) fn backup_jobs(config: &Config, out: &mut dyn Write) -> io::Result<()> {
+    writeln!(
+        out,
+        "  note: K3s' datastore and snapshots in {} no longer change after the import. If your own \
+         backup job copies them, let it run `k3s-server etcd-snapshot save` and copy {} instead",
+        ImportPaths::of(&config.data_dir).db().display(),
+        config.backups.dir.clone().unwrap_or_else(|| config.db_dir.join(BACKUPS)).display()
+    )
 }
 
 fn print_data_warnings(summary: &ConversionSummary, out: &mut dyn Write) -> io::Result<()> {

@@ -98,12 +98,18 @@ pub(super) fn import(
         paths.has_etcd()? && datastore.path.canonicalize()? != etcd.path.canonicalize()?;
     let is_beside = is_other && source_locks::has_database(&etcd)?;
     let beside = if is_beside { Some(held(&etcd)?) } else { None };
-    let taken = run_child(config, &word(offer), &mut files)?;
-    if matches!(taken, ImportOutcome::Ready(_)) && paths.has_etcd()? {
-        paths.rename_etcd_directory(&host::env())?;
+    let env = host::env();
+    // If this process fails after the conversion, the marker makes the start finish the renaming.
+    if paths.has_etcd()? {
+        paths.note_join(&env)?;
     }
+    let taken = run_child(config, &word(offer), &mut files);
+    if matches!(taken, Ok(ImportOutcome::Ready(_))) && paths.has_etcd()? {
+        paths.rename_etcd_directory(&env)?;
+    }
+    paths.forget_join(&env)?;
     drop((lock, beside));
-    Ok(taken)
+    taken
 }
 
 fn without_database(datastore: &SourceDatastore) -> ImportCommandError {

@@ -3,10 +3,12 @@
 //!
 //! | kind of start | before | after |
 //! |---|---|---|
-//! | existing node | nothing | nothing |
+//! | existing node, or a node whose data is missing | nothing | nothing |
 //! | bootstrap with `cluster-init` | import | nothing |
 //! | bootstrap without `cluster-init` | record that a datastore exists, unless it is already imported | nothing |
 //! | join | mark K3s' etcd to be renamed | rename it |
+//!
+//! Both hooks also maintain the record of [`last_datastore`].
 //!
 //! A server that joins uses the cluster's data. Its own etcd is renamed only once it is a member,
 //! so an operator who changes their mind before then finds everything unchanged.
@@ -16,12 +18,14 @@
 //! - These hooks never fail a start. The server itself reports the problem and its fix.
 
 use std::io::Write;
+use std::path::PathBuf;
 
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl::set_no_new_privs;
 
 use super::bootstrap_guard::{EMPTY, not_requested};
 use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
+use super::last_datastore;
 use super::protocol::ReplyHeader;
 use super::report;
 use super::root_side::{ImportCommandError, import, run_child};
@@ -48,6 +52,9 @@ pub(super) fn before(
     out: &mut dyn Write,
 ) -> Result<(), ImportCommandError> {
     confine();
+    if let Err(error) = last_datastore::record_before_start(config) {
+        writeln!(out, "{error}")?;
+    }
     if config.db_dir.join(identity::FILE).exists() {
         return Ok(());
     }
@@ -61,8 +68,13 @@ pub(super) fn before(
     paths.forget_join(&host::env())?;
     // An import also counts as requested if the operator ran it manually without setting
     // `cluster-init`.
-    let is_requested = config.start == StartMode::Bootstrap
-        || matches!(stage::load(&host::env(), &config.db_dir), Ok(Some(ImportStage::Converted(_))));
+    let is_staged =
+        matches!(stage::load(&host::env(), &config.db_dir), Ok(Some(ImportStage::Converted(_))));
+    let is_requested = config.start == StartMode::Bootstrap || is_staged;
+    // The SQLite file of an earlier import lacks every write since then.
+    if !is_staged && last_datastore::missing(config, &host::env()).is_some() {
+        return Ok(());
+    }
     let word = match find::search(&config.data_dir)? {
         _ if config.boolean(EMPTY) => ReplyHeader::Nothing,
         ImportCandidates::Datastore(found) if is_requested => {
@@ -71,9 +83,13 @@ pub(super) fn before(
                 |refusal| Err(ImportCommandError::Refused(refusal)),
             );
             match imported {
-                Ok(taken) => return Ok(report::taken(&taken, None, out)?),
+                Ok(taken) => return Ok(report::taken(config, &taken, None, out)?),
                 Err(ImportCommandError::Refused(refusal)) => ReplyHeader::Refused(refusal),
-                Err(error) => return Err(error),
+                Err(ImportCommandError::Io(error)) => ReplyHeader::Refused(ImportRefusal {
+                    why: format!("the import of {} has failed: {error}", found.path.display()),
+                    fix: "remove that cause, then run `systemctl start k3s-server`".to_owned(),
+                    again: false,
+                }),
             }
         }
         ImportCandidates::Datastore(found) => ReplyHeader::Refused(not_requested(&found)),
@@ -99,6 +115,9 @@ fn before_join(paths: &ImportPaths) -> Result<(), ImportCommandError> {
 /// Runs after the server has started successfully.
 pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCommandError> {
     confine();
+    if let Err(error) = last_datastore::record_after_start(config) {
+        writeln!(out, "{error}")?;
+    }
     let (paths, env) = (ImportPaths::of(&config.data_dir), host::env());
     if !paths.is_join_noted()? {
         return Ok(());
@@ -119,6 +138,15 @@ pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCo
             "K3s will use the cluster's data; its previous data on this server was moved to {}",
             moved.display()
         )?;
+        report::backup_jobs(config, out)?;
     }
     Ok(paths.forget_join(&env)?)
+}
+
+/// Returns K3s' etcd directory if an import or a join has failed to rename it. K3s would then run on
+/// that etcd, and not on this datastore.
+pub fn etcd_left_in_place(config: &Config) -> Option<PathBuf> {
+    let paths = ImportPaths::of(&config.data_dir);
+    let is_member = config.db_dir.join(identity::FILE).exists();
+    (is_member && paths.is_join_noted().ok()? && paths.has_etcd().ok()?).then(|| paths.etcd())
 }

@@ -63,6 +63,8 @@ pub struct CarriedSettings {
     pub loaded: LoadedConfig,
     /// The reason why this new board must not start with K3s' configuration as it is.
     pub refusal: Option<String>,
+    /// The configuration for a dry run, which must not create a `db-dir` among K3s' files.
+    pub for_dry_run: Config,
     path: PathBuf,
     taken: Vec<K3sSetting>,
     /// Remarks for the operator.
@@ -89,6 +91,7 @@ pub fn plan(loaded: &LoadedConfig, paths: &K3sPaths) -> Option<CarriedSettings> 
     let mut carried = CarriedSettings {
         loaded,
         refusal: None,
+        for_dry_run: own.clone(),
         path,
         taken: Vec::new(),
         notes: Vec::new(),
@@ -109,7 +112,8 @@ pub fn plan(loaded: &LoadedConfig, paths: &K3sPaths) -> Option<CarriedSettings> 
         carried.refusal = unread.map(|it| format!("cannot read {}: {}", it.path.display(), it.why));
     }
     carried.add_valid(request, wanted, datastore);
-    if datastore == K3sDatastore::None && !paths.has_served() {
+    carried.for_dry_run = carried.loaded.config.clone();
+    if !paths.has_served() {
         carried.place_datastore(request, &data_dir);
     }
     Some(carried)
@@ -267,12 +271,12 @@ impl CarriedSettings {
         Ok(())
     }
 
-    /// Puts the datastore of a new server on the disk of `data-dir`, unless `db-dir` is set.
+    /// Puts the datastore of a new server on the disk of K3s' own datastore, unless `db-dir` is set.
     fn place_datastore(&mut self, request: &ConfigSources, data_dir: &Path) {
         let config = &self.loaded.config;
         let is_free = !worker::is_worker(config) && own_values(config, DB_DIR).is_empty();
-        let Some(dir) = disks::db_dir_beside(data_dir).filter(|_| is_free) else { return };
-        let placed = match grant::blocking_parent(&dir) {
+        let Some(dir) = disks::db_dir_on_disk_of_k3s(data_dir).filter(|_| is_free) else { return };
+        let placed = match grant::blocking_parent(&dir, data_dir) {
             Some(parent) => Err(format!("the user k3s-server cannot enter {}", parent.display())),
             None => self.add(request, &[K3sSetting::new(DB_DIR, vec![dir.display().to_string()])]),
         };
@@ -292,7 +296,7 @@ impl CarriedSettings {
             let is_secret = keys::find(key).is_some_and(ConfigKey::is_secret);
             let value = if is_secret { REDACTED.to_owned() } else { values.join(",") };
             let source = match (self.effective.all.one(key), key.as_str()) {
-                (None, DB_DIR) => "on the disk of data-dir".to_owned(),
+                (None, DB_DIR) => "on the disk of K3s' data".to_owned(),
                 (None, _) => self.effective.source("token-file").display().to_string(),
                 (Some(_), _) => self.effective.source(key).display().to_string(),
             };
@@ -314,7 +318,7 @@ impl CarriedSettings {
         let (config, text) = (&self.loaded.config, text(&self.taken));
         let taken = |key: &str| self.taken.iter().find(|setting| setting.key == key);
         if let Some(dir) = taken(BACKUP_DIR).map(|setting| &setting.values[0])
-            && let Err(error) = grant::backup_dir(config, paths, Path::new(dir), out)
+            && let Err(error) = grant::backup_dir(config, Path::new(dir), out)
         {
             writeln!(out, "  note: backups cannot be written to {BACKUP_DIR} {dir}: {error}")?;
         }

@@ -94,3 +94,27 @@ fn import_keeps_the_settings_from_the_k3s_unit() {
     assert_eq!(objects.lines().collect::<Vec<_>>(), [r#"{"metadata":{}}"#; SNAPSHOT_FILES + 1]);
     assert_eq!(host.value("/registry/minions/pi-2"), "");
 }
+
+#[test]
+fn import_stays_on_the_disk_of_the_old_datastore_and_is_not_repeated_by_accident() {
+    const DB: &str = "/var/lib/rancher/k3s/server/db";
+    let lab = Lab::boot(1);
+    let host = &lab.hosts[0];
+    host.shell(&format!(
+        "mkdir -p {DB} && mount -t tmpfs -o mode=700 ssd {DB} && chmod 700 {DB}/.."
+    ));
+    host.write(&format!("{DB}/state.db"), datastore());
+    host.write(CONFIG, "cluster-init: true\n");
+    let db_dir = format!("{DB}/k3s-server-datastore");
+
+    assert!(host.run(&["k3s-server", "import", "--dry-run"]).contains(&db_dir));
+    assert_eq!(host.shell(&format!("ls {DB}")), "state.db\n");
+    host.run(&["systemctl", "start", UNIT]);
+
+    host.shell(&format!("test -e {db_dir}/node.json"));
+    assert!(host.journal().contains(&format!("{db_dir}/backups")), "{}", host.journal());
+
+    host.shell(&format!("systemctl stop k3s-server && rm -r {db_dir}"));
+    assert_ne!(host.command(&["systemctl", "start", UNIT]).0, 0);
+    host.shell("k3s-server import && systemctl start k3s-server");
+}

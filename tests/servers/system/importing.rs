@@ -54,6 +54,27 @@ fn start_k3s(lab: &Lab, release: &Release) {
 }
 
 #[test]
+fn etcd_at_a_mount_point_is_imported_only_if_it_can_be_renamed() {
+    let lab = Lab::boot(1);
+    let host = &lab.hosts[0];
+    host.shell(&format!("mkdir -p {DB}/etcd && mount -t tmpfs -o mode=700 ssd {DB}/etcd"));
+    start_k3s(&lab, &Release::newest());
+    stop_k3s(host);
+    host.write(CONFIG, "cluster-init: true\n");
+
+    host.shell(&format!("mount --bind {DB}/etcd/member {DB}/etcd/member"));
+    assert_ne!(host.command(&["systemctl", "start", UNIT]).0, 0);
+    host.shell(&format!("umount {DB}/etcd/member && systemctl start k3s-server"));
+
+    host.shell(&format!(
+        "cd {DB}/etcd && test ! -e member && test -e k3s-server-datastore/node.json"
+    ));
+    host.shell(&format!(
+        "systemctl stop k3s-server && k3s-server import --back && test -d {DB}/etcd/member/wal"
+    ));
+}
+
+#[test]
 fn embedded_etcd_cluster_is_migrated_with_all_data() {
     let release = Release::newest();
     let lab = Lab::boot(3);

@@ -17,6 +17,7 @@ mod layout;
 mod scenario;
 
 mod address;
+mod backup_disks;
 mod board;
 mod bus;
 mod carrying;
@@ -29,6 +30,7 @@ mod k3s_elsewhere;
 mod k3s_install;
 mod k3s_remedies;
 mod mismatches;
+mod moving;
 mod network;
 mod nodes;
 mod one_line;

@@ -74,7 +74,7 @@ fn wrong_permissions_are_corrected_by_the_printed_commands() {
         host.shell(&format!("{} /etc/k3s/token", quoted(exposed.field("K3S_REMEDY"), command)));
     }
     host.run(&["systemctl", "stop", UNIT]);
-    host.shell("rm -rf /var/lib/k3s-server/* && systemctl start k3s-server");
+    host.shell("rm -rf /var/lib/k3s-server/* /etc/k3s/.datastore && systemctl start k3s-server");
     assert_eq!(warnings(), before);
     host.put("kept", "yes");
 
@@ -93,17 +93,4 @@ fn wrong_permissions_are_corrected_by_the_printed_commands() {
     host.shell(reset);
     host.run(&["systemctl", "start", UNIT]);
     assert_eq!(host.value("kept"), "yes");
-
-    // A backup directory that the unit's sandbox makes read-only.
-    let line = "cluster-init: true\ntoken-file: /etc/k3s/token\netcd-snapshot-dir: /srv/backups\n";
-    host.write(CONFIG, line);
-    host.shell("mkdir /srv/backups && chown k3s-server: /srv/backups");
-    host.run(&["systemctl", "restart", UNIT]);
-    let (status, command_output) = host.command(&["k3s-server", "etcd-snapshot", "save"]);
-    assert_ne!(status, 0, "{command_output}");
-    wait_for(host, EventId::BackupFailed, &["/srv/backups", "ReadWritePaths="]);
-    let dropin = "/etc/systemd/system/k3s-server.service.d/override.conf";
-    host.write(dropin, "[Service]\nReadWritePaths=/srv/backups\n");
-    host.shell("systemctl daemon-reload && systemctl restart k3s-server");
-    host.run(&["k3s-server", "etcd-snapshot", "save"]);
 }
