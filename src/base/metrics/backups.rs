@@ -18,6 +18,23 @@ pub struct BackupsSeen {
     pub overdue: Duration,
     /// The error of the last attempt, or `None` if it succeeded.
     pub trouble: Option<String>,
+    /// The time for which this server's `etcd-snapshot-dir` has lacked a backup that is due.
+    pub directory_late: Option<Duration>,
+    /// The time for which this server's bucket has lacked a backup that is due.
+    pub bucket_late: Option<Duration>,
+    pub lost: Option<LostBackup>,
+}
+
+/// The newest backup of a cluster that this one may replace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostBackup {
+    pub name: String,
+    /// The creation time, in Unix seconds.
+    pub made: i64,
+    /// The file size.
+    pub bytes: u64,
+    /// The number of such clusters that have left backups.
+    pub clusters: usize,
 }
 
 /// A description of the cluster's newest backup.
@@ -39,6 +56,9 @@ static SEEN: Mutex<BackupsSeen> = Mutex::new(BackupsSeen {
     in_s3: None,
     overdue: Duration::ZERO,
     trouble: None,
+    directory_late: None,
+    bucket_late: None,
+    lost: None,
 });
 
 /// Returns a copy of the current backup state.

@@ -9,6 +9,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 
 use self::requests::{SnapshotCommand, SnapshotOperation};
+use super::admin::AdminError;
 use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::failure::failed;
@@ -205,7 +206,15 @@ pub(super) fn run(
         }
         Task::Request { request, target, format } => {
             let request = SnapshotCommand { s3: s3(call), ..*request };
-            Ok(block_on(requests::run(&call.connection(&target)?, &request, format, call.out))??)
+            let connection = call.connection(&target)?;
+            match block_on(requests::run(&connection, &request, format, call.out))? {
+                Err(AdminError::Connection(_))
+                    if request.task == SnapshotOperation::List && target.endpoint.is_empty() =>
+                {
+                    Ok(block_on(requests::list_locally(&call.config()?, format, call.out))??)
+                }
+                done => Ok(done?),
+            }
         }
     }
 }

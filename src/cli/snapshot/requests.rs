@@ -13,6 +13,7 @@ use serde_json::{Value as Json, json};
 
 use crate::cli::admin::AdminError;
 use crate::cli::options::OutputFormat;
+use k3s_server_base::env::host;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
 use k3s_server_base::proto::node::admin_client::AdminClient;
@@ -20,8 +21,10 @@ use k3s_server_base::proto::node::backups_request::Operation;
 use k3s_server_base::proto::node::{
     BackupFile, BackupsReply, BackupsRequest, DeleteBackups, Nothing, PruneBackups, SaveBackup,
 };
+use k3s_server_base::types::ClusterId;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_settings::config::S3Texts;
+use k3s_server_data::backup::lost_cluster;
+use k3s_server_settings::config::{Config, S3Texts};
 
 /// The timeout for a backup request. A large datastore on a slow SD card takes minutes, because log
 /// writes have priority.
@@ -103,16 +106,16 @@ pub(super) async fn run(
         SnapshotOperation::Save { .. } => {
             let mut server = AdminClient::new(connection.open_for(SAVE_TIMEOUT).await?);
             let reply = server.backups(order.first_request()).await?.into_inner();
-            for file in reply.files {
+            if let Some(file) = reply.files.first() {
                 writeln!(out, "Snapshot {} saved.", file.name)?;
+            }
+            if reply.files.iter().any(|file| file.location.starts_with("s3://")) {
+                reply.files.iter().try_for_each(|file| writeln!(out, "  {}", file.location))?;
             }
             done(reply.trouble)?;
         }
         SnapshotOperation::List => {
-            let CombinedResponses { mut files, trouble } = everywhere(connection, order).await?;
-            files.sort_by(|a, b| (a.made, &a.name, &a.server).cmp(&(b.made, &b.name, &b.server)));
-            print(&files, format, out)?;
-            done(trouble)?;
+            show(everywhere(connection, order).await?, format, out)?;
         }
         SnapshotOperation::Delete(names) => {
             let CombinedResponses { files, trouble } = everywhere(connection, order).await?;
@@ -137,6 +140,34 @@ pub(super) async fn run(
         }
     }
     Ok(())
+}
+
+/// Lists this board's directory and bucket, for a board whose server does not run.
+pub(super) async fn list_locally(
+    config: &Config,
+    format: OutputFormat,
+    out: &mut dyn Write,
+) -> Result<(), AdminError> {
+    writeln!(
+        io::stderr(),
+        "warning: k3s-server cannot be reached on this board, so the other servers' backups are not listed"
+    )?;
+    let listing = lost_cluster::list_without_server(config, &host::env()).await;
+    show(
+        CombinedResponses { files: listing.files, trouble: listing.errors.join("\n") },
+        format,
+        out,
+    )
+}
+
+fn show(
+    CombinedResponses { mut files, trouble }: CombinedResponses,
+    format: OutputFormat,
+    out: &mut dyn Write,
+) -> Result<(), AdminError> {
+    files.sort_by(|a, b| (a.made, &a.name, &a.server).cmp(&(b.made, &b.name, &b.server)));
+    print(&files, format, out)?;
+    done(trouble)
 }
 
 /// The combined responses of all members: the affected files, and any errors.
@@ -213,7 +244,10 @@ fn time(made: i64, zone: TimeZone) -> String {
 fn table(files: &[BackupFile], out: &mut dyn Write) -> io::Result<()> {
     let head = ["Name", "Location", "Size", "Created"].map(str::to_owned);
     let row = |file: &BackupFile| {
-        let created = time(file.made, TimeZone::system());
+        let mut created = time(file.made, TimeZone::system());
+        created.extend(
+            file.other_cluster.map(|id| format!(" by another cluster ({})", ClusterId::new(id))),
+        );
         [file.name.clone(), file.location.clone(), file.bytes.to_string(), created]
     };
     let rows: Vec<_> = std::iter::once(head).chain(files.iter().map(row)).collect();
@@ -229,12 +263,16 @@ fn table(files: &[BackupFile], out: &mut dyn Write) -> io::Result<()> {
 fn list(files: &[BackupFile]) -> Json {
     let item = |file: &BackupFile| {
         let location = if file.location.starts_with("s3://") { "s3" } else { "local" };
+        let mut labels = json!({ "etcd.k3s.cattle.io/snapshot-storage-node": file.server });
+        if let Some(id) = file.other_cluster {
+            labels["k3s-server.io/other-cluster"] = ClusterId::new(id).to_string().into();
+        }
         json!({
             "apiVersion": "k3s.cattle.io/v1",
             "kind": "ETCDSnapshotFile",
             "metadata": {
                 "name": format!("{location}-{}", file.name),
-                "labels": { "etcd.k3s.cattle.io/snapshot-storage-node": file.server },
+                "labels": labels,
             },
             "spec": {
                 "snapshotName": file.name,

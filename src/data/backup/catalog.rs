@@ -101,7 +101,7 @@ impl BackupCatalog {
     }
 
     /// Describes the backup in `entry`, using `read` if its label is not cached. Returns `None` if
-    /// the file is not a backup or cannot be read.
+    /// the file is not a backup, or is unreadable and not named like one.
     pub(super) fn describe(
         &self,
         location: &BackupLocation,
@@ -109,7 +109,10 @@ impl BackupCatalog {
         read: impl FnOnce() -> io::Result<BackupLabel>,
     ) -> Option<BackupFile> {
         let file = location.file(entry);
-        match self.label(location, entry, read)? {
+        let Some(label) = self.label(location, entry, read) else {
+            return name::made(&entry.name).map(|_| file);
+        };
+        match label {
             BackupLabel::Cluster { cluster, serial, servers } if cluster == self.cluster => {
                 let series = name::series(&entry.name, &servers);
                 // If the name does not follow our pattern, a number at its end is not a timestamp.
@@ -121,7 +124,12 @@ impl BackupCatalog {
                 let series = series.unwrap_or_default().to_owned();
                 Some(BackupFile { ours: Some(true), made, serial, series, original, ..file })
             }
-            BackupLabel::Cluster { .. } | BackupLabel::Snapshot => Some(file),
+            BackupLabel::Cluster { cluster, serial, .. } => Some(BackupFile {
+                other_cluster: Some(cluster.get()),
+                serial: serial.unwrap_or(file.made.unsigned_abs()),
+                ..file
+            }),
+            BackupLabel::Snapshot => Some(file),
             BackupLabel::NoBackup => None,
         }
     }

@@ -9,22 +9,25 @@
 //! - A file is deleted only if it contains this cluster's id, or if this server recorded it as a
 //!   copy that it made. Each deletion is logged with its reason.
 //! - No file or S3 object is ever overwritten.
+//! - A directory or bucket that fails or hangs affects only its own backups.
 //!
 //! # Structure
 //!
 //! | | decisions | I/O |
 //! |---|---|---|
-//! | identifying files | `name`, `catalog` | `directory`, `copy_list` |
+//! | identifying files | `name`, `catalog` | `directory`, `target_disk`, `copy_list`, [`lost_cluster`] |
 //! | creating a backup | `retention` | `service`, [`source`], `write`, `archive` |
 //! | copies on other servers | `copies` | `peers` |
-//! | S3 | `retention` | `upload`, [`s3`] |
+//! | S3 | `retention` | `upload`, `bucket`, [`s3`] |
 //!
 //! `schedule` calls these modules on a timer, and `requests` calls them for `etcd-snapshot`.
 
+pub mod lost_cluster;
 pub mod s3;
 pub mod source;
 
 mod archive;
+mod bucket;
 mod catalog;
 mod copies;
 mod copy_list;
@@ -35,13 +38,15 @@ mod requests;
 mod retention;
 mod schedule;
 mod service;
+mod target_disk;
 mod upload;
 mod write;
 
+pub use bucket::fetch;
 pub use directory::directory;
 pub use schedule::run;
 pub use service::BackupService;
-pub use upload::{fetch, run as run_upload};
+pub use upload::run as run_upload;
 
 /// The time after which a backup iteration counts as stuck. Even a large backup on a slow card or
 /// link takes less.

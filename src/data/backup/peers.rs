@@ -145,9 +145,12 @@ async fn copy(service: &BackupService, channel: Channel, file: &BackupFile) -> i
     let directory = service.directory();
     directory.prepare()?;
     let path = directory.path().join(&file.name);
-    let target = BackupDestination { path: &path, is_private: directory.is_private() };
-    write::into_file(service.node(), target, file.bytes, fill).await?;
-    directory.note_copy(&file.name).await
+    let target = BackupDestination {
+        env: &directory.env(),
+        path: &path,
+        is_private: directory.is_private(),
+    };
+    write::into_file(service.node(), target, file.bytes, fill).await.map(drop)
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //! then in S3.
 
 use std::io;
+use std::io::ErrorKind::{InvalidInput, ResourceBusy, StorageFull};
 use std::path::Path;
-use std::time::Duration;
 
 use k3s_server_api::etcd::BackupManagement;
 use k3s_server_base::env::BoxFuture;
@@ -12,18 +12,15 @@ use k3s_server_base::proto::node::{BackupsReply, BackupsRequest, PruneBackups, S
 use k3s_server_settings::config::S3Texts;
 use tonic::Status;
 
+use super::bucket::{self, S3Operation};
 use super::catalog::OperationResult;
 use super::directory::BackupDirectory;
-use super::service::{BackupJob, BackupService, FileNaming};
-use super::upload::{self, S3Operation};
+use super::service::{BackupJob, BackupService, BackupStage, FileNaming};
 use super::{name, peers, retention};
 
 /// The size of one piece when another server reads a backup. gRPC clients accept messages of up to
 /// 4 MiB.
 const READ_BYTES: u64 = 1 << 20;
-
-/// The time that a server may take to catch up before it creates a backup for another server.
-const CATCH_UP: Duration = Duration::from_secs(10);
 
 const DELETE: &str = "requested with `etcd-snapshot delete`";
 
@@ -37,7 +34,7 @@ impl BackupManagement for BackupService {
 }
 
 fn invalid(text: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, text)
+    io::Error::new(InvalidInput, text)
 }
 
 fn series(requested: &str) -> String {
@@ -108,9 +105,7 @@ async fn save(
     directory: BackupDirectory,
 ) -> io::Result<BackupsReply> {
     if request.passed_on {
-        // A follower that has fallen behind would save an old state under a new name.
-        let deadline = service.node().env().clock.now() + CATCH_UP;
-        let _caught_up = service.node().read_barrier(deadline).await.map_err(io::Error::other)?;
+        service.catch_up().await?;
         service.catalog().record_serial(requested.after_serial);
     }
     let can_delegate = !request.passed_on && request.dir.is_empty();
@@ -121,26 +116,39 @@ async fn save(
         compress: requested.compress.unwrap_or(service.options().compress),
         has_fallback: can_delegate || request.passed_on,
     };
-    let file = match service.make(job).await {
-        Ok(file) => file,
-        Err(error) if can_delegate && error.kind() == io::ErrorKind::StorageFull => {
-            return peers::delegate_backup(service, request.clone(), &error).await;
+    let s3 = S3Texts::given(&request.s3);
+    let error = match service.make(job.clone()).await {
+        // A scheduled backup is uploaded by the upload task, which retries until it succeeds.
+        Ok(file) if requested.scheduled => return Ok(reply(service, vec![file].into())),
+        Ok(file) => {
+            let task = S3Operation::Put(directory, file.name.clone());
+            let done = with_s3(service, vec![file].into(), task, &s3).await;
+            if done.errors.is_empty() && request.s3_flags.is_empty() {
+                service.record_failure(BackupStage::Upload, None);
+            }
+            return Ok(reply(service, done));
+        }
+        Err(error) if [InvalidInput, ResourceBusy].contains(&error.kind()) => return Err(error),
+        Err(error) if can_delegate && error.kind() == StorageFull => {
+            match peers::delegate_backup(service, request.clone(), &error).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            }
         }
         Err(error) => {
-            use io::ErrorKind::{InvalidInput, ResourceBusy};
-            if can_delegate && ![InvalidInput, ResourceBusy].contains(&error.kind()) {
+            if can_delegate {
                 service.failed(&directory, &error);
             }
-            return Err(error);
+            error
         }
     };
-    let task = S3Operation::Put(directory.path().join(&file.name));
-    let mut done = OperationResult::from(vec![file]);
-    // A scheduled backup is uploaded by the upload task, which retries until it succeeds.
-    if !requested.scheduled {
-        done = with_s3(service, done, task, &S3Texts::given(&request.s3)).await;
+    if request.passed_on || !service.options().s3.under(&s3).is_on() {
+        return Err(error);
     }
-    Ok(reply(service, done))
+    let Ok(staged) = service.stage(job).await else { return Err(error) };
+    let task = S3Operation::Put(staged.directory.clone(), staged.file.name.clone());
+    let failed = OperationResult { files: Vec::new(), errors: vec![error.to_string()] };
+    Ok(reply(service, with_s3(service, failed, task, &s3).await))
 }
 
 async fn with_s3(
@@ -149,7 +157,7 @@ async fn with_s3(
     task: S3Operation,
     requested: &S3Texts,
 ) -> OperationResult {
-    match upload::carry_out(service, task, requested).await {
+    match bucket::carry_out(service, task, requested).await {
         Ok(there) => {
             done.files.extend(there.files);
             done.errors.extend(there.errors);

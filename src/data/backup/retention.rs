@@ -4,7 +4,7 @@
 //! real-time clock, so its time may have been wrong in either direction.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_settings::config::CronSchedule;
@@ -79,6 +79,42 @@ pub(super) fn overdue(
     now.duration_since(schedule.after(newest)?).ok()
 }
 
+/// The time for which a directory or a bucket has lacked a backup that is due.
+#[derive(Debug, Default)]
+pub(super) struct TargetAge {
+    /// The creation time of the newest scheduled backup in the last listing.
+    newest: Option<SystemTime>,
+    late_since: Option<Instant>,
+}
+
+impl TargetAge {
+    /// Records the scheduled backups that a listing has found.
+    pub(super) fn record<'a>(
+        &mut self,
+        files: impl Iterator<Item = &'a BackupFile>,
+        wall: SystemTime,
+    ) {
+        let newest = files.filter_map(|file| made_before(file, wall)).max();
+        if self.newest < newest {
+            self.late_since = None;
+        }
+        self.newest = newest;
+    }
+
+    /// Returns the time since a call first found a backup due, or `None` if none is due. The time
+    /// for which the server was off does not count.
+    pub(super) fn late_for(
+        &mut self,
+        schedule: &CronSchedule,
+        wall: SystemTime,
+        now: Instant,
+    ) -> Option<Duration> {
+        self.late_since =
+            overdue(schedule, self.newest, wall).map(|_| self.late_since.unwrap_or(now));
+        self.late_since.map(|since| now - since)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::UNIX_EPOCH;
@@ -135,6 +171,27 @@ mod tests {
         assert_eq!(overdue(Some(3_600), 7_199), None);
         assert_eq!(overdue(Some(3_599), 3_600), Some(0));
         assert_eq!(overdue(Some(3_600), 20_000), Some(12_800), "after a night without power");
+    }
+
+    #[test]
+    fn target_is_late_until_a_listing_shows_a_newer_backup() {
+        let schedule = CronSchedule::parse("CRON_TZ=UTC 0 * * * *").unwrap();
+        let start = Instant::now();
+        let mut age = TargetAge::default();
+        for (seconds, listed, expected) in [
+            (100, None, Some(0)),
+            (9_000, None, Some(8_900)),
+            (9_100, Some("s-pi-9050"), None),
+            (11_000, Some("s-pi-9050"), Some(0)),
+            (12_000, Some("s-pi-9050"), Some(1_000)),
+            (12_100, Some("s-pi-12050"), None),
+            // The target was emptied.
+            (12_200, None, Some(0)),
+        ] {
+            age.record(listed.map(|name| file(name, 1, Some(true))).iter(), at(seconds));
+            let late = age.late_for(&schedule, at(seconds), start + Duration::from_secs(seconds));
+            assert_eq!(late, expected.map(Duration::from_secs), "at {seconds}");
+        }
     }
 
     #[test]

@@ -3,9 +3,11 @@
 //!
 //! The leader creates the backup, or delegates it to another server. A scheduled time that was
 //! missed is caught up later, so a cluster that is powered off every night still gets its backups.
+//! A server with `etcd-snapshot-dir` fetches every scheduled backup that this directory lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::io::ErrorKind::{AlreadyExists, Other, UnexpectedEof};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -15,11 +17,13 @@ use k3s_server_base::metrics::backups::{self, Newest};
 use k3s_server_base::proto::node::backups_request::Operation;
 use k3s_server_base::proto::node::{BackupFile, SaveBackup};
 use k3s_server_base::timings::Timings;
+use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::clock_is_unset;
 use k3s_server_raft::Role;
 use k3s_server_settings::config::CronSchedule;
 
 use super::copies::{self, ServerBackups};
+use super::retention::TargetAge;
 use super::service::{BackupJob, BackupService, BackupStage, FileNaming};
 use super::{peers, retention};
 use k3s_server_base::task_health;
@@ -61,6 +65,9 @@ pub async fn run(service: BackupService) {
         last_warning: None,
         newest: None,
         made: None,
+        cluster_age: TargetAge::default(),
+        directory_age: TargetAge::default(),
+        listing_error: None,
         lone: BTreeMap::new(),
         warned: BTreeSet::new(),
     };
@@ -91,13 +98,17 @@ struct Scheduler {
     /// The local time at which this server last had a backup created. The creating server's clock
     /// may be wrong.
     made: Option<SystemTime>,
+    cluster_age: TargetAge,
+    directory_age: TargetAge,
+    /// The reason why this server's directory could not be listed the last time.
+    listing_error: Option<String>,
     /// The time at which each backup was first seen without a copy.
     lone: BTreeMap<String, Instant>,
     /// The warnings logged since the last backup, so that they are not repeated.
     warned: BTreeSet<String>,
 }
 
-fn is_within(since: Option<Instant>, pause: Duration, now: Instant) -> bool {
+pub(super) fn is_within(since: Option<Instant>, pause: Duration, now: Instant) -> bool {
     since.is_some_and(|since| now.saturating_duration_since(since) < pause)
 }
 
@@ -126,7 +137,10 @@ impl Scheduler {
                 Err(_logged) => self.failed = Some(clock.now()),
             }
         }
-        self.report_overdue(self.overdue(wall).unwrap_or_default(), now);
+        // Without any backup, only the time since the start shows how late it is.
+        let waited =
+            self.cluster_age.late_for(&self.schedule, wall, now).filter(|_| self.newest.is_none());
+        self.report_overdue(self.overdue(wall).max(waited).unwrap_or_default(), now);
     }
 
     fn overdue(&self, wall: SystemTime) -> Option<Duration> {
@@ -163,21 +177,30 @@ impl Scheduler {
         let service = self.service.clone();
         // List the local directory first. In a shared directory, a backup that appears in between
         // is then seen on the other servers, rather than as one that only this server has.
-        let own = service.directory().list().unwrap_or_else(|error| {
-            self.warn(format!("cannot list the backups of this server: {error}"));
-            Vec::new()
-        });
+        let listed = service.directory().list();
+        self.listing_error = listed.as_ref().err().map(ToString::to_string);
+        let series = &service.options().name;
+        let is_scheduled = |file: &&BackupFile| file.series == *series;
+        let wall = service.node().env().clock.wall();
+        match &listed {
+            Ok(own) => self.directory_age.record(own.iter().filter(is_scheduled), wall),
+            Err(error) => self.warn(format!("cannot list the backups of this server: {error}")),
+        }
+        let own = listed.unwrap_or_default();
         let mut all = peers::inventories(&service).await;
         let (server, available_bytes) =
             (service.node().status().node, Some(service.space_for_a_copy()));
         all.push(ServerBackups { server, files: own, available_bytes });
 
-        let series = &service.options().name;
-        let newest = retention::newest(files(&all).filter(|file| file.series == *series));
+        let newest = retention::newest(files(&all).filter(is_scheduled));
         if newest.map(retention::order) > self.newest.as_ref().map(retention::order) {
             service.record_failure(BackupStage::Make, None);
             self.warned.clear();
+        } else if self.listing_error.is_some() && self.newest.is_some() {
+            // A NAS that is off between two backups has not lost the last one.
+            return all;
         }
+        self.cluster_age.record(newest.into_iter(), wall);
         self.newest = newest.cloned();
         let newest_overall = newest_overall(&all);
         backups::note(|seen| seen.newest = newest_overall);
@@ -198,7 +221,57 @@ impl Scheduler {
         for one in &mut all {
             one.files.retain(|file| !surplus.contains(&file.name) && !is_too_old(file));
         }
-        self.copy(&all, now).await;
+        if !self.service.directory().is_private() {
+            self.fill_directory(&all, now).await;
+        }
+        if self.listing_error.is_none() {
+            self.copy(&all, now).await;
+        }
+    }
+
+    /// Gives `etcd-snapshot-dir` the newest scheduled backup, and reports if it stays without one.
+    /// That file is not recorded as a copy, so only the retention deletes it.
+    async fn fill_directory(&mut self, all: &[ServerBackups], now: Instant) {
+        let service = self.service.clone();
+        let wall = service.node().env().clock.wall();
+        let mut failure = self.listing_error.clone();
+        if failure.is_none()
+            && let Some(newest) = self.newest.clone()
+            && let Some(holder) =
+                all.iter().rfind(|one| one.files.iter().any(|file| file.name == newest.name))
+            && holder.server != service.node().status().node
+        {
+            match self.fetch(holder.server, &newest).await {
+                Ok(()) => self.directory_age.record([&newest].into_iter(), wall),
+                // The directory is shared, or the other server has stopped.
+                Err(error) if [AlreadyExists, Other, UnexpectedEof].contains(&error.kind()) => {}
+                Err(error) => {
+                    failure = Some(service.directory().error(&newest.name, &error).to_string())
+                }
+            }
+        }
+        let late = self.directory_age.late_for(&self.schedule, wall, now);
+        backups::note(|seen| seen.directory_late = late);
+        let is_news = late.is_some() && !service.has_failed(BackupStage::Make);
+        service.record_failure(BackupStage::Copy, failure.filter(|_| is_news));
+    }
+
+    /// Copies a backup from another server, and logs the result.
+    async fn fetch(&mut self, holder: NodeId, file: &BackupFile) -> io::Result<()> {
+        let BackupFile { name, server, .. } = file;
+        let fetched = peers::fetch(&self.service, holder, file).await;
+        match &fetched {
+            Ok(()) => tracing::info!(
+                { fields::CODE } = "backup-copied",
+                "copied the backup {name} from {server}"
+            ),
+            // The servers share the directory.
+            Err(error) if error.kind() == AlreadyExists => {}
+            Err(error) => {
+                self.warn(format!("cannot copy the backup {name} from {server}: {error}"))
+            }
+        }
+        fetched
     }
 
     async fn copy(&mut self, all: &[ServerBackups], now: Instant) {
@@ -216,17 +289,10 @@ impl Scheduler {
         let plan = copies::plan(own, all, quota_bytes, missed);
         service.directory().delete(plan.delete.into_iter(), NO_SPACE).warn();
         for (holder, file) in plan.fetch {
-            let BackupFile { name, server, .. } = file;
-            match peers::fetch(&service, holder, file).await {
-                Ok(()) => tracing::info!(
-                    { fields::CODE } = "backup-copied",
-                    "copied the backup {name} from {server}"
-                ),
-                // The servers share the directory.
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                Err(error) => {
-                    self.warn(format!("cannot copy the backup {name} from {server}: {error}"));
-                }
+            if self.fetch(holder, file).await.is_ok()
+                && let Err(error) = service.directory().note_copy(&file.name).await
+            {
+                self.warn(format!("cannot record {} as a copy: {error}", file.name));
             }
         }
     }

@@ -21,6 +21,9 @@ use super::source::BackupProducer;
 use super::{name, write};
 use crate::etcd_file::label::BackupStamp;
 
+/// The time that a server may take to catch up before it creates a backup in place of the leader.
+const CATCH_UP: Duration = Duration::from_secs(10);
+
 /// A shared handle that creates, lists and deletes this server's backups.
 #[derive(Clone)]
 pub struct BackupService(Arc<Inner>);
@@ -44,6 +47,8 @@ struct Inner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum BackupStage {
     Make,
+    /// Copying another server's backup to `etcd-snapshot-dir`.
+    Copy,
     Upload,
 }
 
@@ -67,14 +72,27 @@ pub(super) struct BackupJob {
     pub(super) has_fallback: bool,
 }
 
+/// A backup that exists only to be uploaded. Dropping it deletes the file.
+pub(super) struct StagedBackup {
+    pub(super) directory: BackupDirectory,
+    pub(super) file: BackupFile,
+}
+
+impl Drop for StagedBackup {
+    fn drop(&mut self) {
+        // The next start deletes a file that remains.
+        drop(self.directory.env().disk.remove(&self.directory.path().join(&self.file.name)));
+    }
+}
+
 impl BackupService {
     pub fn new(config: &Config, env: &Env, source: BackupProducer) -> Self {
         let catalog = Arc::new(BackupCatalog::new(source.node().status().cluster));
         Self(Arc::new(Inner {
             env: env.clone(),
-            source,
             server: config.node_name.clone(),
-            directory: BackupDirectory::of(config, env, Arc::clone(&catalog)),
+            directory: BackupDirectory::of(config, env, Arc::clone(&catalog), source.stopping()),
+            source,
             catalog,
             options: config.backups.clone(),
             connection: ClientTarget::of(config),
@@ -146,6 +164,35 @@ impl BackupService {
     /// Creates a backup on this server. It runs to completion even if the caller goes away, unless
     /// the server stops.
     pub(super) async fn make(&self, job: BackupJob) -> io::Result<BackupFile> {
+        self.run_job(job, |service, job, made| match made {
+            Ok(file) => service.written(&job.directory, file),
+            Err(error) if job.has_fallback => {
+                tracing::warn!("this server cannot create the backup: {error}");
+            }
+            Err(error) => service.failed(&job.directory, error),
+        })
+        .await
+    }
+
+    /// Creates a backup only to upload it, so that the bucket does not depend on the directory.
+    pub(super) async fn stage(&self, job: BackupJob) -> io::Result<StagedBackup> {
+        let directory = self.directory().staging();
+        let job = BackupJob { directory: directory.clone(), ..job };
+        Ok(StagedBackup { file: self.run_job(job, |_, _, _| ()).await?, directory })
+    }
+
+    /// Waits until this server has every acknowledged write. A follower that has fallen behind
+    /// would save an old state under a new name.
+    pub(super) async fn catch_up(&self) -> io::Result<()> {
+        let deadline = self.0.env.clock.now() + CATCH_UP;
+        self.node().read_barrier(deadline).await.map(drop).map_err(io::Error::other)
+    }
+
+    async fn run_job(
+        &self,
+        job: BackupJob,
+        report: fn(&Self, &BackupJob, &io::Result<BackupFile>),
+    ) -> io::Result<BackupFile> {
         let (FileNaming::Series(wanted) | FileNaming::File(wanted)) = &job.named;
         if !is_file_name(wanted) || !name::is_plain(wanted) {
             let text = format!(
@@ -162,13 +209,7 @@ impl BackupService {
         let work = tokio::task::spawn_blocking(move || {
             let _busy = busy;
             let made = handle.block_on(service.source().unless_stopping(service.write(&job)));
-            match &made {
-                Ok(file) => service.written(&job.directory, file),
-                Err(error) if job.has_fallback => {
-                    tracing::warn!("this server cannot create the backup: {error}");
-                }
-                Err(error) => service.failed(&job.directory, error),
-            }
+            report(&service, &job, &made);
             made
         });
         work.await.map_err(io::Error::other)?
@@ -187,7 +228,7 @@ impl BackupService {
         };
         loop {
             let name = name::of(series, self.server(), made, job.compress);
-            if !self.0.env.disk.exists(&job.directory.path().join(&name))? {
+            if !job.directory.env().disk.exists(&job.directory.path().join(&name))? {
                 return Ok((name, made));
             }
             made += Duration::from_secs(1);
@@ -205,12 +246,17 @@ impl BackupService {
             BackupStamp { cluster: catalog.cluster(), serial, server: self.server().to_owned() };
         let backup = self.source().stream(Some(&stamp))?;
         let path = directory.path().join(&name);
-        let target = write::BackupDestination { path: &path, is_private: directory.is_private() };
+        let target = write::BackupDestination {
+            env: &directory.env(),
+            path: &path,
+            is_private: directory.is_private(),
+        };
         let written = write::write(self.node(), backup, target, job.compress.then_some(&stamp));
         let bytes = written.await.map_err(|error| directory.error(&name, &error))?;
         catalog.record_serial(serial);
         let file = directory.location().file(&ListedFile { name, bytes, changed: made });
-        Ok(BackupFile { ours: Some(true), serial, ..file })
+        let series = name::series(&file.name, &[self.server()]).unwrap_or_default().to_owned();
+        Ok(BackupFile { ours: Some(true), serial, series, ..file })
     }
 
     fn written(&self, directory: &BackupDirectory, file: &BackupFile) {
@@ -223,6 +269,9 @@ impl BackupService {
             path.display()
         );
         backups::note(|seen| seen.made += 1);
+        if directory.path() == self.directory().path() {
+            self.record_failure(BackupStage::Copy, None);
+        }
         self.made(file);
     }
 
@@ -247,6 +296,11 @@ impl BackupService {
             "the backup failed: {error}"
         );
         self.record_failure(BackupStage::Make, Some(error.to_string()));
+    }
+
+    /// Returns whether the last attempt at `step` has failed.
+    pub(super) fn has_failed(&self, step: BackupStage) -> bool {
+        self.0.errors.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&step)
     }
 
     /// Records a failure of `step` for the status and metrics, or clears it if `text` is `None`.

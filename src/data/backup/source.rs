@@ -208,6 +208,10 @@ impl BackupProducer {
         }))
     }
 
+    pub(super) fn stopping(&self) -> watch::Receiver<bool> {
+        self.0.stopping.clone()
+    }
+
     pub(super) fn node(&self) -> &Node {
         &self.0.node
     }

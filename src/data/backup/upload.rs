@@ -1,353 +1,207 @@
-//! Uploads backups to S3-compatible storage, and lists and deletes them there.
+//! Keeps a recent scheduled backup in this server's bucket.
 //!
-//! The server that created the newest scheduled backup uploads it. It first checks what the bucket
-//! contains, so it catches up after having been disconnected or powered off.
+//! A server uploads its own backups at once. It also checks the bucket itself, because the server
+//! that made a backup may lack the keys or name another bucket, and a backup directory may be
+//! unusable. If the bucket stays behind, the servers take over in the order of their ids, with a
+//! copy or with a backup that they make only for the upload.
 
-use std::cell::Cell;
-use std::io::{self, Read as _};
-use std::path::{Path, PathBuf};
+use std::io;
 use std::sync::Arc;
-use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use k3s_server_base::announce;
-use k3s_server_base::env::{Disk, DiskFile, Env, Open};
+use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::metrics::backups;
 use k3s_server_base::proto::node::BackupFile;
-use k3s_server_base::timings::Timings;
-use k3s_server_raft::Node;
-use k3s_server_settings::config::{Config, S3Texts};
-
-use super::catalog::{self, BackupCatalog, BackupLocation, ListedFile, OperationResult};
-use super::s3::{BucketClient, BucketError, run_on_thread};
-use super::schedule::{CHECK_INTERVAL, compare_every};
-use super::service::{BackupService, BackupStage};
-use super::write::{PAUSE_MAX, PIECE_BYTES, STALL_POLL};
-use super::{name, retention};
-use crate::etcd_file::label;
 use k3s_server_base::task_health;
-use k3s_server_k3s::objects::secret;
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::pki::clock_is_unset;
+use k3s_server_settings::config::{CronSchedule, S3Texts};
 
-/// The node name that K3s shows for backups in S3.
-const S3_HOLDER: &str = "s3";
+use super::bucket::in_folder;
+use super::directory::BackupDirectory;
+use super::retention::{self, TargetAge};
+use super::s3::BucketError;
+use super::schedule::{CHECK_INTERVAL, compare_every, is_within};
+use super::service::{BackupService, BackupStage, FileNaming, StagedBackup};
 
-/// An S3 operation that a command requested.
-#[derive(Debug)]
-pub(super) enum S3Operation {
-    Put(PathBuf),
-    List,
-    Delete {
-        names: Vec<String>,
-        reason: &'static str,
-    },
-    /// Apply the retention. If no count is given, `etcd-s3-retention` is used.
-    Prune {
-        series: String,
-        retention: Option<usize>,
-    },
-}
-
-/// Uploads this server's scheduled backups until the future is dropped.
+/// Uploads scheduled backups until the future is dropped.
 pub async fn run(service: BackupService) {
+    let env = service.node().env().clone();
+    for leftover in env.disk.list(service.directory().staging().path()).unwrap_or_default() {
+        drop(env.disk.remove(&leftover));
+    }
     let options = service.options();
-    if options.schedule.is_none() || !options.s3.is_on() {
+    let Some(schedule) = options.schedule.clone().filter(|_| options.s3.is_on()) else {
         return task_health::idle(std::future::pending()).await;
-    }
-    let clock = Arc::clone(&service.node().env().clock);
-    let check_interval = CHECK_INTERVAL.min(Timings::of_process().backup_settle);
-    let (mut uploaded, mut logged) = (None, None);
-    loop {
-        task_health::rest(&*clock, check_interval).await;
-        task_health::allow(super::ITERATION_MAX);
-        // Ignore errors: the scheduler already warns about a directory that cannot be listed.
-        let files = service.directory().list().unwrap_or_default();
-        let is_own = |file: &&BackupFile| {
-            file.series == options.name
-                && name::series(&file.name, &[service.server()]) == Some(&file.series)
-        };
-        let newest = retention::newest(files.iter().filter(is_own));
-        let result = match newest.filter(|file| Some(&file.name) != uploaded.as_ref()) {
-            Some(file) => upload_scheduled(&service, file.clone()).await,
-            None => Ok(()),
-        };
-        let Err(error) = result else {
-            (uploaded, logged) = (newest.map(|file| file.name.clone()), None);
-            service.record_failure(BackupStage::Upload, None);
-            continue;
-        };
-        let text = format!("the newest backup could not be uploaded to S3: {error}");
-        if logged.as_ref() != Some(&text) {
-            announce!(EventId::BackupFailed, { fields::REASON } = %error, "{text}");
-        }
-        logged = Some(text);
-        service.record_failure(BackupStage::Upload, logged.clone());
-        task_health::rest(&*clock, compare_every(&service)).await;
-    }
-}
-
-/// Uploads one of this server's scheduled backups, unless the bucket already has it or a newer one.
-async fn upload_scheduled(service: &BackupService, file: BackupFile) -> Result<(), BucketError> {
-    let (path, wall) =
-        (service.directory().path().join(&file.name), service.node().env().clock.wall());
-    let (name, no_flags) = (file.name.clone(), S3Texts::default());
-    let is_there = in_folder(service, &no_flags, move |folder| {
-        let entries = folder.entries()?;
-        let mut there = folder.series(&entries, &file.series)?;
-        if there.iter().any(|one| one.ours() && one.name == file.name) {
-            // Prune again, in case a power cut came between the upload and the pruning.
-            folder.prune(&there, &file.series, folder.retention, &file.name).warn();
-            return Ok(true);
-        }
-        // After a restore on a new card, a backup made with a wrong clock may have the higher
-        // serial.
-        let is_later = |one: &BackupFile| {
-            file.serial < one.serial && retention::made_before(one, wall).is_some()
-        };
-        if there.iter().any(is_later) {
-            return Ok(false);
-        }
-        let put = folder.put(&path, &entries);
-        if put.is_ok() {
-            tracing::info!(
-                { fields::CODE } = "backup-uploaded",
-                "uploaded the backup {} to S3",
-                file.name
-            );
-            there.push(file.clone());
-        }
-        // Prune even if the upload failed, because the bucket may be full.
-        folder.prune(&there, &file.series, folder.retention, &file.name).warn();
-        put.map(|_| true)
-    });
-    if is_there.await? == Some(true) {
-        backups::note(|seen| seen.in_s3 = Some(name));
-    }
-    Ok(())
-}
-
-/// Performs a command's operation in S3, if S3 is enabled.
-pub(super) async fn carry_out(
-    service: &BackupService,
-    task: S3Operation,
-    requested: &S3Texts,
-) -> Result<OperationResult, BucketError> {
-    let done = in_folder(service, requested, move |folder| match task {
-        S3Operation::Put(path) => {
-            let entries = match folder.entries() {
-                // The access key may have write permission only.
-                Err(BucketError::Refused { code, .. }) if code == "AccessDenied" => Vec::new(),
-                entries => entries?,
-            };
-            Ok(vec![folder.put(&path, &entries)?].into())
-        }
-        S3Operation::List => {
-            let entries = folder.entries()?;
-            Ok(entries.iter().map(|entry| folder.location.file(entry)).collect::<Vec<_>>().into())
-        }
-        S3Operation::Delete { names, reason } => {
-            let entries = folder.entries()?;
-            let files = folder.describe(entries.iter().filter(|one| names.contains(&one.name)))?;
-            Ok(folder.delete(files.iter(), reason))
-        }
-        S3Operation::Prune { series, retention } => {
-            let files = folder.series(&folder.entries()?, &series)?;
-            Ok(folder.prune(&files, &series, retention.unwrap_or(folder.retention), ""))
-        }
-    });
-    Ok(done.await?.unwrap_or_default())
-}
-
-/// Runs `work` on the configured S3 folder, with the command's settings in `requested` taking
-/// precedence. Returns `None` if S3 is not enabled.
-async fn in_folder<T: Send + 'static>(
-    service: &BackupService,
-    requested: &S3Texts,
-    work: impl FnOnce(&Folder) -> Result<T, BucketError> + Send + 'static,
-) -> Result<Option<T>, BucketError> {
-    let mut texts = service.options().s3.under(requested);
-    if !texts.is_on() {
-        return Ok(None);
-    }
-    if let Some(name) = texts.secret() {
-        let view = service.node().store().read().map_err(io::Error::other)?;
-        let found = secret::s3(&view, name)
-            .map_err(|error| BucketError::Unusable(format!("etcd-s3-config-secret: {error}")))?;
-        texts = texts.under(&S3Texts::new(found));
-    }
-    let (s3, node, catalog) = (texts.read()?, service.node().clone(), service.catalog().clone());
-    let done = run_on_thread(move || {
-        let bucket = BucketClient::open(&s3)?;
-        let location = BackupLocation { url: bucket.location(""), holder: S3_HOLDER.to_owned() };
-        work(&Folder { bucket, location, catalog, node, retention: s3.retention })
-    });
-    done.await.map(Some)
-}
-
-/// The backups in one folder of a bucket. All methods block.
-struct Folder {
-    bucket: BucketClient,
-    location: BackupLocation,
-    catalog: Arc<BackupCatalog>,
-    node: Node,
-    /// The value of `etcd-s3-retention`.
-    retention: usize,
-}
-
-impl Folder {
-    fn entries(&self) -> Result<Vec<ListedFile>, BucketError> {
-        let entries = self.bucket.list()?;
-        self.catalog.keep(&self.location, &entries);
-        Ok(entries)
-    }
-
-    /// Reads the label of each entry to find out which cluster made it.
-    fn describe<'a>(
-        &self,
-        entries: impl Iterator<Item = &'a ListedFile>,
-    ) -> Result<Vec<BackupFile>, BucketError> {
-        let describe = |entry: &ListedFile| {
-            // Stop at a transient error, because every further object would time out as well.
-            let transient_error = Cell::new(None);
-            let open = |range| -> io::Result<Box<dyn io::Read>> {
-                let download = self.bucket.get(&entry.name, range).map_err(|error| {
-                    let text = error.to_string();
-                    transient_error.set(Some(error).filter(BucketError::is_transient));
-                    io::Error::other(text)
-                });
-                Ok(Box::new(download?))
-            };
-            let read = || label::read(entry.bytes, &open);
-            let file = self.catalog.describe(&self.location, entry, read);
-            transient_error
-                .take()
-                .map_or_else(|| Ok(file.unwrap_or_else(|| self.location.file(entry))), Err)
-        };
-        entries.map(describe).collect()
-    }
-
-    /// Returns this cluster's backups in `series`.
-    fn series(&self, entries: &[ListedFile], series: &str) -> Result<Vec<BackupFile>, BucketError> {
-        let may_be =
-            |one: &&ListedFile| one.name.starts_with(series) && name::made(&one.name).is_some();
-        let mut files = self.describe(entries.iter().filter(may_be))?;
-        files.retain(|file| file.series == series);
-        Ok(files)
-    }
-
-    fn delete<'a>(
-        &self,
-        files: impl Iterator<Item = &'a BackupFile>,
-        reason: &str,
-    ) -> OperationResult {
-        let remove = |name: &str| self.bucket.remove(name).map(|()| true).map_err(io::Error::other);
-        OperationResult::deleting(files, |file| {
-            catalog::delete(file, reason, || remove(&file.name))
-        })
-    }
-
-    /// Deletes all but the newest `count` backups of a series, and never deletes `just_made`.
-    fn prune(
-        &self,
-        files: &[BackupFile],
-        series: &str,
-        count: usize,
-        just_made: &str,
-    ) -> OperationResult {
-        let mut surplus = retention::surplus(files.iter(), series, count);
-        surplus.remove(just_made);
-        let surplus = files.iter().filter(|file| surplus.contains(&*file.name));
-        self.delete(surplus, &retention::reason(series, count))
-    }
-
-    /// Uploads a file, unless one of `entries` already has its name.
-    fn put(&self, path: &Path, entries: &[ListedFile]) -> Result<BackupFile, BucketError> {
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        if entries.iter().any(|entry| entry.name == name) {
-            return Err(BucketError::Unusable(format!(
-                "{} already exists and will not be overwritten; give each cluster its own \
-                 etcd-s3-folder",
-                self.bucket.location(&name)
-            )));
-        }
-        let env = self.node.env();
-        let file = env.disk.open(path, Open::Read)?;
-        let bytes = file.len()?;
-        self.bucket
-            .put(&name, bytes, &mut |at, out| read_yielding_to_wal(&self.node, &*file, at, out))?;
-        Ok(self.location.file(&ListedFile { name, bytes, changed: env.clock.wall() }))
-    }
-}
-
-/// Reads from a backup file in pieces, and pauses while the WAL is waiting for the card.
-fn read_yielding_to_wal(
-    node: &Node,
-    file: &dyn DiskFile,
-    at: u64,
-    out: &mut [u8],
-) -> io::Result<()> {
-    let mut at = at;
-    for piece in out.chunks_mut(PIECE_BYTES) {
-        let mut waited = Duration::ZERO;
-        while node.wal().stalled_for().is_some() && waited < PAUSE_MAX {
-            thread::sleep(STALL_POLL);
-            waited += STALL_POLL;
-        }
-        file.read_at(piece, at)?;
-        at += piece.len() as u64;
-    }
-    Ok(())
-}
-
-/// Downloads a backup from S3 into a directory, for a restore. Returns `None` if there is no backup
-/// of that name. A failed download leaves no file behind.
-pub async fn fetch(
-    config: &Config,
-    env: &Env,
-    name: &str,
-    into: &Path,
-) -> Result<Option<PathBuf>, BucketError> {
-    let s3 = config.backups.s3.read()?;
-    let (path, unfinished) = (into.join(name), into.join(format!("{name}{}", name::UNFINISHED)));
-    let (disk, name, out) = (Arc::clone(&env.disk), name.to_owned(), unfinished.clone());
-    let fetched = async {
-        let file = run_on_thread(move || download(&BucketClient::open(&s3)?, &name, &*disk, &out));
-        let Some(file) = file.await? else { return Ok(None) };
-        file.sync().await?;
-        env.disk.rename(&unfinished, &path)?;
-        env.disk.sync_dir(into)?;
-        Ok(Some(path))
     };
-    // Ignore a cleanup error, because the file may never have been created.
-    fetched.await.inspect_err(|_: &BucketError| drop(env.disk.remove(&unfinished)))
+    let settle = Timings::of_process().backup_settle;
+    let mut uploader = Uploader {
+        service: service.clone(),
+        clock: Arc::clone(&env.clock),
+        schedule,
+        settled: env.clock.now() + settle,
+        age: TargetAge::default(),
+        uploaded: None,
+        staged: None,
+        logged: None,
+    };
+    let mut checked = None;
+    let mut attempts_before = None;
+    loop {
+        task_health::rest(&*env.clock, CHECK_INTERVAL.min(settle)).await;
+        task_health::allow(super::ITERATION_MAX);
+        let attempts = Some((backups::seen().made, service.has_failed(BackupStage::Make)));
+        if attempts == attempts_before
+            && is_within(checked, compare_every(&service), env.clock.now())
+        {
+            continue;
+        }
+        attempts_before = attempts;
+        let result = uploader.check().await;
+        uploader.report(result);
+        checked = Some(env.clock.now());
+    }
 }
 
-fn download(
-    bucket: &BucketClient,
-    name: &str,
-    disk: &dyn Disk,
-    out: &Path,
-) -> Result<Option<Arc<dyn DiskFile>>, BucketError> {
-    let found = bucket.list()?.into_iter().find(|entry| entry.name == name);
-    let (Some(entry), Some(into)) = (found, out.parent()) else { return Ok(None) };
-    disk.create_dir_all(into)?;
-    if disk.exists(out)? {
-        disk.remove(out)?;
-    }
-    let free = disk.free_bytes(into)?;
-    if free < entry.bytes {
-        let (needed, free) = ((entry.bytes >> 20) + 1, free >> 20);
-        let text = format!("{name} needs {needed} MiB on this card, but only {free} MiB are free");
-        return Err(io::Error::new(io::ErrorKind::StorageFull, text).into());
-    }
-    let (mut from, file) = (bucket.get(name, 0..entry.bytes)?, disk.open(out, Open::Create)?);
-    let (mut piece, mut at) = (vec![0; 256 << 10], 0);
-    loop {
-        let length = from.read(&mut piece)?;
-        if length == 0 {
-            return Ok(Some(file));
+/// The state of the uploads of one server.
+struct Uploader {
+    service: BackupService,
+    clock: Arc<dyn Clock>,
+    schedule: CronSchedule,
+    /// The time from which the schedule runs.
+    settled: Instant,
+    age: TargetAge,
+    /// The name of this server's last backup that needs no further upload.
+    uploaded: Option<String>,
+    /// A backup whose upload has failed. It is kept, so that a retry does not write to the card.
+    staged: Option<StagedBackup>,
+    /// The last error that was logged.
+    logged: Option<String>,
+}
+
+impl Uploader {
+    /// Lists the bucket, and uploads a backup if it needs one. A bucket that is unreachable while
+    /// no backup is due is no error.
+    async fn check(&mut self) -> Result<(), BucketError> {
+        let directory = self.service.directory().clone();
+        // The scheduler reports a directory that cannot be listed.
+        let mut files = directory.list().unwrap_or_default();
+        files.retain(|file| file.series == self.service.options().name);
+        let own = retention::newest(files.iter().filter(|file| file.original));
+        let listed = match own.filter(|file| Some(&file.name) != self.uploaded.as_ref()) {
+            Some(file) => {
+                self.sync(Some((directory.clone(), file.clone()))).await?;
+                self.uploaded = Some(file.name.clone());
+                Ok(())
+            }
+            None => self.sync(None).await,
+        };
+        if self.late_for().is_none_or(|late| late < self.takeover_delay()) {
+            self.staged = None;
+            return Ok(());
         }
-        file.write_at(&piece[..length], at)?;
-        at += length as u64;
+        listed?;
+        match retention::newest(files.iter()).filter(|file| self.is_current(file)) {
+            Some(copy) => self.sync(Some((directory, copy.clone()))).await,
+            None => self.upload_new_backup().await,
+        }
+    }
+
+    fn late_for(&mut self) -> Option<Duration> {
+        if self.clock.now() < self.settled || clock_is_unset(self.clock.wall()) {
+            return None;
+        }
+        self.age.late_for(&self.schedule, self.clock.wall(), self.clock.now())
+    }
+
+    /// Returns how long this server leaves a due upload to the others.
+    fn takeover_delay(&self) -> Duration {
+        if self.service.has_failed(BackupStage::Make) {
+            return Duration::ZERO;
+        }
+        let status = self.service.node().status();
+        let up_to_own = status.members.iter().filter(|member| member.id <= status.node);
+        up_to_own.map(|_| compare_every(&self.service)).sum()
+    }
+
+    fn is_current(&self, file: &BackupFile) -> bool {
+        let wall = self.clock.wall();
+        retention::overdue(&self.schedule, retention::made_before(file, wall), wall).is_none()
+    }
+
+    async fn upload_new_backup(&mut self) -> Result<(), BucketError> {
+        let staged = match self.staged.take().filter(|staged| self.is_current(&staged.file)) {
+            Some(staged) => staged,
+            // A missing quorum has a condition of its own.
+            None if self.service.catch_up().await.is_err() => return Ok(()),
+            None => {
+                let named = FileNaming::Series(self.service.options().name.clone());
+                match self.service.stage(self.service.job(named)).await {
+                    Err(error) if error.kind() == io::ErrorKind::ResourceBusy => return Ok(()),
+                    staged => staged?,
+                }
+            }
+        };
+        let result = self.sync(Some((staged.directory.clone(), staged.file.clone()))).await;
+        self.staged = result.is_err().then_some(staged);
+        result
+    }
+
+    /// Records what the bucket has. Uploads the `offered` backup first, unless the bucket already
+    /// has it or a newer one.
+    async fn sync(
+        &mut self,
+        offered: Option<(BackupDirectory, BackupFile)>,
+    ) -> Result<(), BucketError> {
+        let node = self.service.node().clone();
+        let series = self.service.options().name.clone();
+        let wall = self.clock.wall();
+        let no_flags = S3Texts::default();
+        let there = in_folder(&self.service, &no_flags, move |folder| {
+            let entries = folder.entries()?;
+            let mut there = folder.series(&entries, &series)?;
+            let Some((directory, file)) = offered else { return Ok(there) };
+            // After a restore on a new card, a backup made with a wrong clock may have the higher
+            // serial.
+            let is_later = |one: &BackupFile| {
+                file.serial < one.serial && retention::made_before(one, wall).is_some()
+            };
+            let mut put = Ok(());
+            if !there.iter().any(|one| one.name == file.name || is_later(one)) {
+                put = folder.put(&node, &directory, file.name.clone(), &entries).map(|_| {
+                    tracing::info!(
+                        { fields::CODE } = "backup-uploaded",
+                        "uploaded the backup {} to S3",
+                        file.name
+                    );
+                    there.push(file.clone());
+                });
+            }
+            // Prune in any case: the bucket may be full, or a power cut may have followed an upload.
+            folder.prune(&there, &series, folder.retention, &file.name).warn();
+            put.map(|()| there)
+        });
+        let there = there.await?.unwrap_or_default();
+        self.age.record(there.iter(), wall);
+        let newest = retention::newest(
+            there.iter().filter(|one| retention::made_before(one, wall).is_some()),
+        );
+        backups::note(|seen| seen.in_s3 = newest.map(|file| file.name.clone()));
+        Ok(())
+    }
+
+    fn report(&mut self, result: Result<(), BucketError>) {
+        let late = self.late_for();
+        backups::note(|seen| seen.bucket_late = late);
+        self.logged = result.err().map(|error| {
+            let text = format!("the newest backup could not be uploaded to S3: {error}");
+            if self.logged.as_ref() != Some(&text) {
+                announce!(EventId::BackupFailed, { fields::REASON } = %error, "{text}");
+            }
+            text
+        });
+        self.service.record_failure(BackupStage::Upload, self.logged.clone());
     }
 }

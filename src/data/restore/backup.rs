@@ -15,11 +15,13 @@ use k3s_server_settings::config::{Config, Secret, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
 use prost::Message;
 
+use super::board_objects::BoardObjects;
 use super::error::RestoreError;
-use crate::backup;
+use crate::backup::{self, lost_cluster};
 use crate::conversion::ConversionError;
 use crate::etcd_file::database::EtcdDatabase;
 use crate::etcd_file::snapshot;
+use k3s_server_k3s::backup_target;
 use k3s_server_k3s::token::bootstrap::{self, BootstrapKeys};
 use k3s_server_k3s::token::rotate;
 
@@ -46,9 +48,16 @@ impl RestoreRequest {
     /// Opens `named`: a file, the name of a backup on this server or in S3, or a quarantine
     /// directory.
     pub async fn open(config: &Config, env: &Env, named: &Path) -> Result<Self, RestoreError> {
-        let paths =
-            [named.to_owned(), backup::directory(config).join(named), config.db_dir.join(named)];
-        let found = paths.iter().find(|path| env.disk.exists(path).unwrap_or(false));
+        let directory = backup::directory(config);
+        let paths = [named.to_owned(), directory.join(named), config.db_dir.join(named)];
+        // A NAS that hangs must not prevent a restore from elsewhere.
+        let exists = |path: &&PathBuf| {
+            let disk = Arc::clone(&env.disk);
+            let wanted = (*path).clone();
+            let parent = path.parent().unwrap_or(path);
+            backup_target::call(parent, backup_target::TIMEOUT, move || disk.exists(&wanted))
+        };
+        let found = paths.iter().find(|path| exists(path).unwrap_or(false));
         // An inaccessible file is reported as such, not as missing.
         let is_hidden = |path: &&PathBuf| path.is_absolute() && env.disk.exists(path).is_err();
         let found = found.or(paths.first().filter(is_hidden));
@@ -99,7 +108,16 @@ impl RestoreRequest {
         {
             return Ok((self.named.clone(), open(env, &path)?));
         }
-        Err(RestoreError::NoBackup(self.named.clone(), backup::directory(config)))
+        let listing = lost_cluster::list_without_server(config, env).await;
+        Err(RestoreError::NoBackup {
+            named: self.named.clone(),
+            directory: backup::directory(config),
+            newest: lost_cluster::newest_of_each_cluster(&listing.files)
+                .into_iter()
+                .cloned()
+                .collect(),
+            errors: listing.errors,
+        })
     }
 
     /// Returns the passwords to try, without duplicates, and how many of them are current. The
@@ -152,6 +170,7 @@ pub(super) struct LoadedBackup {
     pub(super) path: PathBuf,
     pub(super) database: EtcdDatabase,
     pub(super) secrets: BackupSecrets,
+    pub(super) objects: BoardObjects,
     /// The size of the file.
     pub(super) bytes: u64,
     /// The number of key changes, including history.
@@ -170,11 +189,12 @@ impl LoadedBackup {
         let (path, file) = request.file(config, env, scratch).await?;
         let bytes = file.len().map_err(RestoreError::io(&path))?;
         let mut database = snapshot::open(env, &path, file, &scratch.join("unpacked.db"))?;
-        let (changes, bootstrap) = scan(&mut database)?;
+        let mut objects = BoardObjects::default();
+        let (changes, bootstrap) = scan(&mut database, &mut objects)?;
         let (passwords, current) = request.passwords(env, &config.db_dir);
         let secrets = secrets(&database, &bootstrap, &passwords, request.of_k3s.as_ref());
         let mut backup =
-            Self { path, database, secrets, bytes, changes, uses_previous_token: false };
+            Self { path, database, secrets, objects, bytes, changes, uses_previous_token: false };
         backup.uses_previous_token = backup
             .password()
             .is_some_and(|found| !passwords[..current].iter().any(|one| one.equals(found)));
@@ -232,7 +252,10 @@ impl LoadedBackup {
 }
 
 /// Counts the changes, checks their order, and finds the keys under which K3s stores its secrets.
-fn scan(database: &mut EtcdDatabase) -> Result<(u64, BootstrapKeys), RestoreError> {
+fn scan(
+    database: &mut EtcdDatabase,
+    objects: &mut BoardObjects,
+) -> Result<(u64, BootstrapKeys), RestoreError> {
     let (mut changes, mut last, mut of_k3s) = (0, (0, 0), BTreeMap::new());
     loop {
         let page = database.page()?;
@@ -249,6 +272,7 @@ fn scan(database: &mut EtcdDatabase) -> Result<(u64, BootstrapKeys), RestoreErro
             if change.key.starts_with(bootstrap::PREFIX.as_bytes()) {
                 of_k3s.insert(key(), change.written.as_ref().map_or(0, |one| one.value.len()));
             }
+            objects.apply(&change.key, change.written.as_ref().map(|one| &one.value[..]));
             changes += 1;
         }
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::recovery::reset_flag::ResetRefused;
-use k3s_server_base::proto::node::QuarantinedData;
+use k3s_server_base::proto::node::{BackupFile, QuarantinedData};
 use k3s_server_cluster::identity::IdentityError;
 use k3s_server_cluster::pki::PkiError;
 use k3s_server_cluster::token::ObtainError;
@@ -22,8 +22,19 @@ use crate::etcd_file::database;
 #[derive(Debug, Error)]
 pub enum RestoreError {
     /// No backup has this name.
-    #[error("cannot find the backup {}, neither as a file nor in {}", .0.display(), .1.display())]
-    NoBackup(PathBuf, PathBuf),
+    #[error(
+        "cannot find the backup {}, neither as a file nor in {}{}",
+        named.display(), directory.display(), String::from_iter(errors.iter().flat_map(|error| ["; ", error]))
+    )]
+    NoBackup {
+        named: PathBuf,
+        directory: PathBuf,
+        /// The newest backup of each cluster. Only the operator knows which cluster is wanted, so
+        /// no name such as `latest` selects one.
+        newest: Vec<BackupFile>,
+        /// The reasons why the directory or the bucket could not be listed.
+        errors: Vec<String>,
+    },
     /// The backup cannot be fetched from S3.
     #[error("S3: {0}")]
     S3(#[from] BucketError),
@@ -143,6 +154,21 @@ impl From<database::DatabaseReadError> for RestoreError {
     }
 }
 
+fn name_a_backup(newest: &[BackupFile]) -> String {
+    let offers = newest.iter().map(|file| {
+        format!(
+            "\n       `k3s-server restore {}` restores the newest of {} cluster ({}, {} bytes)",
+            file.name,
+            if file.ours() { "this" } else { "another" },
+            jiff::Timestamp::from_second(file.made).unwrap_or_default(),
+            file.bytes
+        )
+    });
+    "name a file, or a backup on this server or in S3 that `k3s-server etcd-snapshot ls` lists"
+        .to_owned()
+        + &offers.collect::<String>()
+}
+
 impl RestoreError {
     pub(super) fn io(path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
@@ -152,9 +178,7 @@ impl RestoreError {
     /// Returns the fix for the error, if there is one.
     pub fn fix(&self) -> Option<String> {
         let fix = match self {
-            Self::NoBackup(..) => {
-                "name a file, or a backup on this server that `k3s-server etcd-snapshot ls` lists"
-            }
+            Self::NoBackup { newest, .. } => return Some(name_a_backup(newest)),
             Self::Conversion(error) => error.fix(),
             Self::OtherToken(_) | Self::TokenOfK3s(_) => {
                 "nothing was changed; run the same command with `--token=` and the token that the cluster had when the backup was made"
@@ -211,7 +235,7 @@ impl RestoreError {
     /// Returns whether the operator must change something before a retry can succeed.
     pub fn is_configuration(&self) -> bool {
         match self {
-            Self::NoBackup(..)
+            Self::NoBackup { .. }
             | Self::OtherToken(_)
             | Self::TokenOfK3s(_)
             | Self::Flags(_)

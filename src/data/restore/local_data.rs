@@ -12,6 +12,7 @@ use k3s_server_cluster::{join, start_check};
 use k3s_server_raft::Member;
 use k3s_server_settings::config::Config;
 
+use super::board_objects::BoardObjects;
 use super::error::RestoreError;
 use super::replaced_history::ReplacedHistory;
 use crate::data_dir::{LockedDataDir, medium_of, tuning};
@@ -26,6 +27,7 @@ pub(super) struct LocalData {
     pub(super) history: ReplacedHistory,
     pub(super) authority: Option<Credentials>,
     pub(super) password: Option<Password>,
+    pub(super) objects: BoardObjects,
 }
 
 impl LocalData {
@@ -43,7 +45,14 @@ impl LocalData {
         });
         let password = token::load(env, dir).ok().flatten().map(|token| token.password);
         let identity = Some(identity);
-        Ok(Self { identity, members, history, authority, password })
+        Ok(Self {
+            identity,
+            members,
+            history,
+            authority,
+            password,
+            objects: BoardObjects::default(),
+        })
     }
 
     /// Also reads the log and the state. Does not count as a start, and releases the lock.
@@ -66,10 +75,11 @@ impl LocalData {
         };
         last_write::save_after_open(env, &dir, log_modified).await;
         let view = dir.store.read().ok();
+        let objects = view.as_ref().map(BoardObjects::node_passwords_in).unwrap_or_default();
         let read = view.and_then(|view| ReplacedHistory::of_data(&view, &dir.wal).ok());
         // Nothing was written, so a failure to close loses nothing.
         let _closed = (dir.wal.close().await, dir.store.close().await);
         let Some((history, members)) = read else { return Ok(here) };
-        Ok(Self { members, history, ..here })
+        Ok(Self { members, history, objects, ..here })
     }
 }

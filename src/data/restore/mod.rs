@@ -9,7 +9,7 @@
 //! checks, and `report` describes the result. `run` carries the plan out, and [`replace_files`]
 //! replaces the files. [`unit`] stops and starts the service. `from_quarantine` turns quarantined
 //! data into a backup, `copies` compares it with that of the other servers, and [`resolve_split`]
-//! ends a split brain.
+//! ends a split brain. `board_objects` compares node passwords and claims.
 //!
 //! # Invariants
 //!
@@ -22,6 +22,7 @@
 //!   revisions count as compacted. Clients therefore rebuild their caches and watches.
 
 mod backup;
+mod board_objects;
 mod cluster;
 mod copies;
 mod error;

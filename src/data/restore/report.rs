@@ -16,7 +16,7 @@ pub const UNDO: &str = "Each server quarantines its old data. To undo this, run 
     with a name from `k3s-server quarantine list`.";
 
 /// Returns the warning that the operator must confirm.
-pub(super) fn warning(plan: &RestorePlan, scope: RestoreScope) -> String {
+pub(super) fn warning(plan: &RestorePlan, here: &LocalData, scope: RestoreScope) -> String {
     let RestorePlan { backup, server, recipients, not_asked, .. } = plan;
     let others = recipients.iter().map(|(one, _)| format!(", {}", names([one])));
     let replaced = server.name.clone() + &others.collect::<String>();
@@ -28,6 +28,12 @@ pub(super) fn warning(plan: &RestorePlan, scope: RestoreScope) -> String {
         text += "This card has no record of volumes that were moved, or of changes to `volume enable`, \
                  since the backup. Both return to the state in the backup.\n";
     }
+    if let Some((origin, own)) = backup.database.origin().zip(here.identity)
+        && origin.cluster != own.cluster
+    {
+        text += &format!("The backup was made by another cluster ({}).\n", origin.cluster);
+    }
+    text.extend(backup.objects.claims_warning(&here.objects));
     if !not_asked.is_empty() {
         text += &format!(
             "These servers could not be asked whether they have quarantined newer data: {}.\n",

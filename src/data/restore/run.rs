@@ -17,6 +17,7 @@ use k3s_server_store::command::Command;
 use serde::{Deserialize, Serialize};
 
 use super::backup::{self, RestoreRequest};
+use super::board_objects::BoardObjects;
 use super::error::RestoreError;
 use super::local_data::LocalData;
 use super::peer_client::{OrderTarget, SideId};
@@ -77,7 +78,9 @@ impl Restore<'_> {
             let here = LocalData::from_small_files(self.env, &self.config.db_dir)?;
             let plan = self.plan(Step::Preview, &here, scratch).await?;
             let named_servers = plan.recipients.iter().map(|(_, one)| one.incarnation).collect();
-            Ok(RestorePreview { warning: report::warning(&plan, self.scope), named_servers })
+            let here =
+                LocalData { objects: BoardObjects::claims_of_server(self.config).await, ..here };
+            Ok(RestorePreview { warning: report::warning(&plan, &here, self.scope), named_servers })
         })
         .await
     }
@@ -149,6 +152,10 @@ impl Restore<'_> {
         let mut succession = history.succession(server, record);
         if matches!(self.scope, RestoreScope::Trial { .. }) {
             succession.left.push(delete_shared_records());
+        }
+        // On a new card, the handover deletes that card's previous password.
+        if here.identity.is_some() {
+            succession.left.extend(backup.objects.delete_outdated_passwords(&here.objects));
         }
         let (cluster, node) = (ClusterId::new(authority.cluster), server.id);
         let identity = Identity { cluster, node, epoch: 0, phase: MembershipPhase::Bootstrapping };

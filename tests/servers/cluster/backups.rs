@@ -14,13 +14,13 @@ use crate::support::machine::{Machine, until};
 use crate::support::require;
 
 /// Settings with which a backup is always due.
-const OFTEN: &str = "etcd-snapshot-schedule-cron: \"@every 1s\"\netcd-snapshot-retention: 2\n";
+pub const OFTEN: &str = "etcd-snapshot-schedule-cron: \"@every 1s\"\netcd-snapshot-retention: 2\n";
 
 /// Settings with which exactly one backup is due, at the start.
-const ONCE: &str = "etcd-snapshot-schedule-cron: \"@every 24h\"\n";
+pub const ONCE: &str = "etcd-snapshot-schedule-cron: \"@every 24h\"\n";
 
 /// Makes the server check its backups every second.
-fn check_often(machine: &mut Machine) {
+pub fn check_often(machine: &mut Machine) {
     machine.environment.push(("K3S_SERVER_TEST_BACKUP", "1"));
 }
 
@@ -30,7 +30,7 @@ pub fn save(machine: &Machine, flags: &[&str]) -> String {
     output.split_whitespace().nth(1).unwrap().to_owned()
 }
 
-fn names(dir: &Path) -> BTreeSet<String> {
+pub fn names(dir: &Path) -> BTreeSet<String> {
     let entries = fs::read_dir(dir).into_iter().flatten();
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }

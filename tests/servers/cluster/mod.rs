@@ -13,6 +13,7 @@
 mod ledger;
 mod storage;
 
+mod backup_targets;
 mod backups;
 mod broken_links;
 mod conditions;
@@ -27,6 +28,7 @@ mod links;
 mod lost_board;
 mod membership;
 mod messages;
+mod moved_directory;
 mod outages;
 mod outside;
 mod owners;

@@ -33,11 +33,8 @@ fn backup_in_s3_is_restored_on_an_empty_disk() {
     storage.inject(Fault::Busy(2));
     let output = machine.run(&["etcd-snapshot", "save"]);
     let name = output.lines().next().unwrap().split_whitespace().nth(1).unwrap().to_owned();
-    assert_eq!(
-        output,
-        format!("Snapshot {name} saved.\n").repeat(2),
-        "saved on the disk and in S3"
-    );
+    assert_eq!(output.matches(" saved.").count(), 1, "{output}");
+    assert_mentions(&output, &["file://", "s3://backups/home/pi/"]);
     let here = fs::read(machine.db_dir().join("backups").join(&name)).unwrap();
     assert!(6 << 20 < here.len(), "{}", here.len());
     assert!(here == fs::read(storage.folder().join(&name)).unwrap());
@@ -80,7 +77,7 @@ fn s3_error_is_reported_and_keeps_the_local_backup() {
     };
     let save = |more: &[&str]| command("save", more);
     let (status, output) = save(&[]);
-    assert_eq!((status, output.matches(" saved.").count()), (0, 2), "{output}");
+    assert_eq!((status, output.matches("s3://").count()), (0, 1), "{output}");
 
     let refused = [
         (&["--s3-secret-key=wrong"][..], "etcd-s3-secret-key"),

@@ -1,0 +1,290 @@
+//! Uploads, lists, deletes and downloads the backups in S3-compatible storage.
+
+use std::cell::Cell;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use k3s_server_base::env::{Disk, DiskFile, Env, Open};
+use k3s_server_base::proto::node::BackupFile;
+use k3s_server_raft::Node;
+use k3s_server_settings::config::{Config, S3, S3Texts};
+
+use super::catalog::{self, BackupCatalog, BackupLocation, ListedFile, OperationResult};
+use super::directory::BackupDirectory;
+use super::s3::{BucketClient, BucketError, run_on_thread};
+use super::service::BackupService;
+use super::write::{PAUSE_MAX, PIECE_BYTES, STALL_POLL};
+use super::{name, retention};
+use crate::etcd_file::label;
+use k3s_server_k3s::objects::secret;
+
+/// The node name that K3s shows for backups in S3.
+const S3_HOLDER: &str = "s3";
+
+/// The number of backups in a listing whose labels are read.
+const ATTRIBUTED_MAX: usize = 200;
+
+/// An S3 operation that a command requested.
+#[derive(Debug)]
+pub(super) enum S3Operation {
+    /// Upload the backup with this name.
+    Put(BackupDirectory, String),
+    List,
+    Delete {
+        names: Vec<String>,
+        reason: &'static str,
+    },
+    /// Apply the retention. If no count is given, `etcd-s3-retention` is used.
+    Prune {
+        series: String,
+        retention: Option<usize>,
+    },
+}
+
+/// Performs a command's operation in S3, if S3 is enabled.
+pub(super) async fn carry_out(
+    service: &BackupService,
+    task: S3Operation,
+    requested: &S3Texts,
+) -> Result<OperationResult, BucketError> {
+    let node = service.node().clone();
+    let done = in_folder(service, requested, move |folder| match task {
+        S3Operation::Put(directory, name) => {
+            let entries = match folder.entries() {
+                // The access key may have write permission only.
+                Err(BucketError::Refused { code, .. }) if code == "AccessDenied" => Vec::new(),
+                entries => entries?,
+            };
+            Ok(vec![folder.put(&node, &directory, name, &entries)?].into())
+        }
+        S3Operation::List => Ok(folder.list()?.into()),
+        S3Operation::Delete { names, reason } => {
+            let entries = folder.entries()?;
+            let files = folder.describe(entries.iter().filter(|one| names.contains(&one.name)))?;
+            Ok(folder.delete(files.iter(), reason))
+        }
+        S3Operation::Prune { series, retention } => {
+            let files = folder.series(&folder.entries()?, &series)?;
+            Ok(folder.prune(&files, &series, retention.unwrap_or(folder.retention), ""))
+        }
+    });
+    Ok(done.await?.unwrap_or_default())
+}
+
+/// Runs `work` on the configured S3 folder, with the command's settings in `requested` taking
+/// precedence. Returns `None` if S3 is not enabled.
+pub(super) async fn in_folder<T: Send + 'static>(
+    service: &BackupService,
+    requested: &S3Texts,
+    work: impl FnOnce(&Folder) -> Result<T, BucketError> + Send + 'static,
+) -> Result<Option<T>, BucketError> {
+    let mut texts = service.options().s3.under(requested);
+    if !texts.is_on() {
+        return Ok(None);
+    }
+    if let Some(name) = texts.secret() {
+        let view = service.node().store().read().map_err(io::Error::other)?;
+        let found = secret::s3(&view, name)
+            .map_err(|error| BucketError::Unusable(format!("etcd-s3-config-secret: {error}")))?;
+        texts = texts.under(&S3Texts::new(found));
+    }
+    let (s3, catalog) = (texts.read()?, service.catalog().clone());
+    run_on_thread(move || work(&Folder::open(&s3, catalog)?)).await.map(Some)
+}
+
+/// The backups in one folder of a bucket. All methods block.
+pub(super) struct Folder {
+    bucket: BucketClient,
+    location: BackupLocation,
+    catalog: Arc<BackupCatalog>,
+    /// The value of `etcd-s3-retention`.
+    pub(super) retention: usize,
+}
+
+impl Folder {
+    pub(super) fn open(s3: &S3, catalog: Arc<BackupCatalog>) -> Result<Self, BucketError> {
+        let bucket = BucketClient::open(s3)?;
+        let location = BackupLocation { url: bucket.location(""), holder: S3_HOLDER.to_owned() };
+        Ok(Self { bucket, location, catalog, retention: s3.retention })
+    }
+
+    /// Lists all objects. Only the newest of those that are named like a backup are attributed to
+    /// a cluster, because that takes two requests for each.
+    pub(super) fn list(&self) -> Result<Vec<BackupFile>, BucketError> {
+        let mut entries = self.entries()?;
+        entries.sort_by_key(|entry| std::cmp::Reverse(name::made(&entry.name)));
+        let backups = entries.partition_point(|entry| name::made(&entry.name).is_some());
+        let (newest, rest) = entries.split_at(backups.min(ATTRIBUTED_MAX));
+        let mut files = self.describe(newest.iter())?;
+        files.extend(rest.iter().map(|entry| self.location.file(entry)));
+        Ok(files)
+    }
+
+    pub(super) fn entries(&self) -> Result<Vec<ListedFile>, BucketError> {
+        let entries = self.bucket.list()?;
+        self.catalog.keep(&self.location, &entries);
+        Ok(entries)
+    }
+
+    /// Reads the label of each entry to find out which cluster made it.
+    fn describe<'a>(
+        &self,
+        entries: impl Iterator<Item = &'a ListedFile>,
+    ) -> Result<Vec<BackupFile>, BucketError> {
+        let describe = |entry: &ListedFile| {
+            // Stop at a transient error, because every further object would time out as well.
+            let transient_error = Cell::new(None);
+            let open = |range| -> io::Result<Box<dyn io::Read>> {
+                let download = self.bucket.get(&entry.name, range).map_err(|error| {
+                    let text = error.to_string();
+                    transient_error.set(Some(error).filter(BucketError::is_transient));
+                    io::Error::other(text)
+                });
+                Ok(Box::new(download?))
+            };
+            let read = || label::read(entry.bytes, &open);
+            let file = self.catalog.describe(&self.location, entry, read);
+            transient_error
+                .take()
+                .map_or_else(|| Ok(file.unwrap_or_else(|| self.location.file(entry))), Err)
+        };
+        entries.map(describe).collect()
+    }
+
+    /// Returns this cluster's backups in `series`.
+    pub(super) fn series(
+        &self,
+        entries: &[ListedFile],
+        series: &str,
+    ) -> Result<Vec<BackupFile>, BucketError> {
+        let may_be =
+            |one: &&ListedFile| one.name.starts_with(series) && name::made(&one.name).is_some();
+        let mut files = self.describe(entries.iter().filter(may_be))?;
+        files.retain(|file| file.series == series);
+        Ok(files)
+    }
+
+    fn delete<'a>(
+        &self,
+        files: impl Iterator<Item = &'a BackupFile>,
+        reason: &str,
+    ) -> OperationResult {
+        let remove = |name: &str| self.bucket.remove(name).map(|()| true).map_err(io::Error::other);
+        OperationResult::deleting(files, |file| {
+            catalog::delete(file, reason, || remove(&file.name))
+        })
+    }
+
+    /// Deletes all but the newest `count` backups of a series, and never deletes `just_made`.
+    pub(super) fn prune(
+        &self,
+        files: &[BackupFile],
+        series: &str,
+        count: usize,
+        just_made: &str,
+    ) -> OperationResult {
+        let mut surplus = retention::surplus(files.iter(), series, count);
+        surplus.remove(just_made);
+        let surplus = files.iter().filter(|file| surplus.contains(&*file.name));
+        self.delete(surplus, &retention::reason(series, count))
+    }
+
+    /// Uploads a file, unless one of `entries` already has its name.
+    pub(super) fn put(
+        &self,
+        node: &Node,
+        directory: &BackupDirectory,
+        name: String,
+        entries: &[ListedFile],
+    ) -> Result<BackupFile, BucketError> {
+        if entries.iter().any(|entry| entry.name == name) {
+            return Err(BucketError::Unusable(format!(
+                "{} already exists and will not be overwritten; give each cluster its own \
+                 etcd-s3-folder",
+                self.bucket.location(&name)
+            )));
+        }
+        let env = directory.env();
+        let file = env.disk.open(&directory.path().join(&name), Open::Read)?;
+        let bytes = file.len()?;
+        self.bucket
+            .put(&name, bytes, &mut |at, out| read_yielding_to_wal(node, &*file, at, out))?;
+        Ok(self.location.file(&ListedFile { name, bytes, changed: env.clock.wall() }))
+    }
+}
+
+/// Reads from a backup file in pieces, and pauses while the WAL is waiting for the card.
+fn read_yielding_to_wal(
+    node: &Node,
+    file: &dyn DiskFile,
+    at: u64,
+    out: &mut [u8],
+) -> io::Result<()> {
+    let mut at = at;
+    for piece in out.chunks_mut(PIECE_BYTES) {
+        let mut waited = Duration::ZERO;
+        while node.wal().stalled_for().is_some() && waited < PAUSE_MAX {
+            thread::sleep(STALL_POLL);
+            waited += STALL_POLL;
+        }
+        file.read_at(piece, at)?;
+        at += piece.len() as u64;
+    }
+    Ok(())
+}
+
+/// Downloads a backup from S3 into a directory, for a restore. Returns `None` if there is no backup
+/// of that name. A failed download leaves no file behind.
+pub async fn fetch(
+    config: &Config,
+    env: &Env,
+    name: &str,
+    into: &Path,
+) -> Result<Option<PathBuf>, BucketError> {
+    let s3 = config.backups.s3.read()?;
+    let (path, unfinished) = (into.join(name), into.join(format!("{name}{}", name::UNFINISHED)));
+    let (disk, name, out) = (Arc::clone(&env.disk), name.to_owned(), unfinished.clone());
+    let fetched = async {
+        let file = run_on_thread(move || download(&BucketClient::open(&s3)?, &name, &*disk, &out));
+        let Some(file) = file.await? else { return Ok(None) };
+        file.sync().await?;
+        env.disk.rename(&unfinished, &path)?;
+        env.disk.sync_dir(into)?;
+        Ok(Some(path))
+    };
+    // Ignore a cleanup error, because the file may never have been created.
+    fetched.await.inspect_err(|_: &BucketError| drop(env.disk.remove(&unfinished)))
+}
+
+fn download(
+    bucket: &BucketClient,
+    name: &str,
+    disk: &dyn Disk,
+    out: &Path,
+) -> Result<Option<Arc<dyn DiskFile>>, BucketError> {
+    let found = bucket.list()?.into_iter().find(|entry| entry.name == name);
+    let (Some(entry), Some(into)) = (found, out.parent()) else { return Ok(None) };
+    disk.create_dir_all(into)?;
+    if disk.exists(out)? {
+        disk.remove(out)?;
+    }
+    let free = disk.free_bytes(into)?;
+    if free < entry.bytes {
+        let (needed, free) = ((entry.bytes >> 20) + 1, free >> 20);
+        let text = format!("{name} needs {needed} MiB on this card, but only {free} MiB are free");
+        return Err(io::Error::new(io::ErrorKind::StorageFull, text).into());
+    }
+    let (mut from, file) = (bucket.get(name, 0..entry.bytes)?, disk.open(out, Open::Create)?);
+    let (mut piece, mut at) = (vec![0; 256 << 10], 0);
+    loop {
+        let length = from.read(&mut piece)?;
+        if length == 0 {
+            return Ok(Some(file));
+        }
+        file.write_at(&piece[..length], at)?;
+        at += length as u64;
+    }
+}

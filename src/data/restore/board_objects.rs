@@ -1,0 +1,147 @@
+//! Compares the Kubernetes objects that refer to files on the boards, which a restore does not take
+//! back: the node passwords, and the claims of volumes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use k3s_server_base::proto::etcdserverpb::DeleteRangeRequest;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_k3s::objects::schema::PersistentVolumeClaim;
+use k3s_server_k3s::objects::{self, Object as _};
+use k3s_server_settings::config::Config;
+use k3s_server_store::command::Command;
+use k3s_server_store::mvcc::ReadTxn;
+
+const SECRETS: &str = "/registry/secrets/kube-system/";
+const NODE_PASSWORD: &str = ".node-password.k3s";
+
+const CLAIMS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The number of claims that the prompt names.
+const CLAIMS_SHOWN: usize = 20;
+
+/// The objects of one datastore.
+#[derive(Debug, Default)]
+pub(super) struct BoardObjects {
+    /// The stored Secrets, by key.
+    node_passwords: BTreeMap<String, Bytes>,
+    /// The volume of each bound claim, by `NAMESPACE/NAME`.
+    claims: BTreeMap<String, String>,
+}
+
+impl BoardObjects {
+    /// Reads the node passwords of a stopped server. Damaged data is skipped.
+    pub(super) fn node_passwords_in(view: &ReadTxn) -> Self {
+        let mut found = Self::default();
+        drop(objects::each_stored(view, SECRETS, 0, &mut |one| {
+            found.apply(&one.key, Some(&one.value))
+        }));
+        found
+    }
+
+    /// Reads the claims of the local server. There are none if it does not serve.
+    pub(super) async fn claims_of_server(config: &Config) -> Self {
+        let mut found = Self::default();
+        let server = ClientTarget::of(config);
+        let see = &mut |one: &KeyValue| found.apply(&one.key, Some(&one.value));
+        let read = objects::each(&server, PersistentVolumeClaim::PREFIX, true, see);
+        drop(tokio::time::timeout(CLAIMS_TIMEOUT, read).await);
+        found
+    }
+
+    /// Applies a write, or a deletion if `value` is `None`. Other kinds of objects are ignored.
+    pub(super) fn apply(&mut self, key: &[u8], value: Option<&[u8]>) {
+        let Ok(key) = str::from_utf8(key) else { return };
+        if let Some(claim) = key.strip_prefix(PersistentVolumeClaim::PREFIX) {
+            let volume = value.and_then(PersistentVolumeClaim::read).map(|it| it.spec.volume_name);
+            match volume.filter(|volume| !volume.is_empty()) {
+                Some(volume) => self.claims.insert(claim.to_owned(), volume),
+                None => self.claims.remove(claim),
+            };
+        } else if key.starts_with(SECRETS) && key.ends_with(NODE_PASSWORD) {
+            match value {
+                Some(value) => {
+                    self.node_passwords.insert(key.to_owned(), Bytes::copy_from_slice(value))
+                }
+                None => self.node_passwords.remove(key),
+            };
+        }
+    }
+
+    /// Returns the commands that delete the backup's node passwords that `replaced` does not have.
+    /// They belong to previous SD cards, so K3s would reject the present ones. K3s stores a node's
+    /// password again when that node connects.
+    pub(super) fn delete_outdated_passwords(&self, replaced: &Self) -> Vec<Command> {
+        let outdated = self
+            .node_passwords
+            .iter()
+            .filter(|(key, value)| replaced.node_passwords.get(*key) != Some(value));
+        let request =
+            |key: &String| DeleteRangeRequest { key: key.clone().into(), ..Default::default() };
+        outdated.map(|(key, _)| Command::DeleteRange(request(key))).collect()
+    }
+
+    /// Returns the prompt's line about the claims in `replaced` that lose their volumes.
+    pub(super) fn claims_warning(&self, replaced: &Self) -> Option<String> {
+        let change = |(claim, volume): (&String, &String)| match self.claims.get(claim) {
+            None => Some(format!("{} (removed)", claim.escape_debug())),
+            Some(then) => (then != volume)
+                .then(|| format!("{} (gets an earlier volume)", claim.escape_debug())),
+        };
+        let mut changed: Vec<String> = replaced.claims.iter().filter_map(change).collect();
+        if CLAIMS_SHOWN < changed.len() {
+            let more = changed.split_off(CLAIMS_SHOWN).len();
+            changed.push(format!("and {more} more"));
+        }
+        (!changed.is_empty()).then(|| {
+            format!(
+                "These claims lose their present volumes: {}. The files stay on the boards; see \
+                 `k3s-server volume list` afterwards.\n",
+                changed.join(", ")
+            )
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k3s_server_k3s::objects::stored;
+
+    use super::*;
+
+    #[test]
+    fn only_passwords_that_the_replaced_data_lacks_are_deleted() {
+        let key = |node| format!("{SECRETS}{node}{NODE_PASSWORD}");
+        let [mut backup, mut replaced] = <[BoardObjects; 2]>::default();
+        for key in [key("same"), key("new-card"), format!("{SECRETS}k3s-serving")] {
+            backup.apply(key.as_bytes(), Some(b"old"));
+        }
+        replaced.apply(key("same").as_bytes(), Some(b"old"));
+        replaced.apply(key("new-card").as_bytes(), Some(b"new"));
+
+        let expected = DeleteRangeRequest { key: key("new-card").into(), ..Default::default() };
+        assert_eq!(backup.delete_outdated_passwords(&replaced), [Command::DeleteRange(expected)]);
+    }
+
+    #[test]
+    fn warning_names_the_claims_that_are_removed_or_rebound() {
+        let [mut backup, mut replaced] = <[BoardObjects; 2]>::default();
+        for objects in [&mut backup, &mut replaced] {
+            for claim in ["a/same", "a/newer", "a/recreated"] {
+                objects.apply(&PersistentVolumeClaim::key(claim), Some(stored::CLAIM));
+            }
+        }
+        assert_eq!(backup.claims_warning(&replaced), None);
+
+        backup.apply(&PersistentVolumeClaim::key("a/newer"), None);
+        backup.claims.insert("a/recreated".to_owned(), "pvc-earlier".to_owned());
+
+        let warning = backup.claims_warning(&replaced).unwrap();
+        assert!(
+            warning.contains(": a/newer (removed), a/recreated (gets an earlier volume)."),
+            "{warning}"
+        );
+    }
+}
