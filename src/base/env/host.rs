@@ -22,6 +22,7 @@ use nix::fcntl::{
 use nix::libc;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{Uid, User};
+use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, statx};
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::io_priority;
@@ -41,6 +42,30 @@ static WRITTEN: AtomicU64 = AtomicU64::new(0);
 /// to it for a 4 KiB block.
 pub fn written_bytes() -> u64 {
     WRITTEN.load(Ordering::Relaxed)
+}
+
+/// Returns the path that an open file has now.
+pub fn current_path(file: &File) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()
+}
+
+/// Returns whether `path` leads to an open file. In doubt, it does.
+pub fn is_at(file: &File, path: &Path) -> bool {
+    use rustix::io::Errno;
+    // A query of the times would make the next write update the inode, since Linux 6.13.
+    let inode = |found: Statx| (found.stx_dev_major, found.stx_dev_minor, found.stx_ino);
+    let look_up = |path: &Path| statx(CWD, path, AtFlags::empty(), StatxFlags::INO).map(inode);
+    match look_up(path) {
+        Ok(found) => statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::INO)
+            .ok()
+            .is_none_or(|own| inode(own) == found),
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => false,
+        // Either a parent's mode has changed, or the path leads to a copy with another owner.
+        Err(Errno::ACCESS) => {
+            current_path(file).is_none_or(|now| look_up(&now) == Err(Errno::ACCESS))
+        }
+        Err(_) => true,
+    }
 }
 
 /// The kernel's file systems.
@@ -242,6 +267,10 @@ impl DiskFile for HostFile {
 
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
+    }
+
+    fn is_at(&self, path: &Path) -> bool {
+        is_at(&self.file, path)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

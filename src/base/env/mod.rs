@@ -116,6 +116,10 @@ pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
+    /// Returns whether `path` still leads to this file.
+    fn is_at(&self, _path: &Path) -> bool {
+        true
+    }
     /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Syncs the file. Completes when everything written before the call would survive a power cut.

@@ -87,10 +87,10 @@ struct TemporaryPath<'a> {
 }
 
 impl<'a> TemporaryPath<'a> {
-    fn of(node: &'a Node, path: &Path) -> Self {
+    fn of(node: &Node, env: &'a Env, path: &Path) -> Self {
         let (status, mut name) = (node.status(), path.as_os_str().to_owned());
         name.push(format!(".{}.{}{UNFINISHED}", status.cluster, status.node));
-        Self { env: node.env(), path: PathBuf::from(name) }
+        Self { env, path: PathBuf::from(name) }
     }
 }
 
@@ -105,14 +105,16 @@ impl Drop for TemporaryPath<'_> {
 /// The destination of a backup.
 #[derive(Clone, Copy)]
 pub(super) struct BackupDestination<'a> {
+    /// The environment through which the directory is accessed.
+    pub(super) env: &'a Env,
     pub(super) path: &'a Path,
     /// Whether only this server writes to the directory.
     pub(super) is_private: bool,
 }
 
 /// Deletes this cluster's backups that a power cut left unfinished.
-fn remove_abandoned(node: &Node, directory: &Path, is_private: bool) -> io::Result<()> {
-    let (env, cluster) = (node.env(), node.status().cluster.to_string());
+fn remove_abandoned(node: &Node, env: &Env, directory: &Path, is_private: bool) -> io::Result<()> {
+    let cluster = node.status().cluster.to_string();
     // Earlier releases did not put ids into these names.
     let is_ours = |rest: &str| {
         rest.rsplit('.').nth(1) == Some(&cluster) || (is_private && name::made(rest).is_some())
@@ -162,13 +164,13 @@ fn ensure_free(env: &Env, path: &Path) -> io::Result<()> {
 /// Creates a new file of at most `bytes` bytes, whose content `fill` writes. Returns its length.
 pub(super) async fn into_file(
     node: &Node,
-    BackupDestination { path, is_private }: BackupDestination<'_>,
+    BackupDestination { env, path, is_private }: BackupDestination<'_>,
     bytes: u64,
     fill: impl AsyncFnOnce(&mut PacedWriter<'_>) -> io::Result<()>,
 ) -> io::Result<u64> {
-    let (env, directory) = (node.env(), path.parent().unwrap_or(Path::new(".")));
+    let directory = path.parent().unwrap_or(Path::new("."));
     ensure_free(env, path)?;
-    if let Err(error) = remove_abandoned(node, directory, is_private) {
+    if let Err(error) = remove_abandoned(node, env, directory, is_private) {
         tracing::debug!(%error, "could not delete unfinished backups in {}", directory.display());
     }
     let free = env.disk.free_bytes(directory)?;
@@ -182,7 +184,7 @@ pub(super) async fn into_file(
         );
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }
-    let unfinished = TemporaryPath::of(node, path);
+    let unfinished = TemporaryPath::of(node, env, path);
     if env.disk.exists(&unfinished.path)? {
         env.disk.remove(&unfinished.path)?;
     }

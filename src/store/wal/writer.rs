@@ -171,9 +171,14 @@ impl Appender {
         Ok((at, bytes))
     }
 
-    /// Syncs the current slot's file.
+    /// Syncs the current slot's file. Fails if the next start would not find that file.
     pub(super) async fn sync(&self) -> io::Result<()> {
-        self.segment.slot.file.sync().await
+        let slot = &self.segment.slot;
+        slot.file.sync().await?;
+        if !slot.file.is_at(&slot.path) {
+            return Err(io::Error::other("the file was moved, replaced or deleted"));
+        }
+        Ok(())
     }
 
     pub(super) const fn segment(&self) -> &Segment {
