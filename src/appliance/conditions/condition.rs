@@ -101,6 +101,8 @@ kinds! {
     BackupFailed = "backup-failed",
     /// The newest backup is on one card only.
     BackupWithoutCopy = "backup-without-copy",
+    /// The backup directory or the bucket has backups of a cluster that this one may replace.
+    BackupsOfOtherCluster = "backups-of-other-cluster",
     /// The last backup of a volume failed.
     VolumeBackupFailed = "volume-backup-failed",
     /// The last backup of a volume was discarded, because it is not the state of one instant.

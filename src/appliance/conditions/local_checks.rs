@@ -83,7 +83,6 @@ pub(super) struct BoardFacts {
     /// The time on each other reachable server, and whether its clock is synchronized with a time
     /// server.
     pub(super) clocks: Vec<(i64, bool)>,
-    pub(super) backup_error: Option<String>,
     /// The description of a broken link to a peer, and the suggested fix.
     pub(super) link: Option<(String, &'static str)>,
     /// The logged error events that are still unresolved.
@@ -107,7 +106,6 @@ pub(super) fn evaluate(facts: &BoardFacts, before: &FindingTracker, now: Instant
         k3s(facts, before, now),
         k3s_restarts(facts),
         clock(facts),
-        backup(facts),
         renewal(facts),
         configuration(facts),
         address(facts),
@@ -275,13 +273,6 @@ fn address(BoardFacts { name, refuses_at, .. }: &BoardFacts) -> Option<Finding> 
     Some(Finding::new(Kind::AddressUnusable, sentence, remedy))
 }
 
-fn backup(BoardFacts { name, backup_error, .. }: &BoardFacts) -> Option<Finding> {
-    let sentence = format!("The last backup on {name} failed: {}", backup_error.as_ref()?);
-    let remedy =
-        "fix the reported cause, then run `k3s-server etcd-snapshot save` to retry immediately";
-    Some(Finding::new(Kind::BackupFailed, sentence, remedy))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -385,7 +376,7 @@ mod tests {
 
     #[test]
     fn each_other_fault_has_its_condition() {
-        let cases: [(Change, &str); 9] = [
+        let cases: [(Change, &str); 8] = [
             (|facts| facts.damaged = 2, "critical card-damaged"),
             (|facts| facts.worn = Some("used up".to_owned()), "warning card-damaged"),
             (|facts| facts.is_voltage_low = true, "warning under-voltage"),
@@ -393,7 +384,6 @@ mod tests {
             (|facts| facts.last_undervoltage = Some(WALL - 3_600), ""),
             (|facts| facts.k3s_restarts = 2, ""),
             (|facts| facts.k3s_restarts = 3, "warning k3s-restarting"),
-            (|facts| facts.backup_error = Some("no room".to_owned()), "warning backup-failed"),
             (|facts| facts.link = Some(("pi-1 to pi-2".to_owned(), "")), "warning link-broken"),
         ];
         for (change, expected) in cases {

@@ -18,6 +18,7 @@
 //! - Nothing here needs a quorum, and nothing is written to a card.
 //! - No description contains a secret, because the status page has no authentication.
 
+mod backups;
 mod certificate_dates;
 mod cluster_checks;
 mod cluster_feature_checks;

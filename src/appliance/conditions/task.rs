@@ -8,10 +8,8 @@ use k3s_server_base::metrics::backups;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::clock_is_unset;
 use k3s_server_cluster::status::{self, Outage};
-use k3s_server_settings::config::Config;
-use k3s_server_settings::config::keys::KEYS;
 
-use super::cluster_checks::{self, CopySettings};
+use super::cluster_checks;
 use super::formatting::{one_line, unix};
 use super::io_checks::{IoCheckInputs, SlowFacts};
 use super::monitor::ConditionMonitor;
@@ -32,9 +30,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval between hardware measurements.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The number of backup scheduler intervals within which a new backup is normally copied.
-const COPY_INTERVALS: u32 = 6;
 
 /// Keeps `monitor` and this server's report up to date, for as long as the node runs.
 pub async fn run(inputs: IoCheckInputs, monitor: ConditionMonitor) {
@@ -106,14 +101,6 @@ impl Restarts {
     }
 }
 
-/// Removes the configured secrets from an error message. An S3 service may echo a key in its
-/// errors.
-fn without_secrets(text: &str, config: &Config) -> String {
-    let secrets = KEYS.iter().filter(|key| key.is_secret()).flat_map(|key| config.texts(key.name));
-    let secrets = secrets.filter(|secret| !secret.is_empty());
-    one_line(&secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "(hidden)")))
-}
-
 /// Returns the time to compare certificates against: the clock of the server `board`, which its K3s
 /// uses, or else the median of all clocks. One wrong clock must not make every certificate look
 /// expired.
@@ -163,17 +150,8 @@ impl Checker {
         self.facts.refuses_at = slow.refuses_at;
 
         let IoCheckInputs { node, boards, config, .. } = &self.inputs;
-        let facts = cluster_checks::ClusterFacts {
-            outage: Outage::of(node),
-            alarms: slow.alarms.clone(),
-            backup_overdue: backups::seen().overdue,
-            copies: CopySettings {
-                between_servers: config.backups.schedule.is_some()
-                    && 0 < config.backups.copies_quota_bytes,
-                has_custom_directory: config.backups.dir.is_some(),
-                grace_period: Timings::of_process().backup_settle * COPY_INTERVALS,
-            },
-        };
+        let facts =
+            cluster_checks::ClusterFacts { outage: Outage::of(node), alarms: slow.alarms.clone() };
         let (mut found, wall) =
             (local_checks::evaluate(&self.facts, &self.own, now), self.facts.wall);
         found.extend(resets::data_quarantined(&self.facts.name, slow, node.env().clock.wall()));
@@ -181,6 +159,9 @@ impl Checker {
             self.sensors.is_volatile.then(|| setup_checks::volatile_datastore(&self.facts.name)),
         );
         let mut of_all = cluster_checks::evaluate(&facts, &overview, now);
+        let seen = backups::seen();
+        found.extend(super::backups::of_server(&seen, config));
+        of_all.extend(super::backups::of_cluster(&seen, &config.backups, &overview));
         of_all.extend(
             overview.shared.evaluate(&self.certificates, |board| clock(&overview, board, wall)),
         );
@@ -224,7 +205,6 @@ impl Checker {
         facts.is_voltage_low = supply.is_some_and(|supply| supply.is_low);
         facts.last_undervoltage = supply.and_then(|supply| supply.undervoltage_events?.last);
         (facts.errors, facts.unread) = (trouble::lasting(), config.unread().to_vec());
-        facts.backup_error = backups::seen().trouble.map(|text| without_secrets(&text, config));
     }
 
     /// Updates the inputs that are cheap enough to read at every check.

@@ -89,9 +89,12 @@ pub async fn run(config: &Config, env: &Env) {
     loop {
         let state = local.state(k3s.probe_health(env.clock.now()).await.state);
         let before = worker.known.k3s.clone();
+        let had_key = !worker.known.key.is_empty();
         let response = worker.report(&state).await;
+        // The cluster has lost this worker's key in a restore, and with it the Node or K3s' CA.
+        let is_registered_again = had_key && response.as_ref().is_ok_and(|it| !it.key.is_empty());
         // K3s' agent reads its token once, and retries forever if the hash in it is outdated.
-        if state.k3s != K3sState::Ready && worker.has_new_token(&before) {
+        if is_registered_again || (state.k3s != K3sState::Ready && worker.has_new_token(&before)) {
             local.restart_k3s();
         }
         let error = response.as_ref().err().cloned();
