@@ -18,6 +18,7 @@
 
 pub mod address_choice;
 pub mod authorities;
+pub mod backup_target;
 pub mod certificates;
 pub mod detect;
 pub mod disks;

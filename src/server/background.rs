@@ -162,6 +162,7 @@ impl TaskInputs<'_> {
         tasks.spawn("verify data on disk", scrub::run(scrubber));
         tasks.spawn("create backups", backup::run(backups.clone()));
         tasks.spawn("upload backups", backup::run_upload(backups.clone()));
+        tasks.spawn("find backups of a lost cluster", backup::lost_cluster::run(backups.clone()));
         let (boards, config) = (self.live.boards.clone(), self.config.clone());
         tasks.spawn(
             "monitor volume backups",

@@ -76,7 +76,7 @@ pub enum RunError {
     /// An import could not be finished.
     #[error(transparent)]
     Import(#[from] ConversionError),
-    /// This host has K3s data that was not imported, so no cluster is bootstrapped.
+    /// This host has K3s data that was not imported, or its own data is not in `db-dir`.
     #[error("{}", .0.why)]
     NotImported(ImportRefusal),
     /// The token could not be read.
@@ -226,6 +226,7 @@ impl RunError {
             Self::Join(error) => !error.is_transient(),
             Self::Import(error) => !error.is_transient(),
             Self::Restore(error) => error.is_configuration(),
+            Self::DataDir(DataDirError::Gone { .. }) => true,
             Self::NotImported(refusal) => !refusal.again,
             Self::DataDir(error) if error.is_newer() => true,
             Self::Incompatible(_)

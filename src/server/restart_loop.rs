@@ -20,6 +20,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::systemd::{StartupPhase, StopReason, extend_while_moving};
 use k3s_server_cluster::listen::ListenError;
+use k3s_server_data::data_dir::replaced::DirectoryWatch;
 use k3s_server_data::recovery::instance_end::AfterInstance;
 use k3s_server_settings::config::Config;
 
@@ -166,7 +167,9 @@ async fn live(lives: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
         }
     };
     let (boards, name) = (running.boards.clone(), &lives.config.node_name);
+    let directory = DirectoryWatch::open(&lives.config.db_dir)?;
     let end = tokio::select! {
+        error = directory.failed(&*context.env.clock) => EndReason::Failed(error.into()),
         end = wait(&mut running) => end,
         // This runs here rather than as a task, because nothing would monitor that task.
         never = conditions::publish_task_conditions(&context.task_status, &boards, name) => match never {},
@@ -200,6 +203,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
             unreachable!("extends the systemd timeout until it is dropped")
         }
     };
+    directory.check()?;
     match end {
         EndReason::Next(next) => Ok(next),
         EndReason::Failed(error) => Err(error),

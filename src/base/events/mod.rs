@@ -183,7 +183,7 @@ events! {
     BackupDeleted = 0x6c1e4b7fa93d48e2b05a7d31c8f2e964, INFO;
     /// A backup could not be created.
     BackupFailed = 0x911311d2ea09ee6c58c2607739c0b4ff, ERROR,
-        "the message names the file; its directory must exist, belong to the user k3s-server and have free space, and a directory outside /var/lib/k3s-server needs `ReadWritePaths=` in the unit (`systemctl edit k3s-server`); the backup is retried automatically";
+        "the message names the file; its directory must exist, belong to the user k3s-server and have free space, and its disk must be mounted; outside `db-dir`, the service can write only if `etcd-snapshot-dir` is set; the backup is retried automatically";
     /// A scheduled backup is several hours overdue.
     BackupMissing = 0x490fde00a7aee170679be50906400234, WARN,
         "look for the reason in the journal of the leader (`k3s-server member list` shows it); `k3s-server etcd-snapshot save` creates a backup now";

@@ -36,6 +36,7 @@ use k3s_server_cluster::token::{EstablishTokenError, ObtainError, obtain};
 use k3s_server_data::import::bootstrap_guard;
 use k3s_server_data::recovery::configured_server::ServerRelation;
 use k3s_server_data::recovery::reset_flag;
+use k3s_server_k3s::backup_target;
 use k3s_server_settings::config::{Config, Problem, Problems, StartMode, TokenSource};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, Mismatches, matching};
 
@@ -214,8 +215,7 @@ pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
     };
     let (mut warnings, mut refusals) = (Problems::default(), rights::refused(config));
     warnings.extend(other_cluster_warning(config, sources));
-    warnings.extend(missing_backup_directory(config));
-    warnings.extend(rights::unwritable_backup_directory(config));
+    warnings.extend(unusable_backup_directory(config));
     if let Ok(StartPlan::Bootstrap) = plan {
         warnings.extend(awaited_token(config));
         match bootstrap_guard::describe_first_start(config, &host::env(), &config.db_dir) {
@@ -301,6 +301,25 @@ fn awaited_token(config: &Config) -> Option<Problem> {
             "write the token into that file; the server waits {wait} minutes for it at startup \
              and then fails"
         ))
+    })
+}
+
+/// Checks `etcd-snapshot-dir`, whose disk may be missing or may hang.
+fn unusable_backup_directory(config: &Config) -> Option<Problem> {
+    let dir = config.backups.dir.as_ref()?;
+    let checked = config.clone();
+    let found = backup_target::call(dir, backup_target::TIMEOUT, move || {
+        checked.backups.dir.iter().try_for_each(|dir| backup_target::check_mounted(dir))?;
+        Ok(missing_backup_directory(&checked)
+            .or_else(|| rights::unwritable_backup_directory(&checked)))
+    });
+    found.unwrap_or_else(|error| {
+        let text =
+            format!("no backup can be created in etcd-snapshot-dir {}: {error}", dir.display());
+        Some(
+            Problem::warning(config.origin("etcd-snapshot-dir"), text)
+                .fix("switch its disk on, and mount it"),
+        )
     })
 }
 

@@ -85,6 +85,9 @@ pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), Com
     grant::db_dir(&config, &paths, call.out).map_err(|error| {
         failed(format!("cannot prepare db-dir {}: {error}", config.db_dir.display()))
     })?;
+    if let Err(error) = grant::backup_sandbox(&config, &paths, call.out) {
+        writeln!(call.out, "cannot open the unit's sandbox for backups: {error}")?;
+    }
     if let Err(error) = disks::record_mounts(&config, &EffectiveConfig::of(&config, &paths)) {
         writeln!(call.out, "cannot record the mount points of the data directories: {error}")?;
     }

@@ -73,6 +73,8 @@ pub fn is_damage(error: &DataDirError) -> bool {
         DataDirError::Wal(_)
         | DataDirError::Directory { .. }
         | DataDirError::InUse { .. }
+        | DataDirError::Replaced { .. }
+        | DataDirError::Gone { .. }
         | DataDirError::Foreign { .. }
         | DataDirError::Identity(_)
         | DataDirError::NotADirectory { .. }

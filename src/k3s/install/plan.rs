@@ -217,7 +217,7 @@ fn refuse_other_setup(config: &Config, paths: &K3sPaths) -> Result<(), InstallRe
 
 /// Refuses what the daemon would refuse at its first start, before any package is installed.
 fn check_first_start(config: &Config, skips_start: bool) -> Result<(), InstallRefusal> {
-    if let Some(parent) = grant::blocking_parent(&config.db_dir) {
+    if let Some(parent) = grant::blocking_parent(&config.db_dir, &config.data_dir) {
         return Err(InstallRefusal::new(
             format!("db-dir cannot be used, because the service cannot enter {}", parent.display()),
             "mount the disk below /mnt or /srv, in a directory that every user may enter",

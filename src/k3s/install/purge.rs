@@ -30,12 +30,13 @@ const K3S_DIRECTORIES: [&str; 4] = ["server", "agent", "storage", "data"];
 const VOLUME_COPIES: &str = "/var/lib/k3s-server-volumes";
 
 /// The state and the configuration that are at the same path on every board.
-const FIXED_PATHS: [&str; 9] = [
+const FIXED_PATHS: [&str; 10] = [
     "/var/lib/k3s-server-turn",
     "/run/k3s",
     "/run/flannel",
     "/etc/rancher/k3s",
     disks::MOUNT_RECORD,
+    disks::DATASTORE_RECORD,
     "/etc/default/k3s-server",
     "/etc/systemd/system/k3s-server.service.env",
     "/etc/credstore/k3s-server.token",
@@ -66,7 +67,7 @@ pub fn purge(
     let mut paths = datastore_files(&config.db_dir, report);
     paths.extend(K3S_DIRECTORIES.map(|name| config.data_dir.join(name)));
     paths.extend(FIXED_PATHS.map(PathBuf::from));
-    let dropins = [grant::BACKUP_DROPIN, grant::DB_DIR_DROPIN];
+    let dropins = [grant::BACKUP_DROPIN, grant::OLD_BACKUP_DROPIN, grant::DB_DIR_DROPIN];
     paths.extend(k3s_paths.units.iter().take(1).flat_map(|units| dropins.map(|it| units.join(it))));
     paths.extend([false, true].map(|role| companions::environment_file(k3s_paths, role)));
     paths.extend(config.files().iter().map(PathBuf::from));

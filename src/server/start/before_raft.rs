@@ -49,6 +49,7 @@ use k3s_server_cluster::token::EstablishTokenError;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, AuthorityHash, Token};
 use k3s_server_data::data_dir::{BatchTuning, DataDir, LockedDataDir, medium_of, tuning};
+use k3s_server_data::import::last_datastore;
 use k3s_server_data::recovery::copied_card::{self, CopiedCardCheck};
 use k3s_server_data::recovery::instance_end::AfterInstance;
 use k3s_server_data::recovery::inventory::Inspector;
@@ -158,6 +159,7 @@ pub(crate) async fn enter(
     }
     // Check this before binding, because the K3s whose data is to be imported may hold the ports.
     bootstrap_checks::wait_for_k3s(config, env)?;
+    last_datastore::refuse_outdated_copy(config, env)?;
     let flags = Arc::new(CriticalFlags::of(config));
     let ports = Ports::bind(config, context)?;
     let locked = LockedDataDir::take(env, &config.db_dir)?;
@@ -240,6 +242,7 @@ async fn connect_and_check(
             return Ok(ControlFlow::Break(next));
         }
     };
+    last_datastore::refuse_empty(config, env, &dir).await?;
     let PeerLinks { peers, transport, peer_records, dispatch, worker_endpoint } = links;
     Ok(ControlFlow::Continue(CheckedNode {
         own,
