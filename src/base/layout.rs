@@ -14,6 +14,7 @@
 //!          uploading/        a backup that exists only until it is in S3
 //!
 //!          contacts          the peers' addresses, for a server without a membership
+//!          first-server      the vote of a server without data for the one that bootstraps
 //!          joining           marks a join that has certificates but no identity yet
 //!          leaving           marks that the next start leaves this cluster
 //!          import.json       the progress of an import; import-* is its partial output

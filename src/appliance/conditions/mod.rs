@@ -39,6 +39,7 @@ mod recent;
 mod resets;
 mod sections;
 mod sensors;
+mod server_settings;
 mod servers;
 mod setup_checks;
 mod space_by_kind;

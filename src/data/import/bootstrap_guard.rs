@@ -16,7 +16,7 @@ use crate::conversion::ConversionError;
 use crate::conversion::description::ImportRefusal;
 use crate::conversion::stage::{self, ImportStage};
 use k3s_server_base::env::Env;
-use k3s_server_settings::config::{Config, StartMode};
+use k3s_server_settings::config::Config;
 
 /// Returns the error for an existing K3s datastore whose import was not requested.
 pub(super) fn not_requested(found: &SourceDatastore) -> ImportRefusal {
@@ -72,7 +72,7 @@ pub fn describe_first_start(
         Ok(Some(ImportStage::Refused(_) | ImportStage::Copied(..)) | None) | Err(_) => {}
     }
     match find::search(&config.data_dir) {
-        Ok(ImportCandidates::Datastore(found)) if config.start == StartMode::Bootstrap => {
+        Ok(ImportCandidates::Datastore(found)) if config.boolean("cluster-init") => {
             Ok(Some(format!(
                 "the first start will import K3s' {} from {}",
                 found.kind.words(),

@@ -29,6 +29,7 @@ mod lost_board;
 mod membership;
 mod messages;
 mod moved_directory;
+mod one_file;
 mod outages;
 mod outside;
 mod owners;
