@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use k3s_server::backup::s3::objects::ObjectFolder;
+use k3s_server::config::S3Texts;
 use serde_json::Value;
 
 use crate::cluster::backups::save;
@@ -31,11 +33,8 @@ fn backup_in_s3_is_restored_on_an_empty_disk() {
     storage.inject(Fault::Busy(2));
     let output = machine.run(&["etcd-snapshot", "save"]);
     let name = output.lines().next().unwrap().split_whitespace().nth(1).unwrap().to_owned();
-    assert_eq!(
-        output,
-        format!("Snapshot {name} saved.\n").repeat(2),
-        "saved on the disk and in S3"
-    );
+    assert_eq!(output.matches(" saved.").count(), 1, "{output}");
+    assert_mentions(&output, &["file://", "s3://backups/home/pi/"]);
     let here = fs::read(machine.db_dir().join("backups").join(&name)).unwrap();
     assert!(6 << 20 < here.len(), "{}", here.len());
     assert!(here == fs::read(storage.folder().join(&name)).unwrap());
@@ -78,7 +77,7 @@ fn s3_error_is_reported_and_keeps_the_local_backup() {
     };
     let save = |more: &[&str]| command("save", more);
     let (status, output) = save(&[]);
-    assert_eq!((status, output.matches(" saved.").count()), (0, 2), "{output}");
+    assert_eq!((status, output.matches("s3://").count()), (0, 1), "{output}");
 
     let refused = [
         (&["--s3-secret-key=wrong"][..], "etcd-s3-secret-key"),
@@ -182,4 +181,28 @@ fn s3_tls_errors_name_the_setting_that_fixes_them() {
         let (status, output) = save(storage, "127.0.0.1", flag);
         assert_eq!((status, storage.names().len()), (0, 1), "{flag}: {output}");
     }
+}
+
+#[test]
+fn ranges_share_one_connection_and_are_right_however_the_service_sends_them() {
+    let storage = Storage::new();
+    let lines = storage.lines();
+    let s3 = S3Texts::new(lines.lines().filter_map(|line| line.split_once(": "))).read().unwrap();
+    let folder = ObjectFolder::open(&s3, "volumes").unwrap();
+    let content: Vec<u8> = (0..500_000_u32).flat_map(u32::to_le_bytes).collect();
+    folder.write("pack", &content).unwrap();
+    let read_ranges = |fault| {
+        storage.inject(fault);
+        for (from, length) in [(7, 1_500_000), (0, 9), (235, 468), (1_999_990, 99), (2_000_000, 9)]
+        {
+            let read = folder.read("pack", from as u64, length as u64).unwrap().unwrap();
+            assert!(read == content[from..content.len().min(from + length)], "{fault:?} at {from}");
+        }
+    };
+
+    read_ranges(Fault::None);
+    read_ranges(Fault::RangeWithStatusOk);
+    assert_eq!(storage.connections(), 1);
+    read_ranges(Fault::RangeIgnored);
+    read_ranges(Fault::CutOff);
 }
