@@ -10,8 +10,8 @@ use rustls::{ClientConfig, RootCertStore};
 use thiserror::Error;
 
 use super::store::ClientPaths;
-use super::tls::provider;
 use super::validity::CertificateClock;
+use k3s_server_base::crypto::provider;
 
 /// An error loading a client's certificate or key file.
 #[derive(Debug, Error)]

@@ -16,9 +16,10 @@ use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 use super::identity::{authority_uri, uris};
-use super::tls::{ALPN_JOIN, provider, refused, roots, signatures_by_algorithms};
+use super::tls::{ALPN_JOIN, refused, roots, signatures_by_algorithms};
 use super::validity::{CertificateClock, unix};
 use super::{CertificateIdentity, CertificateRole, WrongIdentity};
+use k3s_server_base::crypto::provider;
 
 /// Returns the TLS configuration of a joining node, which accepts any certificate whose key the
 /// server holds.

@@ -264,7 +264,7 @@ fn certified(
     key: &KeyPair,
 ) -> Result<Arc<CertifiedKey>, TlsError> {
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialized_der().to_vec()));
-    let provider = super::tls::provider();
+    let provider = k3s_server_base::crypto::provider();
     Ok(Arc::new(CertifiedKey::from_der(vec![certificate.clone()], key, &provider)?))
 }
 

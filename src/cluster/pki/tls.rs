@@ -22,11 +22,11 @@ use rustls::server::{
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 use rustls::{
-    CertificateError, CipherSuite, ClientConfig, DigitallySignedStruct, DistinguishedName, Error,
-    OtherError, RootCertStore, ServerConfig, SignatureScheme, SupportedCipherSuite,
-    SupportedProtocolVersion,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, OtherError,
+    RootCertStore, ServerConfig, SignatureScheme, SupportedProtocolVersion,
 };
 
+use k3s_server_base::crypto::{has_aes_instructions, provider};
 use k3s_server_base::types::{ClusterId, NodeId};
 
 use super::CertificateOwner;
@@ -141,46 +141,6 @@ impl ResolvesClientCert for LiveCertificate {
     fn has_certs(&self) -> bool {
         true
     }
-}
-
-/// Returns ring's crypto provider, with the cipher suites that are fastest on this CPU first.
-pub(super) fn provider() -> CryptoProvider {
-    let mut provider = k3s_server_base::crypto::provider();
-    prefer_fast(&mut provider.cipher_suites, has_aes_instructions());
-    provider
-}
-
-/// Moves `ChaCha20` to the front on CPUs without AES instructions (Pi 3 and 4). There, AES is
-/// several times slower and its table lookups leak timing.
-fn prefer_fast(suites: &mut [SupportedCipherSuite], has_aes: bool) {
-    if !has_aes {
-        // The sort is stable, so rustls' order is otherwise kept.
-        suites.sort_by_key(|suite| !is_chacha(suite.suite()));
-    }
-}
-
-fn is_chacha(suite: CipherSuite) -> bool {
-    [
-        CipherSuite::TLS13_CHACHA20_POLY1305_SHA256,
-        CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
-        CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
-    ]
-    .contains(&suite)
-}
-
-#[cfg(target_arch = "aarch64")]
-fn has_aes_instructions() -> bool {
-    std::arch::is_aarch64_feature_detected!("aes")
-}
-
-#[cfg(target_arch = "x86_64")]
-fn has_aes_instructions() -> bool {
-    std::arch::is_x86_feature_detected!("aes")
-}
-
-#[cfg(not(any(target_arch = "aarch64", target_arch = "x86_64")))]
-fn has_aes_instructions() -> bool {
-    false
 }
 
 /// The certificates, trust roots and clock from which a node's rustls configurations are built.
@@ -468,27 +428,4 @@ impl ServerCertVerifier for CalledPeerVerifier {
     }
 
     signatures_by_algorithms!();
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn names(has_aes: bool) -> Vec<CipherSuite> {
-        let mut suites = k3s_server_base::crypto::provider().cipher_suites;
-        prefer_fast(&mut suites, has_aes);
-        suites.iter().map(SupportedCipherSuite::suite).collect()
-    }
-
-    #[test]
-    fn chacha_comes_first_only_where_aes_is_slow() {
-        let slow_aes = names(false);
-        assert!(is_chacha(slow_aes[0]));
-        let first_aes = slow_aes.iter().position(|suite| !is_chacha(*suite)).unwrap();
-        assert!(slow_aes[first_aes..].iter().all(|suite| !is_chacha(*suite)));
-
-        let fast_aes = names(true);
-        assert!(!is_chacha(fast_aes[0]));
-        assert_eq!(fast_aes.len(), slow_aes.len(), "nothing is dropped");
-    }
 }
