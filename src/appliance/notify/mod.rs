@@ -9,7 +9,8 @@
 //!
 //! # Invariants
 //!
-//! - Nothing here needs a quorum or a card, and no datastore task waits for a receiver.
+//! - Sending needs no quorum, no card and, once `receiver_address` knows the address, no DNS.
+//! - No datastore task waits for a receiver.
 //! - No text that leaves this module contains a URL, because the URLs are secrets.
 //! - A notification is delivered at least once. It is repeated if the receiver's response is lost,
 //!   or if a server starts without the others, because the delivery state is kept only in memory.
@@ -17,6 +18,7 @@
 mod delivery_state;
 mod message;
 mod post;
+mod receiver_address;
 mod service;
 pub mod test_message;
 

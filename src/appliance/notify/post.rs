@@ -10,7 +10,7 @@ use thiserror::Error;
 use ureq::{Agent, Body, RequestBuilder};
 
 use super::message::Notification;
-use k3s_server_host::http_client::{self, TrustedCertificates};
+use k3s_server_host::http_client::{self, KnownHosts, TrustedCertificates};
 use k3s_server_settings::config::{NotificationReceiver, Secret};
 
 /// The timeout for a whole request.
@@ -74,7 +74,7 @@ fn describe_tls_error(error: &rustls::Error) -> String {
 
 /// Builds a blocking HTTP client with a timeout of 15 s. Each call reloads the system's CAs,
 /// because the operator may have added one.
-fn client(url: &Secret) -> Agent {
+fn client(url: &Secret, hosts: &KnownHosts) -> Agent {
     let settings = http_client::settings(url.expose())
         .http_status_as_error(false)
         // A redirect turns a POST into a GET, which a receiver would accept without delivering
@@ -82,16 +82,17 @@ fn client(url: &Secret) -> Agent {
         .max_redirects(0)
         .max_redirects_will_error(false)
         .timeout_global(Some(TIMEOUT));
-    http_client::client(settings, TrustedCertificates::Board)
+    http_client::client_with_resolver(settings, TrustedCertificates::Board, hosts.clone())
 }
 
 /// Sends a notification. Blocks for up to 15 s.
 pub fn send(
     receiver: &NotificationReceiver,
     message: &Notification,
+    hosts: &KnownHosts,
 ) -> Result<DeliveryReceipt, DeliveryError> {
     let formatted = message.formatted(receiver.format, receiver.url.expose());
-    let mut request = with_credentials(client(&receiver.url).post(receiver.url.expose()));
+    let mut request = with_credentials(client(&receiver.url, hosts).post(receiver.url.expose()));
     for (name, value) in formatted.headers {
         request = request.header(name, value);
     }
@@ -99,8 +100,9 @@ pub fn send(
 }
 
 /// Calls the heartbeat URL with GET, which all services accept and Uptime Kuma before 2.0 requires.
+/// It uses no last known address, so that a failure of DNS alone makes the service alert.
 pub fn ping_heartbeat_url(url: &Secret) -> Result<DeliveryReceipt, DeliveryError> {
-    check_response(with_credentials(client(url).get(url.expose())).call()?)
+    check_response(with_credentials(client(url, &KnownHosts::default()).get(url.expose())).call()?)
 }
 
 /// Adds the URL's credentials as a Basic authorization header. ureq would send the password still

@@ -1,6 +1,7 @@
 //! The tasks that send notifications and the heartbeat, and the choice of the server that sends
 //! them.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,13 +11,15 @@ use tokio::sync::watch;
 use super::delivery_state::{ConditionNotifier, DeliveryState};
 use super::message::Notification;
 use super::post::{self, DeliveryError, DeliveryReceipt};
+use super::receiver_address;
 use crate::boards::{K3sHealth, ReportRegistry, ReportSection, ReportedBoard, poweroff_files};
 use crate::conditions::{self, Condition, ConditionMonitor, Kind};
 use k3s_server_base::announce;
-use k3s_server_base::env::{Clock, threads};
+use k3s_server_base::env::{Clock, Env, threads};
 use k3s_server_base::events::EventId;
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
+use k3s_server_host::http_client::KnownHosts;
 use k3s_server_settings::config::{Config, NotificationReceiver, Secret};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -155,6 +158,7 @@ pub struct NotifyService {
     clock: Arc<dyn Clock>,
     conditions_view: SharedConditionView,
     timings: Timings,
+    hosts: KnownHosts,
 }
 
 impl NotifyService {
@@ -168,7 +172,15 @@ impl NotifyService {
             clock,
             conditions_view,
             timings: Timings::of_process(),
+            hosts: KnownHosts::default(),
         }
+    }
+
+    /// Keeps the receiver's address in `directory`, for as long as the process runs.
+    pub async fn remember_address(self, env: Env, directory: PathBuf, url: Secret) {
+        // Until the server is a member, the directory may not exist or may be replaced.
+        let is_member = || matches!(self.conditions_view.view(), ConditionView::Boards(_));
+        receiver_address::remember(&env, &directory, &url, &self.hosts, is_member).await;
     }
 
     /// Sends notifications as they become due, for as long as the process runs.
@@ -194,7 +206,8 @@ impl NotifyService {
             let receiver = receiver.clone();
             let message = Notification::of(&sent_notification, &self.name);
             let what = format!("\"{}\" ({})", message.title(), sent_notification.condition.id);
-            match run_on_thread(move || post::send(&receiver, &message)).await {
+            let hosts = self.hosts.clone();
+            match run_on_thread(move || post::send(&receiver, &message, &hosts)).await {
                 Ok(_) => {
                     tracing::info!("sent the notification {what}");
                     notifier.delivered(sent_notification);

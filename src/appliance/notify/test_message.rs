@@ -3,6 +3,7 @@
 
 use k3s_server_base::env::threads;
 use k3s_server_base::proto::node::{TestMessagesReply, TestMessagesRequest};
+use k3s_server_host::http_client::KnownHosts;
 use k3s_server_settings::config::Config;
 use sha2::{Digest as _, Sha256};
 
@@ -19,9 +20,11 @@ pub fn request(config: &Config) -> TestMessagesRequest {
 
 /// Sends the test notification and calls the heartbeat URL, even if the first fails. Blocks.
 pub fn send(config: &Config) -> TestMessagesReply {
+    // A last known address would hide that the receiver's name cannot be resolved.
+    let hosts = KnownHosts::default();
     let sent = config
         .receiver()
-        .map(|receiver| post::send(&receiver, &Notification::test(&config.node_name)));
+        .map(|receiver| post::send(&receiver, &Notification::test(&config.node_name), &hosts));
     let called = config.heartbeat_url().map(|url| post::ping_heartbeat_url(&url));
     let why = |done: &Option<Result<_, post::DeliveryError>>| {
         done.as_ref().and_then(|done| Some(done.as_ref().err()?.to_string())).unwrap_or_default()

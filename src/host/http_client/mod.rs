@@ -1,6 +1,7 @@
 //! Builds all of this program's HTTP clients: one kind for the operator's servers and the internet,
 //! and one for the local K3s.
 
+mod known_hosts;
 mod proxy;
 mod tls;
 
@@ -18,7 +19,10 @@ use ureq::Agent;
 use ureq::config::ConfigBuilder;
 use ureq::tls::TlsConfig;
 use ureq::typestate::AgentScope;
-use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::resolver::{DefaultResolver, Resolver};
+use ureq::unversioned::transport::DefaultConnector;
+
+pub use known_hosts::{HostAddresses, KnownHosts};
 
 /// The server certificates that a client accepts.
 #[derive(Clone, Debug)]
@@ -40,17 +44,27 @@ pub fn settings(url: &str) -> ConfigBuilder<AgentScope> {
 
 /// Builds a blocking client.
 pub fn client(settings: ConfigBuilder<AgentScope>, trust: TrustedCertificates) -> Agent {
+    client_with_resolver(settings, trust, DefaultResolver::default())
+}
+
+/// Builds a blocking client that looks up host names with `resolver`.
+pub fn client_with_resolver(
+    settings: ConfigBuilder<AgentScope>,
+    trust: TrustedCertificates,
+    resolver: impl Resolver,
+) -> Agent {
     let provider = Arc::new(k3s_server_base::crypto::provider());
     let authorities = match trust {
         TrustedCertificates::Board => rustls_native_certs::load_native_certs().certs,
         TrustedCertificates::Only(authorities) => authorities,
         TrustedCertificates::Any => {
             let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider);
-            return settings.tls_config(tls.disable_verification(true).build()).build().new_agent();
+            let settings = settings.tls_config(tls.disable_verification(true).build());
+            return Agent::with_parts(settings.build(), DefaultConnector::default(), resolver);
         }
     };
     match tls::connector(authorities, provider) {
-        Ok(connector) => Agent::with_parts(settings.build(), connector, DefaultResolver::default()),
+        Ok(connector) => Agent::with_parts(settings.build(), connector, resolver),
         Err(error) => unreachable!("ring supports the default TLS versions: {error}"),
     }
 }
