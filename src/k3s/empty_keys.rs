@@ -4,14 +4,15 @@
 //! datastore, but never becomes ready with an empty one.
 
 use std::fs;
-use std::io;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 /// Deletes the empty files, and reports each one. K3s must not be running.
 pub fn delete(data_dir: &Path, report: &mut dyn FnMut(String)) -> io::Result<()> {
     // `agent` also holds other files, and container images in its subdirectories.
     let is_key = |file: &PathBuf| file.extension().is_some_and(|end| end == "key" || end == "crt");
-    let of_agent = empty_files(&data_dir.join("agent"), 0).into_iter().filter(is_key);
+    let of_agent = ["agent", "agent/containerd"].map(|dir| empty_files(&data_dir.join(dir), 0));
+    let of_agent = of_agent.into_iter().flatten().filter(is_key);
     let of_server = ["server/cred", "server/tls"].map(|dir| empty_files(&data_dir.join(dir), 1));
     for file in of_agent.chain(of_server.into_iter().flatten()) {
         report(format!("deleting the empty file {}, which K3s will recreate", file.display()));
@@ -20,12 +21,19 @@ pub fn delete(data_dir: &Path, report: &mut dyn FnMut(String)) -> io::Result<()>
     Ok(())
 }
 
+/// Returns whether a file exists and has no content. XFS and F2FS can store the length of a file
+/// before its data, which then reads as zeros.
+pub(crate) fn is_empty(file: &Path) -> bool {
+    let bytes = fs::File::open(file).map(|file| io::BufReader::new(file).bytes());
+    bytes.is_ok_and(|mut bytes| bytes.all(|byte| matches!(byte, Ok(0))))
+}
+
 /// Returns the empty files in `dir` and up to `depth` levels below it, without following links.
 fn empty_files(dir: &Path, depth: u32) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         match entry.metadata() {
-            Ok(it) if it.is_file() && it.len() == 0 => found.push(entry.path()),
+            Ok(it) if it.is_file() && is_empty(&entry.path()) => found.push(entry.path()),
             Ok(it) if it.is_dir() && 0 < depth => {
                 found.extend(empty_files(&entry.path(), depth - 1));
             }
@@ -45,6 +53,8 @@ mod tests {
         let files = [
             ("agent/serving-kubelet.key", "", false),
             ("agent/client-kubelet.key", "key", true),
+            ("agent/containerd/peer.key", "", false),
+            ("agent/client-ca.crt", "\0\0\0", false),
             ("agent/lock", "", true),
             ("agent/images/empty.key", "", true),
             ("server/cred/passwd", "", false),
@@ -62,7 +72,7 @@ mod tests {
         let mut reported = Vec::new();
         delete(dir.path(), &mut |line| reported.push(line)).unwrap();
 
-        assert_eq!(reported.len(), 4, "{reported:?}");
+        assert_eq!(reported.len(), 6, "{reported:?}");
         for (name, _, stays) in files {
             assert_eq!(dir.path().join(name).exists(), stays, "{name}");
         }

@@ -14,18 +14,22 @@ use tonic::Code;
 use super::board_agent::BoardAgent;
 use super::job::BoardState;
 use super::worker_endpoint::{WorkerRequest, WorkerResponse};
+use super::worker_names::{NameClaim, name_taken_fix};
 use crate::boards::K3sState;
 use crate::boards::K3sWatch;
 use crate::boards::poweroff_files;
+use crate::boards::probe;
 use crate::boards::volume_jobs::AgentRequest;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::worker_session::{WorkerRequestError, WorkerSession};
 use k3s_server_cluster::peers::names;
 use k3s_server_cluster::token::Token;
+use k3s_server_k3s::node_sync::password;
 use k3s_server_k3s::own_address;
 use k3s_server_k3s::reported::ReportedK3s;
-use k3s_server_k3s::worker::{MEMBERSHIP_FILE, link};
+use k3s_server_k3s::worker::MEMBERSHIP_FILE;
+use k3s_server_k3s::worker::link::{self, LinkProblem};
 use k3s_server_settings::config::needs_scope;
 use k3s_server_settings::config::{Config, ServerUrl, TokenSource};
 
@@ -55,6 +59,15 @@ const ADDRESSES_MAX: usize = 32;
 const PROOF_BACKOFF_MIN: Duration = Duration::from_secs(2);
 const PROOF_BACKOFF_MAX: Duration = Duration::from_secs(600);
 
+/// The interval between two claims to a name that another board has.
+const CLAIM_INTERVAL: Duration = Duration::from_secs(8);
+
+/// The file in `db-dir` with the name that the cluster has refused to this board.
+const REFUSED_NAME_FILE: &str = "refused-name";
+
+/// The interval at which the worker requests the list of its volumes.
+const VOLUMES_INTERVAL: Duration = Duration::from_secs(15);
+
 /// The state that a worker stores about its cluster.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -79,13 +92,18 @@ struct Worker<'a> {
     last: Option<SocketAddr>,
     proof_after: Instant,
     proof_backoff: Duration,
+    claim: NameClaim,
+    /// The reason why the cluster does not give this worker its name.
+    name_problem: Option<LinkProblem>,
+    volumes_after: Instant,
 }
 
 /// Reports to the servers until the future is dropped.
 pub async fn run(config: &Config, env: &Env) {
     let mut local = BoardAgent::of_host(env, config);
     let mut worker = Worker::new(config, env);
-    let (mut k3s, mut last_error) = (K3sWatch::new(config), None::<Option<String>>);
+    let (mut k3s, mut last_error) = (K3sWatch::new(config), None::<Option<LinkProblem>>);
+    probe::request(config, Vec::new());
     loop {
         let state = local.state(k3s.probe_health(env.clock.now()).await.state);
         let before = worker.known.k3s.clone();
@@ -94,17 +112,28 @@ pub async fn run(config: &Config, env: &Env) {
         if state.k3s != K3sState::Ready && worker.has_new_token(&before) {
             local.restart_k3s();
         }
-        let error = response.as_ref().err().cloned();
+        let problem = |why: &String| {
+            worker.name_problem.clone().unwrap_or_else(|| LinkProblem::unreachable(why))
+        };
+        let error = response.as_ref().err().map(problem);
         if last_error.as_ref() != Some(&error) {
-            link::publish(error.as_deref());
+            link::publish(error.as_ref());
         }
-        if last_error.replace(error.clone()).map(|it| it.is_some()) != Some(error.is_some()) {
+        // The text of a network error varies, so only another kind of problem is logged.
+        let fix = |problem: Option<LinkProblem>| problem.map(|it| it.fix);
+        if last_error.replace(error.clone()).map(fix) != Some(fix(error.clone())) {
             match error {
-                Some(why) => tracing::info!("this worker takes no part in rollouts for now: {why}"),
+                Some(LinkProblem { why, .. }) => {
+                    tracing::info!("this worker takes no part in rollouts for now: {why}")
+                }
                 None => tracing::info!("this worker takes part in rollouts"),
             }
         }
         let response = response.unwrap_or_default();
+        if let Some(volumes) = response.volumes {
+            worker.volumes_after = env.clock.now() + Timings::of_process().pause(VOLUMES_INTERVAL);
+            probe::request(config, volumes);
+        }
         if !response.boards.is_empty() {
             poweroff_files::publish_boards(response.boards);
         }
@@ -158,7 +187,20 @@ impl<'a> Worker<'a> {
             known.servers.clear();
         }
         let (proof_after, proof_backoff) = (env.clock.now(), PROOF_BACKOFF_MIN);
-        Self { config, env, known, last: None, proof_after, proof_backoff }
+        let refused = fs::read_to_string(config.db_dir.join(REFUSED_NAME_FILE));
+        let was_refused = refused.is_ok_and(|name| name == config.node_name);
+        let claim = NameClaim { id: env.entropy.next_u64(), was_refused };
+        Self {
+            config,
+            env,
+            known,
+            last: None,
+            proof_after,
+            proof_backoff,
+            claim,
+            name_problem: None,
+            volumes_after: proof_after,
+        }
     }
 
     /// Sends a report to the server that responded last, else to the configured one, else to any
@@ -183,6 +225,10 @@ impl<'a> Worker<'a> {
             for address in found.into_iter().flatten().flatten() {
                 match self.visit(address, state).await {
                     Ok(response) => return Ok(response),
+                    // Another server has not seen both boards, and would accept a clone.
+                    Err(why) if self.name_problem.as_ref().is_some_and(|it| it.why == why) => {
+                        return Err(why);
+                    }
                     Err(why) => failures.push(format!("{address}: {why}")),
                 }
             }
@@ -223,6 +269,8 @@ impl<'a> Worker<'a> {
             }
         }
         self.last = Some(address);
+        self.name_problem = None;
+        self.set_refused(false).await;
         Ok(response)
     }
 
@@ -241,7 +289,16 @@ impl<'a> Worker<'a> {
         let (key, state, addresses): (_, BoardState, _) =
             if is_known { own() } else { Default::default() };
         let poweroff = poweroff_files::relay(state.facts.boot.as_deref(), None);
-        let request = WorkerRequest { name: name.clone(), key, state, addresses, poweroff };
+        let request = WorkerRequest {
+            name: name.clone(),
+            key,
+            state,
+            addresses,
+            poweroff,
+            claim: self.claim,
+            password_id: password::replacement_id(),
+            wants_volumes: self.volumes_after <= self.env.clock.now(),
+        };
         match visit.send(encode(&request)).await {
             Ok(response) if is_known => return Ok(response.to_vec()),
             Ok(_) => return Err("the server responded without requiring authentication".to_owned()),
@@ -249,7 +306,7 @@ impl<'a> Worker<'a> {
             Err(WorkerRequestError::Refused(status)) if status.code() == Code::Unimplemented => {
                 return Err("the server's release does not support rollouts".to_owned());
             }
-            Err(error) => return Err(text(error)),
+            Err(error) => return Err(self.note_failure(error).await),
         }
         let now = self.env.clock.now();
         if now < self.proof_after {
@@ -257,8 +314,52 @@ impl<'a> Worker<'a> {
         }
         self.proof_after = now + self.proof_backoff;
         self.proof_backoff = (self.proof_backoff * 2).min(PROOF_BACKOFF_MAX);
-        let request = encode(&WorkerRequest { name, ..WorkerRequest::default() });
-        visit.prove(self.env, &self.token()?.password, request).await.map_err(text)
+        let request = WorkerRequest {
+            name,
+            addresses: self::addresses(),
+            claim: self.claim,
+            ..WorkerRequest::default()
+        };
+        match visit.prove(self.env, &self.token()?.password, encode(&request)).await {
+            Ok(response) => Ok(response),
+            Err(error) => Err(self.note_failure(error).await),
+        }
+    }
+
+    /// Records whether a request has failed because of this worker's name. Returns the error's text.
+    async fn note_failure(&mut self, error: WorkerRequestError) -> String {
+        let why = error.to_string();
+        let has_code =
+            |code| matches!(&error, WorkerRequestError::Refused(it) if it.code() == code);
+        let fix = if has_code(Code::AlreadyExists) {
+            self.set_refused(true).await;
+            name_taken_fix(&self.config.node_name)
+        } else if has_code(Code::Aborted) {
+            "wait a minute; this board then takes over the name by itself".to_owned()
+        } else {
+            self.name_problem = None;
+            return why;
+        };
+        self.name_problem = Some(LinkProblem { why: why.clone(), fix });
+        self.proof_after = self.env.clock.now() + Timings::of_process().pause(CLAIM_INTERVAL);
+        self.proof_backoff = PROOF_BACKOFF_MIN;
+        why
+    }
+
+    /// Stores whether the name was refused. After a power cut, this board may start before the
+    /// worker that has the name.
+    async fn set_refused(&mut self, is_refused: bool) {
+        if std::mem::replace(&mut self.claim.was_refused, is_refused) == is_refused {
+            return;
+        }
+        let path = self.config.db_dir.join(REFUSED_NAME_FILE);
+        let stored = match is_refused {
+            true => small_file::replace(self.env, &path, self.config.node_name.as_bytes()).await,
+            false => small_file::remove(&*self.env.disk, &path),
+        };
+        if let Err(error) = stored {
+            tracing::warn!(%error, "cannot update {}", path.display());
+        }
     }
 
     /// Returns whether the last report has changed the token that K3s gets.

@@ -2,6 +2,7 @@
 //! and a worker that reports with its key receives its job.
 
 use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -14,23 +15,32 @@ use super::job::{BoardState, JobOrder, JobTask};
 use super::plan::RegisteredWorkers;
 use super::sequencing;
 use super::view::RolloutReport;
+use super::worker_names::{
+    BOOT_TIME, HolderActivity, NameClaim, NameDecision, RefusedWorker, RefusedWorkers, WorkerNames,
+};
 use crate::boards::poweroff_files;
 use crate::boards::poweroff_request::{BoardList, PoweroffRequest};
+use crate::boards::probe::VolumeDirectories;
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::boards::volume_jobs::VolumeJobs;
 use crate::k3s_version;
 use k3s_server_base::env::BoxFuture;
+use k3s_server_base::env::threads::blocking;
+use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::worker_session::WorkerHandler;
 use k3s_server_cluster::token::Password;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_k3s::install::release::K3sVersion;
 use k3s_server_k3s::node_sync::address;
 use k3s_server_k3s::node_sync::password;
+use k3s_server_k3s::node_sync::volumes;
+use k3s_server_k3s::objects::Object as _;
+use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject};
 
 /// The maximum number of workers. Every server's report lists all of them, every second.
 const WORKERS_MAX: usize = 64;
 
-/// A worker's request. When it registers with the token, only the name is set.
+/// A worker's request. When it registers with the token, it has no key and no state.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct WorkerRequest {
@@ -40,6 +50,11 @@ pub(super) struct WorkerRequest {
     /// All IP addresses of the worker, or none if they are unknown.
     pub(super) addresses: Vec<IpAddr>,
     pub(super) poweroff: Option<PoweroffRequest>,
+    pub(super) claim: NameClaim,
+    /// See [`password::replacement_id`].
+    pub(super) password_id: Option<u64>,
+    /// Whether the response should list the worker's volumes.
+    pub(super) wants_volumes: bool,
 }
 
 /// A server's response to a worker.
@@ -55,6 +70,7 @@ pub(super) struct WorkerResponse {
     pub(super) order: Option<JobOrder>,
     /// Whether the worker has a volume to back up or to restore.
     pub(super) has_volume_jobs: bool,
+    pub(super) volumes: Option<Vec<VolumeDirectories>>,
     /// The boards of the cluster, for a `poweroff` that is run on the worker.
     pub(super) boards: BoardList,
     pub(super) poweroff: Option<PoweroffRequest>,
@@ -66,9 +82,10 @@ pub(super) struct WorkerResponse {
 
 /// The handler of workers' registrations and reports.
 pub struct WorkerEndpoint {
-    pub server: RolloutCoordinator,
+    server: RolloutCoordinator,
     /// The password of the cluster's token.
-    pub password: Current,
+    password: Current,
+    names: Mutex<WorkerNames>,
 }
 
 fn digest(key: &str) -> String {
@@ -79,23 +96,93 @@ fn unavailable(error: RecordError) -> Status {
     Status::unavailable(error.to_string())
 }
 
+/// Returns the name of a worker's Node, to which `with-node-id` appends eight hexadecimal digits.
+/// Any other reported name is ignored, so that a worker cannot act for another Node.
+fn node_of(WorkerRequest { name, state, .. }: &WorkerRequest) -> &str {
+    let has_id = |node: &&str| {
+        node.rsplit_once('-')
+            .is_some_and(|(start, id)| start == name && id.len() == 8 && hex::decode(id).is_ok())
+    };
+    state.facts.node.as_ref().map(NodeName::as_str).filter(has_id).unwrap_or(name)
+}
+
 impl WorkerEndpoint {
+    pub fn new(server: RolloutCoordinator, password: Current) -> Self {
+        let grants_from = server.node.env().clock.now() + Timings::of_process().pause(BOOT_TIME);
+        Self { server, password, names: Mutex::new(WorkerNames::new(grants_from)) }
+    }
+
+    fn names(&self) -> MutexGuard<'_, WorkerNames> {
+        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reports a board that has the name of another one, and returns the error for that board.
+    fn refuse(
+        &self,
+        WorkerRequest { name, addresses, .. }: &WorkerRequest,
+        holder: &str,
+    ) -> Status {
+        let RolloutCoordinator { node, boards, .. } = &self.server;
+        let at = jiff::Timestamp::try_from(node.env().clock.wall()).unwrap_or_default().as_second();
+        let RefusedWorkers(mut refused) = boards.own().unwrap_or_default();
+        refused.retain(|_, worker| worker.is_current(at));
+        let address = addresses.iter().copied().find(|address| !address.is_loopback());
+        if refused.insert(name.clone(), RefusedWorker { address, at }).is_none() {
+            tracing::warn!("refused a second board with the name {name}");
+        }
+        boards.publish(&RefusedWorkers(refused));
+        Status::already_exists(format!("the name {name} is already used by {holder}"))
+    }
+
+    fn holder_activity(
+        &self,
+        WorkerRequest { name, addresses, .. }: &WorkerRequest,
+    ) -> Result<HolderActivity, RecordError> {
+        let view = self.server.node.store().read()?;
+        let address = NodeObject::get(&view, name)?.and_then(|node| node.address());
+        let is_elsewhere =
+            !addresses.is_empty() && address.is_some_and(|address| !addresses.contains(&address));
+        let lease = view.get(&KubernetesLease::key(&format!("kube-node-lease/{name}")), None)?;
+        Ok(HolderActivity {
+            is_reporting: self.server.view().state(name).is_some(),
+            lease_revision: lease.filter(|_| is_elsewhere).map(|lease| lease.mod_revision),
+        })
+    }
+
+    /// Fails unless the registered worker with the requested name is off.
+    fn check_claim(&self, request: &WorkerRequest, claim: NameClaim) -> Result<(), Status> {
+        let holder = blocking(|| self.holder_activity(request)).map_err(unavailable)?;
+        let now = self.server.node.env().clock.now();
+        let decision = self.names().decide(&request.name, claim, holder, now);
+        match decision {
+            NameDecision::Grant => Ok(()),
+            NameDecision::Refuse => Err(self.refuse(request, "another worker")),
+            NameDecision::Wait => Err(Status::aborted(format!(
+                "the servers are checking that the previous worker with the name {} is off",
+                request.name
+            ))),
+        }
+    }
+
     /// Registers a worker and returns its new key. A reinstalled worker replaces the previous one
     /// of the same name.
-    async fn enrol(&self, name: &str) -> Result<WorkerResponse, Status> {
+    async fn enrol(&self, request: &WorkerRequest) -> Result<WorkerResponse, Status> {
+        let name = &*request.name;
         name.parse::<NodeName>().map_err(Status::invalid_argument)?;
         let node = &self.server.node;
         if node.status().members.iter().any(|member| member.name == name) {
-            return Err(Status::already_exists(format!(
-                "the name {name} is already used by a server"
-            )));
+            return Err(self.refuse(request, "a server"));
         }
         let RevisedRecord { value, revision } =
             record::get::<RegisteredWorkers>(node).map_err(unavailable)?;
-        let (mut workers, key) = (value.unwrap_or_default(), Password::random(node.env()).text());
-        // A known worker that lost its key was reinstalled, and K3s would reject its new node
-        // password.
-        if workers.keys.insert(name.to_owned(), digest(&key)).is_some() {
+        let mut workers = value.unwrap_or_default();
+        let key = Password::random(node.env()).text();
+        let was_registered = workers.keys.insert(name.to_owned(), digest(&key)).is_some();
+        // After `rollout forget`, the previous worker may still be running.
+        if was_registered || request.claim.was_refused {
+            let was_refused = was_registered && request.claim.was_refused;
+            self.check_claim(request, NameClaim { was_refused, ..request.claim })?;
+            // K3s would reject the node password of the new card.
             password::forget_of_worker(node, name).await.map_err(|it| unavailable(it.into()))?;
         }
         if WORKERS_MAX < workers.keys.len() {
@@ -112,19 +199,59 @@ impl WorkerEndpoint {
         Ok(WorkerResponse { key, ..WorkerResponse::default() })
     }
 
-    async fn handle_report(
+    /// Deletes the Secret of a node password that the worker has replaced, once for each password.
+    async fn forget_lost_password(
         &self,
-        WorkerRequest { name, key, state, addresses, poweroff }: WorkerRequest,
-    ) -> Result<WorkerResponse, Status> {
-        let workers = record::get::<RegisteredWorkers>(&self.server.node).map_err(unavailable)?;
-        if workers.value.unwrap_or_default().keys.get(&name) != Some(&digest(&key)) {
+        request: &WorkerRequest,
+        id: u64,
+    ) -> Result<(), RecordError> {
+        let node = &self.server.node;
+        let RevisedRecord { value, revision } = record::get::<RegisteredWorkers>(node)?;
+        let mut workers = value.unwrap_or_default();
+        if workers.password_ids.insert(request.name.clone(), id) != Some(id) {
+            workers.password_ids.retain(|name, _| workers.keys.contains_key(name));
+            password::forget_of_worker(node, node_of(request)).await?;
+            record::swap(node, revision, Some(&workers)).await?;
+        }
+        Ok(())
+    }
+
+    /// Authenticates a report, and handles its parts that do not concern jobs.
+    async fn handle_report(&self, request: WorkerRequest) -> Result<WorkerResponse, Status> {
+        let WorkerRequest { name, key, state, .. } = &request;
+        let node = &self.server.node;
+        let workers = record::get::<RegisteredWorkers>(node).map_err(unavailable)?;
+        if workers.value.unwrap_or_default().keys.get(name) != Some(&digest(key)) {
             return Err(Status::unauthenticated("no worker is registered with this name and key"));
         }
+        // Until root has published its facts, the boot and the name of the Node are unknown.
+        if let Some(boot) = &state.facts.boot {
+            if self.names().is_clone(name, boot, self.server.view().state(name).is_some()) {
+                return Err(self.refuse(&request, "a worker with a clone of this SD card"));
+            }
+            // A `poweroff` must not wait for a quorum. The next report repeats the id.
+            if let Some(id) = request.password_id.filter(|_| node.status().leader.is_some())
+                && let Err(error) = self.forget_lost_password(&request, id).await
+            {
+                tracing::info!("cannot delete the previous node password of {name} yet: {error}");
+            }
+        }
+        let stored = || blocking(|| volumes::stored(&node.store().read().ok()?).ok());
+        let own_node = state.facts.node.as_ref().map_or(&**name, NodeName::as_str);
+        let volumes = request.wants_volumes.then(stored).flatten();
+        let volumes = volumes.map(|all| VolumeDirectories::of_node(&all, own_node));
+        Ok(WorkerResponse { volumes, ..self.assign_jobs(request).await })
+    }
+
+    async fn assign_jobs(
+        &self,
+        WorkerRequest { name, state, addresses, poweroff, .. }: WorkerRequest,
+    ) -> WorkerResponse {
         let own = self.server.boards.own::<RolloutReport>().unwrap_or_default().board;
         if let Some(poweroff) = poweroff_files::relay(own.facts.boot.as_deref(), poweroff) {
             // The rest may wait for a quorum, and no job is to start now.
             self.server.visited(&name, state);
-            return Ok(WorkerResponse { poweroff: Some(poweroff), ..WorkerResponse::default() });
+            return WorkerResponse { poweroff: Some(poweroff), ..WorkerResponse::default() };
         }
         if let Some(node) = state.facts.node.as_ref().filter(|_| !addresses.is_empty()) {
             address::forget_of_worker(&self.server.node, node.as_str(), &addresses).await;
@@ -143,13 +270,13 @@ impl WorkerEndpoint {
         });
         let volume_jobs = self.server.boards.own::<VolumeJobs>().unwrap_or_default();
         let has_volume_jobs = volume_jobs.boards.contains(&name);
-        Ok(WorkerResponse {
+        WorkerResponse {
             order,
             has_volume_jobs,
             boards: poweroff_files::published_boards(),
             is_busy: view.rollout.is_some(),
             ..WorkerResponse::default()
-        })
+        }
     }
 }
 
@@ -164,7 +291,7 @@ impl WorkerHandler for WorkerEndpoint {
                 Status::invalid_argument("the request is not a valid worker report")
             })?;
             let mut response = match knows_token {
-                true => self.enrol(&request.name).await?,
+                true => self.enrol(&request).await?,
                 false => self.handle_report(request).await?,
             };
             let members = self.server.node.status().members;

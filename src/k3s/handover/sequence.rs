@@ -96,9 +96,8 @@ impl HandoverSequence<'_> {
         if starts_k3s && !paths.is_handed_over() {
             units::start_next(runtime_dir).map_err(at(runtime_dir))?;
         }
-        if starts_k3s && !config.boolean("agent") {
-            let directory = Path::new(password::DIRECTORY);
-            password::note_new_card(directory).map_err(at(directory))?;
+        if starts_k3s {
+            self.prepare_password(runtime_dir, out).map_err(at(Path::new(password::DIRECTORY)))?;
         }
         let (outcome, effective) =
             (self.write_files(runtime_dir)?, EffectiveConfig::of(config, paths));
@@ -125,6 +124,19 @@ impl HandoverSequence<'_> {
             None => Ok(units::cancel_start(runtime_dir).map_err(at(runtime_dir))?),
             Some(unit) => Ok(self.start(&effective, unit, runtime_dir, out)?),
         }
+    }
+
+    fn prepare_password(&self, runtime_dir: &Path, out: &mut dyn Write) -> io::Result<()> {
+        let directory = Path::new(password::DIRECTORY);
+        if !self.config.boolean("agent") {
+            return password::note_new_card(directory);
+        }
+        let certificate = self.config.data_dir.join("agent/client-kubelet.crt");
+        let has_run = self.paths.is_handed_over() || certificate.exists();
+        if block_on(password::ensure_of_worker(&host::env(), directory, has_run))?? {
+            writeln!(out, "replaced this worker's node password, which was empty or lost")?;
+        }
+        password::publish_replacement_id(directory, runtime_dir)
     }
 
     fn write_files(&self, runtime_dir: &Path) -> Result<HandoverOutcome, SequenceError> {

@@ -1,4 +1,4 @@
-//! Deletes the node password of a board's previous SD card.
+//! Deletes the node password of a board's previous SD card, or one that a power cut has destroyed.
 //!
 //! K3s generates a password on each card, and stores its hash in a Secret named after the node. A
 //! new card has authenticated with the token and replaced the old one as a member or worker, so it
@@ -9,11 +9,15 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::empty_keys;
 use crate::objects::{Object as _, schema};
 use crate::token::store::TokenStoreError;
+use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
+use k3s_server_base::run_dir;
 use k3s_server_cluster::client::ClientTarget;
+use k3s_server_cluster::token::Password;
 use k3s_server_raft::{Node, ProposeError};
 use k3s_server_store::command::Command;
 
@@ -24,6 +28,12 @@ pub const DIRECTORY: &str = "/etc/rancher/node";
 /// generates a password, even after a failed handover.
 const DUE: &str = "new-card";
 
+const PASSWORD: &str = "password";
+
+/// A random number that changes whenever a worker replaces a lost password. The worker reports it,
+/// and a server deletes the Secret once for each number.
+const REPLACEMENT_ID: &str = "password-id";
+
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the key of a node's Secret.
@@ -31,16 +41,51 @@ fn key(node: &str) -> String {
     format!("/registry/secrets/kube-system/{node}.node-password.k3s")
 }
 
-/// Creates the marker if K3s has not generated a password on this card yet.
+/// Deletes the files that a power cut has left empty, with which K3s never joins. Returns whether
+/// there is a password.
+fn delete_empty_files(dir: &Path) -> io::Result<bool> {
+    let files = [PASSWORD, "id"].map(|name| dir.join(name));
+    files.iter().filter(|file| empty_keys::is_empty(file)).try_for_each(fs::remove_file)?;
+    dir.join(PASSWORD).try_exists()
+}
+
+/// Creates the marker on a server whose K3s has no password on this card.
 pub fn note_new_card(dir: &Path) -> io::Result<()> {
-    let has_one = fs::metadata(dir.join("password")).is_ok_and(|file| 0 < file.len());
-    if has_one || dir.join(DUE).exists() {
+    if delete_empty_files(dir)? || dir.join(DUE).exists() {
         return Ok(());
     }
-    // A power cut can leave an empty password file, with which K3s never starts.
-    drop(fs::remove_file(dir.join("password")));
     fs::create_dir_all(dir)?;
     fs::write(dir.join(DUE), "")
+}
+
+/// Gives a worker a password if it has none; K3s would write it without an fsync. Returns whether
+/// it replaces a lost one. The first password does not, because a Secret with this name then belongs
+/// to another board.
+pub async fn ensure_of_worker(env: &Env, dir: &Path, has_run: bool) -> io::Result<bool> {
+    let had_one = has_run || dir.join(PASSWORD).exists();
+    if delete_empty_files(dir)? {
+        return Ok(false);
+    }
+    fs::create_dir_all(dir)?;
+    if had_one {
+        let id = env.entropy.next_u64().to_string();
+        small_file::replace(env, &dir.join(REPLACEMENT_ID), id.as_bytes()).await?;
+    }
+    let password = Password::random(env).text() + "\n";
+    small_file::replace(env, &dir.join(PASSWORD), password.as_bytes()).await?;
+    Ok(had_one)
+}
+
+/// Copies the id of a replaced password to the handover's runtime directory, for the daemon.
+pub fn publish_replacement_id(dir: &Path, runtime_dir: &Path) -> io::Result<()> {
+    let Ok(id) = fs::read(dir.join(REPLACEMENT_ID)) else { return Ok(()) };
+    small_file::publish(&runtime_dir.join(REPLACEMENT_ID), &id, 0o644)
+}
+
+/// Returns the id of this worker's password, if that has replaced a lost one.
+pub fn replacement_id() -> Option<u64> {
+    let id = fs::read_to_string(run_dir::of_handover()?.join(REPLACEMENT_ID)).ok()?;
+    id.trim().parse().ok()
 }
 
 /// Deletes the Secret if the marker exists. Returns whether there was a Secret.
@@ -53,13 +98,13 @@ pub async fn forget_former(connection: &ClientTarget, dir: &Path, node: &str) ->
     Ok(deleted)
 }
 
-/// Deletes a worker's Secret, on the server at which the worker has authenticated with the token.
+/// Deletes a worker's Secret, on the server at which the worker has authenticated.
 /// The worker's K3s retries by itself.
 pub async fn forget_of_worker(server: &Node, worker: &str) -> Result<(), ProposeError> {
     let request = DeleteRangeRequest { key: key(worker).into(), ..Default::default() };
     let deadline = server.env().clock.now() + WRITE_TIMEOUT;
     server.propose(Command::DeleteRange(request), deadline).await?;
-    tracing::info!("deleted the node password of the previous card of {worker}");
+    tracing::info!("deleted the previous node password of {worker}");
     Ok(())
 }
 

@@ -1,0 +1,78 @@
+//! A worker keeps its name against a second board, and after the loss of its node password.
+
+use crate::support::fixes::quoted;
+use crate::system::host::{Host, UNIT, until};
+use crate::system::k3s::{TOKEN, ready};
+use crate::system::nodes::cluster;
+use crate::system::scenario::CONFIG;
+
+const SECRET: &str = "/registry/secrets/kube-system/pi-2.node-password.k3s";
+const PASSWORD: &str = "/etc/rancher/node/password";
+const WORKERS: &str = "/k3s-server/workers";
+
+fn start_as_pi_2(host: &Host) {
+    host.write(
+        CONFIG,
+        format!("agent: true\nserver: https://10.88.0.1:6443\nnode-name: pi-2\n{TOKEN}"),
+    );
+    host.run(&["systemctl", "start", UNIT]);
+    ready(host, "k3s-agent.service");
+}
+
+fn wait_for_worker(server: &Host, responds: bool) {
+    until("the state of the worker", || {
+        server.status().json["cluster"]["workers"][0]["answers"] == responds
+    });
+}
+
+#[test]
+fn second_worker_with_a_name_is_refused_until_the_first_is_forgotten() {
+    let lab = cluster(1, 2, "");
+    let [server, first, second] = &lab.hosts[..] else { unreachable!("three hosts") };
+    start_as_pi_2(first);
+    wait_for_worker(server, true);
+    server.put(SECRET, "of the first");
+    let registered = server.value(WORKERS);
+
+    start_as_pi_2(second);
+    let taken = until("the refusal", || server.status().condition("worker-name-taken").cloned());
+    assert!(taken.sentence.contains(&second.parts.address), "{taken:?}");
+
+    // After a power cut, the second board starts first.
+    first.run(&["systemctl", "stop", UNIT]);
+    wait_for_worker(server, false);
+    second.shell(
+        "systemctl stop k3s-server; rm /run/k3s-server/server-link; systemctl start k3s-server",
+    );
+    until("its status says why", || {
+        second.status().json["missing"].to_string().contains("node-name")
+    });
+    assert_eq!([server.value(SECRET), server.value(WORKERS)], ["of the first", &registered]);
+
+    server.shell(quoted(&taken.remedy, "k3s-server rollout"));
+    wait_for_worker(server, true);
+    assert_eq!(server.value(SECRET), "");
+}
+
+#[test]
+fn secret_is_deleted_once_after_a_worker_has_lost_its_node_password() {
+    let lab = cluster(1, 1, "");
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+    start_as_pi_2(worker);
+    wait_for_worker(server, true);
+    for damage in ["truncate -s 0", "rm"] {
+        server.put(SECRET, "of the lost password");
+        let before = server.value(WORKERS);
+        worker.shell(&format!(
+            "systemctl stop k3s-server; {damage} {PASSWORD}; systemctl start k3s-server"
+        ));
+        until("the new password is recorded", || server.value(WORKERS) != before);
+        assert_eq!(server.value(SECRET), "");
+        worker.run(&["test", "-s", PASSWORD]);
+    }
+
+    server.put(SECRET, "of the new password");
+    server.run(&["systemctl", "restart", UNIT]);
+    wait_for_worker(server, true);
+    assert_eq!(server.value(SECRET), "of the new password");
+}
