@@ -2,7 +2,8 @@
 //! Service, and one receives notifications.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
+use std::ops::Range;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
@@ -10,11 +11,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value as Json, json};
+use socket2::{Domain, Socket, Type};
 
 use crate::api::{Addresses, Api, items};
 use crate::apps::object;
 
 pub const PHONE: &str = "10.88.0.254:8080";
+
+/// The source ports of the calls to the app, which are used in turn. A failed call leaves a
+/// conntrack entry that sends its port to the dead pod for two minutes, and the kernel would pick
+/// that port again by chance.
+const SOURCE_PORTS: Range<u16> = 10_000..30_000;
 
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices\
                       ?labelSelector=kubernetes.io/service-name=web";
@@ -72,7 +79,11 @@ pub struct Clients {
 impl Clients {
     /// Starts the clients. The app is called at the addresses in `boards`.
     pub fn start(api: &Api, boards: Addresses) -> Self {
-        let app = move || Some(boards.attempt(call_app).is_ok());
+        let mut ports = SOURCE_PORTS.cycle();
+        let app = move || {
+            let port = ports.next()?;
+            Some(boards.attempt(|address| call_app(address, port)).is_ok())
+        };
         let (writer, reader, mut counts) = (api.clone(), api.clone(), 0u64..);
         let write = move || {
             let mut written = object("v1", "ConfigMap", "written", &Json::Null);
@@ -95,10 +106,11 @@ impl Clients {
     }
 }
 
-fn call_app(address: &str) -> std::io::Result<()> {
+fn call_app(address: &str, source_port: u16) -> std::io::Result<()> {
     let timeout = Duration::from_secs(1);
-    let mut stream =
-        TcpStream::connect_timeout(&format!("{address}:80").parse().unwrap(), timeout)?;
+    let mut stream = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    stream.bind(&SocketAddr::from(([0; 4], source_port)).into())?;
+    stream.connect_timeout(&SocketAddr::new(address.parse().unwrap(), 80).into(), timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     let mut answer = [0; 12];

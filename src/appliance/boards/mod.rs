@@ -12,12 +12,12 @@
 //! - Reports exist only in memory. They need no quorum, and neither read from nor write to a card.
 //! - A release treats a section that it does not know or cannot parse as absent.
 
-pub mod disk_space;
 mod exchange;
 mod k3s_health;
 mod k3s_probe;
 pub mod poweroff_files;
 pub mod poweroff_request;
+pub mod probe;
 pub mod record;
 mod reports;
 pub mod silence;

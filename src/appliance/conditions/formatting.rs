@@ -61,6 +61,12 @@ pub fn one_line(text: &str) -> String {
     line
 }
 
+/// Formats untrusted text as one argument of a shell command.
+pub(super) fn shell_word(text: &str) -> String {
+    let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it));
+    if is_plain { one_line(text) } else { format!("'{}'", one_line(text).replace('\'', r"'\''")) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

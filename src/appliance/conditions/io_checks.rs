@@ -15,17 +15,19 @@ use k3s_server_store::mvcc::StoreError;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use super::disk_checks;
+use super::kubernetes::node_of;
 use super::missing_servers::{self, GivenUp};
+use super::pods::{PodFacts, PodWatch};
 use super::quota::QuotaUsage;
 use super::sections::MissingServers;
 use super::space_by_kind::QuotaWatch;
 use crate::boards::ReportRegistry;
+use crate::boards::probe::{self, VolumeDirectories};
 use crate::boards::{api_address, record};
 use crate::cluster_address;
 use crate::rollout::RolloutView;
 use k3s_server_cluster::start_check::PeerRecords;
-use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
+use k3s_server_k3s::node_sync::volumes;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
 
@@ -67,8 +69,7 @@ pub(super) struct SlowFacts {
     /// The cluster address, if this server holds it and its K3s accepts connections only on another
     /// address.
     pub(super) refuses_at: Option<SocketAddr>,
-    /// The local volumes. They are read only while a board is short of space.
-    pub(super) volumes: Vec<LocalVolume>,
+    pub(super) pods: Arc<PodFacts>,
 }
 
 /// A channel that passes the I/O check results to the main condition task, which must never block
@@ -80,9 +81,10 @@ pub struct IoCheckResults(pub(super) watch::Sender<Option<SlowFacts>>);
 pub async fn run_io_checks(watched: IoCheckInputs) {
     let IoCheckInputs { node, path, io_results, .. } = &watched;
     let mut quota = QuotaWatch::default();
+    let mut pods = PodWatch::default();
     loop {
         let has_data = node.store().read().is_ok_and(|view| view.applied().is_some());
-        match blocking(|| stored(&watched)) {
+        match blocking(|| stored(&watched, &mut pods)) {
             Ok(mut facts) => {
                 facts.quota = quota.check(node, &watched.config);
                 let last_resync = blocking(|| (watched.last_resync)(path));
@@ -96,13 +98,18 @@ pub async fn run_io_checks(watched: IoCheckInputs) {
     }
 }
 
-fn stored(IoCheckInputs { node, boards, .. }: &IoCheckInputs) -> Result<SlowFacts, StoreError> {
+fn stored(
+    IoCheckInputs { node, boards, config, .. }: &IoCheckInputs,
+    pods: &mut PodWatch,
+) -> Result<SlowFacts, StoreError> {
     let view = node.store().read()?;
     let alarms = view.alarms()?.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
     let mut facts = SlowFacts { alarms: alarms.collect(), ..SlowFacts::default() };
-    if disk_checks::needs_volumes(&RolloutView::of(&boards.all()).boards) {
-        facts.volumes = volumes::stored(&view)?;
-    }
+    let cluster = RolloutView::of(&boards.all());
+    let own_node = cluster.board(&config.node_name).map_or(&*config.node_name, node_of);
+    probe::request(config, VolumeDirectories::of_node(&volumes::stored(&view)?, own_node));
+    let nodes = boards.own().unwrap_or_default();
+    facts.pods = Arc::new(pods.check(&view, &nodes, &cluster.boards, node.env().clock.now())?);
     if let Some(reset) = apply::resets(&view)?.pop() {
         // If the record cannot be read, servers that the operator gave up on are reported as
         // missing again.

@@ -9,17 +9,12 @@ use super::formatting::one_line;
 use super::local_checks::{K3S_DOWN, K3S_REMEDY, K3S_STARTING};
 use super::tracker::Finding;
 use crate::boards::K3sState;
-use crate::node_failure::{NodeSeen, NodesSeen};
+use crate::node_failure::NodesSeen;
 use crate::rollout::{BoardState, RolloutBoard};
 
 /// The time for which an unready Node is only a notice. A kubelet reports within this time after it
 /// starts.
 const NODE_WARNING_AFTER: Duration = Duration::from_mins(2);
-
-/// The time for which waiting pods are only a notice. It is longer than a reboot.
-const PODS_WARNING_AFTER: Duration = Duration::from_mins(3);
-
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Returns the problems with K3s on `boards` and with the Kubernetes Nodes.
 pub(super) fn evaluate(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
@@ -38,27 +33,39 @@ pub(super) fn evaluate(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) ->
         ];
         found.extend(of_board.into_iter().flatten().map(|one| one.on(name)));
     }
-    // If no host runs K3s, Node objects are just data and their status means nothing.
-    if boards.iter().filter_map(|board| board.state.as_ref()).all(|it| it.k3s == K3sState::Absent) {
+    if !has_k3s(boards) {
         return found;
     }
-    for (node, seen) in nodes.iter().filter(|(_, seen)| !seen.is_ready) {
-        let has_it = |board: &&RolloutBoard| {
-            let own = board.state.as_ref().and_then(|state| state.facts.node.as_ref());
-            own.map_or(&*board.name, |own| own.as_str()) == node
-        };
-        let board = boards.iter().find(has_it);
+    for (node, _) in nodes.iter().filter(|(_, seen)| !seen.is_ready) {
+        let board = board_of(boards, node);
         // If the host is unreachable or its K3s is not running, a more specific condition reports
         // that.
-        let is_already_reported = board.is_some_and(|it| {
-            it.state.as_ref().is_none_or(|it| matches!(it.k3s, K3sState::Down | K3sState::Starting))
-        });
+        let is_already_reported = board.is_some_and(is_down);
         let (node, name) = (&one_line(node), one_line(board.map_or(node, |board| &board.name)));
-        let of_node =
-            [(!is_already_reported).then(|| not_ready(node, "is not ready")), waiting(node, seen)];
-        found.extend(of_node.into_iter().flatten().map(|one| one.on(&name)));
+        found.extend((!is_already_reported).then(|| not_ready(node, "is not ready").on(&name)));
     }
     found
+}
+
+/// Returns whether any host runs K3s. Otherwise Nodes and pods are just data, and their status means
+/// nothing.
+pub(super) fn has_k3s(boards: &[RolloutBoard]) -> bool {
+    boards.iter().filter_map(|board| board.state.as_ref()).any(|it| it.k3s != K3sState::Absent)
+}
+
+/// Returns the name of a board's Node.
+pub(super) fn node_of(board: &RolloutBoard) -> &str {
+    let reported = board.state.as_ref().and_then(|state| state.facts.node.as_ref());
+    reported.map_or(&board.name, |node| node.as_str())
+}
+
+pub(super) fn board_of<'a>(boards: &'a [RolloutBoard], node: &str) -> Option<&'a RolloutBoard> {
+    boards.iter().find(|board| node_of(board) == node)
+}
+
+/// Returns whether a board is unreachable, or has a K3s that is not ready.
+pub(super) fn is_down(board: &RolloutBoard) -> bool {
+    board.state.as_ref().is_none_or(|it| matches!(it.k3s, K3sState::Down | K3sState::Starting))
 }
 
 fn worker(name: &str, state: &BoardState) -> Option<Finding> {
@@ -123,30 +130,10 @@ fn not_ready(node: &str, how: &str) -> Finding {
     }
 }
 
-fn waiting(node: &str, NodeSeen { waiting: (names, count), .. }: &NodeSeen) -> Option<Finding> {
-    (0 < *count).then(|| {
-        let more = count.checked_sub(names.len()).filter(|more| 0 < *more);
-        let more = more.map(|more| format!(" and {more} more")).unwrap_or_default();
-        let sentence = one_line(&format!(
-            "Pods are waiting for {node} and cannot run elsewhere: {}{more}",
-            names.join(", ")
-        ));
-        let remedy = format!(
-            "bring that node back. If it is powered off and will stay off, `kubectl taint node \
-             {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute` deletes its pods, and those \
-             that have a controller and no local volume are rescheduled; run `kubectl taint \
-             node {node} {OUT_OF_SERVICE}-` when the node is back"
-        );
-        Finding {
-            warning_after: PODS_WARNING_AFTER,
-            ..Finding::new(Kind::PodsWaiting, sentence, &remedy)
-        }
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node_failure::NodeSeen;
 
     fn condition_ids(
         k3s: Option<K3sState>,
@@ -174,17 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn reports_unready_k3s_unready_nodes_and_waiting_pods() {
+    fn reports_unready_k3s_and_unready_nodes() {
         use K3sState::{Down, Ready};
-        let node = |is_ready, pods| {
-            Some(NodeSeen { is_ready, waiting: (Vec::new(), pods), must_report: false })
-        };
-        assert_eq!(condition_ids(Some(Ready), true, node(true, 0)), [""; 0]);
-        assert_eq!(condition_ids(Some(Down), true, node(false, 0)), ["k3s-not-ready"]);
-        assert_eq!(condition_ids(Some(Ready), false, node(false, 0)), ["node-not-ready"]);
+        let node = |is_ready| Some(NodeSeen { is_ready, must_report: false });
+        assert_eq!(condition_ids(Some(Ready), true, node(true)), [""; 0]);
+        assert_eq!(condition_ids(Some(Down), true, node(false)), ["k3s-not-ready"]);
+        assert_eq!(condition_ids(Some(Ready), false, node(false)), ["node-not-ready"]);
         assert_eq!(condition_ids(Some(Ready), false, None), ["node-not-ready"]);
-        assert_eq!(condition_ids(None, false, node(false, 0)), [""; 0]);
-        assert_eq!(condition_ids(None, false, node(false, 2)), ["pods-waiting"]);
+        assert_eq!(condition_ids(None, false, node(false)), [""; 0]);
     }
 
     #[test]

@@ -246,7 +246,8 @@ fn clock(
 
 fn renewal(BoardFacts { name, errors, .. }: &BoardFacts) -> Option<Finding> {
     let sentence = format!("{name} cannot renew the datastore's certificates");
-    let remedy = EventId::CertificateProblem.remedy().unwrap_or_default();
+    let remedy = "`journalctl -u k3s-server -p err` on that server names the file and the problem; free \
+         space or correct the file's owner, and run `systemctl restart k3s-server` there";
     errors
         .contains(&EventId::CertificateProblem)
         .then(|| Finding::new(Kind::RenewalFailed, sentence, remedy))

@@ -5,10 +5,11 @@
 //!
 //! Once a second, [`run`] measures the local server (`sensors`, `io_checks`), checks it
 //! (`local_checks`) and the cluster (`cluster_checks`, `cluster_feature_checks`, `kubernetes`,
-//! `resets`), assigns each finding its start time (`tracker`), and publishes the result in this
-//! server's report (`sections`). [`HealthOverview::of`] combines the reports of all servers; both
-//! the server and the commands use it. The [`ConditionMonitor`] keeps the latest overview, 24 hours
-//! of statistics for each card (`history`) and the recent events (`recent`).
+//! `pods`, `probe_checks`, `resets`), assigns each finding its start time (`tracker`), and
+//! publishes the result in this server's report (`sections`). [`HealthOverview::of`] combines the
+//! reports of all servers; both the server and the commands use it. The [`ConditionMonitor`] keeps
+//! the latest overview, 24 hours of statistics for each card (`history`) and the recent events
+//! (`recent`).
 //!
 //! # Invariants
 //!
@@ -22,7 +23,6 @@ mod certificate_dates;
 mod cluster_checks;
 mod cluster_feature_checks;
 mod condition;
-mod disk_checks;
 pub mod formatting;
 mod history;
 mod io_checks;
@@ -33,6 +33,8 @@ mod metrics;
 pub mod missing_servers;
 mod monitor;
 mod overview;
+mod pods;
+mod probe_checks;
 mod quota;
 mod recent;
 mod resets;
@@ -56,6 +58,8 @@ pub use history::{CardUsage, UsageGraph};
 pub use io_checks::{IoCheckInputs, IoCheckResults, run_io_checks};
 pub use monitor::{BlockedStartup, ConditionMonitor, MonitorSnapshot};
 pub use overview::HealthOverview;
+pub use pods::PodList;
+pub use probe_checks::of_local_probe;
 pub use recent::RecentEvent;
 pub use sections::{BackupSummary, BoardMeasurements, MissingServers};
 pub use servers::BoardOverview;

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 
 use super::cluster_feature_checks::ClusterOverview;
 use super::condition::{Condition, Kind, Severity};
+use super::pods::PodList;
 use super::sections::MissingServers;
 use super::sections::{BackupSummary, ConditionsSection};
 use super::servers::{self, BoardOverview};
 use super::task_checks::TaskConditions;
 use super::tracker::Finding;
-use super::volumes::{VolumeOverview, VolumeReport, advise_moves};
-use crate::boards::ReportedBoard;
+use super::volumes::{VolumeOverview, VolumeReport};
+use crate::boards::{K3sState, ReportedBoard};
 use k3s_server_base::timings::Timings;
 use k3s_server_raft::majority;
 
@@ -45,6 +46,8 @@ pub struct HealthOverview {
     pub left_behind: Vec<MissingServers>,
     /// The volumes and their copies; empty if volume backups were never turned on.
     pub volumes: Vec<VolumeOverview>,
+    /// The pods that crash or wait for a reason of their own, which is no condition.
+    pub failing_pods: PodList,
 }
 
 impl HealthOverview {
@@ -86,7 +89,7 @@ impl HealthOverview {
         let VolumeReport { volumes, conditions: of_volumes } = volumes.unwrap_or_default();
         found.extend(of_volumes);
         let mut conditions = merged(found, &reachable, shared.current_node(), wall);
-        advise_moves(&mut conditions, &volumes);
+        conditions.retain(|condition| !is_outdated(condition, &boards));
 
         let measurements = || boards.iter().filter_map(|board| board.measurements.as_ref());
         let backups = measurements().filter_map(|measurements| measurements.backup.as_ref());
@@ -104,6 +107,7 @@ impl HealthOverview {
             shared,
             left_behind: own.left_behind,
             volumes,
+            failing_pods: own.failing_pods,
         }
     }
 
@@ -139,6 +143,14 @@ impl HealthOverview {
             boards => format!("{state} The cluster can tolerate {boards} server failures."),
         }
     }
+}
+
+/// Returns whether a condition says that a ready K3s is not ready. A server publishes the state of
+/// its K3s up to a second before the conditions that follow from it.
+fn is_outdated(condition: &Condition, boards: &[BoardOverview]) -> bool {
+    let mut ready =
+        boards.iter().filter(|it| it.k3s.is_some_and(|k3s| k3s.state == K3sState::Ready));
+    condition.is(Kind::K3sNotReady) && ready.any(|it| condition.board.as_ref() == Some(&it.name))
 }
 
 fn not_reported(name: &str) -> Finding {
@@ -205,6 +217,7 @@ fn tolerated_failures(boards: &[BoardOverview], conditions: &[Condition]) -> usi
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::boards::K3sHealth;
     use crate::boards::silence::UNREACHABLE;
     use crate::conditions::examples::{board, condition};
 
@@ -283,6 +296,16 @@ mod tests {
         let all = merged(all, &[], Some("pi-2"), 600);
         let quiet: Vec<_> = all.iter().filter(|one| !one.is_alarm()).map(Condition::key).collect();
         assert_eq!(quiet, [("server-away", Some("pi-2"))]);
+    }
+
+    #[test]
+    fn k3s_is_never_both_ready_and_reported_as_not_ready() {
+        let own = vec![condition(Kind::K3sNotReady, Some("pi-1"), Severity::Notice, 0)];
+        let section = ConditionsSection { own, ..ConditionsSection::default() };
+        for (state, expected) in [(K3sState::Starting, 1), (K3sState::Ready, 0)] {
+            let report = board(1).with(&section).with(&K3sHealth { state, restarts: 0 });
+            assert_eq!(HealthOverview::of(&[report]).conditions.len(), expected);
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::condition::Condition;
+use super::pods::PodList;
 use crate::boards::ReportSection;
 
 /// A server's measurements of its own hardware, refreshed a few times a minute.
@@ -91,6 +92,8 @@ pub(super) struct ConditionsSection {
     pub(super) cluster: Vec<Condition>,
     /// The servers that have not rejoined since a reset and are still reported as missing.
     pub(super) left_behind: Vec<MissingServers>,
+    /// The pods that crash or wait for a reason of their own.
+    pub(super) failing_pods: PodList,
 }
 
 impl ReportSection for ConditionsSection {

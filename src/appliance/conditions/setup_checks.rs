@@ -6,7 +6,7 @@ use super::condition::{Kind, Severity};
 use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::node_failure::NodesSeen;
-use crate::rollout::RolloutBoard;
+use crate::rollout::{RefusedWorkers, RolloutBoard, name_taken_fix};
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::existing_config::conflicts;
 use k3s_server_k3s::worker::link::FIREWALL_FIX;
@@ -43,6 +43,17 @@ pub(super) fn evaluate(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) ->
     boards.iter().filter_map(conflict).chain(silent.map(|(node, _)| not_reporting(node))).collect()
 }
 
+/// Returns the findings for the boards that this server refuses because of their names.
+pub(super) fn names_taken(RefusedWorkers(refused): &RefusedWorkers, wall: i64) -> Vec<Finding> {
+    let current = refused.iter().filter(|(_, board)| board.is_current(wall));
+    let findings = current.map(|(name, board)| {
+        let address = board.address.map(|it| format!(" ({it})")).unwrap_or_default();
+        let sentence = format!("A second board{address} has the name {name}, and is refused");
+        Finding::new(Kind::WorkerNameTaken, sentence, &name_taken_fix(name)).on(name)
+    });
+    findings.collect()
+}
+
 fn not_reporting(node: &str) -> Finding {
     let name = one_line(node);
     let sentence =
@@ -64,7 +75,7 @@ mod tests {
 
     fn found(boards: &[RolloutBoard], nodes: &[(&str, bool, bool)]) -> Vec<(Kind, String)> {
         let node = |&(name, is_ready, must_report): &(&str, bool, bool)| {
-            (name.to_owned(), NodeSeen { is_ready, must_report, ..NodeSeen::default() })
+            (name.to_owned(), NodeSeen { is_ready, must_report })
         };
         let findings = evaluate(boards, &NodesSeen(nodes.iter().map(node).collect()));
         findings.into_iter().map(|finding| (finding.kind, finding.board.unwrap())).collect()

@@ -22,7 +22,7 @@ use super::sensors::Sensors;
 use super::servers::BoardOverview;
 use super::setup_checks;
 use super::tracker::FindingTracker;
-use super::{cluster_feature_checks, kubernetes, local_checks, resets};
+use super::{cluster_feature_checks, kubernetes, local_checks, pods, probe_checks, resets};
 use crate::boards::{K3sHealth, ReportedBoard};
 use crate::rollout::RolloutView;
 use k3s_server_base::events::trouble;
@@ -180,6 +180,7 @@ impl Checker {
         found.extend(
             self.sensors.is_volatile.then(|| setup_checks::volatile_datastore(&self.facts.name)),
         );
+        found.extend(setup_checks::names_taken(&boards.own().unwrap_or_default(), wall));
         let mut of_all = cluster_checks::evaluate(&facts, &overview, now);
         of_all.extend(
             overview.shared.evaluate(&self.certificates, |board| clock(&overview, board, wall)),
@@ -193,7 +194,8 @@ impl Checker {
         of_all.extend(kubernetes::evaluate(&view.boards, &boards.own().unwrap_or_default()));
         of_all.extend(super::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
         of_all.extend(setup_checks::evaluate(&view.boards, &boards.own().unwrap_or_default()));
-        of_all.extend(super::disk_checks::evaluate(&view.boards, &slow.volumes));
+        of_all.extend(probe_checks::evaluate(&view.boards));
+        of_all.extend(pods::evaluate(&slow.pods, &view, &boards.own().unwrap_or_default(), now));
         let splits = self.inputs.peer_records.splits.all(now);
         let mut left_behind = slow.left_behind.clone();
         left_behind.retain(|one| view.boards.iter().all(|board| one_line(&board.name) != one.name));
@@ -207,6 +209,7 @@ impl Checker {
             own: self.own.update(found, now, wall),
             cluster: self.cluster.update(of_all, now, wall),
             left_behind,
+            failing_pods: pods::failing_apps(&slow.pods, now),
         };
         if boards.own::<ConditionsSection>().as_ref() == Some(&section) {
             self.monitor.show(overview);

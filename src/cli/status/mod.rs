@@ -22,9 +22,9 @@ use super::failure::CommandFailure;
 use super::member::{self, ClusterMembers};
 use super::options::{OutputFormat, TableOrJson, TargetFlags};
 use k3s_server_appliance::boards::{self, silence};
-use k3s_server_appliance::conditions::HealthOverview;
 use k3s_server_appliance::conditions::formatting::{micros, size, to_the_minute};
-use k3s_server_base::env::host;
+use k3s_server_appliance::conditions::{self, HealthOverview};
+use k3s_server_base::env::{host, threads};
 use k3s_server_base::hardware::{self, BoardHardware, Card, Importance, Mount, THROTTLING_CELSIUS};
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BackupStatus, ServerStatus, ServerStatusRequest};
@@ -44,6 +44,8 @@ use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 use k3s_server_k3s::worker::{is_worker, link};
 use k3s_server_k3s::{K3sPaths, disks, program};
 use k3s_server_settings::config::{Config, FIRST_STEPS};
+
+const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
 const NO_K3S: &str = "not installed; `k3s-server k3s install` installs and starts it";
 
@@ -177,17 +179,27 @@ async fn reports(
     Some(all)
 }
 
-/// Returns the board's hardware. An unmounted disk and a blocked port count as missing too.
-fn inspect_board(config: &Config) -> BoardHardware {
+/// Runs a check of K3s' directories. Returns `None` if their disk hangs, which is a condition.
+async fn unless_hung<T: Send + 'static>(check: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    tokio::time::timeout(DISK_TIMEOUT, threads::apart("status", check)).await.ok()?.ok()
+}
+
+/// Returns the board's hardware. An unmounted disk and the problems of a worker count as missing too.
+async fn inspect_board(config: &Config) -> BoardHardware {
     let mut board = hardware::inspect(Path::new("/"), &config.db_dir);
     let effective = EffectiveConfig::of(config, &K3sPaths::default());
     let [data_dir, storage] = disks::directories_of_k3s(config, &effective);
-    let disk = disks::find_missing(&[&config.db_dir, &data_dir, &storage]);
-    let disk = disk.map(|missing| (missing.to_string(), missing.fix()));
-    let port = link::state().and_then(Result::err).filter(|_| is_worker(config));
-    let port = port.map(|error| (error, link::FIREWALL_FIX.to_owned()));
-    let found = disk.into_iter().chain(port);
-    board.missing.extend(found.map(|(what, fix)| hardware::Missing {
+    let db_dir = config.db_dir.clone();
+    let disk = unless_hung(move || disks::find_missing(&[&db_dir, &data_dir, &storage])).await;
+    let mut found = Vec::from_iter(disk.flatten().map(|it| (it.to_string(), it.fix())));
+    if is_worker(config) {
+        // The probe would name a missing disk a second time.
+        if found.is_empty() {
+            found = conditions::of_local_probe(&config.node_name);
+        }
+        found.extend(link::state().and_then(Result::err).map(|it| (it.why, it.fix)));
+    }
+    board.missing.extend(found.into_iter().map(|(what, fix)| hardware::Missing {
         weight: Importance::Needed,
         what,
         fix,
@@ -233,7 +245,7 @@ impl Page {
             synchronized: host::env().clock.is_synchronized(),
             disk: Disk { directory: directory.display().to_string(), identity },
             quarantined: quarantined::list(directory).unwrap_or_default(),
-            board: inspect_board(config),
+            board: inspect_board(config).await,
             celsius: hardware::temperature(Path::new("/")),
             supply: PowerSupply::read(Path::new("/"), Path::new(run_dir::DAEMON)),
             free_bytes: host::env().disk.free_bytes(directory).ok(),

@@ -9,6 +9,7 @@ use crate::cli::table;
 use k3s_server_appliance::conditions::formatting::{one_line, size, to_the_minute};
 use k3s_server_appliance::conditions::{BoardOverview, ClusterOverview, Condition, HealthOverview};
 use k3s_server_appliance::rollout::certificates::day;
+use k3s_server_base::fix_steps;
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 
@@ -40,6 +41,11 @@ pub(super) fn print(
     for (node, list) in volumes::by_node(&uncopied) {
         let text = format!("on {}, without a copy: {list}", one_line(&node));
         writeln!(out, "{}", hanging("volumes: ", &text))?;
+    }
+    let failing = &overview.failing_pods;
+    if 0 < failing.count {
+        let pods = if failing.count == 1 { "pod fails" } else { "pods fail" };
+        writeln!(out, "apps: {} {pods}, not because of a board: {failing}", failing.count)?;
     }
     writeln!(out, "{}", overview.headline())?;
     overview.conditions.iter().try_for_each(|one| condition(one, out))
@@ -91,7 +97,7 @@ fn condition(condition: &Condition, out: &mut dyn Write) -> io::Result<()> {
     let Condition { id, severity, since, sentence, remedy, .. } = condition;
     let lead = format!("{}: ", severity.word().to_uppercase());
     let what = format!("{sentence} ({id}, since {})", to_the_minute(*since));
-    writeln!(out, "{}\n{}", hanging(&lead, &what), hanging("  fix: ", remedy))
+    writeln!(out, "{}\n{}", hanging(&lead, &what), fix_steps::wrapped("  fix: ", remedy))
 }
 
 pub(super) fn as_json(overview: &HealthOverview, volumes: &[LocalVolume]) -> Json {
@@ -133,6 +139,7 @@ pub(super) fn as_json(overview: &HealthOverview, volumes: &[LocalVolume]) -> Jso
             "done": rollout.done,
             "steps": rollout.steps.len(),
         })),
+        "failing_pods": overview.failing_pods.count,
         "volumes": volumes,
         "volume_backups": overview.volumes,
     })

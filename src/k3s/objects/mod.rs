@@ -21,6 +21,7 @@ pub mod lease;
 pub mod node;
 pub mod placement;
 pub mod pod;
+pub mod progress;
 pub mod schema;
 pub mod secret;
 #[cfg(any(test, feature = "testkit"))]

@@ -1,0 +1,26 @@
+//! Checks that this board's file systems can be written, and that K3s can load its local state.
+//!
+//! The checks run as root in `k3s-server-probe.service`. The daemon's sandbox is read-only, and a
+//! thread that waits for a hung file system cannot be killed, so it would block a restart of the
+//! daemon.
+//!
+//! # Structure
+//!
+//! The daemon names the directories, and reads the results (`files`). `service` assigns the
+//! directories to their mounts (`mounts`), and checks each mount on its own thread (`file_system`).
+//!
+//! # Invariants
+//!
+//! - A file system without any of the named directories, such as a backup disk, is never accessed.
+//! - No check creates a visible file, changes an existing one, or writes to an idle disk of volumes.
+
+mod file_system;
+mod files;
+mod mounts;
+mod service;
+
+pub use files::{
+    FileSystemUse, LowFileSystem, ProbeResults, UnwritableFileSystem, VolumeDirectories,
+    WriteFault, request,
+};
+pub use service::run;

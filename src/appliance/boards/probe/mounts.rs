@@ -1,0 +1,145 @@
+//! Assigns the requested directories to the mounts that hold them.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Component, Path, PathBuf};
+
+use super::files::{FileSystemUse, ProbeRequest};
+use k3s_server_base::hardware::Mount;
+
+/// The types of file systems whose directory entries the kernel caches until they change. A lookup
+/// in any other type may wait for a server.
+const LOCAL: [&str; 11] =
+    ["ext4", "ext3", "xfs", "btrfs", "f2fs", "zfs", "exfat", "ntfs3", "vfat", "tmpfs", "overlay"];
+
+/// The types that are never written, and the placeholder of an automount that is not in use.
+const NOT_CHECKED: [&str; 4] = ["squashfs", "erofs", "iso9660", "autofs"];
+
+/// The directories outside `data-dir` without which K3s starts no pod.
+const SYSTEM_DIRECTORIES: [&str; 4] = ["/etc/rancher", "/var/log/pods", "/var/lib/cni", "/run/k3s"];
+
+/// The kernel's limit for the number of symbolic links in one path.
+const LINKS_MAX: u8 = 40;
+
+/// A mount with at least one requested directory.
+#[derive(Clone, Debug, Default)]
+pub(super) struct UsedMount {
+    pub(super) mount: Mount,
+    pub(super) usage: FileSystemUse,
+    /// Whether K3s or the datastore writes to it all the time, so that its disk never sleeps.
+    pub(super) is_always_active: bool,
+}
+
+pub(super) fn is_local(mount: &Mount) -> bool {
+    LOCAL.contains(&&*mount.kind)
+}
+
+fn deepest<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
+    let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
+    above.max_by_key(|mount| mount.point.as_os_str().len())
+}
+
+/// Follows the symbolic links in a path, but only those on local file systems.
+fn resolve(mounts: &[Mount], path: &Path, links_left: &mut u8) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            resolved.pop();
+            continue;
+        }
+        resolved.push(component);
+        if 0 < *links_left
+            && deepest(mounts, &resolved).is_some_and(is_local)
+            && let Ok(target) = fs::read_link(&resolved)
+        {
+            *links_left -= 1;
+            resolved.pop();
+            resolved = resolve(mounts, &resolved.join(target), links_left);
+        }
+    }
+    resolved
+}
+
+/// Returns whether the operator mounts a file system read-only on purpose, such as a disk of films.
+fn is_declared_read_only(fstab: &str, point: &Path) -> bool {
+    fstab.lines().any(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [source, declared, _, options, ..] if !source.starts_with('#') => {
+            Path::new(&declared.replace("\\040", " ")) == point
+                && options.split(',').any(|option| option == "ro")
+        }
+        _ => false,
+    })
+}
+
+/// Returns the mounts to check.
+pub(super) fn used(request: &ProbeRequest, mounts: &[Mount], fstab: &str) -> Vec<UsedMount> {
+    let mut used = BTreeMap::<&Path, UsedMount>::new();
+    let mut add = |directory: &Path, describe: &dyn Fn(&mut UsedMount)| {
+        let directory = resolve(mounts, directory, &mut { LINKS_MAX });
+        let Some(mount) = deepest(mounts, &directory) else { return };
+        let entry = used.entry(&mount.point).or_default();
+        entry.mount.clone_from(mount);
+        entry.usage.point.clone_from(&mount.point);
+        entry.usage.directories.push(directory);
+        describe(entry);
+    };
+    add(&request.datastore, &|entry| {
+        entry.usage.has_datastore = true;
+        entry.is_always_active = true;
+    });
+    let k3s = &request.k3s;
+    let of_k3s = [k3s.data_dir.clone(), k3s.containerd(), k3s.kubelet.clone()];
+    for directory in of_k3s.into_iter().chain(SYSTEM_DIRECTORIES.map(PathBuf::from)) {
+        add(&directory, &|entry| entry.is_always_active = true);
+    }
+    add(&request.storage, &|_| ());
+    for volumes in &request.volumes {
+        add(&volumes.path, &|entry| {
+            entry.usage.first_volume.get_or_insert_with(|| volumes.name.clone());
+            entry.usage.volume_count += volumes.count;
+        });
+    }
+    let is_checked = |UsedMount { mount, .. }: &UsedMount| {
+        !NOT_CHECKED.contains(&&*mount.kind) && !is_declared_read_only(fstab, &mount.point)
+    };
+    used.into_values().filter(is_checked).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::files::VolumeDirectories;
+    use super::*;
+    use k3s_server_k3s::runtime_state::StateDirectories;
+
+    #[test]
+    fn links_are_followed_and_backup_disks_and_read_only_disks_are_left_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let link = dir.path().join("storage");
+        std::os::unix::fs::symlink("/mnt/nas/storage", &link).unwrap();
+        let mounts =
+            [("/", "ext4"), ("/mnt/nas", "nfs4"), ("/mnt/backup", "ext4"), ("/mnt/films", "ext4")];
+        let mounts = mounts.map(|(point, kind)| Mount {
+            point: point.into(),
+            kind: kind.into(),
+            ..Mount::default()
+        });
+        let volume = |path| VolumeDirectories { path, name: "a/b".into(), count: 2 };
+        let request = ProbeRequest {
+            datastore: "/db".into(),
+            k3s: StateDirectories { data_dir: "/k3s".into(), kubelet: "/kubelet".into() },
+            volumes: vec![volume(link.join("pvc-1")), volume("/mnt/films".into())],
+            storage: link,
+        };
+        let fstab = "/dev/a / ext4 errors=remount-ro 0 1\n/dev/b /mnt/films ext4 nofail,ro 0 2\n";
+
+        let found = used(&request, &mounts, fstab);
+
+        let found: Vec<_> = found
+            .iter()
+            .map(|it| {
+                (it.usage.point.to_str().unwrap(), it.usage.volume_count, it.is_always_active)
+            })
+            .collect();
+        assert_eq!(found, [("/", 0, true), ("/mnt/nas", 2, false)]);
+    }
+}

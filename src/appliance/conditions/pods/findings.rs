@@ -1,0 +1,232 @@
+//! Describes the waiting pods of each Node, with the fix for their cause.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::cause::{NodeProblem, OUT_OF_SERVICE, WaitCause};
+use super::watch::{PodFacts, WaitingPod};
+use crate::conditions::condition::Kind;
+use crate::conditions::formatting::{one_line, shell_word};
+use crate::conditions::kubernetes::board_of;
+use crate::conditions::tracker::Finding;
+use crate::conditions::volumes::VolumeReport;
+use crate::rollout::RolloutView;
+use k3s_server_base::fix_steps;
+use k3s_server_base::timings::Timings;
+
+/// The time that a pod gets to start, apart from pulling its images, before it is mentioned.
+const START_TIME: Duration = Duration::from_mins(2);
+
+/// The time for which these conditions are only notices. It is longer than a reboot.
+const WARNING_AFTER: Duration = Duration::from_mins(3);
+
+const NAMES_MAX: usize = 8;
+
+/// A number of pods, and the names of the first ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PodList {
+    pub count: usize,
+    pub names: Vec<String>,
+}
+
+impl PodList {
+    fn of(pods: &[&WaitingPod], names_max: usize) -> Self {
+        let name = |pod: &&WaitingPod| one_line(&format!("{}/{}", pod.namespace, pod.name));
+        Self { count: pods.len(), names: pods.iter().take(names_max).map(name).collect() }
+    }
+}
+
+impl fmt::Display for PodList {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.names.join(", "))?;
+        match self.count.saturating_sub(self.names.len()) {
+            0 => Ok(()),
+            more => write!(f, " and {more} more"),
+        }
+    }
+}
+
+fn is_late(pod: &WaitingPod, now: Instant) -> bool {
+    pod.since + Timings::of_process().pause(START_TIME) <= now
+}
+
+/// Returns the pods that crash or wait for a reason of their own.
+pub(in crate::conditions) fn failing_apps(facts: &PodFacts, now: Instant) -> PodList {
+    let is_failing = |pod: &&WaitingPod| {
+        pod.cause == WaitCause::AppFails || (pod.cause == WaitCause::AppWaits && is_late(pod, now))
+    };
+    PodList::of(&facts.waiting.iter().filter(is_failing).collect::<Vec<_>>(), 1)
+}
+
+/// Returns the findings for the pods that wait because of a board or a local volume.
+pub(in crate::conditions) fn evaluate(
+    facts: &PodFacts,
+    view: &RolloutView,
+    volumes: &VolumeReport,
+    now: Instant,
+) -> Vec<Finding> {
+    let board = |node: &str| one_line(board_of(&view.boards, node).map_or(node, |it| &it.name));
+    let in_rollout = view.rollout.as_ref().and_then(|rollout| rollout.current_node());
+    let is_pulling = facts.waiting.iter().any(|pod| pod.cause == WaitCause::Pulling);
+    let restoring: Vec<_> = volumes.volumes.iter().filter(|it| it.note == "restoring").collect();
+    let lacks_directory = |claim: &String| {
+        volumes
+            .conditions
+            .iter()
+            .any(|it| it.is(Kind::VolumeDirectoryMissing) && it.sentence.contains(claim))
+    };
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for pod in &facts.waiting {
+        let WaitCause::Node(node, problem) = &pod.cause else { continue };
+        let is_reported = match problem {
+            _ if restoring.iter().any(|volume| pod.claims.contains(&volume.claim)) => false,
+            NodeProblem::DownWithPod
+            | NodeProblem::Down
+            | NodeProblem::Removed
+            | NodeProblem::SplitVolumes(_)
+            | NodeProblem::OutOfService => true,
+            // A drain may take long, and the rollout has its own timeouts.
+            NodeProblem::Cordoned => in_rollout != Some(&board(node)),
+            NodeProblem::Unsuitable | NodeProblem::Runtime => is_late(pod, now),
+            NodeProblem::VolumeNotMounted => {
+                is_late(pod, now) && !pod.claims.iter().any(lacks_directory)
+            }
+            // local-path and its helper pod may be waiting for their own images.
+            NodeProblem::VolumeNotCreated => is_late(pod, now) && !is_pulling,
+        };
+        if is_reported {
+            groups.entry((node, problem)).or_default().push(pod);
+        }
+    }
+    let of_nodes = facts
+        .pressures
+        .iter()
+        .map(|(node, kind)| pressure(&shell_word(node), kind).on(&board(node)));
+    let of_pods = groups.iter().map(|((node, problem), pods)| {
+        describe(&shell_word(node), problem, pods, volumes).on(&board(node))
+    });
+    let warning_after = Timings::of_process().pause(WARNING_AFTER);
+    of_nodes.chain(of_pods).map(|finding| Finding { warning_after, ..finding }).collect()
+}
+
+fn pressure(node: &str, kind: &str) -> Finding {
+    let sentence = format!("The Node {node} refuses new pods, because it has the condition {kind}");
+    let fix = format!("`kubectl describe node {node}` shows what that board lacks, and its pods");
+    Finding::new(Kind::PodsNotStarting, sentence, &fix)
+}
+
+/// Describes at least one pod with the same problem.
+fn describe(
+    node: &str,
+    problem: &NodeProblem,
+    pods: &[&WaitingPod],
+    volumes: &VolumeReport,
+) -> Finding {
+    let first = format!("pod -n {} {}", shell_word(&pods[0].namespace), shell_word(&pods[0].name));
+    let look = format!("run `kubectl describe {first}` to see the reason");
+    let (what, steps) = match problem {
+        NodeProblem::DownWithPod | NodeProblem::Down | NodeProblem::Removed => (
+            format!("Pods are waiting for {node} and cannot run elsewhere"),
+            lost_node_steps(node, problem, pods, volumes),
+        ),
+        NodeProblem::SplitVolumes(claim) => (
+            format!(
+                "Pods cannot run, because they have local volumes on {node} and on another node"
+            ),
+            Vec::from_iter(
+                [
+                    volumes.volumes.is_empty().then(|| "run `k3s-server volume enable`".to_owned()),
+                    Some(format!(
+                        "run `k3s-server volume restore {} --to {node}`",
+                        shell_word(claim)
+                    )),
+                ]
+                .into_iter()
+                .flatten(),
+            ),
+        ),
+        NodeProblem::Cordoned => (
+            format!("Pods can run only on {node}, which is cordoned"),
+            vec![format!("run `kubectl uncordon {node}`")],
+        ),
+        NodeProblem::OutOfService => (
+            format!("Pods can run only on {node}, which is still marked as out of service"),
+            vec![format!("run `kubectl taint node {node} {OUT_OF_SERVICE}-`")],
+        ),
+        NodeProblem::Unsuitable => (
+            format!("Pods can run only on {node}, but the scheduler does not place them there"),
+            vec![
+                look,
+                format!(
+                    "remove that obstacle; `kubectl describe node {node}` shows the taints and the free resources"
+                ),
+            ],
+        ),
+        NodeProblem::Runtime => (
+            format!("{node} does not start its pods"),
+            vec![
+                look,
+                format!(
+                    "if other pods start there, run `kubectl delete {first}`; otherwise reboot {node}"
+                ),
+                format!(
+                    "if that does not help, run `sudo k3s-server k3s repair --force` on {node}"
+                ),
+            ],
+        ),
+        NodeProblem::VolumeNotMounted => (
+            format!("{node} cannot mount the local volumes of its pods"),
+            vec![look, "mount the volume's disk, or put its directory back".to_owned()],
+        ),
+        NodeProblem::VolumeNotCreated => (
+            format!("Pods are waiting for local-path to create their volumes on {node}"),
+            vec![
+                "run `kubectl logs -n kube-system -l app=local-path-provisioner` to see the reason"
+                    .to_owned(),
+            ],
+        ),
+    };
+    let is_placed = matches!(
+        problem,
+        NodeProblem::Runtime | NodeProblem::VolumeNotMounted | NodeProblem::VolumeNotCreated
+    );
+    let kind = if is_placed { Kind::PodsNotStarting } else { Kind::PodsWaiting };
+    let sentence = one_line(&format!("{what}: {}", PodList::of(pods, NAMES_MAX)));
+    Finding::new(kind, sentence, &fix_steps::numbered(steps))
+}
+
+fn lost_node_steps(
+    node: &str,
+    problem: &NodeProblem,
+    pods: &[&WaitingPod],
+    report: &VolumeReport,
+) -> Vec<String> {
+    let mut steps = vec![format!("bring {node} back, if you can")];
+    if *problem == NodeProblem::DownWithPod {
+        steps.push(format!(
+            "if it is powered off and will stay off, run `kubectl taint node {node} \
+             {OUT_OF_SERVICE}=nodeshutdown:NoExecute`; this deletes its pods, and those with a \
+             controller and no local volume start elsewhere"
+        ));
+    }
+    let here = report.volumes.iter().filter(|volume| volume.node == node);
+    let moves: BTreeSet<_> = here.filter_map(|volume| volume.move_command.as_ref()).collect();
+    steps.extend(
+        moves.iter().map(|it| format!("run `{it}` to go on from the last copies of its volumes")),
+    );
+    if moves.is_empty() && pods.iter().any(|pod| !pod.claims.is_empty()) {
+        steps.push(
+            "if its disk is lost and `k3s-server volume list` shows no copy, delete the \
+                    pods' claims and create them again, empty"
+                .to_owned(),
+        );
+    }
+    if *problem == NodeProblem::DownWithPod {
+        steps.push(format!("run `kubectl taint node {node} {OUT_OF_SERVICE}-` when it is back"));
+    }
+    steps
+}

@@ -1,0 +1,16 @@
+//! Finds the pods that do not run, and reports those for which a board or a local volume is at
+//! fault. The other ones are only counted.
+//!
+//! `watch` reads the pods from the local store, `cause` decides why each one waits, and `findings`
+//! groups them by Node. No test pod is started, because that would write to every card.
+
+mod cause;
+mod findings;
+mod watch;
+
+pub use findings::PodList;
+pub(super) use findings::{evaluate, failing_apps};
+pub(super) use watch::{PodFacts, PodWatch};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,90 @@
+//! `k3s repair`: quarantines the damaged state of containerd or of the kubelet.
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::process::Command;
+
+use clap::Args;
+
+use crate::cli::call::CommandContext;
+use crate::cli::failure::{CommandFailure, failed};
+use crate::cli::options::ConfigFlags;
+use k3s_server_base::env::host;
+use k3s_server_base::run_dir;
+use k3s_server_host::systemctl;
+use k3s_server_k3s::detect::K3sInstallation;
+use k3s_server_k3s::runs;
+use k3s_server_k3s::runtime_state::{self, DamagedState, StateDirectories, quarantine};
+use k3s_server_k3s::worker::is_worker;
+
+const STOP_PODS: &str = "/usr/libexec/k3s-server-stop-pods";
+
+/// Quarantine a damaged containerd database or kubelet checkpoint, and restart K3s
+///
+/// Run it as root on the board that `status` names. The files are moved, not deleted, and no volume
+/// is changed. If containerd's database is damaged, this board's containers are stopped, and its
+/// images are pulled or imported again.
+#[derive(Args)]
+pub(in crate::cli) struct RepairArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    /// Quarantine the state of both, even if neither has reported damage
+    #[arg(long)]
+    force: bool,
+}
+
+pub(super) fn run(args: &RepairArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    if !nix::unistd::geteuid().is_root() {
+        return Err(failed("only root can repair K3s").fix("run this command with `sudo`"));
+    }
+    let config = call.config_of_k3s()?;
+    let Some(K3sInstallation { unit, .. }) = K3sInstallation::of_host(is_worker(&config)) else {
+        return Err(failed("K3s is not installed on this board")
+            .fix("run this command on the board that `k3s-server status` names"));
+    };
+    let directories = StateDirectories::of(&config);
+    let damage = args.force.then_some(DamagedState::ContainerdDatabase);
+    let Some(damage) = damage.or_else(|| runtime_state::find_damage(&directories)) else {
+        writeln!(
+            call.out,
+            "containerd and the kubelet report no damage on this board, so nothing was changed"
+        )?;
+        return Ok(writeln!(call.out, "if pods still cannot start here, add --force")?);
+    };
+    systemctl::run(&["stop", &unit]).map_err(failed)?;
+    let moved = move_state(damage, &directories, call.out);
+    writeln!(call.out, "starting K3s")?;
+    let started = systemctl::run(&["--no-block", "start", &unit]);
+    moved.map_err(|error| {
+        failed(format!("cannot quarantine {damage}: {error}"))
+            .fix("make sure that its disk is writable and not full, and repeat this command")
+    })?;
+    started.map_err(failed)?;
+    Ok(writeln!(call.out, "`k3s-server status` shows when this board is ready")?)
+}
+
+/// Always moves the checkpoints: they describe containerd's containers, and the kubelet cannot
+/// report their damage while containerd does not start.
+fn move_state(
+    damage: DamagedState,
+    directories: &StateDirectories,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let disk = host::env().disk;
+    if let Some(path) = quarantine::kubelet(&*disk, &directories.kubelet)? {
+        writeln!(out, "moved the kubelet's checkpoints to {}", path.display())?;
+    }
+    if damage == DamagedState::ContainerdDatabase {
+        out.flush()?;
+        // A container that containerd has forgotten would share its volume with its replacement.
+        let status = Command::new(STOP_PODS).arg("for-good").status()?;
+        if !status.success() {
+            return Err(io::Error::other(format!("{STOP_PODS} ended with {status}")));
+        }
+        if let Some(path) = quarantine::containerd(&*disk, &directories.data_dir)? {
+            writeln!(out, "moved containerd's database and images to {}", path.display())?;
+            writeln!(out, "delete that directory when the pods run again, or if space is short")?;
+        }
+    }
+    runs::forget_restarts(Path::new(run_dir::HANDOVER))
+}
