@@ -18,6 +18,7 @@ pub mod versions;
 pub mod wrap;
 
 pub mod env;
+pub mod fix_steps;
 pub mod hardware;
 pub mod metrics;
 pub mod timings;

@@ -10,6 +10,7 @@
 //!     members                this node's id, and the ids of removed members
 //!     handover, role, look   requests to root; see `k3s_server_host::root_requests`
 //!     order, abort           a job for root, and the id of a drain to abort
+//!     probe.json             the directories that `k3s-server-probe.service` checks
 //!     removed                the reason why the cluster has removed this server
 //! /run/k3s-server-handover/  written by root, when K3s starts and stops
 //!     terms.json             what the datastore may do when this board is lost
@@ -20,6 +21,8 @@
 //!     own-address, server-address           the addresses with which K3s was started
 //!     farewell               marks that the board is shutting down
 //!     stopped-together       marks that K3s is to start with the datastore
+//!     password-id            on a worker, the id of the node password that replaces a lost one
+//! /run/k3s-server-probe/results.json  written by root: the problems of the board's file systems
 //! /run/k3s-server-turn/state written by root: facts about the board, and its last job
 //! ```
 

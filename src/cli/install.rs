@@ -190,10 +190,10 @@ fn start_and_verify(
                 )))
         }
         None => {
-            if let Some(error) =
+            if let Some(link::LinkProblem { why, fix }) =
                 is_worker.then(|| link::wait(&*host::env().clock, REPORT_TIMEOUT)).flatten()
             {
-                report(format!("warning: {error}\n  fix: {}", link::FIREWALL_FIX));
+                report(format!("warning: {why}\n  fix: {fix}"));
             }
             Ok(())
         }

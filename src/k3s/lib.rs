@@ -35,6 +35,7 @@ pub mod pod_stop;
 pub mod program;
 pub mod reported;
 pub mod runs;
+pub mod runtime_state;
 pub mod token;
 pub mod units;
 pub mod unpacked;

@@ -4,6 +4,10 @@
 use std::fs;
 use std::io;
 use std::path::Path;
+use std::time::Duration;
+
+/// The time within which K3s starts its kubelet, even on a slow board.
+const STEADY_AFTER: Duration = Duration::from_mins(3);
 
 /// The link to systemd's invocation id. It exists from before K3s starts until after it has exited.
 const RUN: &str = "k3s.run";
@@ -39,6 +43,18 @@ pub fn is_starting(directory: &Path) -> bool {
 /// Returns how often systemd has restarted K3s since it was last started on request.
 pub fn restarts(directory: &Path) -> Option<u32> {
     fs::read_link(directory.join(RESTARTS)).ok()?.to_str()?.parse().ok()
+}
+
+/// Returns whether systemd has restarted K3s after a failure, and K3s has not run for long since.
+pub fn has_just_failed(directory: &Path) -> bool {
+    let started = fs::symlink_metadata(directory.join(RUN)).and_then(|link| link.modified());
+    let age = started.ok().and_then(|at| at.elapsed().ok()).unwrap_or_default();
+    restarts(directory).is_some_and(|count| 0 < count) && age < STEADY_AFTER
+}
+
+/// Forgets the failures of a stopped K3s, whose cause was repaired.
+pub fn forget_restarts(directory: &Path) -> io::Result<()> {
+    k3s_server_base::env::small_file::withdraw(&directory.join(RESTARTS)).map(drop)
 }
 
 #[cfg(test)]

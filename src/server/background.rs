@@ -102,9 +102,8 @@ impl TaskInputs<'_> {
         let (config, LiveNode { node, boards, lifecycle, .. }) = (self.config, self.live);
         let CheckedNode { transport, password, worker_endpoint, .. } = self.checked;
         let rollouts = RolloutCoordinator::new(self.node(), boards.clone());
-        worker_endpoint.get_or_init(|| {
-            Box::new(WorkerEndpoint { server: rollouts.clone(), password: password.clone() })
-        });
+        worker_endpoint
+            .get_or_init(|| Box::new(WorkerEndpoint::new(rollouts.clone(), password.clone())));
         let (handle, written) = (self.context.cluster_address.clone(), config.cluster_address);
         let keeper =
             AddressController { node: self.node(), boards: boards.clone(), handle, written };

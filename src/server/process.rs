@@ -113,6 +113,9 @@ fn start_process_tasks(config: &Config, context: &ProcessContext) -> Tasks {
     let service =
         notify::NotifyService::new(config, Arc::clone(&env.clock), condition_view.clone());
     if let Some(receiver) = config.receiver() {
+        let url = receiver.url.clone();
+        let lookups = service.clone().remember_address(env.clone(), config.db_dir.clone(), url);
+        tasks.spawn("look up the receiver of notifications", lookups);
         tasks.spawn("send notifications", service.clone().send_messages(receiver));
     }
     if let Some(url) = config.heartbeat_url() {

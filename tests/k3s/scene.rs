@@ -36,6 +36,8 @@ pub struct Scene<'a> {
     before: BTreeMap<String, Pod>,
     exits: usize,
     may_delete: BTreeSet<String>,
+    /// The conditions that must cause no notification.
+    false_alarms: BTreeSet<&'static str>,
     outcome: Outcome,
 }
 
@@ -63,7 +65,13 @@ impl<'a> Scene<'a> {
         home.lab.hosts.iter().for_each(|host| drop(host.shell("sync -f /")));
         let (before, exits) = (apps::pods(&home.api), home.exits());
         let (may_delete, outcome) = Default::default();
-        Self { home, began: Instant::now(), before, exits, may_delete, outcome }
+        let false_alarms = ["pods-not-starting", "k3s-state-damaged", "worker-name-taken"].into();
+        Self { home, began: Instant::now(), before, exits, may_delete, false_alarms, outcome }
+    }
+
+    /// Allows a notification that no boot, rollout or dead board may cause.
+    pub fn may_notify(&mut self, id: &str) {
+        self.false_alarms.remove(id);
     }
 
     /// Allows these kinds of pods to be deleted from a board.
@@ -138,6 +146,7 @@ impl<'a> Scene<'a> {
         println!("  {outcome:?}");
         let unnamed: Vec<_> = outcome.deleted.difference(&self.may_delete).collect();
         assert!(self.home.setup.is_stock || unnamed.is_empty(), "pods were deleted: {unnamed:?}");
+        assert_eq!(self.false_alarms.iter().find(|id| outcome.messages.contains(**id)), None);
         outcome
     }
 }

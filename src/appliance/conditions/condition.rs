@@ -71,12 +71,16 @@ kinds! {
     ServerAway = "server-away",
     /// A worker that runs k3s-server is not responding.
     WorkerAway = "worker-away",
+    /// A board is refused as a worker, because another board has its name.
+    WorkerNameTaken = "worker-name-taken",
     /// One running server cannot connect to another.
     LinkBroken = "link-broken",
     /// An SD card is full or nearly full.
     CardFull = "card-full",
     /// Another file system that the logs, K3s or a volume need is full or nearly full.
     DiskFull = "disk-full",
+    /// A file system that K3s, a volume or the datastore needs cannot be written.
+    DiskUnwritable = "disk-unwritable",
     /// A card's fsyncs are slow, or one is stuck.
     CardSlow = "card-slow",
     /// The scrub found corrupt data on a card, or the card reports that it is worn out.
@@ -85,12 +89,16 @@ kinds! {
     UnderVoltage = "under-voltage",
     /// The CPU is hot enough to be throttled.
     TooHot = "too-hot",
+    /// containerd or the kubelet cannot load its local state.
+    K3sStateDamaged = "k3s-state-damaged",
     /// K3s is installed but not ready.
     K3sNotReady = "k3s-not-ready",
     /// A Kubernetes Node is not ready.
     NodeNotReady = "node-not-ready",
-    /// Pods that cannot be rescheduled are waiting for a Node that is not ready.
+    /// Pods that cannot run elsewhere are waiting for a Node.
     PodsWaiting = "pods-waiting",
+    /// A Node is ready, but does not start its pods.
+    PodsNotStarting = "pods-not-starting",
     /// systemd keeps restarting K3s.
     K3sRestarting = "k3s-restarting",
     /// A board's K3s has another minor version than the cluster, outside a rollout.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::condition::{Condition, Kind};
+use super::condition::Condition;
 use super::formatting::{size, span};
 use crate::boards::ReportSection;
 
@@ -68,22 +68,4 @@ pub struct VolumeReport {
 
 impl ReportSection for VolumeReport {
     const NAME: &'static str = "volumes";
-}
-
-/// Adds the commands that move a node's volumes to the fix for the pods that wait for that node.
-pub(super) fn advise_moves(conditions: &mut [Condition], volumes: &[VolumeOverview]) {
-    for condition in conditions.iter_mut().filter(|it| it.id == Kind::PodsWaiting.id()) {
-        // The sentence names the Node, whose name may differ from that of its board.
-        let is_there = |volume: &&VolumeOverview| {
-            condition.sentence.contains(&format!(" for {} and ", volume.node))
-        };
-        let commands = volumes.iter().filter(is_there).filter_map(|it| it.move_command.as_ref());
-        let commands: Vec<_> = commands.map(|command| format!("`{command}`")).collect();
-        if !commands.is_empty() {
-            condition.remedy += &format!(
-                ". After that taint, move the local volumes with their last copies: {}",
-                commands.join(", ")
-            );
-        }
-    }
 }

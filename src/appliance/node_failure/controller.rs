@@ -15,7 +15,7 @@ use super::decision::{
 };
 use super::probe::{ProbeTarget, Prober};
 use super::readability;
-use super::writes::{CONTROLLERS, FailoverWriter, KUBELETS, each_pod, mark_of};
+use super::writes::{CONTROLLERS, FailoverWriter, KUBELETS, mark_of};
 use crate::boards::{ReportRegistry, ReportSection, ReportedBoard, poweroff_files, silence};
 use crate::rollout::RolloutView;
 use k3s_server_base::run_dir;
@@ -39,9 +39,6 @@ const POD_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest time that a shutdown waits for its announcement to be written.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most waiting pods that are named for one Node.
-const NAMES_MAX: usize = 8;
-
 impl ReportSection for FailoverSection {
     const NAME: &'static str = "failover";
 }
@@ -52,9 +49,6 @@ impl ReportSection for FailoverSection {
 pub struct NodeSeen {
     /// Whether the Node is `Ready` and is not marked as off or shut down.
     pub is_ready: bool,
-    /// For a Node that is not ready: the names of the first pods that cannot run elsewhere, and
-    /// their total number.
-    pub waiting: (Vec<String>, usize),
     /// Whether the Node is a worker with k3s-server, whose daemon should report to a server.
     pub must_report: bool,
 }
@@ -101,12 +95,12 @@ impl NodeFailureController {
         tokio::join!(self.prober.run(&*self.node.env().clock), self.watch());
     }
 
-    /// Publishes the state of Nodes and waiting pods, and resets legacy tolerations. Never returns.
+    /// Publishes the state of the Nodes, and resets legacy tolerations. Never returns.
     pub async fn monitor_pods(self) {
         let mut revision = 0;
         loop {
             if let Some(stored) = self.stored().await {
-                self.publish_nodes(&stored).await;
+                self.publish_nodes(&stored);
                 let servers: Vec<_> = self.boards.all().iter().map(server).collect();
                 let has_k3s = has_k3s(&servers);
                 let check = self.store.read(move |view| readability::check(view, has_k3s));
@@ -251,16 +245,13 @@ impl NodeFailureController {
     }
 
     /// Publishes [`NodesSeen`].
-    async fn publish_nodes(&self, stored: &StoredObjects) {
+    fn publish_nodes(&self, stored: &StoredObjects) {
         let seen = |(node, _): &(NodeObject, i64)| {
             let is_ready = node.is_ready() && mark_of(node).is_none();
             let must_report = k3s_server_k3s::worker::must_report(node);
-            (node.metadata.name.clone(), NodeSeen { is_ready, must_report, ..NodeSeen::default() })
+            (node.metadata.name.clone(), NodeSeen { is_ready, must_report })
         };
-        let nodes = NodesSeen(stored.nodes.iter().map(seen).collect());
-        if let Some(nodes) = self.store.read(move |view| with_waiting(view, nodes)).await {
-            self.boards.publish(&nodes);
-        }
+        self.boards.publish(&NodesSeen(stored.nodes.iter().map(seen).collect()));
     }
 }
 
@@ -333,19 +324,4 @@ fn stored(view: &ReadTxn, own: NodeId) -> Result<StoredObjects, StoreError> {
     }
     stored.fence = view.get(&fence::key(own), None)?.map(|fence| fence.mod_revision);
     Ok(stored)
-}
-
-fn with_waiting(view: &ReadTxn, mut nodes: NodesSeen) -> Result<NodesSeen, StoreError> {
-    if nodes.0.values().any(|node| !node.is_ready) {
-        each_pod(view, 0, &mut |objects, pod, _| {
-            let node = nodes.0.get_mut(&pod.spec.node_name).filter(|node| !node.is_ready);
-            if let Some(NodeSeen { waiting: (names, count), .. }) =
-                node.filter(|_| objects.waits_for_node(&pod))
-            {
-                *count += 1;
-                names.extend((*count <= NAMES_MAX).then(|| pod.path_of(&pod.metadata.name)));
-            }
-        })?;
-    }
-    Ok(nodes)
 }

@@ -29,4 +29,5 @@ mod readability;
 mod writes;
 
 pub use controller::{NodeFailureController, NodeSeen, NodesSeen};
+pub(crate) use pods::ObjectLookup;
 pub use readability::UnreadableObjects;

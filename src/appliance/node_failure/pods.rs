@@ -18,7 +18,7 @@ const DEFAULT_SECONDS: i64 = 300;
 const LEGACY_SECONDS: i64 = 12;
 
 /// A lookup of stored values by key.
-pub(super) struct ObjectLookup<'a>(pub(super) &'a dyn Fn(&[u8]) -> Option<bytes::Bytes>);
+pub(crate) struct ObjectLookup<'a>(pub(crate) &'a dyn Fn(&[u8]) -> Option<bytes::Bytes>);
 
 impl ObjectLookup<'_> {
     fn get<T: Object>(&self, path: &str) -> Option<T> {
@@ -97,7 +97,7 @@ impl ObjectLookup<'_> {
     }
 
     /// Returns whether a pod on a failed node never gets a replacement that can run.
-    pub(super) fn waits_for_node(&self, pod: &Pod) -> bool {
+    pub(crate) fn waits_for_node(&self, pod: &Pod) -> bool {
         match pod.controller().map(|owner| owner.kind.as_str()) {
             _ if pod.has_ended() => false,
             Some("DaemonSet" | "Node") => false,

@@ -9,7 +9,7 @@ use super::certificates;
 use super::job::{BoardState, JobOrder, JobTask, RootState};
 use super::mailbox::{FileMailbox, Mailbox};
 use crate::boards::K3sState;
-use crate::boards::disk_space::SpaceWatch;
+use crate::boards::probe::ProbeResults;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::env::threads::blocking;
@@ -60,7 +60,6 @@ pub struct BoardAgent {
     inventory: Option<BoardInventory>,
     /// The time of the last inventory check, and the files that it found missing.
     missing: Option<(Instant, Vec<String>)>,
-    space: Option<SpaceWatch>,
 }
 
 impl BoardAgent {
@@ -80,15 +79,13 @@ impl BoardAgent {
             },
             inventory,
             missing,
-            space: None,
         }
     }
 
     /// Creates the agent for this host's daemon.
     pub fn of_host(env: &Env, config: &Config) -> Self {
         let (mailbox, renews) = (FileMailbox::of_daemon(), config.boolean("renew-certificates"));
-        let (inventory, space) = (BoardInventory::of_daemon(), SpaceWatch::of_daemon(config));
-        Self { inventory, space, ..Self::new(env, Arc::new(mailbox), renews) }
+        Self { inventory: BoardInventory::of_daemon(), ..Self::new(env, Arc::new(mailbox), renews) }
     }
 
     /// Returns the node's current state. Asks the root unit to refresh its facts daily, whenever
@@ -120,7 +117,8 @@ impl BoardAgent {
             lacks_root,
             missing,
             conflicts,
-            low_file_systems: self.space.as_mut().map(|it| it.low(now)).unwrap_or_default(),
+            // Like the inventory, the probe exists only beside the package's unit.
+            probe: self.inventory.as_ref().map(|_| ProbeResults::read()).unwrap_or_default(),
             k3s,
             facts,
             job,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::action::{NodeName, RolloutAction};
 use crate::boards::K3sState;
-use crate::boards::disk_space::LowFileSystem;
+use crate::boards::probe::ProbeResults;
 use k3s_server_k3s::install::release::K3sVersion;
 
 /// The work that the root unit is to perform.
@@ -166,9 +166,8 @@ pub struct BoardState {
     /// The settings in K3s' own configuration that contradict k3s-server's.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<String>,
-    /// The file systems that are nearly full.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub low_file_systems: Vec<LowFileSystem>,
+    #[serde(flatten)]
+    pub probe: ProbeResults,
     pub k3s: K3sState,
     /// The facts from the root unit.
     pub facts: RootFacts,

@@ -40,6 +40,7 @@ pub mod upgrade;
 mod view;
 pub mod worker;
 mod worker_endpoint;
+mod worker_names;
 
 pub use action::{ActionHandler, EncryptStep, FollowUp, JobContext, NodeName, RolloutAction};
 pub use board_agent::BoardAgent;
@@ -55,3 +56,4 @@ pub use plan::{
 };
 pub use view::{RolloutBoard, RolloutReport, RolloutView};
 pub use worker_endpoint::WorkerEndpoint;
+pub use worker_names::{RefusedWorkers, name_taken_fix};

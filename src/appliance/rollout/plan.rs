@@ -188,6 +188,9 @@ impl Rollout {
 pub struct RegisteredWorkers {
     /// The SHA-256 of the key with which each worker reports, by worker name.
     pub keys: BTreeMap<String, String>,
+    /// The id of each worker's replaced node password, once the previous Secret is deleted.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub password_ids: BTreeMap<String, u64>,
 }
 
 impl ClusterRecord for RegisteredWorkers {

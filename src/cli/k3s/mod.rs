@@ -4,6 +4,7 @@ mod before_start;
 mod certificates;
 pub(super) mod install;
 mod prepare;
+mod repair;
 mod uninstall;
 mod units;
 
@@ -16,6 +17,7 @@ use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{ConfigFlags, DirectoryArgument};
 use super::rollout::WaitFlag;
+use k3s_server_appliance::boards::probe;
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_k3s::existing_config::adopt;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
@@ -49,6 +51,7 @@ pub(super) enum K3sCommand {
     },
     Install(install::InstallK3sArgs),
     Uninstall(uninstall::UninstallArgs),
+    Repair(repair::RepairArgs),
     /// Renew K3s' certificate authorities in their last year
     ///
     /// Each CA keeps its key, and is valid for ten more years. A rollout then restarts K3s on one
@@ -81,6 +84,9 @@ pub(super) enum K3sCommand {
     /// Carry out `poweroff` on this board (run by k3s-server-poweroff.service)
     #[command(hide = true)]
     PowerOffBoard,
+    /// Check this board's file systems (run by k3s-server-probe.service)
+    #[command(hide = true)]
+    ProbeBoard,
     /// Print the unit and the binary of K3s; fail if K3s is not installed
     #[command(hide = true)]
     Locate,
@@ -117,6 +123,8 @@ pub(super) fn run(
         K3sCommand::PowerOffBoard => return super::poweroff::power_off_board(call),
         K3sCommand::RenewCa { wait, .. } => return certificates::renew(&wait, call),
         K3sCommand::BeforeStart => return before_start::run(call),
+        K3sCommand::Repair(args) => return repair::run(&args, call),
+        K3sCommand::ProbeBoard => return probe::run().map_err(failed),
         K3sCommand::Locate => return units::locate(call),
         K3sCommand::Alias(args) => return units::alias(&args.directory, call),
         K3sCommand::Unpack => return units::unpack(call),

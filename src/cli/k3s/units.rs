@@ -12,6 +12,7 @@ use k3s_server_host::systemctl::{self, DATASTORE};
 use k3s_server_k3s::detect::{self, K3sInstallation};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{carry, start_refusal};
+use k3s_server_k3s::runtime_state::quarantine;
 use k3s_server_k3s::{disks, empty_keys, grant, program, units, unpacked, worker};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 use k3s_server_settings::config::{self, EnvVariables, MergedSettings, read_layer};
@@ -40,8 +41,12 @@ pub(super) fn unpack(call: &mut CommandContext<'_>) -> Result<(), CommandFailure
     let data_dir = ours.map(|item| PathBuf::from(&item.text)).or_else(|| effective.data_dir());
     let report = &mut |line| drop(writeln!(call.out, "{line}"));
     let unpacked = unpacked::ensure_unpacked(&program::path(), data_dir.as_deref(), report);
+    let data_dir = data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR));
+    if let Some(path) = quarantine::finish_interrupted(&*host::env().disk, data_dir)? {
+        report(format!("moved the rest of containerd's state to {}", path.display()));
+    }
     if paths.is_handed_over() {
-        empty_keys::delete(data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR)), report)
+        empty_keys::delete(data_dir, report)
             .map_err(|error| failed(format!("cannot delete an empty key file of K3s: {error}")))?;
     }
     unpacked.map_err(|error| failed(format!("cannot verify K3s' unpacked files: {error}")))

@@ -120,6 +120,11 @@ pub fn out_of_service(scene: &mut Scene<'_>) {
         let mut pods = apps::pods(&scene.api).into_values();
         pods.any(|pod| pod.label == "db@pi-3" && pod.node != BOARDS[at] && pod.is_ready)
     });
+    until("the pending replacement of the pod with a volume is named", || {
+        let pods = apps::pods(&scene.api);
+        let pending = pods.values().find(|pod| pod.label == "files@pi-3" && pod.node.is_empty());
+        pending.is_some_and(|pod| json!(scene.conditions()).to_string().contains(&pod.name))
+    });
     scene.power_on(at);
     scene.host(0).shell(commands[1]);
 }

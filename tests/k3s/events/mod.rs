@@ -3,6 +3,7 @@
 mod boards;
 mod drains;
 mod false_alarms;
+mod health;
 mod house;
 mod jobs;
 mod large_lists;
@@ -67,6 +68,12 @@ pub const EVENTS: &[Event] = &[
     both("flapping", "a cable is out for 5 s, again and again", false_alarms::flapping_cable),
     both("frozen", "a board's processes are frozen for 20 s", false_alarms::frozen_board),
     ours("unreadable-nodes", "the API servers store JSON", false_alarms::unreadable_nodes),
+    ours("stuck-pods", "pods do not start, each for another reason", health::stuck_pods),
+    ours("read-only", "the worker's logs become read-only", health::read_only_disk),
+    ours("damaged-containerd", "`k3s repair` of containerd", health::damaged_containerd),
+    ours("damaged-checkpoint", "`k3s repair` of the kubelet", health::damaged_checkpoint),
+    ours("lost-password", "the worker loses its node password", health::lost_password),
+    ours("same-name", "a second board, then a new card, has the worker's name", health::same_name),
     ours("five-servers", "two of five servers lose power", house::five_servers),
     ours("budget", "`reboot` against an app's budget", drains::budget),
     ours("bare-budget", "`reboot` against the budget of a bare pod", drains::bare_pod_budget),

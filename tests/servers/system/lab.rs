@@ -94,6 +94,10 @@ fn shorten_waits(package: &Path) {
     fs::create_dir_all(&dropins).unwrap();
     let text = format!("[Service]\nEnvironment={SMALL}=1 STEADY_SECONDS=1\n");
     fs::write(dropins.join("00-small.conf"), text).unwrap();
+    let dropins = package.join("usr/lib/systemd/system/k3s-server-probe.service.d");
+    fs::create_dir_all(&dropins).unwrap();
+    fs::write(dropins.join("00-small.conf"), format!("[Service]\nEnvironment={SMALL}=1\n"))
+        .unwrap();
 }
 
 impl Lab {

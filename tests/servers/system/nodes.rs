@@ -61,6 +61,19 @@ fn store(host: &Host, key: &str, fields: &[&[u8]]) {
     ));
 }
 
+/// Stores a local volume for the claim `apps/db`.
+pub fn store_volume(host: &Host, node: &str, path: &str) {
+    let rule = field(1, &[&text(1, "kubernetes.io/hostname"), &text(2, "In"), &text(3, node)]);
+    let spec = [
+        field(1, &[&text(1, "storage"), &field(2, &[&text(1, "2Gi")])]),
+        field(2, &[&field(20, &[&text(1, path)])]),
+        field(4, &[&text(2, "apps"), &text(3, "db")]),
+        field(9, &[&field(1, &[&field(1, &[&rule])])]),
+    ];
+    let volume = [field(1, &[&text(1, "pv-1")]), field(2, &[&spec.concat()])].concat();
+    store(host, "/registry/persistentvolumes/pv-1", &[&volume]);
+}
+
 fn register(host: &Host, address: &str) {
     let role = field(11, &[&text(1, "node-role.kubernetes.io/control-plane"), &text(2, "true")]);
     let hint = field(12, &[&text(1, "k3s.io/internal-ip"), &text(2, address)]);
@@ -161,15 +174,7 @@ fn node_follows_the_replacement_and_removal_of_its_member() {
     assert_eq!(first.value(&password(second)), "of the first card");
     assert_eq!(nodes(first), "pi-1 pi-2 pi-3");
 
-    let rule = field(1, &[&text(1, "kubernetes.io/hostname"), &text(2, "In"), &text(3, "pi-3")]);
-    let spec = [
-        field(1, &[&text(1, "storage"), &field(2, &[&text(1, "2Gi")])]),
-        field(2, &[&field(20, &[&text(1, "/storage/db")])]),
-        field(4, &[&text(2, "apps"), &text(3, "db")]),
-        field(9, &[&field(1, &[&field(1, &[&rule])])]),
-    ];
-    let volume = [field(1, &[&text(1, "pv-1")]), field(2, &[&spec.concat()])].concat();
-    store(first, "/registry/persistentvolumes/pv-1", &[&volume]);
+    store_volume(first, "pi-3", "/storage/db");
     lab.hosts.iter().for_each(|host| drop(host.shell(CONTAINER)));
     let has_pod =
         |host: &Host| host.command(&["pgrep", "-f", "^([^ ]*containerd-shim|app )"]).0 == 0;

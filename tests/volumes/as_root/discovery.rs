@@ -1,10 +1,10 @@
-//! Volumes that K3s' own storage class did not make, and the disks that volumes are on.
+//! Volumes that K3s' own storage class did not make.
 
 use k3s_server::k3s::objects::Object as _;
 use k3s_server::k3s::objects::schema::{AnyObject, PersistentVolume};
 use prost::Message as _;
 
-use super::lab::{CLAIM, Lab, OWNER, VOLUME, envelope, shell};
+use super::lab::{CLAIM, Lab, VOLUME, envelope};
 use crate::support::machine::until;
 
 #[test]
@@ -25,20 +25,4 @@ fn hand_made_volume_is_a_condition_until_the_annotation_of_the_printed_fix_inclu
     lab.put(&key, &envelope(&claim.encode_to_vec()));
     lab.enable(&[]);
     until("all is well", || lab.cluster.any().run(&["status"]).contains("All is well"));
-}
-
-#[test]
-fn full_disk_of_a_volume_is_a_condition_also_while_backups_are_off() {
-    let lab = Lab::new(2, "");
-    let (top, card) = (lab.cluster.dir(), lab.card(OWNER));
-    // The daemon's unit hides the mount table of the init process, which lacks this test's mounts.
-    shell(top, "mount --bind /dev/null /proc/1/mountinfo");
-    shell(top, &format!("mount --bind {} mounted; umount {0}", card.display()));
-    shell(top, "fallocate -l $(df --output=avail -B1 mounted | tail -n 1) mounted/filler || true");
-    let condition = lab.condition("disk-full");
-    assert!(condition["sentence"].as_str().unwrap().contains(CLAIM), "{condition}");
-    assert_eq!(condition["board"], "pi-2");
-    shell(top, "rm mounted/filler");
-    until("all is well", || lab.cluster.any().run(&["status"]).contains("All is well"));
-    shell(top, "umount mounted");
 }
