@@ -42,6 +42,11 @@ pub(super) fn print(
         let text = format!("on {}, without a copy: {list}", one_line(&node));
         writeln!(out, "{}", hanging("volumes: ", &text))?;
     }
+    let failing = &overview.failing_pods;
+    if 0 < failing.count {
+        let pods = if failing.count == 1 { "pod fails" } else { "pods fail" };
+        writeln!(out, "apps: {} {pods}, not because of a board: {failing}", failing.count)?;
+    }
     writeln!(out, "{}", overview.headline())?;
     overview.conditions.iter().try_for_each(|one| condition(one, out))
 }
@@ -134,6 +139,7 @@ pub(super) fn as_json(overview: &HealthOverview, volumes: &[LocalVolume]) -> Jso
             "done": rollout.done,
             "steps": rollout.steps.len(),
         })),
+        "failing_pods": overview.failing_pods.count,
         "volumes": volumes,
         "volume_backups": overview.volumes,
     })
