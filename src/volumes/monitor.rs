@@ -1,6 +1,6 @@
 //! The daemon's task for volume backups. It publishes their state, starts the store and the
-//! agent through files in `/run`, and repeats what a restore of the datastore has undone. On the
-//! leader it also applies `volume-backups`, and ends the holds of interrupted commands.
+//! agent through files in `/run`, and repeats what a restore of the datastore has undone. On
+//! one server it also applies `volume-backups`, and ends the holds of interrupted commands.
 //!
 //! On a cluster that never turned backups on, the task reads one key, on a tick that it shares with
 //! the other background tasks. It writes nothing, and publishes only its `StoreFacts`.
@@ -31,7 +31,7 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::AuthorityHash;
 use k3s_server_k3s::disks;
 use k3s_server_k3s::objects::{self, secret};
-use k3s_server_raft::{Node, Role};
+use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, S3Texts};
 
 /// The file in the daemon's runtime directory that keeps the store running.
@@ -118,12 +118,20 @@ impl Monitor {
         if node.status().leader.is_none() {
             return Ok(());
         }
+        // The leader may run an earlier release, which reports no storage path.
+        let mut able = state
+            .boards
+            .iter()
+            .filter(|it| it.facts.as_ref().is_some_and(|it| it.storage_path.is_some()));
+        let own =
+            boards.all().into_iter().find(|report| report.is_own).map(|it| it.member.id.get());
+        let is_first = able.find(|board| board.is_up).map(|board| board.member) == own;
         let datastore = ClientTarget::of(config);
         let writes = async {
             let reapplied = remembered.reapply(&datastore, &state, &policy).await;
             survey_after_start(&datastore, &state, reachable).await;
-            if node.status().role == Role::Leader {
-                lead(&datastore, &state).await?;
+            if is_first {
+                maintain(&datastore, &state).await?;
             }
             reapplied
         };
@@ -132,7 +140,7 @@ impl Monitor {
 }
 
 /// Makes the writes that only one server has to make.
-async fn lead(datastore: &ClientTarget, state: &VolumeClusterState) -> Result<()> {
+async fn maintain(datastore: &ClientTarget, state: &VolumeClusterState) -> Result<()> {
     if let Some(change) = policy::due(state) {
         policy::change(datastore, change).await?;
         tracing::info!("applied `volume-backups` of the servers' configuration");

@@ -86,8 +86,11 @@ pub fn next(state: &VolumeClusterState, node: &str) -> Option<SurveyJob> {
     let is_requested = is_awaited(state, board, request.serial);
     let all: Vec<_> = state.volumes.values().cloned().chain(deleted_volumes(state)).collect();
     let configured = state.boards.iter().filter_map(|it| it.facts.as_ref()?.storage_path.clone());
-    let storage_paths =
-        all.iter().filter_map(|it| Some(it.path.parent()?.to_owned())).chain(configured);
+    let storage_paths = all
+        .iter()
+        .filter(|it| it.exclusion.is_none())
+        .filter_map(|it| Some(it.path.parent()?.to_owned()))
+        .chain(configured);
     let volumes = all.iter().filter(|volume| {
         volume.exclusion.is_none() || !state.record(&volume.name).repositories.is_empty()
     });

@@ -335,7 +335,7 @@ impl World {
         }
     }
 
-    /// Ends abandoned holds, as the leader does.
+    /// Ends abandoned holds, as the daemon does.
     pub fn end_holds(&mut self) {
         let mut changes = VolumeChanges::to(&self.state);
         let abandoned =

@@ -44,6 +44,7 @@ pub struct Storage {
     address: SocketAddr,
     fault: Arc<Mutex<Fault>>,
     connections: Arc<AtomicUsize>,
+    requests: Arc<AtomicUsize>,
     _runtime: Runtime,
 }
 
@@ -108,13 +109,17 @@ async fn serve(
     service: S3Service,
     fault: Arc<Mutex<Fault>>,
     connections: Arc<AtomicUsize>,
+    requests: Arc<AtomicUsize>,
     tls: Option<TlsAcceptor>,
 ) {
     loop {
         let Ok((socket, _)) = listener.accept().await else { continue };
         let (service, fault) = (service.clone(), Arc::clone(&fault));
-        let service =
-            service_fn(move |request| respond(service.clone(), Arc::clone(&fault), request));
+        let requests = Arc::clone(&requests);
+        let service = service_fn(move |request| {
+            requests.fetch_add(1, Ordering::Relaxed);
+            respond(service.clone(), Arc::clone(&fault), request)
+        });
         connections.fetch_add(1, Ordering::Relaxed);
         let connection = hyper::server::conn::http1::Builder::new();
         let tls = tls.clone();
@@ -160,14 +165,16 @@ impl Storage {
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let (address, fault) = (listener.local_addr().unwrap(), Arc::default());
         let connections = Arc::default();
+        let requests = Arc::default();
         runtime.spawn(serve(
             listener,
             builder.build(),
             Arc::clone(&fault),
             Arc::clone(&connections),
+            Arc::clone(&requests),
             tls,
         ));
-        Self { dir, address, fault, connections, _runtime: runtime }
+        Self { dir, address, fault, connections, requests, _runtime: runtime }
     }
 
     /// Returns the configuration lines that select this storage.
@@ -186,6 +193,12 @@ impl Storage {
     /// Returns the number of connections that the server has accepted.
     pub fn connections(&self) -> usize {
         self.connections.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of requests that the server has received.
+    #[allow(dead_code, reason = "only the suite `volumes` counts them")]
+    pub fn requests(&self) -> usize {
+        self.requests.load(Ordering::Relaxed)
     }
 
     pub fn inject(&self, fault: Fault) {

@@ -42,9 +42,11 @@ fn one_file_fills_a_bucket_that_a_new_cluster_keeps_and_one_command_restores() {
     });
     assert!(old.fails(&["disable"]).contains("volume-backups"));
     old.cluster.any().run(&["etcd-snapshot", "save", "--name", "last"]);
-    //REQ1
+    let before = bucket.requests();
     old.succeeds(&["backup"]);
-    //REQ2
+    let requests = bucket.requests() - before;
+    println!("the unchanged volume took {requests} requests");
+    assert!(requests < 100);
     let expected = fingerprint(&old.volume(OWNER));
     drop(old);
 
