@@ -26,11 +26,11 @@ const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 /// The directories that stay read-only in the sandbox of a server with a backup directory.
 const PROTECTED: [&str; 5] = ["/usr", "/boot", "/etc", "/home", "/root"];
 
-/// The drop-in that opens the sandbox for backups. Its name sorts after the operator's drop-ins.
-pub(crate) const BACKUP_DROPIN: &str = "k3s-server.service.d/zz-backups.conf";
+/// The drop-in that makes the backup directory writable inside the sandbox.
+pub(crate) const BACKUP_DROPIN: &str = "k3s-server.service.d/00-from-k3s.conf";
 
-/// The drop-in in which releases before 0.5.0 named the backup directory.
-pub(crate) const OLD_BACKUP_DROPIN: &str = "k3s-server.service.d/00-from-k3s.conf";
+/// The generator's drop-in, whose name sorts after those of the operator.
+const GENERATED_DROPIN: &str = "k3s-server.service.d/zz-writable-paths.conf";
 
 /// The drop-in that makes `db-dir` writable inside the sandbox.
 pub(crate) const DB_DIR_DROPIN: &str = "k3s-server.service.d/00-db-dir.conf";
@@ -176,29 +176,42 @@ pub(crate) fn backup_dir(config: &Config, dir: &Path, out: &mut dyn Write) -> io
     Ok(())
 }
 
-/// Opens the sandbox for `etcd-snapshot-dir` and for the paths in the operator's `ReadWritePaths=`,
-/// without accessing any of them.
+/// Opens the sandbox for `etcd-snapshot-dir`, without accessing that directory.
 pub fn backup_sandbox(config: &Config, paths: &K3sPaths, out: &mut dyn Write) -> io::Result<()> {
-    let mut targets =
-        service::writable_paths(paths, systemctl::DATASTORE, &[BACKUP_DROPIN, DB_DIR_DROPIN]);
-    targets.extend(config.backups.dir.clone());
-    let settings = backup_settings(&targets, &disks::resolve(&config.db_dir));
+    let settings = config.backups.dir.as_ref().map(|dir| writable_without_naming([dir]));
     open_sandbox(paths, BACKUP_DROPIN, "etcd-snapshot-dir", settings, out)
 }
 
-/// Returns the unit's settings for these backup directories, if it needs any.
+/// Replaces the unit's `ReadWritePaths=` if a drop-in has more than `db-dir` there, as releases
+/// before 0.5.0 required for backups. This runs in the generator, because such a path can block
+/// every command of the unit, even one with the prefix `+`.
+pub fn override_writable_paths(paths: &K3sPaths, generated: &Path) -> io::Result<()> {
+    let named = service::writable_paths(paths, systemctl::DATASTORE);
+    if named.iter().all(|(file, _)| file.ends_with(DB_DIR_DROPIN)) {
+        return Ok(());
+    }
+    let settings = writable_without_naming(named.iter().map(|(_, path)| path));
+    let dropin = generated.join(GENERATED_DROPIN);
+    fs::create_dir_all(dropin.parent().unwrap_or(generated))?;
+    fs::write(
+        dropin,
+        format!("# Written by k3s-server-generator.\n[Service]\nReadWritePaths=\n{settings}"),
+    )
+}
+
+/// Returns the unit's settings that make these directories writable.
 ///
 /// systemd fails or hangs at a path in `ReadWritePaths=` whose NAS is off, even with the prefix
-/// `-`. The settings therefore name no target, and leave mounted disks to the file permissions.
-fn backup_settings(targets: &[PathBuf], db_dir: &Path) -> Option<String> {
-    let mut settings = "ProtectSystem=full\nReadWritePaths=\n".to_owned();
-    for path in targets.iter().map(PathBuf::as_path).chain([db_dir]) {
+/// `-`. The settings therefore leave mounted disks to the file permissions.
+fn writable_without_naming<'a>(directories: impl IntoIterator<Item = &'a PathBuf>) -> String {
+    let mut settings = "ProtectSystem=full\n".to_owned();
+    for path in directories {
         if PROTECTED.iter().any(|top| path.starts_with(top)) {
             // A NAS is mounted below a directory such as /usr/local or /home/pi, not at it.
             settings += &writable(&path.components().take(3).collect::<PathBuf>());
         }
     }
-    (!targets.is_empty()).then_some(settings)
+    settings
 }
 
 fn writable(dir: &Path) -> String {
@@ -235,15 +248,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sandbox_names_no_backup_directory_and_stays_strict_without_one() {
-        let settings = |targets: &[&str], db_dir: &str| {
-            backup_settings(&Vec::from_iter(targets.iter().map(PathBuf::from)), Path::new(db_dir))
+    fn generator_replaces_the_paths_of_the_operator_and_keeps_db_dir_writable() {
+        let units = tempfile::tempdir().unwrap();
+        let paths = K3sPaths { units: vec![units.path().to_owned()], ..K3sPaths::default() };
+        let generate_after = |dropin: &str, named: &str| {
+            let text = format!("[Service]\nReadWritePaths={named}\n");
+            replace(&units.path().join(dropin), &text, None, 0o644).unwrap();
+            let generated = tempfile::tempdir().unwrap();
+            override_writable_paths(&paths, generated.path()).unwrap();
+            fs::read_to_string(generated.path().join(GENERATED_DROPIN)).ok()
         };
-        let open = "ProtectSystem=full\nReadWritePaths=\n";
-        let local = format!("{open}ReadWritePaths=\"-/usr/local\"\n");
-        assert_eq!(settings(&[], "/mnt/ssd/db"), None);
-        assert_eq!(settings(&["/mnt", "/nas/k3s"], "/mnt/ssd/db").unwrap(), open);
-        assert_eq!(settings(&["/usr/local/nas/k3s"], DEFAULT_DB_DIR).unwrap(), local);
-        assert_eq!(settings(&["/nas"], "/usr/local/db").unwrap(), local);
+
+        assert_eq!(generate_after(DB_DIR_DROPIN, "-/usr/local/db"), None);
+
+        let text =
+            generate_after("k3s-server.service.d/override.conf", "/mnt \"-/my nas\"").unwrap();
+        let expected = "ReadWritePaths=\nProtectSystem=full\nReadWritePaths=\"-/usr/local\"\n";
+        assert!(text.ends_with(expected), "{text}");
     }
 }

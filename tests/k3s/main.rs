@@ -22,6 +22,9 @@
 #![allow(missing_docs, clippy::print_stdout, clippy::print_stderr, reason = "it prints a table")]
 #![allow(clippy::let_underscore_must_use, reason = "tests clean up as far as they can")]
 
+#[path = "../servers/cluster/storage.rs"]
+#[allow(dead_code, reason = "the module of another test, used in part")]
+mod storage;
 #[path = "../support/mod.rs"]
 mod support;
 #[path = "../servers/system"]

@@ -27,7 +27,8 @@ pub(super) fn locate(call: &mut CommandContext<'_>) -> Result<(), CommandFailure
 }
 
 pub(super) fn alias(directory: &Path, call: &CommandContext<'_>) -> Result<(), CommandFailure> {
-    detect::write_aliases(&call.paths(), directory).map_err(failed)
+    let sandbox = grant::override_writable_paths(&call.paths(), directory);
+    detect::write_aliases(&call.paths(), directory).and(sandbox).map_err(failed)
 }
 
 /// Runs in K3s' unit with K3s' variables, and therefore reads K3s' configuration rather than ours.

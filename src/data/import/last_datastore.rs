@@ -156,6 +156,11 @@ impl MissingDatastore {
             ),
             None => "put the datastore back, or set `db-dir` to its new place".to_owned(),
         };
+        let rejoin = if config.start == StartMode::Listed {
+            "switch the other servers on"
+        } else {
+            "set `server` to rejoin the other servers"
+        };
         let give_up = if config.boolean(EMPTY) {
             format!("run `truncate -s 0 {DATASTORE_RECORD}`")
         } else {
@@ -168,9 +173,9 @@ impl MissingDatastore {
                 self.last_seen.display()
             ),
             fix: format!(
-                "{continue_with}. If the data is lost, set `server` to rejoin the other servers, or \
-                 run `k3s-server restore BACKUP`. To start an empty cluster, {give_up}. Then run \
-                 `systemctl start k3s-server`"
+                "{continue_with}. If the data is lost, {rejoin}, or run `k3s-server restore \
+                 BACKUP`. To start an empty cluster, {give_up}. Then run `systemctl restart \
+                 k3s-server`"
             ),
             again: false,
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use k3s_server_base::env::{DiskFile, Env, Open};
@@ -50,14 +51,10 @@ impl RestoreRequest {
     pub async fn open(config: &Config, env: &Env, named: &Path) -> Result<Self, RestoreError> {
         let directory = backup::directory(config);
         let paths = [named.to_owned(), directory.join(named), config.db_dir.join(named)];
-        // A NAS that hangs must not prevent a restore from elsewhere.
-        let exists = |path: &&PathBuf| {
-            let disk = Arc::clone(&env.disk);
-            let wanted = (*path).clone();
-            let parent = path.parent().unwrap_or(path);
-            backup_target::call(parent, backup_target::TIMEOUT, move || disk.exists(&wanted))
-        };
-        let found = paths.iter().find(|path| exists(path).unwrap_or(false));
+        let found = paths.iter().find(|path| match path.starts_with(&directory) {
+            true => exists_in_time(&directory, path),
+            false => env.disk.exists(path).unwrap_or(false),
+        });
         // An inaccessible file is reported as such, not as missing.
         let is_hidden = |path: &&PathBuf| path.is_absolute() && env.disk.exists(path).is_err();
         let found = found.or(paths.first().filter(is_hidden));
@@ -138,6 +135,15 @@ impl RestoreRequest {
         add_new(&mut all, of_k3s.map(|token| token.password));
         (all, current)
     }
+}
+
+/// Returns whether a file exists in the backup directory. A NAS that hangs must not prevent a restore
+/// from elsewhere. Another process looks, because `setuid` would later wait for a thread that hangs.
+fn exists_in_time(directory: &Path, file: &Path) -> bool {
+    let mut test = Command::new("test");
+    test.arg("-e").arg(file).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    backup_target::call(directory, backup_target::TIMEOUT, move || test.status())
+        .is_ok_and(|status| status.success())
 }
 
 /// Adds passwords without duplicates, because trying one takes a second on a Pi.

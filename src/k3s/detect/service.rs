@@ -107,15 +107,16 @@ pub(crate) fn read(path: &Path, unread: &mut Vec<UnreadableFile>) -> Option<Vec<
     fs::read(path).map_err(note).ok()
 }
 
-/// Returns the paths in all `ReadWritePaths=` of a unit, except those in the `skipped` files.
-pub(crate) fn writable_paths(paths: &K3sPaths, unit: &str, skipped: &[&str]) -> Vec<PathBuf> {
-    let mut files = unit_files(paths, unit);
-    files.retain(|file| !skipped.iter().any(|name| file.ends_with(name)));
-    let texts = files.iter().filter_map(|file| fs::read_to_string(file).ok());
-    let settings = texts.flat_map(|text| syntax::service_section(&text));
-    let values = settings.filter(|(name, _)| name == "ReadWritePaths");
-    let words = values.filter_map(|(_, value)| syntax::words(&value)).flatten();
-    words.map(|word| PathBuf::from(word.trim_start_matches(['-', '+']))).collect()
+/// Returns each path in a `ReadWritePaths=` of a unit, after the file that names it.
+pub(crate) fn writable_paths(paths: &K3sPaths, unit: &str) -> Vec<(PathBuf, PathBuf)> {
+    let mut found = Vec::new();
+    for file in unit_files(paths, unit) {
+        let settings = syntax::service_section(&fs::read_to_string(&file).unwrap_or_default());
+        let values = settings.iter().filter(|(name, _)| name == "ReadWritePaths");
+        let words = values.filter_map(|(_, value)| syntax::words(value)).flatten();
+        found.extend(words.map(|word| (file.clone(), word.trim_start_matches(['-', '+']).into())));
+    }
+    found
 }
 
 /// Returns the unit file, followed by its drop-ins in name order. Of two drop-ins with the same

@@ -67,7 +67,7 @@ pub fn purge(
     let mut paths = datastore_files(&config.db_dir, report);
     paths.extend(K3S_DIRECTORIES.map(|name| config.data_dir.join(name)));
     paths.extend(FIXED_PATHS.map(PathBuf::from));
-    let dropins = [grant::BACKUP_DROPIN, grant::OLD_BACKUP_DROPIN, grant::DB_DIR_DROPIN];
+    let dropins = [grant::BACKUP_DROPIN, grant::DB_DIR_DROPIN];
     paths.extend(k3s_paths.units.iter().take(1).flat_map(|units| dropins.map(|it| units.join(it))));
     paths.extend([false, true].map(|role| companions::environment_file(k3s_paths, role)));
     paths.extend(config.files().iter().map(PathBuf::from));

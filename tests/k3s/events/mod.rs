@@ -3,6 +3,7 @@
 mod boards;
 mod drains;
 mod false_alarms;
+mod fire;
 mod house;
 mod jobs;
 mod large_lists;
@@ -124,6 +125,7 @@ pub const EVENTS: &[Event] = &[
         "`member remove`, and the move that it prints",
         volumes::member_remove,
     ),
+    ours("fire", "all cards are lost; the file and the bucket are left", fire::fire),
     ours("encryption", "`flags set secrets-encryption true`", rollouts::encryption),
     // This event is the last, because its Secrets stay in the history until a compaction.
     ours("large-lists", "all API servers start with 420 MB of Secrets", large_lists::large_lists),

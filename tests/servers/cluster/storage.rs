@@ -1,4 +1,4 @@
-//! An S3 server on loopback that checks signatures, and requires checksums as a bucket with Object
+//! An S3 server that checks signatures, and requires checksums as a bucket with Object
 //! Lock does. A test can inject faults.
 
 use std::fs;
@@ -20,6 +20,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio_rustls::TlsAcceptor;
 
+const LOOPBACK: &str = "127.0.0.1:0";
 const BUCKET: &str = "backups";
 
 /// The fault that the next requests meet.
@@ -131,7 +132,11 @@ async fn serve(
 
 impl Storage {
     pub fn new() -> Self {
-        Self::with(None)
+        Self::at(LOOPBACK)
+    }
+
+    pub fn at(address: &str) -> Self {
+        Self::with(address, None)
     }
 
     /// Starts the server with a certificate for 127.0.0.1 like one from `openssl req -x509`, and
@@ -148,16 +153,16 @@ impl Storage {
             .unwrap()
             .with_no_client_auth()
             .with_single_cert(vec![certificate.into()], key.serialize_der().try_into().unwrap());
-        Self::with(Some(Arc::new(config.unwrap()).into()))
+        Self::with(LOOPBACK, Some(Arc::new(config.unwrap()).into()))
     }
 
-    fn with(tls: Option<TlsAcceptor>) -> Self {
+    fn with(address: &str, tls: Option<TlsAcceptor>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join(BUCKET)).unwrap();
         let mut builder = S3ServiceBuilder::new(FileSystem::new(dir.path()).unwrap());
         builder.set_auth(SimpleAuth::from_single("the-key", "the-secret"));
         let runtime = Runtime::new().unwrap();
-        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+        let listener = runtime.block_on(TcpListener::bind(address)).unwrap();
         let (address, fault) = (listener.local_addr().unwrap(), Arc::default());
         let connections = Arc::default();
         runtime.spawn(serve(

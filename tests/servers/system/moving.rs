@@ -19,8 +19,7 @@ fn start(host: &Host, lines: &str) {
 fn refusal(host: &Host) -> String {
     assert_ne!(host.command(&["systemctl", "start", UNIT]).0, 0);
     assert_eq!(host.property("ExecMainStatus"), "78");
-    let entry = logged(host, EventId::Failed).pop().unwrap();
-    format!("{}\n{}", entry.field("MESSAGE"), entry.field("K3S_REMEDY"))
+    logged(host, EventId::ConfigurationError).pop().unwrap().field("MESSAGE").to_owned()
 }
 
 fn etcdctl(host: &Host, db_dir: &str, arguments: &str) -> String {

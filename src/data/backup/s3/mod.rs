@@ -27,7 +27,7 @@ use md5::{Digest as _, Md5};
 use rustls::CertificateError;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rusty_s3::actions::{CompleteMultipartUploadResponse, CreateMultipartUpload, ListObjectsV2};
+use rusty_s3::actions::{CompleteMultipartUploadResponse, ListObjectsV2};
 use rusty_s3::{Bucket as Place, Credentials, S3Action, UrlStyle};
 use thiserror::Error;
 use ureq::http::{Request, Response, StatusCode};
@@ -443,9 +443,8 @@ impl BucketClient {
         let action = self.endpoint_bucket.create_multipart_upload(Some(&self.credentials), &key);
         let mut response = self.send(action, Payload::Body(&[]))?;
         let xml = text(&mut response, ERROR_BYTES_MAX).map_err(|error| self.unreachable(error))?;
-        let created = CreateMultipartUpload::parse_response(&in_namespace(&xml))
-            .map_err(|_error| self.invalid_response())?;
-        let upload = created.upload_id();
+        // rclone gives the root element another name than Amazon does.
+        let upload = element(&xml, "UploadId").ok_or_else(|| self.invalid_response())?;
         let done = self.put_parts(&key, upload, bytes, source);
         if done.is_err() {
             // Abort the upload, because its parts use storage. Errors are ignored in favour of the

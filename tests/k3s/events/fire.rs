@@ -1,0 +1,66 @@
+//! All cards are lost. New ones get the same file, and docs/lost-cluster.md brings the cluster back.
+
+use std::time::Instant;
+
+use crate::home::{self, BOARDS, CONFIG, SERVERS, eventually, until};
+use crate::scene::Scene;
+use crate::storage::Storage;
+use crate::support::fixes::quoted;
+
+/// Gives the servers these files, one after the other.
+fn reconfigure(scene: &Scene<'_>, files: &[String]) {
+    for at in SERVERS {
+        scene.host(at).write(CONFIG, &files[at]);
+        scene.host(at).run(&["systemctl", "restart", "k3s-server"]);
+    }
+}
+
+/// Waits until each board's kubelet has reported its present boot. A restored Node still has the
+/// status that it had in the backup.
+fn wait_for_kubelets(scene: &Scene<'_>) {
+    for (at, board) in BOARDS.iter().enumerate() {
+        let boot = scene.host(at).shell("cat /proc/sys/kernel/random/boot_id");
+        let get = ["kubectl", "get", "node", board, "-o=jsonpath={.status.nodeInfo.bootID}"];
+        until(&format!("{board} has registered"), || scene.host(0).command(&get).1 == boot.trim());
+    }
+}
+
+pub fn fire(scene: &mut Scene<'_>) {
+    let bucket = Storage::at("10.88.0.254:0");
+    let before: Vec<_> = scene.lab.hosts.iter().map(|host| host.run(&["cat", CONFIG])).collect();
+    let files: Vec<_> = before.iter().map(|file| format!("{file}{}", bucket.lines())).collect();
+    reconfigure(scene, &files);
+    scene.run(&["etcd-snapshot", "save"]);
+
+    for at in 0..BOARDS.len() {
+        scene.may_delete(&["web", "files", "db", "job", "bare"], at);
+        scene.cut_power(at);
+    }
+    let lost_backups = bucket.names();
+    for (at, file) in files.iter().enumerate() {
+        scene.new_card(at);
+        home::start_with(scene.host(at), file);
+    }
+    wait_for_kubelets(scene);
+    scene.run(&["etcd-snapshot", "save"]);
+    let offer = eventually("status offers the backup", || {
+        let conditions = scene.conditions();
+        conditions
+            .iter()
+            .find(|one| one["id"] == "backups-of-other-cluster")
+            .cloned()
+            .ok_or(conditions)
+    });
+
+    let began = Instant::now();
+    print!("{}", scene.run(&["etcd-snapshot", "ls"]));
+    let restore = quoted(offer["remedy"].as_str().unwrap(), "k3s-server restore");
+    print!("{}", scene.host(0).shell(&format!("{restore} --yes")));
+    wait_for_kubelets(scene);
+    // This client has the lost cluster's certificates.
+    scene.wait_for_nodes();
+    scene.note(format!("all Nodes are back {} s after `restore`", began.elapsed().as_secs()));
+
+    assert!(lost_backups.iter().all(|name| bucket.names().contains(name)));
+    reconfigure(scene, &before);
+}
