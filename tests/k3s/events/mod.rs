@@ -4,6 +4,7 @@ mod boards;
 mod drains;
 mod false_alarms;
 mod health;
+mod fire;
 mod house;
 mod jobs;
 mod large_lists;
@@ -145,6 +146,7 @@ pub const EVENTS: &[Event] = &[
     ),
     with_addons("volume-clone", "a new receiver; a cloned card", volume_apps::receiver_and_clone),
     with_addons("volume-recreated", "`restore` to before a claim", volume_apps::recreated),
+    ours("fire", "all cards are lost; the file and the bucket are left", fire::fire),
     ours("encryption", "`flags set secrets-encryption true`", rollouts::encryption),
     // This event is the last, because its Secrets stay in the history until a compaction.
     ours("large-lists", "all API servers start with 420 MB of Secrets", large_lists::large_lists),
