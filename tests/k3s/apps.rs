@@ -22,6 +22,7 @@ pub const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 pub const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 pub const BUDGETS: &str = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
 pub const WEB_BUDGET: &str = "keep-web";
+pub const NODE_PORT: u16 = 30_080;
 const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 const KINDS: usize = 5;
 
@@ -158,7 +159,7 @@ impl ExtraApp {
 
 /// Creates the Service and the budget of `web`.
 pub fn serve(api: &Api) {
-    let ports = json!([{ "port": 80, "targetPort": 8080 }]);
+    let ports = json!([{ "port": 80, "targetPort": 8080, "nodePort": NODE_PORT }]);
     let spec = json!({ "type": "LoadBalancer", "selector": { "app": "web" }, "ports": ports });
     api.apply("/api/v1/namespaces/default/services", &object("v1", "Service", "web", &spec));
     budget(api, 1);

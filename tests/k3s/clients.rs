@@ -14,7 +14,7 @@ use serde_json::{Value as Json, json};
 use socket2::{Domain, Socket, Type};
 
 use crate::api::{Addresses, Api, items};
-use crate::apps::object;
+use crate::apps::{NODE_PORT, object};
 
 pub const PHONE: &str = "10.88.0.254:8080";
 
@@ -68,7 +68,8 @@ impl Log<bool> {
 }
 
 pub struct Clients {
-    /// Four requests a second, through the LoadBalancer.
+    /// Four requests a second, to the Service's node port. The fake ServiceLB on port 80 is a
+    /// proxy, which would choose its own source ports.
     pub app: Log<bool>,
     /// One write a second.
     pub writes: Log<bool>,
@@ -82,7 +83,7 @@ impl Clients {
         let mut ports = SOURCE_PORTS.cycle();
         let app = move || {
             let port = ports.next()?;
-            Some(boards.attempt(|address| call_app(address, port)).is_ok())
+            Some(boards.attempt(|address| call_app(address, NODE_PORT, port)).is_ok())
         };
         let (writer, reader, mut counts) = (api.clone(), api.clone(), 0u64..);
         let write = move || {
@@ -106,11 +107,16 @@ impl Clients {
     }
 }
 
-fn call_app(address: &str, source_port: u16) -> std::io::Result<()> {
+/// Returns whether the app responds through its LoadBalancer.
+pub fn is_load_balanced(boards: &Addresses) -> bool {
+    boards.attempt(|address| call_app(address, 80, 0)).is_ok()
+}
+
+fn call_app(address: &str, port: u16, source_port: u16) -> std::io::Result<()> {
     let timeout = Duration::from_secs(1);
     let mut stream = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     stream.bind(&SocketAddr::from(([0; 4], source_port)).into())?;
-    stream.connect_timeout(&SocketAddr::new(address.parse().unwrap(), 80).into(), timeout)?;
+    stream.connect_timeout(&SocketAddr::new(address.parse().unwrap(), port).into(), timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     let mut answer = [0; 12];

@@ -10,6 +10,7 @@ use serde_json::Value as Json;
 
 use crate::api::items;
 use crate::apps::{self, Pod};
+use crate::clients::is_load_balanced;
 use crate::home::{BOARDS, Home, eventually, until};
 
 /// The effects of an event that a user would notice.
@@ -165,5 +166,6 @@ fn wait_for_responses(home: &Home) {
         has_all
             && is_calm(home.clients.app.since(since))
             && is_calm(home.clients.writes.since(since))
+            && is_load_balanced(&home.api.addresses)
     });
 }

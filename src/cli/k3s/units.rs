@@ -1,7 +1,9 @@
 //! The hidden subcommands of `k3s` that the package's units and its generator run.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{fs, io, thread};
 
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
@@ -13,9 +15,11 @@ use k3s_server_k3s::detect::{self, K3sInstallation};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{carry, start_refusal};
 use k3s_server_k3s::runtime_state::quarantine;
-use k3s_server_k3s::{disks, empty_keys, grant, program, units, unpacked, worker};
+use k3s_server_k3s::{K3sPaths, disks, empty_keys, grant, program, units, unpacked, worker};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
-use k3s_server_settings::config::{self, EnvVariables, MergedSettings, read_layer};
+use k3s_server_settings::config::{self, Config, EnvVariables, MergedSettings, read_layer};
+
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn locate(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let is_worker = call.config().is_ok_and(|config| config.boolean("agent"));
@@ -90,10 +94,20 @@ pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), Com
     grant::db_dir(&config, &paths, call.out).map_err(|error| {
         failed(format!("cannot prepare db-dir {}: {error}", config.db_dir.display()))
     })?;
-    if let Err(error) = disks::record_mounts(&config, &EffectiveConfig::of(&config, &paths)) {
+    if let Err(error) = record_mounts(config, paths) {
         writeln!(call.out, "cannot record the mount points of the data directories: {error}")?;
     }
     Ok(())
+}
+
+/// Gives up after [`RECORD_TIMEOUT`], because the datastore does not need the disk of the volumes.
+fn record_mounts(config: Config, paths: K3sPaths) -> io::Result<()> {
+    let (sender, result) = mpsc::channel();
+    let record = move || disks::record_mounts(&config, &EffectiveConfig::of(&config, &paths));
+    thread::spawn(move || sender.send(record()));
+    result
+        .recv_timeout(RECORD_TIMEOUT)
+        .map_err(|_late| io::Error::other("a disk does not respond"))?
 }
 
 /// Runs before the handover and before K3s. A K3s that k3s-server does not configure is left alone.

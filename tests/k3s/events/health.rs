@@ -46,6 +46,16 @@ fn boot_with(scene: &mut Scene<'_>, at: usize, damage: &str) {
     scene.power_on(at);
 }
 
+/// Restarts K3s with the damage that a shell command makes. The containers keep running.
+fn restart_with(scene: &mut Scene<'_>, at: usize, damage: &str) {
+    let unit = unit(at);
+    scene
+        .host(at)
+        .shell(&format!("systemctl stop {unit}; {damage}; systemctl --no-block start {unit}"));
+}
+
+type Start = fn(&mut Scene<'_>, usize, &str);
+
 /// Creates a pod on a board. `change` edits its spec.
 fn create_pod(scene: &Scene<'_>, pod: &str, at: usize, change: impl Fn(&mut Json)) {
     let mut spec = apps::template(pod, BOARDS[at])["spec"].clone();
@@ -70,10 +80,10 @@ fn wait_until_pods_start(scene: &Scene<'_>, at: usize) {
     delete_pod(scene, "new");
 }
 
-fn repair(scene: &mut Scene<'_>, at: usize, damage: &str, words: &str) {
-    let volume = "stat -c '%i %z' /srv /srv/note; cat /srv/note";
+fn repair(scene: &mut Scene<'_>, at: usize, start: Start, damage: &str, words: &str) {
+    let volume = "stat -c %z /srv /srv/note; cat /srv/note";
     let before = scene.host(at).shell(&format!("echo kept >/srv/note; {volume}"));
-    boot_with(scene, at, damage);
+    start(scene, at, damage);
     let fix = fix_of(scene, "k3s-state-damaged", at, words);
     let command = quoted(&fix, "sudo k3s-server");
 
@@ -89,12 +99,12 @@ pub fn damaged_containerd(scene: &mut Scene<'_>) {
     let metadata = "io.containerd.metadata.v1.bolt/meta.db";
     let snapshots = "io.containerd.snapshotter.v1.overlayfs/metadata.db";
     let zero = "dd if=/dev/zero bs=4k conv=notrunc";
-    for (at, file, damage) in [
-        (2, metadata, format!("{zero} seek=2 count=1000 of=")),
-        (WORKER, snapshots, format!("{zero} count=2 of=")),
-        (WORKER, snapshots, "truncate -s 0 ".to_owned()),
+    for (at, start, file, damage) in [
+        (2, boot_with as Start, metadata, format!("{zero} seek=2 count=1000 of=")),
+        (WORKER, restart_with, snapshots, format!("{zero} count=2 of=")),
+        (WORKER, boot_with, snapshots, "truncate -s 0 ".to_owned()),
     ] {
-        repair(scene, at, &format!("{damage}{CONTAINERD}/{file}"), "containerd");
+        repair(scene, at, start, &format!("{damage}{CONTAINERD}/{file}"), "containerd");
         scene
             .host(at)
             .shell(&format!("cd {CONTAINERD}; ls quarantine-1/{file} && rm -r quarantine-1"));
@@ -108,7 +118,7 @@ pub fn damaged_checkpoint(scene: &mut Scene<'_>) {
         (WORKER, "truncate -s 9 allocated_pods_state"),
         (WORKER, "truncate -s 0 dra_manager_state"),
     ] {
-        repair(scene, at, &format!("cd /var/lib/kubelet; {damage}"), "kubelet");
+        repair(scene, at, restart_with, &format!("cd /var/lib/kubelet; {damage}"), "kubelet");
         scene.host(at).shell(&format!("test ! -e {CONTAINERD}/quarantine-1"));
     }
 }

@@ -20,7 +20,7 @@ use k3s_server_base::timings::Timings;
 /// The time that a pod gets to start, apart from pulling its images, before it is mentioned.
 const START_TIME: Duration = Duration::from_mins(2);
 
-/// The time for which these conditions are only notices. It is longer than a reboot.
+/// The time for which a problem that may end by itself is only a notice. It is longer than a reboot.
 const WARNING_AFTER: Duration = Duration::from_mins(3);
 
 const NAMES_MAX: usize = 8;
@@ -109,14 +109,13 @@ pub(in crate::conditions) fn evaluate(
     let of_pods = groups.iter().map(|((node, problem), pods)| {
         describe(&shell_word(node), problem, pods, volumes).on(&board(node))
     });
-    let warning_after = Timings::of_process().pause(WARNING_AFTER);
-    of_nodes.chain(of_pods).map(|finding| Finding { warning_after, ..finding }).collect()
+    of_nodes.chain(of_pods).collect()
 }
 
 fn pressure(node: &str, kind: &str) -> Finding {
     let sentence = format!("The Node {node} refuses new pods, because it has the condition {kind}");
     let fix = format!("`kubectl describe node {node}` shows what that board lacks, and its pods");
-    Finding::new(Kind::PodsNotStarting, sentence, &fix)
+    Finding { warning_after: WARNING_AFTER, ..Finding::new(Kind::PodsNotStarting, sentence, &fix) }
 }
 
 /// Describes at least one pod with the same problem.
@@ -196,7 +195,9 @@ fn describe(
     );
     let kind = if is_placed { Kind::PodsNotStarting } else { Kind::PodsWaiting };
     let sentence = one_line(&format!("{what}: {}", PodList::of(pods, NAMES_MAX)));
-    Finding::new(kind, sentence, &fix_steps::numbered(steps))
+    let is_permanent = matches!(problem, NodeProblem::Removed | NodeProblem::SplitVolumes(_));
+    let warning_after = if is_permanent { Duration::ZERO } else { WARNING_AFTER };
+    Finding { warning_after, ..Finding::new(kind, sentence, &fix_steps::numbered(steps)) }
 }
 
 fn lost_node_steps(
@@ -218,7 +219,8 @@ fn lost_node_steps(
     steps.extend(
         moves.iter().map(|it| format!("run `{it}` to go on from the last copies of its volumes")),
     );
-    if moves.is_empty() && pods.iter().any(|pod| !pod.claims.is_empty()) {
+    let has_claims = pods.iter().any(|pod| !pod.claims.is_empty());
+    if *problem != NodeProblem::DownWithPod && has_claims && moves.is_empty() {
         steps.push(
             "if its disk is lost and `k3s-server volume list` shows no copy, delete the \
                     pods' claims and create them again, empty"
