@@ -1,11 +1,12 @@
 //! A large datastore under the unit's memory limit: lists, watches, a backup, a new member, an
-//! import, a restore and a bulk delete.
+//! import, a restore and a bulk delete. Also a burst of large objects on a slow card.
 //!
 //! `make test-memory` fills the whole quota. `make test` stores just enough that a response which
 //! is built in memory would exceed [`LIST_MIB_MAX`].
 
 use std::fs;
 use std::path::Path;
+use std::process::{Child, Command};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,7 +29,7 @@ use crate::support::cluster::Cluster;
 use crate::support::load::alone;
 use crate::support::machine::Machine;
 use crate::support::process::{CommandResult, behind};
-use crate::support::wait::until_within;
+use crate::support::wait::{until, until_within};
 
 /// The variable with which `make test-memory` asks for the whole quota.
 const FULL_QUOTA: &str = "FULL_QUOTA";
@@ -306,4 +307,60 @@ async fn as_root_large_objects_are_served_within_the_memory_limit() {
 async fn as_root_small_objects_are_served_within_the_memory_limit() {
     alone();
     serves_within_the_limit(Objects::new(24 << 20, 1_000)).await;
+}
+
+/// The limit of the anonymous memory while entries wait for a card.
+const BACKLOG_MIB_MAX: u64 = 150;
+
+/// A burst that exceeds [`BACKLOG_MIB_MAX`]. It compresses so well that it causes no checkpoint, and
+/// stays in the log.
+const BURST: Objects = Objects { count: 144, value_bytes: 1_400_000 };
+
+/// A tracer that delays the system calls of one of a server's threads, until it is dropped.
+struct SlowThread(Child);
+
+impl SlowThread {
+    fn of(machine: &Machine, name: &str, calls: &str, delay: Duration) -> Self {
+        let threads = fs::read_dir(format!("/proc/{}/task", machine.pid())).unwrap();
+        let read = |thread: &Path, file| fs::read_to_string(thread.join(file)).unwrap_or_default();
+        let mut threads = threads.map(|thread| thread.unwrap().path());
+        let thread = threads.find(|thread| read(thread, "comm").trim() == name).expect(name);
+        let mut strace = Command::new("strace");
+        strace.args(["-qq", "-o", "/dev/null", "-p"]).arg(thread.file_name().unwrap());
+        strace.arg(format!("--inject={calls}:delay_enter={}", delay.as_micros()));
+        let slow = Self(strace.spawn().expect("strace"));
+        until("strace has attached", || !read(&thread, "status").contains("TracerPid:\t0\n"));
+        slow
+    }
+}
+
+impl Drop for SlowThread {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn as_root_entries_that_wait_to_be_applied_take_bounded_memory() {
+    let board;
+    let mut cluster = Cluster::of(2, "");
+    let leader = cluster.leader();
+    cluster.machines.swap(0, leader);
+    let [leader, follower] = &mut cluster.machines[..] else { unreachable!() };
+    follower.stop();
+    board = Board::of(follower);
+    follower.up();
+
+    let stall = SlowThread::of(follower, "state-drain", "pwrite64", Duration::from_hours(1));
+    let revision = fill(leader, BURST).await;
+    assert!(board.survived("a follower whose state is stalled") <= BACKLOG_MIB_MAX);
+    assert!(follower.status().await.header.unwrap().revision < revision / 2);
+
+    follower.signal(nix::sys::signal::Signal::SIGKILL);
+    drop(stall);
+    follower.ended();
+    follower.up();
+    assert!(board.survived("the replay at a start") <= BACKLOG_MIB_MAX);
+    list_in_pages(follower, BURST).await;
 }

@@ -7,24 +7,25 @@
 //! - Truncations and purges are records in the same log, so they cannot be reordered with other
 //!   writes on the card.
 //! - A purge never goes beyond the store's last durable checkpoint, even if openraft requests it.
-//! - Reads for replication and for applying are limited by bytes, however many entries openraft
-//!   requests. The exception is openraft's startup, which requests 64 entries at a time and needs
-//!   all of them.
+//! - openraft receives commands only for replication, in reads that are limited by bytes. For
+//!   applying and at its start, it holds any number of entries in memory. Those entries come without
+//!   their commands, and the state machine reads each batch with [`read`] when it can apply it.
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
-use futures_util::{Stream, stream};
+use bytes::Bytes;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
 use super::checkpoint::CheckpointMark;
 use crate::types::{self, Entry, RaftLogId, RaftVote, TypeConfig};
+use k3s_server_base::limits::WAL_FRAME_BYTES_MAX;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::{LogId, LogIndex};
-use k3s_server_store::command::Class;
+use k3s_server_store::command::{Class, Encoded};
 use k3s_server_store::wal::{self, LogRecord, Urgency, Wal};
 
 /// The maximum size of the entries that are read at once and sent in one message. It takes 40 ms on
@@ -50,11 +51,12 @@ impl LogStore {
         // wait.
         self.wal.append(vec![record], Urgency::RideAlong, |_| ()).map_err(io::Error::other)
     }
+}
 
-    fn read(&self, start: u64, end: u64, bytes_max: u64) -> io::Result<Vec<Entry>> {
-        let range = LogIndex::new(start)..LogIndex::new(end);
-        self.wal.entries(range, bytes_max)?.into_iter().map(entry_from_wal).collect()
-    }
+/// Reads the first entries of a range that fit into `bytes_max`, but at least one if it has any.
+pub(super) fn read(wal: &Wal, range: Range<u64>, bytes_max: u64) -> io::Result<Vec<Entry>> {
+    let range = LogIndex::new(range.start)..LogIndex::new(range.end);
+    wal.entries(range, bytes_max)?.into_iter().map(entry_from_wal).collect()
 }
 
 fn entry_from_wal(entry: wal::LogEntry) -> io::Result<Entry> {
@@ -87,38 +89,13 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start, end)
 }
 
-/// An iterator over a range of entries, which reads them in batches of limited size.
-struct ReadAhead {
-    log: LogStore,
-    next: u64,
-    end: u64,
-    read: std::vec::IntoIter<Entry>,
-}
-
-impl Iterator for ReadAhead {
-    type Item = io::Result<Entry>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if let Some(entry) = self.read.next() {
-            return Some(Ok(entry));
-        }
-        if self.end <= self.next {
-            return None;
-        }
-        match self.log.read(self.next, self.end, READ_BYTES_MAX) {
-            Ok(entries) => {
-                // An empty result ends the iteration. openraft reports an error if entries are
-                // missing.
-                self.next = entries.last().map_or(self.end, |last| last.log_id.index() + 1);
-                self.read = entries.into_iter();
-                self.read.next().map(Ok)
-            }
-            Err(error) => {
-                self.next = self.end;
-                Some(Err(error))
-            }
-        }
+/// Empties an entry's command. No peer and no store accepts an empty command, so the entry cannot
+/// be mistaken for a whole one.
+fn without_command(mut entry: Entry) -> Entry {
+    if let types::Payload::Normal(command) = &mut entry.payload {
+        *command = Encoded::from_log(Bytes::new());
     }
+    entry
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
@@ -126,26 +103,19 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        let (start, end) = bounds(&range);
-        self.read(start, end, u64::MAX)
-    }
-
-    async fn entries_stream<RB>(
-        &mut self,
-        range: RB,
-    ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
-    where
-        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
-    {
-        // Entries to apply are committed, so they are neither truncated nor purged between two
-        // reads.
-        let (start, end) = bounds(&range);
-        stream::iter(ReadAhead {
-            log: self.clone(),
-            next: start,
-            end,
-            read: Vec::new().into_iter(),
-        })
+        let (mut next, end) = bounds(&range);
+        let mut entries = Vec::new();
+        // The range cannot change between two reads: either openraft is still starting, or the
+        // entries are committed and not yet applied.
+        loop {
+            let batch = read(&self.wal, next..end, WAL_FRAME_BYTES_MAX)?;
+            next = batch.last().map_or(end, |last| last.log_id.index() + 1);
+            entries.extend(batch.into_iter().map(without_command));
+            if end <= next {
+                return Ok(entries);
+            }
+            tokio::task::yield_now().await;
+        }
     }
 
     async fn limited_get_log_entries(
@@ -153,7 +123,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.read(start, end, READ_BYTES_MAX)
+        read(&self.wal, start..end, READ_BYTES_MAX)
     }
 
     async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
@@ -294,7 +264,7 @@ mod tests {
         let state = store.get_log_state().await.unwrap();
         assert_eq!(state.last_purged_log_id, Some(types::raft_log_id(id(50))));
         assert_eq!(state.last_log_id, Some(types::raft_log_id(id(51))));
-        let entries = store.read(0, u64::MAX, u64::MAX).unwrap();
+        let entries = read(&store.wal, 0..u64::MAX, u64::MAX).unwrap();
         assert_eq!(entries.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(), [51]);
         store.save_committed(Some(types::raft_log_id(id(51)))).await.unwrap();
         assert_eq!(store.read_committed().await.unwrap(), Some(types::raft_log_id(id(51))));

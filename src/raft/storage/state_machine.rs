@@ -19,6 +19,7 @@ use openraft::{OptionalSend, RaftSnapshotBuilder};
 use prost::Message;
 
 use super::checkpoint::CheckpointMark;
+use super::log_store;
 use crate::replication::snapshot::{self, Snapshot, SnapshotData};
 use crate::stats::Counters;
 use crate::types::{
@@ -40,9 +41,9 @@ use k3s_server_store::wal::Wal;
 /// The maximum number of entries in a store transaction. It is large enough to amortize the
 /// transaction's cost, and small enough not to delay responses.
 const BATCH_ENTRIES_MAX: usize = 512;
-/// The size at which a batch is closed. It bounds a transaction's memory, and the message that a
+/// The maximum size of a batch. It bounds a transaction's memory, and the message that a
 /// watcher receives, which most clients limit to 4 MiB.
-const BATCH_BYTES_MAX: usize = 2 << 20;
+const BATCH_BYTES_MAX: u64 = 2 << 20;
 
 /// The maximum size of a batch that is applied directly on the runtime's thread.
 const SMALL_ENTRIES_MAX: usize = 64;
@@ -180,11 +181,29 @@ impl StateMachine {
         io_priority::for_client(|| if is_long { blocking(write) } else { write() })
     }
 
+    /// Removes the next batch from the front of `waiting`, and reads its commands from the log.
+    /// [`log_store`] explains why openraft's entries lack them.
+    fn next_batch(&self, waiting: &mut Vec<Committed>) -> io::Result<Vec<Committed>> {
+        if !waiting.iter().any(|(entry, _)| matches!(entry.payload, Payload::Normal(_))) {
+            return Ok(std::mem::take(waiting));
+        }
+        let first = waiting[0].0.log_id;
+        let range = first.index()..first.index() + waiting.len() as u64;
+        let stored =
+            io_priority::for_client(|| log_store::read(&self.wal, range, BATCH_BYTES_MAX))?;
+        let is_same = |(read, (wanted, _)): (&Entry, &Committed)| read.log_id == wanted.log_id;
+        if stored.is_empty() || !stored.iter().zip(&*waiting).all(is_same) {
+            let first = types::log_id(&first);
+            return Err(io::Error::other(format!(
+                "the log no longer has the committed entries from {first} on"
+            )));
+        }
+        let responders = waiting.drain(..stored.len()).map(|(_, responder)| responder);
+        Ok(stored.into_iter().zip(responders).collect())
+    }
+
     /// Writes a batch to the store, notifies the observers, and then responds to the proposers.
     async fn apply_batch(&self, batch: Vec<Committed>) -> Result<(), StoreError> {
-        if batch.is_empty() {
-            return Ok(());
-        }
         let blocked = io_priority::BlockedClient::enter();
         self.store.write_ready().await?;
         drop(blocked);
@@ -290,23 +309,27 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((applied.map(types::raft_log_id), stored_membership(&view)?))
     }
 
-    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
+    async fn apply<S>(&mut self, entries: S) -> Result<(), io::Error>
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let (mut batch, mut bytes, mut all) = (Vec::new(), 0, 0);
-        while let Some(item) = entries.next().await {
-            let (entry, responder) = item?;
-            bytes += bytes_of(&entry);
-            all += bytes_of(&entry);
-            batch.push((entry, responder));
-            if BATCH_ENTRIES_MAX <= batch.len() || BATCH_BYTES_MAX <= bytes {
-                self.apply_batch(std::mem::take(&mut batch)).await.map_err(io::Error::other)?;
-                bytes = 0;
+        let mut entries = entries.fuse();
+        let mut waiting = Vec::new();
+        let mut bytes = 0;
+        loop {
+            while waiting.len() < BATCH_ENTRIES_MAX
+                && let Some(item) = entries.next().await
+            {
+                waiting.push(item?);
             }
+            if waiting.is_empty() {
+                break;
+            }
+            let batch = self.next_batch(&mut waiting)?;
+            bytes += batch.iter().map(|(entry, _)| bytes_of(entry)).sum::<usize>();
+            self.apply_batch(batch).await.map_err(io::Error::other)?;
         }
-        self.apply_batch(batch).await.map_err(io::Error::other)?;
-        self.throttle_store(all);
+        self.throttle_store(bytes);
         Ok(())
     }
 
