@@ -83,7 +83,9 @@ impl Link {
         match self.fault {
             LinkFault::OneWay => "allow TCP port 2380 in the firewall of each server",
             LinkFault::LosesEntries => {
-                "large packets are lost: compare the MTU in `ip link` on both servers, and try `ping -M do -s 1472` between them"
+                "the receiving board is overloaded, or large packets are lost: check `uptime` there, \
+                 compare the MTU in `ip link` on both servers, and try `ping -M do -s 1472` between \
+                 them"
             }
         }
     }
