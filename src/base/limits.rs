@@ -185,6 +185,10 @@ pub const WAL_SLOTS_MAX: usize = 16;
 /// follower that lags further, the leader reads the log's files.
 pub const WAL_CACHE_BYTES: u64 = 2 * MIB;
 
+/// The amount of log that may wait for a leader's card before further writes wait too. It is in
+/// memory twice: as entries and as frames.
+pub const WAL_UNSYNCED_BYTES_MAX: u64 = 12 * MIB;
+
 /// The time that lease renewals may wait to share an fsync with other entries (`wal-linger`).
 pub const WAL_LINGER: Duration = Duration::from_millis(250);
 
@@ -282,11 +286,9 @@ pub const CARD_SLOW: Duration = Duration::from_secs(1);
 /// stalls, and the transfer must finish before [`CARD_HUNG_EXIT`].
 pub const HAND_OVER_STALL: Duration = Duration::from_secs(15);
 
-/// The shorter stall after which a leader transfers leadership if [`HAND_OVER_BYTES`] are unsynced.
+/// The shorter stall after which a leader transfers leadership if [`WAL_UNSYNCED_BYTES_MAX`] delays
+/// its writes.
 pub const HAND_OVER_STALL_MIN: Duration = Duration::from_secs(3);
-
-/// The amount of unsynced log at which [`HAND_OVER_STALL_MIN`] applies.
-pub const HAND_OVER_BYTES: u64 = 32 * MIB;
 
 /// The minimum interval between attempts to transfer leadership.
 pub const HAND_OVER_COOLDOWN: Duration = Duration::from_secs(60);
@@ -318,8 +320,9 @@ pub const MEMORY_BUDGETED: u64 = {
     // size.
     let block_map = 4 * QUOTA_BACKEND_BYTES / (4 * KIB) * 12;
     let state = (STATE_CACHE_BYTES_MAX + STATE_HELD_BYTES_MAX) as u64 + block_map;
-    // A leader holds unsynced entries, and a follower may instead fill a second state file.
-    let log = WAL_CACHE_BYTES + HAND_OVER_BYTES;
+    // A follower may fill a second state file, and a leader instead holds unsynced entries.
+    assert!(2 * WAL_UNSYNCED_BYTES_MAX <= STATE_HELD_BYTES_MAX as u64);
+    let log = WAL_CACHE_BYTES + STATE_HELD_BYTES_MAX as u64;
     let requests = 3 * (ORDINARY_BYTES_MAX + BULK_BYTES_MAX);
     let write_buffers = GATHERING_CONNECTIONS_MAX as u64 * 64 * KIB;
     let responses = RESPONSE_MEMORY_MAX + RESPONSE_MEMORY_SINGLE_MAX + write_buffers;

@@ -11,7 +11,7 @@ use futures_util::StreamExt as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{ServerState, SnapshotPolicy};
 use thiserror::Error;
-use tokio::sync::{RwLock, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, RwLock, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::fence::Fences;
@@ -134,6 +134,9 @@ pub(crate) struct Shared {
     /// the write guard. This lets accepted writes finish first, because their outcome would be
     /// unknown if another leader were elected.
     proposal_lock: Arc<RwLock<()>>,
+    /// The bytes that this leader has admitted since it last checked its log's backlog
+    /// (`requests::backpressure`).
+    unchecked_bytes: Mutex<usize>,
     /// Whether the node is about to stop.
     stopping: AtomicBool,
     tasks: Vec<JoinHandle<()>>,
@@ -257,8 +260,7 @@ impl Node {
         };
         let (reads, requests) = mpsc::channel(read::WAITING_MAX);
         let reader = Reader { raft: raft.clone(), transport: Arc::clone(&transport), id, requests };
-        let tasks =
-            vec![follow, tokio::spawn(checkpointer.run(receiver)), tokio::spawn(reader.run())];
+        let checkpoints = tokio::spawn(checkpointer.run(receiver));
         let shared = Shared {
             raft,
             wal,
@@ -284,8 +286,9 @@ impl Node {
             failover: Failover::default(),
             link_check: LinkCheck::new(silent_max),
             proposal_lock: Arc::default(),
+            unchecked_bytes: Mutex::default(),
             stopping: AtomicBool::default(),
-            tasks,
+            tasks: vec![follow, checkpoints, tokio::spawn(reader.run())],
         };
         let node = Self { shared: Arc::new(shared) };
         node.spawn_background_tasks(options);
@@ -361,6 +364,10 @@ impl Node {
 
     pub(crate) fn proposal_lock(&self) -> &Arc<RwLock<()>> {
         &self.shared.proposal_lock
+    }
+
+    pub(crate) fn unchecked_bytes(&self) -> &Mutex<usize> {
+        &self.shared.unchecked_bytes
     }
 
     /// Returns the id of the last log entry, or of the last applied entry if that is later.

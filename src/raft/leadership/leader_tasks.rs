@@ -173,7 +173,7 @@ impl LeaderTasks {
     fn hand_over(&mut self, now: Instant, view: &View) -> Option<LeaderTask> {
         let hangs = limits::HAND_OVER_STALL <= view.stalled;
         let fills = limits::HAND_OVER_STALL_MIN <= view.stalled
-            && limits::HAND_OVER_BYTES <= view.waiting_bytes;
+            && limits::WAL_UNSYNCED_BYTES_MAX <= view.waiting_bytes;
         let tried = self.handed_over_at.is_some_and(|at| now < at + limits::HAND_OVER_COOLDOWN);
         if !(hangs || fills || view.full) || tried {
             return None;
@@ -362,8 +362,11 @@ mod tests {
         };
         assert_eq!(hand_over(secs(12), 1 << 20), [], "the followers' cards cover the stall");
         assert_eq!(hand_over(limits::HAND_OVER_STALL, 0), [LeaderTask::HandOver(id(2))]);
-        assert_eq!(hand_over(secs(4), limits::HAND_OVER_BYTES), [LeaderTask::HandOver(id(2))]);
-        assert_eq!(hand_over(secs(2), limits::HAND_OVER_BYTES), []);
+        assert_eq!(
+            hand_over(secs(4), limits::WAL_UNSYNCED_BYTES_MAX),
+            [LeaderTask::HandOver(id(2))]
+        );
+        assert_eq!(hand_over(secs(2), limits::WAL_UNSYNCED_BYTES_MAX), []);
     }
 
     #[test]

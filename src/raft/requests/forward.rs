@@ -243,8 +243,10 @@ impl Node {
         latest: Instant,
     ) -> Result<Outcome, ProposeError> {
         let _pending = self.counters().proposal();
-        let result =
-            self.propose_by(command.encode_as(class, self.format()), deadline, latest).await;
+        let encoded = command.encode_as(class, self.format());
+        // A write that waits must not be in memory twice.
+        drop(command);
+        let result = self.propose_by(encoded, deadline, latest).await;
         self.counters().proposed(&result);
         result
     }
@@ -278,6 +280,13 @@ impl Node {
         self.is_fenced(self.id()) && fence::is_kubernetes_write(encoded)
     }
 
+    /// Waits until this node's log can take a command from `member`, and returns whether the command
+    /// may enter it. The fence is checked last, because it may be set during the wait.
+    pub(crate) async fn may_append(&self, member: NodeId, encoded: &Encoded) -> bool {
+        self.wait_for_log_capacity(encoded).await
+            && !self.is_blocked_by_fence(member, encoded).await
+    }
+
     /// Retries a proposal until a leader accepts it or it fails. Keeps `entered` set while the
     /// command may be in a log.
     async fn propose_until_accepted(
@@ -294,7 +303,7 @@ impl Node {
                     entered.store(true, Relaxed);
                     if leader.id != self.id() {
                         classify(self.relay().send_command(&leader, encoded.bytes().clone()).await)
-                    } else if self.is_blocked_by_fence(self.id(), &encoded).await {
+                    } else if !self.may_append(self.id(), &encoded).await {
                         Attempt::NotEntered(None)
                     } else {
                         self.append_locally(&encoded, None).await

@@ -21,7 +21,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -50,8 +50,16 @@ const DEPOSED: Duration = Duration::from_millis(500);
 
 /// A command to forward, and the channel to the caller that waits for its outcome.
 struct QueuedCommand {
-    command: Bytes,
+    /// The command, which the caller owns. A cancelled command thus frees its memory even while the
+    /// leader reads nothing.
+    command: Weak<Bytes>,
     respond: oneshot::Sender<Result<wire::Proposed, CallError>>,
+}
+
+impl QueuedCommand {
+    fn bytes(&self) -> usize {
+        self.command.upgrade().map_or(0, |command| command.len())
+    }
 }
 
 /// Forwards commands to the leader, with one lane for each target node.
@@ -78,7 +86,8 @@ impl Relay {
         command: Bytes,
     ) -> Result<wire::Proposed, CallError> {
         let (respond, response_receiver) = oneshot::channel();
-        let mut queued = QueuedCommand { command, respond };
+        let command = Arc::new(command);
+        let mut queued = QueuedCommand { command: Arc::downgrade(&command), respond };
         // A lane may close between the lookup and the send.
         while let Err(mpsc::error::SendError(back)) = self.lane(leader).send(queued).await {
             queued = back;
@@ -189,16 +198,14 @@ impl Lane {
             // The response stream reports why the stream ended.
             return std::future::pending().await;
         };
-        let mut bytes: usize = self.loading.iter().map(|queued| queued.command.len()).sum();
+        let mut bytes: usize = self.loading.iter().map(QueuedCommand::bytes).sum();
         while bytes < MESSAGE_BYTES
             && let Ok(queued) = self.queued_commands.try_recv()
         {
-            bytes += queued.command.len();
+            bytes += queued.bytes();
             self.loading.push(queued);
         }
-        // A command whose caller has given up by now need not be sent.
-        let wanted = self.loading.drain(..).filter(|queued| !queued.respond.is_closed());
-        if let Some(message) = self.sent.number(wanted) {
+        if let Some(message) = self.sent.number(self.loading.drain(..)) {
             permit.send(message);
         }
         true
@@ -263,10 +270,12 @@ impl Sent {
     /// Numbers the commands, and encodes them as one message. Returns `None` if there are no
     /// commands.
     fn number(&mut self, queued_commands: impl Iterator<Item = QueuedCommand>) -> Option<Bytes> {
-        let proposals = queued_commands.map(|QueuedCommand { command, respond }| {
+        let proposals = queued_commands.filter_map(|QueuedCommand { command, respond }| {
+            // A command whose caller has given up by now need not be sent.
+            let command = Bytes::clone(&*command.upgrade()?);
             self.last += 1;
             self.waiting.insert(self.last, respond);
-            wire::Proposal { number: self.last, command }
+            Some(wire::Proposal { number: self.last, command })
         });
         let request = wire::ProposeRequest { proposals: proposals.collect() };
         (!request.proposals.is_empty()).then(|| request.encode_to_vec().into())

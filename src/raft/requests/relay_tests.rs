@@ -135,11 +135,9 @@ async fn cancelled_command_is_not_sent() {
     let mut waiters = Vec::new();
     for command in ["gone", "waiting"] {
         let (respond, waiter) = oneshot::channel();
-        sender
-            .send(QueuedCommand { command: Bytes::from_static(command.as_bytes()), respond })
-            .await
-            .unwrap();
-        waiters.push(waiter);
+        let command = Arc::new(Bytes::from_static(command.as_bytes()));
+        sender.send(QueuedCommand { command: Arc::downgrade(&command), respond }).await.unwrap();
+        waiters.push((command, waiter));
     }
     drop(waiters.remove(0));
     let nothing: Replies = Box::pin(stream::pending());
@@ -228,7 +226,7 @@ async fn commands_do_not_wait_for_a_connection_to_a_former_leader() {
     let (_, leads) = watch::channel(Some(OTHER));
     let (sender, queued_commands) = mpsc::channel(1);
     let (respond, response_receiver) = oneshot::channel();
-    sender.send(QueuedCommand { command: Bytes::new(), respond }).await.unwrap();
+    sender.send(QueuedCommand { command: Weak::new(), respond }).await.unwrap();
     let (lane, _requests) = lane(leads, queued_commands);
     lane.run(std::future::pending().boxed()).await;
     assert!(matches!(response_receiver.await.unwrap(), Err(CallError::Unreachable(_))));

@@ -112,8 +112,8 @@ impl Relayed {
         let mut rejected = Vec::new();
         for wire::Proposal { number, command } in proposals {
             let (encoded, node) = (Encoded::from_log(command), &self.node);
-            let is_fenced = node.is_blocked_by_fence(self.from, &encoded).await;
-            match if is_fenced { Err(ProposeError::NoLeader) } else { self.admit(&encoded) } {
+            let may_append = node.may_append(self.from, &encoded).await;
+            match if may_append { self.admit(&encoded) } else { Err(ProposeError::NoLeader) } {
                 Ok(guard) => {
                     self.pending.push(guard);
                     let waiter = Waiter::numbered(number, self.result_sender.clone());

@@ -128,3 +128,30 @@ async fn a_leader_whose_card_hangs_hands_over() {
     write(back, "a", "1").await;
     assert_eq!(read(back, "a").await.unwrap().unwrap(), "1");
 }
+
+#[tokio::test(start_paused = true)]
+async fn burst_during_a_stall_of_the_leaders_card_is_bounded_and_moves_to_another_leader() {
+    const VALUE_BYTES: u64 = 100_000;
+    for through in [1, 2] {
+        let cluster = Cluster::of(3, 8).await;
+        assert_eq!(cluster.until_leader(|_| true).await, id(1));
+        cluster.hang(id(1), true);
+        let begin = now();
+        let mut writes = JoinSet::new();
+        for _ in 0..2 * limits::WAL_UNSYNCED_BYTES_MAX / VALUE_BYTES {
+            let node = cluster.node(through).clone();
+            let value = "x".repeat(usize::try_from(VALUE_BYTES).unwrap());
+            writes.spawn(async move { write(&node, "large", &value).await });
+        }
+        let count = i64::try_from(writes.len()).unwrap();
+
+        let leader = cluster.until_leader(|leader| leader != id(1)).await;
+
+        assert!(now() - begin < limits::HAND_OVER_STALL / 2);
+        let unsynced = cluster.node(1).wal().waiting_bytes();
+        assert!(unsynced < limits::WAL_UNSYNCED_BYTES_MAX * 5 / 4, "through {through}: {unsynced}");
+        cluster.hang(id(1), false);
+        writes.join_all().await;
+        assert_eq!(stored(cluster.node(leader.get()), "large").unwrap().1, count);
+    }
+}
