@@ -130,7 +130,23 @@ impl LargeResponse {
         }
     }
 
+    /// Sends the response, and logs the cause of a failure. A Go client reports an error in the
+    /// middle of a message only as an unexpected end of file.
     async fn send_measured(&mut self, length: usize, outbox: &Outbox) -> Result<(), Status> {
+        let sent = self.send_portions(length, outbox).await;
+        if let Err(status) = &sent
+            && !outbox.is_closed()
+        {
+            tracing::warn!(
+                "a response of {length} bytes was cut off, which its client may report as \
+                 \"unexpected EOF\": {}",
+                status.message()
+            );
+        }
+        sent
+    }
+
+    async fn send_portions(&mut self, length: usize, outbox: &Outbox) -> Result<(), Status> {
         let (mut start, mut sent) = (Some(prefix(length).to_vec()), 0);
         while !self.response.has_ended() {
             let (mut pieces, permit) = self.read().await?;
