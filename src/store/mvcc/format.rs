@@ -4,16 +4,23 @@
 //! else of the record, so that a misplaced page is detected as reliably as a flipped bit. Numbers
 //! are little-endian in payloads and big-endian in keys, where order matters.
 //!
-//! | table | key | payload |
-//! |---|---|---|
-//! | `rev` | main u64, sub u32 | flags u8, previous main i64, previous sub u32, create i64, version
-//! i64, lease i64, key length u32, key, value | | `cur` | the key | flags u8, main i64, sub u32,
-//! create i64, version i64, lease i64 | | `lease` | id u64 | ttl i64, remaining i64 | | `lease_key`
-//! | id u64, the key | nothing | | `meta` | `head` | flags u8, term u64, leader u64, index u64,
-//! cluster u64, revision i64, compacted i64, bytes u64 | | `meta` | `format` | version u32 | |
-//! `meta` | `membership` | opaque | | `meta` | `record/` name | opaque | | `meta` | `alarm` member
-//! u64, kind i32 | nothing | | `meta` | `mark` row modulo 4096 u64 | row u64, base revision i64,
-//! known u64, made u64: see `marks` |
+//! ```text
+//! table      key                           payload
+//! rev        main u64, sub u32             flags u8, previous main i64, previous sub u32,
+//!                                          create i64, version i64, lease i64, key length u32,
+//!                                          key, value
+//! cur        the key                       flags u8, main i64, sub u32, create i64, version i64,
+//!                                          lease i64
+//! lease      id u64                        ttl i64, remaining i64
+//! lease_key  id u64, the key               nothing
+//! meta       "head"                        flags u8, term u64, leader u64, index u64, cluster u64,
+//!                                          revision i64, compacted i64, bytes u64
+//! meta       "format"                      version u32
+//! meta       "membership"                  opaque
+//! meta       "record/" name                opaque
+//! meta       "alarm" member u64, kind i32  nothing
+//! meta       "mark" row modulo 4096 u64    row u64, base revision i64, known u64, made u64
+//! ```
 
 use k3s_server_base::types::{ClusterId, LogId, LogIndex, NodeId, Revision, Term};
 
