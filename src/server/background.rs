@@ -169,7 +169,7 @@ impl TaskInputs<'_> {
         );
         tasks.spawn(
             "monitor free space",
-            space::maintain_space_alarm(self.node(), self.settings.quota_bytes),
+            space::maintain_space_alarm(self.node(), self.api.clone(), self.settings.quota_bytes),
         );
         tasks.spawn("free unused space", defragment::free_unused_space(self.node()));
         tasks.spawn("resume writes", etcd::resume_writes(self.api.clone()));

@@ -17,6 +17,7 @@ mod cgroup;
 mod host;
 
 mod answers;
+mod cancelled;
 mod certificates;
 mod connections;
 mod directory;

@@ -196,14 +196,18 @@ impl Admin for AdminService {
         &self,
         request: Request<ChangeFlagRequest>,
     ) -> Result<Response<ChangeFlagReply>, Status> {
-        let deadline = self.0.deadline(request.metadata());
         let caller = request.extensions().get::<Caller>().cloned();
         let by = self.name_of(caller.as_ref());
         let from = caller.map_or_else(|| "here".to_owned(), |caller| caller.remote.to_string());
         let request = request.into_inner();
-        let result = Self::change_flag(self, &request, &by, deadline).await;
-        audit(&request, &by, &from, &result);
-        let FlagChange { flag, old, new, .. } = result?;
+        let service = Self(self.0.clone());
+        let changed = self.0.run_to_completion(async move {
+            // With the client's deadline, a change could be committed after it was logged as refused.
+            let result = service.change_flag(&request, &by, service.0.own_deadline()).await;
+            audit(&request, &by, &from, &result);
+            result
+        });
+        let FlagChange { flag, old, new, .. } = changed.await?;
         let (old, line) = (old.to_string(), line(flag, &new));
         Ok(Response::new(ChangeFlagReply { old, new: new.to_string(), line }))
     }
@@ -259,7 +263,10 @@ impl Admin for AdminService {
         &self,
         request: Request<BackupsRequest>,
     ) -> Result<Response<BackupsReply>, Status> {
-        Ok(Response::new(self.0.parts().backups.execute(request.into_inner()).await?))
+        // A backup is saved or deleted first on the card and then in S3.
+        let backups = self.0.parts().backups.clone();
+        let steps = async move { backups.execute(request.into_inner()).await };
+        Ok(Response::new(self.0.run_to_completion(steps).await?))
     }
 
     async fn boards(&self, _request: Request<Nothing>) -> Result<Response<BoardsReply>, Status> {

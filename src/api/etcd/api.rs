@@ -3,10 +3,9 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
@@ -54,7 +53,7 @@ pub struct Api {
     intake: Intake,
     counts: Arc<Counts>,
     compacting: Arc<Mutex<()>>,
-    quota_exceeded: Arc<AtomicBool>,
+    quota_alarm_wanted: watch::Sender<bool>,
 }
 
 /// The deadlines and the memory account of one client request.
@@ -163,7 +162,7 @@ impl Api {
             intake,
             counts: Arc::default(),
             compacting: Arc::default(),
-            quota_exceeded: Arc::default(),
+            quota_alarm_wanted: watch::Sender::default(),
         }
     }
 
@@ -193,14 +192,34 @@ impl Api {
         &self.counts
     }
 
-    /// Returns the lock that is held while this server runs a compaction.
-    pub(super) fn compacting(&self) -> &Mutex<()> {
+    /// Returns the lock that is held while this server runs a compaction, or a defragmentation for a
+    /// client.
+    pub(super) const fn compacting(&self) -> &Arc<Mutex<()>> {
         &self.compacting
     }
 
-    /// Returns the flag that is set while the quota is the reason for this member's NOSPACE alarm.
-    pub(super) fn quota_exceeded(&self) -> &AtomicBool {
-        &self.quota_exceeded
+    /// Returns the flag that a write sets when it exceeds the quota. The task that owns this member's
+    /// NOSPACE alarm resets it after it has tried to raise the alarm.
+    pub const fn quota_alarm_wanted(&self) -> &watch::Sender<bool> {
+        &self.quota_alarm_wanted
+    }
+
+    /// Runs a request of several steps to its end, even if its client cancels it. A request without
+    /// a client ends when the server stops.
+    pub(super) async fn run_to_completion<T: Send + 'static>(
+        &self,
+        steps: impl Future<Output = Result<T, Status>> + Send + 'static,
+    ) -> Result<T, Status> {
+        let (mut respond, response) = oneshot::channel();
+        let api = self.clone();
+        tokio::spawn(async move {
+            let abandoned = async { tokio::join!(respond.closed(), api.stopped()) };
+            tokio::select! {
+                result = steps => drop(respond.send(result)),
+                ((), ()) = abandoned => {}
+            }
+        });
+        response.await.map_err(|_ended| EtcdError::Stopped)?
     }
 
     /// Returns the deadlines and the memory account of a request. A request that did not arrive on

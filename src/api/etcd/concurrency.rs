@@ -245,6 +245,9 @@ pub(super) async fn next_events(
 
 /// A guard that deletes a queue entry when it is dropped before the wait has succeeded. A client
 /// that disconnects while waiting must not block the clients behind it.
+///
+/// A call that is cancelled while its key is being written leaves the key to its lease, as in etcd.
+/// A retry with that lease may already hold the lock through the same key.
 #[derive(Debug)]
 pub(super) struct Waiting {
     api: Api,

@@ -1,6 +1,7 @@
 //! The Maintenance service: status, alarms, hashes, backups and leadership transfers.
 
 use std::io::Read;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::stream;
@@ -271,9 +272,15 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         // Wait for a running compaction, so that the space it frees is reclaimed too. Its client
         // may already have received the response.
-        drop(self.0.compacting().lock().await);
+        let running = Arc::clone(self.0.compacting()).lock_owned().await;
         let defragment = self.0.parts().defragment.clone();
-        off_thread("defragment", move || defragment()).await?;
+        // The thread holds the lock, so that a client that times out and retries does not queue a
+        // rewrite of the whole file with each attempt.
+        let rewrite = move || {
+            let _running = running;
+            defragment()
+        };
+        off_thread("defragment", rewrite).await?;
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
@@ -301,7 +308,8 @@ impl Maintenance for MaintenanceService {
         let account = self.0.call(&request).account;
         let slot = self.0.backup_slot()?;
         let source = self.0.parts().backup.clone();
-        let backup = off_thread("snapshot", move || source()).await?;
+        // The thread holds the slot, because it continues if the client cancels the call.
+        let (backup, slot) = off_thread("snapshot", move || Ok((source()?, slot))).await?;
         let sending = (Sending::start(backup), account, slot);
         Ok(response_body::stream(stream::try_unfold(
             sending,

@@ -1,4 +1,4 @@
-//! Enforces `quota-backend-bytes`, and lets writes resume once there is space again.
+//! Enforces `quota-backend-bytes`, and compacts the history while writes are stopped.
 //!
 //! The quota counts the bytes in use. etcd also counts the free pages of its file, so its writes
 //! stay stopped until an operator defragments it and clears the alarm. Here new writes reuse those
@@ -6,13 +6,12 @@
 //!
 //! # Invariants
 //!
-//! - An alarm that an operator or a full card has raised is not cleared here.
+//! - A request never changes the NOSPACE alarm itself, because its client may cancel it at any
+//!   await. The server's `upkeep::space` raises and clears the alarm.
 //! - No revision is compacted that Kubernetes would have kept.
 
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use pb::alarm_request::AlarmAction;
 use tokio::sync::oneshot;
 use tonic::Status;
 
@@ -24,9 +23,8 @@ use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::{NodeId, Revision};
 use k3s_server_raft::Role;
-use k3s_server_store::command::Command;
 
-/// The interval at which the size and the alarms are checked.
+/// The interval at which the alarms are checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The key that Kubernetes writes before each compaction. While writes are stopped, that write
@@ -35,11 +33,6 @@ const KUBERNETES_COMPACTION_KEY: &[u8] = b"compact_rev_key";
 
 /// The time for which Kubernetes keeps the history (`--etcd-compaction-interval`).
 const KUBERNETES_RETENTION: Duration = Duration::from_secs(300);
-
-/// Returns whether enough of the quota is free that writes would not stop again at once.
-const fn has_space(in_use: u64, quota: u64) -> bool {
-    in_use < quota / 10 * 9
-}
 
 impl Api {
     /// Rejects a request that would exceed the quota or the free space. Exceeding the quota also
@@ -56,11 +49,13 @@ impl Api {
             return Ok(());
         }
         if !self.has_own_space_alarm()? {
-            // As in etcd, the response is the same whether or not the alarm could be raised.
-            if let Err(status) = self.change_space_alarm(AlarmAction::Activate).await {
-                tracing::warn!(reason = status.message(), "failed to raise the NOSPACE alarm");
+            self.quota_alarm_wanted().send_replace(true);
+            // As in etcd, the response follows the alarm, and is the same if that cannot be raised.
+            let mut wanted = self.quota_alarm_wanted().subscribe();
+            tokio::select! {
+                _ = wanted.wait_for(|wanted| !wanted) => {}
+                () = self.parts().env.clock.sleep(self.settings().request_timeout()) => {}
             }
-            self.quota_exceeded().store(true, Relaxed);
         }
         Err(EtcdError::NoSpace.into())
     }
@@ -80,32 +75,6 @@ impl Api {
     fn has_own_space_alarm(&self) -> Result<bool, Status> {
         let own = self.status().node;
         Ok(self.space_alarms()?.contains(&own))
-    }
-
-    async fn change_space_alarm(&self, action: AlarmAction) -> Result<(), Status> {
-        let alarm = pb::AlarmRequest {
-            action: action.into(),
-            member_id: self.status().node.get(),
-            alarm: pb::AlarmType::Nospace.into(),
-        };
-        self.propose(Command::Alarm(alarm), self.own_deadline()).await.map(drop)
-    }
-
-    /// Clears this member's alarm if the quota raised it, and enough of the quota is free again.
-    async fn clear_quota_alarm(&self) -> Result<(), Status> {
-        let Some(quota) = self.settings().quota_bytes else { return Ok(()) };
-        let in_use = self.bytes_in_use()?;
-        // The alarm may be from before this start.
-        let was_exceeded = self.quota_exceeded().fetch_or(quota <= in_use, Relaxed);
-        if !was_exceeded || !has_space(in_use, quota) || self.parts().node.is_short_of_space() {
-            return Ok(());
-        }
-        if self.has_own_space_alarm()? {
-            self.change_space_alarm(AlarmAction::Deactivate).await?;
-            tracing::info!(in_use, quota, "the datastore is below its quota again; writes resume");
-        }
-        self.quota_exceeded().store(false, Relaxed);
-        Ok(())
     }
 
     /// Compacts in place of Kubernetes while writes are stopped. `seen` is an earlier revision,
@@ -138,16 +107,15 @@ impl Api {
     }
 }
 
-/// Frees old history while writes are stopped, and clears the quota's alarm when there is space
-/// again, for as long as the node runs.
+/// Frees old history while writes are stopped, so that they can resume, for as long as the node
+/// runs.
 pub async fn resume_writes(api: Api) {
     let mut seen = None;
     loop {
         let interval = Timings::of_process().pause(POLL_INTERVAL);
         task_health::rest(&*api.parts().env.clock, interval).await;
-        let compacted = api.compact_while_stopped(&mut seen).await;
-        if let Err(status) = compacted.and(api.clear_quota_alarm().await) {
-            tracing::warn!(reason = status.message(), "cannot let writes resume; retrying");
+        if let Err(status) = api.compact_while_stopped(&mut seen).await {
+            tracing::warn!(reason = status.message(), "cannot compact the history; retrying");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Raises the NOSPACE alarm for this node if too many servers are out of disk space, and clears it
-//! when there is space again.
+//! Owns this node's NOSPACE alarm: raises it if too many servers are out of disk space or a write
+//! exceeds the quota, and clears it when there is space again.
 //!
 //! One full disk does not stop the cluster. While a quorum has space, writes continue, and this
 //! server catches up once it has space again. The alarm is part of the replicated state, so it
@@ -7,14 +7,15 @@
 //!
 //! # Invariants
 //!
-//! - An alarm that the quota raised is left to `etcd::quota`.
-//! - Any other alarm of this node is cleared when there is space, whichever process raised it and
-//!   however late its log entry is applied.
+//! - One task proposes every change, as [`decide`] determines. It keeps the alarm's cause until a
+//!   proposal to clear the alarm has succeeded, because one that timed out may still be committed.
+//! - An alarm that a client has raised is not cleared before the next start.
 //! - The leader clears the alarms of members that were removed or are down.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use k3s_server_api::etcd::Api;
 use k3s_server_base::announce;
 use k3s_server_base::env::small_file;
 use k3s_server_base::events::{EventId, fields, trouble};
@@ -50,8 +51,34 @@ enum SpaceState {
     Free,
     /// The disk is full, but a quorum still has space.
     Full,
+    /// The disk is full, and the leader has until the end of the [`GRACE_PERIOD`] to report that a
+    /// quorum has space.
+    Undecided,
     /// The disk is full and no quorum has space, so writes must stop.
     BlocksWrites,
+}
+
+/// The use of the quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum QuotaState {
+    Free,
+    /// So little is free that writes would stop again at once.
+    NearlyFull,
+    /// A write has just been rejected.
+    Exceeded,
+}
+
+impl QuotaState {
+    const fn of(in_use: u64, quota: u64) -> Self {
+        if in_use < quota / 10 * 9 { Self::Free } else { Self::NearlyFull }
+    }
+}
+
+/// The reason for this node's NOSPACE alarm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Disk,
+    Quota,
 }
 
 /// The known state of this node's NOSPACE alarm.
@@ -60,24 +87,39 @@ enum Alarm {
     /// An earlier process may have raised the alarm, in an entry that is not applied yet.
     Inherited,
     /// The outcome of the last proposal is unknown.
-    Unknown,
-    Raised,
+    Unknown(Cause),
+    Raised(Cause),
     Clear,
 }
 
-impl Alarm {
-    /// Returns whether a proposal is needed to bring the alarm into the wanted state.
-    fn differs_from(self, raised: bool) -> bool {
-        match self {
-            Self::Inherited | Self::Clear => raised,
-            Self::Unknown => true,
-            Self::Raised => !raised,
-        }
+/// A change of the alarm, with the reason for which it is or was raised.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Proposal {
+    Raise(Cause),
+    Clear(Cause),
+}
+
+/// Returns the proposal that brings the alarm in line with the disk and the quota.
+fn decide(alarm: Alarm, space: SpaceState, quota: QuotaState) -> Option<Proposal> {
+    let cause = match alarm {
+        Alarm::Unknown(cause) | Alarm::Raised(cause) => Some(cause),
+        Alarm::Inherited | Alarm::Clear => None,
+    };
+    let is_needed_for_quota = cause == Some(Cause::Quota) && quota == QuotaState::NearlyFull;
+    match space {
+        // The write found no alarm, so an operator may have disarmed one that counts as raised.
+        _ if quota == QuotaState::Exceeded => Some(Proposal::Raise(Cause::Quota)),
+        SpaceState::BlocksWrites if alarm == Alarm::Raised(Cause::Disk) => None,
+        SpaceState::BlocksWrites => Some(Proposal::Raise(Cause::Disk)),
+        SpaceState::Undecided => None,
+        SpaceState::Free | SpaceState::Full if is_needed_for_quota => None,
+        SpaceState::Free | SpaceState::Full => cause.map(Proposal::Clear),
     }
 }
 
-/// Keeps this node's NOSPACE alarm in line with its disk space, for as long as the node runs.
-pub(crate) async fn maintain_space_alarm(node: Node, quota_bytes: Option<u64>) {
+/// Keeps this node's NOSPACE alarm in line with its disk space and its quota, for as long as the
+/// node runs.
+pub(crate) async fn maintain_space_alarm(node: Node, api: Api, quota_bytes: Option<u64>) {
     reserve_space_for_starts(&node).await;
     // Without a leader it is unknown whether the other servers have space.
     if task_health::idle(node.watch_status().wait_for(|status| status.leader.is_some()))
@@ -86,59 +128,76 @@ pub(crate) async fn maintain_space_alarm(node: Node, quota_bytes: Option<u64>) {
     {
         return;
     }
-    let own = node.status().node;
     let mut alarm = Alarm::Inherited;
-    let (mut before, mut short_since) = (SpaceState::Free, None::<Instant>);
+    let mut logged = SpaceState::Free;
+    let mut short_since = None;
+    let mut wanted = api.quota_alarm_wanted().subscribe();
     loop {
-        let now = node.env().clock.now();
-        let short_for = if node.is_short_of_space() {
-            now.saturating_duration_since(*short_since.get_or_insert(now))
-        } else {
-            short_since = None;
-            Duration::ZERO
-        };
-        let space = match (node.is_full(), GRACE_PERIOD <= short_for) {
-            (_, true) => SpaceState::BlocksWrites,
-            (true, false) if short_since.is_none() => SpaceState::Full,
-            (true, false) => before,
-            (false, false) => SpaceState::Free,
-        };
-        if space != before {
+        let space = space_state(&node, &mut short_since);
+        if space != logged && space != SpaceState::Undecided {
             log_space(&node, space);
-            before = space;
+            logged = space;
             reserve_space_for_starts(&node).await;
         }
         if space == SpaceState::Free {
             trouble::end(EventId::DiskFull);
         }
-        // An alarm from before this start is left unchanged until the grace period has ended.
         if alarm == Alarm::Inherited && short_since.is_none() {
-            alarm = inherited(&node, quota_bytes).await;
+            alarm = inherited(&node).await;
         }
-        let wanted = space == SpaceState::BlocksWrites;
-        if alarm.differs_from(wanted) {
-            alarm = match propose_alarm(&node, own, wanted).await {
-                true if wanted => Alarm::Raised,
-                true => Alarm::Clear,
-                false => Alarm::Unknown,
-            };
+        let is_exceeded = *wanted.borrow();
+        let quota = match quota_bytes {
+            _ if is_exceeded => QuotaState::Exceeded,
+            // A store read failure is reported elsewhere.
+            Some(quota) if alarm != Alarm::Clear => {
+                QuotaState::of(node.store().size().map_or(quota, |size| size.in_use), quota)
+            }
+            Some(_) | None => QuotaState::Free,
+        };
+        if let Some(proposal) = decide(alarm, space, quota) {
+            alarm = carry_out(&node, proposal).await;
         }
-        task_health::rest(&*node.env().clock, POLL_INTERVAL).await;
+        if is_exceeded {
+            api.quota_alarm_wanted().send_replace(false);
+        }
+        tokio::select! {
+            () = task_health::rest(&*node.env().clock, POLL_INTERVAL) => {}
+            _ = wanted.wait_for(|wanted| *wanted) => {}
+        }
     }
 }
 
+/// Returns the state of the disk. `short_since` tracks the start of the grace period.
+fn space_state(node: &Node, short_since: &mut Option<Instant>) -> SpaceState {
+    if !node.is_short_of_space() {
+        *short_since = None;
+        return if node.is_full() { SpaceState::Full } else { SpaceState::Free };
+    }
+    let now = node.env().clock.now();
+    let grace_end = *short_since.get_or_insert(now) + GRACE_PERIOD;
+    if now < grace_end { SpaceState::Undecided } else { SpaceState::BlocksWrites }
+}
+
 /// Determines the alarm state that the previous process left, after applying the whole log.
-async fn inherited(node: &Node, quota_bytes: Option<u64>) -> Alarm {
+async fn inherited(node: &Node) -> Alarm {
     if node.catch_up(node.env().clock.now() + CATCH_UP_TIMEOUT).await.is_err() {
         return Alarm::Inherited;
     }
-    // An alarm raised by the quota must stay while the quota is exceeded.
-    let is_over =
-        quota_bytes.is_some_and(|quota| node.store().size().is_ok_and(|size| quota <= size.in_use));
-    if !is_over && alarmed(node).contains(&node.status().node) {
-        Alarm::Raised
-    } else {
-        Alarm::Clear
+    // The cause is not stored. The quota's alarm ends only when both disk and quota have space.
+    let is_raised = alarmed(node).contains(&node.status().node);
+    if is_raised { Alarm::Raised(Cause::Quota) } else { Alarm::Clear }
+}
+
+/// Proposes a change of this node's alarm, and returns the alarm's state afterwards.
+async fn carry_out(node: &Node, proposal: Proposal) -> Alarm {
+    let own = node.status().node;
+    match proposal {
+        Proposal::Raise(cause) if propose_alarm(node, own, true).await => Alarm::Raised(cause),
+        Proposal::Clear(_) if propose_alarm(node, own, false).await => {
+            tracing::info!("cleared this server's NOSPACE alarm, because there is space again");
+            Alarm::Clear
+        }
+        Proposal::Raise(cause) | Proposal::Clear(cause) => Alarm::Unknown(cause),
     }
 }
 
@@ -154,6 +213,7 @@ fn log_space(node: &Node, space: SpaceState) {
     let path = node.store().path().display();
     match space {
         SpaceState::Free => tracing::info!("the disk has free space again"),
+        SpaceState::Undecided => {}
         SpaceState::Full => announce!(
             EventId::DiskFull,
             { fields::CODE } = "writes-continue",
@@ -214,4 +274,39 @@ async fn propose_alarm(node: &Node, member: NodeId, raise: bool) -> bool {
         tracing::warn!(%error, raise, "cannot change the NOSPACE alarm; retrying");
     }
     proposed.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alarm_follows_its_cause_even_if_a_proposal_had_no_outcome() {
+        use Alarm::{Inherited, Raised, Unknown};
+        use Cause::{Disk, Quota};
+        use Proposal::{Clear, Raise};
+        use SpaceState::{BlocksWrites, Free, Full, Undecided};
+        let percent = |in_use| QuotaState::of(in_use, 100);
+        for (alarm, space, quota, expected) in [
+            (Alarm::Clear, Free, percent(99), None),
+            (Alarm::Clear, Full, percent(0), None),
+            (Alarm::Clear, Undecided, percent(0), None),
+            (Alarm::Clear, BlocksWrites, percent(0), Some(Raise(Disk))),
+            (Alarm::Clear, Free, QuotaState::Exceeded, Some(Raise(Quota))),
+            (Inherited, Free, percent(0), None),
+            (Inherited, BlocksWrites, percent(0), Some(Raise(Disk))),
+            (Raised(Quota), Free, QuotaState::Exceeded, Some(Raise(Quota))),
+            (Raised(Quota), Free, percent(90), None),
+            (Raised(Quota), Free, percent(89), Some(Clear(Quota))),
+            (Raised(Quota), Undecided, percent(0), None),
+            (Unknown(Quota), Free, percent(90), None),
+            (Unknown(Quota), Free, percent(89), Some(Clear(Quota))),
+            (Raised(Disk), BlocksWrites, percent(0), None),
+            (Raised(Disk), Full, percent(99), Some(Clear(Disk))),
+            (Unknown(Disk), BlocksWrites, percent(0), Some(Raise(Disk))),
+            (Unknown(Disk), Free, percent(0), Some(Clear(Disk))),
+        ] {
+            assert_eq!(decide(alarm, space, quota), expected, "{alarm:?}, {space:?}, {quota:?}");
+        }
+    }
 }
