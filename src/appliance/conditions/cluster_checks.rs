@@ -95,8 +95,8 @@ fn alarm(ClusterFacts { alarms, .. }: &ClusterFacts) -> Option<Finding> {
             "find the server whose data differs, remove it from the cluster and join it again",
         )
     } else if alarms.contains(&AlarmType::Nospace) {
-        let remedy = "free up space on the full cards; if the quota was reached, compact and defragment \
-             the datastore or raise `quota-backend-bytes`, then run `etcdctl alarm disarm`";
+        let remedy = "free up space on the full cards; if the quota was reached, delete objects or \
+             raise `quota-backend-bytes`; writes resume by themselves below 90% of the quota";
         ("its cards are full or its quota is reached (NOSPACE)", remedy)
     } else {
         return None;

@@ -143,7 +143,7 @@ events! {
         "free space on the file system that holds the datastore; until then only reads, deletes and compaction work";
     /// An etcd alarm was raised.
     AlarmRaised = 0xc3530229a6bc4c7e963ec839dcc9dfec, WARN,
-        "NOSPACE: compact and defragment, or raise `quota-backend-bytes`, then `etcdctl alarm disarm`; CORRUPT: find the member that differs, remove it and join it again";
+        "NOSPACE: free up space on full cards, delete objects or raise `quota-backend-bytes`, and writes resume by themselves; CORRUPT: find the member that differs, remove it and join it again";
     /// An etcd alarm was cleared.
     AlarmCleared = 0x12cb5e43306e4228bffe3c4f335a1555, INFO;
     /// A certificate was issued or renewed.

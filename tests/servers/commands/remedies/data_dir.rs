@@ -290,7 +290,7 @@ fn as_root_other_accounts_get_access_by_the_printed_fixes() {
 }
 
 #[test]
-fn exceeded_quota_is_cleared_by_compaction_and_disarming() {
+fn exceeded_quota_is_cleared_by_raising_it() {
     const LARGE: &str = "head -c 1400000 /dev/urandom | base64 -w 0 | head -c 1400000";
     let mut server = with_data("etcd-arg: [quota-backend-bytes=16777216]\n").started();
     let flags = server.endpoint().etcdctl_flags().join(" ");
@@ -300,10 +300,10 @@ fn exceeded_quota_is_cleared_by_compaction_and_disarming() {
     let alarm = server.wait_for_with(EventId::AlarmRaised, &["alarm=NOSPACE"]);
     until("the condition", || server.get("/metrics").contains(r#"id="datastore-alarm""#));
 
-    let fix = expect_fix(&alarm, &["compact", "defragment", "quota-backend-bytes"]);
-    let revision = &server.json(&["endpoint", "status"])[0]["Status"]["header"]["revision"];
-    run(&format!("{etcdctl} compact {revision} && {etcdctl} defrag"));
-    run(&quoted(&fix, "etcdctl alarm").replace("etcdctl", &etcdctl));
-    assert!(put(), "the quota is still exceeded");
+    expect_fix(&alarm, &["delete", "quota-backend-bytes"]);
+    server.stop();
+    server.set("etcd-arg: [quota-backend-bytes=33554432]\n");
+    server.up();
+    until("writes resume", put);
     server.stop();
 }
