@@ -28,8 +28,12 @@ use crate::etcd_file::label::BackupStamp;
 /// The time without a change after which an unfinished file counts as abandoned.
 const ABANDONED: Duration = Duration::from_hours(1);
 
-/// The number of bytes written at a time. One piece delays a WAL fsync by about 3 ms.
+/// The time by which one piece may delay a WAL fsync.
+const PIECE_TIME: Duration = Duration::from_millis(3);
+
+/// The size of the smallest piece, which an SD card writes in about [`PIECE_TIME`].
 pub(super) const PIECE_BYTES: usize = 64 << 10;
+const PIECE_BYTES_MAX: usize = 1 << 20;
 
 /// The free space that a backup must leave on its file system for the datastore.
 pub(super) const FREE_BYTES_MIN: u64 = 128 << 20;
@@ -47,6 +51,18 @@ pub(super) const STALL_POLL: Duration = Duration::from_millis(2);
 /// affected by both.
 fn pause(took: Duration, is_log_written: bool) -> Duration {
     (took * if is_log_written { 4 } else { 1 }).min(PAUSE_MAX)
+}
+
+/// Returns the size of the next piece, after one of `bytes` took `took`. A fast disk needs larger
+/// pieces, because no pause is shorter than the timer's millisecond.
+fn next_piece_bytes(bytes: usize, took: Duration) -> usize {
+    if PIECE_TIME < took {
+        (bytes / 2).max(PIECE_BYTES)
+    } else if took * 2 < PIECE_TIME {
+        (bytes * 2).min(PIECE_BYTES_MAX)
+    } else {
+        bytes
+    }
 }
 
 /// The encoding of the backup file: plain or zip.
@@ -187,10 +203,18 @@ pub(super) async fn into_file(
         env.disk.remove(&unfinished.path)?;
     }
     let file = env.disk.open(&unfinished.path, Open::Create)?;
-    let (pending, sum, logged) = (Vec::new(), Sha256::new(), node.wal().bytes_written());
-    let mut out = PacedWriter { env, node, file: &*file, at: 0, pending, sum, logged };
+    let mut out = PacedWriter {
+        env,
+        node,
+        file: &*file,
+        at: 0,
+        pending: Vec::new(),
+        piece_bytes: PIECE_BYTES,
+        sum: 0,
+        logged: node.wal().bytes_written(),
+    };
     fill(&mut out).await?;
-    out.flush().await?;
+    out.write_piece(out.pending.len()).await?;
     file.sync().await?;
     out.read_back().await?;
     // Check again: minutes may have passed, and other servers may write to the directory.
@@ -232,8 +256,9 @@ pub(super) struct PacedWriter<'a> {
     at: u64,
     /// The buffered bytes that do not fill a piece yet.
     pending: Vec<u8>,
-    /// The checksum of everything written so far.
-    sum: Sha256,
+    piece_bytes: usize,
+    /// The CRC32C of everything written so far. A Pi 4 has instructions for it, but not for SHA-256.
+    sum: u32,
     /// The WAL's count of written bytes at the end of the last piece.
     logged: u64,
 }
@@ -241,10 +266,8 @@ pub(super) struct PacedWriter<'a> {
 impl PacedWriter<'_> {
     pub(super) async fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.pending.extend_from_slice(bytes);
-        while PIECE_BYTES <= self.pending.len() {
-            let rest = self.pending.split_off(PIECE_BYTES);
-            self.flush().await?;
-            self.pending = rest;
+        while self.piece_bytes <= self.pending.len() {
+            self.write_piece(self.piece_bytes).await?;
         }
         Ok(())
     }
@@ -260,40 +283,63 @@ impl PacedWriter<'_> {
         clock.now()
     }
 
-    /// Pauses after a piece that started at `begin`.
+    /// Pauses after a piece that started at `begin`, and chooses the size of the next.
     async fn rest(&mut self, begin: Instant) {
         let before = std::mem::replace(&mut self.logged, self.node.wal().bytes_written());
         let clock = &*self.env.clock;
-        clock.sleep(pause(clock.now() - begin, before < self.logged)).await;
+        let took = clock.now() - begin;
+        self.piece_bytes = next_piece_bytes(self.piece_bytes, took);
+        clock.sleep(pause(took, before < self.logged)).await;
     }
 
     /// Reads the file back and compares its checksum, so that a card that corrupts data is detected
     /// now rather than when the backup is needed.
     async fn read_back(&mut self) -> io::Result<()> {
-        let (mut found, mut piece, mut from) = (Sha256::new(), vec![0; PIECE_BYTES], 0);
+        let (mut found, mut piece, mut from) = (0, vec![0; PIECE_BYTES_MAX], 0);
         while from < self.at {
-            let length = usize::try_from(self.at - from).unwrap_or(usize::MAX).min(PIECE_BYTES);
+            let length =
+                usize::try_from(self.at - from).unwrap_or(usize::MAX).min(self.piece_bytes);
             let begin = self.yield_to_wal().await;
             self.file.read_uncached_at(&mut piece[..length], from)?;
-            found.update(&piece[..length]);
+            found = crc32c::crc32c_append(found, &piece[..length]);
             from += length as u64;
             self.rest(begin).await;
         }
-        if found.finalize() != std::mem::take(&mut self.sum).finalize() {
+        if found != self.sum {
             let text = "the data read back from the card differs from what was written";
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         Ok(())
     }
 
-    async fn flush(&mut self) -> io::Result<()> {
+    /// Writes the first `length` of the pending bytes to the card.
+    async fn write_piece(&mut self, length: usize) -> io::Result<()> {
+        let piece = &self.pending[..length];
+        self.sum = crc32c::crc32c_append(self.sum, piece);
         let begin = self.yield_to_wal().await;
-        self.sum.update(&self.pending);
-        self.file.write_at(&self.pending, self.at)?;
+        self.file.write_at(piece, self.at)?;
         self.file.write_out().await?;
-        self.at += self.pending.len() as u64;
-        self.pending.clear();
+        self.at += length as u64;
+        self.pending.drain(..length);
         self.rest(begin).await;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_settle_at_what_the_disk_transfers_in_a_few_milliseconds() {
+        for (mb_per_second, expected_kib) in [(2, 64), (22, 64), (100, 256), (2_000, 1_024)] {
+            for mut bytes in [PIECE_BYTES, PIECE_BYTES_MAX] {
+                for _ in 0..5 {
+                    let took = Duration::from_micros(bytes as u64 / mb_per_second);
+                    bytes = next_piece_bytes(bytes, took);
+                }
+                assert_eq!(bytes >> 10, expected_kib, "{mb_per_second} MB/s");
+            }
+        }
     }
 }

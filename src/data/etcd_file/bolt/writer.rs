@@ -116,15 +116,17 @@ impl PageLayout {
         sink: &mut dyn Write,
         fill: impl FnOnce(&mut FileWriter<'_>) -> Result<(), WriteError>,
     ) -> Result<(), WriteError> {
+        // The sink is usually a pipe, whose reader each write wakes.
+        let mut sink = io::BufWriter::with_capacity(16 * PAGE_BYTES, sink);
         for (page, txn) in [(PageId(0), LAST_TXN), (PageId(1), LAST_TXN - 1)] {
             sink.write_all(&self.meta_page(page, txn))?;
         }
         sink.write_all(&page(FREELIST_PAGE, PageKind::FreeList))?;
-        let mut file = FileWriter::new(sink);
+        let mut file = FileWriter::new(&mut sink);
         fill(&mut file)?;
         let written = file.finish()?;
         if written == *self {
-            Ok(())
+            Ok(sink.flush()?)
         } else {
             Err(WriteError::Changed { found: written.pages, expected: self.pages })
         }
