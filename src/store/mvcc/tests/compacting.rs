@@ -1,6 +1,12 @@
 //! Tests what a compaction keeps, and how it affects the store's size.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
 use super::*;
+use k3s_server_base::env::Env;
+use k3s_server_base::testkit::WatchedDisk;
+use k3s_server_base::testkit::disk::DiskOperation;
 
 #[test]
 fn compaction_keeps_the_newest_of_each_key_and_no_older_tombstone() {
@@ -84,6 +90,37 @@ fn compaction_in_many_steps_gives_the_same_as_in_one() {
 
     let hash = |fixture: &Fixture| fixture.store.read().unwrap().state_hash().unwrap();
     assert_eq!(hash(&at_once), hash(&bit_by_bit));
+}
+
+#[test]
+fn compaction_after_a_restart_reads_the_changes_and_not_all_data() {
+    let reads_with = |objects: i64| {
+        let Fixture { store, dir } = fixture();
+        let value = "x".repeat(7_000);
+        let write = |count| (0..count).for_each(|key: i64| put(&store, &key.to_string(), &value));
+        write(objects);
+        compact(&store, objects + 1).unwrap();
+        write(20);
+        wait(store.checkpoint().unwrap().durable()).unwrap();
+        wait(store.close()).unwrap();
+        drop(store);
+        let reads = Arc::new(AtomicU64::new(0));
+        let counter = Arc::clone(&reads);
+        let disk = WatchedDisk::new(host::HostDisk, move |operation, _| {
+            counter.fetch_add(u64::from(operation == DiskOperation::Read), Relaxed);
+            Ok(())
+        });
+        let env = Env { disk: Arc::new(disk), ..host::env() };
+        let store =
+            Store::open(&env, &path(&dir), &StoreOptions { cache_bytes: 0, ..OPTIONS }).unwrap();
+        reads.store(0, Relaxed);
+        compact(&store, objects + 21).unwrap();
+        reads.load(Relaxed)
+    };
+
+    let [few, many] = [100, 1_000].map(reads_with);
+
+    assert!(many < 2 * few, "{few} reads with 100 objects, and {many} with 1,000");
 }
 
 #[test]
