@@ -16,7 +16,7 @@ use crate::measures::{Measures, between};
 use crate::plan::{Group, StalledCard, Work};
 use crate::rig::Medium;
 use crate::subject::{Kind, Subject};
-use crate::{cold_stall, new_member, power_cut, sys, upkeep};
+use crate::{cold_stall, large_data, power_cut, sys, upkeep};
 
 type Failure = Box<dyn Error>;
 
@@ -236,6 +236,7 @@ async fn run(
     match work {
         Work::Stall { who, seconds } => return stall(cluster, who, seconds).await,
         Work::LeaderKill => return leader_kill(cluster).await,
+        Work::List => return list(cluster, length).await,
         Work::Roll => return roll(cluster).await,
         Work::Watch { watchers } => return watch(cluster, watchers, length).await,
         _ => {}
@@ -269,6 +270,22 @@ async fn run(
         measures.insert("seconds".into(), (end - before.at).as_secs_f64());
     }
     Ok((measures, recorder))
+}
+
+/// Lists all objects through the first server, again and again.
+async fn list(cluster: &Cluster, length: Duration) -> Result<(Measures, Recorder), Failure> {
+    let connections = cluster.connections(1, CALL_TIMEOUT).await?;
+    let recorder = puts::fill_with(&connections, puts::KEYS, |random| random.object(2_048)).await;
+    cluster.wait_until_quiet().await?;
+    let before = cluster.process(0)?.cpu_s;
+    let end = Instant::now() + length;
+    let mut lists = 0.0;
+    while Instant::now() < end {
+        puts::list_in_pages(&connections[0]).await?;
+        lists += 1.0;
+    }
+    let cpu_ms = (cluster.process(0)?.cpu_s - before) * 1e3;
+    Ok((Measures::from([("cpu_ms_per_list".to_owned(), cpu_ms / lists)]), recorder))
 }
 
 async fn watch(
@@ -445,7 +462,9 @@ async fn alone(
         let mut cluster = start(group, subject, settings, later, 0).await?;
         let measures = match work {
             Work::Memory => memory(&cluster).await,
-            Work::NewMember => new_member::measure(&mut cluster).await,
+            Work::NewMember => large_data::new_member(&mut cluster).await,
+            Work::Compaction => large_data::compaction(&mut cluster).await,
+            Work::Backup => large_data::backup(&cluster).await,
             Work::Upkeep => upkeep::measure(&mut cluster).await,
             Work::PowerCut => power_cut::measure(&mut cluster).await,
             Work::ColdStall => cold_stall::measure(&mut cluster).await,

@@ -15,9 +15,9 @@ pub fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     };
     let mut cards = Vec::new();
     for seed in 1..=3 {
-        let mut card = Medium::emulated(&format!("card-{seed}"), profile, CARD_BYTES, seed)?;
-        card.match_write_cache_to_profile(profile)?;
+        let mut card = Medium::shared_of_size(&format!("card-{seed}"), profile, CARD_BYTES, seed)?;
         card.board_settings("apply", &fs::canonicalize(ours)?)?;
+        card.slow(true)?;
         cards.push(card);
     }
     let status = Command::new(program).args(rest).args(cards.iter().map(Medium::path)).status()?;

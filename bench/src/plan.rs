@@ -21,6 +21,8 @@ pub enum Work {
     Isolated,
     /// 32 clients that read and write.
     Mixed,
+    /// One client that lists 10,000 objects of 2 KiB in pages.
+    List,
     /// The creation and deletion of pods, 16 at a time.
     Churn,
     /// This many watchers of one prefix, and eight writers.
@@ -40,6 +42,10 @@ pub enum Work {
     Upkeep,
     /// The processor time for a new member, with 280 MB of data. Needs a new cluster.
     NewMember,
+    /// The cost of compactions, with 200 MB of data. Needs a new cluster.
+    Compaction,
+    /// The cost of a backup, with 200 MB of data. Needs a new cluster.
+    Backup,
     /// The startup time with 256 MB of data, after a clean shutdown and after a kill. Needs a new
     /// cluster.
     Restart,
@@ -57,6 +63,8 @@ impl Work {
             Self::Idle
                 | Self::Memory
                 | Self::NewMember
+                | Self::Compaction
+                | Self::Backup
                 | Self::Restart
                 | Self::Upkeep
                 | Self::PowerCut
@@ -73,6 +81,7 @@ impl fmt::Display for Work {
             Self::Update { clients } => write!(f, "update-{clients}"),
             Self::Isolated => write!(f, "isolated"),
             Self::Mixed => write!(f, "mixed"),
+            Self::List => write!(f, "list"),
             Self::Churn => write!(f, "churn"),
             Self::Watch { watchers } => write!(f, "watch-{watchers}"),
             Self::Stall { who, seconds } => {
@@ -83,6 +92,8 @@ impl fmt::Display for Work {
             Self::Idle => write!(f, "idle"),
             Self::Memory => write!(f, "memory"),
             Self::NewMember => write!(f, "new-member"),
+            Self::Compaction => write!(f, "compaction"),
+            Self::Backup => write!(f, "backup"),
             Self::Restart => write!(f, "restart"),
             Self::PowerCut => write!(f, "power-cut"),
             Self::ColdStall => write!(f, "cold-stall"),
@@ -148,7 +159,7 @@ pub fn everything() -> Vec<Group> {
     let mut alone: Vec<Work> = vec![Work::Isolated];
     alone.extend(puts(256));
     alone.extend(updates);
-    alone.extend([Work::Idle, Work::Restart, Work::PowerCut]);
+    alone.extend([Work::Idle, Work::Backup, Work::Restart, Work::PowerCut]);
     vec![
         group("typical-a1", 3, main),
         group("typical-a1", 1, alone),
@@ -156,7 +167,7 @@ pub fn everything() -> Vec<Group> {
         group("good-a2", 3, puts(256).collect()),
         group("bad-old", 3, puts(256).chain([Work::Idle]).collect()),
         group("none", 3, busy.clone()),
-        group("none", 1, busy),
+        group("none", 1, [busy, vec![Work::List, Work::Compaction, Work::Backup]].concat()),
     ]
 }
 

@@ -16,8 +16,31 @@ use crate::sys;
 /// The mount options of the product's image.
 const MOUNT_OPTIONS: &str = "noatime,commit=60";
 
-/// The suffix after the name of a profile that gives the card a deep queue.
-pub const DEEP_SUFFIX: &str = "-deep";
+/// The dirty pages that Linux allows on a board with 2 GB: a fifth of the memory that K3s and its
+/// pods leave.
+const SMALL_BOARD_DIRTY_BYTES: u64 = 140 << 20;
+
+/// A card that the datastore shares with other programs, as named by
+/// `PROFILE[-deep][-cache][-2gb]`.
+pub struct SharedCard<'a> {
+    profile: &'a str,
+    is_deep: bool,
+    /// Whether the device reports a write cache. The kernel sends flushes only to such a device, and
+    /// beside a neighbour each of them waits in the queue.
+    has_cache: bool,
+    is_in_small_board: bool,
+}
+
+impl<'a> SharedCard<'a> {
+    pub fn named(mut name: &'a str) -> Result<Self, Box<dyn Error>> {
+        let mut take = |suffix| name.strip_suffix(suffix).inspect(|rest| name = rest).is_some();
+        let is_in_small_board = take("-2gb");
+        let reports_cache = take("-cache");
+        let is_deep = take("-deep");
+        let has_cache = card::profile_named(name)?.cache || reports_cache;
+        Ok(Self { profile: name, is_deep, has_cache, is_in_small_board })
+    }
+}
 
 /// The storage of one server.
 pub enum Medium {
@@ -46,15 +69,30 @@ impl Medium {
         Emulated::make(name, profile, bytes, seed).map(Self::Emulated)
     }
 
-    /// Creates a card that the datastore shares with other programs. The name of the profile may
-    /// end in [`DEEP_SUFFIX`].
-    pub fn shared(name: &str, profile: &str, seed: u64) -> Result<Self, Box<dyn Error>> {
-        let plain = profile.trim_end_matches(DEEP_SUFFIX);
-        let mut card = Self::emulated(name, plain, 2 << 30, seed)?;
-        card.match_write_cache_to_profile(plain)?;
-        if plain != profile {
-            card.change_queue(Queue::deepen)?;
-        }
+    /// Creates the [`SharedCard`] that `kind` names. Without a write cache, its flushes are not
+    /// counted, and its power must not be cut.
+    pub fn shared(name: &str, kind: &str, seed: u64) -> Result<Self, Box<dyn Error>> {
+        Self::shared_of_size(name, kind, 2 << 30, seed)
+    }
+
+    /// Creates a card as [`Self::shared`] does, with a size of `bytes`.
+    pub fn shared_of_size(
+        name: &str,
+        kind: &str,
+        bytes: u64,
+        seed: u64,
+    ) -> Result<Self, Box<dyn Error>> {
+        let kind = SharedCard::named(kind)?;
+        let mut card = Self::emulated(name, kind.profile, bytes, seed)?;
+        card.change_queue(|queue| {
+            if kind.is_deep {
+                queue.deepen()?;
+            }
+            if kind.is_in_small_board {
+                queue.limit_dirty_bytes(SMALL_BOARD_DIRTY_BYTES)?;
+            }
+            queue.set("write_cache", if kind.has_cache { "write back" } else { "write through" })
+        })?;
         Ok(card)
     }
 
@@ -124,14 +162,6 @@ impl Medium {
         queue.unplug();
         change(queue)?;
         queue.plug()
-    }
-
-    /// Stops sending flushes to a card without a cache, as the kernel's driver does. Beside a
-    /// neighbour, each flush would also wait in the queue. Flushes are then not counted, and the
-    /// power must not be cut.
-    pub fn match_write_cache_to_profile(&mut self, profile: &str) -> Result<(), Box<dyn Error>> {
-        let how = if card::profile_named(profile)?.cache { "write back" } else { "write through" };
-        self.change_queue(|queue| queue.set("write_cache", how))
     }
 
     /// Runs the script of the board's package on this card, to `apply` or `revert` its settings.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -22,7 +22,11 @@ pub const OPTIONS: &[&str] = &["ours", "cards", "only", "rounds", "seconds"];
 /// The value of `wbt_lat_usec` that Debian's kernel gives an SD card.
 const THROTTLED: &str = "2000";
 
-const BLOCK: [u8; 4096] = [5; 4096];
+/// One block of the log, which is aligned for direct writes.
+#[repr(align(4096))]
+struct Block([u8; 4096]);
+
+static BLOCK: &[u8] = &Block([5; 4096]).0;
 const LOG_BLOCKS: u64 = 2048;
 
 /// The settings of one row of the table.
@@ -35,11 +39,13 @@ enum Row {
     WithoutLazytime,
     /// All settings, on a card that never stalls for garbage collection.
     WithoutCardPauses,
+    /// All settings, for a log that bypasses the page cache.
+    WithDirectWrites,
     /// All settings, except that this queue setting has the given value.
     Without(&'static str, &'static str),
 }
 
-const ROWS: [(&str, Row); 10] = [
+const ROWS: [(&str, Row); 11] = [
     ("stock", Row::Stock),
     ("all", Row::All),
     ("without-realtime", Row::WithoutClass),
@@ -50,6 +56,7 @@ const ROWS: [(&str, Row); 10] = [
     ("without-lazytime", Row::WithoutLazytime),
     ("without-card-pauses", Row::WithoutCardPauses),
     ("with-nr_requests-512", Row::Without("nr_requests", "512")),
+    ("with-direct-writes", Row::WithDirectWrites),
 ];
 
 /// Runs the selected cases and prints their table.
@@ -93,7 +100,7 @@ fn card(profile: &str, seed: u64, row: Row, ours: &Path) -> Result<Medium, Box<d
             run("mount", &["-o", "remount,nolazytime", text(&card.path())]).map(drop)?;
         }
         Row::WithoutCardPauses => card.set_garbage_collection(false)?,
-        Row::Stock | Row::All | Row::WithoutClass => {}
+        Row::Stock | Row::All | Row::WithoutClass | Row::WithDirectWrites => {}
     }
     Ok(card)
 }
@@ -105,8 +112,11 @@ fn round(
     neighbour: Neighbour,
     length: Duration,
 ) -> Result<[f64; 5], Box<dyn Error>> {
-    let log = File::create(card.path().join("log"))?;
-    (0..LOG_BLOCKS).try_for_each(|at| log.write_all_at(&BLOCK, at * BLOCK.len() as u64))?;
+    let flags = if row == Row::WithDirectWrites { libc::O_DIRECT } else { 0 };
+    let mut options = File::options();
+    let log =
+        options.write(true).create_new(true).custom_flags(flags).open(card.path().join("log"))?;
+    (0..LOG_BLOCKS).try_for_each(|at| log.write_all_at(BLOCK, at * BLOCK.len() as u64))?;
     let (home, mut longest) = (make_home(card)?, Duration::ZERO);
     let (waits, speed) = thread::scope(|scope| {
         // The neighbour starts first, because a thread inherits the I/O class.
@@ -114,7 +124,7 @@ fn round(
         rig::set_realtime(std::process::id(), !matches!(row, Row::Stock | Row::WithoutClass))?;
         let write = |number: u64| {
             let start = Instant::now();
-            log.write_all_at(&BLOCK, number % LOG_BLOCKS * BLOCK.len() as u64)?;
+            log.write_all_at(BLOCK, number % LOG_BLOCKS * BLOCK.len() as u64)?;
             longest = longest.max(start.elapsed());
             log.sync_data()
         };

@@ -88,7 +88,8 @@ async fn write(cluster: &Cluster, length: Duration) -> Result<Recorder, Failure>
     Ok(puts::open_loop(&connections, WRITES_S, length).await)
 }
 
-async fn compact(client: &mut Client) -> Result<(), Failure> {
+/// Compacts the whole history, and returns when that is complete.
+pub async fn compact(client: &mut Client) -> Result<(), Failure> {
     let revision = client.status().await?.header().map_or(0, etcd_client::ResponseHeader::revision);
     client.compact(revision, Some(CompactionOptions::new().with_physical())).await?;
     Ok(())

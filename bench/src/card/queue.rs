@@ -72,6 +72,15 @@ impl Queue {
         self.set_depth(DEEP)
     }
 
+    /// Makes the kernel throttle all writers of this card near a limit of dirty pages. The machine's
+    /// own limit would be shared by all cards and by other programs. Needs Linux 6.2.
+    pub fn limit_dirty_bytes(&self, bytes: u64) -> Result<(), Box<dyn Error>> {
+        self.set("../bdi/max_bytes", &bytes.to_string())?;
+        // Without a minimum, a new device starts with a much smaller share.
+        self.set("../bdi/min_bytes", &(bytes / 10 * 9).to_string())?;
+        self.set("../bdi/strict_limit", "1")
+    }
+
     /// Returns how many requests the card accepts at once. sysfs does not show this for a loop
     /// device.
     pub const fn depth(&self) -> usize {

@@ -23,7 +23,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::machine;
 use crate::neighbour::Neighbour;
-use crate::rig::DEEP_SUFFIX;
+use crate::rig::SharedCard;
 use crate::subject::Subject;
 use results::Results;
 use scenario::{Cards, Lengths, Scenario};
@@ -94,7 +94,7 @@ pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), B
         .into());
     }
     for card in &cards {
-        crate::card::profile_named(card.trim_end_matches(DEEP_SUFFIX))?;
+        SharedCard::named(card)?;
     }
     let columns = columns(words("columns"))?;
     enter_own_network()?;

@@ -9,7 +9,8 @@ use tokio::task::JoinSet;
 use super::{Random, Recorder, histogram};
 use crate::sys;
 
-const KEYS: u64 = 10_000;
+/// The number of keys that the clients write.
+pub const KEYS: u64 = 10_000;
 const PREFIX: &str = "/bench/";
 
 /// Returns the key with this number.
@@ -153,6 +154,20 @@ async fn run_mixed_client(client: Client, recorder: Recorder, seed: u64) {
             Ok(()) => recorder.succeeded(operation, begin.elapsed(), bytes),
             Err(error) => recorder.failed(&error),
         }
+    }
+}
+
+/// Lists all keys with their values as `kubectl` does: in pages of 500, at the revision of the first.
+pub async fn list_in_pages(connection: &Client) -> Result<(), etcd_client::Error> {
+    let mut client = connection.kv_client();
+    let mut start = Vec::from(PREFIX);
+    let mut revision = None;
+    loop {
+        let options = GetOptions::new().with_range(key(KEYS)).with_limit(500);
+        let page = client.get(start, Some(options.with_revision(revision.unwrap_or(0)))).await?;
+        let Some(last) = page.kvs().last().filter(|_| page.more()) else { return Ok(()) };
+        start = [last.key(), &[0]].concat();
+        revision = revision.or(page.header().map(etcd_client::ResponseHeader::revision));
     }
 }
 
