@@ -118,17 +118,17 @@ fn operator_settings_survive_the_removal() {
 #[test]
 fn queue_length_follows_the_depth_of_the_device() {
     for (device, file, value, requests) in [
-        ("mmcblk0", "device/cmdq_en", "0", "512"),
-        ("mmcblk0", "device/cmdq_en", "1", "8"),
-        ("sda", "device/queue_depth", "1", "512"),
-        ("sda", "device/queue_depth", "30", "8"),
+        ("mmcblk0", "device/cmdq_en", "0", "128 512"),
+        ("mmcblk0", "device/cmdq_en", "1", "96 4"),
+        ("sda", "device/queue_depth", "1", "128 512"),
+        ("sda", "device/queue_depth", "30", "96 4"),
     ] {
         let board = board(&[device]);
         board.put(CONFIG, "storage-medium: sd\n");
         board.put(&format!("sys/devices/{device}/mq/0/nr_tags"), "32\n");
         board.put(&format!("sys/devices/{device}/{file}"), value);
         board.run("card", &["apply"]);
-        assert_eq!(queue(&board, device), MADE.replace("512", requests), "{device} {value}");
+        assert_eq!(queue(&board, device), MADE.replace("128 512", requests), "{device} {value}");
     }
 }
 
