@@ -26,7 +26,7 @@ const AGING_MS_MIN: u64 = 600_000;
 
 /// A device that accepts more writes at once than this gets a short queue instead of a long one.
 const SHALLOW_DEPTH_MAX: u64 = 2;
-const DEEP_REQUESTS_MAX: u64 = 8;
+const DEEP_REQUESTS_MAX: u64 = 4;
 
 const MIB: u64 = 1 << 20;
 
