@@ -4,6 +4,7 @@
 //! `make test-memory` fills the whole quota. `make test` stores just enough that a response which
 //! is built in memory would exceed [`LIST_MIB_MAX`].
 
+use std::cell::RefCell;
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command};
@@ -343,24 +344,22 @@ impl Drop for SlowThread {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn as_root_entries_that_wait_to_be_applied_take_bounded_memory() {
-    let board;
-    let mut cluster = Cluster::of(2, "");
+    let boards = RefCell::new(Vec::new());
+    let mut cluster = Cluster::with(2, "", |machine| boards.borrow_mut().push(Board::of(machine)));
     let leader = cluster.leader();
+    let survived = |step| boards.borrow()[1 - leader].survived(step);
     cluster.machines.swap(0, leader);
     let [leader, follower] = &mut cluster.machines[..] else { unreachable!() };
-    follower.stop();
-    board = Board::of(follower);
-    follower.up();
 
     let stall = SlowThread::of(follower, "state-drain", "pwrite64", Duration::from_hours(1));
     let revision = fill(leader, BURST).await;
-    assert!(board.survived("a follower whose state is stalled") <= BACKLOG_MIB_MAX);
+    assert!(survived("a follower whose state is stalled") <= BACKLOG_MIB_MAX);
     assert!(follower.status().await.header.unwrap().revision < revision / 2);
 
     follower.signal(nix::sys::signal::Signal::SIGKILL);
     drop(stall);
     follower.ended();
     follower.up();
-    assert!(board.survived("the replay at a start") <= BACKLOG_MIB_MAX);
+    assert!(survived("the replay at a start") <= BACKLOG_MIB_MAX);
     list_in_pages(follower, BURST).await;
 }
