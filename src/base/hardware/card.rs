@@ -5,7 +5,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::mount::Mount;
 use super::text;
@@ -20,6 +20,8 @@ pub enum Medium {
     SdCard,
     /// Soldered flash memory on the same bus as an SD card.
     Emmc,
+    /// A card in a USB reader, or a USB stick.
+    Removable,
     /// A rotating disk.
     Disk,
     /// Any other device, such as an SSD, NVMe or a virtual disk.
@@ -32,6 +34,7 @@ impl Medium {
         match self {
             Self::SdCard => "SD card",
             Self::Emmc => "eMMC",
+            Self::Removable => "USB card reader or stick",
             Self::Disk => "hard disk",
             Self::SolidState => "solid state disk",
         }
@@ -39,7 +42,7 @@ impl Medium {
 
     /// Returns whether writes wear the medium out noticeably.
     pub const fn wears(self) -> bool {
-        matches!(self, Self::SdCard | Self::Emmc)
+        matches!(self, Self::SdCard | Self::Emmc | Self::Removable)
     }
 }
 
@@ -88,18 +91,33 @@ pub(super) fn number(directory: &Path, mount: Option<&Mount>) -> Option<(u64, u6
         .or_else(|| mounted.map(|found| split(found.rdev())).filter(|(major, _)| *major != 0))
 }
 
-/// Returns the device with this number, or the whole device if the number is a partition's.
-pub(super) fn of(root: &Path, (major, minor): (u64, u64)) -> Option<Card> {
-    let mut path = fs::canonicalize(root.join(format!("sys/dev/block/{major}:{minor}"))).ok()?;
+/// Returns the sysfs directory of the whole device. For a layer such as dm-crypt, that is the device
+/// below it.
+fn whole(entry: &Path) -> Option<PathBuf> {
+    let mut path = fs::canonicalize(entry).ok()?;
     if path.join("partition").exists() {
-        path = path.parent()?.to_owned();
+        path.pop();
     }
+    let lower: Vec<_> = fs::read_dir(path.join("slaves")).into_iter().flatten().flatten().collect();
+    match &lower[..] {
+        [only] => whole(&only.path()),
+        _ => Some(path),
+    }
+}
+
+/// Returns the whole device that holds the device with this number. `k3s-server-card` recognizes a
+/// card by the same rules.
+pub(super) fn of(root: &Path, (major, minor): (u64, u64)) -> Option<Card> {
+    let path = whole(&root.join(format!("sys/dev/block/{major}:{minor}")))?;
     let device = path.file_name()?.to_str()?.to_owned();
     let below = |name: &str| text(&path.join("device").join(name));
+    let is_set = |name: &str| text(&path.join(name)).as_deref() == Some("1");
     let medium = match below("type").as_deref() {
-        Some("SD") => Medium::SdCard,
         Some("MMC") => Medium::Emmc,
-        _ if text(&path.join("queue/rotational")).as_deref() == Some("1") => Medium::Disk,
+        _ if device.starts_with("mmcblk") => Medium::SdCard,
+        // Most readers also claim to rotate.
+        _ if device.starts_with("sd") && is_set("removable") => Medium::Removable,
+        _ if is_set("queue/rotational") => Medium::Disk,
         _ => Medium::SolidState,
     };
     let sectors: Option<u64> = text(&path.join("size")).and_then(|text| text.parse().ok());
@@ -132,6 +150,32 @@ fn life(text: &str) -> Option<(u8, u8)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn medium_is_recognized_below_a_partition_and_below_dm_crypt() {
+        for (device, flags, expected) in [
+            ("mmcblk0", &[][..], Medium::SdCard),
+            ("sda", &["removable", "queue/rotational"], Medium::Removable),
+            ("sda", &["queue/rotational"], Medium::Disk),
+            ("nvme0n1", &[], Medium::SolidState),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let disk = root.path().join(device);
+            for flag in flags.iter().chain(&["p1/partition"]).map(|name| disk.join(name)) {
+                fs::create_dir_all(flag.parent().unwrap()).unwrap();
+                fs::write(flag, "1\n").unwrap();
+            }
+            let numbers = root.path().join("sys/dev/block");
+            fs::create_dir_all(numbers.join("253:0/slaves")).unwrap();
+            for link in ["8:1", "253:0/slaves/p1"] {
+                std::os::unix::fs::symlink(disk.join("p1"), numbers.join(link)).unwrap();
+            }
+            for number in [(8, 1), (253, 0)] {
+                let card = of(root.path(), number).unwrap();
+                assert_eq!((&*card.device, card.medium), (device, expected));
+            }
+        }
+    }
 
     #[test]
     fn lifetime_is_reported_in_tenths_and_the_more_worn_area_counts() {
