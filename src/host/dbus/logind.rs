@@ -12,22 +12,16 @@
 //! - The lock is released when the work is done or when logind's delay has nearly expired,
 //!   whichever comes first.
 //! - The lock is taken again if a shutdown is cancelled.
-//! - The request for the lock is repeated after a timeout, because logind may start late on a busy
-//!   board.
 
-use std::io::ErrorKind;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use zbus::{Connection, OwnedFd, fdo, proxy};
+use zbus::{Connection, OwnedFd, proxy};
 
 use k3s_server_base::env::BoxFuture;
 
 /// The part of logind's delay that is reserved for logind and the bus.
 const MARGIN: Duration = Duration::from_millis(500);
-
-/// The delay before the lock is requested again after a timeout.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[proxy(
     interface = "org.freedesktop.login1.Manager",
@@ -98,16 +92,5 @@ async fn guarded(
 
 async fn lock(manager: &ManagerProxy<'_>) -> zbus::Result<OwnedFd> {
     let why = "transferring leadership and saving the state to the card";
-    loop {
-        match manager.inhibit("shutdown", "k3s-server", why, "delay").await {
-            Err(error) if is_timeout(&error) => tokio::time::sleep(RETRY_DELAY).await,
-            result => return result,
-        }
-    }
-}
-
-/// Returns whether the call timed out, or the bus gave up waiting for logind to start.
-fn is_timeout(error: &zbus::Error) -> bool {
-    matches!(error, zbus::Error::InputOutput(error) if error.kind() == ErrorKind::TimedOut)
-        || matches!(error, zbus::Error::FDO(error) if matches!(**error, fdo::Error::TimedOut(_)))
+    manager.inhibit("shutdown", "k3s-server", why, "delay").await
 }

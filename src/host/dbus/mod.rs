@@ -9,7 +9,7 @@
 //! # Invariants
 //!
 //! - Nothing depends on the bus. In a container or on a laptop without one, everything else works,
-//!   and one debug line notes its absence.
+//!   and only debug lines note its absence.
 //! - Reading properties has no side effects. Methods are restricted to root and to callers that
 //!   polkit allows.
 //!

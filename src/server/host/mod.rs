@@ -24,8 +24,12 @@ pub(super) mod reload;
 pub(super) mod status_text;
 pub(super) mod upstream;
 
-/// The delay before reconnecting to a system bus that has gone away.
+/// The delay before connecting again to a system bus that has gone away or has not responded.
 const RECONNECT_DELAY: Duration = Duration::from_secs(30);
+
+/// The backoff of a service on the bus. On a busy board, any request can time out during the boot.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_hours(1);
 
 /// Runs the host integration until the future is dropped.
 pub(crate) async fn run(dbus_state: Arc<DbusState>, env: Env) {
@@ -69,29 +73,44 @@ async fn reload_on_hangup(dbus_state: &DbusState) {
 }
 
 async fn keep_bus_connection(dbus_state: &Arc<DbusState>, env: &Env) {
-    while let Some(bus) = connect().await {
-        let all = async {
-            tokio::join!(serve_bus(&bus, dbus_state), guard(&bus, dbus_state));
-            // Both services have failed on this bus, so wait until it closes.
-            std::future::pending::<()>().await;
-        };
-        tokio::select! {
-            () = all => {}
-            () = bus.closed() => {}
+    loop {
+        if let Some(bus) = connect().await {
+            tokio::select! {
+                () = repeat(&bus, env, || serve_bus(&bus, dbus_state)) => {}
+                () = repeat(&bus, env, || guard(&bus, dbus_state)) => {}
+                () = bus.closed() => {}
+            }
+            tracing::debug!("the connection to the system bus was closed");
         }
-        tracing::debug!("the connection to the system bus was closed");
         env.clock.sleep(RECONNECT_DELAY).await;
     }
 }
 
-async fn serve_bus(bus: &Connection, dbus_state: &Arc<DbusState>) {
-    let error = server1::serve(bus, Arc::<DbusState>::clone(dbus_state)).await;
-    if !bus.is_closed() {
-        tracing::info!("cannot provide {} on D-Bus: {error}", server1::NAME);
+/// Runs a service again after each failure, until the bus closes. A failure is logged once.
+async fn repeat<F: Future<Output = String>>(bus: &Connection, env: &Env, service: impl Fn() -> F) {
+    let mut logged = None;
+    let mut delay = RETRY_DELAY_MIN;
+    loop {
+        let failure = service().await;
+        if bus.is_closed() {
+            return;
+        }
+        if logged.as_ref() != Some(&failure) {
+            tracing::info!("{failure}");
+        }
+        logged = Some(failure);
+        env.clock.sleep(delay).await;
+        // The bus logs each request for a service that the host does not have.
+        delay = (delay * 2).min(RETRY_DELAY_MAX);
     }
 }
 
-async fn guard(bus: &Connection, dbus_state: &Arc<DbusState>) {
+async fn serve_bus(bus: &Connection, dbus_state: &Arc<DbusState>) -> String {
+    let error = server1::serve(bus, Arc::<DbusState>::clone(dbus_state)).await;
+    format!("cannot provide {} on D-Bus: {error}", server1::NAME)
+}
+
+async fn guard(bus: &Connection, dbus_state: &Arc<DbusState>) -> String {
     let work = || -> k3s_server_base::env::BoxFuture<'static, ()> {
         let dbus_state = Arc::clone(dbus_state);
         Box::pin(async move { dbus_state.prepare_for_shutdown().await })
@@ -105,10 +124,8 @@ async fn guard(bus: &Connection, dbus_state: &Arc<DbusState>) {
         }
     };
     let error = logind::guard(bus, work, done, || dbus_state.shutdown_cancelled()).await;
-    if !bus.is_closed() {
-        tracing::info!(
-            "cannot get a delay lock from logind ({error}); leadership will be transferred when \
-             the service stops"
-        );
-    }
+    format!(
+        "cannot get a delay lock from logind ({error}); until a retry succeeds, leadership is \
+         transferred when the service stops"
+    )
 }

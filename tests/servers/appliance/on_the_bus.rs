@@ -192,7 +192,7 @@ impl Logind {
         mode: String,
     ) -> fdo::Result<OwnedFd> {
         if !self.has_started.swap(true, Ordering::Relaxed) {
-            return Err(fdo::Error::TimedOut("logind has not started".to_owned()));
+            return Err(fdo::Error::NoReply("logind has not started".to_owned()));
         }
         assert_eq!(
             (what.as_str(), who.as_str(), mode.as_str()),
