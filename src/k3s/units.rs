@@ -45,8 +45,12 @@ pub fn stop(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
     systemctl::run(&["stop", unit])
 }
 
-/// Starts K3s if it is due, without waiting. `runtime_dir` is the handover's runtime directory.
+/// Starts K3s if it is due and not masked, without waiting. `runtime_dir` is the handover's runtime
+/// directory.
 pub fn start(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
+    if property("LoadState", unit)? == "masked" {
+        return Ok(());
+    }
     // K3s writes its token at every start, which triggers another handover. The operator may have
     // stopped the datastore in the meantime.
     let lacks_datastore = unit == K3S && !is_store_up()?;

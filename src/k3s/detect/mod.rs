@@ -25,6 +25,9 @@ pub const USUAL_PROGRAM: &str = "/usr/local/bin/k3s";
 const SEARCH_PATH: [&str; 5] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/opt/bin"];
 
+/// The directory in which systemd puts the masks from the kernel's command line.
+const EARLY_UNITS: &str = "/run/systemd/generator.early";
+
 /// The K3s installation of a board.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct K3sInstallation {
@@ -94,7 +97,9 @@ impl K3sInstallation {
         // If the unit names an absolute path, `join` discards the directory.
         let mut candidates = SEARCH_PATH.iter().map(|dir| Path::new(dir).join(&named));
         let program = candidates.find(|path| path.is_file())?;
-        let target = paths.units.iter().find_map(|dir| fs::read_link(dir.join(&unit)).ok());
+        let directories = paths.units.iter().map(PathBuf::as_path);
+        let mut directories = [Path::new(EARLY_UNITS)].into_iter().chain(directories);
+        let target = directories.find_map(|dir| fs::read_link(dir.join(&unit)).ok());
         let is_masked = target.is_some_and(|target| target == Path::new("/dev/null"));
         let is_foreign = unit != of_k3s(is_worker) || has_own_file(paths, &unit);
         Some(Self { unit, program, is_foreign, is_masked })

@@ -88,6 +88,17 @@ fn three_hosts_run_k3s_from_one_file_and_one_token() {
 }
 
 #[test]
+fn masked_k3s_fails_no_unit() {
+    let lab = boot(1);
+    let host = &lab.hosts[0];
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+
+    host.shell("systemctl mask k3s; systemctl start k3s-server k3s-server-handover");
+
+    assert_eq!(property(host, K3S, "MainPID"), "0");
+}
+
+#[test]
 fn k3s_waits_for_the_disk_of_its_volumes_and_restarts_despite_dietpis_dropin() {
     let lab = boot(1);
     let host = &lab.hosts[0];
