@@ -556,7 +556,7 @@ impl Acceptor {
         announce!(
             EventId::ConnectionsRefused,
             { fields::ADDRESS } = %remote,
-            "refusing new connections to {}: too many are open",
+            "refusing incoming connections on the port for {}: too many are open",
             self.purpose
         );
     }
