@@ -176,7 +176,11 @@ impl TaskInputs<'_> {
         tasks.spawn("clear stale alarms", space::clear_alarms_of_former_members(self.node()));
         tasks.spawn(
             "detect storage failures",
-            failures::watch_failures(self.node(), self.context.shutdown.clone()),
+            failures::watch_failures(
+                self.node(),
+                self.live.boards.clone(),
+                self.context.shutdown.clone(),
+            ),
         );
     }
 

@@ -12,6 +12,7 @@
 //! - Reports exist only in memory. They need no quorum, and neither read from nor write to a card.
 //! - A release treats a section that it does not know or cannot parse as absent.
 
+pub mod card_failure;
 pub mod disk_space;
 mod exchange;
 mod k3s_health;

@@ -9,6 +9,7 @@ use super::condition::{Kind, Severity};
 use super::formatting::one_line;
 use super::sections::BoardMeasurements;
 use super::tracker::Finding;
+use crate::boards::card_failure::CardFailure;
 use crate::boards::silence::UNREACHABLE;
 use crate::boards::{K3sHealth, K3sState, ReportedBoard};
 
@@ -32,6 +33,8 @@ pub struct BoardOverview {
     pub is_leader: bool,
     /// The time since the server's last report, if it counts as unreachable.
     pub unreachable_for: Option<Duration>,
+    /// The failure of its card that the server reported before it stopped.
+    pub card_failure: Option<CardFailure>,
     /// The health of K3s. `None` if the server is unreachable or runs an older release.
     pub k3s: Option<K3sHealth>,
     /// The hardware measurements. `None` if the server is unreachable or runs an older release.
@@ -55,6 +58,7 @@ impl BoardOverview {
             is_voter: !member.learner,
             is_leader: unreachable_for.is_none() && leader == Some(member.id.get()),
             unreachable_for,
+            card_failure: board.section(),
             k3s: board.section().filter(|_| unreachable_for.is_none()),
             measurements: board.section().filter(|_| unreachable_for.is_none()),
         }
@@ -110,12 +114,21 @@ pub(super) fn unreachable_server(board: &BoardOverview, has_quorum: bool) -> Opt
          one; if it is permanently gone, run `k3s-server member remove {name}`"
     );
     let removal = if has_quorum { &removal } else { "" };
-    let remedy = format!(
-        "check the power supply and network cable of {name}, then run `k3s-server status` \
-             there{removal}"
-    );
-    let finding =
-        Finding::new(Kind::ServerAway, format!("{name} ({host}) is not responding"), &remedy);
+    let finding = match &board.card_failure {
+        Some(CardFailure { error }) => Finding::new(
+            Kind::ServerAway,
+            format!("{name} ({host}) has stopped, because its storage failed: {}", one_line(error)),
+            &format!("switch {name} off and on, then run `k3s-server doctor` there{removal}"),
+        ),
+        None => Finding::new(
+            Kind::ServerAway,
+            format!("{name} ({host}) is not responding"),
+            &format!(
+                "check the power supply and network cable of {name}, then run `k3s-server status` \
+                 there{removal}"
+            ),
+        ),
+    };
     let severity = if board.is_voter { Severity::Warning } else { Severity::Notice };
     Some(Finding {
         board: Some(name.clone()),

@@ -3,6 +3,8 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use k3s_server_appliance::boards::ReportRegistry;
+use k3s_server_appliance::boards::card_failure::CardFailure;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::limits;
@@ -19,7 +21,7 @@ const TICK: Duration = Duration::from_secs(1);
 const SLOW_BARRIER: Duration = Duration::from_secs(3);
 
 /// Waits for a fatal failure of the node, logs it, and begins the shutdown.
-pub(crate) async fn watch_failures(node: Node, shutdown: Shutdown) {
+pub(crate) async fn watch_failures(node: Node, reports: ReportRegistry, shutdown: Shutdown) {
     let mut raft = node.failure();
     let store = node.store().failed();
     tokio::pin!(store);
@@ -33,14 +35,17 @@ pub(crate) async fn watch_failures(node: Node, shutdown: Shutdown) {
                     return;
                 }
                 announce_failure(&node, &failure);
+                if matches!(failure.fault(), FailureKind::Card) {
+                    CardFailure::report(&reports, failure.to_string()).await;
+                }
                 shutdown.begin(StopReason::Failed(failure.to_string()));
                 return;
             }
-            failed = raft.wait_for(Option::is_some) => {
-                let reason = failed.ok().and_then(|reason| reason.clone());
+            reason = async { raft.wait_for(Option::is_some).await.ok()?.clone() } => {
                 let reason = match node.wal().failed() {
                     Some(failed) => {
                         announce_barrier(&node, &failed);
+                        CardFailure::report(&reports, failed.to_string()).await;
                         failed.to_string()
                     }
                     None => reason.unwrap_or_else(|| "raft stopped".to_owned()),
@@ -54,6 +59,7 @@ pub(crate) async fn watch_failures(node: Node, shutdown: Shutdown) {
                     let seconds = stalled.as_secs();
                     let reason = format!("an fsync has not completed for {seconds} s");
                     announce_barrier(&node, &reason);
+                    CardFailure::report(&reports, reason.clone()).await;
                     shutdown.begin(StopReason::Failed(reason));
                     return;
                 }
