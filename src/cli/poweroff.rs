@@ -7,6 +7,7 @@ use clap::Args;
 
 use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
+use k3s_server_appliance::boards::poweroff_files::now;
 use k3s_server_appliance::poweroff::{command, runner};
 use k3s_server_cluster::client::block_on;
 use k3s_server_host::systemctl::{self, DATASTORE, UnitState};
@@ -91,21 +92,36 @@ pub(super) fn power_off_board(call: &CommandContext<'_>) -> Result<(), CommandFa
     Ok(())
 }
 
-/// Stops the pods of a board that is shutting down.
+/// Prints the seconds that a pending request leaves to the containers, or nothing without one.
+pub(super) fn print_seconds(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    let Some(request) = runner::pending() else { return Ok(()) };
+    // Even after the deadline, a container gets a moment between SIGTERM and SIGKILL.
+    let seconds = request.time_for_remaining_containers(now()).as_secs().max(1);
+    Ok(writeln!(call.out, "{seconds}")?)
+}
+
+/// Stops the pods of a board that is shutting down, within the deadline of a pending `poweroff`.
 pub(super) fn stop_pods(call: &CommandContext<'_>) -> Result<(), CommandFailure> {
     let _logs = logging::init(&LogOptions { debug: false, filter: None }).map_err(failed)?;
     let limit = call.config().ok().and_then(|config| config.duration("pod-shutdown-timeout"));
-    let (limit, began) = (limit.unwrap_or(POD_TIMEOUT), Instant::now());
+    let limit = limit.unwrap_or(POD_TIMEOUT);
+    let began = Instant::now();
+    let request = runner::pending();
+    let time_left =
+        || request.as_ref().map_or(TIMEOUT_MAX, |it| it.time_for_remaining_containers(now()));
     let stopping = async {
-        let Some(pods) = RunningPods::find(&data_dir(call)).await? else { return Ok(()) };
+        // If containerd does not start, most of the time must remain for the script's SIGTERM.
+        let data_dir = data_dir(call);
+        let found = tokio::time::timeout(time_left() / 3, RunningPods::find(&data_dir)).await;
+        let Some(pods) = found?? else { return Ok(()) };
         // The units are not ordered, because the datastore's start would then wait for iSCSI.
         let is_running = || UnitState::of(DATASTORE).is_some_and(|unit| unit.is_running());
-        while began.elapsed() < DAEMON_TIMEOUT && is_running() {
+        while request.is_none() && began.elapsed() < DAEMON_TIMEOUT && is_running() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         for group in [PodGroup::Apps, PodGroup::System] {
             let began = Instant::now();
-            pods.stop(group, &|| limit.saturating_sub(began.elapsed())).await;
+            pods.stop(group, &|| limit.saturating_sub(began.elapsed()).min(time_left())).await;
         }
         Ok(())
     };

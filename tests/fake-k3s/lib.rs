@@ -15,6 +15,7 @@
 
 mod bootstrap;
 mod config;
+mod containerd;
 mod control;
 mod datastore;
 mod nodes;
@@ -56,6 +57,7 @@ async fn dispatch(arguments: &[&str]) -> Result<ExitCode> {
             let version = std::env::var(VERSION).unwrap_or_else(|_| DEFAULT_VERSION.to_owned());
             println!("k3s version {version} (00000000)");
         }
+        ["containerd", ..] => containerd::serve().await?,
         ["token", "rotate", token, ..] => bootstrap::rotate_token(&Config::read()?, token).await?,
         ["kubectl", "--kubeconfig", _, rest @ ..] if has_nodes => nodes::kubectl(rest).await?,
         ["kubectl", rest @ ..] => {

@@ -41,6 +41,9 @@ pub struct PoweroffBoard {
     pub is_worker: bool,
     /// Whether the command was run on this board.
     pub is_origin: bool,
+    /// Whether the board had stopped reporting and its Node was not ready. The request still
+    /// reaches such a board if it returns, but no board waits for that.
+    pub is_down: bool,
     pub stage: PoweroffStage,
 }
 
@@ -137,6 +140,11 @@ impl PoweroffRequest {
         self.time_until(if self.board(boot).is_some_and(|it| it.is_worker) { 70 } else { 80 }, now)
     }
 
+    /// Returns the time that containers still have if they are stopped with the operating system.
+    pub fn time_for_remaining_containers(&self, now: i64) -> Duration {
+        self.time_until(90, now)
+    }
+
     /// Returns whether a board may stop its system pods and power off. It waits for the apps of all
     /// boards and for the boards before it in the order, as far as the deadline allows.
     pub fn may_power_off(&self, boot: &str, now: i64) -> bool {
@@ -145,7 +153,7 @@ impl PoweroffRequest {
         let may_confirm =
             now.saturating_sub(began) < CONFIRMATION_MILLIS.min(i64::from(self.timeout) / 2);
         let is_awaited = |other: &PoweroffBoard| match other.stage {
-            PoweroffStage::Requested => other.boot.is_some() && may_confirm,
+            PoweroffStage::Requested => other.boot.is_some() && !other.is_down && may_confirm,
             PoweroffStage::StoppingApps => true,
             PoweroffStage::AppsStopped => other.rank() < rank,
             PoweroffStage::PoweringOff => false,
@@ -170,7 +178,7 @@ mod tests {
     fn request(stages: [PoweroffStage; 3]) -> PoweroffRequest {
         let board = |(name, stage): (&str, _)| {
             let (boot, is_worker, is_origin) = (Some(name.to_owned()), name == "w", name == "a");
-            (name.to_owned(), PoweroffBoard { boot, is_worker, is_origin, stage })
+            (name.to_owned(), PoweroffBoard { boot, is_worker, is_origin, is_down: false, stage })
         };
         let boards = ["a", "b", "w"].into_iter().zip(stages).map(board).collect();
         PoweroffRequest { deadline: 100_000, timeout: 100_000, boards }
@@ -194,6 +202,15 @@ mod tests {
             let may = |boot: &&str| request(stages).may_power_off(boot, seconds * 1_000);
             let actual: String = ["a", "b", "w"].into_iter().filter(may).collect();
             assert_eq!(actual, expected, "{stages:?} after {seconds} s");
+        }
+    }
+
+    #[test]
+    fn board_that_was_down_is_awaited_only_if_it_confirms() {
+        for (stage, expected) in [(Requested, true), (StoppingApps, false)] {
+            let mut request = request([AppsStopped, stage, PoweringOff]);
+            request.boards.get_mut("b").unwrap().is_down = true;
+            assert_eq!(request.may_power_off("a", 1_000), expected);
         }
     }
 

@@ -38,9 +38,15 @@ fn boards(view: &RolloutView, NodesSeen(mut nodes): NodesSeen) -> BoardList {
     let mut boards = BoardList::new();
     for board in &view.boards {
         let facts = board.state.as_ref().map(|state| &state.facts);
-        nodes.remove(facts.and_then(|it| it.node.as_ref()).map_or(&*board.name, |it| it.as_str()));
-        let (boot, is_worker) = (facts.and_then(|it| it.boot.clone()), board.is_worker);
-        boards.insert(board.name.clone(), PoweroffBoard { boot, is_worker, ..Default::default() });
+        let node = facts.and_then(|it| it.node.as_ref()).map_or(&*board.name, |it| it.as_str());
+        let is_not_ready = nodes.remove(node).is_some_and(|node| !node.is_ready);
+        let entry = PoweroffBoard {
+            boot: facts.and_then(|it| it.boot.clone()),
+            is_worker: board.is_worker,
+            is_down: facts.is_none() && is_not_ready,
+            ..PoweroffBoard::default()
+        };
+        boards.insert(board.name.clone(), entry);
     }
     for name in nodes.into_keys() {
         boards.entry(name).or_default();

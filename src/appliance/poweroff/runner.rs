@@ -37,6 +37,11 @@ fn received() -> impl Iterator<Item = PoweroffRequest> {
     [read(TURN, COMMAND), read(DAEMON, MERGED)].into_iter().flatten()
 }
 
+/// Returns the request that this board has accepted, even after its deadline.
+pub fn pending() -> Option<PoweroffRequest> {
+    read(TURN, MERGED)
+}
+
 /// Stops the pods of the K3s in `data_dir`, and starts the shutdown of the operating system.
 /// Returns whether it did; a request that is not valid for this boot is discarded.
 pub async fn run(data_dir: &Path) -> io::Result<bool> {
@@ -92,7 +97,8 @@ impl Runner {
         let for_apps = || self.request.borrow().time_for_apps(now());
         stop_k3s(K3S_TIMEOUT.min(for_apps() / 3)).await;
         let for_system = || self.request.borrow().time_for_system_pods(&self.boot, now());
-        let found = timeout(for_system(), RunningPods::find(data_dir)).await;
+        // If containerd hangs, the containers need the other half for the SIGTERM of the shutdown.
+        let found = timeout(for_system() / 2, RunningPods::find(data_dir)).await;
         let pods = found.unwrap_or_else(|elapsed| Err(elapsed.into())).unwrap_or_else(|error| {
             tracing::warn!(
                 "the pods stop with the operating system, because containerd failed: {error}"

@@ -101,3 +101,24 @@ pub fn poweroff(scene: &mut Scene<'_>) {
     (0..BOARDS.len()).rev().for_each(|at| scene.power_on(at));
     databases.into_iter().for_each(|postgres| postgres.assert_stopped_cleanly(scene));
 }
+
+pub fn poweroff_with_dead_server(scene: &mut Scene<'_>) {
+    const DEAD: usize = 2;
+    let postgres = Postgres::start(scene, "dead", 0);
+    scene.may_delete(&["web"], DEAD);
+    scene.cut_power(DEAD);
+    until("the board counts as down", || {
+        scene.host(0).shell("cat /run/k3s-server/boards").contains(r#""is_down":true"#)
+    });
+    scene.began = Instant::now();
+    let stamped =
+        "k3s-server poweroff 2>&1 | while read -r line; do echo $line after $SECONDS s; done";
+    let (_, output) = scene.host(0).command(&["bash", "-c", stamped]);
+    assert!(output.contains(BOARDS[DEAD]), "{output}");
+    for line in output.lines().filter(|line| line.starts_with(BOARDS[0])).skip(1) {
+        scene.note(line.to_owned());
+    }
+    [0, 1, WORKER].into_iter().for_each(|at| scene.lab.hosts[at].wait_for_poweroff());
+    (0..BOARDS.len()).for_each(|at| scene.power_on(at));
+    postgres.assert_stopped_cleanly(scene);
+}

@@ -1,7 +1,8 @@
-//! Tests of the units that stop the pods at a shutdown, and of `poweroff`. The hosts have no
-//! containerd; tests/k3s covers hooks, stop signals and grace periods.
+//! Tests of the units that stop the pods at a shutdown, and of `poweroff`. The hosts have a
+//! fake containerd at most; tests/k3s covers stop signals and grace periods.
 
 use crate::support::events::assert_mentions;
+use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, property};
 use crate::system::rollouts::{cluster, wait_until_healthy};
@@ -28,15 +29,12 @@ fn wait_for_boot_ids(host: &Host) {
     });
 }
 
-#[test]
-fn reboot_stops_containers_after_k3s_and_before_the_network() {
-    let mut lab = cluster(1, 0);
-    let host = &mut lab.hosts[0];
-    host.write("/run/container", CONTAINER);
+fn start_container(host: &Host, script: &str) {
+    host.write("/run/container", script);
     host.write(
         "/run/shim",
         "exec -a containerd-shim bash -c 'systemd-run --scope --slice=kubepods-pod1 \
-         -p DefaultDependencies=no sh /run/container; :' -address /run/k3s/containerd/",
+         -u container -p DefaultDependencies=no sh /run/container; :' -address /run/k3s/containerd/",
     );
     // A real shim outlives K3s' unit, and starts its container in a scope in the pod's slice.
     host.shell(
@@ -44,11 +42,50 @@ fn reboot_stops_containers_after_k3s_and_before_the_network() {
          systemd-run --quiet -p DefaultDependencies=no bash /run/shim",
     );
     until("the container runs", || host.command(&["test", "-e", "/run/started"]).0 == 0);
+}
+
+/// Installs the fake containerd, which takes this many seconds to start.
+fn install_containerd(host: &Host, seconds: u32) {
+    let script = format!("#!/bin/sh\nsleep {seconds}\nexec {} containerd\n", fake::BINARY);
+    host.write("/usr/local/bin/containerd", script);
+    host.write("/var/lib/rancher/k3s/agent/etc/containerd/config.toml", "version = 3\n");
+    host.shell(
+        "chmod +x /usr/local/bin/containerd
+         mkdir -p /run/k3s/containerd/io.containerd.runtime.v2.task/k8s.io/container",
+    );
+}
+
+#[test]
+fn reboot_stops_containers_after_k3s_and_before_the_network() {
+    let mut lab = cluster(1, 0);
+    let host = &mut lab.hosts[0];
+    start_container(host, CONTAINER);
+    install_containerd(host, 1);
     host.shell("systemctl restart k3s-server-pods; test ! -e /stopped");
 
     host.reboot();
 
-    assert_eq!(host.shell("cat /stopped"), "inactive\ndeactivating\nactive\n");
+    assert_eq!(host.shell("cat /stopped"), "hook\ninactive\ndeactivating\nactive\n");
+}
+
+#[test]
+fn poweroff_with_a_hanging_containerd_signals_the_containers_and_keeps_its_deadline() {
+    let mut lab = cluster(1, 0);
+    let host = &mut lab.hosts[0];
+    // This container ignores SIGTERM, and then writes one line a second until it is killed.
+    let script = "trap 'while echo >>/stopped; do sleep 1; done' TERM
+        touch /run/started; while :; do sleep 1 & wait; done";
+    start_container(host, script);
+    install_containerd(host, 3600);
+
+    host.command(&["k3s-server", "poweroff", "--timeout=30s"]);
+
+    host.wait_for_poweroff();
+    lab.boot_all();
+
+    // A slow machine only lowers the count. Without the deadline, it would be 30.
+    let seconds = lab.hosts[0].shell("cat /stopped").lines().count();
+    assert!((1..20).contains(&seconds), "the container had {seconds} s");
 }
 
 #[test]
