@@ -58,9 +58,14 @@ impl CommandEnvironment {
 /// one encrypted for this machine.
 const TOKEN_CREDENTIALS: [&str; 2] = ["token", "token-sealed"];
 
+/// The content that the units give a credential that the operator has not stored.
+const NO_CREDENTIAL: &[u8] = b"(none)";
+
 /// Returns the path of the first token credential that systemd has provided.
 fn token_credential(directory: &Path) -> Option<PathBuf> {
-    TOKEN_CREDENTIALS.iter().map(|name| directory.join(name)).find(|path| path.exists())
+    let is_fallback = |path: &Path| std::fs::read(path).is_ok_and(|bytes| bytes == NO_CREDENTIAL);
+    let mut paths = TOKEN_CREDENTIALS.iter().map(|name| directory.join(name));
+    paths.find(|path| path.exists() && !is_fallback(path))
 }
 
 #[cfg(test)]
@@ -70,6 +75,7 @@ mod tests {
     #[test]
     fn plain_credential_comes_before_the_sealed_one() {
         let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("token"), NO_CREDENTIAL).unwrap();
         assert_eq!(token_credential(dir.path()), None);
         std::fs::write(dir.path().join("token-sealed"), "x").unwrap();
         assert_eq!(token_credential(dir.path()), Some(dir.path().join("token-sealed")));
