@@ -80,7 +80,7 @@ pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Vec<DoctorF
                 "fsync",
                 TestResult::Failed,
                 format!("a write failed: {error}"),
-            )]
+            ).fix("look for disk errors with `journalctl -k -b -p warning`, and replace the card")]
         }
     }
 }

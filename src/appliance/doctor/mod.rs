@@ -12,6 +12,7 @@ mod finding;
 mod fsync;
 mod kernel;
 mod load;
+mod memory;
 mod network;
 mod sharing;
 
@@ -80,7 +81,10 @@ fn within(
     thread::spawn(move || done.send(step()));
     found.recv_timeout(limit).unwrap_or_else(|_| {
         let found = format!("the test did not finish within {} s", limit.as_secs());
-        vec![DoctorFinding::new(test, TestResult::Failed, found)]
+        vec![DoctorFinding::new(test, TestResult::Failed, found).fix(
+            "repeat the test while the board is idle; if it hangs again, look for disk errors with \
+             `journalctl -k -b -p warning`, and replace the card",
+        )]
     })
 }
 
@@ -111,6 +115,7 @@ fn describe(root: &Path, directory: &Path) -> Vec<DoctorFinding> {
         let result = if is_needed { TestResult::Failed } else { TestResult::Warning };
         DoctorFinding::new("card", result, &missing.what).fix(&missing.fix)
     }));
+    findings.extend(memory::reserve(root));
     findings.extend(sharing::settings(root, &board, sharing::is_realtime()));
     findings.extend(sharing::unconfined_priority());
     findings
@@ -203,6 +208,7 @@ mod tests {
         let (_never, hang) = mpsc::channel::<Vec<DoctorFinding>>();
         let found = within("fsync", Duration::ZERO, move || hang.recv().unwrap_or_default());
         assert_eq!((found[0].test, found[0].result), ("fsync", TestResult::Failed));
+        assert!(found[0].fix.is_some());
     }
 
     #[test]

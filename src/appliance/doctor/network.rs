@@ -34,7 +34,10 @@ pub(super) fn bridged_veth() -> DoctorFinding {
     } else if error.kind() == io::ErrorKind::NotFound {
         finding(TestResult::Untested, "needs the program `ip` of the package iproute2".to_owned())
     } else {
-        finding(TestResult::Failed, error.to_string())
+        finding(TestResult::Failed, error.to_string()).fix(
+            "reboot if the kernel was upgraded; otherwise install a kernel with the modules veth \
+             and bridge",
+        )
     }
 }
 

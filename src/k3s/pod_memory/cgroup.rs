@@ -1,0 +1,120 @@
+//! Reads the memory counters of the pods and of the board, and sets the pods' limit.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::decision::MemoryUsage;
+
+/// The names of the memory controller's files and counters in one version of cgroups.
+struct Controller {
+    mount: &'static str,
+    limit: &'static str,
+    usage: &'static str,
+    /// The counters of the page cache, without tmpfs.
+    cache: [&'static str; 2],
+    /// The counters of cached pages that cannot be dropped at once, or would be read again at once.
+    busy_cache: [&'static str; 3],
+}
+
+static CONTROLLERS: [Controller; 2] = [
+    Controller {
+        mount: "sys/fs/cgroup",
+        limit: "memory.max",
+        usage: "memory.current",
+        cache: ["active_file", "inactive_file"],
+        busy_cache: ["file_mapped", "file_dirty", "file_writeback"],
+    },
+    Controller {
+        mount: "sys/fs/cgroup/memory",
+        limit: "memory.limit_in_bytes",
+        usage: "memory.usage_in_bytes",
+        cache: ["total_active_file", "total_inactive_file"],
+        busy_cache: ["total_mapped_file", "total_dirty", "total_writeback"],
+    },
+];
+
+/// The cgroup of all pods, as the kubelet's drivers `systemd` and `cgroupfs` name it.
+const PODS: [&str; 2] = ["kubepods.slice", "kubepods"];
+
+/// A cgroup with the memory controller.
+pub(super) struct MemoryCgroup {
+    directory: PathBuf,
+    controller: &'static Controller,
+}
+
+/// The bytes that are charged to a cgroup.
+struct Charges {
+    /// The bytes that the kernel cannot reclaim without swap.
+    pinned: u64,
+    /// The bytes without the idle part of the page cache.
+    needed: u64,
+}
+
+/// Returns the last number in the line of `text` that starts with the word `name`.
+fn counter(text: &str, name: &str) -> Option<u64> {
+    let line = text.lines().find(|line| line.split_whitespace().next() == Some(name))?;
+    line.split_whitespace().rev().find_map(|word| word.parse().ok())
+}
+
+impl MemoryCgroup {
+    /// Returns the cgroup of all pods, once the kubelet has created it.
+    pub(super) fn of_pods(root: &Path) -> Option<Self> {
+        let mut candidates = CONTROLLERS.iter().flat_map(|controller| {
+            PODS.map(|name| Self { directory: root.join(controller.mount).join(name), controller })
+        });
+        candidates.find(|cgroup| cgroup.directory.join(cgroup.controller.limit).exists())
+    }
+
+    fn bytes(&self, file: &str) -> io::Result<u64> {
+        match fs::read_to_string(self.directory.join(file))?.trim() {
+            "max" => Ok(u64::MAX),
+            number => number.parse().map_err(io::Error::other),
+        }
+    }
+
+    pub(super) fn limit(&self) -> io::Result<u64> {
+        self.bytes(self.controller.limit)
+    }
+
+    /// Sets the limit in the kernel. systemd keeps the kubelet's value, and writes it again at a
+    /// reload.
+    pub(super) fn set_limit(&self, bytes: u64) -> io::Result<()> {
+        fs::write(self.directory.join(self.controller.limit), bytes.to_string())
+    }
+
+    fn charges(&self) -> io::Result<Charges> {
+        let stat = fs::read_to_string(self.directory.join("memory.stat"))?;
+        let sum = |names: &[&str]| names.iter().filter_map(|name| counter(&stat, name)).sum();
+        let usage = self.bytes(self.controller.usage)?;
+        let cache: u64 = sum(&self.controller.cache);
+        let idle_cache = cache.saturating_sub(sum(&self.controller.busy_cache));
+        Ok(Charges {
+            pinned: usage.saturating_sub(cache + sum(&["slab_reclaimable"])),
+            needed: usage.saturating_sub(idle_cache),
+        })
+    }
+
+    /// Measures the pods in this cgroup, and the board around them.
+    pub(super) fn usage(&self, root: &Path) -> io::Result<MemoryUsage> {
+        let Charges { pinned, needed } = self.charges()?;
+        let meminfo = fs::read_to_string(root.join("proc/meminfo"))?;
+        let kib = counter(&meminfo, "MemAvailable:")
+            .ok_or_else(|| io::Error::other("/proc/meminfo has no MemAvailable"))?;
+        let mut available = (kib << 10) + zfs_cache(root).unwrap_or(0);
+        // In a container, /proc/meminfo describes the whole machine, and the top cgroup has a limit.
+        let top = Self { directory: root.join(self.controller.mount), ..*self };
+        if let Ok(limit) = top.limit() {
+            available = available.min(limit.saturating_sub(top.charges()?.pinned));
+        }
+        let swap = |name| counter(&meminfo, name).unwrap_or(0) << 10;
+        let swapped = swap("SwapTotal:").saturating_sub(swap("SwapFree:"));
+        Ok(MemoryUsage { needed, swapped, obtainable: pinned + available })
+    }
+}
+
+/// Returns the bytes that ZFS gives back under pressure, which `MemAvailable` does not include.
+fn zfs_cache(root: &Path) -> Option<u64> {
+    let stats = fs::read_to_string(root.join("proc/spl/kstat/zfs/arcstats")).ok()?;
+    counter(&stats, "size")?.checked_sub(counter(&stats, "c_min")?)
+}

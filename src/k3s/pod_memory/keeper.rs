@@ -1,0 +1,179 @@
+//! The loop that sets the pods' memory limit, and the step that lifts it again.
+
+use std::convert::Infallible;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::cgroup::MemoryCgroup;
+use super::decision::{LimitHistory, MemoryUsage};
+use super::kills::KernelLog;
+use super::report::{MemoryReport, PublishedMemory, ReserveState, TOO_FULL_FILE};
+use super::settings::ReserveSetting;
+use crate::runs;
+use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::{hardware, run_dir};
+
+/// The interval between two measurements. The limit is in force meanwhile, so the speed of a leak
+/// does not matter.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval at which the settings are read again.
+const SETTINGS_INTERVAL: Duration = Duration::from_mins(1);
+
+/// The time for which a board that was too full must have the reserve to spare. It outlasts a drain,
+/// and includes the nightly jobs.
+const FITS_FOR: Duration = Duration::from_hours(24);
+
+/// The time for which a killed pod is reported, and the number of such pods.
+const KILL_REPORTED_FOR: Duration = Duration::from_hours(1);
+const KILLS_REPORTED_MAX: usize = 3;
+
+/// Keeps the reserve until the process is stopped. [`release`] must follow.
+pub async fn run(env: &Env, settings: impl Fn() -> ReserveSetting) -> io::Result<Infallible> {
+    let root = Path::new("/");
+    let mut keeper = Keeper::new(env, root);
+    let mut log = KernelLog::open(root).inspect_err(|error| {
+        tracing::info!("killed pods are not reported, because /dev/kmsg is unreadable: {error}");
+    });
+    // A new run of K3s may have other kubelet settings.
+    let k3s_run = || runs::current(Path::new(run_dir::HANDOVER)).ok();
+    loop {
+        let run = k3s_run();
+        let setting = settings();
+        let until = env.clock.now() + SETTINGS_INTERVAL;
+        while env.clock.now() < until && k3s_run() == run {
+            keeper.record_kills(log.iter_mut().flat_map(|log| log.killed_pods(root)));
+            keeper.step(setting).await?;
+            env.clock.sleep(INTERVAL).await;
+        }
+    }
+}
+
+/// Gives the pods the kubelet's limit back, after [`run`] has ended in any way.
+pub fn release(root: &Path) -> io::Result<()> {
+    let mut published = PublishedMemory::read(root).unwrap_or_default();
+    lift_limit(root, &mut published)?;
+    published.report = MemoryReport { reserve: ReserveState::Stopped, killed: Vec::new() };
+    published.write(root)
+}
+
+/// Returns the limit that the kubelet sets if nothing is reserved.
+fn capacity(root: &Path) -> io::Result<u64> {
+    hardware::memory_bytes(root).ok_or_else(|| io::Error::other("/proc/meminfo has no MemTotal"))
+}
+
+fn lift_limit(root: &Path, published: &mut PublishedMemory) -> io::Result<()> {
+    if let Some(pods) = MemoryCgroup::of_pods(root)
+        && published.has_set(pods.limit()?)
+    {
+        pods.set_limit(capacity(root)?)?;
+    }
+    published.limit = None;
+    published.replaced_limit = None;
+    Ok(())
+}
+
+struct Keeper<'a> {
+    env: &'a Env,
+    root: &'a Path,
+    published: PublishedMemory,
+    history: LimitHistory,
+    /// The last time at which the reserve did not fit, or else the start of this process.
+    last_too_full: Instant,
+    /// The killed pods, newest first.
+    kills: Vec<(String, Instant)>,
+}
+
+impl<'a> Keeper<'a> {
+    fn new(env: &'a Env, root: &'a Path) -> Self {
+        Self {
+            env,
+            root,
+            published: PublishedMemory::read(root).unwrap_or_default(),
+            history: LimitHistory::default(),
+            last_too_full: env.clock.now(),
+            kills: Vec::new(),
+        }
+    }
+
+    fn record_kills(&mut self, pods: impl IntoIterator<Item = String>) {
+        let now = self.env.clock.now();
+        for pod in pods {
+            tracing::warn!("the pods ran out of memory, and the kernel killed the pod {pod}");
+            self.history.forget_peak();
+            self.kills.retain(|(known, _)| *known != pod);
+            self.kills.insert(0, (pod, now));
+        }
+        self.kills.retain(|(_, at)| now < *at + KILL_REPORTED_FOR);
+        self.kills.truncate(KILLS_REPORTED_MAX);
+    }
+
+    async fn step(&mut self, setting: ReserveSetting) -> io::Result<()> {
+        let state = match (setting, MemoryCgroup::of_pods(self.root)) {
+            (ReserveSetting::TurnedOff, _) => ReserveState::TurnedOff,
+            (ReserveSetting::LeftToKubelet, _) => ReserveState::LeftToKubelet,
+            (ReserveSetting::Bytes(_), None) => ReserveState::NoPods,
+            (ReserveSetting::Bytes(reserve), Some(pods)) => self.keep(&pods, reserve).await?,
+        };
+        if state != ReserveState::Kept {
+            lift_limit(self.root, &mut self.published)?;
+            self.published.accepted_reserve = None;
+            self.history = LimitHistory::default();
+        }
+        if state != self.published.report.reserve {
+            tracing::info!("this board {state}");
+        }
+        let killed = self.kills.iter().map(|(pod, _)| pod.clone()).collect();
+        self.published.report = MemoryReport { reserve: state, killed };
+        self.published.write(self.root)
+    }
+
+    async fn keep(&mut self, pods: &MemoryCgroup, reserve: u64) -> io::Result<ReserveState> {
+        let found = pods.limit()?;
+        if found < capacity(self.root)? && !self.published.has_set(found) {
+            return Ok(ReserveState::LeftToKubelet);
+        }
+        let usage = pods.usage(self.root)?;
+        // An accepted reserve is not checked again, because a leak also looks like a full board.
+        if self.published.accepted_reserve != Some(reserve) && !self.accepts(usage, reserve).await?
+        {
+            return Ok(ReserveState::TooFull);
+        }
+        self.published.accepted_reserve = Some(reserve);
+        let limit = self.history.next(usage, reserve);
+        if limit != found {
+            self.published.limit = Some(limit);
+            self.published.replaced_limit = Some(found);
+            self.published.write(self.root)?;
+            pods.set_limit(limit)?;
+            self.published.replaced_limit = None;
+        }
+        Ok(ReserveState::Kept)
+    }
+
+    /// Decides whether a new reserve can start without harm to the pods, and stores a refusal.
+    async fn accepts(&mut self, usage: MemoryUsage, reserve: u64) -> io::Result<bool> {
+        let now = self.env.clock.now();
+        let file = self.root.join(TOO_FULL_FILE);
+        let content = format!("{reserve}\n");
+        let was_refused = fs::read_to_string(&file).is_ok_and(|stored| stored == content);
+        if !usage.fits(reserve) {
+            self.last_too_full = now;
+            if !was_refused {
+                small_file::replace(self.env, &file, content.as_bytes()).await?;
+            }
+            return Ok(false);
+        }
+        if was_refused && now < self.last_too_full + FITS_FOR {
+            return Ok(false);
+        }
+        small_file::withdraw(&file)?;
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+#[path = "keeper_tests.rs"]
+mod tests;

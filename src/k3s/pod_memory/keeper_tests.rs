@@ -1,0 +1,134 @@
+//! Tests of the keeper on a directory with the kernel's files. `make test-board` uses a real kernel.
+
+use std::sync::Arc;
+
+use super::ReserveState::{Kept, LeftToKubelet, TooFull, TurnedOff};
+use super::*;
+use k3s_server_base::env::host;
+use k3s_server_base::testkit::ManualClock;
+
+const RESERVE: ReserveSetting = ReserveSetting::Bytes(200 << 20);
+const LIMIT: &str = "sys/fs/cgroup/kubepods.slice/memory.max";
+
+/// A board with 2,000 MiB, of which its services use 600. All sizes are in MiB.
+struct Board {
+    root: tempfile::TempDir,
+    clock: Arc<ManualClock>,
+    env: Env,
+}
+
+impl Board {
+    fn with_pods(pinned: u64, cache: u64) -> Self {
+        let clock = Arc::new(ManualClock::new());
+        let env = Env { clock: Arc::<ManualClock>::clone(&clock), ..host::env() };
+        let board = Self { root: tempfile::tempdir().unwrap(), clock, env };
+        board.put(TOO_FULL_FILE, "");
+        board.boot();
+        board.set_pods(pinned, cache);
+        board
+    }
+
+    fn put(&self, name: &str, content: impl ToString) {
+        let path = self.root.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content.to_string()).unwrap();
+    }
+
+    fn boot(&self) {
+        self.put("run/k3s-server-memory/state", "");
+        self.put(LIMIT, 2000_u64 << 20);
+        self.set_pods(0, 0);
+    }
+
+    fn set_pods(&self, pinned: u64, cache: u64) {
+        let available = (1400 - pinned) << 10;
+        self.put("proc/meminfo", format!("MemTotal: 2048000 kB\nMemAvailable: {available} kB\n"));
+        self.put("sys/fs/cgroup/kubepods.slice/memory.current", (pinned + cache) << 20);
+        self.put(
+            "sys/fs/cgroup/kubepods.slice/memory.stat",
+            format!("active_file {}", cache << 20),
+        );
+    }
+
+    fn keeper(&self) -> Keeper<'_> {
+        Keeper::new(&self.env, self.root.path())
+    }
+}
+
+fn limit(root: &Path) -> u64 {
+    MemoryCgroup::of_pods(root).unwrap().limit().unwrap() >> 20
+}
+
+async fn step(keeper: &mut Keeper<'_>, setting: ReserveSetting) -> (ReserveState, u64) {
+    keeper.step(setting).await.unwrap();
+    (PublishedMemory::read(keeper.root).unwrap().report.reserve, limit(keeper.root))
+}
+
+#[tokio::test]
+async fn limit_survives_the_kubelet_and_a_crash_and_is_lifted_at_the_end() {
+    let board = Board::with_pods(300, 1000);
+    assert_eq!(step(&mut board.keeper(), RESERVE).await, (Kept, 1200));
+    let mut keeper = board.keeper();
+    assert_eq!(step(&mut keeper, RESERVE).await, (Kept, 1200));
+    board.put(LIMIT, 2000_u64 << 20);
+    board.set_pods(1190, 0);
+    assert_eq!(step(&mut keeper, RESERVE).await, (Kept, 1200));
+    release(keeper.root).unwrap();
+    assert_eq!(limit(keeper.root), 2000);
+    assert_eq!(step(&mut board.keeper(), RESERVE).await.0, Kept);
+    assert_eq!(step(&mut board.keeper(), ReserveSetting::TurnedOff).await, (TurnedOff, 2000));
+}
+
+#[tokio::test]
+async fn limit_of_the_operator_is_never_changed() {
+    let board = Board::with_pods(300, 0);
+    let mut keeper = board.keeper();
+    step(&mut keeper, RESERVE).await;
+    board.put(LIMIT, 1900_u64 << 20);
+    assert_eq!(step(&mut keeper, RESERVE).await, (LeftToKubelet, 1900));
+    release(keeper.root).unwrap();
+    assert_eq!(limit(keeper.root), 1900);
+}
+
+#[tokio::test]
+async fn full_board_gets_no_limit_until_the_reserve_has_fitted_for_a_day() {
+    let board = Board::with_pods(1250, 0);
+    assert_eq!(step(&mut board.keeper(), RESERVE).await, (TooFull, 2000));
+    board.boot();
+    let mut keeper = board.keeper();
+    for (hours, pods, expected) in
+        [(0, 0, TooFull), (9, 1250, TooFull), (23, 9, TooFull), (1, 9, Kept)]
+    {
+        board.clock.advance(Duration::from_hours(hours));
+        board.set_pods(pods, 0);
+        assert_eq!(step(&mut keeper, RESERVE).await.0, expected, "after {hours} more hours");
+    }
+}
+
+#[tokio::test]
+async fn reserve_of_another_size_is_checked_again() {
+    let board = Board::with_pods(1000, 0);
+    let mut keeper = board.keeper();
+    for (mib, expected) in [(200, (Kept, 1200)), (500, (TooFull, 2000)), (300, (Kept, 1100))] {
+        assert_eq!(step(&mut keeper, ReserveSetting::Bytes(mib << 20)).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn cache_of_zfs_counts_as_available() {
+    let board = Board::with_pods(0, 0);
+    board.put("proc/spl/kstat/zfs/arcstats", "c_min  4  104857600\nsize  4  314572800\n");
+    assert_eq!(step(&mut board.keeper(), RESERVE).await, (Kept, 1400));
+}
+
+#[tokio::test]
+async fn last_killed_pods_are_reported_for_an_hour() {
+    let board = Board::with_pods(0, 0);
+    let mut keeper = board.keeper();
+    for (killed, expected) in [("abcd", "dcb"), ("c", "cdb"), ("", "c"), ("", "")] {
+        keeper.record_kills(killed.chars().map(String::from));
+        step(&mut keeper, RESERVE).await;
+        assert_eq!(keeper.published.report.killed.concat(), expected);
+        board.clock.advance(Duration::from_mins(31));
+    }
+}

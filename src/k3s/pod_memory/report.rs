@@ -1,0 +1,114 @@
+//! The state of the memory reserve, which root publishes in `/run` and each board reports.
+
+use std::fmt;
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use k3s_server_base::env::small_file;
+use k3s_server_base::run_dir;
+
+/// The unit that keeps the reserve.
+pub const UNIT: &str = "k3s-server-memory.service";
+
+/// The published state, relative to the root directory.
+const STATE_FILE: &str = "run/k3s-server-memory/state";
+
+/// The file that holds the size of a reserve that did not fit, relative to the root directory. It
+/// is on the card, because every board looks empty after a reboot.
+pub const TOO_FULL_FILE: &str = "var/lib/k3s-server-memory/too-full";
+
+/// Whether a board keeps its reserve, or why it does not.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReserveState {
+    Kept,
+    TurnedOff,
+    LeftToKubelet,
+    TooFull,
+    Stopped,
+    /// The kubelet has not run. A state of a later release is also read as this one.
+    #[default]
+    #[serde(other)]
+    NoPods,
+}
+
+impl fmt::Display for ReserveState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reason = match self {
+            Self::Kept => return f.write_str("keeps a memory reserve from its pods"),
+            Self::TurnedOff => "`memory-reserve` is 0",
+            Self::LeftToKubelet => "your own settings for the pods' memory take precedence",
+            Self::TooFull => "its pods needed that memory",
+            Self::Stopped => &format!("{UNIT} is not running"),
+            Self::NoPods => "the pods have no memory cgroup yet",
+        };
+        write!(f, "keeps no memory reserve, because {reason}")
+    }
+}
+
+impl ReserveState {
+    /// Returns the fix for a state that the operator has not chosen.
+    pub fn fix(self) -> Option<String> {
+        match self {
+            Self::TooFull => Some(format!(
+                "move a pod to another board; the reserve starts when it has fitted for a day, or \
+                 after `sudo rm /{TOO_FULL_FILE}` on the full board"
+            )),
+            Self::Stopped => Some(format!(
+                "run `sudo systemctl restart {UNIT}` on that board; `journalctl -u {UNIT}` shows \
+                 why it stopped"
+            )),
+            Self::Kept | Self::TurnedOff | Self::LeftToKubelet | Self::NoPods => None,
+        }
+    }
+}
+
+/// The part of the state that a board reports. Other releases read it, so a new field needs a
+/// default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemoryReport {
+    pub reserve: ReserveState,
+    /// The last pods that the kernel has killed for lack of memory within an hour, newest first.
+    pub killed: Vec<String>,
+}
+
+impl MemoryReport {
+    /// Returns the report of this board, if the package's unit has started this daemon.
+    pub fn of_daemon() -> Option<Self> {
+        run_dir::own().filter(|own| *own == Path::new(run_dir::DAEMON))?;
+        Some(PublishedMemory::read(Path::new("/"))?.report)
+    }
+}
+
+/// The content of the published file. All sizes are in bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PublishedMemory {
+    pub report: MemoryReport,
+    /// The reserve that was found to fit in this boot.
+    pub accepted_reserve: Option<u64>,
+    /// The limit that the unit has set, or is about to set.
+    pub limit: Option<u64>,
+    /// The limit that `limit` replaces, which is still in force if the unit has crashed in between.
+    pub(super) replaced_limit: Option<u64>,
+}
+
+impl PublishedMemory {
+    /// Reads the state. `root` is `/`, except in tests.
+    pub fn read(root: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(root.join(STATE_FILE)).ok()?).ok()
+    }
+
+    pub(super) fn write(&self, root: &Path) -> io::Result<()> {
+        small_file::publish(&root.join(STATE_FILE), &serde_json::to_vec(self)?, 0o644)
+    }
+
+    /// Returns whether the unit has set this limit.
+    pub(super) fn has_set(&self, limit: u64) -> bool {
+        [self.limit, self.replaced_limit].contains(&Some(limit))
+    }
+}
