@@ -18,6 +18,8 @@ use crate::support::process::Process;
 const LONG: Duration = Duration::from_secs(1500);
 /// The size of a card, which is larger than the image.
 const CARD_BYTES: u64 = 4 << 30;
+/// The offset of the root partition, as image/stand-in/build sets it.
+const ROOT_OFFSET: u64 = 1_064_960 * 512;
 
 /// Returns a command that runs in the network namespace of a process.
 fn within(network: u32, program: &str) -> Command {
@@ -49,6 +51,16 @@ impl Home {
         Self { image: image.to_owned(), network, dhcp: None, dir }
     }
 
+    /// Returns the id of a process in the network's namespace.
+    pub fn network(&self) -> u32 {
+        self.network.pid()
+    }
+
+    /// Returns a directory that is deleted with the network.
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
     pub fn public_key(&self) -> String {
         fs::read_to_string(self.dir.path().join("key.pub")).unwrap()
     }
@@ -74,7 +86,15 @@ impl Home {
         let line = format!("ip tuntap add tap{number} mode tap; ip link set tap{number} up");
         must(within(self.network.pid(), "sh").args(["-ec", &line]));
         let is_arm = self.image.to_string_lossy().ends_with("-arm64.img");
-        Board { number, is_arm, dir, network: self.network.pid(), boots: 0, running: None }
+        Board {
+            hardware: Hardware::Plain,
+            number,
+            is_arm,
+            dir,
+            network: self.network.pid(),
+            boots: 0,
+            running: None,
+        }
     }
 }
 
@@ -82,8 +102,32 @@ fn mac(number: u8) -> String {
     format!("52:54:00:00:00:0{number}")
 }
 
+/// The memory and the card of a board.
+#[derive(Clone, Copy)]
+pub enum Hardware {
+    /// 1 GB, and a fast virtual disk.
+    Plain,
+    /// 2 GB, and a card of 40 MB/s in a reader that takes one request at a time.
+    SmallBoard,
+}
+
+impl Hardware {
+    /// Returns QEMU's arguments, and the additional options of its drive.
+    const fn options(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Plain => ("-m 1024 -device virtio-blk-pci,drive=card", ""),
+            Self::SmallBoard => (
+                "-m 2048 -device virtio-scsi-pci,cmd_per_lun=1 \
+                 -device scsi-hd,drive=card,removable=on,werror=report",
+                ",cache=unsafe,throttling.bps-total=40000000,throttling.iops-total=1500",
+            ),
+        }
+    }
+}
+
 /// An emulated board with its card.
 pub struct Board {
+    pub hardware: Hardware,
     number: u8,
     is_arm: bool,
     dir: PathBuf,
@@ -142,11 +186,12 @@ impl Board {
              systemd.default_device_timeout_sec=900 systemd.default_timeout_start_sec=900 {}",
             own.join(" ")
         );
+        let (hardware, drive) = self.hardware.options();
         // `romfile=`: nothing boots from the network, and Debian ships that ROM in a separate
         // package.
         let devices = format!(
-            "{machine} -accel tcg -m 1024 -nodefaults -display none -serial stdio -no-reboot -device virtio-rng-pci \
-             -device virtio-blk-pci,drive=card -device virtio-net-pci,netdev=cable,romfile=,mac={} \
+            "{machine} -accel tcg -nodefaults -display none -serial stdio -no-reboot -device virtio-rng-pci \
+             {hardware} -device virtio-net-pci,netdev=cable,romfile=,mac={} \
              -netdev tap,id=cable,ifname=tap{},script=no,downscript=no",
             mac(self.number),
             self.number
@@ -154,12 +199,15 @@ impl Board {
         // Linux shares the processors between sessions. On a busy machine, two boards in one
         // session starve each other until their services time out.
         let mut command = within(self.network, "setsid");
-        command.arg(qemu);
+        // The signal would end QEMU after `refuse_writes`.
+        command.args(["env", "--ignore-signal=XFSZ", qemu]);
         command.args(devices.split_whitespace()).args(["-append", &cmdline]);
         command.arg("-kernel").arg(self.dir.join("kernel"));
         command.arg("-initrd").arg(self.dir.join("initramfs"));
         let card = self.dir.join("card");
-        command.arg("-drive").arg(format!("file={},if=none,id=card,format=raw", card.display()));
+        command
+            .arg("-drive")
+            .arg(format!("file={},if=none,id=card,format=raw{drive}", card.display()));
         self.running = Some(Process::start(&mut command, &self.serial()));
     }
 
@@ -207,6 +255,28 @@ impl Board {
         let (done, output) = self.ssh(account, line);
         assert!(done, "{line}: {output}");
         output
+    }
+
+    /// Makes every write to the root partition fail, until the next boot.
+    pub fn refuse_writes(&self) {
+        let pid = self.running.as_ref().expect("a board that is on").pid();
+        must(
+            Command::new("prlimit")
+                .args([format!("--pid={pid}"), format!("--fsize={ROOT_OFFSET}")]),
+        );
+    }
+
+    /// Waits until the board has shut down.
+    pub fn wait_until_off(&mut self) {
+        assert!(self.running.take().expect("a board that is on").ended().success());
+    }
+
+    /// Returns whether the root file system of a board that is off was unmounted properly.
+    pub fn is_root_clean(&self) -> bool {
+        let mut command = Command::new("dumpe2fs");
+        command.current_dir(&self.dir).args(["-h", &format!("card?offset={ROOT_OFFSET}")]);
+        let (done, header) = attempt(&mut command);
+        done && !header.contains("needs_recovery") && !header.contains("with errors")
     }
 
     /// Kills the emulator, so that nothing more is written.
