@@ -10,7 +10,7 @@
 .POSIX:
 PROFILE =
 ARCH =
-.PHONY: demo run check test test-servers test-system test-k3s test-memory test-robustness test-arm64 deb repository release image test-image fmt lint audit bench bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-servers test-system test-k3s test-memory test-robustness test-arm64 deb repository release image test-image test-board fmt lint audit bench bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -95,6 +95,13 @@ image:
 # Boots the Debian test image on two emulated boards, cuts their power, and boots them again.
 test-image:
 	PROFILE=$(PROFILE) image/test-boot
+
+# Boots the packages on Debian 13's kernel with 2 GB, and tests leaks, limits, backups, write errors and a shutdown.
+# Needs root, and about 15 minutes after the build.
+#   make test-board ONLY=leak,processor    some steps of tests/image/small_board; `candidates` measures other protections
+#   make test-board PACKAGE=FILE           this package of k3s-server
+test-board: setup
+	PROFILE=$(PROFILE) K3S=none image/test-boot small_board
 
 fmt:
 	cargo fmt --all

@@ -20,6 +20,7 @@
 //!     own-address, server-address           the addresses with which K3s was started
 //!     farewell               marks that the board is shutting down
 //!     stopped-together       marks that K3s is to start with the datastore
+//! /run/k3s-server-memory/state written by root: the pods' memory limit, and the killed pods
 //! /run/k3s-server-turn/state written by root: facts about the board, and its last job
 //! ```
 

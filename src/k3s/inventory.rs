@@ -11,11 +11,12 @@ use crate::K3sPaths;
 use k3s_server_base::run_dir;
 
 /// The units that perform privileged work for the daemon.
-const UNITS: [&str; 17] = [
+const UNITS: [&str; 18] = [
     "k3s-server-cluster-address.socket",
     "k3s-server-cluster-address@.service",
     "k3s-server-handover.path",
     "k3s-server-handover.service",
+    "k3s-server-memory.service",
     "k3s-server-pods.service",
     "k3s-server-poweroff.path",
     "k3s-server-poweroff.service",

@@ -31,6 +31,7 @@ pub mod node_sync;
 pub mod objects;
 pub mod own_address;
 pub mod owner_file;
+pub mod pod_memory;
 pub mod pod_stop;
 pub mod program;
 pub mod reported;

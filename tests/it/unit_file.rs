@@ -135,7 +135,8 @@ fn unit_has_the_settings_that_the_daemon_needs() {
             "k3s-server-handover.service",
             "k3s-server-cluster-address.socket",
             "k3s-server-volume-store.path k3s-server-volume-agent.path",
-            "k3s-server-pods.service k3s-server-poweroff.path"
+            "k3s-server-pods.service k3s-server-poweroff.path",
+            "k3s-server-memory.service"
         ],
         "nothing may delay the start"
     );

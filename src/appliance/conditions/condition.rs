@@ -85,6 +85,10 @@ kinds! {
     UnderVoltage = "under-voltage",
     /// The CPU is hot enough to be throttled.
     TooHot = "too-hot",
+    /// The kernel killed a pod within the last hour, because the board had no memory left for pods.
+    OutOfMemory = "out-of-memory",
+    /// A board keeps no memory reserve from its pods, although it is configured to.
+    MemoryUnreserved = "memory-unreserved",
     /// K3s is installed but not ready.
     K3sNotReady = "k3s-not-ready",
     /// A Kubernetes Node is not ready.

@@ -29,6 +29,7 @@ mod io_checks;
 mod k3s_versions;
 mod kubernetes;
 mod local_checks;
+mod memory_checks;
 mod metrics;
 pub mod missing_servers;
 mod monitor;

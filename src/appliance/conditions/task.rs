@@ -194,6 +194,7 @@ impl Checker {
         of_all.extend(super::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
         of_all.extend(setup_checks::evaluate(&view.boards, &boards.own().unwrap_or_default()));
         of_all.extend(super::disk_checks::evaluate(&view.boards, &slow.volumes));
+        of_all.extend(super::memory_checks::evaluate(&view.boards));
         let splits = self.inputs.peer_records.splits.all(now);
         let mut left_behind = slow.left_behind.clone();
         left_behind.retain(|one| view.boards.iter().all(|board| one_line(&board.name) != one.name));

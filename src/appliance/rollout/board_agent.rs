@@ -20,6 +20,7 @@ use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::validity::certificate_time;
 use k3s_server_k3s::existing_config::conflicts;
 use k3s_server_k3s::inventory::BoardInventory;
+use k3s_server_k3s::pod_memory::report::MemoryReport;
 use k3s_server_k3s::runs;
 use k3s_server_settings::config::Config;
 
@@ -121,6 +122,7 @@ impl BoardAgent {
             missing,
             conflicts,
             low_file_systems: self.space.as_mut().map(|it| it.low(now)).unwrap_or_default(),
+            memory: MemoryReport::of_daemon(),
             k3s,
             facts,
             job,

@@ -9,6 +9,7 @@ use super::action::{NodeName, RolloutAction};
 use crate::boards::K3sState;
 use crate::boards::disk_space::LowFileSystem;
 use k3s_server_k3s::install::release::K3sVersion;
+use k3s_server_k3s::pod_memory::report::MemoryReport;
 
 /// The work that the root unit is to perform.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,6 +170,9 @@ pub struct BoardState {
     /// The file systems that are nearly full.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub low_file_systems: Vec<LowFileSystem>,
+    /// The state of the memory reserve, and the pods that were killed for lack of memory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory: Option<MemoryReport>,
     pub k3s: K3sState,
     /// The facts from the root unit.
     pub facts: RootFacts,

@@ -3,6 +3,7 @@
 mod before_start;
 mod certificates;
 pub(super) mod install;
+mod memory;
 mod prepare;
 mod uninstall;
 mod units;
@@ -81,6 +82,15 @@ pub(super) enum K3sCommand {
     /// Carry out `poweroff` on this board (run by k3s-server-poweroff.service)
     #[command(hide = true)]
     PowerOffBoard,
+    /// Print the seconds that a pending `poweroff` leaves to the containers, if there is one
+    #[command(hide = true)]
+    PoweroffSeconds,
+    /// Keep a memory reserve from the pods (run by k3s-server-memory.service)
+    #[command(hide = true)]
+    ReserveMemory,
+    /// Lift the limit that `reserve-memory` has set
+    #[command(hide = true)]
+    ReleaseMemory,
     /// Print the unit and the binary of K3s; fail if K3s is not installed
     #[command(hide = true)]
     Locate,
@@ -115,6 +125,9 @@ pub(super) fn run(
         K3sCommand::Prepare { start, .. } => return prepare::run(start, call),
         K3sCommand::StopPods => return super::poweroff::stop_pods(call),
         K3sCommand::PowerOffBoard => return super::poweroff::power_off_board(call),
+        K3sCommand::PoweroffSeconds => return super::poweroff::print_seconds(call),
+        K3sCommand::ReserveMemory => return memory::reserve(call),
+        K3sCommand::ReleaseMemory => return memory::release(),
         K3sCommand::RenewCa { wait, .. } => return certificates::renew(&wait, call),
         K3sCommand::BeforeStart => return before_start::run(call),
         K3sCommand::Locate => return units::locate(call),

@@ -58,13 +58,14 @@ const UNSUPPORTED: [(&str, &str); 4] = [
 ];
 
 /// The keys that k3s-server acts on for a worker, in addition to those of `k3s agent`.
-const WORKER_KEYS: [&str; 8] = [
+const WORKER_KEYS: [&str; 9] = [
     "agent",
     "server",
     "token",
     "token-file",
     "db-dir",
     "k3s-mirror",
+    "memory-reserve",
     "pod-shutdown-timeout",
     "renew-certificates",
 ];

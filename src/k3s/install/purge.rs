@@ -30,7 +30,8 @@ const K3S_DIRECTORIES: [&str; 4] = ["server", "agent", "storage", "data"];
 const VOLUME_COPIES: &str = "/var/lib/k3s-server-volumes";
 
 /// The state and the configuration that are at the same path on every board.
-const FIXED_PATHS: [&str; 9] = [
+const FIXED_PATHS: [&str; 10] = [
+    "/var/lib/k3s-server-memory",
     "/var/lib/k3s-server-turn",
     "/run/k3s",
     "/run/flannel",

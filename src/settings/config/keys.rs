@@ -127,6 +127,10 @@ pub static KEYS: &[ConfigKey] = &[
     ConfigKey::new("pod-shutdown-timeout", K::Duration, G::Cluster, "Upper limit for the grace period of a pod when this board reboots or shuts down")
         .default("5m")
         .ours(),
+    ConfigKey::new("memory-reserve", K::Int(0, 65_535), G::Cluster, "Memory in MiB that the pods must leave available on this board, so that a leak cannot \
+         stall it; 0 turns the reserve off")
+        .default_note("128 on a server, 96 on a worker")
+        .ours(),
     ConfigKey::new("cluster-reset", K::Bool, G::Cluster, "Remove all other servers from the cluster and continue as a single server with this \
          server's data")
         .env(&["K3S_CLUSTER_RESET"])

@@ -8,7 +8,7 @@ use super::{keys, kinds};
 
 /// The keys of this daemon whose defaults cannot harm data. Keys that determine this server's
 /// identity, the location of its data, or which backups are deleted are deliberately absent.
-const HARMLESS: [&str; 18] = [
+const HARMLESS: [&str; 19] = [
     "auto-upgrade",
     "backup-copies",
     "cluster-address",
@@ -18,6 +18,7 @@ const HARMLESS: [&str; 18] = [
     "etcd-snapshot-compress",
     "heartbeat-url",
     "k3s-mirror",
+    "memory-reserve",
     "metrics-listen",
     "notify-format",
     "notify-url",

@@ -36,13 +36,14 @@ const LINGER_MAX: Duration = Duration::from_secs(1);
 const CERTIFICATE_NAMES_MAX: usize = 64;
 
 /// The keys that k3s-server uses on a worker, in addition to those of `k3s agent`.
-const WORKER_KEYS: [&str; 11] = [
+const WORKER_KEYS: [&str; 12] = [
     "agent",
     "config",
     "db-dir",
     "debug",
     "default-local-storage-path",
     "k3s-mirror",
+    "memory-reserve",
     "pod-shutdown-timeout",
     "renew-certificates",
     "server",

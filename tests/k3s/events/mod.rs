@@ -6,6 +6,7 @@ mod false_alarms;
 mod house;
 mod jobs;
 mod large_lists;
+mod memory;
 mod rollouts;
 mod stopping;
 mod volume_annotations;
@@ -46,6 +47,9 @@ pub const EVENTS: &[Event] = &[
     both("reboot", "`systemctl reboot`, back after 55 s", boards::reboot),
     ours("stopping", "`systemctl reboot` of a node with PostgreSQL", stopping::plain_reboot),
     ours("poweroff", "`poweroff`, and the next start", stopping::poweroff),
+    ours("poweroff-dead", "`poweroff` while a server is dead", stopping::poweroff_with_dead_server),
+    ours("leak", "a DaemonSet leaks memory on all boards", memory::leak),
+    ours("kubelet-memory", "the operator sets the kubelet's memory flags", memory::own_settings),
     both("dead-server", "the server with the controllers dies", boards::dead_server),
     both("dead-server-of-worker", "the worker's server dies", boards::dead_server_of_worker),
     both("dead-worker", "the worker dies", boards::dead_worker),
