@@ -113,6 +113,10 @@
 # Upper limit for the grace period of a pod when this board reboots or shuts down.
 #pod-shutdown-timeout: 5m
 
+# Memory in MiB that the pods must leave available on this board, so that a leak cannot stall it; 0 turns the reserve off.
+# Default: 128 on a server, 96 on a worker.
+#memory-reserve:
+
 # Remove all other servers from the cluster and continue as a single server with this server's data.
 # Environment: K3S_CLUSTER_RESET.
 #cluster-reset: false
