@@ -91,7 +91,7 @@ pub(super) fn number(directory: &Path, mount: Option<&Mount>) -> Option<(u64, u6
         .or_else(|| mounted.map(|found| split(found.rdev())).filter(|(major, _)| *major != 0))
 }
 
-/// Returns the sysfs directory of the whole device. For a layer such as dm-crypt, that is the device
+/// Returns the sysfs directory of the whole device. For a layer such as dm-crypt, it is the device
 /// below it.
 fn whole(entry: &Path) -> Option<PathBuf> {
     let mut path = fs::canonicalize(entry).ok()?;

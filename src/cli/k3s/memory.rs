@@ -13,7 +13,7 @@ use k3s_server_settings::config;
 
 pub(super) fn reserve(call: &CommandContext<'_>) -> Result<(), CommandFailure> {
     let _logs = logging::init(&LogOptions { debug: false, filter: None }).map_err(failed)?;
-    // The configuration is not validated, because a mistake in another key must not end the reserve.
+    // The configuration is not validated, because an error in another key must not end the reserve.
     let settings = || ReserveSetting::read(&config::written(&call.request()), &call.paths());
     let Err(error) = block_on(keeper::run(&host::env(), settings)).flatten();
     Err(failed(format!("cannot limit the memory of the pods: {error}")))

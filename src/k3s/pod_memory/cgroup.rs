@@ -102,7 +102,7 @@ impl MemoryCgroup {
         let kib = counter(&meminfo, "MemAvailable:")
             .ok_or_else(|| io::Error::other("/proc/meminfo has no MemAvailable"))?;
         let mut available = (kib << 10) + zfs_cache(root).unwrap_or(0);
-        // In a container, /proc/meminfo describes the whole machine, and the top cgroup has a limit.
+        // In a container, /proc/meminfo describes the machine, and the top cgroup has a limit.
         let top = Self { directory: root.join(self.controller.mount), ..*self };
         if let Ok(limit) = top.limit() {
             available = available.min(limit.saturating_sub(top.charges()?.pinned));

@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which the settings are read again.
 const SETTINGS_INTERVAL: Duration = Duration::from_mins(1);
 
-/// The time for which a board that was too full must have the reserve to spare. It outlasts a drain,
+/// The time for which a full board must have the reserve to spare. It outlasts a drain,
 /// and includes the nightly jobs.
 const FITS_FOR: Duration = Duration::from_hours(24);
 

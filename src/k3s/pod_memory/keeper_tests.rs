@@ -1,4 +1,4 @@
-//! Tests of the keeper on a directory with the kernel's files. `make test-board` uses a real kernel.
+//! Tests of the keeper on a directory with the kernel's files. `make test-board` has a kernel.
 
 use std::sync::Arc;
 
