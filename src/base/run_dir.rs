@@ -23,6 +23,7 @@
 //!     stopped-together       marks that K3s is to start with the datastore
 //!     password-id            on a worker, the id of the node password that replaces a lost one
 //! /run/k3s-server-probe/results.json  written by root: the problems of the board's file systems
+//! /run/k3s-server-memory/state written by root: the pods' memory limit, and the killed pods
 //! /run/k3s-server-turn/state written by root: facts about the board, and its last job
 //! ```
 

@@ -91,6 +91,10 @@ kinds! {
     TooHot = "too-hot",
     /// containerd or the kubelet cannot load its local state.
     K3sStateDamaged = "k3s-state-damaged",
+    /// The kernel killed a pod within the last hour, because the board had no memory left for pods.
+    OutOfMemory = "out-of-memory",
+    /// A board keeps no memory reserve from its pods, although it is configured to.
+    MemoryUnreserved = "memory-unreserved",
     /// K3s is installed but not ready.
     K3sNotReady = "k3s-not-ready",
     /// A Kubernetes Node is not ready.

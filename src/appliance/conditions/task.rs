@@ -178,6 +178,7 @@ impl Checker {
         of_all.extend(setup_checks::evaluate(&view.boards, &boards.own().unwrap_or_default()));
         of_all.extend(probe_checks::evaluate(&view.boards));
         of_all.extend(pods::evaluate(&slow.pods, &view, &boards.own().unwrap_or_default(), now));
+        of_all.extend(super::memory_checks::evaluate(&view.boards));
         let splits = self.inputs.peer_records.splits.all(now);
         let mut left_behind = slow.left_behind.clone();
         left_behind.retain(|one| view.boards.iter().all(|board| one_line(&board.name) != one.name));

@@ -20,6 +20,7 @@ use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::validity::certificate_time;
 use k3s_server_k3s::existing_config::conflicts;
 use k3s_server_k3s::inventory::BoardInventory;
+use k3s_server_k3s::pod_memory::report::MemoryReport;
 use k3s_server_k3s::runs;
 use k3s_server_settings::config::Config;
 
@@ -119,6 +120,7 @@ impl BoardAgent {
             conflicts,
             // Like the inventory, the probe exists only beside the package's unit.
             probe: self.inventory.as_ref().map(|_| ProbeResults::read()).unwrap_or_default(),
+            memory: MemoryReport::of_daemon(),
             k3s,
             facts,
             job,

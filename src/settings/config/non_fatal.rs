@@ -18,6 +18,7 @@ const HARMLESS: [&str; 19] = [
     "etcd-snapshot-compress",
     "heartbeat-url",
     "k3s-mirror",
+    "memory-reserve",
     "metrics-listen",
     "notify-format",
     "notify-url",

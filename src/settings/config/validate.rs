@@ -37,7 +37,7 @@ const LINGER_MAX: Duration = Duration::from_secs(1);
 const CERTIFICATE_NAMES_MAX: usize = 64;
 
 /// The keys that k3s-server uses on a worker, in addition to those of `k3s agent`.
-const WORKER_KEYS: [&str; 13] = [
+const WORKER_KEYS: [&str; 14] = [
     "agent",
     "cluster-servers",
     "config",
@@ -46,6 +46,7 @@ const WORKER_KEYS: [&str; 13] = [
     "default-local-storage-path",
     "https-listen-port",
     "k3s-mirror",
+    "memory-reserve",
     "pod-shutdown-timeout",
     "renew-certificates",
     "server",
