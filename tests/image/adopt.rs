@@ -177,14 +177,15 @@ fn file_as_it_is_flashed_starts_nothing_and_asks_for_settings() {
 fn examples_in_the_flashed_file_are_right_once_their_marks_are_removed() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let head = fs::read_to_string(root.join("image/boot/k3s-server.yaml.head")).unwrap();
-    let (first, other) = head.split_once("# Every other board:").unwrap();
-    for (half, name) in [(first, "pi-1"), (other, "pi-2")] {
-        let lines = half.lines().filter_map(|line| line.strip_prefix('#'));
-        let settings: String = lines
-            .filter(|line| line.starts_with(|c: char| c.is_ascii_lowercase()))
-            .map(|line| format!("{line}\n"))
-            .collect();
-        assert!(settings.contains(name), "{settings}");
+    let lines = head.lines().filter_map(|line| line.strip_prefix('#'));
+    let all: String = lines
+        .filter(|line| line.starts_with(|c: char| c.is_ascii_lowercase()))
+        .map(|line| format!("{line}\n"))
+        .collect();
+    assert!(all.contains("cluster-servers: ") && all.contains("agent: true\n"), "{all}");
+    let of_server = all.replace("agent: true\n", "");
+    let of_worker = all.replace("node-name: pi-1", "node-name: pi-4");
+    for settings in [of_server, of_worker] {
         let board = Board::new();
         board.write(&settings);
         let output = board.start();
