@@ -230,7 +230,7 @@ fn serve(
     let (counted, pages) = (grpc::CountCalls::new(&metrics_server.metrics), metrics_server.pages());
     async move {
         let listener = incoming.handle();
-        let closed = async {
+        let closed = async move {
             stopped(stopping).await;
             listener.close().await
         };

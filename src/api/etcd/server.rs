@@ -6,20 +6,18 @@
 
 use std::convert::Infallible;
 use std::future::Future;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::response::Response;
-use futures_util::stream::{Stream, StreamExt as _};
+use futures_util::future::BoxFuture;
+use futures_util::stream::StreamExt as _;
 use thiserror::Error;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tonic::service::Routes;
 use tonic::transport::Server;
-use tonic::transport::server::Connected;
-use tower::util::MapRequest;
+use tower::util::{BoxCloneService, MapRequest};
 use tower::{Layer, Service};
 
 use super::admin::AdminService;
@@ -46,6 +44,8 @@ use k3s_server_base::proto::etcdserverpb::watch_server::WatchServer;
 use k3s_server_base::proto::node::admin_server::AdminServer;
 use k3s_server_base::proto::v3electionpb::election_server::ElectionServer;
 use k3s_server_base::proto::v3lockpb::lock_server::LockServer;
+use k3s_server_cluster::listen::IncomingConnections;
+use k3s_server_cluster::pki::Caller;
 
 /// The maximum size of a request's headers. etcd's clients send a few hundred bytes.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
@@ -88,18 +88,40 @@ pub enum ServeError {
 /// `incoming` yields accepted connections, after the TLS handshake if TLS is used. An error in it
 /// affects only one connection. `pages` serves the requests that are not gRPC. `around` is a layer
 /// that wraps all services, for example to collect metrics.
-pub async fn serve<IO, S>(
+pub async fn serve<S>(
     api: Api,
     pages: axum::Router,
     around: impl Layer<Gate, Service = S>,
-    incoming: impl Stream<Item = io::Result<IO>>,
-    shutdown: impl Future<Output = ()>,
+    incoming: IncomingConnections,
+    shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), ServeError>
 where
-    IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send,
 {
+    let services = Services::new(around.layer(gate(&api, pages)?));
+    start(api, services, incoming, Box::pin(shutdown)).await
+}
+
+type Services = BoxCloneService<Request, Response, Infallible>;
+
+/// The future is boxed so that HTTP/2 is compiled in this package, which is optimised for speed.
+#[inline(never)]
+fn start(
+    api: Api,
+    services: Services,
+    incoming: IncomingConnections,
+    shutdown: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, Result<(), ServeError>> {
+    Box::pin(run(api, services, incoming, shutdown))
+}
+
+async fn run(
+    api: Api,
+    services: Services,
+    incoming: IncomingConnections,
+    shutdown: BoxFuture<'static, ()>,
+) -> Result<(), ServeError> {
     let settings = *api.settings();
     let budget = api.budget().clone();
     let accounts = budget.clone();
@@ -119,7 +141,7 @@ where
     let unpack = |mut request: Request<tonic::body::Body>| {
         let extensions = request.extensions_mut();
         if let Some(ConnectionAccounts { account, request_accounts, info }) =
-            extensions.remove::<ConnectionAccounts<IO::ConnectInfo>>()
+            extensions.remove::<ConnectionAccounts<Caller>>()
         {
             extensions.insert(account);
             extensions.insert(request_accounts);
@@ -127,7 +149,7 @@ where
         }
         request.map(axum::body::Body::new)
     };
-    let services = MapRequest::new(around.layer(gate(&api, pages)?), unpack);
+    let services = MapRequest::new(services, unpack);
     let served = Server::builder()
         .accept_http1(true)
         .max_concurrent_streams(settings.concurrent_streams_max)
