@@ -21,7 +21,7 @@ pub const WORKER: usize = 3;
 pub const CONFIG: &str = "/etc/k3s/config.yaml";
 pub const CLUSTER_ADDRESS: &str = "10.88.0.50";
 
-/// The timeout of every wait. Stock K3s evicts after 350 s, and the machine may be slow.
+/// The default timeout of every wait. Stock K3s evicts after 350 s, and the machine may be slow.
 const TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The hosts cannot reach a registry, so K3s' add-ons run only if [`Setup::images`] has them.
@@ -43,7 +43,8 @@ const STOCK_UNIT: &str = "[Install]\nWantedBy=multi-user.target\n[Service]\nType
 
 /// Retries until an attempt succeeds, and panics with the last error at the timeout.
 pub fn eventually<T, E: Debug>(what: &str, attempt: impl FnMut() -> Result<T, E>) -> T {
-    crate::support::wait::until_within(TIMEOUT, what, attempt)
+    let seconds = crate::variable("TIMEOUT").map(|it| it.parse().expect("TIMEOUT=SECONDS"));
+    crate::support::wait::until_within(seconds.map_or(TIMEOUT, Duration::from_secs), what, attempt)
 }
 
 /// Waits until a condition is true.
@@ -204,7 +205,8 @@ impl Home {
 impl Drop for Home {
     fn drop(&mut self) {
         for host in self.lab.hosts.iter().filter(|host| thread::panicking() && host.is_on()) {
-            let file = crate::table::directory().join(format!("{}.journal", host.name()));
+            // The cgroup's name differs for each cluster, so a later failure keeps these files.
+            let file = crate::table::directory().join(format!("{}.journal", host.parts.cgroup));
             let _ = fs::write(&file, host.command(&["journalctl", "--no-pager"]).1);
             eprintln!("--- see {}", file.display());
         }

@@ -9,6 +9,7 @@
 //! | `K3S_BEFORE=FILE` | an older K3s for `upgrade` to start from; by default it reinstalls the same one |
 //! | `IMAGES=DIRECTORY` | image archives, such as K3s' air-gap images; CoreDNS and `local-path` then run |
 //! | `ONLY=a,b` | only the events with these names |
+//! | `TIMEOUT=SECONDS` | the limit of each wait, instead of 15 minutes |
 //! | `STOCK=1` | K3s' embedded etcd with its defaults, instead of our packages |
 //!
 //! # Structure
