@@ -8,7 +8,7 @@ use super::{keys, kinds};
 
 /// The keys of this daemon whose defaults cannot harm data. Keys that determine this server's
 /// identity, the location of its data, or which backups are deleted are deliberately absent.
-const HARMLESS: [&str; 19] = [
+const HARMLESS: [&str; 20] = [
     "auto-upgrade",
     "backup-copies",
     "cluster-address",

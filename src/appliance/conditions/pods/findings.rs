@@ -136,17 +136,7 @@ fn describe(
             format!(
                 "Pods cannot run, because they have local volumes on {node} and on another node"
             ),
-            Vec::from_iter(
-                [
-                    volumes.volumes.is_empty().then(|| "run `k3s-server volume enable`".to_owned()),
-                    Some(format!(
-                        "run `k3s-server volume restore {} --to {node}`",
-                        shell_word(claim)
-                    )),
-                ]
-                .into_iter()
-                .flatten(),
-            ),
+            split_volumes_steps(node, claim, volumes),
         ),
         NodeProblem::Cordoned => (
             format!("Pods can run only on {node}, which is cordoned"),
@@ -198,6 +188,12 @@ fn describe(
     let is_permanent = matches!(problem, NodeProblem::Removed | NodeProblem::SplitVolumes(_));
     let warning_after = if is_permanent { Duration::ZERO } else { WARNING_AFTER };
     Finding { warning_after, ..Finding::new(kind, sentence, &fix_steps::numbered(steps)) }
+}
+
+fn split_volumes_steps(node: &str, claim: &str, volumes: &VolumeReport) -> Vec<String> {
+    let enable = volumes.volumes.is_empty().then(|| "run `k3s-server volume enable`".to_owned());
+    let restore = format!("run `k3s-server volume restore {} --to {node}`", shell_word(claim));
+    enable.into_iter().chain([restore]).collect()
 }
 
 fn lost_node_steps(
