@@ -63,6 +63,8 @@ pub struct Setup {
     pub k3s: String,
     /// The K3s that is installed first, from which `upgrade` starts.
     pub first: String,
+    /// A directory with the packages of an earlier release, until `upgrade-packages` replaces them.
+    pub earlier_packages: Option<String>,
     pub is_stock: bool,
     /// A directory of image archives with CoreDNS, local-path-provisioner and its helper.
     pub images: Option<String>,
@@ -260,33 +262,46 @@ fn install(host: &Host, k3s: &str, setup: &Setup, images: &[String]) {
         host.shell("install /root/k3s /usr/local/bin/");
         return;
     }
-    let version = env!("CARGO_PKG_VERSION");
-    let own = host.shell("dpkg --print-architecture");
-    for file in [format!("_{version}-1_{}.deb", own.trim()), format!("-board_{version}-1_all.deb")]
-    {
-        let package = fs::read(root().join(format!("target/deb/k3s-server{file}")));
-        host.write(
-            &format!("/root/k3s-server{file}"),
-            package.expect("the packages of `make deb`"),
-        );
-    }
+    copy_packages(host, setup.earlier_packages.as_deref());
     host.shell("dpkg -i /root/*.deb && k3s-server k3s install --no-start --file /root/k3s");
 }
 
-fn first_lines(at: usize, setup: &Setup) -> String {
+/// Copies both packages to `/root`: those in the directory `earlier`, or else those of `make deb`.
+pub fn copy_packages(host: &Host, earlier: Option<&str>) {
+    let directory = earlier.map_or_else(|| root().join("target/deb"), Into::into);
+    let version = if earlier.is_some() { "" } else { env!("CARGO_PKG_VERSION") };
+    let own = host.shell("dpkg --print-architecture");
+    for architecture in [own.trim(), "all"] {
+        let ending = format!("{version}-1_{architecture}.deb");
+        let mut files = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path());
+        let file = files.find(|file| file.to_string_lossy().ends_with(&ending));
+        let file = file.unwrap_or_else(|| panic!("{} has no *{ending}", directory.display()));
+        host.write(&format!("/root/{architecture}.deb"), fs::read(file).unwrap());
+    }
+}
+
+pub fn first_lines(at: usize, setup: &Setup) -> String {
     let disabled = if setup.images.is_some() { DISABLED_WITH_IMAGES } else { DISABLED };
-    let one_file = format!(
-        "cluster-servers: [pi-1.lan, pi-2.lan, pi-3.lan]\ncluster-address: {CLUSTER_ADDRESS}\n\
-         status-page: true\n{disabled}"
-    );
+    let start = match (&setup.earlier_packages, at) {
+        (None, _) => "cluster-servers: [pi-1.lan, pi-2.lan, pi-3.lan]",
+        (Some(_), 0) => "cluster-init: true",
+        (Some(_), _) => "server: https://10.88.0.1:6443",
+    };
+    let one_file =
+        format!("{start}\ncluster-address: {CLUSTER_ADDRESS}\nstatus-page: true\n{disabled}");
     let lines = match (at, setup.is_stock) {
+        (WORKER, false) if setup.earlier_packages.is_some() => format!("agent: true\n{start}\n"),
         (WORKER, false) => format!("agent: true\n{one_file}"),
         (_, false) => one_file,
         (0, true) => format!("cluster-init: true\n{disabled}"),
         (WORKER, true) => "server: https://10.88.0.1:6443\n".to_owned(),
         (_, true) => format!("server: https://10.88.0.1:6443\n{disabled}"),
     };
-    format!("token: a-long-random-text\n{lines}")
+    // If K3s' network policy controller starts after its Node has become ready, it keeps the
+    // worker's unit in its start until the next heartbeat, which is five minutes later.
+    let has_server_keys = lines.contains(disabled);
+    let no_policies = if has_server_keys { "disable-network-policy: true\n" } else { "" };
+    format!("token: a-long-random-text\n{lines}{no_policies}")
 }
 
 /// Writes a board's configuration from `lines` and the lab's own settings, and starts the board.

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `K3S=FILE` | the K3s binary to use instead of a download |
 //! | `K3S_BEFORE=FILE` | an older K3s for `upgrade` to start from; by default it reinstalls the same one |
+//! | `PACKAGES_BEFORE=DIRECTORY` | an earlier release for `upgrade-packages` to start from |
 //! | `IMAGES=DIRECTORY` | image archives, such as K3s' air-gap images; CoreDNS and `local-path` then run |
 //! | `ONLY=a,b` | only the events with these names |
 //! | `TIMEOUT=SECONDS` | the limit of each wait, instead of 15 minutes |
@@ -83,12 +84,16 @@ fn main() -> ExitCode {
         let setup = Setup {
             first: before.unwrap_or_else(|| k3s.clone()),
             k3s: k3s.clone(),
+            earlier_packages: variable("PACKAGES_BEFORE")
+                .filter(|_| event.name == "upgrade-packages"),
             is_stock,
             images,
         };
         let ran = catch_unwind(AssertUnwindSafe(|| {
             // A cluster in which an event fails is dropped, and saves its journals.
-            let fitting = home.take().filter(|_| setup.first == setup.k3s);
+            let fitting = home
+                .take()
+                .filter(|_| setup.first == setup.k3s && setup.earlier_packages.is_none());
             let mut here = fitting.unwrap_or_else(|| Home::bootstrap(setup));
             let mut scene = Scene::begin(&mut here);
             (event.happens)(&mut scene);

@@ -2,7 +2,8 @@
 
 use std::time::Instant;
 
-use crate::home::{self, BOARDS, CONFIG, SERVERS, eventually, until};
+use super::notes::Notes;
+use crate::home::{self, BOARDS, CONFIG, SERVERS, WORKER, eventually, until};
 use crate::scene::Scene;
 use crate::storage::Storage;
 use crate::support::fixes::quoted;
@@ -28,8 +29,15 @@ fn wait_for_kubelets(scene: &Scene<'_>) {
 pub fn fire(scene: &mut Scene<'_>) {
     let bucket = Storage::at("10.88.0.254:0");
     let before: Vec<_> = scene.lab.hosts.iter().map(|host| host.run(&["cat", CONFIG])).collect();
-    let files: Vec<_> = before.iter().map(|file| format!("{file}{}", bucket.lines())).collect();
+    let with_bucket = |file| format!("{file}{}volume-backups: s3\n", bucket.lines());
+    let files: Vec<_> = before.iter().map(with_bucket).collect();
+    let notes = Notes::start(scene, "deeds", WORKER);
     reconfigure(scene, &files);
+    notes.write(scene, WORKER, "second");
+    eventually("the bucket has a copy", || {
+        let (status, output) = scene.command(&["volume", "backup"]);
+        if status == 0 && output.to_lowercase().contains("s3") { Ok(()) } else { Err(output) }
+    });
     scene.run(&["etcd-snapshot", "save"]);
 
     for at in 0..BOARDS.len() {
@@ -61,6 +69,10 @@ pub fn fire(scene: &mut Scene<'_>) {
     scene.wait_for_nodes();
     scene.note(format!("all Nodes are back {} s after `restore`", began.elapsed().as_secs()));
 
+    notes.restore(scene, &["--restart"], WORKER, "second");
     assert!(lost_backups.iter().all(|name| bucket.names().contains(name)));
     reconfigure(scene, &before);
+    until("the key is gone", || scene.command(&["volume", "enable", "--no-second-target"]).0 == 0);
+    scene.run(&["volume", "backup"]);
+    notes.remove(scene);
 }

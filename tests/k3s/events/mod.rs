@@ -9,6 +9,7 @@ mod house;
 mod jobs;
 mod large_lists;
 mod memory;
+mod notes;
 mod one_file;
 mod rollouts;
 mod stopping;
@@ -45,6 +46,7 @@ const fn with_addons(name: &'static str, what: &'static str, happens: fn(&mut Sc
 /// All events, in the order of a full run.
 pub const EVENTS: &[Event] = &[
     ours("upgrade", "`upgrade --k3s`", rollouts::upgrade),
+    ours("upgrade-packages", "`upgrade --deb`, with volume backups", rollouts::upgrade_packages),
     ours("first-day", "four new cards with one file", one_file::first_day),
     both("idle", "nothing, for 5 minutes", jobs::idle),
     both("slow-k3s", "a server's K3s takes 90 s to restart", boards::slow_k3s),

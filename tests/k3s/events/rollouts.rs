@@ -4,16 +4,45 @@ use std::fs;
 
 use serde_json::{Value as Json, json};
 
-use crate::home::{WORKER, eventually, unit, until};
+use super::notes::Notes;
+use crate::home::{self, WORKER, eventually, unit, until};
 use crate::scene::Scene;
 
-pub fn upgrade(scene: &mut Scene<'_>) {
+fn trust_first_server(scene: &Scene<'_>) {
     let line = scene.run(&["upgrade", "trust"]);
     let line = line.lines().find(|line| line.contains("k3s-server upgrade trust ")).unwrap();
     let key = line.split_whitespace().last().unwrap();
     scene.lab.hosts[1..]
         .iter()
         .for_each(|host| drop(host.run(&["k3s-server", "upgrade", "trust", key])));
+}
+
+/// Upgrades the packages, restores a generation from before that, and changes to `cluster-servers`.
+pub fn upgrade_packages(scene: &mut Scene<'_>) {
+    let notes = Notes::start(scene, "archive", WORKER);
+    trust_first_server(scene);
+    scene.setup.earlier_packages = None;
+    home::copy_packages(scene.host(0), None);
+
+    print!("{}", scene.host(0).shell("k3s-server upgrade $(printf -- '--deb %s ' /root/*.deb)"));
+
+    scene.note_duration();
+    for host in &scene.lab.hosts {
+        assert!(host.run(&["k3s-server", "--version"]).contains(env!("CARGO_PKG_VERSION")));
+    }
+    notes.write(scene, WORKER, "second");
+    scene.run(&["volume", "backup", notes.app]);
+    notes.restore(scene, &[notes.app, "--at", "1", "--restart"], WORKER, "first");
+    assert_eq!(scene.host(WORKER).shell(&format!("cat {}/note", notes.path)), "first");
+    notes.remove(scene);
+    for (at, host) in scene.lab.hosts.iter().enumerate() {
+        home::configure(host, at, false, &home::first_lines(at, &scene.setup));
+        host.run(&["systemctl", "restart", "k3s-server"]);
+    }
+}
+
+pub fn upgrade(scene: &mut Scene<'_>) {
+    trust_first_server(scene);
     scene.host(0).write("/root/new", fs::read(&scene.setup.k3s).unwrap());
     let version =
         scene.host(0).shell("chmod +x /root/new; /root/new --version | awk '{ print $3; exit }'");
