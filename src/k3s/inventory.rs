@@ -11,7 +11,7 @@ use crate::K3sPaths;
 use k3s_server_base::run_dir;
 
 /// The units that perform privileged work for the daemon.
-const UNITS: [&str; 18] = [
+const UNITS: [&str; 19] = [
     "k3s-server-cluster-address.socket",
     "k3s-server-cluster-address@.service",
     "k3s-server-handover.path",
@@ -20,6 +20,7 @@ const UNITS: [&str; 18] = [
     "k3s-server-pods.service",
     "k3s-server-poweroff.path",
     "k3s-server-poweroff.service",
+    "k3s-server-probe.service",
     "k3s-server-removed.service",
     "k3s-server-role.path",
     "k3s-server-role.service",
