@@ -54,6 +54,10 @@
 # Default: the official K3s releases.
 #k3s-mirror:
 
+# Back up the apps' volumes to another server (true), and also to the etcd-s3 bucket (s3) or to a disk (SERVER:PATH).
+# Default: off until `k3s-server volume enable`.
+#volume-backups:
+
 # Disk space in MiB that this server uses for copies of the other servers' backups; 0 disables copies.
 #backup-copies: 512
 
