@@ -11,6 +11,8 @@
 //!     handover, role, look   requests to root; see `k3s_server_host::root_requests`
 //!     order, abort           a job for root, and the id of a drain to abort
 //!     probe.json             the directories that `k3s-server-probe.service` checks
+//!     volume-jobs, volume-store             the agent's work, and the store's settings
+//!     boards, poweroff       the cluster's boards, and the request that starts the shutdown
 //!     removed                the reason why the cluster has removed this server
 //! /run/k3s-server-handover/  written by root, when K3s starts and stops
 //!     terms.json             what the datastore may do when this board is lost
@@ -24,7 +26,9 @@
 //!     password-id            on a worker, the id of the node password that replaces a lost one
 //! /run/k3s-server-probe/results.json  written by root: the problems of the board's file systems
 //! /run/k3s-server-memory/state written by root: the pods' memory limit, and the killed pods
-//! /run/k3s-server-turn/state written by root: facts about the board, and its last job
+//! /run/k3s-server-turn/      written by root
+//!     state                  facts about the board, and its last job
+//!     poweroff-command, poweroff            the request of the command, and the merged one
 //! ```
 
 use std::path::{Path, PathBuf};

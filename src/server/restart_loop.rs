@@ -174,16 +174,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
         // This runs here rather than as a task, because nothing would monitor that task.
         never = conditions::publish_task_conditions(&context.task_status, &boards, name) => match never {},
     };
-    let reason = match &end {
-        EndReason::Next(_) => None,
-        EndReason::Requested(reason) => Some(reason.clone()),
-        EndReason::Failed(error) => Some(StopReason::Failed(error.to_string())),
-    };
-    if let Some(reason) = reason {
-        context.notifier.stopping();
-        context.phases.set(StartupPhase::Stopping, reason.to_string());
-        announce!(EventId::Stopping, { fields::REASON } = %reason, "stopping: {reason}");
-    }
+    announce_stop(lives, &end);
     running.node.will_stop(true);
     context.cluster_address.give_up().await;
     // Close the duplicates before the port closes, so that no client waits for a process that will
@@ -214,6 +205,17 @@ async fn live(lives: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
             Ok(AfterInstance::Stop)
         }
     }
+}
+
+fn announce_stop(lives: &RestartLoop<'_>, end: &EndReason) {
+    let reason = match end {
+        EndReason::Next(_) => return,
+        EndReason::Requested(reason) => reason.clone(),
+        EndReason::Failed(error) => StopReason::Failed(error.to_string()),
+    };
+    lives.context.notifier.stopping();
+    lives.context.phases.set(StartupPhase::Stopping, reason.to_string());
+    announce!(EventId::Stopping, { fields::REASON } = %reason, "stopping: {reason}");
 }
 
 async fn start(

@@ -97,7 +97,8 @@ fn finish_backup(record: &mut VolumeRecord, task: &BackupTask, result: &JobResul
     }
 }
 
-/// Returns the stage that a node's result brings a restore to; `None` if it is not that node's turn.
+/// Returns the stage that a node's result brings a restore to; `None` if it is not that node's
+/// turn.
 fn next_stage(
     restore: &PendingRestore<'_>,
     node: &str,
@@ -151,7 +152,8 @@ fn advance_restore(
                 clear_directory_failures(changes.record(&volume.name));
                 record_choice(changes.record(&volume.name), restore, state.now);
                 if order.source != volume.name && order.generation.is_none() {
-                    // The directory has left its former volume, whose next survey describes what remains.
+                    // The directory has left its former volume, whose next survey describes what
+                    // remains.
                     let path = order.basis.as_ref().and_then(|basis| basis.directory.as_ref());
                     let all = changes.record(&order.source).directories.iter_mut();
                     all.filter(|it| it.node == order.node && Some(&it.path) == path)
@@ -187,7 +189,8 @@ pub fn check_premises(state: &VolumeClusterState, restore: &PendingRestore<'_>) 
     check_stopped(state, volume)
 }
 
-/// Returns whether the pods of a volume cannot start, because its running board lacks its directory.
+/// Returns whether the pods of a volume cannot start, because its running board lacks its
+/// directory.
 pub fn is_unmountable(state: &VolumeClusterState, volume: &Volume) -> bool {
     let own = state.live_directory(volume).filter(|_| state.is_up(&volume.node));
     own.is_some_and(|own| own.state == DirectoryState::Missing)

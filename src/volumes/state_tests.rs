@@ -131,7 +131,8 @@ fn volumes_of_the_provisioner_are_copied_from_their_node_under_any_name_and_labe
         let state = cluster(&[stored("a", &volume("a", annotations, affinity))]);
         let found = &state.volumes["a"];
         assert_eq!((&*found.node, found.exclusion), (node, None), "{annotations:?} {affinity:?}");
-        assert_eq!(conditions(&state), [""; 0]);
+        let expected = Vec::from_iter((node == "pi-9").then_some("volume-directory-missing"));
+        assert_eq!(conditions(&state), expected);
     }
 }
 
@@ -277,7 +278,8 @@ fn a_hold_keeps_the_node_survives_a_move_and_leaves_no_trace() {
 
 #[test]
 fn a_released_volume_is_copied_only_if_it_was_before_or_asks_for_it() {
-    // Its own annotation, that of its deleted claim, whether it has a copy, and whether it gets one.
+    // Its own annotation, that of its deleted claim, whether it has a copy, and whether it gets
+    // one.
     for (own, remembered, has_copy, expected) in [
         (None, None, false, false),
         (None, None, true, true),

@@ -66,9 +66,9 @@ fn is_missing(name: &str) -> bool {
         return false;
     }
     let has_module = |package: &PathBuf| package.join(parts[0]).join("mod.rs").is_file();
-    let Some(package) = crate::packages().into_iter().find(has_module) else { return false };
-    let path = package.join(parts.join("/"));
-    !path.is_dir() && !path.with_extension("rs").is_file()
+    let packages = crate::packages().into_iter().filter(has_module);
+    let paths: Vec<_> = packages.map(|package| package.join(parts.join("/"))).collect();
+    !paths.is_empty() && !paths.iter().any(|it| it.is_dir() || it.with_extension("rs").is_file())
 }
 
 #[test]

@@ -202,7 +202,8 @@ impl Admin for AdminService {
         let request = request.into_inner();
         let service = Self(self.0.clone());
         let changed = self.0.run_to_completion(async move {
-            // With the client's deadline, a change could be committed after it was logged as refused.
+            // With the client's deadline, a change could be committed after it was logged as
+            // refused.
             let result = service.change_flag(&request, &by, service.0.own_deadline()).await;
             audit(&request, &by, &from, &result);
             result

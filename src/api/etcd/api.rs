@@ -192,14 +192,14 @@ impl Api {
         &self.counts
     }
 
-    /// Returns the lock that is held while this server runs a compaction, or a defragmentation for a
-    /// client.
+    /// Returns the lock that is held while this server runs a compaction, or a defragmentation for
+    /// a client.
     pub(super) const fn compacting(&self) -> &Arc<Mutex<()>> {
         &self.compacting
     }
 
-    /// Returns the flag that a write sets when it exceeds the quota. The task that owns this member's
-    /// NOSPACE alarm resets it after it has tried to raise the alarm.
+    /// Returns the flag that a write sets when it exceeds the quota. The task that owns this
+    /// member's NOSPACE alarm resets it after it has tried to raise the alarm.
     pub const fn quota_alarm_wanted(&self) -> &watch::Sender<bool> {
         &self.quota_alarm_wanted
     }

@@ -47,8 +47,8 @@ pub(super) fn evaluate(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) ->
     found
 }
 
-/// Returns whether any host runs K3s. Otherwise Nodes and pods are just data, and their status means
-/// nothing.
+/// Returns whether any host runs K3s. Otherwise Nodes and pods are just data, and their status
+/// means nothing.
 pub(super) fn has_k3s(boards: &[RolloutBoard]) -> bool {
     boards.iter().filter_map(|board| board.state.as_ref()).any(|it| it.k3s != K3sState::Absent)
 }

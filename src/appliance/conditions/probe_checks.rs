@@ -38,7 +38,8 @@ pub fn of_local_probe(name: &str) -> Vec<(String, String)> {
     all.into_iter().flatten().map(|finding| (finding.sentence, finding.remedy)).collect()
 }
 
-/// Describes file systems with their states. Also returns the first mount point, quoted for a shell.
+/// Describes file systems with their states. Also returns the first mount point, quoted for a
+/// shell.
 fn describe<'a>(
     name: &str,
     all: impl Iterator<Item = (&'a FileSystemUse, &'a str)>,

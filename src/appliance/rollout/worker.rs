@@ -328,7 +328,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Records whether a request has failed because of this worker's name. Returns the error's text.
+    /// Records whether a request has failed because of this worker's name. Returns the error's
+    /// text.
     async fn note_failure(&mut self, error: WorkerRequestError) -> String {
         let why = error.to_string();
         let has_code =

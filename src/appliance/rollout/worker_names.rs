@@ -1,7 +1,8 @@
 //! Decides whether a board may take the name of a registered worker.
 //!
-//! The new SD card of a worker and a second board with a copied configuration send the same request.
-//! They differ in whether the registered worker still runs, so a server observes that first.
+//! The new SD card of a worker and a second board with a copied configuration send the same
+//! request. They differ in whether the registered worker still runs, so a server observes that
+//! first.
 //!
 //! # Invariants
 //!
@@ -106,8 +107,9 @@ impl WorkerNames {
         }
     }
 
-    /// Returns whether a report comes from a clone of a running worker's SD card, which has the same
-    /// key. A boot that has ended sends no more reports, so one that does reveals the second board.
+    /// Returns whether a report comes from a clone of a running worker's SD card, which has the
+    /// same key. A boot that has ended sends no more reports, so one that does reveals the second
+    /// board.
     pub(super) fn is_clone(&mut self, name: &str, boot: &str, is_holder_reporting: bool) -> bool {
         let boots = self.boots.entry(name.to_owned()).or_default();
         if boots.of_clone.as_deref() == Some(boot) && is_holder_reporting {

@@ -184,7 +184,8 @@ async fn unless_hung<T: Send + 'static>(check: impl FnOnce() -> T + Send + 'stat
     tokio::time::timeout(DISK_TIMEOUT, threads::apart("status", check)).await.ok()?.ok()
 }
 
-/// Returns the board's hardware. An unmounted disk and the problems of a worker count as missing too.
+/// Returns the board's hardware. An unmounted disk and the problems of a worker count as missing
+/// too.
 async fn inspect_board(config: &Config) -> BoardHardware {
     let mut board = hardware::inspect(Path::new("/"), &config.db_dir);
     let effective = EffectiveConfig::of(config, &K3sPaths::default());

@@ -65,12 +65,13 @@ pub(super) enum VolumeSubcommand {
     /// Without a claim, this restores every volume whose directory is missing on a running board,
     /// as after a card was replaced. It takes the data that descends from all other copies and
     /// directories, and stops if there is no such data. With only a claim, the volume goes back to
-    /// its newest copy. The claims of one app are restored and moved together. An existing directory
-    /// is renamed and kept.
+    /// its newest copy. The claims of one app are restored and moved together. An existing
+    /// directory is renamed and kept.
     Restore(VolumeRestoreArgs),
     /// End the notice on the earlier data of a recreated claim; nothing is deleted
     ///
-    /// Without a claim or a namespace, this ends the notice on copies that this cluster cannot read.
+    /// Without a claim or a namespace, this ends the notice on copies that this cluster cannot
+    /// read.
     Dismiss {
         #[command(flatten)]
         target: TargetFlags,

@@ -179,7 +179,8 @@ impl Uploader {
                     there.push(file.clone());
                 });
             }
-            // Prune in any case: the bucket may be full, or a power cut may have followed an upload.
+            // Prune in any case: the bucket may be full, or a power cut may have followed an
+            // upload.
             folder.prune(&there, &series, folder.retention, &file.name).warn();
             put.map(|()| there)
         });

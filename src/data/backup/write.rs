@@ -259,7 +259,8 @@ pub(super) struct PacedWriter<'a> {
     /// The buffered bytes that do not fill a piece yet.
     pending: Vec<u8>,
     piece_bytes: usize,
-    /// The CRC32C of everything written so far. A Pi 4 has instructions for it, but not for SHA-256.
+    /// The CRC32C of everything written so far. A Pi 4 has instructions for it, but not for
+    /// SHA-256.
     sum: u32,
     /// The WAL's count of written bytes at the end of the last piece.
     logged: u64,

@@ -1,5 +1,5 @@
-//! Decides whether a new cluster may be bootstrapped on a host that already has K3s, or that has had
-//! a cluster ([`last_datastore`]).
+//! Decides whether a new cluster may be bootstrapped on a host that already has K3s, or that has
+//! had a cluster ([`last_datastore`]).
 //!
 //! To the operator, an empty cluster next to an existing datastore looks like total data loss. A
 //! cluster is therefore bootstrapped only after the root process, which can read K3s' files, has

@@ -146,8 +146,8 @@ pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCo
     Ok(paths.forget_join(&env)?)
 }
 
-/// Returns K3s' etcd directory if an import or a join has failed to rename it. K3s would then run on
-/// that etcd, and not on this datastore.
+/// Returns K3s' etcd directory if an import or a join has failed to rename it. K3s would then run
+/// on that etcd, and not on this datastore.
 pub fn etcd_left_in_place(config: &Config) -> Option<PathBuf> {
     let paths = ImportPaths::of(&config.data_dir);
     let is_member = config.db_dir.join(identity::FILE).exists();

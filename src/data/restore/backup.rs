@@ -137,8 +137,9 @@ impl RestoreRequest {
     }
 }
 
-/// Returns whether a file exists in the backup directory. A NAS that hangs must not prevent a restore
-/// from elsewhere. Another process looks, because `setuid` would later wait for a thread that hangs.
+/// Returns whether a file exists in the backup directory. A NAS that hangs must not prevent a
+/// restore from elsewhere. Another process looks, because `setuid` would later wait for a thread
+/// that hangs.
 fn exists_in_time(directory: &Path, file: &Path) -> bool {
     let mut test = Command::new("test");
     test.arg("-e").arg(file).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());

@@ -272,7 +272,8 @@ impl CarriedSettings {
         Ok(())
     }
 
-    /// Puts the datastore of a new server on the disk of K3s' own datastore, unless `db-dir` is set.
+    /// Puts the datastore of a new server on the disk of K3s' own datastore, unless `db-dir` is
+    /// set.
     fn place_datastore(&mut self, request: &ConfigSources, data_dir: &Path) {
         let config = &self.loaded.config;
         let is_free = !worker::is_worker(config) && own_values(config, DB_DIR).is_empty();

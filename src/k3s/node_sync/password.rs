@@ -59,8 +59,8 @@ pub fn note_new_card(dir: &Path) -> io::Result<()> {
 }
 
 /// Gives a worker a password if it has none; K3s would write it without an fsync. Returns whether
-/// it replaces a lost one. The first password does not, because a Secret with this name then belongs
-/// to another board.
+/// it replaces a lost one. The first password does not, because a Secret with this name then
+/// belongs to another board.
 pub async fn ensure_of_worker(env: &Env, dir: &Path, has_run: bool) -> io::Result<bool> {
     let had_one = has_run || dir.join(PASSWORD).exists();
     if delete_empty_files(dir)? {

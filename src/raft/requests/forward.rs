@@ -280,8 +280,8 @@ impl Node {
         self.is_fenced(self.id()) && fence::is_kubernetes_write(encoded)
     }
 
-    /// Waits until this node's log can take a command from `member`, and returns whether the command
-    /// may enter it. The fence is checked last, because it may be set during the wait.
+    /// Waits until this node's log can take a command from `member`, and returns whether the
+    /// command may enter it. The fence is checked last, because it may be set during the wait.
     pub(crate) async fn may_append(&self, member: NodeId, encoded: &Encoded) -> bool {
         self.wait_for_log_capacity(encoded).await
             && !self.is_blocked_by_fence(member, encoded).await

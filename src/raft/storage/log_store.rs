@@ -8,8 +8,9 @@
 //!   writes on the card.
 //! - A purge never goes beyond the store's last durable checkpoint, even if openraft requests it.
 //! - openraft receives commands only for replication, in reads that are limited by bytes. For
-//!   applying and at its start, it holds any number of entries in memory. Those entries come without
-//!   their commands, and the state machine reads each batch with [`read`] when it can apply it.
+//!   applying and at its start, it holds any number of entries in memory. Those entries come
+//!   without their commands, and the state machine reads each batch with [`read`] when it can apply
+//!   it.
 
 use std::fmt::Debug;
 use std::io;

@@ -66,8 +66,8 @@ pub(super) fn measure(top: &Path) -> Measurement {
     Measurement { fingerprint: format!("{sum:016x}"), changed_at, inherited_at, bytes }
 }
 
-/// Fails if a job's path cannot be that of a volume, or if its disk is not mounted, because the path
-/// is then on the card.
+/// Fails if a job's path cannot be that of a volume, or if its disk is not mounted, because the
+/// path is then on the card.
 pub(super) fn check(job: &VolumeJob) -> Result<()> {
     location::check(&job.path)?;
     let node = if job.node.is_empty() { "the board" } else { &job.node };

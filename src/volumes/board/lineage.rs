@@ -3,8 +3,8 @@
 //! The file is `.k3s-server/VOLUME.json` beside the directories, where the app cannot reach it and
 //! where it stays with the data if the disk is moved. An entry belongs to a directory by its inode
 //! and birth time, so it follows a rename, and a directory that was created again has none.
-//! If the file itself is a copy, as on a card that was cloned file by file, its latest entry belongs
-//! to the directory at the volume's path.
+//! If the file itself is a copy, as on a card that was cloned file by file, its latest entry
+//! belongs to the directory at the volume's path.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -93,8 +93,8 @@ impl LineageFile {
     }
 }
 
-/// Returns the volumes that have a directory in a storage path, by their names. A directory is known
-/// by its history, or by the name that local-path-provisioner gives it.
+/// Returns the volumes that have a directory in a storage path, by their names. A directory is
+/// known by its history, or by the name that local-path-provisioner gives it.
 pub(super) fn volumes_in(storage: &Path) -> BTreeMap<String, VolumeJob> {
     let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
     let files: Vec<_> =

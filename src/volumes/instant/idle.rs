@@ -96,7 +96,8 @@ impl IdleEntries {
         Ok(parent.listed.insert((stamp, root.names(path, &parent.idle)?)).1.clone())
     }
 
-    /// Returns an entry that may not have been in its place, and unchanged, when `tree` was scanned.
+    /// Returns an entry that may not have been in its place, and unchanged, when `tree` was
+    /// scanned.
     pub(super) fn changed(&self, root: &VolumeRoot, tree: &Stamps) -> Result<Option<PathBuf>> {
         // A directory that was renamed and renamed back does not change the stamps of its entries.
         let id_of = |path: &Path| tree.get(path).map(|stamp| stamp.id);

@@ -86,7 +86,8 @@ fn run_rounds(
     Ok(obstacle.or_else(|| Some(VolumeFailureKind::Inconsistent.because("no pause was possible"))))
 }
 
-/// Runs a pause that looks at only `watched` cold directories and files, and checks the rest after it.
+/// Runs a pause that looks at only `watched` cold directories and files, and checks the rest after
+/// it.
 pub(super) fn pause_without_idle(
     captures: &mut [Capture],
     watched: usize,

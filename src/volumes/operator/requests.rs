@@ -244,7 +244,8 @@ impl<A: ClusterAccess> Operator<A> {
     }
 
     /// Ends the notices on the predecessors of one claim, or else on the copies that this cluster
-    /// cannot read. With a namespace, it does so for all of its claims. Returns the number of volumes.
+    /// cannot read. With a namespace, it does so for all of its claims. Returns the number of
+    /// volumes.
     pub async fn dismiss(&mut self, scope: &command::RestoreCommand) -> Result<usize> {
         self.change(&|state, changes| {
             let names: Vec<_> = match scope.claim.as_ref().or(scope.namespace.as_ref()) {

@@ -63,7 +63,8 @@ impl<A: ClusterAccess> Operator<A> {
             }
         }
         remarks(&state, command, &volumes).iter().for_each(|line| self.access.print(line));
-        // The restore has succeeded whatever happens here, and the schedule repeats a failed backup.
+        // The restore has succeeded whatever happens here, and the schedule repeats a failed
+        // backup.
         let restored = Vec::from_iter(summary.needs_backup);
         if let Err(failure) = self.copy_to_all(&restored, BackupPurpose::AfterRestore).await {
             self.access.print(&format!("not every target has the restored data yet: {failure}"));

@@ -1,5 +1,6 @@
 //! Reports what leaves volumes unprotected although no backup fails: volumes that are not copied,
-//! invalid annotations, copies in memory, settings that do not apply, and the state of the password.
+//! invalid annotations, copies in memory, settings that do not apply, and the state of the
+//! password.
 
 use super::problem::Problem;
 use crate::annotations::{BACKUP, InvalidAnnotation};

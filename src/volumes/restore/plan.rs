@@ -250,7 +250,8 @@ impl<'a> VolumeRestore<'a> {
         })
     }
 
-    /// Returns the volume whose directory has the data and keeps it, so that a copy has to carry it.
+    /// Returns the volume whose directory has the data and keeps it, so that a copy has to carry
+    /// it.
     fn needs_copy_of(&self, part: &Part<'_>) -> Option<&'a str> {
         let Some(data) = part.data.candidate() else { return Some(&self.volume.name) };
         let other =
@@ -270,8 +271,8 @@ impl<'a> VolumeRestore<'a> {
         let record = state.record(&volume.name);
         let is_named = matches!(part.data, SelectedData::Named(_));
         let is_foreign = chosen.volume != volume.name;
-        // Changes on a board that is off are not given up unless the operator has chosen other data,
-        // so they are reported when that board returns.
+        // Changes on a board that is off are not given up unless the operator has chosen other
+        // data, so they are reported when that board returns.
         let mut directories = record.directories.clone();
         for directory in directories.iter_mut().filter(|it| !is_named && !state.is_up(&it.node)) {
             directory.changes = None;

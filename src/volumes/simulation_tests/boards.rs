@@ -1,4 +1,5 @@
-//! The simulated agents and stores. They have no files and no restic, and decide nothing themselves.
+//! The simulated agents and stores. They have no files and no restic, and decide nothing
+//! themselves.
 
 use std::collections::BTreeSet;
 

@@ -82,8 +82,8 @@ async fn update(
     Ok(())
 }
 
-/// Deletes a repository of this store if it is obsolete, and returns whether it is gone. It does not
-/// wake the second target otherwise.
+/// Deletes a repository of this store if it is obsolete, and returns whether it is gone. It does
+/// not wake the second target otherwise.
 async fn clear(
     service: &StoreService,
     state: &VolumeClusterState,

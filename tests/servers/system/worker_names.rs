@@ -71,8 +71,8 @@ fn secret_is_deleted_once_after_a_worker_has_lost_its_node_password() {
         worker.run(&["test", "-s", PASSWORD]);
     }
 
-    server.put(SECRET, "of the new password");
+    server.put(SECRET, "new-hash");
     server.run(&["systemctl", "restart", UNIT]);
     wait_for_worker(server, true);
-    assert_eq!(server.value(SECRET), "of the new password");
+    assert_eq!(server.value(SECRET), "new-hash");
 }

@@ -140,7 +140,8 @@ pub struct ProbeResults {
     pub lacks_probe: bool,
 }
 
-/// Returns the time since the boot, which all processes share and which a time server does not step.
+/// Returns the time since the boot, which all processes share and which a time server does not
+/// step.
 fn uptime() -> Duration {
     nix::sys::sysinfo::sysinfo().map(|system| system.uptime()).unwrap_or_default()
 }

@@ -12,7 +12,8 @@
 //! # Invariants
 //!
 //! - A file system without any of the named directories, such as a backup disk, is never accessed.
-//! - No check creates a visible file, changes an existing one, or writes to an idle disk of volumes.
+//! - No check creates a visible file, changes an existing one, or writes to an idle disk of
+//!   volumes.
 
 mod file_system;
 mod files;

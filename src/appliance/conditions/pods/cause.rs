@@ -34,7 +34,8 @@ const BOARD_ERRORS: [&str; 9] = [
 const MANIFEST_ERRORS: [&str; 4] =
     ["no runtime for", "RuntimeClass", "memory limit too low", "/proc/sys/"];
 
-/// The scheduler's messages for a Node that only the pod's volume rules out, in new and old releases.
+/// The scheduler's messages for a Node that only the pod's volume rules out, in new and old
+/// releases.
 const VOLUME_CONFLICTS: [&str; 2] = ["PersistentVolume's node affinity", "volume node affinity"];
 
 pub(super) const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";

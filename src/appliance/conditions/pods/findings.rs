@@ -1,12 +1,10 @@
 //! Describes the waiting pods of each Node, with the fix for their cause.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-
 use super::cause::{NodeProblem, OUT_OF_SERVICE, WaitCause};
+use super::list::PodList;
 use super::watch::{PodFacts, WaitingPod};
 use crate::conditions::condition::Kind;
 use crate::conditions::formatting::{one_line, shell_word};
@@ -20,34 +18,15 @@ use k3s_server_base::timings::Timings;
 /// The time that a pod gets to start, apart from pulling its images, before it is mentioned.
 const START_TIME: Duration = Duration::from_mins(2);
 
-/// The time for which a problem that may end by itself is only a notice. It is longer than a reboot.
+/// The time for which a problem that may end by itself is only a notice. It is longer than a
+/// reboot.
 const WARNING_AFTER: Duration = Duration::from_mins(3);
 
 const NAMES_MAX: usize = 8;
 
-/// A number of pods, and the names of the first ones.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PodList {
-    pub count: usize,
-    pub names: Vec<String>,
-}
-
-impl PodList {
-    fn of(pods: &[&WaitingPod], names_max: usize) -> Self {
-        let name = |pod: &&WaitingPod| one_line(&format!("{}/{}", pod.namespace, pod.name));
-        Self { count: pods.len(), names: pods.iter().take(names_max).map(name).collect() }
-    }
-}
-
-impl fmt::Display for PodList {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.names.join(", "))?;
-        match self.count.saturating_sub(self.names.len()) {
-            0 => Ok(()),
-            more => write!(f, " and {more} more"),
-        }
-    }
+fn list(pods: &[&WaitingPod], names_max: usize) -> PodList {
+    let name = |pod: &&WaitingPod| one_line(&format!("{}/{}", pod.namespace, pod.name));
+    PodList { count: pods.len(), names: pods.iter().take(names_max).map(name).collect() }
 }
 
 fn is_late(pod: &WaitingPod, now: Instant) -> bool {
@@ -59,7 +38,7 @@ pub(in crate::conditions) fn failing_apps(facts: &PodFacts, now: Instant) -> Pod
     let is_failing = |pod: &&WaitingPod| {
         pod.cause == WaitCause::AppFails || (pod.cause == WaitCause::AppWaits && is_late(pod, now))
     };
-    PodList::of(&facts.waiting.iter().filter(is_failing).collect::<Vec<_>>(), 1)
+    list(&facts.waiting.iter().filter(is_failing).collect::<Vec<_>>(), 1)
 }
 
 /// Returns the findings for the pods that wait because of a board or a local volume.
@@ -184,7 +163,7 @@ fn describe(
         NodeProblem::Runtime | NodeProblem::VolumeNotMounted | NodeProblem::VolumeNotCreated
     );
     let kind = if is_placed { Kind::PodsNotStarting } else { Kind::PodsWaiting };
-    let sentence = one_line(&format!("{what}: {}", PodList::of(pods, NAMES_MAX)));
+    let sentence = one_line(&format!("{what}: {}", list(pods, NAMES_MAX)));
     let is_permanent = matches!(problem, NodeProblem::Removed | NodeProblem::SplitVolumes(_));
     let warning_after = if is_permanent { Duration::ZERO } else { WARNING_AFTER };
     Finding { warning_after, ..Finding::new(kind, sentence, &fix_steps::numbered(steps)) }

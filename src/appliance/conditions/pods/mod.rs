@@ -6,10 +6,11 @@
 
 mod cause;
 mod findings;
+mod list;
 mod watch;
 
-pub use findings::PodList;
 pub(super) use findings::{evaluate, failing_apps};
+pub use list::PodList;
 pub(super) use watch::{PodFacts, PodWatch};
 
 #[cfg(test)]

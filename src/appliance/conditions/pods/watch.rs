@@ -110,7 +110,8 @@ impl PodWatch {
 }
 
 impl ClusterState<'_> {
-    /// Returns whether a Node is ready. One that is too new or too old to be listed counts as ready.
+    /// Returns whether a Node is ready. One that is too new or too old to be listed counts as
+    /// ready.
     fn is_ready(&self, node: &str) -> bool {
         self.seen.0.get(node).is_none_or(|node| node.is_ready)
     }
