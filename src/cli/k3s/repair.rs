@@ -52,6 +52,9 @@ pub(super) fn run(args: &RepairArgs, call: &mut CommandContext<'_>) -> Result<()
         return Ok(writeln!(call.out, "if pods still cannot start here, add --force")?);
     };
     systemctl::run(&["stop", &unit]).map_err(failed)?;
+    // systemd keeps its count of restarts if the unit was about to restart, and the old errors in
+    // the journal would then count again. A unit that is no longer loaded has no count.
+    let _not_loaded = systemctl::run(&["reset-failed", &unit]);
     let moved = move_state(damage, &directories, call.out);
     writeln!(call.out, "starting K3s")?;
     let started = systemctl::run(&["--no-block", "start", &unit]);

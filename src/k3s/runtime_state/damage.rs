@@ -89,9 +89,15 @@ fn is_database_error(line: &str) -> bool {
     let cannot_load = has_any(&["level=fatal", "failed to load plugin", "failed to open database"])
         && has_any(&DATABASE_ERRORS)
         && !has_any(&["no space left", "read-only file system", "context "]);
-    // With an empty database, the snapshotter numbers its directories from 1 again.
-    let has_lost_snapshots =
-        ["failed to rename", "/snapshots/", "file exists"].iter().all(|part| line.contains(part));
+    // With an empty database, the snapshotter numbers its directories from 1 again, and lacks the
+    // layers of the images that containerd still has. A pull may miss a layer for other reasons.
+    let has_all = |parts: [&str; 3]| parts.iter().all(|part| line.contains(part));
+    let has_lost_snapshots = has_all(["failed to rename", "/snapshots/", "file exists"])
+        || has_all([
+            "failed to create containerd container",
+            "missing parent",
+            "bucket: not found",
+        ]);
     is_stack_trace || cannot_load || has_lost_snapshots
 }
 
@@ -133,10 +139,14 @@ mod tests {
         let pull = "level=error msg=\"PullImage failed\" error=\"checksum error\"";
         let late = "level=error error=\"failed to open database file: invalid database\"";
         let full = "level=fatal error=\"failed to recover state: no space left on device\"";
+        let layer = "failed to create snapshot: missing parent \"k8s.io/2/a\" bucket: not found";
+        let container = &*format!("failed to create containerd container: {layer}");
         for (lines, expected) in [
             (&[start, booted, pull][..], false),
             (&[start, booted, late], true),
             (&[start, full], false),
+            (&[start, booted, layer], false),
+            (&[start, booted, container], true),
             (&[start, plugin, booted], true),
             (&[start, booted, start, records], true),
             (&[start, panic, start], true),
