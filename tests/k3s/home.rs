@@ -229,7 +229,8 @@ fn publish_names(lab: &Lab) {
     let names: String = lab.hosts.iter().map(line).collect();
     for host in lab.hosts.iter().filter(|host| host.is_on()) {
         // A board that is shutting down gets the names at its next boot.
-        host.command(&["sh", "-c", &format!("echo '{names}127.0.0.1 localhost' >/etc/hosts")]);
+        let own = format!("127.0.0.1 localhost\n127.0.1.1 {}", host.name());
+        host.command(&["sh", "-c", &format!("echo '{names}{own}' >/etc/hosts")]);
     }
 }
 

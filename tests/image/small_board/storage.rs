@@ -1,6 +1,7 @@
 //! Backups of a volume under the agent's unit, and a card that refuses writes.
 
 use std::fs;
+use std::process::Command;
 use std::time::Instant;
 
 use k3s_server::k3s::objects::schema::{NamedField, PersistentVolume};
@@ -35,8 +36,11 @@ fn enable_backups(lab: &mut Lab) {
         let settings = dir.join("run/volume-store");
         until("the store's settings", || settings.exists());
         fs::create_dir(dir.join("store")).unwrap();
-        let mut store = program();
-        store.args(["volume", "store"]).arg(settings).arg(dir.join("store"));
+        // The store leaves a fifth of its file system free, which this machine's disk may lack.
+        let script = r#"mount -t tmpfs -o size=8G store "$2"; exec "$0" volume store "$@""#;
+        let mut store = Command::new("unshare");
+        store.args(["--mount", "sh", "-ec", script]).arg(program().get_program());
+        store.arg(settings).arg(dir.join("store"));
         lab.processes.push(Process::start(&mut store, &dir.join("store.log")));
     }
     back_up(lab);
@@ -60,12 +64,12 @@ pub fn backup_succeeds_at_its_memory_limit(lab: &mut Lab) {
            cat >ballast.conf <<'END'
 [Service]
 MemorySwapMax=0
-ExecStartPre=fallocate -l 380M /dev/shm/ballast
+ExecStartPre=fallocate -l 400M /dev/shm/ballast
 ExecStopPost=sh -c 'rm /dev/shm/ballast; cat /sys/fs/cgroup$$(cut -d : -f 3 /proc/self/cgroup)/memory.events >>/run/events'
 END
            systemctl stop k3s-server-volume-agent; systemctl daemon-reload"#
     ));
-    lab.start_pod("large", &format!("-p Type=notify load hold {}", all_but(620)));
+    lab.start_pod("large", &format!("-p Type=notify load hold {}", all_but(800)));
 
     lab.write_during(BOARD, || back_up(lab)).assert_undisturbed("during the backup");
 

@@ -21,6 +21,11 @@ fn trust_first_server(scene: &Scene<'_>) {
 pub fn upgrade_packages(scene: &mut Scene<'_>) {
     let notes = Notes::start(scene, "archive", WORKER);
     trust_first_server(scene);
+    // The board package requests a reboot after its installation, and on a host with cgroup v1.
+    for host in &scene.lab.hosts {
+        let no_reboot = "DPkg::Post-Invoke { \"rm -f /run/reboot-required*\"; };\n";
+        host.write("/etc/apt/apt.conf.d/90no-reboot", no_reboot);
+    }
     scene.setup.earlier_packages = None;
     home::copy_packages(scene.host(0), None);
 
