@@ -167,7 +167,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
         }
     };
     let (boards, name) = (running.boards.clone(), &lives.config.node_name);
-    let directory = DirectoryWatch::open(&lives.config.db_dir)?;
+    let directory = DirectoryWatch::open(&*context.env.disk, &lives.config.db_dir)?;
     let end = tokio::select! {
         error = directory.failed(&*context.env.clock) => EndReason::Failed(error.into()),
         end = wait(&mut running) => end,

@@ -5,12 +5,13 @@
 //! and finds out where the files are now.
 
 use std::fs::File;
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use k3s_server_base::env::threads::blocking;
-use k3s_server_base::env::{Clock, host, small_file};
+use k3s_server_base::env::{Clock, Disk, host, small_file};
 use k3s_server_base::layout::log_dir;
 use k3s_server_base::run_dir;
 use k3s_server_cluster::identity;
@@ -25,22 +26,31 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The data directory that a running server has opened.
 pub struct DirectoryWatch {
     path: PathBuf,
-    /// The open directory of the log.
-    log: File,
+    /// The open directory of the log; `None` on a simulated disk, which cannot be moved.
+    log: Option<File>,
 }
 
 impl DirectoryWatch {
-    pub fn open(path: &Path) -> std::io::Result<Self> {
-        Ok(Self { path: path.to_owned(), log: blocking(|| File::open(log_dir(path)))? })
+    pub fn open(disk: &dyn Disk, path: &Path) -> io::Result<Self> {
+        let log = match blocking(|| File::open(log_dir(path))) {
+            Err(error)
+                if error.kind() == io::ErrorKind::NotFound && disk.exists(&log_dir(path))? =>
+            {
+                None
+            }
+            opened => Some(opened?),
+        };
+        Ok(Self { path: path.to_owned(), log })
     }
 
     /// Fails if the path no longer leads to the open directory.
     pub fn check(&self) -> Result<(), DataDirError> {
         // The open directory keeps its path in the kernel's cache, so this does not read the card.
-        if host::is_at(&self.log, &log_dir(&self.path)) {
+        let Some(open) = self.log.as_ref().filter(|it| !host::is_at(it, &log_dir(&self.path)))
+        else {
             return Ok(());
-        }
-        let log = host::current_path(&self.log).filter(|path| host::is_at(&self.log, path));
+        };
+        let log = host::current_path(open).filter(|path| host::is_at(open, path));
         if let Some((moved, runtime_dir)) =
             log.as_deref().and_then(Path::parent).zip(run_dir::own())
             && let Err(error) = small_file::publish(
