@@ -58,6 +58,11 @@ const CLOCK_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 pub(super) const K3S_REMEDY: &str = "run `journalctl -u 'k3s*' -e` on that node to see why";
 
+/// The fix for a full SD card.
+pub(super) const FREE_SPACE_REMEDY: &str = "free space on that card: `k3s-server quarantine list` there shows old data that \
+     `k3s-server quarantine delete` removes, `k3s crictl rmi --prune` deletes unused images, \
+     and `du -xh -d 3 /var` shows what else uses space";
+
 /// The state of the local server at the time of one check.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BoardFacts {
@@ -119,7 +124,7 @@ fn free_space(
     BoardFacts { name, measurements, is_full, .. }: &BoardFacts,
     was_active: bool,
 ) -> Option<Finding> {
-    let remedy = super::resets::FREE_SPACE_REMEDY;
+    let remedy = FREE_SPACE_REMEDY;
     if *is_full {
         let sentence = format!("The card of {name} is full");
         return Some(Finding::new(Kind::CardFull, sentence, remedy).with(Severity::Critical));

@@ -12,16 +12,12 @@ use k3s_server_cluster::start_check::LackOfSpace;
 use super::condition::{Kind, Severity};
 use super::formatting::{one_line, size, to_the_minute, unix};
 use super::io_checks::SlowFacts;
+use super::local_checks::FREE_SPACE_REMEDY;
 use super::sections::MissingServers;
 use super::tracker::Finding;
 
 /// The time for which a past restore or quarantine is shown.
 const PAST_EVENT_SHOWN_FOR: Duration = Duration::from_hours(24);
-
-/// The fix for a full SD card.
-pub(super) const FREE_SPACE_REMEDY: &str = "free space on that card: `k3s-server quarantine list` there shows old data that \
-     `k3s-server quarantine delete` removes, `k3s crictl rmi --prune` deletes unused images, \
-     and `du -xh -d 3 /var` shows what else uses space";
 
 pub(super) fn split(splits: &[Split]) -> Option<Finding> {
     let sentence = splits::describe(splits)?;
