@@ -19,9 +19,6 @@ use crate::records::{
 use crate::state::{BEING_DELETED, Volume, VolumeClusterState};
 use k3s_server_appliance::conditions::formatting::{size, to_the_minute};
 
-/// The age in seconds from which a recreated claim may have data that is worth more than the old.
-const ESTABLISHED_AFTER: i64 = 86_400;
-
 /// The place of some data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
@@ -125,14 +122,14 @@ impl Candidate {
             || self.generation().zip(other.generation()).is_some_and(|(a, b)| a.has_instant_of(b))
     }
 
+    /// Returns whether the state with this id is in the past of this data.
+    pub fn descends_from(&self, id: &str) -> bool {
+        self.past.contains(id)
+    }
+
     /// Returns whether this data was made from that of another volume, or chosen over it.
     fn follows(&self, other: &Self) -> bool {
         self.past.contains(other.tip.as_ref().unwrap_or(&other.id))
-    }
-
-    /// Returns whether the operator has given up this state of another directory, or it was copied.
-    pub fn has_absorbed(&self, other: &Self) -> bool {
-        self.past.contains(&other.id)
     }
 }
 
@@ -176,7 +173,7 @@ impl Choice {
 }
 
 /// Puts the candidate that keeps the most data first.
-fn sort_by_size(all: &mut [Candidate]) {
+pub fn sort_by_size(all: &mut [Candidate]) {
     all.sort_by_key(|it| Reverse((it.bytes, it.past.len(), it.time)));
 }
 
@@ -350,24 +347,18 @@ pub fn predecessors(state: &VolumeClusterState, volume: &Volume) -> Vec<Candidat
     found
 }
 
-/// Returns whether a recreated claim has been in use for so long that it has more data than these
-/// predecessors.
-pub fn has_outgrown(state: &VolumeClusterState, volume: &Volume, earlier: &[Candidate]) -> bool {
-    let own = lines(state, &[&volume.name]).first().and_then(|own| own.bytes);
-    ESTABLISHED_AFTER < state.now - volume.created_at && earlier.iter().all(|it| it.bytes < own)
-}
-
 /// Returns whether an app has started again without its data, so that the volume's directory is
-/// neither the original one nor a copy that the owner has made of that.
+/// neither the original one nor a copy that the owner has made of that. Without a birth time,
+/// nothing shows this.
 pub fn has_started_empty(volume: &Volume, all: &[Candidate]) -> bool {
     let own = all.iter().find(|it| it.is_live_directory_of(volume)).and_then(Candidate::directory);
-    own.is_some_and(|own| {
-        let is_older = |it: &&Candidate| own.born_at.is_none_or(|born| it.time <= born);
-        let mut others = all.iter().filter(|it| !it.is_live_directory_of(volume)).filter(is_older);
-        (own.past.is_empty() && own.inherited_at.is_none_or(|time| time < volume.created_at))
-            && others
-                .any(|it| volume.is_host_path || own.bytes.is_some_and(|own| Some(own) < it.bytes))
-    })
+    let Some((own, born)) = own.and_then(|own| Some((own, own.born_at?))) else { return false };
+    let mut older = all.iter().filter(|it| !it.is_live_directory_of(volume) && it.time <= born);
+    // The kubelet creates only a `hostPath` directory. Another one may be a copy without its times.
+    let is_much_larger = |it: &Candidate| own.bytes.is_some_and(|own| Some(2 * own) < it.bytes);
+    own.past.is_empty()
+        && own.inherited_at.is_none_or(|time| time < volume.created_at)
+        && older.any(|it| volume.is_host_path || is_much_larger(it))
 }
 
 /// Returns the candidates that no other one covers: one for each line of history.

@@ -60,8 +60,8 @@ impl VolumeFailureKind {
             Self::Missing => "run `k3s-server volume restore`",
             Self::Diverged => {
                 "1. compare the directory with its copies: `k3s-server volume list CLAIM`\n\
-                 2. keep the directory as it is: `k3s-server volume backup CLAIM --force`\n\
-                 3. or go back to the newest copy: `k3s-server volume restore CLAIM --restart`"
+                 2. if it lacks data, restore that: `k3s-server volume restore CLAIM --restart`\n\
+                 3. if it has the newest data, keep it: `k3s-server volume backup CLAIM --force`"
             }
             Self::Full => {
                 "free space on the target, or lower `k3s-server volume enable --keep`; then run \

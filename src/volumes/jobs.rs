@@ -185,6 +185,15 @@ pub fn check_premises(state: &VolumeClusterState, restore: &PendingRestore<'_>) 
             VolumeFailureKind::Outdated.because("a newer copy was made since the move began")
         );
     }
+    let old = &volume.node;
+    let was_up = order.basis.as_ref().is_some_and(|basis| basis.was_node_up);
+    if restore.moves_newest() && was_up && !state.is_up(old) {
+        let message = format!("{old} has become unreachable, and may have newer data by now");
+        return Err(VolumeFailure::other(message).with_fix(fix_steps::numbered([
+            &format!("start {old}, and repeat the command"),
+            "or repeat it now, which moves the app with its last copy",
+        ])));
+    }
     state.moved(volume, &order.node)?;
     check_stopped(state, volume)
 }

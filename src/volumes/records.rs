@@ -312,6 +312,8 @@ pub struct RestoreBasis {
     pub is_explicit: bool,
     /// Whether the repositories do not show this choice yet, so that all need a new generation.
     pub needs_backup: bool,
+    /// Whether the volume's node was reachable, so that the operator has given up none of its data.
+    pub was_node_up: bool,
 }
 
 /// An action that the operator can request.

@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 
 use crate::generations::{ResticSnapshot, complete};
 use crate::protocol::Retention;
-use crate::records::{BackupPolicy, BackupTarget, Generation, Repository, VolumeRecord};
+use crate::records::{
+    BackupPolicy, BackupTarget, Generation, Repository, VolumeAction, VolumeRecord, VolumeRequest,
+};
 use crate::state::{Volume, VolumeClusterState};
 use crate::{apps, history};
 
@@ -155,10 +157,17 @@ pub fn is_superseded(
 ) -> bool {
     let Repository { target, generations, unreadable, .. } = repository;
     let record = state.record(&volume.name);
-    // A requested backup may be going to this server, because the receiver was away.
-    let is_requested = apps::copied_together(state, volume)
-        .iter()
-        .any(|it| state.record(&it.name).pending(state.now).is_some());
+    // A requested backup may be going to this server, because the receiver was away. After a
+    // restore, the operator may want to try the next generation.
+    let is_recent = |request: &VolumeRequest| {
+        let is_backup =
+            matches!(request.action, VolumeAction::Backup { follows_restore: false, .. });
+        request.is_pending(state.now) || (!is_backup && state.now - request.time < DAY)
+    };
+    let mut requests = apps::copied_together(state, volume)
+        .into_iter()
+        .filter_map(|it| state.record(&it.name).request.as_ref());
+    let is_requested = requests.any(is_recent);
     let is_previous =
         target.is_card() && target != receiver && unreadable.is_none() && !is_requested;
     let newest = record.repository(receiver).and_then(Repository::newest);

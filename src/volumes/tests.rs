@@ -233,6 +233,23 @@ fn a_previous_receiver_keeps_its_repository_while_the_rule_keeps_a_generation_of
 }
 
 #[test]
+fn a_previous_receiver_keeps_its_repository_for_a_day_after_a_restore() {
+    let mut state = cluster();
+    state.policy.as_mut().unwrap().is_keep_explicit = true;
+    for (target, number) in [("pi-3", 1), ("pi-2", 2), ("pi-2", 3)] {
+        let generations = &mut record(&mut state).repository_mut(&server(target)).generations;
+        generations.push(generation(number, NOW));
+    }
+    request_move(&mut state, "pi-1");
+    record(&mut state).request.as_mut().unwrap().outcome = Some(Ok(String::new()));
+    for (hours, can_go) in [(23, false), (24, true)] {
+        state.now = NOW + hours * HOUR;
+        let (volume, previous) = (&state.volumes["pv"], &state.record("pv").repositories[0]);
+        assert_eq!(retention::is_superseded(&state, volume, previous, &server("pi-2")), can_go);
+    }
+}
+
+#[test]
 fn a_restore_of_the_datastore_undoes_no_setting_and_an_empty_cluster_removes_none() {
     let state = cluster();
     let mut remembered = RememberedVolumes::default();

@@ -10,6 +10,7 @@ use crate::records::VolumeAction;
 use crate::restore::advice::{self, VolumeRestore};
 use crate::restore::command::{RestoreCommand, RestoreIntent, existing};
 use crate::restore::plan::{RestorePlan, RestoreProgress, RestoreStep};
+use crate::restore::selection::is_established;
 use crate::state::{Volume, VolumeClusterState};
 use crate::{apps, choice};
 
@@ -273,9 +274,7 @@ fn remarks(
     }));
     for volume in volumes.iter().filter(|_| command.claim.is_none()) {
         let earlier = choice::predecessors(state, volume);
-        if !earlier.is_empty()
-            && (command.namespace.is_none() || choice::has_outgrown(state, volume, &earlier))
-        {
+        if !earlier.is_empty() && (command.namespace.is_none() || is_established(state, volume)) {
             lines.push(format!("{}: the data from before the claim was created again is not used; `k3s-server status` has the command for that", volume.claim));
         }
     }

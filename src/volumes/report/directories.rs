@@ -8,6 +8,7 @@ use crate::records::DirectoryState;
 use crate::restore::advice::{self, VolumeRestore};
 use crate::restore::command::RestoreCommand;
 use crate::restore::plan::RestoreProgress;
+use crate::restore::selection::is_established;
 use crate::state::{Volume, VolumeClusterState};
 use crate::{apps, survey};
 use k3s_server_appliance::conditions::formatting::to_the_minute;
@@ -188,7 +189,7 @@ fn left_behind(
 ) -> Option<Problem> {
     let directory =
         other.directory().filter(|it| it.changes.is_some() && other.obstacle.is_none())?;
-    if other == own || own.has_absorbed(other) {
+    if other == own || own.descends_from(&other.id) {
         return None;
     }
     let place = format!("{}:{}", directory.node, directory.path.display());
@@ -215,7 +216,7 @@ fn recreated(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
     let dismiss = |scope: &str| {
         format!("keep the new data, and end this notice: `k3s-server volume dismiss {scope}`")
     };
-    let fix = if choice::has_outgrown(state, volume, &earlier) {
+    let fix = if is_established(state, volume) {
         restore.offer(String::new(), Some(dismiss(&volume.claim)), &earlier).fix?
     } else if works(state, command) {
         let scope = format!("--namespace {namespace}");

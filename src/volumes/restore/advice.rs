@@ -78,11 +78,12 @@ impl VolumeRestore<'_> {
                 format!("--use {}", quoted(&format!("{node}:{}", path.display())))
             }
             Source::Generation { generation, .. } => {
-                let known = self.state.record(&chosen.volume).generations();
-                match known
-                    .iter()
-                    .any(|it| it.number == generation.number && it.id != generation.id)
-                {
+                // Without --from, a number may also mean a generation of an earlier volume.
+                let mut names = self.state.other_volumes(self.volume);
+                names.retain(|_| chosen.volume == self.volume.name);
+                names.push(&chosen.volume);
+                let mut known = names.iter().flat_map(|it| self.state.record(it).generations());
+                match known.any(|it| it.number == generation.number && it.id != generation.id) {
                     true => format!("--at id:{}", generation.id),
                     false => format!("--at {}", generation.number),
                 }

@@ -293,6 +293,7 @@ impl<'a> VolumeRestore<'a> {
                 || part.node != volume.node
                 || record.choice.is_some()
                 || chosen.directory().is_some(),
+            was_node_up: state.is_up(&volume.node),
         };
         let (target, node) = match &chosen.source {
             Source::Generation { target, .. } => (target.clone(), part.node),

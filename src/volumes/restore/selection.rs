@@ -2,11 +2,29 @@
 
 use super::advice::{self, VolumeRestore};
 use super::command::{self, GenerationChoice, RestoreIntent};
-use crate::apps;
 use crate::choice::{self, Candidate, Choice};
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::records::DirectoryState;
-use crate::state::Volume;
+use crate::state::{Volume, VolumeClusterState};
+use crate::{apps, history};
+
+/// The age in seconds from which a recreated claim may have data that is worth more than the old.
+const ESTABLISHED_AFTER: i64 = 86_400;
+
+/// Returns whether the app of a recreated claim gets its earlier data only if a command names that.
+/// This is so if the app has outgrown that data, or is not part of its namespace's latest
+/// installation.
+pub fn is_established(state: &VolumeClusterState, volume: &Volume) -> bool {
+    let is_old_at = |volume: &Volume, time: i64| ESTABLISHED_AFTER < time - volume.created_at;
+    let has_outgrown = |volume: &&Volume| {
+        let earlier = choice::predecessors(state, volume);
+        let own = choice::lines(state, &[&volume.name]).first().and_then(|own| own.bytes);
+        is_old_at(volume, state.now) && earlier.first().is_some_and(|it| it.bytes < own)
+    };
+    let mut neighbours = state.bound_volumes().filter(|it| it.namespace() == volume.namespace());
+    neighbours.any(|it| is_old_at(volume, it.created_at))
+        || apps::restored_together(state, volume).iter().any(has_outgrown)
+}
 
 /// The data that a volume gets.
 #[derive(Clone, Debug)]
@@ -90,9 +108,8 @@ impl<'a> VolumeRestore<'a> {
             RestoreIntent::Missing => return self.missing(),
             RestoreIntent::Newest => return self.newest(!state.is_up(&volume.node)),
             RestoreIntent::LastCopy | RestoreIntent::Predecessor => {
-                let earlier = choice::predecessors(state, volume);
-                let is_new = !earlier.is_empty() && !choice::has_outgrown(state, volume, &earlier);
-                match (is_new, &command.claim) {
+                let earlier = self.recent_predecessors();
+                match (!earlier.is_empty(), &command.claim) {
                     (true, None) => self.newest_of(&self.only(&earlier)?)?,
                     (true, Some(_)) => {
                         return Err(self.ambiguity(
@@ -104,9 +121,11 @@ impl<'a> VolumeRestore<'a> {
                 }
             }
             RestoreIntent::Volume(from) => self.newest_of(&self.source(from)?)?,
-            RestoreIntent::Generation(at, None) => self.generation(&volume.name, at)?,
+            RestoreIntent::Generation(at, None) => {
+                self.generation(&volume.name, &self.recent_predecessors(), at)?
+            }
             RestoreIntent::Generation(at, Some(from)) => {
-                self.generation(&self.source(from)?, at)?
+                self.generation(&self.source(from)?, &[], at)?
             }
             RestoreIntent::Directory((node, path)) => {
                 let names = [&*volume.name].into_iter().chain(state.other_volumes(volume));
@@ -118,6 +137,16 @@ impl<'a> VolumeRestore<'a> {
             }
         };
         Ok(SelectedData::Named(named.into()))
+    }
+
+    /// Returns the earlier data that the operator may mean without naming it.
+    fn recent_predecessors(&self) -> Vec<Candidate> {
+        let earlier = choice::predecessors(self.state, self.volume);
+        if earlier.is_empty() || is_established(self.state, self.volume) {
+            Vec::new()
+        } else {
+            earlier
+        }
     }
 
     fn missing(&self) -> Result<SelectedData> {
@@ -143,8 +172,12 @@ impl<'a> VolumeRestore<'a> {
             Some(found) => *found == DirectoryState::Empty,
             None => {
                 let node = &volume.node;
+                let first = match state.surveys.get(node).is_some_and(|it| it.is_unsupported) {
+                    true => "upgrade k3s-server",
+                    false => "check `journalctl -u k3s-server-volume-agent`",
+                };
                 return Err(VolumeFailure::other(format!("{node} has not reported its directory"))
-                    .with_fix(format!("check `journalctl -u k3s-server-volume-agent` on {node}, and repeat the command")));
+                    .with_fix(format!("{first} on {node}, and repeat the command")));
             }
         };
         let all = choice::candidates(state, volume);
@@ -175,7 +208,24 @@ impl<'a> VolumeRestore<'a> {
         }
         let mut open = choice::predecessors(state, volume);
         open.retain(|it| names.contains(&&*it.volume));
-        self.only(&if open.is_empty() { choice::lines(state, &names) } else { open })
+        if !open.is_empty() {
+            return self.only(&open);
+        }
+        // The same command, typed again, must not discard what the app has written since.
+        let lines = choice::lines(state, &names);
+        let own = choice::of_volume(state, &volume.name);
+        let is_replaced = |line: &Candidate| {
+            own.iter().any(|it| it.descends_from(&history::id_of_volume(&line.volume)))
+        };
+        if self.command.at.is_none() && lines.iter().any(is_replaced) {
+            let message = "its present data has already replaced that of its earlier volumes";
+            return Err(self.offer(
+                message.to_owned(),
+                Some("keep that data, which needs no command".to_owned()),
+                &lines,
+            ));
+        }
+        self.only(&lines)
     }
 
     /// Returns the volume of the only one of these lines of history.
@@ -213,8 +263,15 @@ impl<'a> VolumeRestore<'a> {
         self.one_of(name, choice::newest(&self.usable(name)), "consistent copy")
     }
 
-    fn generation(&self, name: &str, at: GenerationChoice) -> Result<Candidate> {
-        let mut found = choice::everything(self.state, name);
+    /// Returns a generation of a volume or of these predecessors. Each volume counts from 1.
+    fn generation(
+        &self,
+        name: &str,
+        earlier: &[Candidate],
+        at: GenerationChoice,
+    ) -> Result<Candidate> {
+        let names = [name].into_iter().chain(earlier.iter().map(|it| &*it.volume));
+        let mut found: Vec<_> = names.flat_map(|it| choice::everything(self.state, it)).collect();
         found.retain(|candidate| {
             candidate.generation().is_some_and(|it| match at {
                 GenerationChoice::NotAfter(time) => !it.is_unverified && it.time <= time,
@@ -225,6 +282,10 @@ impl<'a> VolumeRestore<'a> {
         // A number that two generations have names neither, even if one has superseded the other.
         if let GenerationChoice::NotAfter(_) = at {
             found = Vec::from_iter(found.into_iter().max_by_key(|it| it.time));
+        } else if found.iter().any(|it| it.volume != found[0].volume) {
+            choice::sort_by_size(&mut found);
+            let message = "several volumes of the claim have a generation with that number";
+            return Err(self.offer(message.to_owned(), None, &found));
         }
         self.one_of(name, found, "generation that matches --at")
     }

@@ -16,6 +16,7 @@
 //! `VOLUME_SEED=7` repeats one run, and `VOLUME_SEEDS=5000` makes more of them.
 
 mod boards;
+mod scenarios;
 mod terminal;
 mod world;
 
@@ -52,6 +53,20 @@ fn first_command(fix: &str) -> Option<&str> {
 }
 
 impl Owner {
+    /// Starts the apps, and makes their first copies.
+    fn new(seed: u64, fault: Option<Fault>) -> Self {
+        let mut world = World::new(seed, fault);
+        world.run_apps();
+        let mut owner = Self {
+            datastore_backup: (world.state.clone(), world.objects.clone()),
+            image: (0, world.cards[0].clone()),
+            given_up: CLAIMS.map(|claim| (claim, Writes::new())).into(),
+            world,
+        };
+        owner.run_schedule(0, None);
+        owner
+    }
+
     fn writes(&self, claim: &str) -> Option<Writes> {
         self.world.live(claim).map(|directory| directory.writes.clone())
     }
@@ -337,15 +352,7 @@ impl Owner {
 
 /// Returns the world after its first violation, or at the end of a run.
 fn run(seed: u64, fault: Option<Fault>) -> World {
-    let mut world = World::new(seed, fault);
-    world.run_apps();
-    let mut owner = Owner {
-        datastore_backup: (world.state.clone(), world.objects.clone()),
-        image: (0, world.cards[0].clone()),
-        given_up: CLAIMS.map(|claim| (claim, Writes::new())).into(),
-        world,
-    };
-    owner.run_schedule(0, None);
+    let mut owner = Owner::new(seed, fault);
     for _ in 0..STEPS {
         owner.step();
         if owner.world.violation.is_some() {
@@ -390,6 +397,8 @@ fn each_planted_fault_violates_an_invariant() {
     ] {
         let violates =
             |seed| run(seed, Some(fault)).violation.is_some_and(|it| it.starts_with(rule));
-        eprintln!("{fault:?} {:?}", (0..100).position(violates));
+        let seed = (0..100).position(violates);
+        println!("{fault:?} is detected with the seed {seed:?}");
+        assert!(seed.is_some(), "no seed detects {fault:?}");
     }
 }

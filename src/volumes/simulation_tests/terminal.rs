@@ -46,6 +46,10 @@ impl ClusterAccess for Terminal<'_> {
         world.survey();
         for board in 0..3 {
             let Some(job) = world.next_job(board) else { continue };
+            if world.fails_before_verifying && job.task == VolumeTask::Verify {
+                world.state.boards[board].is_up = false;
+                continue;
+            }
             let cut = self.cut.take_if(|_| matches!(job.task, VolumeTask::Restore(_)));
             world.work(board, job, cut);
             if cut.is_some() {

@@ -85,6 +85,8 @@ pub struct World {
     pub before_shrinks: BTreeSet<String>,
     pub has_host_paths: bool,
     pub are_apps_stopped: bool,
+    /// Whether a board loses its power instead of verifying the directory that a move leaves.
+    pub fails_before_verifying: bool,
     pub log: Vec<String>,
     pub violation: Option<String>,
 }
