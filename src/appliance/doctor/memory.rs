@@ -8,7 +8,9 @@ use k3s_server_k3s::pod_memory::report::PublishedMemory;
 /// Returns `None` if the unit of the reserve has not run since the boot.
 pub(super) fn reserve(root: &Path) -> Option<DoctorFinding> {
     let published = PublishedMemory::read(root)?;
-    if let Some((limit, reserve)) = published.limit.zip(published.accepted_reserve) {
+    let state = published.report.reserve;
+    let kept = published.limit.zip(published.accepted_reserve).filter(|_| state.fix().is_none());
+    if let Some((limit, reserve)) = kept {
         let found = format!(
             "the pods may use {} MiB, beside a reserve of {} MiB",
             limit >> 20,
@@ -16,7 +18,6 @@ pub(super) fn reserve(root: &Path) -> Option<DoctorFinding> {
         );
         return Some(DoctorFinding::new("memory", TestResult::Ok, found));
     }
-    let state = published.report.reserve;
     let finding = |result| DoctorFinding::new("memory", result, format!("this board {state}"));
     Some(match state.fix() {
         Some(fix) => finding(TestResult::Warning).fix(&fix),

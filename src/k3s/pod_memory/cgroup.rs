@@ -86,11 +86,11 @@ impl MemoryCgroup {
     fn charges(&self) -> io::Result<Charges> {
         let stat = fs::read_to_string(self.directory.join("memory.stat"))?;
         let sum = |names: &[&str]| names.iter().filter_map(|name| counter(&stat, name)).sum();
-        let usage = self.bytes(self.controller.usage)?;
+        let usage = self.bytes(self.controller.usage)?.saturating_sub(sum(&["slab_reclaimable"]));
         let cache: u64 = sum(&self.controller.cache);
         let idle_cache = cache.saturating_sub(sum(&self.controller.busy_cache));
         Ok(Charges {
-            pinned: usage.saturating_sub(cache + sum(&["slab_reclaimable"])),
+            pinned: usage.saturating_sub(cache),
             needed: usage.saturating_sub(idle_cache),
         })
     }

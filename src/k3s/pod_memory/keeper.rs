@@ -26,6 +26,16 @@ const SETTINGS_INTERVAL: Duration = Duration::from_mins(1);
 /// and includes the nightly jobs.
 const FITS_FOR: Duration = Duration::from_hours(24);
 
+/// The time for which a board's earlier pods are observed before its first reserve, because they
+/// may be starting or drained at that moment.
+const OBSERVED_FOR: Duration = Duration::from_mins(10);
+
+/// The file that exists once a reserve has fitted on this board, relative to the root directory.
+const FITTED_FILE: &str = "var/lib/k3s-server-memory/fitted";
+
+/// The time for which half of the reserve may be in use, as in a backup, before that is reported.
+const USED_FOR: Duration = Duration::from_hours(1);
+
 /// The time for which a killed pod is reported, and the number of such pods.
 const KILL_REPORTED_FOR: Duration = Duration::from_hours(1);
 const KILLS_REPORTED_MAX: usize = 3;
@@ -38,13 +48,15 @@ pub async fn run(env: &Env, settings: impl Fn() -> ReserveSetting) -> io::Result
         tracing::info!("killed pods are not reported, because /dev/kmsg is unreadable: {error}");
     });
     // A new run of K3s may have other kubelet settings.
-    let k3s_run = || runs::current(Path::new(run_dir::HANDOVER)).ok();
+    let handover = Path::new(run_dir::HANDOVER);
+    let k3s_run = || runs::current(handover).unwrap_or_default();
     loop {
         let run = k3s_run();
         let setting = settings();
         let until = env.clock.now() + SETTINGS_INTERVAL;
         while env.clock.now() < until && k3s_run() == run {
             keeper.record_kills(log.iter_mut().flat_map(|log| log.killed_pods(root)));
+            keeper.is_k3s_ready = !run.is_empty() && !runs::is_starting(handover);
             keeper.step(setting).await?;
             env.clock.sleep(INTERVAL).await;
         }
@@ -82,18 +94,28 @@ struct Keeper<'a> {
     history: LimitHistory,
     /// The last time at which the reserve did not fit, or else the start of this process.
     last_too_full: Instant,
+    /// The last time at which at least half of the reserve was unused.
+    last_spare: Instant,
+    /// Whether the board has had pods, but never a reserve.
+    has_earlier_pods: bool,
+    /// Whether K3s has its memory. Otherwise the board looks emptier than it is.
+    is_k3s_ready: bool,
     /// The killed pods, newest first.
     kills: Vec<(String, Instant)>,
 }
 
 impl<'a> Keeper<'a> {
     fn new(env: &'a Env, root: &'a Path) -> Self {
+        let mut pods = fs::read_dir(root.join("var/lib/kubelet/pods")).into_iter().flatten();
         Self {
             env,
             root,
             published: PublishedMemory::read(root).unwrap_or_default(),
             history: LimitHistory::default(),
             last_too_full: env.clock.now(),
+            last_spare: env.clock.now(),
+            has_earlier_pods: pods.next().is_some() && !root.join(FITTED_FILE).exists(),
+            is_k3s_ready: true,
             kills: Vec::new(),
         }
     }
@@ -117,7 +139,7 @@ impl<'a> Keeper<'a> {
             (ReserveSetting::Bytes(_), None) => ReserveState::NoPods,
             (ReserveSetting::Bytes(reserve), Some(pods)) => self.keep(&pods, reserve).await?,
         };
-        if state != ReserveState::Kept {
+        if !matches!(state, ReserveState::Kept | ReserveState::UsedUp) {
             lift_limit(self.root, &mut self.published)?;
             self.published.accepted_reserve = None;
             self.history = LimitHistory::default();
@@ -135,14 +157,19 @@ impl<'a> Keeper<'a> {
         if found < capacity(self.root)? && !self.published.has_set(found) {
             return Ok(ReserveState::LeftToKubelet);
         }
+        let now = self.env.clock.now();
         let usage = pods.usage(self.root)?;
         // An accepted reserve is not checked again, because a leak also looks like a full board.
-        if self.published.accepted_reserve != Some(reserve) && !self.accepts(usage, reserve).await?
+        if self.published.accepted_reserve != Some(reserve)
+            && let Some(refusal) = self.refusal(usage, reserve).await?
         {
-            return Ok(ReserveState::TooFull);
+            return Ok(refusal);
         }
         self.published.accepted_reserve = Some(reserve);
-        let limit = self.history.next(usage, reserve);
+        let limit = match self.published.limit {
+            Some(last) if !self.is_k3s_ready => last,
+            Some(_) | None => self.history.next(usage, reserve),
+        };
         if limit != found {
             self.published.limit = Some(limit);
             self.published.replaced_limit = Some(found);
@@ -150,11 +177,18 @@ impl<'a> Keeper<'a> {
             pods.set_limit(limit)?;
             self.published.replaced_limit = None;
         }
-        Ok(ReserveState::Kept)
+        if limit + reserve / 2 <= usage.obtainable {
+            self.last_spare = now;
+        }
+        Ok(if now < self.last_spare + USED_FOR { ReserveState::Kept } else { ReserveState::UsedUp })
     }
 
-    /// Decides whether a new reserve can start without harm to the pods, and stores a refusal.
-    async fn accepts(&mut self, usage: MemoryUsage, reserve: u64) -> io::Result<bool> {
+    /// Returns why a new reserve cannot start without harm to the pods, and stores that decision.
+    async fn refusal(
+        &mut self,
+        usage: MemoryUsage,
+        reserve: u64,
+    ) -> io::Result<Option<ReserveState>> {
         let now = self.env.clock.now();
         let file = self.root.join(TOO_FULL_FILE);
         let content = format!("{reserve}\n");
@@ -164,13 +198,19 @@ impl<'a> Keeper<'a> {
             if !was_refused {
                 small_file::replace(self.env, &file, content.as_bytes()).await?;
             }
-            return Ok(false);
+            return Ok(Some(ReserveState::TooFull));
         }
-        if was_refused && now < self.last_too_full + FITS_FOR {
-            return Ok(false);
+        let fitted_for = now - self.last_too_full;
+        if was_refused && fitted_for < FITS_FOR {
+            return Ok(Some(ReserveState::TooFull));
+        } else if !self.is_k3s_ready || (self.has_earlier_pods && fitted_for < OBSERVED_FOR) {
+            return Ok(Some(ReserveState::Observing));
+        }
+        if !self.root.join(FITTED_FILE).exists() {
+            small_file::replace(self.env, &self.root.join(FITTED_FILE), b"").await?;
         }
         small_file::withdraw(&file)?;
-        Ok(true)
+        Ok(None)
     }
 }
 

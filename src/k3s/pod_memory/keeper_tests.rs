@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::ReserveState::{Kept, LeftToKubelet, TooFull, TurnedOff};
+use super::ReserveState::{Kept, LeftToKubelet, Observing, TooFull, TurnedOff, UsedUp};
 use super::*;
 use k3s_server_base::env::host;
 use k3s_server_base::testkit::ManualClock;
@@ -41,7 +41,11 @@ impl Board {
     }
 
     fn set_pods(&self, pinned: u64, cache: u64) {
-        let available = (1400 - pinned) << 10;
+        self.set_memory(600, pinned, cache);
+    }
+
+    fn set_memory(&self, services: u64, pinned: u64, cache: u64) {
+        let available = (2000 - services - pinned) << 10;
         self.put("proc/meminfo", format!("MemTotal: 2048000 kB\nMemAvailable: {available} kB\n"));
         self.put("sys/fs/cgroup/kubepods.slice/memory.current", (pinned + cache) << 20);
         self.put(
@@ -102,6 +106,57 @@ async fn full_board_gets_no_limit_until_the_reserve_has_fitted_for_a_day() {
         board.clock.advance(Duration::from_hours(hours));
         board.set_pods(pods, 0);
         assert_eq!(step(&mut keeper, RESERVE).await.0, expected, "after {hours} more hours");
+    }
+}
+
+#[tokio::test]
+async fn memory_of_a_stopped_k3s_neither_admits_a_full_board_nor_raises_the_limit() {
+    for (pods, expected) in
+        [(1250, [(Observing, 2000), (TooFull, 2000)]), (1100, [(Kept, 1200); 2])]
+    {
+        let board = Board::with_pods(pods, 0);
+        let mut keeper = board.keeper();
+        if expected[0].0 == Kept {
+            step(&mut keeper, RESERVE).await;
+        }
+        for ((services, is_ready), expected) in
+            [(150, false), (600, true)].into_iter().zip(expected)
+        {
+            board.set_memory(services, pods, 0);
+            keeper.is_k3s_ready = is_ready;
+            assert_eq!(step(&mut keeper, RESERVE).await, expected);
+        }
+    }
+}
+
+#[tokio::test]
+async fn earlier_pods_get_time_to_start_before_the_first_reserve_only() {
+    for (pods, expected) in [(1250, TooFull), (300, Kept)] {
+        let board = Board::with_pods(0, 0);
+        board.put("var/lib/kubelet/pods/1a/etc-hosts", "");
+        let mut keeper = board.keeper();
+        assert_eq!(step(&mut keeper, RESERVE).await, (Observing, 2000));
+        board.clock.advance(OBSERVED_FOR);
+        board.set_pods(pods, 0);
+        assert_eq!(step(&mut keeper, RESERVE).await.0, expected);
+        board.boot();
+        assert_eq!(step(&mut board.keeper(), RESERVE).await.0, expected);
+    }
+}
+
+#[tokio::test]
+async fn reserve_that_stays_in_use_is_reported_and_its_limit_stays() {
+    let board = Board::with_pods(1100, 0);
+    let mut keeper = board.keeper();
+    for (minutes, services, expected) in [
+        (0, 600, (Kept, 1200)),
+        (59, 800, (Kept, 1164)),
+        (1, 800, (UsedUp, 1164)),
+        (1, 600, (Kept, 1200)),
+    ] {
+        board.clock.advance(Duration::from_mins(minutes));
+        board.set_memory(services, 1100, 0);
+        assert_eq!(step(&mut keeper, RESERVE).await, expected);
     }
 }
 

@@ -27,7 +27,11 @@ pub enum ReserveState {
     Kept,
     TurnedOff,
     LeftToKubelet,
+    /// The reserve has not started, because K3s or the board's earlier pods may still be starting.
+    Observing,
     TooFull,
+    /// The limit is in force, but the rest of the board has grown into the reserve.
+    UsedUp,
     Stopped,
     /// The kubelet has not run. A state of a later release is also read as this one.
     #[default]
@@ -41,7 +45,9 @@ impl fmt::Display for ReserveState {
             Self::Kept => return f.write_str("keeps a memory reserve from its pods"),
             Self::TurnedOff => "`memory-reserve` is 0",
             Self::LeftToKubelet => "your own settings for the pods' memory take precedence",
+            Self::Observing => "K3s and the pods have not run for long enough to be measured",
             Self::TooFull => "its pods needed that memory",
+            Self::UsedUp => "its pods and services have been using that memory for an hour",
             Self::Stopped => &format!("{UNIT} is not running"),
             Self::NoPods => "the pods have no memory cgroup yet",
         };
@@ -57,11 +63,14 @@ impl ReserveState {
                 "move a pod to another board; the reserve starts when it has fitted for a day, or \
                  after `sudo rm /{TOO_FULL_FILE}` on the full board"
             )),
+            Self::UsedUp => Some("move a pod to another board".to_owned()),
             Self::Stopped => Some(format!(
                 "run `sudo systemctl restart {UNIT}` on that board; `journalctl -u {UNIT}` shows \
                  why it stopped"
             )),
-            Self::Kept | Self::TurnedOff | Self::LeftToKubelet | Self::NoPods => None,
+            Self::Kept | Self::TurnedOff | Self::LeftToKubelet | Self::Observing | Self::NoPods => {
+                None
+            }
         }
     }
 }

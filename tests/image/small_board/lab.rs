@@ -46,7 +46,8 @@ const SETUP: &str = "install /boot/firmware/load /usr/local/bin/
     total=$(awk '/MemTotal/ { print $2 }' /proc/meminfo)
     systemctl set-property --runtime kubepods.slice CPUWeight=39 MemoryMax=${total}K
     systemd-run -q -u fake-k3s -p Type=notify -p OOMScoreAdjust=-999 \
-        -p StandardOutput=append:/run/pauses load run /var/k3s.code 500";
+        -p StandardOutput=append:/run/pauses load run /var/k3s.code 500
+    mkdir -p /run/k3s-server-handover; ln -sf fake /run/k3s-server-handover/k3s.run";
 
 pub struct Lab {
     pub board: Board,

@@ -94,6 +94,8 @@ pub fn backup_progresses_on_a_busy_card(lab: &mut Lab) {
 
     let longest = lab.shell("systemctl stop readers query; sort -n /run/waits | tail -n 1");
     println!("an app that reads the same file waited at most {longest} s");
+    // In the idle class it waited until the readers ended, so this limit is no measure of speed.
+    assert!(longest.parse::<f64>().unwrap() < 5.0);
 }
 
 pub fn write_errors_are_reported_by_the_other_servers(lab: &mut Lab) {
