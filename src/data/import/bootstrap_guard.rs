@@ -27,8 +27,8 @@ pub(super) fn not_requested(found: &SourceDatastore) -> ImportRefusal {
             found.path.display()
         ),
         fix: format!(
-            "set `cluster-init: true` to import it at the first start, or `{EMPTY}: true` to \
-             start an empty cluster"
+            "set `cluster-init: true` on this server alone to import it at the first start, or \
+             `{EMPTY}: true` to start an empty cluster"
         ),
         again: false,
     }

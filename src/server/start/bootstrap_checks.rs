@@ -95,19 +95,35 @@ pub(super) async fn install_staged_import(
                 return Ok(stage::abandon(env, path)?);
             }
             StartPlan::Bootstrap => check_token(config, env).await?,
-            StartPlan::Listed { .. } => match stage::load(env, path)? {
-                Some(ImportStage::Converted(_)) => check_token(config, env).await?,
-                Some(_) | None => return Ok(()),
-            },
             // A joining server takes the cluster's data, not this board's.
             StartPlan::Join(_) => return Ok(stage::abandon(env, path)?),
-            StartPlan::Continue { .. } | StartPlan::Reset { .. } => return Ok(()),
+            // The import waits until the other listed servers have responded.
+            StartPlan::Listed { .. } | StartPlan::Continue { .. } | StartPlan::Reset { .. } => {
+                return Ok(());
+            }
         }
     }
-    if let Some(imported) = stage::install(env, path).await? {
-        log_import(&imported);
-    }
+    stage::install(env, path).await?.iter().for_each(log_import);
     Ok(())
+}
+
+/// Returns whether an import has staged K3s' data completely.
+pub(super) fn has_import(env: &Env, path: &Path) -> Result<bool, RunError> {
+    Ok(matches!(stage::load(env, path)?, Some(ImportStage::Converted(_))))
+}
+
+/// Installs the import of a listed server that may bootstrap, and returns the identity in it.
+pub(super) async fn install_agreed_import(
+    config: &Config,
+    env: &Env,
+    path: &Path,
+) -> Result<Option<Identity>, RunError> {
+    if !has_import(env, path)? {
+        return Ok(None);
+    }
+    check_token(config, env).await?;
+    stage::install(env, path).await?.iter().for_each(log_import);
+    Ok(Identity::load(env, path)?)
 }
 
 fn log_import(imported: &ConvertedState) {

@@ -144,6 +144,9 @@ async fn create_identity(
     enrolled: Option<Enrolled>,
 ) -> Result<Identity, RunError> {
     let Some(enrolled) = enrolled else {
+        if let Some(imported) = bootstrap_checks::install_agreed_import(config, env, path).await? {
+            return Ok(imported);
+        }
         bootstrap_checks::permit(config, env, path).await?;
         let identity = Identity::random(env);
         identity.store(env, path).await?;

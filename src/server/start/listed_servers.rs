@@ -41,6 +41,10 @@ pub(super) async fn wait(
     };
     let survey = Survey { env, config, dial: Arc::new(NetworkDialer), token };
     let server = ListedServer::new(survey, path, obstacle().await);
+    let has_import = bootstrap_checks::has_import(env, path)?;
+    if has_import {
+        server.announce_import();
+    }
     let metrics = context.metrics_server.metrics.connections.clone();
     let (mut serving, port) = server.serve(peer_port, metrics)?;
     let surveys = async {
@@ -55,7 +59,9 @@ pub(super) async fn wait(
                     return Ok(Some(*enrolled));
                 }
                 SurveyResult::Bootstrap if earliest_bootstrap <= env.clock.now() => {
-                    tracing::info!("no server in cluster-servers has data, and all have agreed");
+                    tracing::info!(
+                        "no server in cluster-servers has a cluster, and all have responded"
+                    );
                     return Ok(None);
                 }
                 SurveyResult::Wait(wait) if reported.as_ref() != Some(&wait) => {
@@ -64,7 +70,9 @@ pub(super) async fn wait(
                 SurveyResult::Bootstrap | SurveyResult::Wait(_) => {}
             }
             env.clock.sleep(timings.pause(INTERVAL)).await;
-            server.set_obstacle(obstacle().await);
+            if !has_import {
+                server.set_obstacle(obstacle().await);
+            }
         }
     };
     let result = tokio::select! {

@@ -70,6 +70,11 @@ fn wait<T>(why: String, fix: impl Into<String>) -> Result<T, Wait> {
 pub fn decide<'a>(local: &WaitingServer, seen: &'a [Observation]) -> ListDecision<'a> {
     let decided = || match cluster(seen)? {
         Some((server, enrolled)) => Ok(ListDecision::Join(server, enrolled)),
+        None if local.has_import => {
+            check_responses(local, seen)?;
+            check_boards(local, seen)?;
+            check_only_import(local, seen).map(|()| ListDecision::Bootstrap)
+        }
         None => {
             check_agreement(local, seen)?;
             check_responses(local, seen)?;
@@ -101,6 +106,17 @@ fn cluster(seen: &[Observation]) -> Result<Option<(&str, &Enrolled)>, Wait> {
             "run `k3s-server join` on the server whose data you do not need",
         ),
     }
+}
+
+/// Checks that no other server has imported data too. This needs no votes: a server with an import
+/// prevents every other bootstrap, and is waited for while it does not respond.
+fn check_only_import(local: &WaitingServer, seen: &[Observation]) -> Result<(), Wait> {
+    let Some((_, other)) = waiting(seen).find(|(_, state)| state.has_import) else { return Ok(()) };
+    wait(
+        format!("both {} and {} have imported the data of K3s", local.name, other.name),
+        "choose the server whose K3s stopped last; on the others, set `cluster-init-empty: true` \
+         and restart k3s-server, and they join that server",
+    )
 }
 
 /// Checks that no server has data, and that all have the same list and critical flags.

@@ -35,6 +35,7 @@ impl Survey<'_> {
             is_first: true,
             vote: None,
             obstacle: None,
+            has_import: false,
         }
     }
 

@@ -188,6 +188,21 @@ async fn data_on_any_board_prevents_the_bootstrap() {
 }
 
 #[tokio::test]
+async fn import_bootstraps_only_if_all_respond_and_no_other_server_has_one() {
+    let cards = cards(&["pi-1", "pi-2", "pi-3"], "");
+    let mut boards = Boards::start(&cards);
+    [1, 2].iter().for_each(|at| boards.running[at].announce_import());
+    assert!(boards.survey(&[0, 2, 1]).await.contains("both pi-2 and pi-3 have imported"));
+    boards.cut_power(2);
+    assert!(boards.survey(&[0, 1]).await.contains("pi-3 does not respond"));
+    assert!(boards.bootstrapped.is_empty());
+
+    boards.switch_on(2);
+    boards.survey(&[2, 0, 1, 2, 0]).await;
+    assert_eq!(boards.bootstrapped, [1]);
+}
+
+#[tokio::test]
 async fn board_counts_once_and_only_if_it_is_listed() {
     let cards = cards(&["pi-1", "pi-2", "pi-3", "pi-0"], "");
     let mut boards = Boards::start(&cards);

@@ -80,6 +80,15 @@ impl<'a> ListedServer<'a> {
         self.shared.response.send_modify(|state| state.obstacle = obstacle);
     }
 
+    /// Announces that this server has imported K3s' data, and so allows no other new cluster.
+    pub fn announce_import(&self) {
+        let why =
+            "it has imported the data of K3s, and bootstraps the cluster with that".to_owned();
+        let fix = "run `k3s-server status`, which shows what it waits for".to_owned();
+        self.set_obstacle(Some(BootstrapObstacle { why, fix }));
+        self.shared.response.send_modify(|state| state.has_import = true);
+    }
+
     /// Returns a future that serves the join protocol on the peer port, and the handle that
     /// releases the port.
     pub fn serve(
