@@ -1,5 +1,5 @@
 //! Compares the Kubernetes objects that refer to files on the boards, which a restore does not take
-//! back: the node passwords, and the claims of volumes.
+//! back: the node passwords, the claims of volumes, and the servers' release of K3s.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,7 +8,8 @@ use bytes::Bytes;
 use k3s_server_base::proto::etcdserverpb::DeleteRangeRequest;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_k3s::objects::schema::PersistentVolumeClaim;
+use k3s_server_k3s::install::release::K3sVersion;
+use k3s_server_k3s::objects::schema::{NodeObject, PersistentVolumeClaim};
 use k3s_server_k3s::objects::{self, Object as _};
 use k3s_server_settings::config::Config;
 use k3s_server_store::command::Command;
@@ -17,7 +18,7 @@ use k3s_server_store::mvcc::ReadTxn;
 const SECRETS: &str = "/registry/secrets/kube-system/";
 const NODE_PASSWORD: &str = ".node-password.k3s";
 
-const CLAIMS_TIMEOUT: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The number of claims that the prompt names.
 const CLAIMS_SHOWN: usize = 20;
@@ -29,6 +30,8 @@ pub(super) struct BoardObjects {
     node_passwords: BTreeMap<String, Bytes>,
     /// The volume of each bound claim, by `NAMESPACE/NAME`.
     claims: BTreeMap<String, String>,
+    /// The release of K3s on each server's Node, by name.
+    releases: BTreeMap<String, K3sVersion>,
 }
 
 impl BoardObjects {
@@ -41,13 +44,17 @@ impl BoardObjects {
         found
     }
 
-    /// Reads the claims of the local server. There are none if it does not serve.
-    pub(super) async fn claims_of_server(config: &Config) -> Self {
+    /// Reads the claims and the Nodes of the local server. There are none if it does not serve.
+    pub(super) async fn of_server(config: &Config) -> Self {
         let mut found = Self::default();
         let server = ClientTarget::of(config);
         let see = &mut |one: &KeyValue| found.apply(&one.key, Some(&one.value));
-        let read = objects::each(&server, PersistentVolumeClaim::PREFIX, true, see);
-        drop(tokio::time::timeout(CLAIMS_TIMEOUT, read).await);
+        for prefix in [PersistentVolumeClaim::PREFIX, NodeObject::PREFIX] {
+            let read = objects::each(&server, prefix, true, see);
+            if !matches!(tokio::time::timeout(READ_TIMEOUT, read).await, Ok(Ok(_))) {
+                break;
+            }
+        }
         found
     }
 
@@ -59,6 +66,12 @@ impl BoardObjects {
             match volume.filter(|volume| !volume.is_empty()) {
                 Some(volume) => self.claims.insert(claim.to_owned(), volume),
                 None => self.claims.remove(claim),
+            };
+        } else if let Some(name) = key.strip_prefix(NodeObject::PREFIX) {
+            let server = value.and_then(NodeObject::read).filter(NodeObject::is_server);
+            match server.and_then(|it| it.status.node_info.kubelet_version.parse().ok()) {
+                Some(release) => self.releases.insert(name.to_owned(), release),
+                None => self.releases.remove(name),
             };
         } else if key.starts_with(SECRETS) && key.ends_with(NODE_PASSWORD) {
             match value {
@@ -81,6 +94,18 @@ impl BoardObjects {
         let request =
             |key: &String| DeleteRangeRequest { key: key.clone().into(), ..Default::default() };
         outdated.map(|(key, _)| Command::DeleteRange(request(key))).collect()
+    }
+
+    /// Returns the prompt's line about a backup that a newer K3s has written, as after the loss of
+    /// all cards.
+    pub(super) fn release_warning(&self, replaced: &Self) -> Option<String> {
+        let (then, now) = (self.releases.values().max()?, replaced.releases.values().max()?);
+        (now < then).then(|| {
+            format!(
+                "The backup is from K3s {then}, but the servers run the older {now}. Run \
+                 `k3s-server upgrade --k3s {then}` before you restore it.\n"
+            )
+        })
     }
 
     /// Returns the prompt's line about the claims in `replaced` that lose their volumes.
@@ -123,6 +148,19 @@ mod tests {
 
         let expected = DeleteRangeRequest { key: key("new-card").into(), ..Default::default() };
         assert_eq!(backup.delete_outdated_passwords(&replaced), [Command::DeleteRange(expected)]);
+    }
+
+    #[test]
+    fn warning_names_the_upgrade_that_a_backup_of_a_newer_k3s_needs() {
+        let with = |release: &str| BoardObjects {
+            releases: [("pi-1".to_owned(), release.parse().unwrap())].into(),
+            ..BoardObjects::default()
+        };
+        let [old, new] = ["v1.36.3+k3s1", "v1.37.2+k3s1"].map(with);
+        assert!(new.release_warning(&old).unwrap().contains("--k3s v1.37.2+k3s1`"));
+        for (backup, replaced) in [(&old, &new), (&new, &new), (&new, &BoardObjects::default())] {
+            assert_eq!(backup.release_warning(replaced), None);
+        }
     }
 
     #[test]

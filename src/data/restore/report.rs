@@ -34,6 +34,7 @@ pub(super) fn warning(plan: &RestorePlan, here: &LocalData, scope: RestoreScope)
         text += &format!("The backup was made by another cluster ({}).\n", origin.cluster);
     }
     text.extend(backup.objects.claims_warning(&here.objects));
+    text.extend(backup.objects.release_warning(&here.objects));
     if !not_asked.is_empty() {
         text += &format!(
             "These servers could not be asked whether they have quarantined newer data: {}.\n",

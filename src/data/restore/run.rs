@@ -78,8 +78,7 @@ impl Restore<'_> {
             let here = LocalData::from_small_files(self.env, &self.config.db_dir)?;
             let plan = self.plan(Step::Preview, &here, scratch).await?;
             let named_servers = plan.recipients.iter().map(|(_, one)| one.incarnation).collect();
-            let here =
-                LocalData { objects: BoardObjects::claims_of_server(self.config).await, ..here };
+            let here = LocalData { objects: BoardObjects::of_server(self.config).await, ..here };
             Ok(RestorePreview { warning: report::warning(&plan, &here, self.scope), named_servers })
         })
         .await

@@ -10,8 +10,8 @@ use thiserror::Error;
 use super::release::K3sVersion;
 use k3s_server_settings::config::keys::{self, KEYS, RETIRED};
 use k3s_server_settings::config::{
-    CommandLineArgument, ConfigItem, ConfigKey, EnvVariables, MergedSettings, ValueKind, kinds,
-    nearest,
+    CommandLineArgument, ConfigItem, ConfigKey, EnvVariables, MergedSettings, ValueKind,
+    is_used_by_worker, kinds, nearest,
 };
 
 const VERSION: &str = "INSTALL_K3S_VERSION";
@@ -55,19 +55,6 @@ const UNSUPPORTED: [(&str, &str); 4] = [
         "remove the flag, because K3s needs its API server on an external datastore; for a board \
          that only votes, install the packages without K3s",
     ),
-];
-
-/// The keys that k3s-server acts on for a worker, in addition to those of `k3s agent`.
-const WORKER_KEYS: [&str; 9] = [
-    "agent",
-    "server",
-    "token",
-    "token-file",
-    "db-dir",
-    "k3s-mirror",
-    "memory-reserve",
-    "pod-shutdown-timeout",
-    "renew-certificates",
 ];
 
 /// The reason why the installer changes nothing.
@@ -297,7 +284,7 @@ fn settings(
                     *fix,
                 ));
             }
-        } else if is_on("agent") && !key.agent && !WORKER_KEYS.contains(&name) {
+        } else if is_on("agent") && !is_used_by_worker(key) {
             ignored.push(format!("{name}, because it has no effect on a worker"));
         } else {
             // The parser of the configuration file trims values too.

@@ -82,6 +82,11 @@ pub fn run(
         let alive = async {
             loop {
                 notifier.watchdog();
+                // The status file on the boot partition repeats this text.
+                match link::state() {
+                    Some(Err(problem)) => notifier.status(&format!("{text}; {}", problem.why)),
+                    Some(Ok(())) | None => notifier.status(&text),
+                }
                 clock.sleep(ALIVE_INTERVAL).await;
             }
         };
