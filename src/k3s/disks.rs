@@ -91,12 +91,12 @@ impl MountPoints {
             let points = text.lines().filter_map(|line| line.trim().strip_prefix("Where="));
             declared.extend(points.map(PathBuf::from));
         }
-        // An automount point has an `autofs` entry even while its disk is absent.
-        let mounts = hardware::host_mounts().into_iter().filter(|mount| mount.kind != "autofs");
-        let mounts: Vec<_> = mounts.collect();
-        // A lookup on a NAS may hang, so links there are not followed.
-        let is_remote =
-            |kind: &str| ["nfs", "cifs", "smb", "fuse"].iter().any(|it| kind.starts_with(it));
+        let mounts = hardware::host_mounts();
+        // A lookup on a NAS may hang, also while it is being mounted, so links there are not
+        // followed.
+        let is_remote = |kind: &str| {
+            ["nfs", "cifs", "smb", "fuse", "autofs"].iter().any(|it| kind.starts_with(it))
+        };
         let resolved = |point: PathBuf| {
             let mut above =
                 mounts.iter().filter(|mount| is_separate_mount_of(&mount.point, &point));
@@ -105,16 +105,21 @@ impl MountPoints {
         Self {
             declared: declared.into_iter().map(resolved).collect(),
             recorded: read(Path::new(MOUNT_RECORD)).lines().map(PathBuf::from).collect(),
-            mounted: mounts.into_iter().map(|mount| mount.point).collect(),
+            // An automount point has an `autofs` entry even while its disk is absent.
+            mounted: mounts
+                .into_iter()
+                .filter(|it| it.kind != "autofs")
+                .map(|it| it.point)
+                .collect(),
         }
     }
 
     /// Returns the mount point above `directory` that should be mounted and is not.
     ///
-    /// A mount point that is only recorded counts while the directory is empty. An operator who has
-    /// moved the data back to the card therefore needs no further step.
-    fn unmounted_above(&self, directory: &Path, is_empty: bool) -> Option<&Path> {
-        let expected = self.declared.iter().chain(self.recorded.iter().filter(|_| is_empty));
+    /// A mount point that is only recorded counts while the directory has no new files. An operator
+    /// who has moved the data back to the card therefore needs no further step.
+    fn unmounted_above(&self, directory: &Path, is_unused: bool) -> Option<&Path> {
+        let expected = self.declared.iter().chain(self.recorded.iter().filter(|_| is_unused));
         let mut above = expected.filter(|point| is_separate_mount_of(point, directory));
         above.find(|point| !self.mounted.contains(*point)).map(PathBuf::as_path)
     }
@@ -159,13 +164,22 @@ pub fn resolve(path: &Path) -> PathBuf {
     follow(path, &mut { LINKS_MAX })
 }
 
+/// Returns whether an entry of a directory was created or changed since a file was. Older entries
+/// below a recorded mount point are the originals from which the disk got its copy.
+fn has_entry_since(directory: &Path, file: &Path) -> bool {
+    let changed = |found: fs::Metadata| (found.ctime(), found.ctime_nsec());
+    let since = fs::metadata(file).ok().map(changed);
+    let mut entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.any(|entry| since <= entry.metadata().ok().map(changed))
+}
+
 /// Returns the first of these directories whose disk is not mounted.
 pub fn find_missing(directories: &[&Path]) -> Option<MissingDisk> {
     directories.iter().find_map(|&directory| {
         // Reading the directory also triggers an automount.
-        let is_empty = !fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some());
+        let is_unused = !has_entry_since(directory, Path::new(MOUNT_RECORD));
         let points = MountPoints::of_host();
-        let mount_point = points.unmounted_above(&resolve(directory), is_empty)?.to_owned();
+        let mount_point = points.unmounted_above(&resolve(directory), is_unused)?.to_owned();
         Some(MissingDisk { directory: directory.to_owned(), mount_point })
     })
 }
@@ -198,7 +212,7 @@ pub fn record_mounts(config: &Config, effective: &EffectiveConfig) -> io::Result
     let MountPoints { recorded, mounted, .. } = MountPoints::of_host();
     let of_k3s = directories_of_k3s(config, effective);
     let directories: Vec<_> = of_k3s.iter().chain([&config.db_dir]).map(|it| resolve(it)).collect();
-    // A recorded disk stays in the record while it is absent and the directory is still empty.
+    // A recorded disk stays in the record while it is absent and the directory is still unused.
     let absent = of_k3s.iter().filter_map(|it| Some(find_missing(&[it])?.mount_point));
     // The backup directory is not accessed, because its disk may hang.
     let holds_backups =
@@ -293,6 +307,21 @@ mod tests {
             let found = points.unmounted_above(Path::new(directory), is_empty);
             assert_eq!(found, expected.map(Path::new), "{directory}, empty: {is_empty}");
         }
+    }
+
+    #[test]
+    fn only_files_that_were_copied_after_the_record_show_a_move_back_to_the_card() {
+        let top = tempfile::tempdir().unwrap();
+        let [directory, record] = ["db", "record"].map(|name| top.path().join(name));
+        fs::create_dir(&directory).unwrap();
+        assert!(!has_entry_since(&directory, &record));
+        fs::write(directory.join("original"), "").unwrap();
+        // A file's times advance only with the kernel's tick.
+        while has_entry_since(&directory, &record) {
+            fs::write(&record, "/mnt/ssd").unwrap();
+        }
+        fs::write(directory.join("copied back"), "").unwrap();
+        assert!(has_entry_since(&directory, &record));
     }
 
     #[test]

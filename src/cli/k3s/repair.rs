@@ -42,7 +42,8 @@ pub(super) fn run(args: &RepairArgs, call: &mut CommandContext<'_>) -> Result<()
         return Err(failed("K3s is not installed on this board")
             .fix("run this command on the board that `k3s-server status` names"));
     };
-    let directories = StateDirectories::of(&config);
+    let directories =
+        StateDirectories::of(&config).with_settings_of_k3s(&k3s_server_k3s::K3sPaths::default());
     let damage = args.force.then_some(DamagedState::ContainerdDatabase);
     let Some(damage) = damage.or_else(|| runtime_state::find_damage(&directories)) else {
         writeln!(

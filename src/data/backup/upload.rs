@@ -60,8 +60,12 @@ pub async fn run(service: BackupService) {
         }
         attempts_before = attempts;
         let result = uploader.check().await;
-        uploader.report(result);
-        checked = Some(env.clock.now());
+        // After a power cut, the router or the NAS may still be starting.
+        let is_early = result.is_err() && env.clock.now() < uploader.settled;
+        checked = (!is_early).then(|| env.clock.now());
+        if !is_early {
+            uploader.report(result);
+        }
     }
 }
 

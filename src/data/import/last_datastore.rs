@@ -243,6 +243,15 @@ pub fn refuse_outdated_copy(config: &Config, env: &Env) -> Result<(), ImportRefu
     let node = |dir: &Path| Some(Identity::load(env, dir).ok()??.node);
     let last_entry =
         |dir: &Path| Some(inspect::verify(&*env.disk, &log_dir(dir)).ok()?.state.last?.index);
+    let beside_k3s = disks::resolve(&config.data_dir.join(DATASTORE_DIRECTORY));
+    if beside_k3s != copy && node(&copy).is_some_and(|id| node(&beside_k3s) == Some(id)) {
+        tracing::warn!(
+            "{} is an unused copy of the datastore, which still runs in db-dir {}\n  fix: delete \
+             that copy; to move the datastore, follow move-to-ssd.md in the manual",
+            beside_k3s.display(),
+            copy.display()
+        );
+    }
     let is_outdated = disks::resolve(&original) != copy
         && node(&copy)
             .is_some_and(|id| node(&original) == Some(id) && !has_others(env, &original, id))

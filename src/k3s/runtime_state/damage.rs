@@ -10,9 +10,8 @@ use std::process::Command;
 use serde::{Deserialize, Serialize};
 
 use super::directories::{CONTAINERD_LOG, StateDirectories};
-use crate::runs;
+use crate::{K3sPaths, detect, runs};
 use k3s_server_base::run_dir;
-use k3s_server_host::systemctl::{K3S, K3S_AGENT};
 
 /// The part of containerd's log that is read. It holds at least two failed starts.
 const LOG_TAIL_BYTES: u64 = 192 << 10;
@@ -63,7 +62,7 @@ pub fn find_damage(directories: &StateDirectories) -> Option<DamagedState> {
     }
     // The kubelet makes K3s exit, so the journal of a K3s that keeps running need not be read.
     runs::has_just_failed(Path::new(run_dir::HANDOVER))
-        .then(journal)
+        .then(|| k3s_log(directories))
         .and_then(|it| kubelet_error(&it))
 }
 
@@ -76,9 +75,12 @@ fn tail(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn journal() -> String {
-    let arguments =
-        ["--boot", "--since=-5min", "--lines=1000", "--output=cat", "-u", K3S, "-u", K3S_AGENT];
+fn k3s_log(directories: &StateDirectories) -> String {
+    if let Some(file) = &directories.log {
+        return tail(file).unwrap_or_default();
+    }
+    let unit = detect::unit_of(&K3sPaths::default(), directories.is_worker);
+    let arguments = ["--boot", "--since=-5min", "--lines=1000", "--output=cat", "-u", &unit];
     let output = Command::new("journalctl").args(arguments).output();
     output.map(|it| String::from_utf8_lossy(&it.stdout).into_owned()).unwrap_or_default()
 }

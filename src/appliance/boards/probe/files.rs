@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
+use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::node_sync::volumes::LocalVolume;
 use k3s_server_k3s::runtime_state::{DamagedState, StateDirectories};
 use k3s_server_k3s::token::take::read_below;
@@ -77,7 +78,12 @@ pub fn request(config: &Config, volumes: Vec<VolumeDirectories>) {
 
 impl ProbeRequest {
     pub(super) fn read() -> io::Result<Self> {
-        Ok(serde_json::from_slice(&read_below(Path::new(run_dir::DAEMON), &[REQUEST])?)?)
+        let own: Self =
+            serde_json::from_slice(&read_below(Path::new(run_dir::DAEMON), &[REQUEST])?)?;
+        let k3s = own.k3s.clone().with_settings_of_k3s(&K3sPaths::default());
+        let is_default = own.storage == own.k3s.data_dir.join("storage");
+        let storage = if is_default { k3s.data_dir.join("storage") } else { own.storage };
+        Ok(Self { k3s, storage, ..own })
     }
 }
 

@@ -126,7 +126,12 @@ mod tests {
         let volume = |path| VolumeDirectories { path, name: "a/b".into(), count: 2 };
         let request = ProbeRequest {
             datastore: "/db".into(),
-            k3s: StateDirectories { data_dir: "/k3s".into(), kubelet: "/kubelet".into() },
+            k3s: StateDirectories {
+                data_dir: "/k3s".into(),
+                kubelet: "/kubelet".into(),
+                log: None,
+                is_worker: false,
+            },
             volumes: vec![volume(link.join("pvc-1")), volume("/mnt/films".into())],
             storage: link,
         };

@@ -189,8 +189,9 @@ pub(super) fn of_scheduled(
         failure.or(ends.any(|it| it.reason == "Completed").then_some(WaitCause::AppFails));
     let message = event.map_or("", |event| &event.message);
     let mut volumes = claims.iter().filter_map(|claim| claim.volume.as_ref());
-    let names_local_volume =
-        volumes.any(|it| message.contains(&format!("\"{}\"", it.metadata.name)));
+    let names_local_volume = volumes
+        .any(|it| message.contains(&format!("\"{}\"", it.metadata.name)))
+        || message.contains("hostPath type check failed");
     match event.map(|event| &*event.reason) {
         Some("Pulling" | "VolumePermissionChangeInProgress") => {
             failure.or(Some(WaitCause::Pulling))

@@ -127,6 +127,7 @@ fn scheduled_pod_is_an_alarm_only_if_its_board_or_its_volume_is_at_fault() {
             (|it| it.events = vec![SANDBOX, ("Pulling", "")], "nothing", ""),
             (|it| it.events = vec![(SANDBOX.0, "no runtime for \"wasm\"")], "app", ""),
             (|it| it.events = vec![("FailedMount", "volume \"files-pi-2\"")], stuck, "disk"),
+            (|it| it.events = vec![("FailedMount", "hostPath type check failed")], stuck, "disk"),
             (|it| it.events = vec![("FailedMount", "secret \"a\" not found")], "app", ""),
             (|it| it.waits("CrashLoopBackOff", "back-off 5m0s"), "app", ""),
             (|it| it.waits("ErrImagePull", "not found"), "app", ""),
