@@ -1,6 +1,6 @@
 //! Implements `volume restore`: it carries out the plan of one app after the other.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::backup::BackupPurpose;
 use super::requests::{ClusterAccess, Operator};
@@ -20,7 +20,7 @@ const REPLANS_MAX: u32 = 2;
 /// The seconds for which a command waits until new claims have volumes.
 const BIND_TIMEOUT: u64 = 120;
 
-/// The seconds for which a command waits until pods have ended. K3s may still be starting.
+/// The seconds for which a command waits until pods have ended or can start. K3s may still be starting.
 const STOP_TIMEOUT: u64 = 600;
 
 /// The volumes that a command has dealt with.
@@ -125,6 +125,9 @@ impl<A: ClusterAccess> Operator<A> {
                 self.access
                     .print(&format!("{}: planning again, because {failure}", volume.label()));
                 progress.outdated += 1;
+                if !command.is_alone {
+                    self.wait_for_placement(&plan.destinations).await?;
+                }
                 self.refresh(&names).await?;
                 continue;
             }
@@ -145,6 +148,23 @@ impl<A: ClusterAccess> Operator<A> {
                 }
             }
         }
+    }
+
+    /// Waits until the pods can run on their destinations again. A board that has interrupted a
+    /// move continues it before its Node is ready.
+    async fn wait_for_placement(&mut self, destinations: &BTreeMap<String, String>) -> Result<()> {
+        let mut state = self.read().await?;
+        let began = state.now;
+        let is_possible = |state: &VolumeClusterState| {
+            let all: Vec<_> = destinations.keys().filter_map(|it| state.volumes.get(it)).collect();
+            let nodes = BTreeSet::from_iter(destinations.values());
+            1 < nodes.len() || nodes.iter().all(|to| apps::check_placement(state, &all, to).is_ok())
+        };
+        while !is_possible(&state) && state.now.abs_diff(began) < STOP_TIMEOUT {
+            self.poll().await?;
+            state = self.read().await?;
+        }
+        Ok(())
     }
 
     /// Holds volumes, and waits until their pods have ended. Returns whether they had any.
