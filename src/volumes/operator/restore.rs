@@ -20,7 +20,7 @@ const REPLANS_MAX: u32 = 2;
 /// The seconds for which a command waits until new claims have volumes.
 const BIND_TIMEOUT: u64 = 120;
 
-/// The seconds for which a command waits until pods have ended or can start. K3s may still be starting.
+/// The seconds for which a command waits until pods have ended or can start. K3s may be starting.
 const STOP_TIMEOUT: u64 = 600;
 
 /// The volumes that a command has dealt with.
