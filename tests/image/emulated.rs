@@ -15,7 +15,7 @@ use crate::files::{PATH, attempt, must};
 use crate::support::process::Process;
 
 /// The timeout of every wait. Emulation is slow, especially on a busy machine.
-const LONG: Duration = Duration::from_secs(1500);
+pub const LONG: Duration = Duration::from_secs(1500);
 /// The size of a card, which is larger than the image.
 const CARD_BYTES: u64 = 4 << 30;
 /// The offset of the root partition, as image/stand-in/build sets it.

@@ -16,6 +16,7 @@ use k3s_server::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use k3s_server::proto::etcdserverpb::{MoveLeaderRequest, PutRequest};
 use nix::sched::{CloneFlags, setns};
+use tokio::time::timeout;
 
 use crate::emulated::{Board, Hardware, Home};
 use crate::files::must;
@@ -35,6 +36,7 @@ const TOKEN: &str = "token: a-long-random-text\n";
 const JOIN: &str = "server: https://10.89.0.1:2380\n";
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sets up zram as on Raspberry Pi OS, the pods' cgroup as the kubelet does for one core, and the
 /// service that takes K3s' place.
@@ -218,17 +220,26 @@ impl Lab {
         });
     }
 
-    /// Writes through a server for as long as `work` runs.
+    /// Writes through a server for as long as `work` runs. The writes share one connection, as
+    /// those of K3s do, because a handshake for each would take half of the emulated core.
     pub fn write_during(&self, number: u8, work: impl FnOnce()) -> Writes {
         let term = || self.kv(PEERS[0]).status().unwrap().raft_term;
         let term_before = term();
-        let kv = self.kv(number);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let channel = runtime.block_on(verified_channel(&self.kv(number).endpoint)).unwrap();
+        let mut client = KvClient::new(channel);
+        let mut put = move || {
+            let request = PutRequest { key: "key".into(), ..Default::default() };
+            let response =
+                runtime.block_on(async { timeout(WRITE_TIMEOUT, client.put(request)).await });
+            response.map_err(|it| it.to_string())?.map_err(|it| it.to_string())
+        };
         let (running, ended) = mpsc::channel::<()>();
         let writer = thread::spawn(move || {
             let mut writes = Writes { failures: Vec::new(), durations: Vec::new(), elections: 0 };
             loop {
                 let began = Instant::now();
-                writes.failures.extend(kv.put("key", "value").err());
+                writes.failures.extend(put().err());
                 writes.durations.push(began.elapsed());
                 if ended.recv_timeout(WRITE_INTERVAL) == Err(RecvTimeoutError::Disconnected) {
                     writes.durations.sort();

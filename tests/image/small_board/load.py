@@ -2,13 +2,14 @@
 """Workloads for an emulated board. Each runs until it is stopped. Sizes are in MiB.
 
 load hold SIZE               takes memory, and tells systemd when it has all of it
-load leak SIZE PER_SECOND    takes SIZE at once, and then more and more
+load leak SIZE PER_SECOND    takes SIZE at once, and then more and more, for two minutes at most
 load run FILE SIZE           holds SIZE, and uses FILE as a program uses its code; prints its pauses
 load query FILE              reads pages of FILE from the card, and prints how long each took
 """
 import mmap
 import os
 import random
+import signal
 import socket
 import sys
 import time
@@ -37,6 +38,8 @@ def hold(size):
 
 def leak(size, per_second):
     take(size)
+    # Without a protection, the board may stall for ever. The signal needs no code in memory.
+    signal.alarm(120)
     while True:
         take(1)
         time.sleep(1 / float(per_second))

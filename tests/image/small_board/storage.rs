@@ -10,9 +10,10 @@ use prost::Message as _;
 
 use super::lab::{BOARD, Lab, PEERS};
 use super::memory::all_but;
+use crate::emulated::LONG;
 use crate::support::machine::program;
 use crate::support::process::{CommandResult, Process};
-use crate::support::wait::until;
+use crate::support::wait::{until, until_within};
 
 const VOLUME: &str = "/var/lib/rancher/k3s/storage/pvc-1";
 
@@ -21,6 +22,9 @@ fn enable_backups(lab: &mut Lab) {
     if lab.dir(PEERS[0]).join("store").exists() {
         return;
     }
+    // Even idle services fill most of an emulated core. With its own weight, the agent would need
+    // many minutes for steps that test its memory and its I/O.
+    lab.shell("systemctl set-property --runtime k3s-server-volume-agent CPUWeight=60");
     lab.shell(&format!("mkdir -p {VOLUME}; echo 1 >{VOLUME}/small"));
     let mut volume = PersistentVolume::read(stored::VOLUME).unwrap();
     "pvc-1".clone_into(&mut volume.metadata.name);
@@ -50,22 +54,24 @@ fn back_up(lab: &Lab) {
     let began = Instant::now();
     let log = lab.dir(PEERS[0]).join("backup.log");
     let mut command = Process::start(&mut lab.program(PEERS[0], &["volume", "backup"]), &log);
+    until_within(LONG, "the backup ends", || command.has_ended());
     assert!(command.ended().success(), "{}", command.printed());
     println!("the backup took {:.0?}", began.elapsed());
 }
 
 pub fn backup_succeeds_at_its_memory_limit(lab: &mut Lab) {
     enable_backups(lab);
-    // An emulated core would need minutes for a file that is larger than the limit. So a file in
-    // memory takes most of the agent's limit, and the volume fills the rest with page cache.
+    // An emulated core would need minutes for a file that is larger than the limit. So the unit
+    // first fills most of its limit with the page cache of a sparse file, as a large volume would.
     lab.shell(&format!(
-        r#"yes | dd of={VOLUME}/large bs=1M count=150 iflag=fullblock oflag=direct
+        r#"yes | dd of={VOLUME}/large bs=1M count=16 iflag=fullblock oflag=direct
+           truncate -s 490M /var/ballast
            mkdir -p /run/systemd/system/k3s-server-volume-agent.service.d; cd $_
            cat >ballast.conf <<'END'
 [Service]
 MemorySwapMax=0
-ExecStartPre=fallocate -l 400M /dev/shm/ballast
-ExecStopPost=sh -c 'rm /dev/shm/ballast; cat /sys/fs/cgroup$$(cut -d : -f 3 /proc/self/cgroup)/memory.events >>/run/events'
+ExecStartPre=dd if=/var/ballast of=/dev/null bs=1M
+ExecStopPost=sh -c 'cat /sys/fs/cgroup$$(cut -d : -f 3 /proc/self/cgroup)/memory.events >>/run/events'
 END
            systemctl stop k3s-server-volume-agent; systemctl daemon-reload"#
     ));
@@ -77,7 +83,7 @@ END
     lab.shell(&format!(
         "systemctl stop large k3s-server-volume-agent; cat /run/events
          grep '^high [1-9]' /run/events; test -z \"$(grep '^oom_kill [1-9]' /run/events)\"
-         rm -r {VOLUME}/large /run/systemd/system/k3s-server-volume-agent.service.d
+         rm -r /var/ballast {VOLUME}/large /run/systemd/system/k3s-server-volume-agent.service.d
          systemctl daemon-reload"
     ));
 }
