@@ -73,8 +73,9 @@ const IMAGE_CHECKS: &[ImageCheck] = &[
         output.split_whitespace().take(4).eq(["pi-1", "pi-1", "127.0.1.1", "pi-1"])
     }),
     ("stat -c '%a %U %G' /etc/k3s/config.yaml", |output| output == "640 root k3s-server"),
+    // `start` would join a run of the timer that has already seen the file.
     (
-        "rm /boot/firmware/k3s-server.status.txt; systemctl start k3s-server-report; cat /boot/firmware/*status.txt",
+        "rm /boot/firmware/k3s-server.status.txt; systemctl restart k3s-server-report; cat /boot/firmware/*status.txt",
         |output| output.contains("server     active") && output.contains("addresses  10.89.0.1/24"),
     ),
     ("systemctl is-active k3s-server-name k3s-server-report.timer", |output| {
