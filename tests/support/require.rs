@@ -30,7 +30,8 @@ pub fn open_files(count: u64) {
 }
 
 /// Returns the optional input that a variable names. The test must have an `#[ignore]` attribute
-/// that names the variable, so that a run without the input reports the test as ignored.
+/// that names the variable or the make target that sets it, so that a run without the input reports
+/// the test as ignored.
 #[track_caller]
 pub fn input(variable: &str) -> PathBuf {
     let value = std::env::var_os(variable).filter(|value| !value.is_empty());

@@ -38,7 +38,7 @@ def hold(size):
 
 def leak(size, per_second):
     take(size)
-    # Without a protection, the board may stall for ever. The signal needs no code in memory.
+    # Without a protection, the board may stall for ever. The kernel ends this process on SIGALRM even then.
     signal.alarm(120)
     while True:
         take(1)
