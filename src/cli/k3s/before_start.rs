@@ -1,4 +1,5 @@
-//! `k3s before-start`: checks K3s' certificates and version, in K3s' own unit.
+//! `k3s before-start`: checks K3s' certificates and version, and waits for the first K3s of a new
+//! cluster. It runs in K3s' own unit.
 //!
 //! The handover cannot do this: it has no network access, and cannot replace the binary.
 
@@ -10,7 +11,10 @@ use crate::cli::server::is_configured;
 use k3s_server_appliance::k3s_version;
 use k3s_server_appliance::upgrade::cluster_version;
 use k3s_server_base::env::host;
+use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
+use k3s_server_k3s::handover::first_start;
+use k3s_server_k3s::program;
 use k3s_server_settings::config;
 
 /// Fails only for a K3s that Kubernetes does not support in this cluster. A K3s that k3s-server
@@ -23,12 +27,14 @@ pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let Some(loaded) = config::load_to_run(&sources).ok().filter(|_| is_ours) else {
         return Ok(());
     };
-    let config = EffectiveConfig::of(&loaded.config, &paths).with_data_dir(&loaded.config);
+    let effective = EffectiveConfig::of(&loaded.config, &paths);
+    let config = effective.with_data_dir(&loaded.config);
     let (env, report) = (host::env(), &mut progress(call.out));
     cluster_version::align(&env, &config, report).map_err(|refusal| {
         let command = k3s_version::install_command(refusal.cluster);
         failed(refusal).fix(format!("run `{command}`; without a network, add --file"))
     })?;
     certificates::repair(&env, &config, report);
-    Ok(())
+    let node = program::own_node(&config, &effective);
+    Ok(block_on(first_start::wait_for_turn(&config, &node, report))?)
 }

@@ -3,11 +3,13 @@
 //!
 //! [`sequence`] runs the steps in order. [`config_owner`] decides who configures K3s. [`settings`],
 //! [`lease_policy`] and [`variables`] determine its configuration, which [`files`] writes.
-//! [`finalizers`] removes what K3s' own etcd has left in the datastore.
+//! [`finalizers`] removes what K3s' own etcd has left in the datastore. [`first_start`] runs in
+//! K3s' own unit, and lets one server of a new cluster start K3s before the others.
 
 pub mod config_owner;
 pub mod files;
 pub mod finalizers;
+pub mod first_start;
 pub mod lease_policy;
 pub mod own_authority;
 pub mod sequence;

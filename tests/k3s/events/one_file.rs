@@ -8,6 +8,11 @@ pub fn first_day(scene: &mut Scene<'_>) {
     let file = |at: usize| scene.host(at).run(&["cat", CONFIG]);
     assert!(SERVERS.iter().all(|at| file(*at) == file(0)));
     assert_eq!(file(WORKER).replace("agent: true\n", ""), file(0));
+    // A K3s that finds the lock of another takes it after 20 seconds, and creates other CAs.
+    let journals = SERVERS.map(|at| scene.host(at).shell("journalctl -o cat -u k3s")).concat();
+    assert!(!journals.contains("waiting for data to be populated"), "two K3s started at once");
+    let authority = |at| scene.host(at).shell("cat /var/lib/rancher/k3s/server/tls/client-ca.crt");
+    assert!(SERVERS.iter().all(|at| authority(*at) == authority(0)));
     // The clients of every event use the cluster address.
     let page = format!("curl --fail --silent http://{}:2381/", home::CLUSTER_ADDRESS);
     until("the status page shows every board", || {

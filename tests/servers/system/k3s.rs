@@ -8,7 +8,7 @@ use std::fs;
 use super::journal::{logged, wait_for};
 use crate::support::events::{Code, EventId, assert_mentions};
 use crate::support::require;
-use crate::system::fake;
+use crate::system::fake::{self, Start};
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::scenario::CONFIG;
@@ -85,6 +85,26 @@ fn three_hosts_run_k3s_from_one_file_and_one_token() {
     }
     let keys = lab.hosts[0].ctl(&["get", "--prefix", "--keys-only", "/bootstrap/"]);
     assert_eq!(keys.split_whitespace().count(), 1, "{keys}");
+}
+
+#[test]
+fn second_k3s_starts_only_after_the_first_has_stored_its_credentials() {
+    let lab = boot(2);
+    let [first, second] = &lab.hosts[..] else { unreachable!("two hosts") };
+    fake::set_start(first, Start::Hang);
+    first.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    first.run(&["systemctl", "start", UNIT]);
+    until("the first K3s hangs", || journal(first, K3S).contains(Start::HANGING));
+
+    second.write(CONFIG, format!("server: https://{}:6443\n{TOKEN}", first.parts.address));
+    second.run(&["systemctl", "start", UNIT]);
+
+    until("the second K3s waits", || journal(second, K3S).contains("for K3s on pi-1 to create"));
+    assert_eq!(property(second, K3S, "MainPID"), "0");
+    // The first server keeps its turn across a restart.
+    fake::set_start(first, Start::Normal);
+    first.run(&["systemctl", "restart", "--no-block", K3S]);
+    lab.hosts.iter().for_each(|host| ready(host, K3S));
 }
 
 #[test]
