@@ -33,8 +33,10 @@ const DISABLED_WITH_IMAGES: &str = "disable: [metrics-server, traefik]\n";
 const IN_A_CONTAINER: &str = "kubelet-arg: [fail-cgroupv1=false]\n\
     kube-proxy-arg: [conntrack-max-per-core=0, conntrack-min=0, \
     conntrack-tcp-timeout-established=0, conntrack-tcp-timeout-close-wait=0]\n";
-const CONTAINERD: &str =
-    "version = 3\n[plugins.'io.containerd.cri.v1.runtime']\nrestrict_oom_score_adj = true\n";
+/// By default, containerd samples every container once a second. No event reads those samples, and
+/// they take a quarter of the processor time that all hosts share.
+const CONTAINERD: &str = "version = 3\n[plugins.'io.containerd.cri.v1.runtime']\n\
+    restrict_oom_score_adj = true\nstats_collect_period = '60s'\n";
 
 /// The unit that K3s' own installer writes.
 const STOCK_UNIT: &str = "[Install]\nWantedBy=multi-user.target\n[Service]\nType=notify\n\
