@@ -10,7 +10,7 @@
 .POSIX:
 PROFILE =
 ARCH =
-.PHONY: demo run check test test-servers test-system test-k3s test-memory test-robustness test-arm64 deb repository release image test-image test-board fmt lint audit bench bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-servers test-system test-k3s test-memory test-robustness test-arm64 deb repository release image test-image test-board fmt lint audit bench bench-programs bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -123,49 +123,51 @@ bench:
 bench-address: setup
 	cargo bench --features process-tests --bench address
 
+# The benchmarks on emulated cards measure the binary of `make deb`. PROFILE=dist selects that of a published release.
+BENCH = target/release/examples/bench-sd
+MEASURED = target/$${PROFILE:-release}/k3s-server
+bench-programs: setup
+	cargo build --locked --profile $${PROFILE:-release}
+	cargo build --locked --release --package bench-sd --example bench-sd
+
 # Real etcd and this server side by side on emulated SD cards; see docs/reference/performance.md. Needs root.
 #   make bench-sd                      everything: about three hours
-#   make bench-sd QUICK=1              one short round of everything
+#   make bench-sd QUICK=1              one short round of everything; ROUNDS=5 sets the number of rounds
 #   make bench-sd ONLY=put-64,stall    cases whose names contain one of these
 #   make bench-sd DIR=/mnt/card        one server on a real card instead
 #   make bench-sd ETCD=/path/to/etcd   this etcd instead of the newest that .ci/setup found
 #   make bench-sd KINE=/path/to/kine   with a column for kine on SQLite, where one server is measured
-#   make bench-sd PROFILE=release      quicker to build than what is shipped, and a little slower
-bench-sd: setup
-	cargo build --profile $${PROFILE:-dist}
-	cargo build --release --package bench-sd --example bench-sd
-	target/release/examples/bench-sd only=$(ONLY) quick=$(QUICK) dir=$(DIR) etcd=$(ETCD) kine=$(KINE) \
-		ours=target/$${PROFILE:-dist}/k3s-server
+#   make bench-sd OTHER=FILE           with a column for another build of k3s-server
+bench-sd: bench-programs
+	$(BENCH) only=$(ONLY) quick=$(QUICK) rounds=$(ROUNDS) dir=$(DIR) etcd=$(ETCD) kine=$(KINE) other=$(OTHER) ours=$(MEASURED)
 
 # A real K3s on its embedded etcd and on this server, on emulated SD cards; see docs/reference/performance.md. Needs root.
 #   make bench-k3s K3S=/path/to/k3s    everything: about two hours after the build; a second run adds what is missing
 #   ROUNDS=5  CARDS=worn,bad-old  ONLY=steady,pause    more rounds, other cards, cases whose names contain one of these
 #   STORES=etcd,etcd-leases,k3s-server                 some columns; the second is etcd with the leases that we give K3s
-bench-k3s: setup
+bench-k3s:
 	@test -x "$(K3S)" || { echo "K3S='$(K3S)' is no program: make bench-k3s K3S=/path/to/k3s" >&2; exit 2; }
-	cargo build --profile $${PROFILE:-dist}
-	cargo build --release --package bench-sd --example bench-sd
-	target/release/examples/bench-sd k3s "k3s=$(K3S)" rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) \
-		columns=$(STORES) ours=target/$${PROFILE:-dist}/k3s-server
+	@$(MAKE) bench-programs
+	$(BENCH) k3s "k3s=$(K3S)" rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) columns=$(STORES) ours=$(MEASURED)
 
 # Measures volume backups on emulated cards; see bench/volumes.py. Needs root, Debian's postgresql, mariadb-server and
 # prometheus, and about three hours. APP=postgres,etcd, SCALE=0.1 and TRIALS=5 change the apps, the size of their data and the
-# number of copies. With K3S=/path/to/k3s, the latency of writes is measured through Kubernetes.
-bench-volumes: setup
-	cargo build --workspace --release --bins --examples
-	target/release/examples/bench-sd on-cards typical-a1 target/release/k3s-server \
-		bench/volumes.py ours=target/release/k3s-server app=$(APP) scale=$(SCALE) trials=$(TRIALS) k3s=$(K3S)
+# number of copies. DAY=1 makes one copy after six hours' changes instead of four. With K3S=/path/to/k3s, the latency of writes
+# is measured through Kubernetes.
+bench-volumes: bench-programs
+	$(BENCH) on-cards typical-a1 $(MEASURED) \
+		bench/volumes.py ours=$(MEASURED) app=$(APP) scale=$(SCALE) trials=$(TRIALS) day=$(DAY) k3s=$(K3S)
 
 # Measures an fsync on an emulated card during an image pull, a database and a reader, with and without each setting
 # of the board package. Needs root, and 20 minutes. ROUNDS, CARDS and ONLY as above.
-bench-shared: setup
-	cargo build --workspace --bins --examples
-	target/debug/examples/bench-sd shared rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) ours=target/debug/k3s-server
+bench-shared: bench-programs
+	$(BENCH) shared rounds=$(ROUNDS) cards=$(CARDS) only=$(ONLY) ours=$(MEASURED)
 
 # Measures a pod's reads and fsyncs during a backup, an upload, an import, a snapshot and a scrub. Needs root.
+# It uses the tests' build, because no other can start a scrub on demand.
 bench-bulk: setup
 	cargo build --workspace --bins --examples
-	target/debug/examples/bench-sd bulk rounds=$(ROUNDS) cards=$(CARDS) ours=target/debug/k3s-server
+	target/debug/examples/bench-sd bulk rounds=$(ROUNDS) cards=$(CARDS) other=$(OTHER) ours=target/debug/k3s-server
 
 # Runs the API tests against the newest real etcd instead of k3s-server. A test that fails here is wrong.
 # etcd streams ranges only from 3.7 on, and splits them differently.
