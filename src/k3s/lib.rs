@@ -24,6 +24,7 @@ pub mod detect;
 pub mod disks;
 pub mod empty_keys;
 pub mod existing_config;
+pub mod flannel_subnet;
 pub mod grant;
 pub mod handover;
 pub mod kubeconfig;

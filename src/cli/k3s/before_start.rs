@@ -1,7 +1,9 @@
-//! `k3s before-start`: checks K3s' certificates and version, and waits for the first K3s of a new
-//! cluster. It runs in K3s' own unit.
+//! `k3s before-start`: checks K3s' certificates and version, invalidates flannel's previous subnet,
+//! and waits for the first K3s of a new cluster. It runs in K3s' own unit.
 //!
 //! The handover cannot do this: it has no network access, and cannot replace the binary.
+
+use std::path::Path;
 
 use super::certificates;
 use super::install::progress;
@@ -14,7 +16,7 @@ use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::handover::first_start;
-use k3s_server_k3s::program;
+use k3s_server_k3s::{flannel_subnet, program};
 use k3s_server_settings::config;
 
 /// Fails only for a K3s that Kubernetes does not support in this cluster. A K3s that k3s-server
@@ -35,6 +37,11 @@ pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
         failed(refusal).fix(format!("run `{command}`; without a network, add --file"))
     })?;
     certificates::repair(&env, &config, report);
+    if let Err(error) =
+        flannel_subnet::invalidate(Path::new(flannel_subnet::FILE), &config.data_dir)
+    {
+        report(format!("cannot invalidate {}: {error}", flannel_subnet::FILE));
+    }
     let node = program::own_node(&config, &effective);
     Ok(block_on(first_start::wait_for_turn(&config, &node, report))?)
 }

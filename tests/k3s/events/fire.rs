@@ -8,6 +8,9 @@ use crate::scene::Scene;
 use crate::storage::Storage;
 use crate::support::fixes::quoted;
 
+/// The prefix of a pod subnet that no Node has.
+const OTHER_SUBNET: &str = "10.42.99.";
+
 /// Gives the servers these files, one after the other.
 fn reconfigure(scene: &Scene<'_>, files: &[String]) {
     for at in SERVERS {
@@ -60,6 +63,13 @@ pub fn fire(scene: &mut Scene<'_>) {
             .ok_or(conditions)
     });
 
+    // The empty cluster hands out subnets in any order. Here each differs from the restored one.
+    let change_subnet = format!("/^FLANNEL_SUBNET=/s|=.*|={OTHER_SUBNET}1/24|");
+    for host in &scene.lab.hosts {
+        let edit = ["sed", "-i", &change_subnet, "/run/flannel/subnet.env"];
+        until("flannel has a subnet", || host.command(&edit).0 == 0);
+    }
+
     let began = Instant::now();
     print!("{}", scene.run(&["etcd-snapshot", "ls"]));
     let restore = quoted(offer["remedy"].as_str().unwrap(), "k3s-server restore");
@@ -70,6 +80,8 @@ pub fn fire(scene: &mut Scene<'_>) {
     scene.note(format!("all Nodes are back {} s after `restore`", began.elapsed().as_secs()));
 
     notes.restore(scene, &["--restart"], WORKER, "second");
+    let pods = scene.host(0).shell("kubectl get pods --all-namespaces -o wide");
+    assert!(!pods.contains(OTHER_SUBNET), "{pods}");
     assert!(lost_backups.iter().all(|name| bucket.names().contains(name)));
     reconfigure(scene, &before);
     until("the key is gone", || scene.command(&["volume", "enable", "--no-second-target"]).0 == 0);
