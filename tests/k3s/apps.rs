@@ -207,10 +207,12 @@ fn make(api: &Api, board: &str) {
     api.apply(JOBS, &object("batch/v1", "Job", &named("job"), &job));
     let mut bare = object("v1", "Pod", &named("bare"), &template("bare", board)["spec"]);
     bare["metadata"]["labels"] = json!({ "app": "bare", "board": board });
-    if api.get(&format!("{PODS}/{}", named("bare"))).is_null() {
-        // This is retried, because the default ServiceAccount may not exist yet.
-        api.must("POST", PODS, &bare);
-    }
+    // The default ServiceAccount may not exist yet, and a request that timed out may have succeeded.
+    let path = format!("{PODS}/{}", named("bare"));
+    eventually(&path, || {
+        let found = api.get(&path);
+        if found.is_null() { api.call("POST", PODS, &bare) } else { Ok(found) }
+    });
 }
 
 /// Creates and deletes pods until each one runs on its own board.
