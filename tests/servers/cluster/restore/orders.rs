@@ -35,6 +35,12 @@ fn wait_for_critical(machine: &Machine, id: &str) {
     });
 }
 
+/// Waits until a server that has received an order responds to commands again. It restarts its node
+/// first, and a command that finds the peer port closed treats the server as offline.
+pub(super) fn wait_for_restart_with_order(machine: &mut Machine) {
+    machine.wait_until("has restarted", |own| own.get("/readyz").contains("meeting"));
+}
+
 pub(super) fn run_confirmed(machine: &Machine, command: &str) {
     machine.run(&command.split(' ').skip(1).chain(["--yes"]).collect::<Vec<_>>());
 }
@@ -238,10 +244,8 @@ fn trial_is_a_separate_cluster_and_replaces_data_only_with_a_flag() {
 fn second_restore_at_the_same_time_is_refused() {
     let (mut cluster, backup) = three();
     cluster.machines[..2].iter_mut().for_each(Machine::stop);
-    let starts = |machine: &Machine| machine.logged(EventId::DatastoreFound).len();
-    let before = starts(&cluster.machines[2]);
     cluster.machines[0].run(&["restore", &backup, "--yes"]);
-    until("pi-3 restarts with its order", || before < starts(&cluster.machines[2]));
+    wait_for_restart_with_order(&mut cluster.machines[2]);
 
     let (status, output) = cluster.machines[1].command(&["restore", &backup, "--yes"]);
 
