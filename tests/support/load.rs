@@ -17,7 +17,9 @@ use std::time::{Duration, Instant};
 
 use super::{evidence, test_name};
 
-const PERMITS_PER_BUSY_CORE: usize = 8;
+/// A server that waits still uses the processor for its short test timers, so more tests on a busy
+/// machine finish later in total.
+const PERMITS_PER_BUSY_CORE: usize = 4;
 const PERMITS_PER_IDLE_CORE: usize = 28;
 
 /// The machine is busy if the last [`SAMPLES`] average more active threads than this.
