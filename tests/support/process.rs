@@ -200,6 +200,9 @@ pub fn behind(first: &[&str], command: &Command) -> Command {
     let mut wrapped = Command::new(first[0]);
     wrapped.args(&first[1..]).arg(command.get_program()).args(command.get_args()).env_clear();
     wrapped.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    if let Some(dir) = command.get_current_dir() {
+        wrapped.current_dir(dir);
+    }
     wrapped
 }
 

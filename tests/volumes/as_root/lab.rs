@@ -228,7 +228,7 @@ impl Lab {
         agent.env("PATH", format!("{top}/bin:{path}"));
         let script = format!(
             "mount --rbind {} {top}/mounted; mount -t tmpfs run {}/scratch; \
-             for other in {top}/*/card; do umount -l $other; done; exec \"$0\" \"$@\"",
+             for other in {top}/pi-*/card; do umount -l $other; done; exec \"$0\" \"$@\"",
             self.card(board).display(),
             dir.display()
         );
