@@ -304,7 +304,7 @@ pub fn first_lines(at: usize, setup: &Setup) -> String {
     // worker's unit in its start until the next heartbeat, which is five minutes later.
     let has_server_keys = lines.contains(disabled);
     let no_policies = if has_server_keys { "disable-network-policy: true\n" } else { "" };
-    format!("token: a-long-random-text\n{lines}{no_policies}")
+    format!("token: a-long-secret-text\n{lines}{no_policies}")
 }
 
 /// Writes a board's configuration from `lines` and the lab's own settings, and starts the board.

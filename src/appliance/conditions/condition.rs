@@ -179,6 +179,8 @@ kinds! {
     K3sConfigConflict = "k3s-config-conflict",
     /// A setting that changes what the cluster does has different values on the servers.
     SettingsDiffer = "settings-differ",
+    /// The cluster's token is an example from the manual.
+    TokenPublished = "token-published",
     /// A CA that the operator has given K3s lacks the key usage `keyCertSign`.
     AuthorityUnusable = "ca-unusable",
     /// A worker with k3s-server runs pods, but has never reported to a server.
