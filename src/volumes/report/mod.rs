@@ -57,7 +57,9 @@ pub fn report(state: &VolumeClusterState) -> VolumeReport {
         }
         problems.extend(of_directories);
     }
-    VolumeReport { volumes, conditions: problem::conditions(state, &problems) }
+    let mut report = VolumeReport { volumes, ..VolumeReport::default() };
+    report.conditions.extend(problem::conditions(state, &problems));
+    report
 }
 
 fn overview(state: &VolumeClusterState, name: &str, note: Option<&str>) -> VolumeOverview {
