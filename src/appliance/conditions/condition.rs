@@ -141,6 +141,8 @@ kinds! {
     VolumeRestoreWaiting = "volume-restore-waiting",
     /// A target has copies of volumes that this cluster cannot read, such as a lost cluster's.
     VolumeCopiesUnreadable = "volume-copies-unreadable",
+    /// Old copies of volumes take the space that new backups need.
+    VolumeOldCopies = "volume-old-copies",
     /// A server's setting for volume backups is not in effect.
     VolumeSettingIgnored = "volume-setting-ignored",
     /// K3s' certificates on a node expire soon or have expired.

@@ -46,6 +46,10 @@ pub struct HealthOverview {
     pub left_behind: Vec<MissingServers>,
     /// The volumes and their copies; empty if volume backups were never turned on.
     pub volumes: Vec<VolumeOverview>,
+    /// See [`VolumeReport::old_copies_bytes`].
+    pub old_copies_bytes: Option<u64>,
+    /// See [`VolumeReport::is_unchecked`].
+    pub has_unchecked_volumes: bool,
     /// The pods that crash or wait for a reason of their own, which is no condition.
     pub failing_pods: PodList,
 }
@@ -86,7 +90,8 @@ impl HealthOverview {
             );
         }
         let volumes = reports.iter().find(|board| board.is_own).and_then(ReportedBoard::section);
-        let VolumeReport { volumes, conditions: of_volumes } = volumes.unwrap_or_default();
+        let VolumeReport { volumes, conditions: of_volumes, old_copies_bytes, is_unchecked } =
+            volumes.unwrap_or_default();
         found.extend(of_volumes);
         let mut conditions = merged(found, &reachable, shared.current_node(), wall);
         conditions.retain(|condition| !is_outdated(condition, &boards));
@@ -107,6 +112,8 @@ impl HealthOverview {
             shared,
             left_behind: own.left_behind,
             volumes,
+            old_copies_bytes,
+            has_unchecked_volumes: is_unchecked,
             failing_pods: own.failing_pods,
         }
     }

@@ -71,6 +71,11 @@ pub struct VolumeReport {
     pub volumes: Vec<VolumeOverview>,
     /// The backups that are overdue or have failed.
     pub conditions: Vec<Condition>,
+    /// The space that `volume forget` can free, if there are old copies.
+    pub old_copies_bytes: Option<u64>,
+    /// Whether the volumes may be missing, because a server has not looked at its directories since
+    /// it got a new card or a restored datastore.
+    pub is_unchecked: bool,
 }
 
 impl ReportSection for VolumeReport {

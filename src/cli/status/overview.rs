@@ -42,6 +42,10 @@ pub(super) fn print(
         let text = format!("on {}, without a copy: {list}", one_line(&node));
         writeln!(out, "{}", hanging("volumes: ", &text))?;
     }
+    if let Some(taken) = overview.old_copies_bytes.map(size) {
+        let command = "k3s-server volume forget --all";
+        writeln!(out, "volumes: old copies take about {taken}; `{command}` deletes them")?;
+    }
     let failing = &overview.failing_pods;
     if 0 < failing.count {
         let pods = if failing.count == 1 { "pod fails" } else { "pods fail" };
@@ -141,6 +145,7 @@ pub(super) fn as_json(overview: &HealthOverview, volumes: &[LocalVolume]) -> Jso
         })),
         "failing_pods": overview.failing_pods.count,
         "volumes": volumes,
+        "old_volume_copies_bytes": overview.old_copies_bytes,
         "volume_backups": overview.volumes,
     })
 }
