@@ -181,6 +181,14 @@ kinds! {
     K3sConfigConflict = "k3s-config-conflict",
     /// A setting that changes what the cluster does has different values on the servers.
     SettingsDiffer = "settings-differ",
+    /// A server's file has a critical flag or a cluster address that is not the cluster's.
+    EditNotApplied = "edit-not-applied",
+    /// A server that has proved the token cannot join or start.
+    ServerRefused = "server-refused",
+    /// A server's file has a token that is not the cluster's.
+    TokenOutdated = "token-outdated",
+    /// The cluster's token was changed within the last day.
+    TokenChanged = "token-changed",
     /// The cluster's token is an example from the manual.
     TokenPublished = "token-published",
     /// A CA that the operator has given K3s lacks the key usage `keyCertSign`.
@@ -221,7 +229,7 @@ impl Condition {
     /// Returns whether the condition reports a past event. Such a condition is notified once, and
     /// no "resolved" notification follows.
     pub fn is_past_event(&self) -> bool {
-        self.is(Kind::Restored) || self.is(Kind::DataSetAside)
+        self.is(Kind::Restored) || self.is(Kind::DataSetAside) || self.is(Kind::TokenChanged)
     }
 
     /// Returns whether the operator needs to act, which is true for warnings and critical
