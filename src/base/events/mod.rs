@@ -74,7 +74,7 @@ events! {
     FlagChanged = 0xf934e4d2eb8b4c22a21a8a9f937c662e, INFO;
     /// A critical flag was changed in the cluster, and this server still uses the old value.
     FlagsOutdated = 0x431adee2a0434079b57ac34f098ae912, WARN,
-        "write the new value into /etc/k3s/config.yaml on this node, then run `systemctl restart k3s-server`; until then this server keeps using the old value";
+        "run `k3s-server config apply` on this node to give its value to the cluster; or write the cluster's value into /etc/k3s/config.yaml, and run `systemctl restart k3s-server`";
     /// A new leader was elected.
     LeaderChanged = 0xf6a82f8a3b37480fb7fe895ed1703acc, INFO;
     /// The cluster has no leader, so writes are blocked.
