@@ -1,6 +1,9 @@
 # shellcheck shell=sh disable=SC2015,SC2016 # `|| fail` is meant for every test before it; apt expands $(NAME)
 # Functions for the scripts in .ci/, packaging/, image/ and tests/servers/system/: versions, downloads and requirements.
 
+# A Debian user's PATH lacks these directories, also after `su` or `sudo -E`.
+case :$PATH: in *:/usr/sbin:*) ;; *) PATH=$PATH:/usr/sbin:/sbin ;; esac
+
 say() { printf '%s\n' "${SAY:-packaging}: $*"; }
 fail() {
     printf '%s\n' "${SAY:-packaging}: $*" >&2
@@ -43,13 +46,30 @@ need_program_for() { # architecture, file
     esac
 }
 
+# Continues a partial file. curl's own --retry would start again from where its first attempt began.
+resume_download() { # address, file, SHA-256
+    [ ! -e "$2" ] || [ "$(sha256 "$2")" != "$3" ] || return 0
+    for pause in 0 1 2 5 10; do
+        sleep "$pause"
+        curl --fail --location --progress-bar --continue-at - --connect-timeout 30 --speed-time 60 --output "$2" "$1" && return
+        case $? in
+        # The server cannot resume.
+        33 | 36) rm -f "$2" ;;
+        # The connection was interrupted.
+        16 | 18 | 28 | 35 | 52 | 55 | 56 | 92) ;;
+        *) return 1 ;;
+        esac
+    done
+    return 1
+}
+
 # Downloads a file unless it is there, and keeps it only with the right checksum.
 download() { # address, file, SHA-256, what to do without it
     if [ ! -e "$2" ]; then
         need_programs curl:curl
         say "downloading $1"
         mkdir -p "${2%/*}"
-        curl --fail --silent --show-error --location --output "$2.new" "$1" || fail "$1 cannot be downloaded; $4"
+        resume_download "$1" "$2.new" "$3" || fail "$1 cannot be downloaded; run the command again to resume, or $4"
         mv "$2.new" "$2"
     fi
     found=$(sha256 "$2")
@@ -61,6 +81,48 @@ sha256() { sha256sum <"$1" | cut -d ' ' -f 1; }
 # Root file systems and images need root, because their files belong to many users.
 need_root() {
     [ "$(id -u)" = 0 ] || fail "needs root: run it with sudo, or in a container"
+}
+
+# Under sudo, the Rust toolchain and the clone belong to the user who ran it.
+is_under_sudo() { [ "$(id -u)" = 0 ] && [ "${SUDO_USER:-root}" != root ] && [ "$(stat -c %U .)" = "$SUDO_USER" ]; }
+
+builder_home() { if is_under_sudo; then getent passwd "$SUDO_USER" | cut -d : -f 6; else echo "${HOME:-/root}"; fi; }
+cargo_home() { echo "${CARGO_HOME:-$(builder_home)/.cargo}"; }
+
+# Runs a command as the owner of the toolchain, so that root leaves no files in that user's home directory.
+as_builder() {
+    if is_under_sudo; then
+        setpriv --reuid "$SUDO_USER" --regid "$(id -g "$SUDO_USER")" --init-groups \
+            env HOME="$(builder_home)" PATH="$(cargo_home)/bin:$PATH" "$@"
+    else
+        env PATH="$PATH:$(cargo_home)/bin" "$@"
+    fi
+}
+
+# Creates target/ so that the user's own cargo can still write to it after a build with sudo.
+make_target_directory() {
+    mkdir -p target
+    ! is_under_sudo || chown "$SUDO_USER:" target
+}
+
+rust_version() { sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml; }
+is_at_most() { [ "$(printf '%s\n' "$1" "$2" | sort -V | tail -n 1)" = "$2" ]; }
+
+need_cargo() {
+    as_builder sh -c 'command -v cargo' >/dev/null ||
+        fail "cargo is neither in $(cargo_home)/bin nor in PATH: install Rust with rustup, without sudo"
+    # rustup downloads the pinned toolchain here.
+    cargo_version=$(as_builder cargo --version) || fail "cargo does not run: run \`rustup toolchain install\` here, without sudo"
+    is_at_most "$(rust_version)" "$(echo "$cargo_version" | cut -d ' ' -f 2)" ||
+        fail "found $cargo_version, expected $(rust_version) or later: install Rust with rustup, without sudo"
+}
+
+need_namespaces() {
+    unshare --mount --net true || fail "cannot create mount and network namespaces: use a virtual machine or a privileged container"
+}
+
+need_loop_device() {
+    [ -b "$(losetup --find 2>/dev/null)" ] || fail "no loop device is available: run \`modprobe loop\`, or use a virtual machine"
 }
 
 need_linux() {
@@ -81,7 +143,7 @@ With Docker, this runs it in a Debian container:  .ci/in-debian $2
 need_programs() {
     absent=""
     for wanted in "$@"; do
-        PATH=$PATH:/usr/sbin:/sbin command -v "${wanted%%:*}" >/dev/null 2>&1 || absent="$absent ${wanted#*:}"
+        command -v "${wanted%%:*}" >/dev/null 2>&1 || absent="$absent ${wanted#*:}"
     done
     [ -n "$absent" ] || return 0
     install="apt-get install --no-install-recommends$absent"
@@ -95,14 +157,17 @@ need_programs() {
 archive_of() { # pattern that must occur, pattern that must not
     { apt-get indextargets --format '$(ORIGIN)|$(REPO_URI)' 'Created-By: Packages' 2>/dev/null | grep '^Debian|' ||
         apt-get indextargets --format '?|$(REPO_URI)' 'Created-By: Packages' 2>/dev/null | grep -i debian || true; } |
-        cut -d '|' -f 2 | grep -e "$1" | grep -v -e "$2" | sort -u | head -n 1
+        cut -d '|' -f 2 | grep -e "$1" | grep -v -e "$2" -e '^cdrom:' | sort -u | head -n 1
 }
 
 # Prints the sources.list lines of a release, with the mirror that this machine already uses.
 debian_sources() { # suite, components
     keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+    # A new installation may have no package lists yet.
+    [ -n "$(archive_of . security)" ] || [ "$(id -u)" != 0 ] || apt-get -qq update </dev/null >&2 || true
     mirror=$(archive_of . security)
-    [ -n "$mirror" ] && [ -f "$keyring" ] || fail "apt has no Debian mirror, or the package debian-archive-keyring is missing"
+    [ -n "$mirror" ] && [ -f "$keyring" ] ||
+        fail "apt has no Debian mirror (see \`man sources.list\`), or the package debian-archive-keyring is missing"
     printf 'deb [signed-by=%s] %s %s %s\n' "$keyring" "$mirror" "$1" "$2"
     printf 'deb [signed-by=%s] %s %s-updates %s\n' "$keyring" "$mirror" "$1" "$2"
     security=$(archive_of security '^$')
