@@ -9,6 +9,7 @@ compile_error!("k3s-server builds and runs only on Linux: use a Debian virtual m
 pub mod crypto;
 pub mod layout;
 pub mod limits;
+pub mod mdns;
 pub mod mutants;
 pub mod panics;
 pub mod proto;

@@ -24,6 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::pki::{CertificateClock, ClientFilesError, ClientPaths, call_with_files};
 use k3s_server_base::env::{BoxFuture, host};
 use k3s_server_base::layout::TLS;
+use k3s_server_base::mdns;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{FlagsReply, FlagsRequest};
 use k3s_server_base::run_dir;
@@ -261,7 +262,10 @@ struct Connector {
 
 impl Connector {
     async fn connect(self) -> io::Result<Box<dyn Stream>> {
-        let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
+        let stream = match mdns::socket_address(&self.host, self.port).await {
+            Some(address) => TcpStream::connect(address).await?,
+            None => TcpStream::connect((self.host.as_str(), self.port)).await?,
+        };
         stream.set_nodelay(true)?;
         let Some((config, name)) = self.tls else { return Ok(Box::new(stream)) };
         Ok(Box::new(TlsConnector::from(config).connect(name, stream).await?))

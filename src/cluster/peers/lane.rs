@@ -25,6 +25,7 @@ use super::traffic::Traffic;
 use crate::pki::Pki;
 use k3s_server_base::env::Entropy;
 use k3s_server_base::events::fields;
+use k3s_server_base::mdns;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::transport::CallError;
 
@@ -404,12 +405,16 @@ impl Peer {
     }
 
     async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
+        // This needs no permit: lookups that wait for a DNS server that is down may hold them all.
+        if let Some(address) = mdns::socket_address(host, port).await {
+            return Ok(vec![address]);
+        }
         let Ok(permit) = Arc::clone(&self.dialer.resolving).try_acquire_owned() else {
             return Err("too many host name lookups are in progress".to_owned());
         };
         let host = host.to_owned();
         let looking_up = tokio::spawn(async move {
-            let found = names::addresses(&host, port).await;
+            let found = names::from_c_library(&host, port).await;
             // Hold the permit until the resolver returns, even if the caller has stopped waiting.
             drop(permit);
             found.map(|mut addresses| {

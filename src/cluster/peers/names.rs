@@ -9,8 +9,18 @@ use std::net::{IpAddr, SocketAddr};
 
 use dns_lookup::{AddrFamily, AddrInfoHints, SockType, getaddrinfo};
 
-/// Resolves a host name to all its addresses, with an extra IPv4 lookup if the result has none.
+use k3s_server_base::mdns;
+
+/// Resolves a host name. avahi comes first, because a router's zone `local` may be outdated.
 pub async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    match mdns::socket_address(host, port).await {
+        Some(address) => Ok(vec![address]),
+        None => from_c_library(host, port).await,
+    }
+}
+
+/// Resolves a host name to all its addresses, with an extra IPv4 lookup if the result has none.
+pub(super) async fn from_c_library(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let found: io::Result<Vec<SocketAddr>> =
         tokio::net::lookup_host((host, port)).await.map(Iterator::collect);
     let has_ipv4 = found.as_ref().is_ok_and(|found| found.iter().any(SocketAddr::is_ipv4));

@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use http::Uri;
 use ureq::config::Config;
-use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::NextTimeout;
 use ureq::{Error, Timeout};
+
+use super::resolver::{HostResolver, host_and_port};
 
 /// The time that DNS gets for a known host. glibc tries the second name server after 5 s.
 const KNOWN_HOST_TIMEOUT: Duration = Duration::from_secs(6);
@@ -53,17 +55,13 @@ impl KnownHosts {
         config: &Config,
         timeout: NextTimeout,
     ) -> Result<ResolvedSocketAddrs, Error> {
-        let found = DefaultResolver::default().resolve(uri, config, timeout)?;
+        let found = HostResolver.resolve(uri, config, timeout)?;
         let mut sorted = found.to_vec();
         // DNS servers rotate the order, which must not count as a change.
         sorted.sort_unstable();
         self.addresses().extend(host_and_port(uri).map(|host| (host, sorted)));
         Ok(found)
     }
-}
-
-fn host_and_port(uri: &Uri) -> Option<String> {
-    DefaultResolver::host_and_port(uri.scheme()?, uri.authority()?)
 }
 
 impl Resolver for KnownHosts {

@@ -3,6 +3,7 @@
 
 mod known_hosts;
 mod proxy;
+mod resolver;
 mod tls;
 
 use std::io;
@@ -19,7 +20,7 @@ use ureq::Agent;
 use ureq::config::ConfigBuilder;
 use ureq::tls::TlsConfig;
 use ureq::typestate::AgentScope;
-use ureq::unversioned::resolver::{DefaultResolver, Resolver};
+use ureq::unversioned::resolver::Resolver;
 use ureq::unversioned::transport::DefaultConnector;
 
 pub use known_hosts::{HostAddresses, KnownHosts};
@@ -44,7 +45,7 @@ pub fn settings(url: &str) -> ConfigBuilder<AgentScope> {
 
 /// Builds a blocking client.
 pub fn client(settings: ConfigBuilder<AgentScope>, trust: TrustedCertificates) -> Agent {
-    client_with_resolver(settings, trust, DefaultResolver::default())
+    client_with_resolver(settings, trust, resolver::HostResolver)
 }
 
 /// Builds a blocking client that looks up host names with `resolver`.
