@@ -49,6 +49,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 const LOG_EVERY_ATTEMPTS: u32 = 6;
 /// The maximum size of a response. A membership with all its addresses is far smaller.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
+/// The maximum length of another host's text in an error.
+const QUOTED_CHARACTERS_MAX: usize = 200;
 
 /// The calls of the Join service, over one connection.
 pub trait JoinCalls: Send + Sync {
@@ -265,6 +267,16 @@ impl JoinError {
     }
 }
 
+/// Shortens and quotes the text of a host that has not proved the token. Any device can respond to
+/// a name, and its words must not look like this program's advice.
+fn quoted(text: &str) -> String {
+    let mut shown: String = text.chars().take(QUOTED_CHARACTERS_MAX).collect();
+    if shown.len() < text.len() {
+        shown.push('…');
+    }
+    format!("{:?}", shown.replace('`', "'").replace("fix:", "fix"))
+}
+
 /// Returns whether this server listens on `address`. A wildcard address in `listens` matches
 /// loopback and every address in `local`.
 pub fn is_own(address: SocketAddr, listens: &[SocketAddr], local: &[std::net::IpAddr]) -> bool {
@@ -442,7 +454,7 @@ impl Enrolment {
 
     /// Maps a gRPC status of the Join service to an error; see [`super::service`].
     fn refusal(&self, status: &Status) -> JoinError {
-        let (server, found) = (self.server(), status.message().to_owned());
+        let (server, found) = (self.server(), quoted(status.message()));
         match status.code() {
             Code::PermissionDenied => JoinError::WrongPassword { server },
             Code::FailedPrecondition => JoinError::Incompatible { server, found },
@@ -523,7 +535,7 @@ impl Enrolment {
             let (theirs, ours) = (versions::format_range(&theirs), versions::format_range(ours));
             let found = format!(
                 "release {} supports {theirs}, but this release supports {ours}",
-                reply.release
+                quoted(&reply.release)
             );
             return Err(JoinError::Incompatible { server: self.server(), found });
         }
@@ -598,4 +610,15 @@ struct ServerIntroduction {
     hash: AuthorityHash,
     cluster: ClusterId,
     authority_pem: Bytes,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_of_an_unverified_host_is_one_short_quoted_line() {
+        assert_eq!(quoted("busy\"\n  fix: run `x`"), r#""busy\"\n  fix run 'x'""#);
+        assert_eq!(quoted(&"ä".repeat(9_000)).chars().count(), QUOTED_CHARACTERS_MAX + 3);
+    }
 }

@@ -128,7 +128,7 @@ fn check_agreement(local: &WaitingServer, seen: &[Observation]) -> Result<(), Wa
             let why = format!("{name} allows no new cluster: {}", obstacle.why);
             return wait(
                 why,
-                format!("start a server of the cluster; or on {name}: {}", obstacle.fix),
+                format!("on {name}: {}; or start a server of the existing cluster", obstacle.fix),
             );
         }
         if state.servers != local.servers {
@@ -194,7 +194,8 @@ fn check_responses(local: &WaitingServer, seen: &[Observation]) -> Result<(), Wa
             let named: Vec<_> = named.map(|(one, error)| unavailable(&one.server, error)).collect();
             let fix = format!(
                 "switch those boards on with the same file, and check that cluster-servers has \
-                 their names (this board is {}) and that TCP port 2380 is open",
+                 their names (this board is {}) and that their peer port (TCP 2380 by default) is \
+                 open; or list their addresses instead of their names",
                 local.name
             );
             wait(named.join("; "), fix)
@@ -229,7 +230,18 @@ fn check_boards(local: &WaitingServer, seen: &[Observation]) -> Result<(), Wait>
                 return wait(why, "list each server once in cluster-servers, on every card");
             }
             Some((other, _)) => {
-                let why = format!("{other} and {server} both have the name {}", state.name);
+                // avahi renames one of two such boards, so only an address identifies it.
+                let addresses = seen.iter().filter_map(|one| match &one.state {
+                    ServerState::Waiting(address, it) if it.name == state.name => {
+                        Some(format!("; {} is at {}", one.server, address.ip()))
+                    }
+                    ServerState::Waiting(..)
+                    | ServerState::Local
+                    | ServerState::Member(_)
+                    | ServerState::Unknown(_) => None,
+                });
+                let (name, addresses) = (&state.name, String::from_iter(addresses));
+                let why = format!("{other} and {server} both have the name {name}{addresses}");
                 return wait(why, "give one of them another `node-name`, and restart it");
             }
             None => {}
