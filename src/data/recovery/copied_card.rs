@@ -18,29 +18,28 @@ use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::NetworkDialer;
 use k3s_server_cluster::pki::CertificateOwner;
 use k3s_server_raft::{Node, Status};
-use k3s_server_settings::config::Config;
+use k3s_server_settings::config::{Config, ServerUrl};
 use k3s_server_store::apply;
 
 /// The bounds of the backoff between queries to a server that does not respond.
 const BACKOFF_MIN: Duration = Duration::from_secs(2);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// Advises replacing `cluster-init` with `server` once other voters exist. With a new card, this
-/// server would otherwise bootstrap a second cluster unless the others call it in time.
+/// Advises replacing `cluster-init` with `cluster-servers` once other voters exist. With a new card,
+/// this server would otherwise bootstrap a second cluster unless the others call it in time.
 pub async fn advise_first_server(node: Node) {
     let mut status = node.watch_status();
     let has_others = |status: &Status| 1 < status.voters();
     let Ok(others) = status.wait_for(has_others).await.map(|status| status.clone()) else { return };
-    let other = others.members.iter().find(|member| member.id != others.node && !member.learner);
-    if let Some(other) = other {
-        let name = &other.name;
-        tracing::info!(
-            "this server bootstrapped a cluster that now has {} voters: write `server: \
-             https://{name}:6443` (or that server's address) instead of `cluster-init` in \
-             its configuration file, so that it rejoins if its card is replaced",
-            others.voters()
-        );
-    }
+    let urls = others.members.iter().filter_map(|member| member.peer_urls.first());
+    let listed: Vec<_> =
+        urls.filter_map(|url| Some(ServerUrl::parse(url).ok()?.listed())).collect();
+    tracing::info!(
+        "this server bootstrapped a cluster that now has {} voters: write `cluster-servers: \
+         {listed:?}` (or the servers' names) and the `token` instead of `cluster-init` in its \
+         configuration file, so that it rejoins if its card is replaced",
+        others.voters()
+    );
 }
 
 /// The check of a server that has a datastore and whose configuration names another server.
