@@ -12,6 +12,7 @@ use crate::server;
 use k3s_server_appliance::rollout;
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::{Notifier, Phases};
+use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::listen::Inherited;
 use k3s_server_k3s::existing_config::start_refusal;
@@ -65,8 +66,14 @@ fn run_worker(loaded: &LoadedConfig) -> Result<(), CommandFailure> {
     let (config, env) = (&loaded.config, host::env());
     let identity = Identity::load(&env, &config.db_dir).map_err(failed)?;
     if let Some(problem) = worker::obstacle(config, identity.is_some()) {
-        return Err(CommandFailure::configuration(problem.to_string()));
+        let refusal = CommandFailure::configuration(problem.to_string());
+        Phases::from_environment().failed(refusal.exit.status(), refusal.text.clone());
+        return Err(refusal);
     }
+    let is_registered = config.db_dir.join(worker::MEMBERSHIP_FILE).exists();
+    let name = block_on(worker::node_id::worker_name(&env, config, is_registered))?
+        .map_err(|error| failed(format!("cannot write to {}: {error}", config.db_dir.display())))?;
+    let config = &config.with_node_name(name);
     // If this board was a server until now, it has inherited client sockets that a worker does not
     // serve.
     drop(Inherited::from_environment());

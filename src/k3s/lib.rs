@@ -19,6 +19,7 @@
 pub mod address_choice;
 pub mod authorities;
 pub mod backup_target;
+pub mod boot_file;
 pub mod certificates;
 pub mod detect;
 pub mod disks;
@@ -37,6 +38,7 @@ pub mod pod_memory;
 pub mod pod_stop;
 pub mod program;
 pub mod reported;
+pub mod role;
 pub mod runs;
 pub mod runtime_state;
 pub mod token;

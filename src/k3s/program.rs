@@ -42,7 +42,7 @@ pub fn own_node(config: &Config, effective: &EffectiveConfig) -> String {
 }
 
 /// The file with the id that `with-node-id` appends.
-const NODE_ID: &str = "/etc/rancher/node/id";
+pub(crate) const NODE_ID: &str = "/etc/rancher/node/id";
 
 fn node_name(config: &Config, theirs: Option<&str>, id: &str) -> String {
     let is_set = !config.settings().items("node-name").is_empty();

@@ -22,6 +22,7 @@ use k3s_server_data::restore::RestoreError;
 use k3s_server_host::telemetry::logging::{self, LogOptions, LogOutput, LoggingError};
 use k3s_server_raft::reset::ResetError;
 use k3s_server_raft::{StartError, StopError};
+use k3s_server_settings::config::NEW_TOKEN_FIX;
 use k3s_server_settings::critical_flags::FlagsError;
 use k3s_server_store::mvcc::StoreError;
 
@@ -108,6 +109,20 @@ pub enum RunError {
     /// Another running server has this node's identity.
     #[error("another server runs with this server's identity: {0}")]
     Duplicate(String),
+    /// This node has a member's data, but another name and another board.
+    #[error(
+        "this card seems to be a copy: it has the data of the server {original}, but runs as \
+         {name} on another board or address"
+    )]
+    RenamedCopy {
+        /// The name of the member whose data this is.
+        original: String,
+        /// The configured name.
+        name: String,
+    },
+    /// The file on the boot partition has a token that everyone can read.
+    #[error("the token is an example from the manual, which everyone can read")]
+    PublishedToken,
     /// Another member has this node's name.
     #[error("the node name is already in use: {0}")]
     NameTaken(String),
@@ -183,6 +198,15 @@ impl RunError {
                  and start it"
                     .to_owned(),
             ),
+            Self::RenamedCopy { original, .. } => Some(format!(
+                "write the image to this card instead of copying another card; or run `k3s-server \
+                 join` here, and reboot; or, if this is the only card of {original}, start it once \
+                 with `node-name: {original}` before you rename it"
+            )),
+            Self::PublishedToken => Some(format!(
+                "in k3s-server.yaml, {NEW_TOKEN_FIX}, and start the boards again; or keep the \
+                 token, and bring a backup back with `k3s-server restore`"
+            )),
             Self::NameTaken(_) => Some(
                 "set a different `node-name`, or remove the server that has this name \
                  (`k3s-server member remove`)"
@@ -239,6 +263,8 @@ impl RunError {
             | Self::NowhereToJoin(_)
             | Self::Retired(_)
             | Self::Duplicate(_)
+            | Self::RenamedCopy { .. }
+            | Self::PublishedToken
             | Self::NameTaken(_)
             | Self::Reset(_)
             | Self::ResetRefused(ResetRefused::Done { .. } | ResetRefused::Needless { .. })

@@ -14,6 +14,7 @@ impl RunError {
         Some(match self {
             Self::Retired(_) => "member-removed",
             Self::Duplicate(_) => "duplicate-identity",
+            Self::RenamedCopy { .. } => "renamed-copy",
             Self::NameTaken(_) => "name-taken",
             Self::Incompatible(_) | Self::Join(JoinError::Incompatible { .. }) => {
                 "incompatible-release"

@@ -92,7 +92,8 @@ async fn serve(
         Ok(()) => context.phases.set(StartupPhase::Stopping, "stopped"),
         Err(error) => {
             let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
-            context.phases.failed(exit.status(), error.to_string());
+            let fix = error.remedy().map(|fix| format!("\n  fix: {fix}")).unwrap_or_default();
+            context.phases.failed(exit.status(), format!("{error}{fix}"));
         }
     }
     drop(tasks);

@@ -1,6 +1,7 @@
 //! `k3s …`: installs K3s, adopts or releases its configuration, and holds the units' commands.
 
 mod before_start;
+mod boot_partition;
 mod certificates;
 pub(super) mod install;
 mod memory;
@@ -118,6 +119,9 @@ pub(super) enum K3sCommand {
     /// Restart k3s-server if K3s' configuration has changed before this board has joined
     #[command(hide = true)]
     FollowSettings,
+    /// Support the scripts that read and write the boot partition
+    #[command(hide = true, subcommand)]
+    BootPartition(boot_partition::BootPartitionCommand),
 }
 
 pub(super) fn run(
@@ -144,6 +148,7 @@ pub(super) fn run(
         K3sCommand::PrepareDatastore => return units::prepare_datastore(call),
         K3sCommand::WaitForDisk => return units::wait_for_disk(call),
         K3sCommand::FollowSettings => return units::follow_settings(call),
+        K3sCommand::BootPartition(command) => return boot_partition::run(command, call),
         K3sCommand::ShowRole { .. } => {
             return label_node(&call.config_of_k3s()?, &paths, call.out);
         }

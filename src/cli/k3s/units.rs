@@ -95,6 +95,10 @@ pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), Com
     grant::db_dir(&config, &paths, call.out).map_err(|error| {
         failed(format!("cannot prepare db-dir {}: {error}", config.db_dir.display()))
     })?;
+    if worker::is_worker(&config) && config.boolean("with-node-id") {
+        worker::node_id::publish(&host::env())
+            .map_err(|error| failed(format!("cannot prepare the id for with-node-id: {error}")))?;
+    }
     if let Err(error) = grant::backup_sandbox(&config, &paths, call.out) {
         writeln!(call.out, "cannot open the unit's sandbox for backups: {error}")?;
     }

@@ -1,7 +1,8 @@
 //! Records the hardware ids of the SD card and the board, and detects that the data has moved to
 //! other hardware.
 //!
-//! The ids only inform the operator. Whether this node may start is decided by the peers' records
+//! The ids inform the operator, and reveal a copy that was given another name. Apart from that,
+//! whether this node may start is decided by the peers' records
 //! of it ([`start_check`](crate::start_check)), which also works on hardware without serial
 //! numbers. A card in another board is the same node, and a copy may replace a dead card. But only
 //! the hardware ids show which of two cards is the copy, so a change is logged at every start,
@@ -76,8 +77,13 @@ impl HardwareId {
         }
     }
 
+    /// Returns whether the data was last used in another board, or `None` without serial numbers.
+    pub fn is_other_board(&self, env: &Env, directory: &Path) -> Option<bool> {
+        Some(Self::load(env, directory).ok()??.board? != *self.board.as_ref()?)
+    }
+
     /// Writes the hardware ids to the data directory if they have changed. A failure is only
-    /// logged, because nothing depends on the file.
+    /// logged, because a start works without the file.
     pub async fn store(&self, env: &Env, directory: &Path) {
         if let Err(error) = self.try_store(env, directory).await {
             tracing::info!("{}: {error}", directory.join(FILE).display());

@@ -22,10 +22,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use crate::identity::{Identity, MembershipPhase};
-use crate::token::Token;
+use crate::token::{Token, TokenError};
 use k3s_server_settings::config::{
-    CLUSTER_SERVERS, Config, DatastoreArgument, Problem, Problems, ServerUrl, StartMode,
-    TokenSource, first_misleading_character, is_unfilled,
+    CLUSTER_SERVERS, Config, DatastoreArgument, NEW_TOKEN_FIX, Problem, Problems, ServerUrl,
+    StartMode, TokenSource, first_misleading_character, is_unfilled,
 };
 
 /// The action that a starting server takes.
@@ -176,6 +176,12 @@ fn unusable_token(config: &Config, start: &StartMode) -> Option<Problem> {
     }
     let token = match Token::parse(text) {
         Ok(token) => token,
+        // With the list, `token` cannot be omitted as the general fix suggests.
+        Err(error @ (TokenError::Short { .. } | TokenError::Characters))
+            if *start == StartMode::Listed =>
+        {
+            return Some(problem(&error.to_string()).fix(NEW_TOKEN_FIX));
+        }
         Err(error) => return Some(problem(&error.to_string()).fix(error.remedy())),
     };
     if matches!(start, StartMode::Join(_) | StartMode::Listed) {

@@ -4,7 +4,7 @@
 //! 2. Write K3s' files ([`Handover`]).
 //! 3. Publish the lease policy, K3s' variables and the configuration conflicts.
 //! 4. Remove from the datastore what would block K3s: finalizers, an old node password or address.
-//! 5. Start K3s.
+//! 5. Stop the K3s of the other role, and start that of this one.
 
 use std::io::{self, Write};
 use std::net::Ipv4Addr;
@@ -20,7 +20,7 @@ use crate::existing_config::effective::EffectiveConfig;
 use crate::existing_config::{conflicts, differences, shared};
 use crate::node_sync::{address, password};
 use crate::worker::server_address::{self, ResolvedServer};
-use crate::{K3sPaths, own_address, program, units};
+use crate::{K3sPaths, own_address, program, role, units};
 use k3s_server_base::env::host;
 use k3s_server_base::run_dir;
 use k3s_server_cluster::client::{ClientTarget, block_on};
@@ -119,6 +119,9 @@ impl HandoverSequence<'_> {
         }
         if unit != Some(K3S_AGENT) {
             remove_finalizers(&ClientTarget::of(config), out)?;
+        }
+        if starts_k3s {
+            role::restrict_to(unit, runtime_dir)?;
         }
         match unit {
             _ if !starts_k3s => Ok(()),

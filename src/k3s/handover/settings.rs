@@ -181,7 +181,7 @@ pub fn agent(config: &Config, token_file: &Path) -> Vec<K3sSetting> {
 /// Returns K3s' URLs of the servers that a worker's configuration names.
 pub(crate) fn server_urls(config: &Config) -> Vec<ServerUrl> {
     let port = config.text("https-listen-port").parse().unwrap_or(K3S_PORT);
-    config.named_servers().iter().map(|url| url.of_k3s(port)).collect()
+    config.k3s_urls(port)
 }
 
 /// Returns the critical flags with the cluster's values. A flag with K3s' default value is included

@@ -18,10 +18,11 @@ use nix::unistd::User;
 use super::uninstall::{self, delete};
 use super::{InstallError, companions};
 use crate::detect::K3sInstallation;
-use crate::{K3sPaths, disks, grant};
+use crate::{K3sPaths, boot_file, disks, grant, role};
 use k3s_server_base::env::Env;
+use k3s_server_base::run_dir;
 use k3s_server_host::systemctl::{self, DATASTORE};
-use k3s_server_settings::config::Config;
+use k3s_server_settings::config::{Config, keys};
 
 /// The directories that K3s creates in `data-dir`.
 const K3S_DIRECTORIES: [&str; 4] = ["server", "agent", "storage", "data"];
@@ -65,12 +66,15 @@ pub fn purge(
         systemctl::run(&units).map_err(InstallError::at(Path::new(DATASTORE)))?;
     }
     uninstall::uninstall(env, &config.data_dir, &[], report)?;
+    let runtime_dir = Path::new(run_dir::HANDOVER);
+    role::restrict_to(None, runtime_dir).map_err(InstallError::at(runtime_dir))?;
     let mut paths = datastore_files(&config.db_dir, report);
     paths.extend(K3S_DIRECTORIES.map(|name| config.data_dir.join(name)));
     paths.extend(FIXED_PATHS.map(PathBuf::from));
     let dropins = [grant::BACKUP_DROPIN, grant::DB_DIR_DROPIN];
     paths.extend(k3s_paths.units.iter().take(1).flat_map(|units| dropins.map(|it| units.join(it))));
     paths.extend([false, true].map(|role| companions::environment_file(k3s_paths, role)));
+    paths.extend(boot_file::RECORDS.map(|name| Path::new(keys::DEFAULT_FILE).with_file_name(name)));
     paths.extend(config.files().iter().map(PathBuf::from));
     let scripts = [false, true].into_iter().flat_map(companions::scripts);
     let is_ours =

@@ -5,6 +5,7 @@
 //! and `status k3s-server` behave the same on every board.
 
 pub mod link;
+pub mod node_id;
 pub mod server_address;
 
 use std::io;
@@ -51,10 +52,11 @@ pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
         );
     }
     is_member.then(|| {
-        problem("`agent` is set, and this board is a server of a cluster").fix(
-            "remove `agent`; or remove the server with `k3s-server member remove` on another one, and move \
-             its data directory away",
-        )
+        let (name, data) = (&config.node_name, config.db_dir.display());
+        problem("`agent` is set, and this board is a server of a cluster").fix(format!(
+            "to make it a worker, run `k3s-server member remove {name}` on another server, then \
+             `mv --backup=numbered -T {data} {data}.server` here, and reboot; or remove `agent`"
+        ))
     })
 }
 

@@ -258,6 +258,20 @@ mod tests {
     }
 
     #[test]
+    fn k3s_never_gets_a_peer_port() {
+        for (lines, port) in [
+            ("[pi-1:7000]", 6443),
+            ("[pi-1:7000]\nhttps-listen-port: 7443", 7443),
+            ("[pi-1]\npeer-listen: 0.0.0.0:7000", 6443),
+            ("[https://pi-1:7000]\npeer-listen: 0.0.0.0:7000", 6443),
+            ("[https://pi-1:7443]", 7443),
+        ] {
+            let config = config(&format!("agent: true\ncluster-servers: {lines}\n"), &[]);
+            assert_eq!(Server::all(&config)[0].port, port, "{lines}");
+        }
+    }
+
+    #[test]
     fn only_names_of_mdns_are_resolved_and_the_port_is_that_of_k3s() {
         for (url, expected) in [
             ("https://pi-1.local:6443", Some(6443)),

@@ -13,7 +13,8 @@ use k3s_server_cluster::join::{StartPlan, plan, start_plan};
 use k3s_server_cluster::token;
 use k3s_server_data::conversion::stage::{self, ConvertedState, ImportStage};
 use k3s_server_data::import::bootstrap_guard;
-use k3s_server_settings::config::{Config, HostFacts, Problems, is_global};
+use k3s_server_k3s::boot_file;
+use k3s_server_settings::config::{Config, HostFacts, Problems, is_global, is_published_token};
 
 /// The time to wait for the IPv6 address that the cluster's networks need.
 const IPV6_TIMEOUT: Duration = Duration::from_secs(15);
@@ -23,8 +24,23 @@ const IPV6_POLL: Duration = Duration::from_millis(250);
 /// empty although K3s has a datastore on this host.
 pub(super) async fn permit(config: &Config, env: &Env, path: &Path) -> Result<(), RunError> {
     check_token(config, env).await?;
+    if is_card_with_published_token(config, env).await? {
+        return Err(RunError::PublishedToken);
+    }
     bootstrap_guard::may_bootstrap(config, env, path)?;
     Ok(plan::check_networks(&network_errors(config, env).await)?)
+}
+
+/// Returns whether the token is an example, and comes from the boot partition. Scripts with such a
+/// token keep working, and get a warning.
+pub(super) async fn is_card_with_published_token(
+    config: &Config,
+    env: &Env,
+) -> Result<bool, RunError> {
+    let Some(source) = config.token.as_ref().filter(|_| boot_file::is_adopted(config)) else {
+        return Ok(false);
+    };
+    Ok(is_published_token(&token::obtain(env, source).await?.password.text()))
 }
 
 /// Returns the reasons why the networks cannot work. A host that detects its address may have had

@@ -131,6 +131,12 @@ async fn find_cluster(
         StartPlan::Listed { .. } => {
             listed_servers::wait(config, context, path, peer_port, token().await?).await
         }
+        // The card may replace the first server of a cluster, whose members then look for it.
+        StartPlan::Bootstrap
+            if bootstrap_checks::is_card_with_published_token(config, env).await? =>
+        {
+            listed_servers::wait(config, context, path, peer_port, token().await?).await
+        }
         StartPlan::Bootstrap | StartPlan::Continue { .. } | StartPlan::Reset { .. } => Ok(None),
     }
 }

@@ -19,3 +19,4 @@ mod listed_servers;
 mod member;
 mod missing_peers;
 mod peer_links;
+mod renamed_copy;

@@ -65,6 +65,8 @@ impl PeerLinks {
         member: &Member,
         contacts: Option<&StoredMembership>,
     ) -> Result<Self, RunError> {
+        // No peer may see such a copy, because it would record the copy as the member.
+        super::renamed_copy::refuse(config, env, dir, member)?;
         let Identity { cluster, node, epoch, .. } = dir.identity;
         let call_metadata = CallMetadata::new(cluster, epoch, &*env.entropy);
         let incarnation = call_metadata.incarnation;
@@ -280,8 +282,8 @@ async fn join_existing_cluster(
         EventId::Joining,
         "a server of the cluster {} is looking for this server and has the same token, so this \
          card replaces that cluster's first server. Joining through {server} instead of \
-         bootstrapping. Replace `cluster-init` with `server: {server}` in the configuration \
-         file",
+         bootstrapping. In the configuration file, replace `cluster-init` with `cluster-servers` \
+         and the list of all servers, or with `server: {server}`",
         existing.discovery.cluster
     );
     leave_cluster::request(env, path).await?;

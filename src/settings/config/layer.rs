@@ -331,7 +331,7 @@ mod tests {
             problems,
             "f:1:1: warning: unknown key `cluster-cird` is ignored\n  fix: write `cluster-cidr` if that is what you mean\n\
              f:2:1: warning: no-deploy is no longer an option of k3s server and is ignored\n  fix: use `disable`\n\
-             f:3:1: warning: unknown key `xyzzy` is ignored\n  fix: remove the line; `k3s-server server --help` lists the keys"
+             f:3:1: warning: unknown key `xyzzy` is ignored\n  fix: remove the line; `k3s-server server --help` lists the keys, and a key of a newer K3s belongs in /etc/rancher/k3s/config.yaml"
         );
     }
 

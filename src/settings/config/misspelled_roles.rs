@@ -1,5 +1,5 @@
 //! Recognizes unknown names that are probably misspellings of a key that chooses between bootstrap
-//! and join.
+//! and join, or between server and worker.
 //!
 //! K3s ignores unknown keys. With `sever: https://pi-1:6443`, the server would bootstrap its own
 //! cluster, and the mistake would show only when pods are missing. Such a name therefore blocks the
@@ -55,7 +55,41 @@ const BOOTSTRAP_KEYS: &[(&str, &[&str])] = &[
         ],
     ),
     ("token-file", &["token-path", "token-from-file", "server-token-file", "cluster-token-file"]),
+    (
+        "agent",
+        &[
+            "type",
+            "mode",
+            "node-type",
+            "node-mode",
+            "board-type",
+            "control-plane",
+            "controlplane",
+            "is-server",
+            "is-master",
+            "disable-server",
+            "no-server",
+            "server-mode",
+            "voter",
+            "client",
+            "slave",
+            "minion",
+            "is-agent",
+            "as-agent",
+            "agent-only",
+            "agent-mode",
+            "agent-node",
+            "run-as",
+            "join-as",
+        ],
+    ),
 ];
+
+/// Returns whether a word of a normalized name suggests that the name sets the board's role.
+fn names_role(plain: &str) -> bool {
+    let is_worker = |word: &str| word.len() < 8 && strsim::osa_distance(word, "worker") <= 1;
+    plain.split('-').any(|word| matches!(word, "role" | "roles") || is_worker(word))
+}
 
 /// Returns the bootstrap key that an unknown name may be a misspelling of.
 pub fn meant(name: &str) -> Option<&'static str> {
@@ -74,7 +108,7 @@ pub fn meant(name: &str) -> Option<&'static str> {
         let (distance, row) = all.min_by_key(|(distance, _)| *distance)?;
         (distance <= DISTANCE_MAX).then_some(row)
     };
-    known.or_else(near).map(|(key, _)| *key)
+    known.or_else(near).map(|(key, _)| *key).or(names_role(plain).then_some("agent"))
 }
 
 /// Returns whether a key chooses between bootstrap and join.
@@ -133,6 +167,10 @@ mod tests {
                 &["cluster_init", "ClusterInit", "clusterinit", "clutser-init", "K3S_CLUSTER_INIT"],
                 "cluster-init",
             ),
+            (
+                &["worker", "Wroker", "isWorker", "node_role", "role", "Agent", "agnet", "mode"],
+                "agent",
+            ),
             (&["tokn", "Token", "tokens", "K3S_TOKEN", "cluster-secret", "Toekn"], "token"),
             (
                 &["token_file", "tokenFile", "tokenfile", "K3S_TOKEN_FILE", "token-fle"],
@@ -161,7 +199,7 @@ mod tests {
             "k3s",
             "level",
             "datastore",
-            "agent",
+            "agent-tokn",
             "tls_san",
             "disabled",
             "labels",

@@ -29,6 +29,7 @@ mod combinations;
 mod datastore;
 mod dropins;
 mod etcd_args;
+mod example_tokens;
 mod key;
 pub mod keys;
 pub mod kinds;
@@ -73,6 +74,7 @@ pub use cidr::{Cidr, IpFamily, default_dns};
 pub use cluster_address::usable_as_cluster_address;
 pub use dropins::{ConfigPaths, SourceFile};
 pub use etcd_args::{AutoCompaction, EtcdOptions, LogLevel, Quota};
+pub use example_tokens::{NEW_TOKEN_FIX, TOKEN_PLACEHOLDER, is_published_token};
 pub use key::{ConfigKey, HelpSection, KeyRole, RepeatMode, ValueKind};
 pub use layer::{Assignment, ConfigItem, ConfigLayer, read as read_layer};
 pub use merge::{CommandLineArgument, EnvVariables, MergedSettings};
@@ -204,6 +206,21 @@ impl Config {
         self.server().into_iter().chain(self.cluster_servers.iter().cloned()).collect()
     }
 
+    /// Returns K3s' URLs of the [`Self::named_servers`]. A port in `cluster-servers` is the peer
+    /// port, unless the entry is a URL as in K3s and `peer-listen` has another port.
+    pub fn k3s_urls(&self, default_port: u16) -> Vec<ServerUrl> {
+        let listed = self.texts(CLUSTER_SERVERS).into_iter().filter(|text| !text.contains("://"));
+        let mut peer_ports: Vec<_> = listed
+            .filter_map(|text| Some(ServerUrl::parse_listed(text).ok()?.join_port()))
+            .collect();
+        peer_ports.extend(server_list::peer_port(&self.settings));
+        let of_k3s = |url: &ServerUrl| match peer_ports.contains(&url.port()) {
+            true => url.with_port(default_port),
+            false => url.of_k3s(default_port),
+        };
+        self.named_servers().iter().map(of_k3s).collect()
+    }
+
     /// Returns `server` as it is written, or else the entries of `cluster-servers`.
     pub fn named_servers_text(&self) -> String {
         match self.text("server") {
@@ -242,6 +259,12 @@ impl Config {
     #[must_use]
     pub fn with_data_dir(&self, data_dir: PathBuf) -> Self {
         Self { values: ConfigValues { data_dir, ..self.values.clone() }, ..self.clone() }
+    }
+
+    /// Returns this configuration with a different name for the board.
+    #[must_use]
+    pub fn with_node_name(&self, node_name: String) -> Self {
+        Self { values: ConfigValues { node_name, ..self.values.clone() }, ..self.clone() }
     }
 
     /// Returns the values that were set, with their origins and without defaults.
@@ -394,6 +417,7 @@ fn resolve_with_non_fatal(
         }
     }
     problems.append(found);
+    problems.extend(example_tokens::problem(&settings));
     let problems = problems.sorted();
     let files = sources.iter().map(|source| source.name.clone()).collect();
     match values {

@@ -1,15 +1,24 @@
 //! Validates `cluster-servers`, the list with which all boards share one configuration file.
 
+use std::net::SocketAddr;
+
 use super::HostFacts;
 use super::check::Validator;
+use super::merge::MergedSettings;
 use super::problem::Problem;
-use super::url::ServerUrl;
+use super::url::{PEER_PORT, ServerUrl};
 
 /// The name of the key.
 pub const CLUSTER_SERVERS: &str = "cluster-servers";
 
 /// The maximum length of the list. Raft clusters have three to seven servers.
 const SERVERS_MAX: usize = 16;
+
+/// Returns the port of `peer-listen`, if it is fixed and not the default one.
+pub(super) fn peer_port(settings: &MergedSettings) -> Option<u16> {
+    let address: SocketAddr = settings.items("peer-listen").first()?.text.parse().ok()?;
+    Some(address.port()).filter(|port| ![0, PEER_PORT].contains(port))
+}
 
 impl Validator<'_> {
     /// Returns the listed servers in a canonical order, so that the order in a file has no meaning.
@@ -42,6 +51,12 @@ impl Validator<'_> {
             }
             servers.push(server);
         }
+        // All boards share the file, so a list without ports means the port of `peer-listen`.
+        if let Some(port) = peer_port(self.settings)
+            && !servers.iter().any(ServerUrl::has_port)
+        {
+            servers = servers.iter().map(|server| server.with_port(port)).collect();
+        }
         servers.sort_by_key(ServerUrl::listed);
         servers
     }
@@ -49,7 +64,7 @@ impl Validator<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::merge::{EnvVariables, MergedSettings};
+    use super::super::merge::EnvVariables;
     use super::super::{read_layer, validate};
     use super::*;
 
@@ -73,6 +88,13 @@ mod tests {
             assert_eq!(found, ["10.0.0.2", "fd00::3", "pi-1.local"], "{list}");
         }
         assert_eq!(read("cluster-servers: ['[::1]:7000', a:1]").unwrap(), ["[::1]:7000", "a:1"]);
+    }
+
+    #[test]
+    fn list_without_ports_has_the_port_of_peer_listen() {
+        let listed = |list| read(&format!("peer-listen: 0.0.0.0:7000\ncluster-servers: {list}\n"));
+        assert_eq!(listed("[a, b]").unwrap(), ["a:7000", "b:7000"]);
+        assert_eq!(listed("[a, b:7000]").unwrap(), ["a", "b:7000"]);
     }
 
     #[test]

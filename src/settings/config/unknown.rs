@@ -105,6 +105,11 @@ fn shown(name: &str) -> String {
 fn of_name(origin: ValueOrigin, name: &str) -> Problem {
     if let Some(key) = misspelled_roles::meant(name) {
         let what = format!("unknown key `{}`", shown(name));
+        if key == "agent" {
+            return Problem::warning(origin, what)
+                .expected("`agent`, which decides whether this board is a worker or a server")
+                .fix("write `agent: true` instead for a worker, or remove the line for a server");
+        }
         return Problem::warning(origin, what)
             .expected(format!("`{key}`, which decides whether this server bootstraps a cluster"))
             .fix(format!("write `{key}`, or remove the line"));
@@ -116,6 +121,9 @@ fn of_name(origin: ValueOrigin, name: &str) -> Problem {
     let problem = Problem::warning(origin, format!("unknown key `{}` is ignored", shown(name)));
     match suggest::nearest(name, KEYS.iter().map(|key| key.name)) {
         Some(near) => problem.fix(format!("write `{near}` if that is what you mean")),
-        None => problem.fix("remove the line; `k3s-server server --help` lists the keys"),
+        None => problem.fix(
+            "remove the line; `k3s-server server --help` lists the keys, and a key of a newer \
+             K3s belongs in /etc/rancher/k3s/config.yaml",
+        ),
     }
 }

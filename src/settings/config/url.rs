@@ -106,7 +106,14 @@ impl ServerUrl {
     /// Returns the URL of K3s on this server. The peer port, or none, stands for `default_port`.
     #[must_use]
     pub fn of_k3s(&self, default_port: u16) -> Self {
-        let port = self.port.filter(|port| *port != PEER_PORT).unwrap_or(default_port);
+        self.with_port(self.port.filter(|port| *port != PEER_PORT).unwrap_or(default_port))
+    }
+
+    pub(super) const fn has_port(&self) -> bool {
+        self.port.is_some()
+    }
+
+    pub(super) fn with_port(&self, port: u16) -> Self {
         Self { host: self.host.clone(), port: Some(port) }
     }
 

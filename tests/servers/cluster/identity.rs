@@ -141,6 +141,24 @@ fn copied_card_beside_its_original_is_refused_in_both_orders() {
 }
 
 #[test]
+fn renamed_copy_that_starts_first_is_refused_and_then_joins_as_a_new_server() {
+    let mut cluster = Cluster::of(2, "");
+    cluster.machines[1].stop();
+    let mut copy = clone_machine(&cluster, 1);
+    copy.set(&copy.joining(&cluster.machines[0]));
+    for name in ["pi-1", "pi-9"] {
+        copy.set(&format!("node-name: {name}\n"));
+        let output = copy.refused();
+        assert_logged(&output, Code("renamed-copy"));
+        expect_fix(&output, &["`k3s-server join`"]);
+    }
+    cluster.machines[1].up();
+    copy.run(&["join", "--yes"]);
+    copy.up();
+    assert_eq!(members(&copy).len(), 3);
+}
+
+#[test]
 fn rolled_back_server_is_quarantined_and_resynced() {
     let mut cluster = Cluster::of(3, "");
     for role in ["follower", "leader"] {

@@ -170,3 +170,35 @@ fn mistyped_or_empty_list_bootstraps_nothing() {
         assert_untouched(machine.db_dir());
     }
 }
+
+#[test]
+fn card_with_a_published_token_joins_and_restores_but_does_not_bootstrap() {
+    const PUBLISHED: &str = "token: the-token-of-the-cluster\n";
+    let mut cluster = configured(2, 1);
+    let [first, second] = &mut cluster.machines[..] else { unreachable!("two machines") };
+    let make_card = |it: &Machine| fs::write(it.config().with_file_name(".adopted"), "").unwrap();
+    first.set(PUBLISHED);
+    first.up();
+    assert_mentions(&first.log(), &["token rotate"]);
+    first.put("kept", "yes");
+    first.run(&["etcd-snapshot", "save"]);
+    let backup = first.config().with_file_name("backup");
+    let saved = fs::read_dir(first.db_dir().join(k3s_server_base::layout::BACKUPS)).unwrap();
+    let saved = saved.map(|entry| entry.unwrap().path()).find(|path| path.is_file());
+    fs::copy(saved.unwrap(), &backup).unwrap();
+
+    replace_card(first);
+    second.configure(&format!("{PUBLISHED}cluster-init: true\n"));
+    for machine in [&mut *first, &mut *second] {
+        make_card(machine);
+        machine.start();
+        machine.wait_for_with(WAITING, &["example"]);
+        assert_untouched(machine.db_dir());
+        machine.stop();
+    }
+
+    first.run(&["restore", "--yes", backup.to_str().unwrap()]);
+    second.configure(&format!("{PUBLISHED}{}", list(std::slice::from_ref(first))));
+    start_all(&mut cluster);
+    assert_eq!(cluster.machines[1].value("kept"), "yes");
+}

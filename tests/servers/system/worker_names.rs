@@ -76,3 +76,41 @@ fn secret_is_deleted_once_after_a_worker_has_lost_its_node_password() {
     wait_for_worker(server, true);
     assert_eq!(server.value(SECRET), "new-hash");
 }
+
+#[test]
+fn workers_with_one_name_and_with_node_id_are_two_workers() {
+    let lab = cluster(1, 2, "");
+    for host in &lab.hosts[1..] {
+        host.write("/etc/k3s/config.yaml.d/id.yaml", "with-node-id: true\n");
+        start_as_pi_2(host);
+        let name = format!("pi-2-{}", host.shell("cat /etc/rancher/node/id").trim());
+        until("the worker is registered", || lab.hosts[0].value(WORKERS).contains(&name));
+    }
+}
+
+#[test]
+fn board_runs_only_the_unit_of_its_role_and_changes_the_role_in_both_directions() {
+    let lab = cluster(1, 1, "");
+    let [server, board] = &lab.hosts[..] else { unreachable!("two hosts") };
+    let runs_only = |unit: &str, other: &str| {
+        ready(board, unit);
+        board.shell(&format!("! systemctl restart {other} && ! systemctl is-active {other}"));
+    };
+    start_as_pi_2(board);
+    wait_for_worker(server, true);
+    runs_only("k3s-agent.service", "k3s");
+
+    board.shell(&format!("sed -i /^agent:/d {CONFIG} && systemctl restart k3s-server"));
+    runs_only("k3s.service", "k3s-agent");
+    until("the worker is forgotten", || !server.value(WORKERS).contains("pi-2"));
+
+    board.shell(&format!("echo 'agent: true' >>{CONFIG}"));
+    let (_, fix) = board.command(&["k3s-server", "check"]);
+    server.shell(&format!("{} --yes", quoted(&fix, "k3s-server member")));
+    until("the removed server has stopped", || {
+        !board.is_active() && board.command(&["systemctl", "is-active", "k3s"]).0 != 0
+    });
+    board.shell(&format!("{} && systemctl restart k3s-server", quoted(&fix, "mv ")));
+    wait_for_worker(server, true);
+    runs_only("k3s-agent.service", "k3s");
+}

@@ -1,0 +1,66 @@
+//! The hidden subcommands that the scripts for the boot partition run.
+
+use std::collections::BTreeSet;
+use std::fs::read_to_string as read;
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+
+use crate::cli::call::CommandContext;
+use crate::cli::failure::{CommandFailure, failed};
+use crate::cli::options::ConfigFlags;
+use k3s_server_base::run_dir;
+use k3s_server_base::systemd::phase::{PhaseReport, StartupPhase};
+use k3s_server_k3s::boot_file;
+use k3s_server_k3s::worker::{is_worker, link};
+
+#[derive(Subcommand)]
+pub(in crate::cli) enum BootPartitionCommand {
+    /// Print EDITED with the changes that CURRENT has made to ADOPTED
+    Merge { adopted: PathBuf, current: PathBuf, edited: PathBuf },
+    /// Print the keys whose values differ between two files
+    Differences { one: PathBuf, other: PathBuf },
+    /// Print the keys of a file that have another value in the configuration
+    Overridden {
+        file: PathBuf,
+        #[command(flatten)]
+        keys: ConfigFlags,
+    },
+    /// Print why the daemon does not take part in its cluster, with the fix
+    Cause,
+}
+
+pub(super) fn run(
+    command: BootPartitionCommand,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
+    let list = |keys: BTreeSet<&str>| Vec::from_iter(keys).join(", ");
+    let text = match command {
+        BootPartitionCommand::Merge { adopted, current, edited } => {
+            boot_file::merge(&read(adopted)?, &read(current)?, &read(edited)?)
+        }
+        BootPartitionCommand::Differences { one, other } => {
+            boot_file::differing_keys(&read(one)?, &read(other)?).map(list)
+        }
+        BootPartitionCommand::Overridden { file, .. } => {
+            Some(list(boot_file::overridden_keys(&read(file)?, &call.config()?)))
+        }
+        BootPartitionCommand::Cause => Some(cause(call).unwrap_or_default()),
+    };
+    let text = text.ok_or_else(|| failed("a file has errors, or cannot be edited by line"))?;
+    Ok(write!(call.out, "{text}")?)
+}
+
+fn cause(call: &CommandContext<'_>) -> Option<String> {
+    let report = PhaseReport::read(Path::new(run_dir::DAEMON))?;
+    let detail = report.detail.trim_end().replace("; fix: ", "\n  fix: ");
+    if report.phase == StartupPhase::Failed {
+        return Some(format!("k3s-server has failed: {detail}\n"));
+    }
+    if report.is_still_starting() {
+        return Some(format!("k3s-server is not serving yet: {detail}\n"));
+    }
+    call.config().ok().filter(is_worker)?;
+    let link::LinkProblem { why, fix } = link::state()?.err()?;
+    Some(format!("This worker cannot take part in the cluster: {why}\n  fix: {fix}\n"))
+}

@@ -1,0 +1,89 @@
+//! Merges an edited `k3s-server.yaml` from the boot partition with the board's configuration.
+//!
+//! Commands change only `/etc/k3s/config.yaml`, so the file on the boot partition becomes outdated.
+//! An edit of one line there must not take those changes back. The script `k3s-server-adopt` does
+//! the I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use crate::owner_file;
+use k3s_server_settings::config::{Config, EnvVariables, MergedSettings, parse_text};
+
+/// The script's files beside the configuration: the checksum and a copy of the adopted file, the
+/// last result, and the previous configuration.
+pub const RECORDS: [&str; 4] =
+    [".adopted", ".adopted.yaml", ".adopted.txt", "config.yaml.before-boot-file"];
+
+/// Returns whether this board has taken its configuration from the boot partition.
+pub fn is_adopted(config: &Config) -> bool {
+    config.files().iter().any(|file| Path::new(file).with_file_name(RECORDS[0]).exists())
+}
+
+/// The values of each key, and whether they only extend a list.
+type Settings = BTreeMap<&'static str, (Vec<String>, bool)>;
+
+fn by_key(merged: &MergedSettings) -> Settings {
+    let mut all = Settings::new();
+    for (key, items) in merged.set() {
+        let values = items.iter().map(|item| item.text.clone()).collect();
+        all.insert(key.name, (values, merged.is_only_appended(key.name)));
+    }
+    all
+}
+
+fn settings(text: &str) -> Option<Settings> {
+    let (layer, _) = parse_text("", text.as_bytes()).ok()?;
+    Some(by_key(&MergedSettings::merge(&[layer], &[], &EnvVariables::new())))
+}
+
+fn differences(one: &Settings, other: &Settings) -> BTreeSet<&'static str> {
+    one.keys().chain(other.keys()).copied().filter(|key| one.get(key) != other.get(key)).collect()
+}
+
+/// Returns the keys whose values differ between two files, or `None` if one has errors.
+pub fn differing_keys(one: &str, other: &str) -> Option<BTreeSet<&'static str>> {
+    Some(differences(&settings(one)?, &settings(other)?))
+}
+
+/// Returns the keys of a file that have another value in the loaded configuration.
+pub fn overridden_keys(file: &str, config: &Config) -> BTreeSet<&'static str> {
+    let written = settings(file).unwrap_or_default();
+    let mut keys = differences(&written, &by_key(config.settings()));
+    keys.retain(|key| written.contains_key(key));
+    keys
+}
+
+/// Returns `edited` with the changes that `current` has made to `adopted`. For a key that both have
+/// changed, `edited` wins. Returns `None` if a file has errors or cannot be edited by line.
+pub fn merge(adopted: &str, current: &str, edited: &str) -> Option<String> {
+    let (adopted, current) = (settings(adopted)?, settings(current)?);
+    let kept = &differences(&adopted, &current) - &differences(&adopted, &settings(edited)?);
+    let mut merged = edited.to_owned();
+    for key in &kept {
+        merged = match current.get(key) {
+            Some((values, _)) => owner_file::with_key(&merged, key, values)?,
+            None => owner_file::with_key(&merged, key, &[])?,
+        };
+    }
+    differences(&settings(&merged)?, &current).is_disjoint(&kept).then_some(merged)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_keys_that_were_edited_on_the_boot_partition_change() {
+        let adopted = "node-name: a\ndebug: true\n";
+        for (current, edited, expected) in [
+            (adopted, "node-name: b # new\n", Some("node-name: b # new\n")),
+            ("node-name: a\n", "node-name: b\ndebug: true\n", Some("node-name: b\n")),
+            ("node-name: c\ndebug: true\n", "node-name: b\n", Some("node-name: b\n")),
+            ("node-name: c\ndisable: ccm\n", adopted, Some("node-name: c\ndisable: [ccm]\n")),
+            ("node-name: [\n", adopted, None),
+        ] {
+            assert_eq!(merge(adopted, current, edited).as_deref(), expected, "{current}{edited}");
+        }
+    }
+}
