@@ -1,4 +1,4 @@
-//! The configuration file on the boot partition. A valid file is adopted whole. An invalid one is
+//! The configuration file on the boot partition. A valid file is adopted. An invalid one is
 //! rejected with line numbers, and the previous configuration stays.
 
 use std::fs;
@@ -6,8 +6,10 @@ use std::path::Path;
 use std::process::Command;
 
 use expect_test::expect_file;
+use k3s_server_cluster::token::Token;
+use k3s_server_settings::config::TOKEN_PLACEHOLDER;
 
-use crate::files::Board;
+use crate::files::{Board, must, project};
 use crate::support::require;
 
 impl Board {
@@ -133,7 +135,7 @@ fn wrong_file_is_refused_with_its_lines_and_the_last_good_one_stays() {
     board.write("cluster-init: true\nnode-name: pi-2\n");
     board.start();
     assert!(board.config().contains("pi-2"));
-    assert_eq!(board.status(), adopted());
+    assert_eq!(board.status_without_problems(), adopted());
     assert_eq!(board.read("etc/hostname"), "pi-2\n");
 }
 
@@ -174,7 +176,7 @@ fn file_as_it_is_flashed_starts_nothing_and_asks_for_settings() {
 }
 
 #[test]
-fn examples_in_the_flashed_file_are_right_once_their_marks_are_removed() {
+fn examples_in_the_flashed_file_are_right_once_their_marks_and_the_placeholder_are_replaced() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let head = fs::read_to_string(root.join("image/boot/k3s-server.yaml.head")).unwrap();
     let lines = head.lines().filter_map(|line| line.strip_prefix('#'));
@@ -188,35 +190,59 @@ fn examples_in_the_flashed_file_are_right_once_their_marks_are_removed() {
     for settings in [of_server, of_worker] {
         let board = Board::new();
         board.write(&settings);
+        assert!(board.start().contains("openssl rand") && board.config().is_empty());
+        board.write(&settings.replace(TOKEN_PLACEHOLDER, "a-long-secret-text"));
         let output = board.start();
         assert!(output.contains(&adopted()), "{settings}\n{output}");
     }
 }
 
 #[test]
-fn edits_on_the_board_stay_until_the_boot_partition_changes() {
+fn edit_keeps_the_boards_changes_and_the_previous_file_despite_a_power_cut() {
+    let (first, changed) = ("node-name: pi-1\ndebug: false\n", "node-name: pi-1\ndebug: true\n");
+    // The adoption renames five files.
+    for cut in 1..=6 {
+        let board = Board::new();
+        board.write(first);
+        board.start();
+        board.put("etc/k3s/config.yaml", changed);
+
+        board.write(&first.replace("pi-1", "pi-2"));
+        let count = board.path("count").display().to_string();
+        let stops =
+            format!("#!/bin/sh\necho >>{count}\n[ $(wc -l <{count}) -ge {cut} ] || /bin/mv \"$@\"");
+        board.put("bin/mv", &stops);
+        must(Command::new("chmod").arg("+x").arg(board.path("bin/mv")));
+        board.start();
+        fs::remove_file(board.path("bin/mv")).unwrap();
+        board.start();
+
+        assert_eq!(board.config(), changed.replace("pi-1", "pi-2"), "{cut}");
+        assert_eq!(board.read("etc/k3s/config.yaml.before-boot-file"), changed, "{cut}");
+        let status = board.status();
+        assert!(status.contains("debug") && !status.contains(&adopted()), "{cut}: {status}");
+    }
+}
+
+#[test]
+fn edit_replaces_a_configuration_with_errors() {
     let board = Board::new();
-    board.write("cluster-init: true\nnode-name: pi-1\n");
+    board.write("node-name: pi-1\n");
     board.start();
-    fs::write(
-        board.path("etc/k3s/config.yaml"),
-        "cluster-init: true\nnode-name: pi-1\ndebug: true\n",
-    )
-    .unwrap();
-    board.start();
-    assert!(board.config().contains("debug"), "{}", board.config());
-    board.write("cluster-init: true\nnode-name: pi-1\nwal-linger: 100ms\n");
-    board.start();
-    assert!(board.config().contains("wal-linger"), "{}", board.config());
+    board.put("etc/k3s/config.yaml", "node-name: pi-1\ncluster-cidr: nonsense\n");
+    board.write("node-name: pi-1 # again\n");
+    assert!(board.start().contains("cluster-cidr"));
+    assert_eq!(board.config(), "node-name: pi-1 # again\n");
 }
 
 #[test]
 fn nothing_is_written_when_nothing_has_changed() {
     let board = Board::new();
     board.write("cluster-init: true\nnode-name: pi-1\n");
-    fs::write(board.path("boot/firmware/authorized_keys"), "ssh-ed25519 AAAA me\r\n").unwrap();
+    let key = board.new_key("key");
+    board.put("boot/firmware/authorized_keys", &key.replace('\n', "\r\n"));
     board.start();
-    assert_eq!(board.read("root/.ssh/authorized_keys"), "ssh-ed25519 AAAA me\n");
+    assert_eq!(board.read("root/.ssh/authorized_keys"), key);
     let files = [
         "etc/k3s/config.yaml",
         "etc/hostname",
@@ -320,10 +346,51 @@ fn node_name_of_a_drop_in_counts_and_one_that_is_no_host_name_does_not() {
 }
 
 #[test]
-fn file_with_the_ending_that_notepad_adds_is_named_on_the_boot_partition() {
+fn file_with_the_ending_of_an_editor_is_adopted_beside_the_template() {
+    for name in ["k3s-server.yaml.txt", "K3s-Server.yml"] {
+        let board = Board::new();
+        board.write("#token: CHANGE-ME\n");
+        for node in ["pi-1", "pi-2"] {
+            board.put(
+                &format!("boot/firmware/{name}"),
+                &format!("debug: true\rnode-name: {node}\r"),
+            );
+            assert!(board.start().starts_with(name));
+            assert_eq!(board.config(), format!("debug: true\nnode-name: {node}\n"));
+        }
+    }
+}
+
+#[test]
+fn every_unused_file_is_named_and_the_systems_files_are_not() {
     let board = Board::new();
-    board.put("boot/firmware/k3s-server.yaml.txt", "cluster-init: true\n");
+    board.write("{\\rtf1\\ansi token: x}");
+    let unused = ["k3s-server (1).yaml", "k3s-server.yaml.txt", "my key", "userconf.txt"];
+    let of_system = ["._k3s-server.yaml", "config.txt", "start4.elf", "overlays/README"];
+    for name in unused.iter().chain(&of_system) {
+        board.put(&format!("boot/firmware/{name}"), "cluster-init: true\n");
+    }
     board.start();
     expect_file!["../golden/boot-status-misnamed.txt"].assert_eq(&board.status());
     assert_eq!(board.config(), "");
+}
+
+#[test]
+fn unchanged_file_is_adopted_again_after_the_configuration_was_deleted() {
+    let board = Board::new();
+    board.write("cluster-init: true\n");
+    board.start();
+    fs::remove_file(board.path("etc/k3s/config.yaml")).unwrap();
+    board.start();
+    assert_eq!(board.config(), "cluster-init: true\n");
+}
+
+#[test]
+fn no_example_in_the_manual_has_a_usable_token() {
+    let pages = ["README.md", "config.example.yaml", "docs", "image/boot", "man"].map(project);
+    let pattern = r#"((^|[ #`])token: |K3S_TOKEN=|--token[= ])"?\K[A-Za-z0-9][\w-]+"#;
+    let found = must(Command::new("grep").args(["-rhoIP", pattern]).args(pages));
+    assert!(found.contains(TOKEN_PLACEHOLDER));
+    let usable: Vec<_> = found.lines().filter(|text| Token::parse(text).is_ok()).collect();
+    assert!(usable.is_empty(), "{usable:?}");
 }

@@ -23,7 +23,7 @@ impl BuildHost {
         require::root();
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
-        let copied = ["Makefile", "Cargo.toml", "packaging"].map(project);
+        let copied = ["Makefile", "Cargo.toml", "packaging", "image"].map(project);
         must(Command::new("cp").arg("-R").args(copied).arg(root));
 
         fs::create_dir(root.join("lists")).unwrap();
@@ -80,4 +80,15 @@ fn as_root_check_accepts_debian_with_the_security_archive() {
     let host = BuildHost::new("debian", &[MAIN, SECURITY]);
     let (succeeded, output) = host.run("packaging/cross-tree --check");
     assert!(succeeded && !host.has_started_a_build(), "{output}");
+}
+
+#[test]
+fn as_root_sudo_runs_the_users_cargo_as_that_user_or_stops_before_any_download() {
+    let host = BuildHost::new("debian", &[MAIN, SECURITY]);
+    let sudo = r#"chown 4321 .; echo "ann:x:4321:4321::$PWD:/bin/sh" | cat /etc/passwd - >passwd
+        mount --bind passwd /etc/passwd; unset CARGO_HOME; export SUDO_USER=ann PATH=/usr/bin"#;
+    let rustup = r#"printf '#!/bin/sh\necho cargo 1.63.0 of $(id -un)' | install -D /dev/stdin .cargo/bin/cargo"#;
+    let (succeeded, output) = host.run(&format!("{sudo}; {rustup}; make image"));
+    assert!(!succeeded && !host.has_started_a_build(), "{output}");
+    assert_mentions(&output, &["1.63.0 of ann", "rustup"]);
 }

@@ -60,6 +60,14 @@ impl Board {
         fs::read_to_string(self.path(below)).unwrap_or_default()
     }
 
+    /// Creates an ssh key pair with this file name, and returns the public key.
+    pub fn new_key(&self, name: &str) -> String {
+        must(
+            Command::new("ssh-keygen").args(["-t", "ed25519", "-N", "", "-f"]).arg(self.path(name)),
+        );
+        self.read(&format!("{name}.pub"))
+    }
+
     /// Runs one of the package's scripts, which must succeed without writing to standard error, and
     /// returns its output. Programs in the board's `bin` take precedence over this machine's.
     pub fn run(&self, name: &str, arguments: &[&str]) -> String {

@@ -23,7 +23,9 @@ mod boot;
 #[cfg(target_arch = "x86_64")]
 mod build_hosts;
 mod card;
+mod downloads;
 mod k3s_release;
+mod keys;
 mod names;
 mod recipes;
 mod settings;
