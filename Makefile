@@ -10,7 +10,7 @@
 .POSIX:
 PROFILE =
 ARCH =
-.PHONY: demo run check test test-servers test-system test-k3s test-memory test-robustness test-arm64 deb repository release image test-image test-board fmt lint audit bench bench-programs bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-servers test-system test-k3s test-memory test-robustness test-arm64 deb repository release image test-install test-image test-board fmt lint audit bench bench-programs bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
 demo:
@@ -88,9 +88,15 @@ release:
 	PROFILE=$${PROFILE:-dist} packaging/release $(ARCH)
 
 # Raspberry Pi OS Lite with our packages and K3s, in target/image; BASE=debian builds a Debian test image instead. See docs/reference/image.md.
-# Needs root.
+# Needs root: `sudo make image` compiles with the Rust of the user who runs it.
 image:
 	PROFILE=$(PROFILE) image/build
+
+# Follows the README with a finished image: three containers get its two files, and must run K3s and a pod. Needs root.
+#   make test-install IMAGE=FILE           this image instead of the newest one in target/image
+#   make test-install IMAGES=download      also K3s' add-ons; see image/test-install
+test-install:
+	image/test-install
 
 # Boots the Debian test image on two emulated boards, cuts their power, and boots them again.
 test-image:

@@ -38,6 +38,10 @@ jobs:
     needs: check
     uses: ./.github/workflows/audit.yml
 
+  image:
+    needs: check
+    uses: ./.github/workflows/image.yml
+
   test-k3s:
     needs: check
     strategy:
@@ -64,7 +68,7 @@ jobs:
           overwrite: true
 
   release:
-    needs: [test, audit, test-k3s, build-arm64]
+    needs: [test, audit, image, test-k3s, build-arm64]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
