@@ -13,7 +13,7 @@ use crate::support::require;
 /// The account that the operator enters in Raspberry Pi Imager.
 const OWNER: &str = "owner";
 /// The file for both cards, as an editor on Windows saves it.
-const FILE: &str = "token: a-long-random-text\r\ncluster-servers: [pi-1.local, pi-2.local]\r\n";
+const FILE: &str = "token: a-long-secret-text\r\ncluster-servers: [pi-1.local, pi-2.local]\r\n";
 /// Longer than the 45 s after which NetworkManager gives up by default.
 const ROUTER_IS_LATE: Duration = Duration::from_secs(60);
 const ETCDCTL: &str = "etcdctl --endpoints=https://127.0.0.1:2379 --command-timeout=60s --dial-timeout=30s \

@@ -76,7 +76,7 @@ fn mounts_get_their_options_and_later_edits_survive_the_removal() {
 
     // The first boot generates a new disk id, and the operator adds an option.
     board.put(FSTAB, &wanted.replace("=ab-", "=cd-").replace("commit=60", "commit=60,discard"));
-    board.put("boot/firmware/k3s-server.yaml", "token: a-long-random-text\n");
+    board.put("boot/firmware/k3s-server.yaml", "token: a-long-secret-text\n");
     assert!(revert(&board).contains("/boot/firmware/k3s-server.yaml"));
     assert_eq!(
         board.read(FSTAB),

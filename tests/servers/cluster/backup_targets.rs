@@ -63,7 +63,7 @@ fn bucket_gets_backups_while_the_directory_fails() {
 fn new_cluster_keeps_offers_and_restores_the_backups_of_a_lost_one() {
     let password = "/registry/secrets/kube-system/pi-2.node-password.k3s";
     let storage = Storage::new();
-    let file = format!("token: a-long-random-text\n{}", storage.lines());
+    let file = format!("token: a-long-secret-text\n{}", storage.lines());
     let lost = Machine::configured("pi-1", &file).started();
     lost.put(password, "of the lost card");
     let older = save(&lost, &["--name=etcd-snapshot"]);

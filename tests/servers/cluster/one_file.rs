@@ -22,7 +22,7 @@ fn configured(count: usize, listed: usize) -> Cluster {
     for _ in 0..count {
         cluster.add();
     }
-    let file = format!("token: a-long-random-text\n{}", list(&cluster.machines[..listed]));
+    let file = format!("token: a-long-secret-text\n{}", list(&cluster.machines[..listed]));
     cluster.machines.iter().for_each(|machine| machine.configure(&file));
     cluster
 }
@@ -165,7 +165,7 @@ fn mistyped_or_empty_list_bootstraps_nothing() {
         ["cluster-server: [a, b]", "cluster_servers: a", "cluster-servers: []", "cluster-servers:"]
     {
         let mut machine =
-            Machine::configured("pi-1", &format!("token: a-long-random-text\n{lines}"));
+            Machine::configured("pi-1", &format!("token: a-long-secret-text\n{lines}"));
         assert_mentions(&machine.refused(), &["cluster-servers"]);
         assert_untouched(machine.db_dir());
     }

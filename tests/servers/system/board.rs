@@ -58,13 +58,13 @@ fn servers_and_workers_count_under_voltage_across_a_restart() {
 fn doctor_leaks_no_secret_and_changes_nothing() {
     let lab = Lab::boot(1);
     let host = &lab.hosts[0];
-    host.write(CONFIG, format!("{TOKEN}server: a-long-random-text\n"));
+    host.write(CONFIG, format!("{TOKEN}server: a-long-secret-text\n"));
     let state = || host.shell("ip -br link; ip netns; find /var/lib /tmp /root /etc | sort");
     let before = state();
     let verdict = |line: &str, test: &str| {
         let line = format!("{line} k3s-server doctor --seconds 1 -o json");
         let (_, output) = host.command(&["sh", "-c", &line]);
-        for secret in ["a-long-random-text", host.name(), &host.parts.address] {
+        for secret in ["a-long-secret-text", host.name(), &host.parts.address] {
             assert!(!output.contains(secret), "{output}");
         }
         let report: Json = serde_json::from_str(&output).unwrap();

@@ -9,7 +9,7 @@ use crate::system::k3s::handed_over;
 use crate::system::lab::Lab;
 use crate::system::scenario::CONFIG;
 
-const PASSWORD: &str = "a-long-random-text";
+const PASSWORD: &str = "a-long-secret-text";
 
 const INSTALLED: &str = "[Service]\nEnvironmentFile=-/etc/systemd/system/%N.service.env\n\
     ExecStart=/usr/local/bin/k3s \\\n    server \\\n\t'--data-dir' \\\n\t'/srv/ssd/k3s' \\\n\

@@ -34,7 +34,7 @@ pub fn cluster() -> Lab {
             0 => format!("cluster-init: true\ncluster-address: {ADDRESS}"),
             _ => format!("server: https://{ADDRESS}:6443"),
         };
-        host.write("/etc/k3s/config.yaml", format!("{start}\ntoken: a-long-random-text\n"));
+        host.write("/etc/k3s/config.yaml", format!("{start}\ntoken: a-long-secret-text\n"));
         host.run(&["systemctl", "enable", "--now", "--no-block", "--quiet", UNIT]);
     }
     lab.hosts.iter().for_each(serves);

@@ -34,7 +34,7 @@ fn three_hosts_form_a_cluster() {
 fn servers_that_start_before_the_first_one_wait_for_it() {
     let lab = Lab::boot(3);
     let [first, others @ ..] = &lab.hosts[..] else { unreachable!("three hosts") };
-    let token = "token: a-long-random-text\n";
+    let token = "token: a-long-secret-text\n";
     let hosts = format!("{} pi-1.local\n", first.parts.address);
     for host in others {
         host.write("/etc/hosts", &hosts);

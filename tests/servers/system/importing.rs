@@ -14,7 +14,7 @@ use crate::system::scenario::CONFIG;
 /// The path at which K3s' installer writes its unit.
 const K3S: &str = "/etc/systemd/system/k3s.service";
 const DB: &str = "/var/lib/rancher/k3s/server/db";
-const TOKEN: &str = "token: a-long-random-text\n";
+const TOKEN: &str = "token: a-long-secret-text\n";
 /// Enough writes that the import needs both the database file and the log.
 const WRITES: usize = 40;
 

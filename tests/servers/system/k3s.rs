@@ -15,7 +15,7 @@ use crate::system::scenario::CONFIG;
 
 pub const K3S: &str = "k3s.service";
 const HANDED_OVER: &str = "/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
-pub const TOKEN: &str = "token: a-long-random-text\n";
+pub const TOKEN: &str = "token: a-long-secret-text\n";
 
 /// Boots hosts that have the fake K3s and no configuration.
 pub fn boot(count: usize) -> Lab {
@@ -75,7 +75,7 @@ fn three_hosts_run_k3s_from_one_file_and_one_token() {
     }
     let shown = |host: &Host| host.run(&["k3s-server", "token", "--show"]);
     let token = shown(&lab.hosts[0]);
-    assert!(token.starts_with("K10") && token.ends_with("::server:a-long-random-text\n"));
+    assert!(token.starts_with("K10") && token.ends_with("::server:a-long-secret-text\n"));
     for host in &lab.hosts {
         assert_eq!(shown(host), token);
         assert_eq!(host.shell("cat /var/lib/rancher/k3s/server/token"), token);
@@ -276,7 +276,7 @@ fn k3s_gets_a_changed_flag_despite_an_outdated_file() {
 }
 
 /// A hand-written K3s configuration that points at this datastore.
-pub const OWN: &str = "token: another-long-random-text\ndatastore-endpoint: https://127.0.0.1:2379\n\
+pub const OWN: &str = "token: another-long-secret-text\ndatastore-endpoint: https://127.0.0.1:2379\n\
                    datastore-cafile: /var/lib/k3s-server/tls/ca.crt\n\
                    datastore-certfile: /var/lib/k3s-server/tls/client.crt\n\
                    datastore-keyfile: /var/lib/k3s-server/tls/client.key\nkubelet-arg: max-pods=50\n";
@@ -298,7 +298,7 @@ fn k3s_configuration_is_adopted_and_released_on_command() {
     ready(host, K3S);
     let token = || host.shell("cat /var/lib/rancher/k3s/server/token");
     let before = token();
-    assert!(before.ends_with("another-long-random-text\n"), "{before}");
+    assert!(before.ends_with("another-long-secret-text\n"), "{before}");
     host.run(&["systemctl", "stop", UNIT]);
     assert_eq!(
         property(host, K3S, "ActiveState"),
@@ -372,7 +372,7 @@ fn agent_setting_makes_a_worker() {
     ready(host, "k3s-agent.service");
 
     let output = journal(host, "k3s-agent");
-    assert!(output.contains("joining https://pi-9:6443 with a-long-random-text"), "{output}");
+    assert!(output.contains("joining https://pi-9:6443 with a-long-secret-text"), "{output}");
     until("the unit's status names the server", || host.property("StatusText").contains("pi-9"));
     wait_for(host, EventId::ConfigurationWarning, &["storage-medium"]);
     assert_mentions(&host.run(&["k3s-server", "status"]), &["https://pi-9:6443"]);
@@ -441,11 +441,11 @@ fn token_rotated_by_k3s_reaches_every_server() {
     // K3s writes its token when it starts, and systemd ignores another change during that handover.
     handed_over(first);
 
-    first.run(&["k3s", "token", "rotate", "another-long-random-text"]);
+    first.run(&["k3s", "token", "rotate", "another-long-secret-text"]);
 
     for host in &lab.hosts {
         until("the store has it", || {
-            host.run(&["k3s-server", "token", "--show"]).ends_with(":another-long-random-text\n")
+            host.run(&["k3s-server", "token", "--show"]).ends_with(":another-long-secret-text\n")
         });
         // A running handover may have read the old token, and K3s would then need a second start.
         until("no hand-over runs", || {

@@ -198,17 +198,17 @@ fn script_does_not_override_an_existing_configuration() {
 
     for (file, text) in [
         ("/etc/rancher/k3s/config.yaml", "datastore-endpoint: https://10.88.0.9:2379\n"),
-        ("/boot/firmware/k3s-server.yaml", "token: a-long-random-text\n"),
+        ("/boot/firmware/k3s-server.yaml", "token: a-long-secret-text\n"),
     ] {
         host.write(file, text);
         let output = refused(host, &line("server"));
         assert!(output.contains(file) && output.contains("fix: "), "{output}");
         host.run(&["rm", file]);
     }
-    let output = host.shell(&line("server --token a-long-random-text --server https://10.88.0.9"));
+    let output = host.shell(&line("server --token a-long-secret-text --server https://10.88.0.9"));
     assert!(output.contains("sudo reboot") && !host.is_active(), "{output}");
 
-    let corrected = line("--token a-long-random-text").replace("START=true", "START=false");
+    let corrected = line("--token a-long-secret-text").replace("START=true", "START=false");
     let output = refused(host, &corrected.replace("random", "other"));
     assert_mentions(&output, &["token"]);
     expect_fix(&output, &[CONFIG]);

@@ -112,7 +112,7 @@ fn three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token() {
     assert_mentions(&rotated, &["k3s-server token --show"]);
     assert_eq!(super::rollouts::progress(&lab.hosts[0]), "token rotate done 3/3");
     let token = lab.hosts[0].shell("cat /var/lib/rancher/k3s/server/token");
-    assert!(!token.contains("a-long-random-text"));
+    assert!(!token.contains("a-long-secret-text"));
     for host in &lab.hosts {
         serves(host);
         assert_eq!(host.shell("cat /var/lib/rancher/k3s/server/token"), token);

@@ -29,7 +29,7 @@ fn two_hosts_form_a_cluster_by_the_printed_steps() {
         ["token:", "cluster-servers:", "k3s-server config", "systemctl start"]
             .map(|start| quoted(&steps, start));
     for host in [first, second] {
-        let file = format!("{token}\n{list}\n").replace("TEXT", "a-long-random-text");
+        let file = format!("{token}\n{list}\n").replace("TEXT", "a-long-secret-text");
         host.write(CONFIG, file.replace("ADDRESSES", &host.parts.address));
         host.shell(start);
     }
@@ -52,12 +52,12 @@ fn wrong_permissions_are_corrected_by_the_printed_commands() {
         let (_, output) = host.command(&["k3s-server", "check"]);
         quoted(&expect_fix(&output, &[command]), command).to_owned()
     };
-    host.write(CONFIG, "cluster-init: true\ntoken: a-long-random-text\n");
+    host.write(CONFIG, "cluster-init: true\ntoken: a-long-secret-text\n");
     host.shell(&format!("chown root: {CONFIG} && chmod 644 {CONFIG}"));
     host.shell(&fix("chgrp"));
     host.run(&["k3s-server", "check"]);
 
-    host.write("/root/token", "a-long-random-text\n");
+    host.write("/root/token", "a-long-secret-text\n");
     host.write(CONFIG, "cluster-init: true\ntoken-file: /root/token\n");
     let install = fix("install -m");
     let end = install.find("/etc/k3s/token").expect(&install) + "/etc/k3s/token".len();

@@ -4,7 +4,7 @@ use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, boot, handed_over, property, ready};
 use crate::system::lab::Lab;
 
-const TOKEN: &str = "a-long-random-text";
+const TOKEN: &str = "a-long-secret-text";
 const K3S_FILE: &str = "/etc/rancher/k3s/config.yaml";
 const CONFLICT: &str = "k3s-config-conflict";
 const AGENT: &str = "k3s-agent.service";

@@ -71,8 +71,8 @@ const WITHOUT_DATA: &[Edit] = &[
         &["notify-format: ntfy\nnotify-url: http://nas/topic\n", "debug: true\n"],
     ),
     (
-        "agent: true\nserver: https://pi-1:6443\ntoken: a-long-random-text\nnotify-url: http://nas/topic\ndisable: traefik\n",
-        &["agent: true\nserver: https://pi-1:6443\ntoken: a-long-random-text\n"],
+        "agent: true\nserver: https://pi-1:6443\ntoken: a-long-secret-text\nnotify-url: http://nas/topic\ndisable: traefik\n",
+        &["agent: true\nserver: https://pi-1:6443\ntoken: a-long-secret-text\n"],
     ),
     // Invalid YAML.
     ("```yaml\ncluster-init: true\n", &["cluster-init: true\n"]),
@@ -162,8 +162,8 @@ const WITHOUT_DATA: &[Edit] = &[
     ("cluster-address: fd00::50\n", &["cluster-address: 192.168.1.50\n"]),
     ("cluster-address: 10.43.0.50\n", &["cluster-address: 192.168.1.50\n"]),
     (
-        "agent: true\nserver: https://a:6443\ntoken: a-long-random-text\ncluster-address: 10.0.0.50\n",
-        &["agent: true\nserver: https://a:6443\ntoken: a-long-random-text\n"],
+        "agent: true\nserver: https://a:6443\ntoken: a-long-secret-text\ncluster-address: 10.0.0.50\n",
+        &["agent: true\nserver: https://a:6443\ntoken: a-long-secret-text\n"],
     ),
     ("node-ip: here\n", &["node-ip: 127.0.0.1\n"]),
     ("node-ip: fe80::1\n", &["node-ip: 127.0.0.1\n"]),
@@ -278,11 +278,11 @@ const WITHOUT_DATA: &[Edit] = &[
     ),
     (
         "cluster-init: true\ntoken: a-long-“random”-text\n",
-        &["cluster-init: true\ntoken: \"a-long-random-text\"\n"],
+        &["cluster-init: true\ntoken: \"a-long-secret-text\"\n"],
     ),
     (
         "cluster-init: true\ntoken: a long random text\n",
-        &["cluster-init: true\n", "cluster-init: true\ntoken: a-long-random-text\n"],
+        &["cluster-init: true\n", "cluster-init: true\ntoken: a-long-secret-text\n"],
     ),
     ("cluster-init: true\ntoken: SECRET\n", &["cluster-init: true\n"]),
     // Settings of etcd.

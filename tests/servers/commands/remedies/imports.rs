@@ -241,7 +241,7 @@ fn as_root_import_that_another_user_was_refused_works() {
 
 #[test]
 fn backup_with_another_token_is_restored_with_that_token() {
-    let mut first = Machine::configured("pi-1", "token: another-long-random-text\n").started();
+    let mut first = Machine::configured("pi-1", "token: another-long-secret-text\n").started();
     first.cli(&["etcd-snapshot", "save", "--name", "kept"]).done();
     first.stop();
     let mut backups = fs::read_dir(first.db_dir().join("backups")).unwrap();
@@ -249,7 +249,7 @@ fn backup_with_another_token_is_restored_with_that_token() {
     let restore = ["--cluster-reset", "--cluster-reset-restore-path", text(&backup)];
     let mut server = with_data("");
     expect_fix(&server.try_start(&restore).output(), &["--token"]);
-    let ran = server.try_start(&[&restore[..], &["--token=another-long-random-text"]].concat());
+    let ran = server.try_start(&[&restore[..], &["--token=another-long-secret-text"]].concat());
     assert_eq!(ran.status, 0, "{ran:?}");
     server.up();
 }
@@ -258,7 +258,7 @@ fn backup_with_another_token_is_restored_with_that_token() {
 fn worker_is_accepted_once_it_has_server_and_token() {
     let worker = Machine::configured("pi-1", "agent: true\n");
     expect_fix(&failed_start(&worker), &["server: https://", "token"]);
-    worker.set("server: https://127.0.0.9:6443\ntoken: a-long-random-text\n");
+    worker.set("server: https://127.0.0.9:6443\ntoken: a-long-secret-text\n");
     worker.cli(&["check"]).done();
 }
 

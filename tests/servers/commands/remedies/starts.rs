@@ -86,7 +86,7 @@ fn first_steps_of_check_and_status_form_a_cluster() {
 
         let mut both = ["pi-1", "pi-2"].map(|name| Machine::configured(name, ""));
         let addresses = format!("{}, {}", both[0].address, both[1].address);
-        let token = quoted(&steps, "token:").replace("TEXT", "a-long-random-text");
+        let token = quoted(&steps, "token:").replace("TEXT", "a-long-secret-text");
         let list = quoted(&steps, "cluster-servers:").replace("ADDRESSES", &addresses);
         for machine in &mut both {
             machine.configure(&format!("{token}\n{list}\n"));

@@ -29,7 +29,7 @@ fn save(host: &Host) {
 fn has_the_first_token(host: &Host) -> bool {
     let shown = host.command(&["k3s-server", "token", "--show"]).1;
     let of_k3s = host.shell("cat /var/lib/rancher/k3s/server/token");
-    [shown, of_k3s].iter().all(|token| token.trim().ends_with("a-long-random-text"))
+    [shown, of_k3s].iter().all(|token| token.trim().ends_with("a-long-secret-text"))
 }
 
 /// Restores on the second host while the third is off. A token rotation has left K3s with files
@@ -37,7 +37,7 @@ fn has_the_first_token(host: &Host) -> bool {
 fn restore_on_the_second(lab: &mut Lab) {
     until("the new token on all", || {
         let shown = |host: &Host| host.run(&["k3s-server", "token", "--show"]);
-        lab.hosts.iter().all(|host| !shown(host).contains("a-long-random-text"))
+        lab.hosts.iter().all(|host| !shown(host).contains("a-long-secret-text"))
     });
     for host in &lab.hosts {
         host.run(&["systemctl", "restart", K3S]);
@@ -84,7 +84,7 @@ fn one_command_restores_three_hosts_and_their_k3s() {
         assert!(status != 0 && output.contains("fix: "), "{output}");
     }
     assert_eq!(second.main_pid(), store, "a refusal stops nothing");
-    lab.hosts[0].run(&["k3s", "token", "rotate", "another-long-random-text"]);
+    lab.hosts[0].run(&["k3s", "token", "rotate", "another-long-secret-text"]);
     restore_on_the_second(&mut lab);
 
     for host in &lab.hosts {
