@@ -159,7 +159,9 @@ impl BucketError {
                 // `InsufficientStorage` is a server error, but a persistent one.
                 let is_busy =
                     status.is_server_error() && *status != StatusCode::INSUFFICIENT_STORAGE;
-                is_busy || *status == StatusCode::TOO_MANY_REQUESTS || code == "RequestTimeout"
+                is_busy
+                    || [StatusCode::TOO_MANY_REQUESTS, StatusCode::REQUEST_TIMEOUT].contains(status)
+                    || code == "RequestTimeout"
             }
             Self::Settings(_) | Self::Unusable(_) | Self::InvalidResponse(_) | Self::Io(_) => false,
         }
@@ -568,6 +570,17 @@ impl Read for ObjectReader<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn status_alone_decides_whether_a_response_without_a_code_is_repeated() {
+        for (status, expected) in
+            [(408, true), (429, true), (503, true), (403, false), (507, false)]
+        {
+            let status = StatusCode::from_u16(status).unwrap();
+            let error = BucketError::Refused { status, code: String::new(), text: String::new() };
+            assert_eq!(error.is_transient(), expected, "{status}");
+        }
+    }
 
     #[test]
     fn content_range_decides_where_a_response_begins() {
