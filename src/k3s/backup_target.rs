@@ -6,8 +6,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::disks;
@@ -27,14 +27,15 @@ const CANCEL_POLL: Duration = Duration::from_secs(1);
 struct HungCall {
     directory: PathBuf,
     timed_out: Instant,
-    thread: JoinHandle<()>,
+    /// A value that exists until the call returns.
+    running: Weak<()>,
 }
 
 static HUNG: Mutex<Vec<HungCall>> = Mutex::new(Vec::new());
 
 fn hung_calls() -> MutexGuard<'static, Vec<HungCall>> {
     let mut calls = HUNG.lock().unwrap_or_else(PoisonError::into_inner);
-    calls.retain(|call| !call.thread.is_finished());
+    calls.retain(|call| call.running.strong_count() != 0);
     calls
 }
 
@@ -53,38 +54,61 @@ pub fn call<T: Send + 'static>(
     timeout: Duration,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    call_unless(&|| false, directory, timeout, work)
+    TargetThread::start(directory)?.call(&|| false, timeout, work)
 }
 
-/// Works like [`call`], but also stops waiting when `is_cancelled` returns true.
-pub fn call_unless<T: Send + 'static>(
-    is_cancelled: &dyn Fn() -> bool,
-    directory: &Path,
-    timeout: Duration,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let not_responding = || io::Error::new(io::ErrorKind::TimedOut, "the disk is not responding");
-    if is_hung(directory) {
-        return Err(not_responding());
+/// A thread for a sequence of operations in one directory. It ends after this value is dropped.
+#[derive(Debug)]
+pub struct TargetThread {
+    directory: PathBuf,
+    queue: mpsc::Sender<Box<dyn FnOnce() + Send>>,
+}
+
+impl TargetThread {
+    pub fn start(directory: &Path) -> io::Result<Self> {
+        let (queue, queued) = mpsc::channel::<Box<dyn FnOnce() + Send>>();
+        let builder = thread::Builder::new().name("backup-target".to_owned());
+        builder.spawn(move || queued.into_iter().for_each(|work| work()))?;
+        Ok(Self { directory: directory.to_owned(), queue })
     }
-    let (sender, result) = mpsc::channel();
-    let builder = thread::Builder::new().name("backup-target".to_owned());
-    let thread = builder.spawn(move || drop(sender.send(work())))?;
-    let deadline = Instant::now() + timeout;
-    loop {
-        match blocking(|| result.recv_timeout(CANCEL_POLL)) {
-            Ok(result) => return result,
-            Err(error @ RecvTimeoutError::Disconnected) => return Err(io::Error::other(error)),
-            Err(RecvTimeoutError::Timeout) if Instant::now() < deadline && !is_cancelled() => {}
-            Err(RecvTimeoutError::Timeout) => break,
+
+    /// Runs `work` after the earlier operations, and does not wait for it.
+    pub fn enqueue(&self, work: impl FnOnce() + Send + 'static) {
+        drop(self.queue.send(Box::new(work)));
+    }
+
+    /// Works like [`call`], but also stops waiting when `is_cancelled` returns true.
+    pub fn call<T: Send + 'static>(
+        &self,
+        is_cancelled: &dyn Fn() -> bool,
+        timeout: Duration,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let not_responding =
+            || io::Error::new(io::ErrorKind::TimedOut, "the disk is not responding");
+        if is_hung(&self.directory) {
+            return Err(not_responding());
         }
+        let (sender, result) = mpsc::channel();
+        let marker = Arc::new(());
+        let running = Arc::downgrade(&marker);
+        self.enqueue(move || {
+            let _marker = marker;
+            drop(sender.send(work()));
+        });
+        let deadline = Instant::now() + timeout;
+        loop {
+            match blocking(|| result.recv_timeout(CANCEL_POLL)) {
+                Ok(result) => return result,
+                Err(error @ RecvTimeoutError::Disconnected) => return Err(io::Error::other(error)),
+                Err(RecvTimeoutError::Timeout) if Instant::now() < deadline && !is_cancelled() => {}
+                Err(RecvTimeoutError::Timeout) => break,
+            }
+        }
+        let directory = self.directory.clone();
+        hung_calls().push(HungCall { directory, timed_out: Instant::now(), running });
+        Err(not_responding())
     }
-    hung_calls().push(HungCall {
-        directory: directory.to_owned(),
-        timed_out: Instant::now(),
-        thread,
-    });
-    Err(not_responding())
 }
 
 /// Fails if the disk of `directory` is not mounted. Backups would otherwise go to the SD card that
@@ -126,6 +150,9 @@ mod tests {
     fn cancelled_call_does_not_wait_for_its_timeout() {
         let (_respond, responded) = mpsc::channel::<()>();
         let hang = move || Ok(responded.recv());
-        call_unless(&|| true, Path::new("/cancelled"), NEVER, hang).unwrap_err();
+        TargetThread::start(Path::new("/cancelled"))
+            .unwrap()
+            .call(&|| true, NEVER, hang)
+            .unwrap_err();
     }
 }

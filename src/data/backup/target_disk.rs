@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use k3s_server_base::env::{BoxFuture, Disk, DiskFile, Open};
-use k3s_server_cluster::client::block_on;
-use k3s_server_k3s::backup_target::{self, TIMEOUT};
+use k3s_server_k3s::backup_target::{TIMEOUT, TargetThread};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 /// The timeout for an operation that waits for earlier writes, which a busy SD card delays.
@@ -31,12 +31,8 @@ impl fmt::Debug for TargetDisk {
 }
 
 impl TargetDisk {
-    fn call<T: Send + 'static>(
-        &self,
-        timeout: Duration,
-        work: impl FnOnce() -> io::Result<T> + Send + 'static,
-    ) -> io::Result<T> {
-        backup_target::call_unless(&|| *self.stopping.borrow(), &self.directory, timeout, work)
+    fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
     }
 
     /// Runs several operations on `path` under one timeout.
@@ -48,14 +44,17 @@ impl TargetDisk {
     ) -> io::Result<T> {
         let disk = Arc::clone(&self.inner);
         let path = path.to_owned();
-        self.call(timeout, move || work(&*disk, &path))
+        TargetThread::start(&self.directory)?
+            .call(&|| self.is_stopping(), timeout, move || work(&*disk, &path))
     }
 }
 
 impl Disk for TargetDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.at(path, TIMEOUT, move |disk, path| disk.open(path, how))?;
-        Ok(Arc::new(TargetFile { disk: self.clone(), file: Some(file) }))
+        let thread = TargetThread::start(&self.directory)?;
+        let (disk, path) = (Arc::clone(&self.inner), path.to_owned());
+        let file = thread.call(&|| self.is_stopping(), TIMEOUT, move || disk.open(&path, how))?;
+        Ok(Arc::new(TargetFile { disk: self.clone(), thread, file: Some(file) }))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -99,6 +98,7 @@ impl Disk for TargetDisk {
 #[derive(Debug)]
 struct TargetFile {
     disk: TargetDisk,
+    thread: TargetThread,
     /// The open file, until it is dropped.
     file: Option<Arc<dyn DiskFile>>,
 }
@@ -109,7 +109,7 @@ impl TargetFile {
         work: impl FnOnce(&dyn DiskFile) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let Some(file) = self.file.clone() else { unreachable!("only `drop` takes the file") };
-        self.disk.call(WRITE_TIMEOUT, move || work(&*file))
+        self.thread.call(&|| self.disk.is_stopping(), WRITE_TIMEOUT, move || work(&*file))
     }
 
     fn read(
@@ -127,10 +127,10 @@ impl TargetFile {
 }
 
 impl Drop for TargetFile {
-    /// Closes the file on another thread, because closing also waits for a NAS.
+    /// Closes the file on its thread, because closing also waits for a NAS.
     fn drop(&mut self) {
         let file = self.file.take();
-        drop(std::thread::Builder::new().spawn(move || drop(file)));
+        self.thread.enqueue(move || drop(file));
     }
 }
 
@@ -157,10 +157,16 @@ impl DiskFile for TargetFile {
     }
 
     fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(async { self.call(|file| block_on(file.sync())?) })
+        Box::pin(async {
+            let runtime = Handle::current();
+            self.call(move |file| runtime.block_on(file.sync()))
+        })
     }
 
     fn write_out(&self) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(async { self.call(|file| block_on(file.write_out())?) })
+        Box::pin(async {
+            let runtime = Handle::current();
+            self.call(move |file| runtime.block_on(file.write_out()))
+        })
     }
 }
