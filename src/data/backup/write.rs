@@ -28,12 +28,9 @@ use crate::etcd_file::label::BackupStamp;
 /// The time without a change after which an unfinished file counts as abandoned.
 const ABANDONED: Duration = Duration::from_hours(1);
 
-/// The time by which one piece may delay a WAL fsync.
-const PIECE_TIME: Duration = Duration::from_millis(3);
-
-/// The size of the smallest piece, which an SD card writes in about [`PIECE_TIME`].
-pub(super) const PIECE_BYTES: usize = 64 << 10;
-const PIECE_BYTES_MAX: usize = 1 << 20;
+/// The size of one write or read. An SD card takes about 13 ms for it, and a WAL fsync waits for at
+/// most one.
+pub(super) const PIECE_BYTES: usize = 256 << 10;
 
 /// The free space that a backup must leave on its file system for the datastore.
 pub(super) const FREE_BYTES_MIN: u64 = 128 << 20;
@@ -51,18 +48,6 @@ pub(super) const STALL_POLL: Duration = Duration::from_millis(2);
 /// affected by both.
 fn pause(took: Duration, is_log_written: bool) -> Duration {
     (took * if is_log_written { 4 } else { 1 }).min(PAUSE_MAX)
-}
-
-/// Returns the size of the next piece, after one of `bytes` took `took`. A fast disk needs larger
-/// pieces, because no pause is shorter than the timer's millisecond.
-fn next_piece_bytes(bytes: usize, took: Duration) -> usize {
-    if PIECE_TIME < took {
-        (bytes / 2).max(PIECE_BYTES)
-    } else if took * 2 < PIECE_TIME {
-        (bytes * 2).min(PIECE_BYTES_MAX)
-    } else {
-        bytes
-    }
 }
 
 /// The encoding of the backup file: plain or zip.
@@ -211,7 +196,6 @@ pub(super) async fn into_file(
         file: &*file,
         at: 0,
         pending: Vec::new(),
-        piece_bytes: PIECE_BYTES,
         sum: 0,
         logged: node.wal().bytes_written(),
     };
@@ -258,7 +242,6 @@ pub(super) struct PacedWriter<'a> {
     at: u64,
     /// The buffered bytes that do not fill a piece yet.
     pending: Vec<u8>,
-    piece_bytes: usize,
     /// The CRC32C of everything written so far. A Pi 4 has instructions for it, but not for
     /// SHA-256.
     sum: u32,
@@ -269,8 +252,8 @@ pub(super) struct PacedWriter<'a> {
 impl PacedWriter<'_> {
     pub(super) async fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.pending.extend_from_slice(bytes);
-        while self.piece_bytes <= self.pending.len() {
-            self.write_piece(self.piece_bytes).await?;
+        while PIECE_BYTES <= self.pending.len() {
+            self.write_piece(PIECE_BYTES).await?;
         }
         Ok(())
     }
@@ -286,22 +269,20 @@ impl PacedWriter<'_> {
         clock.now()
     }
 
-    /// Pauses after a piece that started at `begin`, and chooses the size of the next.
+    /// Pauses after a piece that started at `begin`.
     async fn rest(&mut self, begin: Instant) {
         let before = std::mem::replace(&mut self.logged, self.node.wal().bytes_written());
         let clock = &*self.env.clock;
         let took = clock.now() - begin;
-        self.piece_bytes = next_piece_bytes(self.piece_bytes, took);
         clock.sleep(pause(took, before < self.logged)).await;
     }
 
     /// Reads the file back and compares its checksum, so that a card that corrupts data is detected
     /// now rather than when the backup is needed.
     async fn read_back(&mut self) -> io::Result<()> {
-        let (mut found, mut piece, mut from) = (0, vec![0; PIECE_BYTES_MAX], 0);
+        let (mut found, mut piece, mut from) = (0, vec![0; PIECE_BYTES], 0);
         while from < self.at {
-            let length =
-                usize::try_from(self.at - from).unwrap_or(usize::MAX).min(self.piece_bytes);
+            let length = usize::try_from(self.at - from).unwrap_or(usize::MAX).min(PIECE_BYTES);
             let begin = self.yield_to_wal().await;
             self.file.read_uncached_at(&mut piece[..length], from)?;
             found = crc32c::crc32c_append(found, &piece[..length]);
@@ -326,23 +307,5 @@ impl PacedWriter<'_> {
         self.pending.drain(..length);
         self.rest(begin).await;
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pieces_settle_at_what_the_disk_transfers_in_a_few_milliseconds() {
-        for (mb_per_second, expected_kib) in [(2, 64), (22, 64), (100, 256), (2_000, 1_024)] {
-            for mut bytes in [PIECE_BYTES, PIECE_BYTES_MAX] {
-                for _ in 0..5 {
-                    let took = Duration::from_micros(bytes as u64 / mb_per_second);
-                    bytes = next_piece_bytes(bytes, took);
-                }
-                assert_eq!(bytes >> 10, expected_kib, "{mb_per_second} MB/s");
-            }
-        }
     }
 }
