@@ -11,14 +11,15 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use crate::existing_config::effective::EffectiveConfig;
 use crate::server_file;
-use k3s_server_base::env::{Clock, small_file};
-use k3s_server_base::hardware;
+use k3s_server_base::env::{Clock, host, small_file};
+use k3s_server_base::hardware::{self, Mount};
+use k3s_server_cluster::client::block_on;
 use k3s_server_settings::config::Config;
 use k3s_server_settings::config::keys::{DEFAULT_DATA_DIR, DEFAULT_DB_DIR};
 
@@ -38,6 +39,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The kernel's limit for the number of symbolic links in one path.
 const LINKS_MAX: u8 = 40;
+
+/// The types of file systems whose directory entries the kernel caches until they change. A lookup
+/// in any other type may wait for a server.
+const LOCAL: [&str; 11] =
+    ["ext4", "ext3", "xfs", "btrfs", "f2fs", "zfs", "exfat", "ntfs3", "vfat", "tmpfs", "overlay"];
 
 /// A data directory whose disk is not mounted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,18 +98,8 @@ impl MountPoints {
             declared.extend(points.map(PathBuf::from));
         }
         let mounts = hardware::host_mounts();
-        // A lookup on a NAS may hang, also while it is being mounted, so links there are not
-        // followed.
-        let is_remote = |kind: &str| {
-            ["nfs", "cifs", "smb", "fuse", "autofs"].iter().any(|it| kind.starts_with(it))
-        };
-        let resolved = |point: PathBuf| {
-            let mut above =
-                mounts.iter().filter(|mount| is_separate_mount_of(&mount.point, &point));
-            if above.any(|mount| is_remote(&mount.kind)) { point } else { resolve(&point) }
-        };
         Self {
-            declared: declared.into_iter().map(resolved).collect(),
+            declared: declared.iter().map(|point| resolve_local(&mounts, point)).collect(),
             recorded: read(Path::new(MOUNT_RECORD)).lines().map(PathBuf::from).collect(),
             // An automount point has an `autofs` entry even while its disk is absent.
             mounted: mounts
@@ -129,39 +125,65 @@ fn is_separate_mount_of(point: &Path, directory: &Path) -> bool {
     point.parent().is_some() && directory.starts_with(point)
 }
 
-/// Returns the mount points that systemd mounts at boot or on first access.
-fn fstab_mount_points(fstab: &str) -> BTreeSet<PathBuf> {
-    let mount_point = |line: &str| {
+/// Returns the mount point and the options of each entry in `/etc/fstab`.
+pub fn fstab_entries(fstab: &str) -> impl Iterator<Item = (PathBuf, Vec<&str>)> {
+    fstab.lines().filter_map(|line| {
         let mut fields = line.split_whitespace();
         let (source, point) = (fields.next()?, fields.next()?);
-        let options: Vec<&str> = fields.nth(1).unwrap_or_default().split(',').collect();
-        let is_automatic = !options.contains(&"noauto") || options.contains(&"x-systemd.automount");
-        (is_automatic && !source.starts_with('#') && point.starts_with('/'))
-            .then(|| PathBuf::from(point.replace("\\040", " ")))
-    };
-    fstab.lines().filter_map(mount_point).collect()
+        let options = fields.nth(1).unwrap_or_default().split(',').collect();
+        (!source.starts_with('#') && point.starts_with('/'))
+            .then(|| (PathBuf::from(point.replace("\\040", " ")), options))
+    })
+}
+
+/// Returns the mount points that systemd mounts at boot or on first access.
+fn fstab_mount_points(fstab: &str) -> BTreeSet<PathBuf> {
+    let is_automatic =
+        |options: &[&str]| !options.contains(&"noauto") || options.contains(&"x-systemd.automount");
+    fstab_entries(fstab).filter(|(_, options)| is_automatic(options)).map(|it| it.0).collect()
+}
+
+/// Returns whether a lookup in a mount never waits for another host.
+pub fn is_local(mount: &Mount) -> bool {
+    LOCAL.contains(&&*mount.kind)
+}
+
+/// Returns the mount that holds a path without symbolic links.
+pub fn mount_of<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
+    let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
+    above.max_by_key(|mount| mount.point.as_os_str().len())
 }
 
 /// Follows the symbolic links in a path. Unlike [`fs::canonicalize`], this also follows a link
 /// whose target is missing, such as a link to a disk that is not mounted.
 pub fn resolve(path: &Path) -> PathBuf {
-    fn follow(path: &Path, links_left: &mut u8) -> PathBuf {
-        let mut resolved = PathBuf::new();
-        for component in path.components() {
-            if component == Component::ParentDir {
-                resolved.pop();
-                continue;
-            }
-            resolved.push(component);
-            if let Some(target) = fs::read_link(&resolved).ok().filter(|_| 0 < *links_left) {
-                *links_left -= 1;
-                resolved.pop();
-                resolved = follow(&resolved.join(target), links_left);
-            }
+    follow(&[], path, &mut { LINKS_MAX })
+}
+
+/// Works like [`resolve`], but looks up nothing on a NAS, which may hang.
+pub fn resolve_local(mounts: &[Mount], path: &Path) -> PathBuf {
+    follow(mounts, path, &mut { LINKS_MAX })
+}
+
+fn follow(mounts: &[Mount], path: &Path, links_left: &mut u8) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            resolved.pop();
+            continue;
         }
-        resolved
+        resolved.push(component);
+        if 0 < *links_left
+            && mount_of(mounts, &resolved)
+                .is_none_or(|it| is_local(it) || it.point.parent().is_none())
+            && let Ok(target) = fs::read_link(&resolved)
+        {
+            *links_left -= 1;
+            resolved.pop();
+            resolved = follow(mounts, &resolved.join(target), links_left);
+        }
     }
-    follow(path, &mut { LINKS_MAX })
+    resolved
 }
 
 /// Returns whether an entry of a directory was created or changed since a file was. Older entries
@@ -226,7 +248,9 @@ pub fn record_mounts(config: &Config, effective: &EffectiveConfig) -> io::Result
         return Ok(());
     }
     let text: String = points.iter().map(|point| format!("{}\n", point.display())).collect();
-    small_file::publish(Path::new(MOUNT_RECORD), text.as_bytes(), 0o644)
+    let (disk, record) = (host::env().disk, Path::new(MOUNT_RECORD));
+    let make_readable = |new: &Path| fs::set_permissions(new, fs::Permissions::from_mode(0o644));
+    block_on(small_file::replace_with(&*disk, record, text.as_bytes(), make_readable))?
 }
 
 /// Returns the file system of a path, or of its nearest parent that exists.

@@ -1,25 +1,17 @@
 //! Assigns the requested directories to the mounts that hold them.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use super::files::{FileSystemUse, ProbeRequest};
 use k3s_server_base::hardware::Mount;
-
-/// The types of file systems whose directory entries the kernel caches until they change. A lookup
-/// in any other type may wait for a server.
-const LOCAL: [&str; 11] =
-    ["ext4", "ext3", "xfs", "btrfs", "f2fs", "zfs", "exfat", "ntfs3", "vfat", "tmpfs", "overlay"];
+use k3s_server_k3s::disks;
 
 /// The types that are never written, and the placeholder of an automount that is not in use.
 const NOT_CHECKED: [&str; 4] = ["squashfs", "erofs", "iso9660", "autofs"];
 
 /// The directories outside `data-dir` without which K3s starts no pod.
 const SYSTEM_DIRECTORIES: [&str; 4] = ["/etc/rancher", "/var/log/pods", "/var/lib/cni", "/run/k3s"];
-
-/// The kernel's limit for the number of symbolic links in one path.
-const LINKS_MAX: u8 = 40;
 
 /// A mount with at least one requested directory.
 #[derive(Clone, Debug, Default)]
@@ -30,53 +22,17 @@ pub(super) struct UsedMount {
     pub(super) is_always_active: bool,
 }
 
-pub(super) fn is_local(mount: &Mount) -> bool {
-    LOCAL.contains(&&*mount.kind)
-}
-
-fn deepest<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
-    let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
-    above.max_by_key(|mount| mount.point.as_os_str().len())
-}
-
-/// Follows the symbolic links in a path, but only those on local file systems.
-fn resolve(mounts: &[Mount], path: &Path, links_left: &mut u8) -> PathBuf {
-    let mut resolved = PathBuf::new();
-    for component in path.components() {
-        if component == Component::ParentDir {
-            resolved.pop();
-            continue;
-        }
-        resolved.push(component);
-        if 0 < *links_left
-            && deepest(mounts, &resolved).is_some_and(is_local)
-            && let Ok(target) = fs::read_link(&resolved)
-        {
-            *links_left -= 1;
-            resolved.pop();
-            resolved = resolve(mounts, &resolved.join(target), links_left);
-        }
-    }
-    resolved
-}
-
 /// Returns whether the operator mounts a file system read-only on purpose, such as a disk of films.
 fn is_declared_read_only(fstab: &str, point: &Path) -> bool {
-    fstab.lines().any(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [source, declared, _, options, ..] if !source.starts_with('#') => {
-            Path::new(&declared.replace("\\040", " ")) == point
-                && options.split(',').any(|option| option == "ro")
-        }
-        _ => false,
-    })
+    disks::fstab_entries(fstab).any(|(its, options)| its == point && options.contains(&"ro"))
 }
 
 /// Returns the mounts to check.
 pub(super) fn used(request: &ProbeRequest, mounts: &[Mount], fstab: &str) -> Vec<UsedMount> {
     let mut used = BTreeMap::<&Path, UsedMount>::new();
     let mut add = |directory: &Path, describe: &dyn Fn(&mut UsedMount)| {
-        let directory = resolve(mounts, directory, &mut { LINKS_MAX });
-        let Some(mount) = deepest(mounts, &directory) else { return };
+        let directory = disks::resolve_local(mounts, directory);
+        let Some(mount) = disks::mount_of(mounts, &directory) else { return };
         let entry = used.entry(&mount.point).or_default();
         entry.mount.clone_from(mount);
         entry.usage.point.clone_from(&mount.point);
