@@ -12,14 +12,14 @@ use k3s_server_base::proto::node::BackupFile;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, S3, S3Texts};
 
-use super::catalog::{self, BackupCatalog, BackupLocation, ListedFile, OperationResult};
+use super::catalog::{BackupCatalog, BackupLocation, ListedFile, OperationResult};
 use super::directory::BackupDirectory;
+use super::retention::Deletable;
 use super::s3::{BucketClient, BucketError, run_on_thread};
 use super::service::BackupService;
 use super::write::{PAUSE_MAX, PIECE_BYTES, STALL_POLL};
-use super::{name, retention};
+use super::{name, places};
 use crate::etcd_file::label;
-use k3s_server_k3s::objects::secret;
 
 /// The node name that K3s shows for backups in S3.
 const S3_HOLDER: &str = "s3";
@@ -33,10 +33,7 @@ pub(super) enum S3Operation {
     /// Upload the backup with this name.
     Put(BackupDirectory, String),
     List,
-    Delete {
-        names: Vec<String>,
-        reason: &'static str,
-    },
+    Delete(Vec<String>),
     /// Apply the retention. If no count is given, `etcd-s3-retention` is used.
     Prune {
         series: String,
@@ -61,14 +58,18 @@ pub(super) async fn carry_out(
             Ok(vec![folder.put(&node, &directory, name, &entries)?].into())
         }
         S3Operation::List => Ok(folder.list()?.into()),
-        S3Operation::Delete { names, reason } => {
+        S3Operation::Delete(names) => {
             let entries = folder.entries()?;
             let files = folder.describe(entries.iter().filter(|one| names.contains(&one.name)))?;
-            Ok(folder.delete(files.iter(), reason))
+            Ok(folder.delete(&Deletable::named(&files)))
         }
         S3Operation::Prune { series, retention } => {
             let files = folder.series(&folder.entries()?, &series)?;
-            Ok(folder.prune(&files, &series, retention.unwrap_or(folder.retention), ""))
+            Ok(folder.delete(&Deletable::pruned(
+                &files,
+                &series,
+                retention.unwrap_or(folder.retention),
+            )))
         }
     });
     Ok(done.await?.unwrap_or_default())
@@ -81,17 +82,8 @@ pub(super) async fn in_folder<T: Send + 'static>(
     requested: &S3Texts,
     work: impl FnOnce(&Folder) -> Result<T, BucketError> + Send + 'static,
 ) -> Result<Option<T>, BucketError> {
-    let mut texts = service.options().s3.under(requested);
-    if !texts.is_on() {
-        return Ok(None);
-    }
-    if let Some(name) = texts.secret() {
-        let view = service.node().store().read().map_err(io::Error::other)?;
-        let found = secret::s3(&view, name)
-            .map_err(|error| BucketError::Unusable(format!("etcd-s3-config-secret: {error}")))?;
-        texts = texts.under(&S3Texts::new(found));
-    }
-    let (s3, catalog) = (texts.read()?, service.catalog().clone());
+    let Some(s3) = service.s3(requested)? else { return Ok(None) };
+    let catalog = service.catalog().clone();
     run_on_thread(move || work(&Folder::open(&s3, catalog)?)).await.map(Some)
 }
 
@@ -102,13 +94,15 @@ pub(super) struct Folder {
     catalog: Arc<BackupCatalog>,
     /// The value of `etcd-s3-retention`.
     pub(super) retention: usize,
+    /// The name under which the servers compare that value.
+    pub(super) place: String,
 }
 
 impl Folder {
     pub(super) fn open(s3: &S3, catalog: Arc<BackupCatalog>) -> Result<Self, BucketError> {
         let bucket = BucketClient::open(s3)?;
         let location = BackupLocation { url: bucket.location(""), holder: S3_HOLDER.to_owned() };
-        Ok(Self { bucket, location, catalog, retention: s3.retention })
+        Ok(Self { bucket, location, catalog, retention: s3.retention, place: places::bucket(s3) })
     }
 
     /// Lists all objects. Only the newest of those that are named like a backup are attributed to
@@ -167,29 +161,9 @@ impl Folder {
         Ok(files)
     }
 
-    fn delete<'a>(
-        &self,
-        files: impl Iterator<Item = &'a BackupFile>,
-        reason: &str,
-    ) -> OperationResult {
+    pub(super) fn delete(&self, backups: &[Deletable<'_>]) -> OperationResult {
         let remove = |name: &str| self.bucket.remove(name).map(|()| true).map_err(io::Error::other);
-        OperationResult::deleting(files, |file| {
-            catalog::delete(file, reason, || remove(&file.name))
-        })
-    }
-
-    /// Deletes all but the newest `count` backups of a series, and never deletes `just_made`.
-    pub(super) fn prune(
-        &self,
-        files: &[BackupFile],
-        series: &str,
-        count: usize,
-        just_made: &str,
-    ) -> OperationResult {
-        let mut surplus = retention::surplus(files.iter(), series, count);
-        surplus.remove(just_made);
-        let surplus = files.iter().filter(|file| surplus.contains(&*file.name));
-        self.delete(surplus, &retention::reason(series, count))
+        OperationResult::deleting(backups, remove)
     }
 
     /// Uploads a file, unless one of `entries` already has its name.

@@ -12,6 +12,7 @@ use k3s_server_base::proto::node::BackupFile;
 use k3s_server_base::types::ClusterId;
 
 use super::name;
+use super::retention::Deletable;
 use crate::etcd_file::label::BackupLabel;
 use k3s_server_base::types::unix_seconds;
 
@@ -162,11 +163,8 @@ impl BackupCatalog {
 /// Deletes a backup if this cluster provably made it, and logs the reason. `delete` removes the
 /// file and returns whether it still existed. Every deletion of a backup goes through this
 /// function.
-pub(super) fn delete(
-    file: &BackupFile,
-    reason: &str,
-    delete: impl FnOnce() -> io::Result<bool>,
-) -> io::Result<()> {
+fn delete(backup: &Deletable<'_>, delete: impl FnOnce() -> io::Result<bool>) -> io::Result<()> {
+    let (file, reason) = (backup.file(), backup.reason());
     let path = file.location.strip_prefix("file://").unwrap_or(&file.location);
     if !file.ours() && !file.copy {
         return Err(io::Error::other(format!(
@@ -194,15 +192,15 @@ pub(super) struct OperationResult {
 }
 
 impl OperationResult {
-    /// Deletes each of `files`, and continues after errors.
-    pub(super) fn deleting<'a>(
-        files: impl Iterator<Item = &'a BackupFile>,
-        delete: impl Fn(&BackupFile) -> io::Result<()>,
+    /// Deletes backups with `remove`, which gets a name, and continues after errors.
+    pub(super) fn deleting(
+        backups: &[Deletable<'_>],
+        remove: impl Fn(&str) -> io::Result<bool>,
     ) -> Self {
         let mut done = Self::default();
-        for file in files {
-            match delete(file) {
-                Ok(()) => done.files.push(file.clone()),
+        for backup in backups {
+            match delete(backup, || remove(&backup.file().name)) {
+                Ok(()) => done.files.push(backup.file().clone()),
                 Err(error) => done.errors.push(error.to_string()),
             }
         }

@@ -8,7 +8,8 @@
 //!
 //! # Invariants
 //!
-//! - Copies use no more space than `backup-copies` allows. The oldest are deleted first.
+//! - Copies use no more space than `backup-copies` allows. The oldest are deleted first, except
+//!   for one that nothing in its place continues.
 //! - Only a copy is deleted for that reason, and only while the server that made the backup lists
 //!   the original. A copy without an original may be all that is left of a backup, and is not
 //!   counted.
@@ -17,17 +18,8 @@ use k3s_server_base::proto::node::BackupFile;
 use k3s_server_base::types::NodeId;
 
 use super::copy_list::COPIES_MAX;
-use super::retention;
-
-/// The backups that one server has.
-#[derive(Clone, Debug)]
-pub(super) struct ServerBackups {
-    pub(super) server: NodeId,
-    pub(super) files: Vec<BackupFile>,
-    /// The size of the largest copy that the server would accept now. Older releases do not report
-    /// it.
-    pub(super) available_bytes: Option<u64>,
-}
+use super::places::ServerBackups;
+use super::retention::{self, Deletable};
 
 /// The copies that this server should fetch and delete.
 #[derive(Debug, Default, PartialEq)]
@@ -35,7 +27,7 @@ pub(super) struct CopyPlan<'a> {
     /// The backups to fetch, each with the server that has it.
     pub(super) fetch: Vec<(NodeId, &'a BackupFile)>,
     /// The local copies to delete.
-    pub(super) delete: Vec<&'a BackupFile>,
+    pub(super) delete: Vec<Deletable<'a>>,
 }
 
 /// Returns this cluster's backups that exist on only one server.
@@ -93,7 +85,9 @@ pub(super) fn plan(
         }
         match (fits, holder == own) {
             (true, false) => plan.fetch.push((holder, file)),
-            (false, true) => plan.delete.push(file),
+            (false, true) => plan
+                .delete
+                .extend(Deletable::over_quota(file, of(true).flat_map(|one| one.place(all)))),
             (true, true) | (false, false) => {}
         }
     }
@@ -120,14 +114,19 @@ mod tests {
             }
         };
         let files = files.split_whitespace().map(file).collect();
-        ServerBackups { server: NodeId::new(server), files, available_bytes: Some(100) }
+        ServerBackups {
+            server: NodeId::new(server),
+            files,
+            available_bytes: Some(100),
+            retention: [(super::super::places::CARDS.to_owned(), 5)].into(),
+        }
     }
 
     /// Formats a server's plan, with `+` for a fetch and `-` for a deletion.
     fn steps(own: u64, all: &[ServerBackups], quota_bytes: u64, missed: usize) -> String {
         let plan = plan(NodeId::new(own), all, quota_bytes, |_| missed);
         let fetch = plan.fetch.iter().map(|(_, file)| format!("+{}", file.name));
-        fetch.chain(plan.delete.iter().map(|file| format!("-{}", file.name))).collect()
+        fetch.chain(plan.delete.iter().map(|file| format!("-{}", file.file().name))).collect()
     }
 
     #[test]

@@ -7,17 +7,19 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::env::{Disk, Env, Open};
+use k3s_server_base::hardware;
 use k3s_server_base::layout::BACKUPS;
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_k3s::backup_target::{TIMEOUT, check_mounted};
 use k3s_server_settings::config::Config;
 use tokio::sync::watch;
 
-use super::catalog::{self, BackupCatalog, BackupLocation, ListedFile, OperationResult};
+use super::catalog::{BackupCatalog, BackupLocation, ListedFile, OperationResult};
 use super::copy_list::CopyList;
+use super::retention::{self, Deletable};
 use super::target_disk::TargetDisk;
 use super::write::FREE_BYTES_MIN;
-use super::{name, retention};
+use super::{name, places};
 use crate::etcd_file::label::{self, BackupLabel};
 use crate::etcd_file::snapshot::RangeReader;
 
@@ -83,6 +85,16 @@ impl BackupDirectory {
     /// writes.
     pub(super) fn is_private(&self) -> bool {
         [BACKUPS, STAGING].iter().any(|name| self.path() == self.db_dir.join(name))
+    }
+
+    /// Returns the name of the place to which this directory belongs.
+    pub(super) fn place(&self) -> &'static str {
+        // A disk may be mounted or linked at the default path.
+        let is_disk = || {
+            hardware::host_mounts().iter().any(|it| it.point == self.path())
+                || self.path().is_symlink()
+        };
+        if self.is_private() && !blocking(is_disk) { places::CARDS } else { places::DIRECTORY }
     }
 
     /// Checks that the disk is mounted, and creates a private directory. Any other is not created,
@@ -179,27 +191,19 @@ impl BackupDirectory {
     }
 
     /// Deletes backups that [`Self::list`] returned.
-    pub(super) fn delete<'a>(
-        &self,
-        files: impl Iterator<Item = &'a BackupFile>,
-        reason: &str,
-    ) -> OperationResult {
+    pub(super) fn delete(&self, backups: &[Deletable<'_>]) -> OperationResult {
         let disk = &self.disk;
-        let remove = |file: &BackupFile| match disk.remove(&self.path().join(&file.name)) {
+        let remove = |name: &str| match disk.remove(&self.path().join(name)) {
             // Another server that shares the directory deleted it first.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             removed => removed.and_then(|()| disk.sync_dir(self.path())).map(|()| true),
         };
-        OperationResult::deleting(files, |file| catalog::delete(file, reason, || remove(file)))
+        OperationResult::deleting(backups, remove)
     }
 
     /// Deletes the backups with these names. Reports an error for a file that is not one of this
     /// cluster's backups.
-    pub(super) fn delete_named(
-        &self,
-        names: &[String],
-        reason: &str,
-    ) -> io::Result<OperationResult> {
+    pub(super) fn delete_named(&self, names: &[String]) -> io::Result<OperationResult> {
         let listed = self.list()?;
         let found = |name: &String| {
             listed.iter().find(|file| file.name == *name).cloned().or_else(|| {
@@ -209,6 +213,6 @@ impl BackupDirectory {
             })
         };
         let files: Vec<BackupFile> = names.iter().filter_map(found).collect();
-        Ok(self.delete(files.iter(), reason))
+        Ok(self.delete(&Deletable::named(&files)))
     }
 }

@@ -8,6 +8,7 @@
 //!
 //! - A file is deleted only if it contains this cluster's id, or if this server recorded it as a
 //!   copy that it made. Each deletion is logged with its reason.
+//! - Only the rule in [`continuity`] and the operator's commands create a `retention::Deletable`.
 //! - No file or S3 object is ever overwritten.
 //! - A directory or bucket that fails or hangs affects only its own backups.
 //!
@@ -17,12 +18,15 @@
 //! |---|---|---|
 //! | identifying files | `name`, `catalog` | `directory`, `target_disk`, `copy_list`, [`lost_cluster`] |
 //! | creating a backup | `retention` | `service`, [`source`], `write`, `archive` |
+//! | deleting | `retention`, [`continuity`] | `catalog`, [`places`] |
 //! | copies on other servers | `copies` | `peers` |
 //! | S3 | `retention` | `upload`, `bucket`, [`s3`] |
 //!
 //! `schedule` calls these modules on a timer, and `requests` calls them for `etcd-snapshot`.
 
+pub mod continuity;
 pub mod lost_cluster;
+pub mod places;
 pub mod s3;
 pub mod source;
 
@@ -36,6 +40,8 @@ mod name;
 mod peers;
 mod requests;
 mod retention;
+#[cfg(test)]
+mod retention_tests;
 mod schedule;
 mod service;
 mod target_disk;

@@ -12,8 +12,8 @@ use k3s_server_base::types::NodeId;
 use k3s_server_raft::Member;
 use tonic::transport::Channel;
 
-use super::copies::ServerBackups;
 use super::name;
+use super::places::ServerBackups;
 use super::service::BackupService;
 use super::write::{self, BackupDestination, PacedWriter};
 
@@ -35,9 +35,10 @@ pub(super) async fn inventories(service: &BackupService) -> Vec<ServerBackups> {
     let query = async |member: &Member| {
         let channel = service.connection().to(&member.client_urls).open().await.ok()?;
         let reply = AdminClient::new(channel).backups(request(Operation::List(Nothing {}))).await;
-        let BackupsReply { files, room, .. } = reply.ok()?.into_inner();
+        let BackupsReply { files, room, retention, .. } = reply.ok()?.into_inner();
         let files = files.into_iter().filter_map(|file| validate(file, &names)).collect();
-        Some(ServerBackups { server: member.id, files, available_bytes: room })
+        let retention = retention.into_iter().collect();
+        Some(ServerBackups { server: member.id, files, available_bytes: room, retention })
     };
     let others = status.members.iter().filter(|member| member.id != status.node);
     let responses = others.map(|member| tokio::time::timeout(LIST_TIMEOUT, query(member)));

@@ -15,14 +15,13 @@ use tonic::Status;
 use super::bucket::{self, S3Operation};
 use super::catalog::OperationResult;
 use super::directory::BackupDirectory;
+use super::retention::Deletable;
 use super::service::{BackupJob, BackupService, BackupStage, FileNaming};
-use super::{name, peers, retention};
+use super::{name, peers};
 
 /// The size of one piece when another server reads a backup. gRPC clients accept messages of up to
 /// 4 MiB.
 const READ_BYTES: u64 = 1 << 20;
-
-const DELETE: &str = "requested with `etcd-snapshot delete`";
 
 impl BackupManagement for BackupService {
     fn execute(&self, request: BackupsRequest) -> BoxFuture<'_, Result<BackupsReply, Status>> {
@@ -66,7 +65,7 @@ async fn carry_out(service: &BackupService, request: &BackupsRequest) -> io::Res
         }
         Some(Operation::Delete(delete)) => {
             let names = delete.names.clone();
-            (directory.delete_named(&names, DELETE), S3Operation::Delete { names, reason: DELETE })
+            (directory.delete_named(&names), S3Operation::Delete(names))
         }
         Some(Operation::Prune(PruneBackups { name, retention })) => {
             let series = series(name);
@@ -92,10 +91,7 @@ async fn carry_out(service: &BackupService, request: &BackupsRequest) -> io::Res
 }
 
 fn prune(directory: &BackupDirectory, series: &str, count: usize) -> io::Result<OperationResult> {
-    let files = directory.list()?;
-    let surplus = retention::surplus(files.iter(), series, count);
-    let surplus = files.iter().filter(|file| surplus.contains(&*file.name));
-    Ok(directory.delete(surplus, &retention::reason(series, count)))
+    Ok(directory.delete(&Deletable::pruned(&directory.list()?, series, count)))
 }
 
 async fn save(
@@ -172,5 +168,6 @@ fn reply(
     OperationResult { files, errors }: OperationResult,
 ) -> BackupsReply {
     let (trouble, room) = (errors.join("\n"), Some(service.space_for_a_copy()));
-    BackupsReply { files, trouble, room, ..BackupsReply::default() }
+    let retention = service.retention().into_iter().collect();
+    BackupsReply { files, trouble, room, retention, ..BackupsReply::default() }
 }

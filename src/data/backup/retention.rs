@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_settings::config::CronSchedule;
 
-use super::name;
+use super::{continuity, name};
 
 /// The tolerated difference between the clocks of two servers.
 const AHEAD_MAX: Duration = Duration::from_mins(10);
@@ -33,22 +33,105 @@ pub(super) fn is_past(time: SystemTime, now: SystemTime) -> bool {
     time <= now + AHEAD_MAX
 }
 
-/// Returns the names to delete so that the newest `retention` backups of `series` remain; 0 keeps
-/// all. Only backups that provably belong to this cluster are counted, and copies of a backup count
-/// once.
-pub(super) fn surplus<'a>(
+/// A backup that may be deleted, with the reason for the log.
+#[derive(Debug, PartialEq)]
+pub(super) struct Deletable<'a> {
+    file: &'a BackupFile,
+    reason: String,
+}
+
+impl<'a> Deletable<'a> {
+    pub(super) const fn file(&self) -> &'a BackupFile {
+        self.file
+    }
+
+    pub(super) fn reason(&self) -> &str {
+        &self.reason
+    }
+
+    /// Returns those of the `own` backups that are [`surplus`] among all backups in their place.
+    pub(super) fn continued(
+        own: &'a [BackupFile],
+        place: impl Iterator<Item = &'a BackupFile>,
+        series: &str,
+        retention: usize,
+    ) -> Vec<Self> {
+        Self::all(own, &surplus(place, series, retention), &reason(series, retention))
+    }
+
+    /// Returns a copy that exceeds `backup-copies`, if its place also has the original, or if the
+    /// next backup there continues it.
+    pub(super) fn over_quota(
+        file: &'a BackupFile,
+        place: impl Iterator<Item = &'a BackupFile>,
+    ) -> Option<Self> {
+        let is_original = |it: &BackupFile| it.original && it.name == file.name;
+        let later = place.filter(|it| is_original(it) || (it.ours() && order(file) < order(it)));
+        let next = later.min_by_key(|it| order(it))?;
+        let reason = "newer copies need the space allowed by `backup-copies`, and another server has the original";
+        (!continuity::is_shrink(file.bytes, next.bytes))
+            .then(|| Self { file, reason: reason.to_owned() })
+    }
+
+    /// Returns the files that the operator has named.
+    pub(super) fn named(files: &'a [BackupFile]) -> Vec<Self> {
+        let reason = "requested with `etcd-snapshot delete`";
+        files.iter().map(|file| Self { file, reason: reason.to_owned() }).collect()
+    }
+
+    /// Returns the backups that the operator's `etcd-snapshot prune` deletes: all but the newest.
+    pub(super) fn pruned(files: &'a [BackupFile], series: &str, retention: usize) -> Vec<Self> {
+        let all = counted(files.iter(), series, retention);
+        let names = all.iter().rev().skip(retention).map(|file| &*file.name).collect();
+        Self::all(files, &names, &reason(series, retention))
+    }
+
+    fn all(files: &'a [BackupFile], names: &BTreeSet<&str>, reason: &str) -> Vec<Self> {
+        let named = files.iter().filter(|file| file.ours() && names.contains(&*file.name));
+        named.map(|file| Self { file, reason: reason.to_owned() }).collect()
+    }
+}
+
+/// Returns the backups to which a retention applies, oldest first: those of `series` that provably
+/// belong to this cluster, each once. A retention of 0 applies to none.
+fn counted<'a>(
     files: impl Iterator<Item = &'a BackupFile>,
     series: &str,
     retention: usize,
-) -> BTreeSet<&'a str> {
+) -> Vec<&'a BackupFile> {
     if retention == 0 || series.is_empty() {
-        return BTreeSet::new();
+        return Vec::new();
     }
     let mut files: Vec<_> = files.filter(|file| file.ours() && file.series == series).collect();
     files.sort_by_key(|file| std::cmp::Reverse(order(file)));
     let mut seen = BTreeSet::new();
-    let names = files.into_iter().map(|file| file.name.as_str());
-    names.filter(|name| seen.insert(*name)).skip(retention).collect()
+    files.retain(|file| seen.insert(&file.name));
+    files.reverse();
+    files
+}
+
+/// Returns the names of the backups that a newer one continues, except for the newest `retention`.
+fn surplus<'a>(
+    files: impl Iterator<Item = &'a BackupFile>,
+    series: &str,
+    retention: usize,
+) -> BTreeSet<&'a str> {
+    let all = counted(files, series, retention);
+    let mut names: BTreeSet<_> = all.iter().rev().skip(retention).map(|it| &*it.name).collect();
+    // The size of a compressed backup can only be compared with that of another.
+    for is_zip in [false, true] {
+        let alike: Vec<_> =
+            all.iter().filter(|it| it.name.ends_with(name::ZIP) == is_zip).collect();
+        let mut kept = (0..alike.len()).filter(|at| !names.contains(&*alike[*at].name)).collect();
+        continuity::keep_before_shrinks(
+            &Vec::from_iter(alike.iter().map(|it| it.bytes)),
+            &mut kept,
+        );
+        for at in kept {
+            names.remove(&*alike[at].name);
+        }
+    }
+    names
 }
 
 /// Returns the serial number below which a backup of `series` is too old to copy. A server of an
@@ -59,12 +142,12 @@ pub(super) fn oldest_kept<'a>(
     retention: usize,
 ) -> Option<u64> {
     let proven = files.filter(|file| file.ours() && file.series == series);
-    let serials: BTreeSet<u64> = proven.map(|file| file.serial).collect();
-    serials.into_iter().nth_back(retention.checked_sub(1)?)
+    let serials: BTreeSet<_> = proven.map(|file| (file.serial, &file.name)).collect();
+    serials.into_iter().nth_back(retention.checked_sub(1)?).map(|(serial, _)| serial)
 }
 
 /// Returns the reason that is logged when a [`surplus`] backup is deleted.
-pub(super) fn reason(series: &str, retention: usize) -> String {
+fn reason(series: &str, retention: usize) -> String {
     format!("the retention policy keeps only the newest {retention} of the backups named {series}")
 }
 

@@ -22,10 +22,10 @@ use k3s_server_cluster::pki::clock_is_unset;
 use k3s_server_raft::Role;
 use k3s_server_settings::config::CronSchedule;
 
-use super::copies::{self, ServerBackups};
-use super::retention::TargetAge;
+use super::places::{LargerRetention, ServerBackups};
+use super::retention::{Deletable, TargetAge};
 use super::service::{BackupJob, BackupService, BackupStage, FileNaming};
-use super::{peers, retention};
+use super::{copies, peers, retention};
 use k3s_server_base::task_health;
 
 /// The interval at which the schedule is checked. The wall clock may be set at any time.
@@ -40,9 +40,6 @@ const WARN_EVERY: Duration = Duration::from_hours(24);
 /// The number of comparisons for which one server is responsible for copying a backup, before the
 /// next one tries.
 const COMPARISONS_PER_SERVER: u32 = 2;
-
-const NO_SPACE: &str =
-    "newer copies need the space allowed by `backup-copies`, and another server has the original";
 
 /// Returns the interval at which the servers' backup lists are compared.
 pub(super) fn compare_every(service: &BackupService) -> Duration {
@@ -68,6 +65,7 @@ pub async fn run(service: BackupService) {
         cluster_age: TargetAge::default(),
         directory_age: TargetAge::default(),
         listing_error: None,
+        larger_retention: LargerRetention::default(),
         lone: BTreeMap::new(),
         warned: BTreeSet::new(),
     };
@@ -102,6 +100,7 @@ struct Scheduler {
     directory_age: TargetAge,
     /// The reason why this server's directory could not be listed the last time.
     listing_error: Option<String>,
+    larger_retention: LargerRetention,
     /// The time at which each backup was first seen without a copy.
     lone: BTreeMap<String, Instant>,
     /// The warnings logged since the last backup, so that they are not repeated.
@@ -190,7 +189,13 @@ impl Scheduler {
         let mut all = peers::inventories(&service).await;
         let (server, available_bytes) =
             (service.node().status().node, Some(service.space_for_a_copy()));
-        all.push(ServerBackups { server, files: own, available_bytes });
+        all.push(ServerBackups {
+            server,
+            files: own,
+            available_bytes,
+            retention: service.retention(),
+        });
+        self.larger_retention = service.larger_retention(&all).await;
 
         let newest = retention::newest(files(&all).filter(is_scheduled));
         if newest.map(retention::order) > self.newest.as_ref().map(retention::order) {
@@ -207,19 +212,21 @@ impl Scheduler {
         all
     }
 
-    /// Deletes local backups that exceed the cluster-wide retention, and fetches copies.
+    /// Deletes local backups that exceed the retention of their place, and fetches copies.
     async fn compare(&mut self, now: Instant) {
         let mut all = self.list_all().await;
-        let (series, count) = (&self.service.options().name, self.service.options().retention);
-        let surplus = retention::surplus(files(&all), series, count);
-        let surplus: BTreeSet<String> = surplus.into_iter().map(str::to_owned).collect();
-        let own = all.last().into_iter().flat_map(|own| &own.files);
-        let own = own.filter(|file| file.ours() && surplus.contains(&file.name));
-        self.service.directory().delete(own, &retention::reason(series, count)).warn();
+        let (options, directory) = (self.service.options(), self.service.directory());
+        let (series, count) =
+            (&options.name, self.larger_retention.of(directory.place(), options.retention));
+        if let Some(own) = all.last() {
+            directory
+                .delete(&Deletable::continued(&own.files, own.place(&all), series, count))
+                .warn();
+        }
         let oldest = retention::oldest_kept(files(&all), series, count).unwrap_or(0);
         let is_too_old = |file: &BackupFile| file.series == *series && file.serial < oldest;
         for one in &mut all {
-            one.files.retain(|file| !surplus.contains(&file.name) && !is_too_old(file));
+            one.files.retain(|file| !is_too_old(file));
         }
         if !self.service.directory().is_private() {
             self.fill_directory(&all, now).await;
@@ -287,7 +294,7 @@ impl Scheduler {
         let (own, quota_bytes) =
             (service.node().status().node, service.options().copies_quota_bytes);
         let plan = copies::plan(own, all, quota_bytes, missed);
-        service.directory().delete(plan.delete.into_iter(), NO_SPACE).warn();
+        service.directory().delete(&plan.delete).warn();
         for (holder, file) in plan.fetch {
             if self.fetch(holder, file).await.is_ok()
                 && let Err(error) = service.directory().note_copy(&file.name).await

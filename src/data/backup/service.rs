@@ -12,11 +12,14 @@ use k3s_server_base::events::{EventId, fields, trouble};
 use k3s_server_base::metrics::backups::{self, Newest};
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_cluster::client::ClientTarget;
+use k3s_server_k3s::objects::secret;
 use k3s_server_raft::Node;
-use k3s_server_settings::config::{self, Config, is_file_name};
+use k3s_server_settings::config::{self, Config, S3, S3Texts, is_file_name};
 
 use super::catalog::{BackupCatalog, ListedFile};
 use super::directory::BackupDirectory;
+use super::places::{self, LargerRetention, PlaceRetention, ServerBackups};
+use super::s3::BucketError;
 use super::source::BackupProducer;
 use super::{name, write};
 use crate::etcd_file::label::BackupStamp;
@@ -41,6 +44,8 @@ struct Inner {
     /// A lock that allows only one backup at a time.
     busy: Arc<tokio::sync::Mutex<()>>,
     errors: Mutex<BTreeMap<BackupStage, String>>,
+    db_dir: PathBuf,
+    larger_retention: tokio::sync::Mutex<LargerRetention>,
 }
 
 /// A stage of the backup process whose failure is tracked separately.
@@ -98,6 +103,8 @@ impl BackupService {
             connection: ClientTarget::of(config),
             busy: Arc::default(),
             errors: Mutex::default(),
+            db_dir: config.db_dir.clone(),
+            larger_retention: LargerRetention::load(env, &config.db_dir).into(),
         }))
     }
 
@@ -131,6 +138,44 @@ impl BackupService {
 
     pub(super) fn connection(&self) -> &ClientTarget {
         &self.0.connection
+    }
+
+    /// Returns the settings for S3, with those of a command taking precedence; `None` if S3 is off.
+    pub(super) fn s3(&self, requested: &S3Texts) -> Result<Option<S3>, BucketError> {
+        let mut texts = self.options().s3.under(requested);
+        if !texts.is_on() {
+            return Ok(None);
+        }
+        if let Some(name) = texts.secret() {
+            let view = self.node().store().read().map_err(io::Error::other)?;
+            let found = secret::s3(&view, name).map_err(|error| {
+                BucketError::Unusable(format!("etcd-s3-config-secret: {error}"))
+            })?;
+            texts = texts.under(&S3Texts::new(found));
+        }
+        Ok(Some(texts.read()?))
+    }
+
+    /// Returns this server's places with the retention that its configuration gives them.
+    pub(super) fn retention(&self) -> PlaceRetention {
+        let s3 = self.s3(&S3Texts::default()).ok().flatten();
+        let bucket = s3.map(|s3| (places::bucket(&s3), s3.retention as u64));
+        let directory = (self.directory().place().to_owned(), self.options().retention as u64);
+        bucket.into_iter().chain([directory]).collect()
+    }
+
+    /// Remembers the retention that servers have just reported, and returns that of all members.
+    pub(super) async fn larger_retention(&self, reports: &[ServerBackups]) -> LargerRetention {
+        let members: Vec<_> = self.node().status().members.iter().map(|it| it.id).collect();
+        let mut known = self.0.larger_retention.lock().await;
+        let before = known.clone();
+        known.update(&self.retention(), reports, &members);
+        if *known != before
+            && let Err(error) = known.store(&self.0.env, &self.0.db_dir).await
+        {
+            tracing::warn!("cannot record the other servers' retention of backups: {error}");
+        }
+        known.clone()
     }
 
     /// Returns the size of the largest copy that this server would accept now. Without a schedule

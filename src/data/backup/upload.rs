@@ -21,7 +21,8 @@ use k3s_server_settings::config::{CronSchedule, S3Texts};
 
 use super::bucket::in_folder;
 use super::directory::BackupDirectory;
-use super::retention::{self, TargetAge};
+use super::peers;
+use super::retention::{self, Deletable, TargetAge};
 use super::s3::BucketError;
 use super::schedule::{CHECK_INTERVAL, compare_every, is_within};
 use super::service::{BackupService, BackupStage, FileNaming, StagedBackup};
@@ -163,6 +164,9 @@ impl Uploader {
         let series = self.service.options().name.clone();
         let wall = self.clock.wall();
         let no_flags = S3Texts::default();
+        let reports =
+            if offered.is_some() { peers::inventories(&self.service).await } else { Vec::new() };
+        let larger = self.service.larger_retention(&reports).await;
         let there = in_folder(&self.service, &no_flags, move |folder| {
             let entries = folder.entries()?;
             let mut there = folder.series(&entries, &series)?;
@@ -185,7 +189,10 @@ impl Uploader {
             }
             // Prune in any case: the bucket may be full, or a power cut may have followed an
             // upload.
-            folder.prune(&there, &series, folder.retention, &file.name).warn();
+            let count = larger.of(&folder.place, folder.retention);
+            let mut surplus = Deletable::continued(&there, there.iter(), &series, count);
+            surplus.retain(|it| it.file().name != file.name);
+            folder.delete(&surplus).warn();
             put.map(|()| there)
         });
         let there = there.await?.unwrap_or_default();

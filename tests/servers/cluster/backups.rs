@@ -226,6 +226,44 @@ fn as_root_server_with_a_full_disk_delegates_backups() {
     assert_eq!(status["server"]["backup"].get("trouble"), Some(&serde_json::Value::Null));
 }
 
+#[test]
+fn as_root_full_disk_keeps_its_backups_and_the_largest_retention_applies_to_the_cards() {
+    let disk = FullDisk::mount();
+    let resize = |size: &str| {
+        let mut mount = Command::new("mount");
+        mount.arg(format!("-oremount,size={size}")).arg(disk.0.path());
+        assert!(mount.status().unwrap().success());
+    };
+    resize("200m");
+    let mut cluster = Cluster::with(3, OFTEN, check_often);
+    let lines = [
+        &*format!("etcd-snapshot-dir: {}\n", disk.0.path().display()),
+        "etcd-snapshot-retention: 3\n",
+    ]
+    .map(str::to_owned);
+    for (machine, line) in cluster.machines.iter_mut().zip(lines) {
+        machine.stop();
+        machine.set(&line);
+        machine.up();
+    }
+    let count = |dir: &Path| names(dir).iter().filter(|name| !name.contains('.')).count();
+    until("the disk has two backups", || 2 <= count(disk.0.path()));
+    resize("8m");
+    until("pi-3 knows the larger retention", || {
+        cluster.machines[2].db_dir().join("backup-retention").exists()
+    });
+    cluster.machines[1].stop();
+
+    let card = &cluster.machines[2];
+    let before = written(card).len();
+    until("a backup that the disk lacks is deleted", || {
+        written(card).get(before).is_some_and(|name| deleted(card).contains(name))
+    });
+
+    assert!(2 <= count(disk.0.path()));
+    assert!(3 <= count(&own(card)));
+}
+
 /// An invalid schedule must not keep the datastore from starting.
 #[test]
 fn invalid_schedule_falls_back_with_a_warning() {
