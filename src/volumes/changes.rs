@@ -107,6 +107,9 @@ impl<'a> VolumeChanges<'a> {
         let free = objects::volume::without_hold(&volume.object.value);
         self.write(&volume.object, free.map(ObjectChange::Write));
         self.write_hold(volume, ObjectChange::Delete);
+        if self.state.record(&volume.name).held_by.is_some() {
+            self.record(&volume.name).held_by = None;
+        }
         for user in apps::users(self.state, volume) {
             if user.node().is_some() && apps::is_held_back(user, volume) {
                 self.replace_waiting(user);
@@ -126,9 +129,15 @@ impl<'a> VolumeChanges<'a> {
     }
 }
 
-/// Returns whether the hold on a volume has to end, because its command has stopped renewing it
-/// and no board is replacing its data.
+/// Returns whether the hold on a volume has to end. That of a restore of several apps stays, because
+/// a restored replica could otherwise resync from an empty one.
 pub fn is_hold_abandoned(state: &VolumeClusterState, volume: &Volume) -> bool {
+    is_hold_unattended(state, volume)
+        && (volume.is_released || state.record(&volume.name).held_by.is_none())
+}
+
+/// Returns whether a volume is held, although no command renews that and no board replaces its data.
+pub fn is_hold_unattended(state: &VolumeClusterState, volume: &Volume) -> bool {
     let order = state.record(&volume.name).pending_restore(state.now);
     volume.is_held
         && state.holds.get(&volume.name).is_none_or(|time| HOLD_TIMEOUT < state.now.abs_diff(*time))

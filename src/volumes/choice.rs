@@ -9,12 +9,12 @@
 //! data only a command that asks for it brings back.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::history;
 use crate::records::{
-    BackupTarget, DirectoryState, Generation, NEVER, Repository, VolumeDirectory,
+    BackupTarget, DirectoryState, FOUND_WITHOUT_VOLUME, Generation, Repository, VolumeDirectory,
 };
 use crate::state::{BEING_DELETED, Volume, VolumeClusterState};
 use k3s_server_appliance::conditions::formatting::{size, to_the_minute};
@@ -197,7 +197,11 @@ fn generations_of(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
         };
         repository.generations.iter().map(candidate).collect::<Vec<_>>()
     };
-    record.repositories.iter().flat_map(of_repository).collect()
+    let is_forgotten =
+        |it: &Repository, id: &String| it.forgotten.as_ref().is_some_and(|ids| ids.contains(id));
+    let all = record.repositories.iter();
+    all.flat_map(|it| of_repository(it).into_iter().filter(move |one| !is_forgotten(it, &one.id)))
+        .collect()
 }
 
 fn directories_of(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
@@ -237,7 +241,11 @@ fn directories_of(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
             obstacle,
         })
     };
-    record.directories.iter().filter_map(candidate).collect()
+    // A forgotten directory may have lost some of its files already.
+    let all = record.directories.iter();
+    all.filter(|it| !record.forgotten_directories.contains(&it.key()))
+        .filter_map(candidate)
+        .collect()
 }
 
 /// Returns every generation and every directory with files that the record of a volume has. Of
@@ -292,7 +300,7 @@ fn is_later(
     name: &str,
     its: &[Candidate],
 ) -> bool {
-    let is_unknown = state.record(name).expires_at == Some(NEVER);
+    let is_unknown = state.record(name).expires_at == Some(FOUND_WITHOUT_VOLUME);
     let id = history::id_of_volume(&volume.name);
     let own = || own.iter().filter(|own| own.volume == volume.name);
     (is_unknown && its.iter().all(|it| volume.created_at < it.time))
@@ -326,8 +334,8 @@ pub fn lines(state: &VolumeClusterState, names: &[&str]) -> Vec<Candidate> {
 /// Returns the [`lines`] of a volume's predecessors about which the operator has not decided.
 pub fn predecessors(state: &VolumeClusterState, volume: &Volume) -> Vec<Candidate> {
     let mut found = lines(state, &state.other_volumes(volume));
+    let present = if found.is_empty() { Vec::new() } else { candidates(state, volume) };
     found.retain(|line| {
-        let present = candidates(state, volume);
         let record = state.record(&line.volume);
         let id = history::id_of_volume(&line.volume);
         let is_decided =
@@ -363,8 +371,17 @@ pub fn has_started_empty(volume: &Volume, all: &[Candidate]) -> bool {
 
 /// Returns the candidates that no other one covers: one for each line of history.
 pub fn newest(all: &[Candidate]) -> Vec<Candidate> {
+    // Only a candidate that names another can cover it. A claim may have had a thousand volumes.
+    let mut naming = BTreeMap::<&String, Vec<_>>::new();
+    for (at, one) in all.iter().enumerate() {
+        one.past
+            .iter()
+            .chain([&one.id])
+            .for_each(|id| naming.entry(id).or_default().push((at, one)));
+    }
     let is_covered = |index: usize, one: &Candidate| {
-        let mut others = all.iter().enumerate().filter(|(at, _)| *at != index);
+        let others = one.tip.iter().chain([&one.id]).filter_map(|id| naming.get(id)).flatten();
+        let mut others = others.copied().filter(|(at, _)| *at != index);
         others.any(|(at, other)| other.covers(one) && (at < index || !one.covers(other)))
     };
     let found = all.iter().enumerate().filter(|(index, one)| !is_covered(*index, one));

@@ -6,6 +6,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use k3s_server_base::fix_steps;
+
 /// The class of a failure. It selects the condition and the fix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -54,18 +56,20 @@ impl VolumeFailureKind {
     }
 
     /// Returns the fix that applies to every failure of this kind.
-    pub const fn remedy(self) -> Option<&'static str> {
-        Some(match self {
+    pub fn remedy(self) -> Option<String> {
+        let fix = match self {
             Self::Inconsistent => "run `k3s-server volume backup` while the app is idle or stopped",
             Self::Missing => "run `k3s-server volume restore`",
             Self::Diverged => {
-                "1. compare the directory with its copies: `k3s-server volume list CLAIM`\n\
-                 2. if it lacks data, restore that: `k3s-server volume restore CLAIM --restart`\n\
-                 3. if it has the newest data, keep it: `k3s-server volume backup CLAIM --force`"
+                return Some(fix_steps::numbered([
+                    "compare the directory with its copies: `k3s-server volume list CLAIM`",
+                    "if it lacks data, restore that: `k3s-server volume restore CLAIM --restart`",
+                    "or if it has the newest data, keep it: `k3s-server volume backup CLAIM --force`",
+                ]));
             }
             Self::Full => {
-                "free space on the target, or lower `k3s-server volume enable --keep`; then run \
-                 `k3s-server volume backup`"
+                "free space on the target, for example with `k3s-server volume forget --all`, or \
+                 lower --keep of `volume enable`; then run `k3s-server volume backup`"
             }
             Self::Damaged => {
                 "move the repository's directory away on the target, and run `k3s-server volume \
@@ -74,7 +78,8 @@ impl VolumeFailureKind {
             Self::InUse => "repeat the command with --restart, or stop the app first",
             Self::Outdated => "repeat the command",
             Self::Unmounted | Self::Other => return None,
-        })
+        };
+        Some(fix.to_owned())
     }
 }
 

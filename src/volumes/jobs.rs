@@ -65,6 +65,7 @@ pub fn finish(state: &VolumeClusterState, node: &str, result: &JobResult) -> Res
     };
     let record = changes.record(&volume.name);
     record.set_directories(node, result.directories.as_deref().unwrap_or_default());
+    note_directory_change(state, volume, record);
     match &result.job.task {
         VolumeTask::Backup(task) if volume.node == node => finish_backup(record, task, result),
         VolumeTask::Restore(_) | VolumeTask::Verify => {
@@ -74,6 +75,20 @@ pub fn finish(state: &VolumeClusterState, node: &str, result: &JobResult) -> Res
         VolumeTask::Backup(_) | VolumeTask::List => {}
     }
     Ok(changes.into_transaction())
+}
+
+/// Stores the time in a volume's new record if its directory is another one, or in another state.
+pub fn note_directory_change(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    record: &mut VolumeRecord,
+) {
+    let [before, now] =
+        [state.live_directory(volume), record.directory(&volume.node, &volume.path)]
+            .map(|it| it.map(|it| (&it.state, &it.identity)));
+    if before != now {
+        record.directory_changed_at = state.now;
+    }
 }
 
 fn finish_backup(record: &mut VolumeRecord, task: &BackupTask, result: &JobResult) {
@@ -88,7 +103,9 @@ fn finish_backup(record: &mut VolumeRecord, task: &BackupTask, result: &JobResul
     repository.attempted_at = job.time;
     repository.failures = if outcome.is_ok() { 0 } else { repository.failures + 1 };
     repository.successes += u32::from(outcome.is_ok());
-    repository.is_outdated &= outcome.is_err();
+    // An unverified generation is a failure, but must not suspend the retention for ever.
+    repository.is_outdated &=
+        outcome.is_err() && repository.generations.iter().all(|it| it.time != job.time);
     if let Ok(summary) = outcome {
         complete_backup_after_restore(record, summary);
     }

@@ -19,7 +19,8 @@
 //! | [`apps`] | which volumes are copied, restored and moved together |
 //! | [`restore`] | the plan of a restore |
 //! | [`schedule`], [`survey`], [`jobs`] | what a board does next, and what its result changes |
-//! | [`retention`] | which generations are kept |
+//! | [`retention`] | what may be deleted |
+//! | [`old_copies`] | what is kept only until the operator deletes it |
 //! | [`report`] | the conditions and their fixes |
 //!
 //! # Invariants
@@ -31,8 +32,8 @@
 //! - A restore takes the claim's newest descendant. Anything else, including the data from before a
 //!   claim was created again, needs the operator's explicit choice.
 //! - A repository has one session at a time, and only the volume's node gets one that can write.
-//! - Only a request of the operator restores or moves a volume. No file of a volume is overwritten
-//!   or deleted.
+//! - Only a request of the operator restores or moves a volume. No file of a volume is overwritten.
+//! - Only the operator deletes a directory, or a copy that nothing in its place continues.
 
 pub mod failure;
 
@@ -58,6 +59,7 @@ pub mod policy;
 pub mod retention;
 
 pub mod carry_over;
+pub mod old_copies;
 pub mod schedule;
 
 pub mod jobs;

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::protocol::store_address;
 use crate::records::{BackupPolicy, BoardSurvey};
 use crate::sealing::Sealer;
-use crate::state::{self, PREFIXES, VolumeClusterState};
+use crate::state::{self, PREFIXES, VolumeClusterState, VolumeHost};
 use crate::store::StoreSettings;
 use crate::{policy, report, schedule, secrets, survey};
 use k3s_server_appliance::boards::volume_jobs::{AgentRequest, VolumeJobs};
@@ -33,6 +34,7 @@ use k3s_server_k3s::disks;
 use k3s_server_k3s::objects::{self, secret};
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, S3Texts};
+use k3s_server_store::mvcc::StoreView as _;
 
 /// The file in the daemon's runtime directory that keeps the store running.
 const STORE_FILE: &str = "volume-store";
@@ -43,6 +45,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The time after which the writes of one iteration are left to the next.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The seconds after which a report is computed again although only the time has changed.
+const REPORT_AGE_MAX: u64 = 30;
+
 /// The task's state between two iterations.
 struct Monitor {
     node: Node,
@@ -51,13 +56,20 @@ struct Monitor {
     remembered: Option<RememberedVolumes>,
     /// The nodes whose boards were reachable in the last iteration.
     reachable: BTreeSet<String>,
+    cache: StateCache,
 }
 
 /// Runs the task for as long as the node runs.
 pub async fn run(node: Node, boards: ReportRegistry, config: Config) {
     let mut sealer = Sealer::default();
-    let mut monitor =
-        Monitor { node, boards, config, remembered: None, reachable: BTreeSet::new() };
+    let mut monitor = Monitor {
+        node,
+        boards,
+        config,
+        remembered: None,
+        reachable: BTreeSet::new(),
+        cache: StateCache::default(),
+    };
     loop {
         // This comes first, because a server that reports jobs and no facts counts as an old one.
         let Monitor { node, boards, config, .. } = &monitor;
@@ -73,7 +85,7 @@ pub async fn run(node: Node, boards: ReportRegistry, config: Config) {
 
 impl Monitor {
     async fn iterate(&mut self) -> Result<()> {
-        let Self { node, boards, config, remembered, reachable } = self;
+        let Self { node, boards, config, remembered, reachable, cache } = self;
         let policy = blocking(|| record::get::<BackupPolicy>(node)).cannot("read the policy")?;
         if remembered.is_none() {
             *remembered = blocking(|| {
@@ -81,8 +93,8 @@ impl Monitor {
                 Some(RememberedVolumes::read(node.env(), &config.db_dir, cluster))
             });
         }
-        let state = match &policy.value {
-            Some(policy) => blocking(|| update(node, boards, config, policy))?,
+        match &policy.value {
+            Some(policy) => blocking(|| update(node, boards, config, policy, cache))?,
             None => {
                 // A restore of the datastore can remove the policy.
                 if boards.own::<VolumeJobs>().is_some() {
@@ -94,22 +106,25 @@ impl Monitor {
                         .iter()
                         .filter_map(policy::PolicyChange::configured_on)
                         .any(|it| it.is_enabled);
-                let state =
-                    is_wanted.then(|| blocking(|| read_state(node, &boards.all()))).transpose()?;
-                let mut conditions =
-                    state.as_ref().map(|it| report::report(it).conditions).unwrap_or_default();
+                let mut conditions = Vec::new();
+                if is_wanted {
+                    blocking(|| cache.refresh(node, &boards.all()))?;
+                    conditions.clone_from(&cache.report.conditions);
+                }
                 conditions.extend(blocking(|| unmounted_storage(boards, config)));
                 if !conditions.is_empty() || boards.own::<VolumeReport>().is_some() {
                     boards.publish(&VolumeReport { conditions, ..VolumeReport::default() });
                 }
                 blocking(|| keep_store_running(None))?;
-                let Some(state) = state else { return Ok(()) };
-                state
+                if !is_wanted {
+                    return Ok(());
+                }
             }
-        };
+        }
+        let state = &cache.state;
         let Some(remembered) = remembered else { return Ok(()) };
         let mut updated = remembered.clone();
-        updated.observe(&state, policy.revision);
+        updated.observe(state, policy.revision);
         if updated != *remembered {
             updated.write(node.env(), &config.db_dir).await?;
             *remembered = updated;
@@ -128,10 +143,10 @@ impl Monitor {
         let is_first = able.find(|board| board.is_up).map(|board| board.member) == own;
         let datastore = ClientTarget::of(config);
         let writes = async {
-            let reapplied = remembered.reapply(&datastore, &state, &policy).await;
-            survey_after_start(&datastore, &state, reachable).await;
+            let reapplied = remembered.reapply(&datastore, state, &policy).await;
+            survey_after_start(&datastore, state, reachable).await;
             if is_first {
-                maintain(&datastore, &state).await?;
+                maintain(&datastore, state).await?;
             }
             reapplied
         };
@@ -207,22 +222,65 @@ fn unmounted_storage(boards: &ReportRegistry, config: &Config) -> Option<Conditi
     })
 }
 
-fn read_state(node: &Node, reports: &[ReportedBoard]) -> Result<VolumeClusterState> {
-    let (view, mut keys) = (node.store().read().cannot("read the datastore")?, Vec::new());
-    for prefix in PREFIXES {
-        let read = objects::each_stored(&view, prefix, 0, &mut |stored| keys.push(stored));
-        read.cannot("read the datastore")?;
-    }
-    VolumeClusterState::new(&keys, reports, unix(node.env().clock.wall()))
+/// The state and its report, which are computed again only when their input has changed.
+#[derive(Default)]
+struct StateCache {
+    state: VolumeClusterState,
+    /// The number of the keys behind `state`, and their latest revision.
+    version: Option<(usize, i64)>,
+    report: VolumeReport,
+    reported_at: i64,
 }
 
-/// Publishes the state of the backups, starts the store and the agent, and returns that state.
+impl StateCache {
+    fn refresh(&mut self, node: &Node, reports: &[ReportedBoard]) -> Result<()> {
+        let (view, now) =
+            (node.store().read().cannot("read the datastore")?, unix(node.env().clock.wall()));
+        let mut version = (0, 0);
+        for prefix in PREFIXES {
+            let counted =
+                view.visit(&objects::range_of(prefix), view.revision(), &mut |_, entry| {
+                    version = (version.0 + 1, entry.at.main.max(version.1));
+                    Ok(ControlFlow::Continue(()))
+                });
+            counted.cannot("read the datastore")?;
+        }
+        let boards = |state: &VolumeClusterState| {
+            Vec::from_iter(
+                state
+                    .boards
+                    .iter()
+                    .map(|it| VolumeHost { silent_for: Duration::ZERO, ..it.clone() }),
+            )
+        };
+        if self.version == Some(version) {
+            let before = boards(&self.state);
+            self.state.refresh(reports, now);
+            if before == boards(&self.state) && now.abs_diff(self.reported_at) < REPORT_AGE_MAX {
+                return Ok(());
+            }
+        } else {
+            let mut keys = Vec::new();
+            for prefix in PREFIXES {
+                objects::each_stored(&view, prefix, 0, &mut |stored| keys.push(stored))
+                    .cannot("read the datastore")?;
+            }
+            (self.state, self.version) =
+                (VolumeClusterState::new(&keys, reports, now)?, Some(version));
+        }
+        (self.report, self.reported_at) = (report::summary(&self.state), now);
+        Ok(())
+    }
+}
+
+/// Publishes the state of the backups, and starts the store and the agent.
 fn update(
     node: &Node,
     boards: &ReportRegistry,
     config: &Config,
     policy: &BackupPolicy,
-) -> Result<VolumeClusterState> {
+    cache: &mut StateCache,
+) -> Result<()> {
     let view = node.store().read().cannot("read the datastore")?;
     let mut s3 = config.backups.s3.clone();
     if let Some(found) = s3.secret().and_then(|name| secret::s3(&view, name).ok()) {
@@ -234,26 +292,28 @@ fn update(
     drop(view);
 
     let reports = boards.all();
-    let state = read_state(node, &reports)?;
+    cache.refresh(node, &reports)?;
+    let state = &cache.state;
     let busy = state
         .boards
         .iter()
-        .filter(|it| survey::is_due(&state, it) || schedule::next_job(&state, &it.node).is_some());
+        .filter(|it| survey::is_due(state, it) || schedule::next_job(state, &it.node).is_some());
     let busy = busy.map(|board| board.name.clone()).collect();
     let jobs = VolumeJobs { boards: busy, has_s3, bucket, makes_surveys: true };
     boards.publish(&jobs);
-    let mut report = report::report(&state);
+    let mut report = cache.report.clone();
     let is_new = |new: &Condition| report.conditions.iter().all(|it| it.key() != new.key());
     let unmounted = unmounted_storage(boards, config).filter(is_new);
     report.conditions.extend(unmounted);
     boards.publish(&report);
 
-    let Some(own) = reports.iter().find(|report| report.is_own) else { return Ok(state) };
+    let Some(own) = reports.iter().find(|report| report.is_own) else { return Ok(()) };
     let (name, datastore) = (&own.member.name, ClientTarget::of(config));
-    // Copies expire only while the store runs, so turning backups off also keeps all copies.
+    let mut repositories = state.records.values().flat_map(|it| &it.0.repositories);
+    let deletes = repositories.any(|it| it.forgotten.is_some());
     let mut changes = state.pending_password_changes().into_iter();
     let changes_password = changes.any(|change| state.is_served_by(&change.target, name));
-    let is_needed = policy.is_enabled || !jobs.boards.is_empty() || changes_password;
+    let is_needed = policy.is_enabled || !jobs.boards.is_empty() || changes_password || deletes;
     let settings = is_needed.then(|| StoreSettings {
         name: name.clone(),
         addresses: own.member.peer_urls.iter().filter_map(|url| store_address(url)).collect(),
@@ -274,7 +334,7 @@ fn update(
         };
         request.submit().cannot("start the volume agent")?;
     }
-    Ok(state)
+    Ok(())
 }
 
 /// Writes or removes the store's settings. The store runs for as long as they exist.

@@ -109,6 +109,12 @@ pub async fn follow_change(datastore: &ClientTarget, print: &mut dyn FnMut(&str)
             state.store_of(&it.target).err().map(|failure| failure.message).or(it.failure.clone())
         };
         if pending.is_empty() {
+            if state.keyring(&ClusterKey::beside(datastore)?).is_ok_and(|it| !it.adopted.is_empty())
+            {
+                print(
+                    "copies on a disk or in a bucket that another cluster has made keep their password",
+                );
+            }
             return Ok(());
         } else if pending.iter().all(|it| obstacle(it).is_some()) || polls.next().is_none() {
             let line = |it: &PendingChange| {

@@ -109,7 +109,7 @@ pub async fn change(datastore: &ClientTarget, change: PolicyChange) -> Result<()
     if let Some(VolumeHost { name, .. }) = change.contradicted_by(&state) {
         let message =
             format!("`volume-backups` in the configuration of {name} asks for something else");
-        let fix = "change or remove that key on every server, and run `systemctl restart k3s-server` there";
+        let fix = "change or remove that key in your file, and run `k3s-server config apply FILE`";
         return Err(VolumeFailure::other(message).with_fix(fix));
     }
     let password = match (change.is_enabled, &state.policy) {

@@ -136,6 +136,9 @@ pub struct VolumeJob {
     /// The restores of the app's other volumes. No directory is replaced before all are fetched.
     #[serde(default)]
     pub restored_with: Vec<Self>,
+    /// The renamed directories that a survey deletes, as `VolumeRecord::forgotten_directories`.
+    #[serde(default)]
+    pub forgotten_directories: BTreeSet<String>,
 }
 
 /// A comparison of the records with one board's directories and repositories.
@@ -164,6 +167,9 @@ pub struct SurveyedTarget {
     pub store: SocketAddr,
     /// The digest of the snapshots that the records have, by the name of the volume.
     pub listings: BTreeMap<String, String>,
+    /// The generations to delete, by the name of the volume, if its listing is still the same.
+    #[serde(default)]
+    pub surplus: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// A repository as restic lists it.

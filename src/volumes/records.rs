@@ -23,9 +23,14 @@ pub const SURVEY_PREFIX: &str = "/k3s-server/volume-surveys/";
 /// The prefix of the keys with the time at which a command last renewed its hold on a volume.
 pub const HOLD_PREFIX: &str = "/k3s-server/volume-holds/";
 
-/// The expiry of copies that a survey found without a volume, which is in the year 9999. Nothing
-/// shows that this cluster deleted their volume, so only `volume forget` deletes them.
-pub const NEVER: i64 = 253_400_000_000;
+/// The `expires_at` of copies that a survey found without a volume, which is in the year 9999.
+pub const FOUND_WITHOUT_VOLUME: i64 = 253_400_000_000;
+
+/// The `expires_at` of the copies of any other deleted or excluded volume.
+pub const NEVER: i64 = FOUND_WITHOUT_VOLUME - 1;
+
+/// The part of a directory's name which shows that a restore or a move has renamed it.
+pub const REPLACED: &str = ".replaced-";
 
 /// Seconds after which a request lapses if no board has started it. A board that was off must not
 /// carry out a command that the operator gave up on.
@@ -187,6 +192,11 @@ pub struct VolumeDirectory {
 }
 
 impl VolumeDirectory {
+    /// Returns a text that names this directory, and no later one at the same path.
+    pub fn key(&self) -> String {
+        format!("{} {}:{}", self.identity, self.node, self.path.display())
+    }
+
     /// Returns the id of its present state.
     pub fn id(&self) -> &str {
         self.changes.as_ref().or(self.past.last()).unwrap_or(&self.identity)
@@ -242,6 +252,8 @@ pub struct BoardSurvey {
     pub listed: Vec<BackupTarget>,
     /// The targets that could not be listed last time, each with the cause.
     pub failures: Vec<(BackupTarget, String)>,
+    /// The targets on which deleting generations failed when they were last listed.
+    pub unpruned: Vec<BackupTarget>,
 }
 
 /// The state of a volume's repository on one target.
@@ -270,9 +282,26 @@ pub struct Repository {
     /// Whether the operator has restored other data since the last backup.
     #[serde(default)]
     pub is_outdated: bool,
+    /// The ids of the generations that the operator has ordered deleted. An order that a restore of
+    /// the datastore brings back therefore covers no later generation.
+    #[serde(default)]
+    pub forgotten: Option<BTreeSet<String>>,
+    /// The `listing` at which the repository of an unused volume was measured, and its bytes.
+    #[serde(default)]
+    pub measured: Option<(String, u64)>,
 }
 
 impl Repository {
+    /// Returns whether this cluster is known to have made a generation in it.
+    pub fn is_written(&self) -> bool {
+        0 < self.successes || self.generations.iter().any(|it| it.time == self.attempted_at)
+    }
+
+    /// Returns the space that it takes, if that was measured since its last change.
+    pub fn stored_bytes(&self) -> Option<u64> {
+        self.measured.as_ref().filter(|(listing, _)| *listing == self.listing).map(|it| it.1)
+    }
+
     /// Returns the consistent generation with the highest number.
     pub fn newest(&self) -> Option<&Generation> {
         self.generations.iter().rfind(|generation| !generation.is_unverified)
@@ -382,6 +411,28 @@ impl VolumeRequest {
     }
 }
 
+/// The volumes that a restore of several apps is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum HoldScope {
+    /// Those that lack their data.
+    Missing,
+    /// Those, and the recreated claims, in one namespace.
+    Namespace,
+}
+
+/// The targets on which old copies take space that new backups are about to need.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CrowdedTargets {
+    /// Each target, with the time at which its store found that.
+    pub targets: Vec<(BackupTarget, i64)>,
+}
+
+impl ClusterRecord for CrowdedTargets {
+    const NAME: &'static str = "volume-crowded-targets";
+}
+
 /// The backup state of one PersistentVolume. It outlives the volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -394,7 +445,8 @@ pub struct VolumeRecord {
     pub request: Option<VolumeRequest>,
     /// The nodes that the volume was moved away from, and that have not renamed its directory yet.
     pub former_nodes: BTreeSet<String>,
-    /// The time from which the copies of a deleted or excluded volume may be deleted.
+    /// The time from which servers up to 0.5.0 delete the copies. This release deletes nothing
+    /// because of it, and replaces any date by [`NEVER`].
     pub expires_at: Option<i64>,
     /// The directories on all nodes.
     pub directories: Vec<VolumeDirectory>,
@@ -404,6 +456,12 @@ pub struct VolumeRecord {
     pub claim_annotations: BTreeMap<String, String>,
     /// Whether the operator no longer wants to be told of this former volume's data.
     pub is_dismissed: bool,
+    /// The renamed directories that the operator has ordered deleted, as [`VolumeDirectory::key`].
+    pub forgotten_directories: BTreeSet<String>,
+    /// The time at which a board last found the volume's directory gone, emptied or exchanged.
+    pub directory_changed_at: i64,
+    /// The restore of several apps that holds the volume until it has succeeded for all of them.
+    pub held_by: Option<HoldScope>,
 }
 
 impl VolumeRecord {
@@ -427,6 +485,8 @@ impl VolumeRecord {
                 listing: String::new(),
                 unreadable: None,
                 is_outdated: false,
+                forgotten: None,
+                measured: None,
             });
             self.repositories.len() - 1
         });
@@ -460,6 +520,7 @@ impl VolumeRecord {
         let own = |found: &VolumeDirectory| VolumeDirectory { node: node.into(), ..found.clone() };
         self.directories.extend(found.iter().map(own));
         self.directories.sort_by(|a, b| (&a.node, &a.path).cmp(&(&b.node, &b.path)));
+        self.forgotten_directories.retain(|key| self.directories.iter().any(|it| it.key() == *key));
     }
 
     /// Returns the request if it is still pending.

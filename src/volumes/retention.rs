@@ -1,18 +1,26 @@
-//! Decides which generations are kept. Every function is pure.
+//! Decides what may be deleted. Every function is pure.
 //!
-//! One rule, [`kept`], sees a volume's generations on the cards of all servers as one series, and
-//! those on the second target as another. A backup applies it to its repository, and a previous
-//! receiver deletes its repository when the rule keeps nothing of it.
+//! A copy is deleted unasked only if the same place holds a newer copy that continues it
+//! ([`continuity`]). A volume's generations on the cards of all servers are one series, and those
+//! on the second target are another.
+//!
+//! The functions that delete take [`DeletableSnapshots`], [`DeletableRepository`] or
+//! [`ForgottenDirectory`]. Only this module creates those, by that rule or for `volume forget`.
 
-use std::collections::BTreeSet;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
-use crate::generations::{ResticSnapshot, complete};
-use crate::protocol::Retention;
+use crate::failure::VolumeFailureKind;
+use crate::generations::{self, ResticSnapshot, complete};
+use crate::protocol::{Retention, SurveyedTarget, VolumeJob};
 use crate::records::{
-    BackupPolicy, BackupTarget, Generation, Repository, VolumeAction, VolumeRecord, VolumeRequest,
+    BackupPolicy, BackupTarget, Generation, Repository, VolumeAction, VolumeDirectory,
+    VolumeRequest,
 };
 use crate::state::{Volume, VolumeClusterState};
-use crate::{apps, history};
+use crate::{apps, choice, history};
+use k3s_server_data::backup::continuity;
 
 const DAY: i64 = 86_400;
 
@@ -24,33 +32,22 @@ const WEEKS: usize = 4;
 /// 1970 began on a Thursday, and a week begins on a Monday.
 const WEEK_OFFSET: i64 = 3 * DAY;
 
-/// A volume has shrunk sharply if it has lost more than half of its bytes, and at least this many.
-const SHRINK_MIN: u64 = 4096;
+/// The age of its last generation from which a deleted or excluded volume keeps only the
+/// generations that no newer one continues, in seconds.
+const THINNED_AFTER: i64 = 30 * DAY;
 
-/// The seconds for which the last generation before a sharp shrink is kept.
-const SHRINK_KEPT: i64 = 35 * DAY;
+/// The number of repositories that one survey thins out. The board's backups wait for it.
+const THINNED_PER_SURVEY: usize = 16;
 
-/// The time for which the copies of a deleted or excluded volume are kept, in seconds.
-const RETENTION_AFTER_DELETION: i64 = 30 * DAY;
+const ONLY_NEWEST: Retention =
+    Retention { keep: 1, is_keep_explicit: true, elsewhere: Vec::new(), pinned: Vec::new() };
 
-fn is_shrink(before: &Generation, after: &Generation) -> bool {
-    let lost = before.bytes.saturating_sub(after.bytes);
-    after.bytes < lost && SHRINK_MIN <= lost
+fn sizes(series: &[&Generation]) -> Vec<u64> {
+    series.iter().map(|generation| generation.bytes).collect()
 }
 
-/// Returns the positions of the generations before a sharp shrink, the later one first. A volume
-/// that shrinks all the time keeps only two: the latest, and the one with the most data.
-fn before_shrinks(series: &[&Generation]) -> Vec<usize> {
-    let now = series.last().map_or(0, |newest| newest.time);
-    let mut all: Vec<_> = (0..series.len().saturating_sub(1)).collect();
-    all.retain(|&at| {
-        is_shrink(series[at], series[at + 1]) && now.saturating_sub(series[at].time) < SHRINK_KEPT
-    });
-    all.last().into_iter().chain(all.iter().max_by_key(|at| series[**at].bytes)).copied().collect()
-}
-
-/// Returns the ids of the generations to keep of a series, which is sorted oldest first.
-fn kept_of(series: &[&Generation], retention: &Retention) -> BTreeSet<String> {
+/// Returns the positions of the newest, daily and weekly generations of a series.
+fn ordinary(series: &[&Generation], retention: &Retention) -> BTreeSet<usize> {
     let newest_first = || (0..series.len()).rev();
     let mut kept: BTreeSet<_> = newest_first().take(usize::from(retention.keep.max(1))).collect();
     if !retention.is_keep_explicit {
@@ -61,37 +58,44 @@ fn kept_of(series: &[&Generation], retention: &Retention) -> BTreeSet<String> {
             kept.extend(newest_first().filter(is_last).take(count));
         }
     }
-    kept.extend(newest_first().filter(|at| retention.pinned.contains(&series[*at].time)));
-    for at in before_shrinks(series) {
-        // If the volume has grown again, only the small generation still shows the shrink.
-        let is_shown =
-            kept.range(at + 1..).next().is_some_and(|it| is_shrink(series[at], series[*it]));
-        kept.extend(at..=at + usize::from(!is_shown));
-    }
-    kept.into_iter().map(|at| series[at].id.clone()).collect()
+    kept
 }
 
-fn sorted<'a>(all: impl Iterator<Item = &'a Generation>) -> Vec<&'a Generation> {
+/// Returns the series that each keep their generations, oldest first. The consistent generations
+/// are one, so that unverified ones displace none of them.
+fn all_series<'a>(all: impl Iterator<Item = &'a Generation>) -> [Vec<&'a Generation>; 3] {
     let mut all: Vec<_> = all.collect();
     all.sort_by_key(|it| (it.number, it.time, &it.id));
     all.dedup_by_key(|it| &it.id);
-    all
-}
-
-/// Returns the ids of the generations to keep. The unverified ones are a series of their own, so
-/// they displace no consistent one, and they are kept only until a consistent one follows.
-pub fn kept(own: &[Generation], retention: &Retention) -> BTreeSet<String> {
-    let all = sorted(own.iter().chain(&retention.elsewhere));
     let consistent: Vec<_> = all.iter().copied().filter(|it| !it.is_unverified).collect();
-    let later = all.iter().rposition(|it| !it.is_unverified).map_or(0, |index| index + 1);
     // Numbers repeat after a restore of the datastore, and clocks jump, so both orders count.
     let mut by_time = consistent.clone();
     by_time.retain(|it| all.last().is_some_and(|newest| it.time <= newest.time));
     by_time.sort_by_key(|generation| generation.time);
-    [&consistent, &by_time, &all[later..]]
-        .into_iter()
-        .flat_map(|series| kept_of(series, retention))
-        .collect()
+    [all, consistent, by_time]
+}
+
+/// Returns the ids of the generations to keep.
+pub fn kept(own: &[Generation], retention: &Retention) -> BTreeSet<String> {
+    let mut ids = BTreeSet::new();
+    for series in all_series(own.iter().chain(&retention.elsewhere)) {
+        let mut kept = ordinary(&series, retention);
+        kept.extend((0..series.len()).filter(|at| retention.pinned.contains(&series[*at].time)));
+        continuity::keep_before_shrinks(&sizes(&series), &mut kept);
+        ids.extend(kept.into_iter().map(|at| series[at].id.clone()));
+    }
+    ids
+}
+
+/// Returns the ids of the generations that are kept only because of a sharp shrink.
+pub fn kept_for_shrinks(own: &[Generation], retention: &Retention) -> BTreeSet<String> {
+    let mut ids = kept(own, retention);
+    for series in all_series(own.iter().chain(&retention.elsewhere)) {
+        for at in ordinary(&series, retention) {
+            ids.remove(&series[at].id);
+        }
+    }
+    ids
 }
 
 /// Returns the input of [`kept`] for a volume's repository on a target.
@@ -101,9 +105,9 @@ pub fn of(state: &VolumeClusterState, volume: &Volume, target: &BackupTarget) ->
         all.filter(|it| it.target.is_card() == target.is_card() && state.has_target(&it.target))
     };
     let pinned = apps::restored_together(state, volume).into_iter().skip(1).flat_map(|other| {
-        let all =
-            sorted(series(other).flat_map(|it| &it.generations).filter(|it| !it.is_unverified));
-        before_shrinks(&all).into_iter().map(move |at| all[at].time)
+        all_series(series(other).flat_map(|it| &it.generations)).into_iter().flat_map(|all| {
+            continuity::before_shrinks(&sizes(&all)).into_iter().map(move |at| all[at].time)
+        })
     });
     let elsewhere = series(volume).filter(|it| it.target != *target).flat_map(|it| &it.generations);
     let policy = state.policy.clone().unwrap_or_default();
@@ -132,24 +136,187 @@ pub fn dropped_since(state: &VolumeClusterState, earlier: BackupPolicy) -> usize
     ids.len()
 }
 
-/// Returns the ids of the snapshots to forget: all of ours, except those of the kept generations.
-/// Snapshots that the operator added are never forgotten.
-pub fn obsolete(snapshots: &[ResticSnapshot], retention: &Retention) -> Vec<String> {
-    let stored = complete(snapshots);
-    let mut ids = kept(&Vec::from_iter(stored.iter().map(|it| it.generation.clone())), retention);
-    // After a failed backup, the newer generations may all be on a server that is lost.
-    let newest = stored.iter().rfind(|it| !it.generation.is_unverified);
-    ids.extend(newest.map(|it| it.generation.id.clone()));
-    let kept = stored.iter().filter(|one| ids.contains(&one.generation.id));
-    let kept: Vec<&str> = kept.flat_map(|one| [&*one.generation.id, &one.changes]).collect();
-    let ours = snapshots.iter().filter(|one| one.is_ours());
-    let unused = ours.filter(|snapshot| !kept.iter().any(|id| snapshot.id.starts_with(id)));
-    unused.map(|snapshot| snapshot.id.clone()).collect()
+/// Returns the volumes whose data a pending restore reads.
+pub fn being_read(state: &VolumeClusterState) -> BTreeSet<&String> {
+    let orders = state.records.values().filter_map(|(it, _)| it.pending_restore(state.now));
+    orders.map(|order| &order.source).collect()
+}
+
+/// Returns the generations on a target that no backup will delete, by the name of their volume:
+/// those that the operator has forgotten, and the continued ones of volumes that are long unused.
+pub fn surplus(
+    state: &VolumeClusterState,
+    target: &BackupTarget,
+) -> BTreeMap<String, BTreeSet<String>> {
+    let being_read = being_read(state);
+    let offered = LazyCell::new(|| {
+        let all = state
+            .bound_volumes()
+            .flat_map(|it| [choice::predecessors(state, it), choice::candidates(state, it)]);
+        BTreeSet::from_iter(all.flatten().map(|it| it.volume))
+    });
+    let instants = LazyCell::new(|| last_instants(state));
+    let (mut all, mut thinned) = (BTreeMap::new(), 0..THINNED_PER_SURVEY);
+    for (name, (record, _)) in state.records.iter().filter(|it| !being_read.contains(it.0)) {
+        let Some(repository) = record.repository(target).filter(|it| it.unreadable.is_none())
+        else {
+            continue;
+        };
+        let Repository { generations, forgotten, failure, .. } = repository;
+        let is_protected = state.is_protected(name);
+        let is_thinned = !is_protected
+            && 1 < generations.len()
+            && record
+                .last_generation()
+                .is_some_and(|it| THINNED_AFTER < state.now.saturating_sub(it.time))
+            && repository.is_written()
+            && failure.as_ref().is_none_or(|it| it.kind != VolumeFailureKind::Damaged);
+        let mut gone: Vec<_> = generations.iter().collect();
+        match (forgotten, generations.last()) {
+            (Some(ids), _)
+                if !(is_wholly_forgotten(state, name, repository)
+                    || (is_protected && repository.is_running)) =>
+            {
+                gone.retain(|it| ids.contains(&it.id));
+            }
+            (None, Some(last)) if is_thinned && !offered.contains(name) => {
+                let past = history::ancestors(last, generations);
+                gone.retain(|it| past.contains(&it.id) && !instants.contains(&(&it.node, it.time)));
+                if gone.is_empty() || thinned.next().is_none() {
+                    continue;
+                }
+            }
+            (_, _) => continue,
+        }
+        let ids: BTreeSet<_> = gone.into_iter().map(|it| it.id.clone()).collect();
+        all.extend((!ids.is_empty()).then(|| (name.clone(), ids)));
+    }
+    all
+}
+
+/// Returns the node and the time of each generation of an unused volume that nothing continues, in
+/// its repository or in its place. The other claims of its app keep that instant too.
+fn last_instants(state: &VolumeClusterState) -> BTreeSet<(&String, i64)> {
+    let mut instants = BTreeSet::new();
+    for (_, (record, _)) in state.records.iter().filter(|it| !state.is_protected(it.0)) {
+        let cards = record.repositories.iter().filter(|it| it.target.is_card());
+        let on_cards =
+            kept(&Vec::from_iter(cards.flat_map(|it| it.generations.clone())), &ONLY_NEWEST);
+        for Repository { generations, .. } in &record.repositories {
+            let ids = &kept(generations, &ONLY_NEWEST) | &on_cards;
+            instants.extend(
+                generations.iter().filter(|it| ids.contains(&it.id)).map(|it| (&it.node, it.time)),
+            );
+        }
+    }
+    instants
+}
+
+/// Snapshots of one repository that may be deleted. Those that the operator added never are.
+pub struct DeletableSnapshots(Vec<String>);
+
+impl DeletableSnapshots {
+    /// Returns what a backup deletes: all except the [`kept`] generations.
+    pub fn after_backup(snapshots: &[ResticSnapshot], retention: &Retention) -> Self {
+        let own = Vec::from_iter(complete(snapshots).into_iter().map(|it| it.generation));
+        let mut ids = kept(&own, retention);
+        // After a failed backup, the newer generations may all be on a server that is lost.
+        let newest = own.iter().rfind(|it| !it.is_unverified).into_iter().chain(own.last());
+        ids.extend(newest.map(|it| it.id.clone()));
+        Self::except(snapshots, |id| ids.contains(id))
+    }
+
+    /// Returns the [`surplus`] of a repository, unless that has changed since it was decided.
+    pub fn in_survey(
+        snapshots: &[ResticSnapshot],
+        surveyed: &SurveyedTarget,
+        volume: &str,
+    ) -> Option<Self> {
+        let listing = generations::listing(snapshots.iter().map(|it| &*it.id));
+        let ids = surveyed
+            .surplus
+            .get(volume)
+            .filter(|_| surveyed.listings.get(volume) == Some(&listing))?;
+        Some(Self::except(snapshots, |id| !ids.contains(id)))
+    }
+
+    fn except(snapshots: &[ResticSnapshot], is_kept: impl Fn(&str) -> bool) -> Self {
+        let stored = complete(snapshots);
+        let kept = stored.iter().filter(|one| is_kept(&one.generation.id));
+        let kept: Vec<&str> = kept.flat_map(|one| [&*one.generation.id, &one.changes]).collect();
+        let ours = snapshots.iter().filter(|one| one.is_ours());
+        let unused = ours.filter(|snapshot| !kept.iter().any(|id| snapshot.id.starts_with(id)));
+        Self(unused.map(|snapshot| snapshot.id.clone()).collect())
+    }
+
+    pub fn ids(&self) -> &[String] {
+        &self.0
+    }
+}
+
+/// A renamed directory that the operator has ordered deleted.
+pub struct ForgottenDirectory<'a>(&'a Path);
+
+impl<'a> ForgottenDirectory<'a> {
+    /// Returns those among the directories that a board has just found.
+    pub fn among(job: &VolumeJob, found: &'a [VolumeDirectory]) -> Vec<Self> {
+        let named = found.iter().filter(|it| job.forgotten_directories.contains(&it.key()));
+        named.filter(|it| it.path != job.path).map(|it| Self(&it.path)).collect()
+    }
+
+    pub const fn path(&self) -> &'a Path {
+        self.0
+    }
+}
+
+/// A whole repository that may be deleted, for as long as it has the snapshots of its record.
+pub struct DeletableRepository {
+    listing: String,
+}
+
+impl DeletableRepository {
+    /// Decides on a repository of a volume whose scheduled backups go to `receiver`.
+    pub fn of(
+        state: &VolumeClusterState,
+        name: &str,
+        repository: &Repository,
+        receiver: Option<&BackupTarget>,
+    ) -> Option<Self> {
+        let Repository { generations, listing, unreadable, .. } = repository;
+        let is_deletable = if state.is_protected(name) {
+            is_superseded(state, &state.volumes[name], repository, receiver?)
+        } else {
+            // The first backup has failed, and may have left data without a snapshot.
+            let is_leftover = generations.is_empty()
+                && listing.is_empty()
+                && repository.attempted_at != 0
+                && repository.successes == 0;
+            is_leftover || is_wholly_forgotten(state, name, repository)
+        };
+        // Snapshots that no password of this cluster has opened may belong to another one.
+        let is_foreign = unreadable.is_some() && generations.is_empty();
+        (is_deletable && !is_foreign).then(|| Self { listing: listing.clone() })
+    }
+
+    /// Returns whether the decision holds for a repository with this digest of its snapshots.
+    pub fn covers(&self, listing: &str) -> bool {
+        listing.is_empty() || listing == self.listing
+    }
+}
+
+/// Returns whether the operator has ordered all of an unused volume's repository deleted.
+pub fn is_wholly_forgotten(
+    state: &VolumeClusterState,
+    name: &str,
+    repository: &Repository,
+) -> bool {
+    let ids = repository.forgotten.as_ref().filter(|_| !state.is_protected(name));
+    ids.is_some_and(|ids| repository.generations.iter().all(|it| ids.contains(&it.id)))
 }
 
 /// Returns whether the repository of a previous receiver can be deleted: none of its generations is
 /// kept, and the present receiver has a descendant of them all.
-pub fn is_superseded(
+pub(crate) fn is_superseded(
     state: &VolumeClusterState,
     volume: &Volume,
     repository: &Repository,
@@ -170,29 +337,18 @@ pub fn is_superseded(
     let is_requested = requests.any(is_recent);
     let is_previous =
         target.is_card() && target != receiver && unreadable.is_none() && !is_requested;
-    let newest = record.repository(receiver).and_then(Repository::newest);
+    // The receiver's card may have been replaced since its record was written.
+    let board = state.surveyor_of(receiver).filter(|it| !it.is_store_volatile());
+    let is_certain = board.and_then(|it| state.survey_of(&it.node)).is_some_and(|it| it.time != 0);
+    let newest = record
+        .repository(receiver)
+        .filter(|it| is_certain && it.unreadable.is_none())
+        .and_then(Repository::newest);
     newest.filter(|_| is_previous && state.obstacle(receiver).is_none()).is_some_and(|newest| {
         let past = history::ancestors(newest, &record.generations());
         let kept = kept(generations, &of(state, volume, target));
         generations.iter().all(|it| past.contains(&it.id) && !kept.contains(&it.id))
     })
-}
-
-/// Starts or cancels the retention of a volume's copies, and returns whether it has ended. A clock
-/// that may be wrong neither starts nor ends it.
-pub fn update_expiry(
-    state: &VolumeClusterState,
-    name: &str,
-    record: &mut VolumeRecord,
-    is_clock_right: bool,
-) -> bool {
-    if state.volumes.get(name).is_some_and(|volume| volume.exclusion.is_none()) {
-        record.expires_at = None;
-    } else if is_clock_right {
-        record.expires_at.get_or_insert(state.now + RETENTION_AFTER_DELETION);
-    }
-    // `volume forget` sets 0, which needs no clock.
-    record.expires_at.is_some_and(|end| end == 0 || (is_clock_right && end <= state.now))
 }
 
 #[cfg(test)]
@@ -235,10 +391,9 @@ mod tests {
     }
 
     #[test]
-    fn the_last_generation_before_a_sharp_shrink_is_kept_for_five_weeks() {
+    fn the_last_generation_before_a_sharp_shrink_stays() {
         let reset = |count| [vec![(20 << 20, false); 2], vec![(19, false); count]].concat();
-        assert_eq!(after(&reset(139), TWO), [2, 140, 141]);
-        assert_eq!(after(&reset(140), TWO), [141, 142]);
+        assert_eq!(after(&reset(400), TWO), [2, 401, 402]);
         let gradual = [90_000, 60_000, 40_000, 30_000].map(|bytes| (bytes, false));
         assert_eq!(after(&gradual, TWO), [3, 4]);
         let sawtooth = [900_000, 1, 50_000, 1, 60_000, 1, 1, 1].map(|bytes| (bytes, false));
@@ -252,6 +407,7 @@ mod tests {
         let mut backups = [vec![(9, false); 3], vec![(9, true); 5]].concat();
         assert_eq!(after(&backups, TWO), [2, 3, 7, 8]);
         backups.push((9, false));
-        assert_eq!(after(&backups, TWO), [3, 9]);
+        assert_eq!(after(&backups, TWO), [3, 8, 9]);
+        assert_eq!(after(&[(90_000, true), (2, false), (2, false), (2, false)], TWO), [1, 3, 4]);
     }
 }

@@ -214,11 +214,19 @@ fn backup_job(
     target: &BackupTarget,
     force: bool,
 ) -> VolumeJob {
+    let is_outdated = |other: &&Volume| {
+        let repository = state.record(&other.name).repository(target);
+        repository.is_some_and(|it| {
+            it.is_outdated
+                && it.failure.as_ref().is_none_or(|it| it.kind == VolumeFailureKind::Inconsistent)
+        })
+    };
+    let follows_restore = apps::copied_together(state, volume).iter().any(is_outdated);
     let job = |volume: &Volume, force, companions| {
         let repository = state.record(&volume.name).repository(target);
         let mut retention = retention::of(state, volume, target);
         // An operator who tries one generation after the other must not lose the next one by that.
-        if repository.is_some_and(|repository| repository.is_outdated) {
+        if follows_restore || repository.is_some_and(|repository| repository.is_outdated) {
             retention.keep = u16::MAX;
         }
         let task = BackupTask {

@@ -4,11 +4,12 @@
 //! and replaces the servers' secret in the same write. It reverses that for a server of an older
 //! release, which could otherwise neither store nor request a backup.
 
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 
 use crate::failure::{Context as _, Result};
-use crate::records::BackupPolicy;
+use crate::records::{BackupPolicy, RECORD_PREFIX};
 use crate::secrets::{self, ClusterKey, Keyring, STORE_DIRECTORY, SealedKeyring, StoreFacts};
 use crate::state::{self, VolumeClusterState, VolumeHost};
 use k3s_server_appliance::boards::{ReportRegistry, record};
@@ -21,6 +22,7 @@ use k3s_server_cluster::token::{self, Password};
 use k3s_server_k3s::objects;
 use k3s_server_raft::{Node, Role};
 use k3s_server_settings::config::Config;
+use k3s_server_store::mvcc::StoreView as _;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -113,9 +115,23 @@ impl Sealer {
         }
         let (view, mut keys) = (node.store().read().cannot("read the datastore")?, Vec::new());
         // Only the encryption depends on the volumes, whose running jobs it waits for.
-        for prefix in if is_encrypted { &[state::OWN_PREFIX][..] } else { &state::PREFIXES } {
-            let read = objects::each_stored(&view, prefix, 0, &mut |one| keys.push(one));
+        if is_encrypted {
+            let read = view.visit(
+                &objects::range_of(state::OWN_PREFIX),
+                view.revision(),
+                &mut |key, entry| {
+                    if !key.starts_with(RECORD_PREFIX.as_bytes()) {
+                        keys.push(view.load(key, entry)?);
+                    }
+                    Ok(ControlFlow::Continue(()))
+                },
+            );
             read.cannot("read the datastore")?;
+        } else {
+            for prefix in state::PREFIXES {
+                objects::each_stored(&view, prefix, 0, &mut |one| keys.push(one))
+                    .cannot("read the datastore")?;
+            }
         }
         drop(view);
         let state = VolumeClusterState::new(&keys, &reports, now)?;

@@ -70,11 +70,12 @@ impl Keyring {
         }
     }
 
-    /// Returns the keyring in which a new password has replaced all others.
+    /// Returns the keyring in which a new password has replaced the current one. The adopted ones stay,
+    /// because another cluster may still need them.
     #[must_use]
     pub fn changed(&self, current: String) -> Self {
-        let retired = self.all().filter(|it| !it.is_empty()).cloned().collect();
-        Self { current, adopted: Vec::new(), retired }
+        let retired = [&self.current].into_iter().chain(&self.retired).filter(|it| !it.is_empty());
+        Self { current, adopted: self.adopted.clone(), retired: retired.cloned().collect() }
     }
 
     /// Returns this keyring with the passwords of another. If the other has retired the current
@@ -291,6 +292,6 @@ mod tests {
         assert_eq!(lists(&first.changed("3".into()).merged(&second)), ["3", "2", "1"]);
         let foreign = Keyring::new("x".into()).merged(&second);
         assert_eq!(lists(&foreign), ["x", "2 1", ""]);
-        assert_eq!(lists(&foreign.changed("y".into())), ["y", "", "x 2 1"]);
+        assert_eq!(lists(&foreign.changed("y".into())), ["y", "2 1", "x"]);
     }
 }

@@ -13,8 +13,8 @@ use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::pods::ClaimUser;
 use crate::protocol::{CopyOptions, store_address};
 use crate::records::{
-    BackupPolicy, BackupTarget, BoardSurvey, HOLD_PREFIX, RECORD_PREFIX, Repository, SURVEY_PREFIX,
-    SurveyRequest, VolumeDirectory, VolumeRecord,
+    BackupPolicy, BackupTarget, BoardSurvey, CrowdedTargets, HOLD_PREFIX, RECORD_PREFIX,
+    Repository, SURVEY_PREFIX, SurveyRequest, VolumeDirectory, VolumeRecord,
 };
 use crate::secrets::{ClusterKey, Keyring, PendingChange, SealedKeyring, StoreFacts};
 use k3s_server_appliance::boards::record::ClusterRecord;
@@ -114,7 +114,7 @@ impl Volume {
 }
 
 /// A server or a worker.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeHost {
     /// The name with which it authenticates.
     pub name: String,
@@ -182,6 +182,8 @@ pub struct VolumeClusterState {
     pub sealed_revision: i64,
     /// Whether an upgrade has not succeeded yet, so that every server may still be downgraded.
     pub is_format_held: bool,
+    /// Whether a rollout is unfinished, so that the servers may differ in their settings.
+    pub has_rollout: bool,
     /// The Nodes that can be decoded.
     pub nodes: Vec<NodeObject>,
     /// The claims by `NAMESPACE/NAME`.
@@ -196,6 +198,10 @@ pub struct VolumeClusterState {
     pub survey_request: SurveyRequest,
     /// The revision of `survey_request`.
     pub survey_request_revision: i64,
+    /// The targets that old copies are about to fill.
+    pub crowded: CrowdedTargets,
+    /// The revision of `crowded`.
+    pub crowded_revision: i64,
     /// The time at which the hold on each volume was last renewed.
     pub holds: BTreeMap<String, i64>,
     /// The pods and their templates, after [`Self::read_pods`].
@@ -223,11 +229,13 @@ impl VolumeClusterState {
             is_format_held: keys.contains_key(FORMAT_HOLD_KEY.as_bytes()),
             survey_request: cluster_record(&keys)?.unwrap_or_default(),
             survey_request_revision: revision::<SurveyRequest>(&keys),
+            crowded: cluster_record(&keys)?.unwrap_or_default(),
+            crowded_revision: revision::<CrowdedTargets>(&keys),
             workers,
-            boards: boards(reports),
-            now,
+
             ..Self::default()
         };
+        state.refresh(reports, now);
         // In the order of the keys, the volumes come after everything that they depend on.
         keys.values().try_for_each(|stored| state.add(stored))?;
         Ok(state)
@@ -299,7 +307,7 @@ impl VolumeClusterState {
         } else if object.spec.mode == "Block" {
             (Some("a block device"), Some(Omission::BlockDevice))
         } else if node.is_none() {
-            // An exclusion would let the existing copies expire.
+            // An exclusion would list the existing copies as old ones.
             let keeps_copies = is_wanted && self.records.contains_key(&name);
             ((!keeps_copies).then_some("not tied to one node"), Some(Omission::NoNode))
         } else if is_wanted {
@@ -445,6 +453,34 @@ impl VolumeClusterState {
     pub fn record(&self, volume: &str) -> &VolumeRecord {
         static EMPTY: LazyLock<VolumeRecord> = LazyLock::new(VolumeRecord::default);
         self.records.get(volume).map_or(&EMPTY, |(record, _)| record)
+    }
+
+    /// Returns whether a volume exists and is not excluded, so that it gets new copies.
+    pub fn is_protected(&self, name: &str) -> bool {
+        self.volumes.get(name).is_some_and(|volume| volume.exclusion.is_none())
+    }
+
+    /// Returns a running server that has yet to read its copies, because the servers have changed, the
+    /// datastore was restored, or the second target is new. The records may lack the newest ones.
+    pub fn reading_server(&self) -> Option<&VolumeHost> {
+        let second = self.second_target();
+        let has_read = |board: &VolumeHost| {
+            self.survey_of(&board.node).is_some_and(|survey| {
+                let mut tried = survey.listed.iter().chain(survey.failures.iter().map(|it| &it.0));
+                let own = second.as_ref().filter(|it| self.is_served_by(it, &board.name));
+                survey.is_unsupported || own.is_none_or(|own| tried.any(|it| it == own))
+            })
+        };
+        let mut servers =
+            self.boards.iter().filter(|it| it.is_server && it.is_up && !it.lacks_surveys);
+        servers.find(|board| self.is_enabled() && !has_read(board))
+    }
+
+    /// Updates what changes without a write to the datastore.
+    pub fn refresh(&mut self, reports: &[ReportedBoard], now: i64) {
+        let view = RolloutView::of(reports);
+        self.has_rollout = view.rollout.is_some();
+        (self.boards, self.now) = (boards(reports, &view), now);
     }
 
     /// Returns the volumes whose claims exist.
@@ -606,8 +642,7 @@ pub fn writing<R: ClusterRecord>(record: &R, mod_revision: i64) -> TxnRequest {
     objects::unless_changed(&stored, ObjectChange::Write(value))
 }
 
-fn boards(reports: &[ReportedBoard]) -> Vec<VolumeHost> {
-    let view = RolloutView::of(reports);
+fn boards(reports: &[ReportedBoard], view: &RolloutView) -> Vec<VolumeHost> {
     // A board reports the name of its Node itself, so it may not claim that of another board.
     let node = |name: &str, state: Option<&BoardState>| {
         let reported = state.and_then(|state| state.facts.node.as_ref()).map(|it| it.as_str());

@@ -4,12 +4,13 @@
 //! Surveys make the records a cache: they rebuild what a restore of the datastore or a new cluster
 //! lacks, and drop what a new card has lost.
 
-use crate::protocol::{SurveyFinding, SurveyJob, SurveyedTarget, VolumeTask};
+use crate::protocol::{SessionRequest, SurveyFinding, SurveyJob, SurveyedTarget, VolumeTask};
 use crate::records::{
-    BackupTarget, BoardSurvey, DirectoryState, NEVER, START_TIMEOUT, SURVEY_PREFIX, VolumeRecord,
+    BackupTarget, BoardSurvey, DirectoryState, FOUND_WITHOUT_VOLUME, START_TIMEOUT, SURVEY_PREFIX,
+    VolumeRecord,
 };
 use crate::state::{Volume, VolumeClusterState, VolumeHost};
-use crate::{history, jobs, schedule};
+use crate::{history, jobs, retention, schedule};
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::{self, ObjectChange};
@@ -50,9 +51,15 @@ fn due(state: &VolumeClusterState, board: &VolumeHost) -> Option<Vec<BackupTarge
     let Some(last) = last else { return Some(targets) };
     let has_failed = |target: &BackupTarget| last.failures.iter().any(|(it, _)| it == target);
     let is_new = |target: &BackupTarget| !last.listed.contains(target) && !has_failed(target);
-    targets.retain(|target| is_new(target) || has_failed(target));
     let has_new_target = !last.is_unsupported && targets.iter().any(is_new);
-    (has_new_target || INTERVAL <= state.now.abs_diff(last.time)).then_some(targets)
+    if !has_new_target && state.now.abs_diff(last.time) < INTERVAL {
+        return None;
+    }
+    let has_surplus = |target: &BackupTarget| {
+        !last.unpruned.contains(target) && !retention::surplus(state, target).is_empty()
+    };
+    targets.retain(|target| is_new(target) || has_failed(target) || has_surplus(target));
+    Some(targets)
 }
 
 /// Returns whether a board has a survey to make.
@@ -63,6 +70,13 @@ pub fn is_due(state: &VolumeClusterState, board: &VolumeHost) -> bool {
 /// Returns whether a node may read a target's repositories, in order to list their generations.
 pub fn may_list(state: &VolumeClusterState, node: &str, target: &BackupTarget) -> bool {
     state.board_of(node).and_then(|board| due(state, board)).is_some_and(|all| all.contains(target))
+}
+
+/// Returns whether a node may open this session in order to delete generations in its survey.
+pub fn may_prune(state: &VolumeClusterState, node: &str, session: &SessionRequest) -> bool {
+    session.writes
+        && may_list(state, node, &session.target)
+        && retention::surplus(state, &session.target).contains_key(&session.volume)
 }
 
 /// Returns the survey that a node has to make now.
@@ -80,9 +94,14 @@ pub fn next(state: &VolumeClusterState, node: &str) -> Option<SurveyJob> {
             ))
         };
         let listings = state.records.iter().filter_map(listing).collect();
-        Some(SurveyedTarget { store: board.store?, target, listings })
+        Some(SurveyedTarget {
+            store: board.store?,
+            surplus: retention::surplus(state, &target),
+            target,
+            listings,
+        })
     };
-    let targets = due(state, board)?.into_iter().filter_map(surveyed).collect();
+    let targets: Vec<_> = due(state, board)?.into_iter().filter_map(surveyed).collect();
     let is_requested = is_awaited(state, board, request.serial);
     let all: Vec<_> = state.volumes.values().cloned().chain(deleted_volumes(state)).collect();
     let configured = state.boards.iter().filter_map(|it| it.facts.as_ref()?.storage_path.clone());
@@ -91,17 +110,36 @@ pub fn next(state: &VolumeClusterState, node: &str) -> Option<SurveyJob> {
         .filter(|it| it.exclusion.is_none())
         .filter_map(|it| Some(it.path.parent()?.to_owned()))
         .chain(configured);
-    let volumes = all.iter().filter(|volume| {
-        volume.exclusion.is_none() || !state.record(&volume.name).repositories.is_empty()
+    let has_directory = |name: &str| {
+        state
+            .record(name)
+            .directories
+            .iter()
+            .any(|it| it.node == node && it.state != DirectoryState::Missing)
+    };
+    // Most deleted volumes have left nothing. The search of the storage paths finds what returns.
+    let known =
+        all.iter().filter(|it| state.volumes.contains_key(&it.name) || has_directory(&it.name));
+    let volumes = known.clone().filter(|it| {
+        it.exclusion.is_none()
+            || !state.record(&it.name).repositories.is_empty()
+            || has_directory(&it.name)
     });
+    let being_read = retention::being_read(state);
     let volumes = volumes.map(|volume| {
-        let job = schedule::job_of(state, volume, node, VolumeTask::List);
+        let mut job = schedule::job_of(state, volume, node, VolumeTask::List);
+        if !being_read.contains(&volume.name) {
+            job.forgotten_directories.clone_from(&state.record(&volume.name).forgotten_directories);
+        }
         (job, is_requested && request.volumes.contains(&volume.name))
     });
     let last = state.surveys.get(node).filter(|last| last.member == board.member);
+    let mut unpruned = last.map(|last| last.unpruned.clone()).unwrap_or_default();
+    unpruned.retain(|target| targets.iter().all(|it| it.target != *target));
     let survey = BoardSurvey {
         membership: state.membership(),
         can_verify: true,
+        unpruned,
         serial: request.serial,
         time: state.now,
         member: board.member,
@@ -113,7 +151,7 @@ pub fn next(state: &VolumeClusterState, node: &str) -> Option<SurveyJob> {
         volumes: volumes.collect(),
         targets,
         storage_paths: storage_paths.collect(),
-        known_volumes: all.iter().map(|it| it.name.clone()).collect(),
+        known_volumes: known.map(|it| it.name.clone()).collect(),
     })
 }
 
@@ -141,7 +179,7 @@ pub fn apply(
     let record_of = |name: &str| {
         let mut record = state.record(name).clone();
         if !state.volumes.contains_key(name) && !state.records.contains_key(name) {
-            record.expires_at = Some(NEVER);
+            record.expires_at = Some(FOUND_WITHOUT_VOLUME);
         }
         record
     };
@@ -166,6 +204,7 @@ pub fn apply(
             {
                 jobs::clear_directory_failures(&mut record);
             }
+            jobs::note_directory_change(state, volume, &mut record);
             record.claim.clone_from(&volume.claim);
             Some((name, record))
         }

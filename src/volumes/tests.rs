@@ -8,7 +8,8 @@ use crate::generations::{self, BASE_TAG, ResticSnapshot, StoredGeneration};
 use crate::pods::ClaimUser;
 use crate::protocol::{JobResult, Retention, SessionRequest, VolumeTask};
 use crate::records::{
-    BackupPolicy, BackupTarget, Generation, RestoreOrder, VolumeAction, VolumeRecord, VolumeRequest,
+    BackupPolicy, BackupTarget, BoardSurvey, Generation, RestoreOrder, VolumeAction, VolumeRecord,
+    VolumeRequest,
 };
 use crate::restore::advice::VolumeRestore;
 use crate::restore::command::{self, GenerationChoice, RestoreCommand};
@@ -50,6 +51,13 @@ pub(crate) fn cluster() -> VolumeClusterState {
         now: NOW,
         ..VolumeClusterState::default()
     }
+}
+
+fn surveyed() -> VolumeClusterState {
+    let mut state = cluster();
+    let survey = BoardSurvey { time: NOW, ..BoardSurvey::default() };
+    state.surveys = state.boards.iter().map(|it| (it.node.clone(), survey.clone())).collect();
+    state
 }
 
 fn server(name: &str) -> BackupTarget {
@@ -153,26 +161,6 @@ fn attempts_on_a_full_target_back_off_to_a_week_and_others_to_the_interval() {
 }
 
 #[test]
-fn copies_expire_30_days_after_their_volume_is_deleted_and_only_by_a_synchronized_clock() {
-    let (mut state, mut record) = (cluster(), VolumeRecord::default());
-    let volumes = std::mem::take(&mut state.volumes);
-    for (days, is_clock_right, expected) in [
-        (-99, false, false),
-        (0, true, false),
-        (29, true, false),
-        (30, false, false),
-        (30, true, true),
-    ] {
-        state.now = NOW + days * 24 * HOUR;
-        let is_expired = retention::update_expiry(&state, "pv", &mut record, is_clock_right);
-        assert_eq!(is_expired, expected, "after {days} days");
-    }
-    state.volumes = volumes;
-    assert!(!retention::update_expiry(&state, "pv", &mut record, true));
-    assert_eq!(record.expires_at, None);
-}
-
-#[test]
 fn a_move_blocks_backups_only_while_its_destination_is_reachable() {
     let mut state = cluster();
     request_move(&mut state, "pi-4");
@@ -212,15 +200,15 @@ fn the_receiver_stays_through_a_reboot_and_changes_when_it_is_gone_or_full() {
 #[test]
 fn a_previous_receiver_keeps_its_repository_while_the_rule_keeps_a_generation_of_it() {
     // Whether `keep` is explicit, the size of the old generation, and the days until it can go.
-    for (is_keep_explicit, bytes, days) in [(true, 1, 2), (false, 1, 7), (true, 1 << 20, 35)] {
-        let mut state = cluster();
+    for (is_keep_explicit, bytes, days) in [(true, 1, 2), (false, 1, 7), (true, 1 << 20, 99)] {
+        let mut state = surveyed();
         state.policy.as_mut().unwrap().is_keep_explicit = is_keep_explicit;
         record(&mut state)
             .repository_mut(&server("pi-1"))
             .generations
             .push(Generation { bytes, ..generation(1, NOW) });
         assert!(!report::report(&state).volumes[0].has_copy);
-        for day in 1..=days {
+        for day in 1..=u64::min(days, 50) {
             let next = generation(day + 1, NOW + day.cast_signed() * 24 * HOUR);
             record(&mut state).repository_mut(&server("pi-2")).generations.push(next);
             let all = state.record("pv").repositories.iter();
@@ -234,7 +222,7 @@ fn a_previous_receiver_keeps_its_repository_while_the_rule_keeps_a_generation_of
 
 #[test]
 fn a_previous_receiver_keeps_its_repository_for_a_day_after_a_restore() {
-    let mut state = cluster();
+    let mut state = surveyed();
     state.policy.as_mut().unwrap().is_keep_explicit = true;
     for (target, number) in [("pi-3", 1), ("pi-2", 2), ("pi-2", 3)] {
         let generations = &mut record(&mut state).repository_mut(&server(target)).generations;
@@ -398,11 +386,11 @@ fn retention_counts_only_complete_generations_and_spares_foreign_snapshots() {
     let complete = generations::complete(&all);
     assert_eq!(complete.iter().map(|it| it.generation.number).collect::<Vec<_>>(), [1, 2, 3]);
     assert_eq!(complete[0].unverified, Some((-1, 2)));
-    let obsolete = retention::obsolete(
+    let obsolete = retention::DeletableSnapshots::after_backup(
         &all,
         &Retention { keep: 2, is_keep_explicit: true, ..Retention::default() },
     );
-    assert_eq!(obsolete, ["00000001ff", "c1", "00000004ff", "00000005ff", "c6"]);
+    assert_eq!(obsolete.ids(), ["00000001ff", "c1", "00000004ff", "00000005ff", "c6"]);
 }
 
 #[test]

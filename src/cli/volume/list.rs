@@ -1,5 +1,6 @@
 //! `k3s-server volume list`: shows the volumes, or all data of one claim.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 use serde_json::{Value as Json, json};
@@ -8,13 +9,14 @@ use crate::cli::failure::CommandFailure;
 use crate::cli::options::OutputFormat;
 use crate::cli::table;
 use k3s_server_appliance::conditions::formatting::{one_line, size, span, to_the_minute};
+use k3s_server_appliance::conditions::{VolumeCopy, VolumeOverview};
 use k3s_server_base::fix_steps;
 use k3s_server_volumes::choice::{self, Choice};
 use k3s_server_volumes::records::Generation;
-use k3s_server_volumes::report;
 use k3s_server_volumes::restore::advice::VolumeRestore;
 use k3s_server_volumes::restore::command::{self, RestoreCommand};
 use k3s_server_volumes::state::VolumeClusterState;
+use k3s_server_volumes::{old_copies, report};
 
 pub(super) fn describe_policy(state: &VolumeClusterState) -> String {
     let Some(policy) = state.policy.as_ref().filter(|policy| policy.is_enabled) else {
@@ -47,30 +49,40 @@ pub(super) fn volumes(
             "second_target": policy.and_then(|it| Some(it.second_target.as_ref()?.to_string())),
             "volumes": report.volumes,
             "conditions": report.conditions,
+            "old_copies_bytes": report.old_copies_bytes,
         });
         return Ok(writeln!(out, "{json:#}")?);
     }
-    let mut rows = Vec::new();
-    for volume in &report.volumes {
-        let row = |[on, age, bytes, kept]: [String; 4]| {
-            let node = if volume.node.is_empty() { "-" } else { &volume.node };
-            [volume.claim.clone(), node.to_owned(), on, age, bytes, kept]
-        };
-        rows.extend(volume.copies.iter().map(|copy| {
-            let kept = copy.generations.to_string();
-            let mark = if copy.is_unverified { " (unverified)" } else { "" };
-            row([copy.place(), copy.age(state.now) + mark, size(copy.bytes), kept])
-        }));
-        rows.extend(volume.copies.is_empty().then(|| row(["none", "-", "-", "0"].map(From::from))));
+    let label = |name: &str| match state.volumes.get(name) {
+        Some(volume) => one_line(volume.label()),
+        None if state.record(name).claim.is_empty() => one_line(name),
+        None => one_line(&state.record(name).claim),
+    };
+    let mut old = BTreeMap::<String, u64>::new();
+    for copy in old_copies::all(state).iter().filter(|it| !it.is_only_listed(state)) {
+        *old.entry(label(&copy.volume)).or_default() += copy.bytes;
     }
-    table::draw(["CLAIM", "NODE", "COPY ON", "AGE", "SIZE", "KEPT"], &rows, out)?;
-
-    for volume in report.volumes.iter().filter(|volume| !volume.note.is_empty()) {
-        if volume.node.is_empty() {
-            writeln!(out, "{} ({}): {}", volume.claim, volume.name, volume.note)?;
-        } else if state.is_enabled() {
-            writeln!(out, "{}: {}", volume.claim, volume.note)?;
-        }
+    let mut seen = BTreeSet::new();
+    let claims = report
+        .volumes
+        .iter()
+        .map(|it| (label(&it.name), it))
+        .filter(|it| seen.insert(it.0.clone()));
+    let rows: Vec<_> =
+        claims.map(|(label, it)| row(state, it, old.get(&label).copied(), label)).collect();
+    table::draw(["CLAIM", "NODE", "COPY ON", "AGE", "SIZE", "KEPT", "OLD COPIES"], &rows, out)?;
+    for volume in report
+        .volumes
+        .iter()
+        .filter(|it| state.is_enabled() && !it.node.is_empty() && !it.note.is_empty())
+    {
+        writeln!(out, "{}: {}", label(&volume.name), volume.note)?;
+    }
+    if !old.is_empty() {
+        writeln!(
+            out,
+            "`k3s-server volume list CLAIM` shows old copies, and `k3s-server volume forget CLAIM` deletes them."
+        )?;
     }
     for line in remarks(state) {
         writeln!(out, "{}", one_line(&line))?;
@@ -88,7 +100,33 @@ pub(super) fn volumes(
     Ok(())
 }
 
-/// Returns a line for each repository that cannot be read, and each directory that no pod gets.
+fn row(
+    state: &VolumeClusterState,
+    volume: &VolumeOverview,
+    old: Option<u64>,
+    label: String,
+) -> [String; 7] {
+    let each = |none: &str, text: &dyn Fn(&VolumeCopy) -> String| {
+        volume
+            .copies
+            .iter()
+            .map(text)
+            .reduce(|all, next| format!("{all}, {next}"))
+            .unwrap_or(none.into())
+    };
+    let newest = volume.copies.iter().max_by_key(|copy| copy.time);
+    [
+        label,
+        if volume.node.is_empty() { "(deleted)" } else { &volume.node }.to_owned(),
+        each("none", &VolumeCopy::place),
+        each("-", &|it| it.age(state.now) + if it.is_unverified { " (unverified)" } else { "" }),
+        newest.map_or("-".to_owned(), |copy| size(copy.bytes)),
+        each("0", &|copy| copy.generations.to_string()),
+        old.map_or("-".to_owned(), size),
+    ]
+}
+
+/// Returns a line for each repository that cannot be read.
 fn remarks(state: &VolumeClusterState) -> Vec<String> {
     let mut lines = Vec::new();
     for (name, (record, _)) in &state.records {
@@ -96,12 +134,6 @@ fn remarks(state: &VolumeClusterState) -> Vec<String> {
             let (target, cause) = (&repository.target, repository.unreadable.as_ref()?);
             state.has_target(target).then(|| format!("{name} on {target} cannot be read: {cause}"))
         }));
-        let mut others = choice::everything(state, name);
-        others.retain(|it| it.directory().is_some_and(|it| state.board_of(&it.node).is_some()));
-        others.retain(|it| {
-            !state.volumes.get(name).is_some_and(|volume| it.is_live_directory_of(volume))
-        });
-        lines.extend(others.iter().map(|other| format!("{}: {other} is not in use", record.claim)));
     }
     lines
 }

@@ -3,7 +3,7 @@
 mod list;
 
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
@@ -14,12 +14,13 @@ use jiff::{Span, SpanRelativeTo, Timestamp};
 use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{OutputFormat, TargetFlags, TextOrJson};
+use super::prompt;
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::fix_steps;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::telemetry::logging::{self, LogOptions};
 use k3s_server_volumes::failure::VolumeFailure;
-use k3s_server_volumes::operator::{Operator, ServerAccess};
+use k3s_server_volumes::operator::{ForgetCommand, Operator, ServerAccess};
 use k3s_server_volumes::policy::{self, KeptGenerations, PolicyChange};
 use k3s_server_volumes::records::BackupTarget;
 use k3s_server_volumes::restore::command::{GenerationChoice, RestoreCommand};
@@ -81,18 +82,25 @@ pub(super) enum VolumeSubcommand {
         #[arg(long, short, conflicts_with = "claim")]
         namespace: Option<String>,
     },
-    /// Delete the copies of a deleted or excluded claim now, instead of after 30 days
-    Forget {
+    /// Let the pods start that a failed or interrupted restore of several apps has left held
+    Release {
         #[command(flatten)]
         target: TargetFlags,
-        /// The claim, or the name of its PersistentVolume
-        claim: String,
+        /// Only the pods of this namespace
+        #[arg(long, short)]
+        namespace: Option<String>,
     },
+    /// Delete old copies, which are otherwise kept for ever
+    ///
+    /// Old copies are the repositories of deleted and excluded volumes, the generations from before a
+    /// volume lost most of its data, and the directories that a restore or a move has renamed. On a
+    /// terminal, the command lists them and asks first.
+    Forget(ForgetArgs),
     /// Print the password of the restic repositories, or change it
     Password {
         #[command(flatten)]
         target: TargetFlags,
-        /// Replace the password of all repositories by a new random one, and print that
+        /// Replace the password of this cluster's repositories by a new random one, and print that
         #[arg(long)]
         change: bool,
     },
@@ -165,6 +173,27 @@ pub(super) struct VolumeRestoreArgs {
     /// Print the plan, and change nothing
     #[arg(long)]
     dry_run: bool,
+}
+
+#[derive(Args)]
+pub(super) struct ForgetArgs {
+    #[command(flatten)]
+    target: TargetFlags,
+    /// The claim, or the name of one of its PersistentVolumes
+    #[arg(required_unless_present = "all")]
+    claim: Option<String>,
+    /// Delete the old copies of all claims, except for those adopted from another cluster
+    #[arg(long, conflicts_with_all = ["claim", "at"])]
+    all: bool,
+    /// Delete only the generation with this number
+    #[arg(long, value_name = "GENERATION")]
+    at: Option<u64>,
+    /// List the copies, and delete nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
 }
 
 fn parse_directory(text: &str) -> Result<(String, PathBuf), &'static str> {
@@ -277,11 +306,11 @@ pub(super) fn run(
                 };
             Ok(writeln!(call.out, "{text}")?)
         }
-        VolumeSubcommand::Forget { target, claim } => {
-            let name = block_on(operator(&call.connection(&target)?, call.out).forget(&claim))??;
-            let when = "within a minute, while volume backups are on";
-            Ok(writeln!(call.out, "The copies of {} are deleted {when}.", one_line(&name))?)
+        VolumeSubcommand::Release { target, namespace } => {
+            let datastore = call.connection(&target)?;
+            Ok(block_on(operator(&datastore, call.out).release(namespace.as_deref()))??)
         }
+        VolumeSubcommand::Forget(args) => forget(&call.connection(&args.target)?, args, call.out),
         VolumeSubcommand::Password { target, change } => {
             block_on(print_password(&call.connection(&target)?, change, call.out))?
         }
@@ -298,6 +327,27 @@ pub(super) fn run(
 
 fn operator<'a>(datastore: &'a ClientTarget, out: &'a mut dyn Write) -> Operator<ServerAccess<'a>> {
     Operator::new(ServerAccess { datastore, out })
+}
+
+fn forget(
+    datastore: &ClientTarget,
+    args: ForgetArgs,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
+    let command = ForgetCommand { claim: args.claim, at: args.at };
+    let copies = block_on(operator(datastore, out).plan_forget(&command))??;
+    out.flush()?;
+    if copies.is_empty() {
+        return Ok(writeln!(out, "There are no old copies to delete.")?);
+    } else if args.dry_run {
+        return Ok(writeln!(out, "This was a dry run, and nothing was deleted.")?);
+    }
+    // Scripts have always run this command without --yes.
+    if !args.yes && io::stdin().is_terminal() && !prompt::confirm("This cannot be undone. Delete?")
+    {
+        return Err(failed("nothing was deleted"));
+    }
+    Ok(block_on(operator(datastore, out).forget(&copies))??)
 }
 
 async fn print_password(

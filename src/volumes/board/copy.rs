@@ -14,7 +14,7 @@ use crate::instant::{
     self, BaseReuse, Capture, Excludes, FreeSpace, Pods, StagedChanges, TreeScan, VOLUME,
 };
 use crate::protocol::{BackupTask, SessionRequest};
-use crate::retention;
+use crate::retention::DeletableSnapshots;
 use k3s_server_appliance::conditions::formatting::size;
 
 /// The passes of one attempt. A pass is repeated if what changed meanwhile cannot be staged. The
@@ -292,23 +292,15 @@ impl<'a> VolumeCopy<'a> {
 
     /// Forgets obsolete snapshots and frees their space.
     pub(super) fn clean_up(&mut self, failure: Option<VolumeFailureKind>) -> Result<()> {
-        let obsolete = retention::obsolete(&self.snapshots, &self.task.retention);
-        if obsolete.is_empty() && failure != Some(VolumeFailureKind::Full) {
+        let obsolete = DeletableSnapshots::after_backup(&self.snapshots, &self.task.retention);
+        if obsolete.ids().is_empty() && failure != Some(VolumeFailureKind::Full) {
             return Ok(());
         }
         self.link.step("removing old generations")?;
         // Repacking wears the card, so much unused data is tolerated. A full target cannot repack.
         let limit = if failure.is_some() { "--max-repack-size=0" } else { "--max-unused=40%" };
-        let mut arguments =
-            if obsolete.is_empty() { vec!["prune"] } else { vec!["forget", "--prune"] };
-        arguments.extend([limit].into_iter().chain(obsolete.iter().map(String::as_str)));
-        self.snapshots.retain(|snapshot| !obsolete.contains(&snapshot.id));
-        match self.restic.run(SandboxAccess::Nothing, &arguments) {
-            Err(failure) if failure.kind == VolumeFailureKind::Full => {
-                self.restic.run(SandboxAccess::Nothing, &["prune", "--max-repack-size=0"])
-            }
-            pruned => pruned,
-        }
+        self.snapshots.retain(|snapshot| !obsolete.ids().contains(&snapshot.id));
+        self.restic.delete(&obsolete, limit)
     }
 }
 

@@ -17,14 +17,12 @@ use serde::{Deserialize, Serialize};
 use crate::failure::{Context as _, Result};
 use crate::history;
 use crate::protocol::VolumeJob;
+use crate::records::REPLACED;
 use k3s_server_base::env::{host, small_file};
 use k3s_server_cluster::client::block_on;
 
 /// The start of the names of the agent's own entries, beside a volume and inside a mount point.
 pub(super) const OWN_PREFIX: &str = ".k3s-server";
-
-/// What follows the name of a volume's directory, or [`OWN_PREFIX`], in that of a renamed one.
-pub(super) const REPLACED: &str = ".replaced-";
 
 /// The inode number and the birth time of a directory. Both survive a rename.
 type DirectoryId = (u64, Option<SystemTime>);

@@ -13,9 +13,13 @@ use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags};
 
 use super::directories;
 use super::fetch::sync;
-use super::lineage::{self, Exchange, Lineage, OWN_PREFIX, REPLACED};
+use super::lineage::{self, Exchange, Lineage, OWN_PREFIX};
 use crate::failure::{Context as _, Result};
+use crate::instant;
 use crate::protocol::VolumeJob;
+use crate::records::REPLACED;
+use crate::retention::ForgottenDirectory;
+use k3s_server_base::hardware;
 
 /// Returns whether the volume's directory is the top of a mount, a dataset or a subvolume.
 pub(super) fn is_mount_point(job: &VolumeJob) -> bool {
@@ -97,6 +101,20 @@ pub(super) fn end_exchange(job: &VolumeJob) -> Result<()> {
         sync(&job.path)?;
     }
     lineage::write(job, vec![(&job.path, exchange.result)])
+}
+
+/// Deletes a renamed directory. After a power cut, the next survey deletes the rest.
+pub(super) fn delete(job: &VolumeJob, directory: &ForgottenDirectory<'_>) -> Result<()> {
+    let path = directory.path();
+    let action = format!("remove {}", path.display());
+    let resolved = path.canonicalize().cannot(&action)?;
+    if Lineage::read(job, &job.path).exchange.is_some() {
+        return Err("an interrupted restore may need it").cannot(action);
+    } else if hardware::host_mounts().iter().any(|mount| mount.point.starts_with(&resolved)) {
+        return Err("a file system is mounted in it").cannot(action);
+    }
+    instant::remove_tree(path)?;
+    sync(path.parent().unwrap_or(path))
 }
 
 /// Moves the app's entries durably. An entry that an app has created at the destination since an

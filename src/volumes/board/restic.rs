@@ -18,6 +18,7 @@ use crate::generations::ResticSnapshot;
 use crate::instant::{self, FreeSpace, ListedNode, RESTORED_ATTRIBUTES, SparseFile};
 use crate::protocol::{SessionRequest, VolumeJob};
 use crate::records::BackupTarget;
+use crate::retention::DeletableSnapshots;
 
 /// The number of failed requests after which restic is stopped. By itself, restic 0.17 and later
 /// would retry each request for 15 minutes.
@@ -127,6 +128,22 @@ impl Restic {
             }
         }
         Ok(restic)
+    }
+
+    /// Deletes snapshots, and frees as much space as `limit`, an option of `restic prune`, allows.
+    pub(super) fn delete(&self, snapshots: &DeletableSnapshots, limit: &str) -> Result<()> {
+        let mut arguments = if snapshots.ids().is_empty() {
+            vec!["prune", limit]
+        } else {
+            vec!["forget", "--prune", limit]
+        };
+        arguments.extend(snapshots.ids().iter().map(String::as_str));
+        match self.run(SandboxAccess::Nothing, &arguments) {
+            Err(failure) if failure.kind == VolumeFailureKind::Full => {
+                self.run(SandboxAccess::Nothing, &["prune", "--max-repack-size=0"])
+            }
+            pruned => pruned,
+        }
     }
 
     /// Removes the cache after a failure, which it may have caused.

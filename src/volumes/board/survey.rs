@@ -1,17 +1,21 @@
-//! Compares the records with this board's directories and with its store's repositories.
+//! Compares the records with this board's directories and with its store's repositories, and
+//! deletes what the survey names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::client::{JobLink, StoreClient};
-use super::restic::Restic;
-use super::{directories, lineage, location};
+use super::restic::{Restic, SandboxAccess};
+use super::{directories, lineage, location, replace};
 use crate::failure::Result;
 use crate::generations::{self, ResticSnapshot};
 use crate::history;
 use crate::protocol::{
     RepositoryContent, SessionRequest, SurveyFinding, SurveyJob, SurveyedTarget, VolumeJob,
 };
+use crate::retention::{DeletableSnapshots, ForgottenDirectory};
+use k3s_server_base::announce;
+use k3s_server_base::events::EventId;
 
 /// Returns what a record stores about a repository with these snapshots.
 pub(super) fn content(snapshots: &[ResticSnapshot]) -> RepositoryContent {
@@ -38,6 +42,7 @@ pub(super) fn run(client: &StoreClient, scratch: &Path) -> Result<()> {
     );
     for (job, examines) in volumes.into_iter().filter(|(job, _)| location::check(&job.path).is_ok())
     {
+        delete_directories(&job);
         let mut found = directories::find(&job, examines);
         found.sort_by(|a, b| a.path.cmp(&b.path));
         if !found.iter().eq(job.directories.iter().filter(|it| it.node == job.node)) {
@@ -47,6 +52,9 @@ pub(super) fn run(client: &StoreClient, scratch: &Path) -> Result<()> {
         }
     }
     for surveyed in targets {
+        if !prune(client, scratch, &surveyed) {
+            survey.unpruned.push(surveyed.target.clone());
+        }
         match list(client, scratch, &surveyed) {
             Ok(()) if survey.listed.contains(&surveyed.target) => {}
             Ok(()) => survey.listed.push(surveyed.target),
@@ -56,9 +64,54 @@ pub(super) fn run(client: &StoreClient, scratch: &Path) -> Result<()> {
     client.ask(None, "survey-result", &survey)?
 }
 
+fn delete_directories(job: &VolumeJob) {
+    if job.forgotten_directories.is_empty() || directories::check(job).is_err() {
+        return;
+    }
+    for directory in ForgottenDirectory::among(job, &directories::find(job, false)) {
+        let (claim, path) = (&job.claim, directory.path().display());
+        match replace::delete(job, &directory) {
+            Ok(()) => announce!(EventId::VolumeCopiesDeleted, "{claim}: deleted {path}"),
+            Err(failure) => tracing::warn!("{claim}: {failure}"),
+        }
+    }
+}
+
+/// Deletes the surplus generations on a target, and returns whether that has succeeded.
+fn prune(client: &StoreClient, scratch: &Path, surveyed: &SurveyedTarget) -> bool {
+    let SurveyedTarget { target, store, surplus, .. } = surveyed;
+    let job = VolumeJob { store: Some(*store), ..VolumeJob::default() };
+    let prune_one = |volume: &String| -> Result<()> {
+        let session =
+            SessionRequest { volume: volume.clone(), target: target.clone(), writes: true };
+        let restic = Restic::open(&JobLink { client, job: &job, scratch }, &session)?;
+        if let Some(snapshots) =
+            DeletableSnapshots::in_survey(&restic.snapshots()?, surveyed, volume)
+        {
+            // The generations that stay must be complete.
+            restic.run(SandboxAccess::Nothing, &["check", "--with-cache"])?;
+            restic.delete(&snapshots, "--max-unused=5%")?;
+            announce!(
+                EventId::VolumeCopiesDeleted,
+                "{volume}: deleted {} of its generations on {target}",
+                surplus[volume].len()
+            );
+        }
+        Ok(())
+    };
+    let mut is_done = true;
+    for volume in surplus.keys() {
+        if let Err(failure) = prune_one(volume) {
+            tracing::warn!("{volume}: cannot delete old generations on {target}: {failure}");
+            is_done = false;
+        }
+    }
+    is_done
+}
+
 /// Reports each repository of a target whose snapshots are not those of its record.
 fn list(client: &StoreClient, scratch: &Path, surveyed: &SurveyedTarget) -> Result<()> {
-    let SurveyedTarget { target, store, listings } = surveyed;
+    let SurveyedTarget { target, store, listings, .. } = surveyed;
     let found: BTreeMap<String, String> = client.ask(Some(*store), "repositories", target)??;
     for volume in found.keys().chain(listings.keys()).collect::<BTreeSet<_>>() {
         let [recorded, listing] =

@@ -1,10 +1,14 @@
 //! Carries out the operator's commands. Each one changes records, and the boards do the work, so a
 //! command that is interrupted leaves nothing half done.
 //!
-//! `requests` stores a request and follows it. `backup` and `restore` are the commands that do so.
+//! `requests` stores a request and follows it. `backup`, `restore` and `forget` are the commands,
+//! and `holds` stops and starts the pods for a restore.
 
 mod backup;
+mod forget;
+mod holds;
 mod requests;
 mod restore;
 
+pub use forget::ForgetCommand;
 pub use requests::{ClusterAccess, Operator, ServerAccess, StateRead};

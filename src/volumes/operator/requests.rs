@@ -19,10 +19,13 @@ const POLL: Duration = Duration::from_millis(500);
 
 /// The seconds for which a command waits for surveys while no record changes. A board may be busy
 /// with a long backup.
-const SURVEY_TIMEOUT: u64 = 90;
+pub(super) const SURVEY_TIMEOUT: u64 = 90;
 
 /// The seconds after which a command reports that no board has started its request.
 const SLOW_START: u64 = 30;
+
+/// The number of volumes that one transaction changes, so that it stays below `max-txn-ops`.
+pub(super) const VOLUMES_PER_WRITE: usize = 16;
 
 /// The kind of a read of the cluster's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,6 +117,26 @@ impl<A: ClusterAccess> Operator<A> {
                 return Ok(value);
             }
         }
+    }
+
+    /// Commits the changes that `decide` makes for each of these volumes, in several transactions.
+    pub(super) async fn change_each(
+        &mut self,
+        names: &[String],
+        decide: &impl Fn(&VolumeClusterState, &mut VolumeChanges<'_>, &str),
+    ) -> Result<()> {
+        let mut state = self.read().await?;
+        for some in names.chunks(VOLUMES_PER_WRITE) {
+            loop {
+                let mut changes = VolumeChanges::to(&state);
+                some.iter().for_each(|name| decide(&state, &mut changes, name));
+                if self.access.commit(changes.into_transaction()).await? {
+                    break;
+                }
+                state = self.read().await?;
+            }
+        }
+        Ok(())
     }
 
     /// Waits for a moment, and returns the state. It renews the holds, except while the board that
@@ -228,40 +251,24 @@ impl<A: ClusterAccess> Operator<A> {
         }
     }
 
-    /// Has the copies of a deleted or excluded volume deleted now, and returns its name.
-    pub async fn forget(&mut self, text: &str) -> Result<String> {
-        self.change(&|state, changes| {
-            let name = command::resolve(state, text)?;
-            if state.volumes.get(&name).is_some_and(|volume| volume.exclusion.is_none()) {
-                return Err(VolumeFailure::other(
-                    "only the copies of a deleted or excluded claim can go",
-                ));
-            }
-            changes.record(&name).expires_at = Some(0);
-            Ok(name)
-        })
-        .await
-    }
-
     /// Ends the notices on the predecessors of one claim, or else on the copies that this cluster
     /// cannot read. With a namespace, it does so for all of its claims. Returns the number of
     /// volumes.
     pub async fn dismiss(&mut self, scope: &command::RestoreCommand) -> Result<usize> {
-        self.change(&|state, changes| {
-            let names: Vec<_> = match scope.claim.as_ref().or(scope.namespace.as_ref()) {
-                Some(_) => {
-                    let all = scope
-                        .volumes(state)?
-                        .into_iter()
-                        .flat_map(|it| choice::predecessors(state, it));
-                    all.map(|it| it.volume).collect()
-                }
-                None => state.unreadable_copies().map(|(name, _)| name.clone()).collect(),
-            };
-            names.iter().for_each(|name| changes.record(name).is_dismissed = true);
-            Ok(names.len())
-        })
-        .await
+        let state = &self.read().await?;
+        let names: Vec<_> = match scope.claim.as_ref().or(scope.namespace.as_ref()) {
+            Some(_) => {
+                let all = scope
+                    .volumes(state)?
+                    .into_iter()
+                    .flat_map(|it| choice::predecessors(state, it));
+                all.map(|it| it.volume).collect()
+            }
+            None => state.unreadable_copies().map(|(name, _)| name.clone()).collect(),
+        };
+        self.change_each(&names, &|_, changes, name| changes.record(name).is_dismissed = true)
+            .await?;
+        Ok(names.len())
     }
 }
 

@@ -1,10 +1,11 @@
-//! Implements `volume restore`: it carries out the plan of one app after the other.
+//! Implements `volume restore`: it carries out the plan of one app after the other, while
+//! `holds` keeps the pods of all of them stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::backup::BackupPurpose;
+use super::holds::STOP_TIMEOUT;
 use super::requests::{ClusterAccess, Operator};
-use crate::changes::VolumeChanges;
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::records::VolumeAction;
 use crate::restore::advice::{self, VolumeRestore};
@@ -19,9 +20,6 @@ const REPLANS_MAX: u32 = 2;
 
 /// The seconds for which a command waits until new claims have volumes.
 const BIND_TIMEOUT: u64 = 120;
-
-/// The seconds for which a command waits until pods have ended or can start. K3s may be starting.
-const STOP_TIMEOUT: u64 = 600;
 
 /// The volumes that a command has dealt with.
 #[derive(Default)]
@@ -48,7 +46,10 @@ impl<A: ClusterAccess> Operator<A> {
         let mut summary = RestoreSummary::default();
         let mut failures = Vec::from_iter(unbound(&state, command));
         let mut skipped = Vec::new();
+        let affected = self.stop_together(&state, command).await?;
+        let mut unfinished = BTreeSet::new();
         for volume in &volumes {
+            let failed_before = failures.len() + skipped.len();
             if command.intent() == RestoreIntent::Missing && !state.is_up(&volume.node) {
                 self.access.print(&format!(
                     "{}: skipped, because {} is unreachable",
@@ -60,9 +61,15 @@ impl<A: ClusterAccess> Operator<A> {
                     apps::restored_together(&state, volume).iter().map(|it| it.name.clone()),
                 );
                 failures.extend(self.restore_app(volume, command, &mut summary).await.err());
-                self.end_holds().await?;
+                if command.joint_scope().is_none() {
+                    self.end_holds(None, &unfinished).await?;
+                }
+            }
+            if failed_before < failures.len() + skipped.len() && affected.contains(&volume.name) {
+                unfinished.insert(volume.namespace());
             }
         }
+        self.end_holds(command.joint_scope(), &unfinished).await?;
         remarks(&state, command, &volumes).iter().for_each(|line| self.access.print(line));
         // The restore has succeeded whatever happens here, and the schedule repeats a failed
         // backup.
@@ -76,7 +83,7 @@ impl<A: ClusterAccess> Operator<A> {
         if volumes.is_empty() {
             failures.extend(unknown_scope(&state, command));
         }
-        VolumeFailure::check_all(&failures)
+        self.report_kept_holds(&volumes, VolumeFailure::check_all(&failures)).await
     }
 
     async fn restore_app(
@@ -165,57 +172,6 @@ impl<A: ClusterAccess> Operator<A> {
             state = self.read().await?;
         }
         Ok(())
-    }
-
-    /// Holds volumes, and waits until their pods have ended. Returns whether they had any.
-    async fn stop(&mut self, names: &[String]) -> Result<bool> {
-        self.held.extend(names.iter().cloned());
-        // The hold comes first, so that the scheduler sees it before a controller replaces a pod.
-        let began = self
-            .change(&|state, changes| {
-                names
-                    .iter()
-                    .filter_map(|name| state.volumes.get(name))
-                    .for_each(|it| changes.hold(it));
-                Ok(state.now)
-            })
-            .await?;
-        let stop = |state: &VolumeClusterState, changes: &mut VolumeChanges<'_>| {
-            let volumes = names.iter().filter_map(|name| state.volumes.get(name));
-            let pods: Vec<_> = volumes.flat_map(|it| apps::pods_on(state, it, &it.node)).collect();
-            pods.iter().for_each(|pod| changes.stop(pod));
-            if !pods.is_empty() && STOP_TIMEOUT < state.now.abs_diff(began) {
-                return Err(VolumeFailure::other(format!(
-                    "these pods have not ended: {}",
-                    apps::names(&pods)
-                ))
-                .with_fix(
-                    "check K3s on their node with `k3s-server status`, and repeat the command",
-                ));
-            }
-            Ok(!pods.is_empty())
-        };
-        let mut had_pods = false;
-        while self.change(&stop).await? {
-            had_pods = true;
-            self.poll().await?;
-        }
-        Ok(had_pods)
-    }
-
-    /// Lets the pods start again, except where a board is still replacing their data.
-    async fn end_holds(&mut self) -> Result<()> {
-        let held = std::mem::take(&mut self.held);
-        if held.is_empty() {
-            return Ok(());
-        }
-        self.change(&|state, changes| {
-            let ended =
-                held.iter().filter(|it| state.record(it).pending_restore(state.now).is_none());
-            ended.filter_map(|name| state.volumes.get(name)).for_each(|it| changes.end_hold(it));
-            Ok(())
-        })
-        .await
     }
 }
 

@@ -2,19 +2,29 @@
 //! invalid annotations, copies in memory, settings that do not apply, and the state of the
 //! password.
 
+use std::collections::BTreeSet;
+
 use super::problem::Problem;
 use crate::annotations::{BACKUP, InvalidAnnotation};
+use crate::old_copies::OldCopy;
 use crate::policy::{self, PolicyChange};
 use crate::records::{BackupPolicy, BackupTarget};
 use crate::state::{Omission, Volume, VolumeClusterState, VolumeHost};
-use k3s_server_appliance::conditions::formatting::one_line;
+use k3s_server_appliance::conditions::formatting::{one_line, size};
 use k3s_server_appliance::conditions::{Kind, Severity};
 use k3s_server_base::fix_steps;
 
+/// The number of volumes with old copies above which their records are a warning.
+const OLD_VOLUMES_MAX: usize = 2_000;
+
 /// Returns all problems of these kinds.
 pub(super) fn problems(state: &VolumeClusterState) -> Vec<Problem> {
-    let mut all: Vec<_> =
-        state.boards.iter().filter_map(|board| ignored_setting(state, board)).collect();
+    let mut all: Vec<_> = state
+        .boards
+        .iter()
+        .filter(|_| !state.has_rollout)
+        .filter_map(|board| ignored_setting(state, board))
+        .collect();
     all.extend(state.policy.as_ref().and_then(|policy| password(state, policy)));
     if state.is_enabled() {
         all.extend(state.volumes.values().flat_map(|volume| of_volume(state, volume)));
@@ -27,11 +37,7 @@ fn ignored_setting(state: &VolumeClusterState, board: &VolumeHost) -> Option<Pro
     let name = &board.name;
     let problem =
         |sentence, fix: &str| Problem::new(Kind::VolumeSettingIgnored, Some(name), sentence, fix);
-    let align = |keys| {
-        format!(
-            "give {keys} on all servers, and run `systemctl restart k3s-server` on those that change"
-        )
-    };
+    let align = |keys| format!("give {keys} on all servers with `k3s-server config apply FILE`");
     if let Some(change) = PolicyChange::configured_on(board).filter(|it| !it.is_in_effect(state)) {
         let sentence = format!("The key volume-backups of {name} is not in effect");
         return match change.contradicted_by(state) {
@@ -60,6 +66,24 @@ fn ignored_setting(state: &VolumeClusterState, board: &VolumeHost) -> Option<Pro
         );
         problem(sentence, &align("`etcd-s3-bucket` and `etcd-s3-folder` the same values"))
     })
+}
+
+/// Returns the warnings on old copies that are about to fill a target or to burden the datastore.
+pub(super) fn of_old_copies(state: &VolumeClusterState, old: &[OldCopy]) -> Vec<Problem> {
+    let fix =
+        "list the old copies, and delete them after a question: `k3s-server volume forget --all`";
+    let crowded = state.crowded.targets.iter().filter_map(|(target, since)| {
+let bytes: u64 = old.iter().filter(|it| it.is_on(state, target)).map(|it| it.bytes).sum();
+let sentence = format!("{target} is running out of space for backups of volumes, and old copies take about {} there", size(bytes));
+(0 < bytes).then(|| Problem::new(Kind::VolumeOldCopies, target.server(), sentence, fix).since(*since))
+});
+    let count = BTreeSet::from_iter(old.iter().map(|it| &it.volume)).len();
+    let many = (OLD_VOLUMES_MAX < count).then(|| {
+        let sentence =
+            format!("{count} volumes have old copies, and their records slow down every backup");
+        Problem::new(Kind::VolumeOldCopies, None, sentence, fix)
+    });
+    crowded.chain(many).collect()
 }
 
 fn unreadable_copies(state: &VolumeClusterState) -> Option<Problem> {

@@ -4,13 +4,13 @@
 use super::problem::Problem;
 use crate::choice::{self, Candidate};
 use crate::failure::{Result, VolumeFailure};
-use crate::records::DirectoryState;
+use crate::records::{DirectoryState, HoldScope};
 use crate::restore::advice::{self, VolumeRestore};
 use crate::restore::command::RestoreCommand;
 use crate::restore::plan::RestoreProgress;
 use crate::restore::selection::is_established;
 use crate::state::{Volume, VolumeClusterState};
-use crate::{apps, survey};
+use crate::{apps, changes, survey};
 use k3s_server_appliance::conditions::formatting::to_the_minute;
 use k3s_server_appliance::conditions::{Kind, Severity};
 use k3s_server_base::fix_steps;
@@ -19,25 +19,25 @@ use k3s_server_base::fix_steps;
 pub(super) fn problems(state: &VolumeClusterState) -> Vec<Problem> {
     let problem = |volume: &Volume| {
         let record = state.record(&volume.name);
-        if record.pending(state.now).is_some() || volume.is_held {
-            return waiting_restore(state, volume);
-        }
-        let is_copied = record
-            .repositories
-            .iter()
-            .any(|it| it.is_running && state.obstacle(&it.target).is_none());
-        match state.board_of(&volume.node) {
-            Some(board) if !board.is_up || is_copied || !survey::is_current(state, &board.node) => {
-                None
-            }
-            Some(_) | None => wrong_directory(state, volume).or_else(|| recreated(state, volume)),
+        let is_absent = state.live_directory(volume).is_some_and(|it| {
+            matches!(it.state, DirectoryState::Missing | DirectoryState::Unmounted(_))
+        });
+        if record.pending_restore(state.now).is_some() || volume.is_held {
+            waiting_restore(state, volume)
+        } else if is_known(state, volume) || (is_absent && state.is_up(&volume.node)) {
+            wrong_directory(state, volume).or_else(|| recreated(state, volume))
+        } else {
+            None
         }
     };
     let mut all: Vec<_> =
         state.bound_volumes().filter(|it| it.exclusion.is_none()).filter_map(problem).collect();
     // After a new card or a fire, one command repairs all volumes.
     let lost: Vec<_> = all.iter_mut().filter(|problem| problem.is_wrong_directory()).collect();
-    if 1 < lost.len() && works(state, &RestoreCommand { may_restart: true, ..Default::default() }) {
+    if 1 < lost.len()
+        && state.reading_server().is_none()
+        && works(state, &RestoreCommand { may_restart: true, ..Default::default() })
+    {
         for problem in lost {
             let others = fix_steps::steps(&problem.fix).into_iter().skip(1);
             problem.fix = fix_steps::numbered(
@@ -46,6 +46,40 @@ pub(super) fn problems(state: &VolumeClusterState) -> Vec<Problem> {
         }
     }
     all
+}
+
+/// Returns whether the record describes a volume's directory and its generations as they are now.
+pub(super) fn is_known(state: &VolumeClusterState, volume: &Volume) -> bool {
+    let record = state.record(&volume.name);
+    let is_copied =
+        record.repositories.iter().any(|it| it.is_running && state.obstacle(&it.target).is_none());
+    let board = state.board_of(&volume.node);
+    record.pending(state.now).is_none()
+        && board.is_none_or(|it| it.is_up && !is_copied && survey::is_current(state, &it.node))
+}
+
+/// Returns the volumes that a restore of several apps has left held, because it failed or was
+/// interrupted.
+pub(super) fn kept_holds(state: &VolumeClusterState) -> impl Iterator<Item = Problem> {
+    state.bound_volumes().filter(|it| changes::is_hold_unattended(state, it)).filter_map(|volume| {
+        let (scope, namespace) = (state.record(&volume.name).held_by?, volume.namespace());
+        let command = RestoreCommand {
+            namespace: (scope == HoldScope::Namespace).then(|| namespace.to_owned()),
+            may_restart: true,
+            ..RestoreCommand::default()
+        };
+        let refusal = command
+            .volumes(state)
+            .ok()?
+            .into_iter()
+            .find_map(|it| try_command(state, it, &command).err());
+        let cause =
+            "keeps its pods from starting, because a restore of several apps has not finished";
+        let fix =
+            advice::after_kept_hold(refusal.and_then(|it| it.fix).as_deref(), scope, namespace);
+        let problem = Problem::of(state, volume, Kind::VolumeRestoreWaiting, cause, fix);
+        Some(Problem { board: None, since: state.holds.get(&volume.name).copied(), ..problem })
+    })
 }
 
 fn waiting_restore(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
@@ -107,6 +141,9 @@ fn restore_fix(state: &VolumeClusterState, volume: &Volume) -> Option<String> {
 
 /// Returns the fix that restores a volume, followed by the command that does without its data.
 fn restore_or(state: &VolumeClusterState, volume: &Volume, action: &str, command: &str) -> String {
+    if state.reading_server().is_some() {
+        return "run `k3s-server volume restore --restart`, which waits until the servers have read their copies".to_owned();
+    }
     match restore_fix(state, volume) {
         Some(fix) if fix.contains(command) => fix,
         Some(fix) => with_step(&fix, &format!("or {action}: `{command}`")),
@@ -117,7 +154,15 @@ fn restore_or(state: &VolumeClusterState, volume: &Volume, action: &str, command
 fn wrong_directory(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
     let all = choice::candidates(state, volume);
     let newest = choice::newest(&all);
-    let since = all.iter().map(|it| it.time).max().unwrap_or(volume.created_at);
+    let found_at = match state.board_of(&volume.node) {
+        Some(_) => state.record(&volume.name).directory_changed_at,
+        None => state.surveys.get(&volume.node).map_or(0, |last| last.time),
+    };
+    let since = all
+        .iter()
+        .filter(|it| !it.is_live_directory_of(volume))
+        .map(|it| it.time)
+        .fold(found_at.max(volume.created_at), i64::max);
     let problem =
         |kind, cause: &str, fix| Some(Problem::of(state, volume, kind, cause, fix).since(since));
     let missing = |cause: &str, fix| problem(Kind::VolumeDirectoryMissing, cause, fix);
@@ -146,7 +191,7 @@ fn wrong_directory(state: &VolumeClusterState, volume: &Volume) -> Option<Proble
             let create = format!("start without data, by running this on {}", volume.node);
             let fix = restore_or(state, volume, &create, &format!("mkdir -p -m 777 {path}"));
             missing(
-                if all.is_empty() {
+                if all.is_empty() && state.reading_server().is_none() {
                     "has no directory and no copy"
                 } else {
                     "has no directory, so its app lacks its data"

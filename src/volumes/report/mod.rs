@@ -4,17 +4,35 @@ mod coverage;
 mod directories;
 mod problem;
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
 use self::problem::Problem;
 use crate::failure::VolumeFailureKind;
-use crate::records::{BackupPolicy, BackupTarget, NEVER, Repository};
+use crate::records::{BackupPolicy, BackupTarget, FOUND_WITHOUT_VOLUME, Repository};
 use crate::restore::advice;
 use crate::state::{Volume, VolumeClusterState};
-use crate::{choice, schedule};
+use crate::{choice, old_copies, schedule};
 use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
 use k3s_server_appliance::conditions::{Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport};
 
 /// The longest time that a backup may be late, in seconds. It covers a reboot and two retries.
 const GRACE_MAX: u32 = 3_600;
+
+/// The number of deleted claims in the report that the servers exchange.
+const DELETED_MAX: usize = 20;
+
+/// Returns the report for `status` and the page. It names each claim once, and only some of the
+/// deleted ones.
+pub fn summary(state: &VolumeClusterState) -> VolumeReport {
+    let mut report = report(state);
+    let (mut claims, mut deleted) = (BTreeSet::new(), 0..DELETED_MAX);
+    report.volumes.retain(|it| {
+        let is_first = claims.insert(it.claim.clone());
+        !it.node.is_empty() || (is_first && deleted.next().is_some())
+    });
+    report
+}
 
 /// Returns every volume, then the deleted ones that still have data, and the conditions.
 pub fn report(state: &VolumeClusterState) -> VolumeReport {
@@ -38,28 +56,56 @@ pub fn report(state: &VolumeClusterState) -> VolumeReport {
         }
     });
     let deleted = state.records.keys().filter(|name| !state.volumes.contains_key(*name));
-    let deleted = deleted.map(|name| overview(state, name, Some("deleted"))).filter(|it| {
+    let used: BTreeSet<_> = state.bound_volumes().map(|volume| &volume.claim).collect();
+    let note = |name| {
+        if used.contains(&state.record(name).claim) {
+            "an earlier volume of this claim"
+        } else {
+            "deleted"
+        }
+    };
+    let deleted = deleted.map(|name| overview(state, name, Some(note(name)))).filter(|it| {
         it.has_copy || choice::everything(state, &it.name).iter().any(|it| it.directory().is_some())
     });
     let mut volumes: Vec<_> = existing.chain(deleted).collect();
-    volumes.sort_by_key(|volume| (volume.node.is_empty(), volume.claim.clone()));
+    volumes.sort_by_cached_key(|it| {
+        (
+            it.node.is_empty(),
+            it.claim.clone(),
+            Reverse(it.copies.iter().map(|copy| copy.time).max()),
+        )
+    });
 
     let mut problems = coverage::problems(state);
+    problems.extend(directories::kept_holds(state));
+    let old = old_copies::freeable(state);
     if let Some(policy) = state.policy.as_ref().filter(|policy| policy.is_enabled) {
         let of_directories = directories::problems(state);
         for volume in state.volumes.values().filter(|it| schedule::is_scheduled(state, it)) {
             // The wrong directory is also the reason why its backups fail, and has the one fix.
             let is_cause =
                 |it: &Problem| it.is_wrong_directory() && it.volume.as_ref() == Some(&volume.name);
-            if !of_directories.iter().any(is_cause) {
+            let is_restored = volume.is_held || schedule::is_being_restored(state, &volume.name);
+            if !is_restored && !of_directories.iter().any(is_cause) {
                 problems.extend(backup_problems(state, policy, volume));
             }
         }
         problems.extend(of_directories);
+        problems.extend(coverage::of_old_copies(state, &old));
     }
-    let mut report = VolumeReport { volumes, ..VolumeReport::default() };
-    report.conditions.extend(problem::conditions(state, &problems));
-    report
+    VolumeReport {
+        volumes,
+        conditions: problem::conditions(state, &problems),
+        old_copies_bytes: old.iter().map(|it| it.bytes).reduce(u64::saturating_add),
+        is_unchecked: state.is_enabled() && state.bound_volumes().any(|it| is_unchecked(state, it)),
+    }
+}
+
+/// Returns whether the last survey of a volume's server is from before a new card or a restore of
+/// the datastore.
+fn is_unchecked(state: &VolumeClusterState, volume: &Volume) -> bool {
+    let board = state.board_of(&volume.node).filter(|it| it.is_up && !it.lacks_surveys);
+    board.zip(state.surveys.get(&volume.node)).is_some_and(|(it, last)| it.member != last.member)
 }
 
 fn overview(state: &VolumeClusterState, name: &str, note: Option<&str>) -> VolumeOverview {
@@ -79,12 +125,13 @@ fn overview(state: &VolumeClusterState, name: &str, note: Option<&str>) -> Volum
     });
     let copies: Vec<_> = copies.collect();
     let note = match (note, record.expires_at) {
-        (Some(_), Some(NEVER)) => {
+        (Some("deleted"), Some(FOUND_WITHOUT_VOLUME)) => {
             "found without a volume in this cluster; copies kept until `volume forget`".to_owned()
         }
-        (Some(note), Some(end)) => format!("{note}; copies kept until {}", to_the_minute(end)),
-        (Some(note), None) => note.to_owned(),
-
+        (Some(note), _) if !state.is_protected(name) && !copies.is_empty() => {
+            format!("{note}; copies kept until `volume forget`")
+        }
+        (Some(note), _) => note.to_owned(),
         (None, _) if repositories().any(|it| it.is_running) => "backup started".to_owned(),
         (None, _) => String::new(),
     };
@@ -101,8 +148,14 @@ fn retry(volume: &Volume) -> String {
 }
 
 fn failed(state: &VolumeClusterState, volume: &Volume, repository: &Repository) -> Option<Problem> {
-    use VolumeFailureKind::{Damaged, Inconsistent, Other};
+    use VolumeFailureKind::{Damaged, Diverged, Inconsistent, Missing, Other, Unmounted};
     let failure = repository.failure.as_ref()?;
+    // The conditions on the directory report these causes.
+    let is_of_directory = matches!(failure.kind, Missing | Unmounted)
+        || (failure.kind == Diverged && !directories::is_known(state, volume));
+    if is_of_directory && !volume.is_released {
+        return None;
+    }
     // restic's own messages are for the journal and for `volume backup`.
     let reason = if failure.kind == Damaged {
         "restic check found errors"

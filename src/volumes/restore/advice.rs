@@ -4,9 +4,12 @@ use super::command::RestoreCommand;
 use crate::apps;
 use crate::choice::{self, Candidate, Choice, Source};
 use crate::failure::{VolumeFailure, VolumeFailureKind};
-use crate::records::{BackupTarget, VolumeDirectory};
+use crate::records::{BackupTarget, HoldScope, VolumeDirectory};
 use crate::state::{Volume, VolumeClusterState};
 use k3s_server_base::fix_steps;
+
+/// The number of alternatives in one fix. `volume list CLAIM` shows all data.
+const OFFERS_MAX: usize = 10;
 
 /// Returns a word as a shell reads it literally.
 pub fn quoted(word: &str) -> String {
@@ -25,6 +28,22 @@ pub fn unreachable(node: &str) -> VolumeFailure {
         format!("start {node}, and repeat the command"),
         format!("or move its apps with their last copies: `{}`", move_command(node)),
     ]))
+}
+
+/// Returns the fix for pods that a restore of several apps has left held. `first` is the fix for the
+/// app that has failed.
+pub fn after_kept_hold(first: Option<&str>, scope: HoldScope, namespace: &str) -> String {
+    let option = match scope {
+        HoldScope::Namespace => format!(" --namespace {namespace}"),
+        HoldScope::Missing => String::new(),
+    };
+    let finish = format!(
+        "restore the rest, and start all pods: `k3s-server volume restore{option} --restart`"
+    );
+    let release = format!(
+        "or start them with the data that they have now: `k3s-server volume release --namespace {namespace}`"
+    );
+    fix_steps::numbered(first.into_iter().flat_map(fix_steps::steps).chain([&*finish, &release]))
 }
 
 /// Returns the reachable data of a volume's claim that is of the same instant as `chosen`.
@@ -118,13 +137,17 @@ impl VolumeRestore<'_> {
             format!("{verb} {}: `{}`", self.describe(it), self.command_for(it))
         };
         let reachable = among.iter().filter(|it| it.obstacle.is_none());
-        let mut steps: Vec<_> = first.into_iter().chain(reachable.map(step)).collect();
+        let mut steps: Vec<_> =
+            first.into_iter().chain(reachable.take(OFFERS_MAX).map(step)).collect();
         steps.iter_mut().skip(1).for_each(|step| step.insert_str(0, "or "));
         VolumeFailureKind::Diverged.because(message).with_fix(fix_steps::numbered(steps))
     }
 
     /// Returns the failure for a choice that has no result.
     pub fn refusal(&self, choice: &Choice) -> VolumeFailure {
+        if let Some(name) = self.state.reading_server().map(|board| &board.name) {
+            return VolumeFailure::other(format!("{name} is still reading the copies")).with_fix(format!("wait until `k3s-server status` prints the next command; `journalctl -u k3s-server-volume-agent` on {name} shows any failure"));
+        }
         let Choice::Undecided { among, unknown } = choice else {
             let all = choice::everything(self.state, &self.volume.name).into_iter();
             return match all

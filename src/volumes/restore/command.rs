@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crate::failure::{Result, VolumeFailure};
+use crate::records::HoldScope;
 use crate::state::{Volume, VolumeClusterState};
 
 /// The operator's choice of a generation.
@@ -63,6 +64,15 @@ impl RestoreCommand {
             Self { namespace: Some(_), .. } => RestoreIntent::Predecessor,
             Self { .. } => RestoreIntent::Missing,
         }
+    }
+
+    /// Returns the scope of a command that stops, restores and starts several apps together. A move
+    /// loses no data, so it stops one app at a time.
+    pub fn joint_scope(&self) -> Option<HoldScope> {
+        let scope =
+            if self.namespace.is_some() { HoldScope::Namespace } else { HoldScope::Missing };
+        (self.may_restart && !self.is_dry_run && self.claim.is_none() && self.from_node.is_none())
+            .then_some(scope)
     }
 
     /// Returns whether the command moves a volume off its node.

@@ -3,16 +3,17 @@
 
 use std::collections::BTreeSet;
 
+use super::deletions::DAY;
 use super::world::{Directory, Fault, Repositories, World, path_of};
 use crate::changes::{self, VolumeChanges};
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
+use crate::generations::{BASE_TAG, ResticSnapshot, StoredGeneration};
 use crate::protocol::{
-    BackupTask, JobResult, RepositoryContent, SurveyFinding, VolumeJob, VolumeTask,
+    BackupTask, JobResult, RepositoryContent, SurveyFinding, SurveyJob, VolumeJob, VolumeTask,
 };
 use crate::records::{BackupTarget, DirectoryState, Generation, RestoreOrder, VolumeDirectory};
-use crate::{apps, generations, history, jobs, retention, schedule, survey};
-
-const DAY: i64 = 86_400;
+use crate::retention::{DeletableRepository, DeletableSnapshots, ForgottenDirectory};
+use crate::{apps, generations, history, jobs, old_copies, retention, schedule, survey};
 
 /// The point at which a job loses its power.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +22,20 @@ pub enum PowerCut {
     Early,
     /// The first volume of the job is complete, and no result is reported.
     Late,
+}
+
+/// Returns the snapshots that restic would list for these generations, without their ancestry.
+fn snapshots(all: &[Generation]) -> Vec<ResticSnapshot> {
+    let pair = |it: &Generation| {
+        let generation = Generation { past: None, ..it.clone() };
+        let stored =
+            StoredGeneration { generation, changes: format!("c{}", &it.id[1..]), unverified: None };
+        [
+            ResticSnapshot { id: it.id.clone(), tags: vec![BASE_TAG.to_owned()] },
+            ResticSnapshot { tags: stored.tags(), id: stored.changes },
+        ]
+    };
+    all.iter().flat_map(pair).collect()
 }
 
 impl World {
@@ -39,7 +54,7 @@ impl World {
 
     fn content(&mut self, target: &BackupTarget, volume: &str) -> Result<RepositoryContent> {
         let all = self.generations(target, volume)?;
-        let listing = generations::listing(all.iter().map(|it| it.id.as_str()));
+        let listing = generations::listing(snapshots(&all).iter().map(|it| it.id.as_str()));
         let claim = self.claims[volume].clone();
         Ok(RepositoryContent { generations: history::for_record(all), listing, claim })
     }
@@ -81,6 +96,7 @@ impl World {
         for board in 0..3 {
             let node = self.state.boards[board].node.clone();
             let Some(mut job) = survey::next(&self.state, &node) else { continue };
+            self.delete_in_survey(board, &job);
             let found = self.cards[board].directories.values().map(|it| &it.volume);
             let unknown = found.filter(|name| !job.known_volumes.contains(*name));
             let names: BTreeSet<_> =
@@ -122,49 +138,58 @@ impl World {
         }
     }
 
-    /// Returns a volume's generations on all cards, or on the disk, the newest first.
-    fn series(&self, target: &BackupTarget, volume: &str) -> Vec<&Generation> {
-        let places = if target.is_card() {
-            self.cards.iter().map(|it| &it.repositories).collect()
-        } else {
-            vec![&self.disk]
-        };
-        let mut all: Vec<_> =
-            places.into_iter().filter_map(|it| it.get(volume)).flatten().map(|it| &it.0).collect();
-        all.sort_by_key(|generation| -generation.time);
-        all
+    fn delete_in_survey(&mut self, board: usize, survey: &SurveyJob) {
+        for (job, _) in survey.volumes.iter().filter(|it| !it.0.forgotten_directories.is_empty()) {
+            for directory in ForgottenDirectory::among(job, &self.describe(board, &job.volume)) {
+                self.cards[board].directories.remove(directory.path());
+            }
+        }
+        for surveyed in &survey.targets {
+            for volume in surveyed.surplus.keys() {
+                let all =
+                    snapshots(&self.generations(&surveyed.target, volume).unwrap_or_default());
+                if let Some(gone) = DeletableSnapshots::in_survey(&all, surveyed, volume) {
+                    self.prune(&surveyed.target, volume, |it| gone.ids().contains(&it.id));
+                }
+            }
+        }
     }
 
-    /// Returns the generations that the manual's table promises, without the product's rule.
-    fn promised(&self, target: &BackupTarget, volume: &str) -> Vec<Generation> {
-        let all = self.series(target, volume);
-        let policy = self.state.policy.as_ref().unwrap();
-        let mut promised: Vec<_> = all.iter().take(policy.keep.into()).collect();
-        for (count, days) in [(7, 1), (4, 7)].into_iter().filter(|_| !policy.is_keep_explicit) {
-            let period = |it: &Generation| (it.time / DAY + 3) / days;
-            promised
-                .extend(all.chunk_by(|a, b| period(a) == period(b)).take(count).map(|it| &it[0]));
+    fn prune(
+        &mut self,
+        target: &BackupTarget,
+        volume: &str,
+        is_gone: impl Fn(&Generation) -> bool,
+    ) {
+        let gone =
+            Vec::from_iter(self.generations(target, volume).unwrap().into_iter().filter(is_gone));
+        self.check_deletion(target, volume, &gone);
+        self.target(target)
+            .unwrap()
+            .entry(volume.to_owned())
+            .or_default()
+            .retain(|it| !gone.contains(&it.0));
+    }
+
+    /// Applies the retention after an attempt.
+    fn clean_up(&mut self, job: &VolumeJob, task: &BackupTask) -> Result<()> {
+        let all = self.generations(&task.target, &job.volume)?;
+        let mut gone =
+            DeletableSnapshots::after_backup(&snapshots(&all), &task.retention).ids().to_vec();
+        if self.fault == Some(Fault::ShrinksExpire) {
+            let ids = retention::kept_for_shrinks(&all, &task.retention);
+            gone.extend(
+                all.iter()
+                    .filter(|it| ids.contains(&it.id) && it.time + 35 * DAY < job.time)
+                    .map(|it| it.id.clone()),
+            );
         }
-        let shrunk = all.windows(2).filter(|it| {
-            self.before_shrinks.contains(&it[1].id) && 2 * it[0].bytes + 4096 < it[1].bytes
+        let drops_unverified = self.fault == Some(Fault::UnverifiedDropped)
+            && all.last().is_some_and(|it| !it.is_unverified);
+        self.prune(&task.target, &job.volume, |it| {
+            gone.contains(&it.id) || (drops_unverified && it.is_unverified)
         });
-        let shrunk = shrunk.map(|it| &it[1]).filter(|it| self.state.now - it.time < 35 * DAY);
-        // Of several shrinks, the product may keep a larger one instead.
-        promised.extend(
-            shrunk.filter(|it| all.iter().all(|other| other.id == it.id || other.bytes < it.bytes)),
-        );
-        promised.into_iter().map(|it| (*it).clone()).collect()
-    }
-
-    /// Deletes the generations of a repository that are not `kept`.
-    fn prune(&mut self, target: &BackupTarget, volume: &str, kept: &BTreeSet<String>) {
-        let promised = self.promised(target, volume);
-        let repository = self.target(target).unwrap().entry(volume.to_owned()).or_default();
-        for (gone, _) in Vec::from_iter(repository.extract_if(.., |it| !kept.contains(&it.0.id))) {
-            self.check(!promised.contains(&gone), || {
-                format!("rule 4: generation {} of {volume} on {target} was deleted", gone.number)
-            });
-        }
+        Ok(())
     }
 
     fn backup(
@@ -180,18 +205,21 @@ impl World {
         let live = self.cards[board].directories.get_mut(&job.path);
         let live = live.ok_or_else(|| VolumeFailureKind::Missing.because("missing"))?;
         let past = history::before_backup(job, &live.lineage.past, &known, force)?;
+        if self.full.as_ref() == Some(&task.target) {
+            return self.clean_up(job, task).and(Err(VolumeFailureKind::Full.because("full")));
+        }
         live.lineage.past = [&past[..], std::slice::from_ref(&id)].concat();
         live.lineage.changed_at = job.time;
         live.lineage.synced_at = Some(job.time);
         live.lineage.restored_from = None;
-        live.copied = cut.is_none().then(|| live.writes.clone());
+        live.copied = (cut.is_none() && !self.are_apps_busy).then(|| live.writes.clone());
         let writes = live.writes.clone();
         let generation = Generation {
             number: known.iter().map(|it| it.number).max().unwrap_or(0) + 1,
             id,
             time: job.time,
             bytes: self.bytes(&writes),
-            is_unverified: false,
+            is_unverified: self.are_apps_busy,
             node: job.node.clone(),
             past: Some(past),
             app: task.options.app.clone(),
@@ -199,20 +227,16 @@ impl World {
         if cut == Some(PowerCut::Early) {
             return Ok(());
         }
-        let last = self
-            .series(&task.target, &job.volume)
-            .first()
-            .filter(|it| known.iter().any(|known| known.id == it.id))
-            .copied();
-        let shrunk = last.filter(|it| 2 * generation.bytes < it.bytes).map(|it| it.id.clone());
-        self.before_shrinks.extend(shrunk);
         self.target(&task.target)?
             .entry(job.volume.clone())
             .or_default()
             .push((generation, writes));
-        let kept = retention::kept(&self.generations(&task.target, &job.volume)?, &task.retention);
-        self.prune(&task.target, &job.volume, &kept);
-        Ok(())
+        self.clean_up(job, task)?;
+        if self.are_apps_busy {
+            Err(VolumeFailureKind::Inconsistent.because("busy"))
+        } else {
+            Ok(())
+        }
     }
 
     fn rename(&mut self, board: usize, job: &VolumeJob, is_rejected: bool) {
@@ -232,6 +256,9 @@ impl World {
         let VolumeTask::Restore(order) = &job.task else { return Ok(()) };
         if self.is_restored(board, job) {
             return Ok(());
+        }
+        if self.unrestorable == Some(&job.claim) {
+            return Err(VolumeFailure::other("restic failed"));
         }
         for restore in schedule::pending_restores(&self.state, job.request.unwrap()) {
             jobs::check_premises(&self.state, &restore)?;
@@ -345,30 +372,42 @@ impl World {
         self.apply(changes.into_transaction());
     }
 
-    /// Deletes the repositories of previous receivers, as their stores do.
+    /// Deletes whole repositories and tidies the records, as the stores do.
     pub fn upkeep(&mut self) {
-        for volume in self.state.volumes.clone().values() {
-            let Some(receiver) = schedule::receiver(&self.state, volume) else { continue };
-            let record = self.state.record(&volume.name).clone();
-            let received = record.repository(&receiver).map_or(0, |it| it.generations.len());
+        for (name, (mut record, _)) in self.state.records.clone() {
+            if retention::being_read(&self.state).contains(&name) {
+                continue;
+            }
+            let receiver =
+                self.state.volumes.get(&name).and_then(|it| schedule::receiver(&self.state, it));
+            let received = receiver
+                .as_ref()
+                .and_then(|it| record.repository(it))
+                .map_or(0, |it| it.generations.len());
             let has_enough = self.fault == Some(Fault::ReceiversCountAlone)
                 && usize::from(self.state.policy.as_ref().unwrap().keep) <= received;
-            for repository in record.repositories.iter().filter(|it| it.target.is_card()) {
+            let has_expired = self.fault == Some(Fault::CopiesExpire)
+                && !self.state.is_protected(&name)
+                && record.last_generation().is_some_and(|it| it.time + 30 * DAY < self.state.now);
+            record.repositories.retain(|repository| {
                 let target = &repository.target;
-                let is_obsolete =
-                    retention::is_superseded(&self.state, volume, repository, &receiver)
-                        || (has_enough && *target != receiver);
-                if is_obsolete && self.target(target).is_ok() {
-                    self.prune(target, &volume.name, &BTreeSet::new());
-                    self.state
-                        .records
-                        .get_mut(&volume.name)
-                        .unwrap()
-                        .0
-                        .repositories
-                        .retain(|it| it.target != *target);
+                let decision =
+                    DeletableRepository::of(&self.state, &name, repository, receiver.as_ref());
+                let is_planted = has_expired
+                    || (has_enough && target.is_card() && Some(target) != receiver.as_ref());
+                let is_gone = (is_planted && self.target(target).is_ok())
+                    || decision.is_some_and(|it| {
+                        self.content(target, &name).is_ok_and(|found| it.covers(&found.listing))
+                    });
+                if is_gone {
+                    self.prune(target, &name, |_| true);
                 }
-            }
+                !is_gone
+            });
+            match old_copies::tidied(&self.state, &name, &record) {
+                Some(record) => self.state.records.insert(name, (record, 1)),
+                None => self.state.records.remove(&name),
+            };
         }
     }
 

@@ -12,10 +12,14 @@
 //! 5. With all boards on, the command that `status` prints first succeeds, and that advice ends
 //!    with all apps running. A deleted namespace then has its last copy again.
 //! 6. The claims of one app stay on one node and at one instant, and other apps lose no write.
+//! 7. Only the owner deletes the last generation in a place, the latest or the largest one before a
+//!    sharp shrink, or an adopted one.
 //!
 //! `VOLUME_SEED=7` repeats one run, and `VOLUME_SEEDS=5000` makes more of them.
 
 mod boards;
+mod deletions;
+mod last_copies;
 mod scenarios;
 mod terminal;
 mod world;
@@ -26,7 +30,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use self::boards::PowerCut;
+use self::deletions::DAY;
 use self::world::{APPS, Card, Fault, World, Writes};
+use crate::records::BackupTarget;
 use crate::state::VolumeClusterState;
 use crate::{carry_over, report};
 use k3s_server_appliance::conditions::{Condition, Kind};
@@ -147,7 +153,11 @@ impl Owner {
         self.world.survey();
         let state = VolumeClusterState { users: Vec::new(), ..self.world.view() };
         let mut all = report::report(&state).conditions;
-        all.retain(|it| !it.is(Kind::VolumeBackupOverdue) && !it.is(Kind::VolumeBackupFailed));
+        all.retain(|it| {
+            !it.is(Kind::VolumeBackupOverdue)
+                && !it.is(Kind::VolumeBackupFailed)
+                && !it.is(Kind::VolumeBackupInconsistent)
+        });
         all.sort_by_key(|condition| !condition.is_alarm());
         all
     }
@@ -280,8 +290,74 @@ impl Owner {
         self.world.state.boards[board].node = name;
     }
 
+    /// Lets the apps delete all their rows.
+    fn lose_files(&mut self) {
+        let first = self.world.counter + 1;
+        self.world.run_apps();
+        self.world.deletions.extend(first..=self.world.counter);
+    }
+
+    /// Loses all cards and the datastore, and installs the apps in a new cluster that adopts the disk.
+    fn adopt(&mut self) {
+        let world = &mut self.world;
+        world.cards = Default::default();
+        world.adopted.extend(world.disk.values().flatten().map(|it| it.0.id.clone()));
+        world.state.records.clear();
+        world.state.surveys.clear();
+        (0..3).for_each(|board| world.boot(board));
+        self.reinstall("shop", 0);
+        self.reinstall("home", 1);
+        self.image = (0, Card::default());
+        self.datastore_backup = (self.world.state.clone(), self.world.objects.clone());
+    }
+
+    /// Does one of the things that put the retention to the test.
+    fn strain_retention(&mut self, board: usize, claim: &str) {
+        let action = self.world.below(8);
+        self.world.log.push(format!("strain {action} with {claim}"));
+        match action {
+            0 | 1 => {
+                self.world.are_apps_busy = true;
+                (0..=board).for_each(|_| self.run_schedule(6, None));
+                self.world.are_apps_busy = false;
+                if action == 0 {
+                    self.lose_files();
+                }
+            }
+            2 => {
+                // The cluster is off for two months.
+                self.world.state.now += 60 * DAY;
+                self.lose_files();
+            }
+            3 => {
+                // The clock is a year ahead for one round of backups.
+                self.world.state.now += 365 * DAY;
+                self.run_schedule(0, None);
+                self.world.state.now -= 365 * DAY;
+            }
+            4 => {
+                let card = BackupTarget::Server(self.world.state.boards[board].name.clone());
+                self.world.full =
+                    self.world.state.second_target().filter(|_| board == 2).or(Some(card));
+                (0..3).for_each(|_| self.run_schedule(24, None));
+                self.world.full = None;
+            }
+            5 if !self.world.volume(claim).is_held => {
+                self.world.exclude(claim, true);
+                (0..2).for_each(|_| self.run_schedule(40 * 24, None));
+                self.world.exclude(claim, false);
+            }
+            6 if self.world.state.second_target().is_some() => self.adopt(),
+            _ => {
+                self.follow_advice();
+                drop(self.command("forget --all"));
+            }
+        }
+        self.run_schedule(6, None);
+    }
+
     fn step(&mut self) {
-        let action = self.world.below(24);
+        let action = self.world.below(28);
         let board = self.world.below(3);
         let claim = CLAIMS[self.world.below(4)];
         let node = self.world.state.boards[board].node.clone();
@@ -327,6 +403,7 @@ impl Owner {
                 self.world.cards[board] = Card::default();
                 self.rename(board);
             }
+            23.. => self.strain_retention(board, claim),
             _ => {}
         }
         self.check_status();
@@ -339,7 +416,9 @@ impl Owner {
             let volume = self.world.volume(claim);
             let is_failing =
                 self.world.state.record(&volume.name).repositories.iter().any(|it| it.is_running);
-            let is_reported = conditions.iter().any(|it| it.board.as_ref() == Some(&volume.node));
+            let is_reported = conditions
+                .iter()
+                .any(|it| it.board.as_ref().map_or(volume.is_held, |board| *board == volume.node));
             if self.world.state.is_up(&volume.node) && !is_failing && !is_reported {
                 let newer = self.newer_writes(claim, u32::MAX);
                 let is_well = newer.is_empty() && self.world.live(claim).is_some();
@@ -386,18 +465,22 @@ fn no_sequence_violates_an_invariant() {
 
 #[test]
 fn each_planted_fault_violates_an_invariant() {
-    for (fault, rule) in [
-        (Fault::NoCarryOver, "rule 1"),
-        (Fault::MoveUnverified, "rule 1"),
-        (Fault::OtherDirectoriesUnseen, "rule 1"),
-        (Fault::FormerVolumesUnseen, "rule 5"),
-        (Fault::AncestryUnchecked, "rule 3"),
-        (Fault::ReceiversCountAlone, "rule 4"),
-        (Fault::ClaimsAlone, "rule 6"),
+    // Each seed is one that has detected its fault, and is tried first.
+    for (fault, rule, known) in [
+        (Fault::NoCarryOver, "rule 1", 0),
+        (Fault::MoveUnverified, "rule 1", 0),
+        (Fault::OtherDirectoriesUnseen, "rule 1", 0),
+        (Fault::FormerVolumesUnseen, "rule 5", 0),
+        (Fault::AncestryUnchecked, "rule 3", 0),
+        (Fault::ReceiversCountAlone, "rule 4", 0),
+        (Fault::ClaimsAlone, "rule 6", 0),
+        (Fault::CopiesExpire, "rule 7", 0),
+        (Fault::ShrinksExpire, "rule 7", 0),
+        (Fault::UnverifiedDropped, "rule 7", 0),
     ] {
         let violates =
             |seed| run(seed, Some(fault)).violation.is_some_and(|it| it.starts_with(rule));
-        let seed = (0..100).position(violates);
+        let seed = [known].into_iter().chain(0..100).find(|seed| violates(*seed));
         println!("{fault:?} is detected with the seed {seed:?}");
         assert!(seed.is_some(), "no seed detects {fault:?}");
     }

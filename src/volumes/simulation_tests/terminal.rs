@@ -6,7 +6,8 @@ use std::task::{Context, Poll, Waker};
 use super::boards::PowerCut;
 use super::world::{Fault, World};
 use crate::failure::Result;
-use crate::operator::{ClusterAccess, Operator, StateRead};
+use crate::old_copies::OldData;
+use crate::operator::{ClusterAccess, ForgetCommand, Operator, StateRead};
 use crate::protocol::VolumeTask;
 use crate::restore::command::{GenerationChoice, RestoreCommand};
 use crate::state::VolumeClusterState;
@@ -44,6 +45,15 @@ impl ClusterAccess for Terminal<'_> {
         world.end_holds();
         world.run_apps();
         world.survey();
+        if world
+            .state
+            .records
+            .values()
+            .flat_map(|it| &it.0.repositories)
+            .any(|it| it.forgotten.is_some())
+        {
+            world.upkeep();
+        }
         for board in 0..3 {
             let Some(job) = world.next_job(board) else { continue };
             if world.fails_before_verifying && job.task == VolumeTask::Verify {
@@ -89,12 +99,22 @@ pub fn run(world: &mut World, line: &str, cut: Option<PowerCut>) -> Result<()> {
         may_restart: words.contains(&"--restart"),
         is_dry_run: false,
     };
-    let mut operator = Operator::new(Terminal { world, cut, outage: None });
     let running = async {
+        let mut operator = Operator::new(Terminal { world, cut, outage: None });
         match words[0] {
             "restore" => operator.restore(&command).await,
             "backup" => operator.backup(command.claim.as_deref(), words.contains(&"--force")).await,
             "dismiss" => operator.dismiss(&command).await.map(drop),
+            "release" => operator.release(command.namespace.as_deref()).await,
+            "forget" => {
+                let at = value("--at").map(|at| at.parse().unwrap());
+                let all = operator.plan_forget(&ForgetCommand { claim: command.claim, at }).await?;
+                for copy in &all {
+                    let OldData::Generations(_, ids) = &copy.data else { continue };
+                    world.forgotten.extend(ids.clone());
+                }
+                Operator::new(Terminal { world, cut, outage: None }).forget(&all).await
+            }
             other => panic!("the simulation lacks the command {other}"),
         }
     };

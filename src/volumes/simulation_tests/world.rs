@@ -9,12 +9,14 @@ use crate::carry_over::RememberedVolumes;
 use crate::records::{BackupTarget, Generation, VolumeDirectory};
 use crate::state::{OWN_PREFIX, Volume, VolumeClusterState};
 use crate::state_tests::{self as objects, HOSTNAME, SELECTED};
-use crate::tests;
+use crate::{annotations, tests};
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::Object as _;
-use k3s_server_k3s::objects::schema::{ObjectReference, OwnerReference, Pod, Time, Workload};
+use k3s_server_k3s::objects::schema::{
+    ObjectReference, OwnerReference, PersistentVolume, Pod, Time, Workload,
+};
 
 /// The apps with their claims. One has two claims, and the other two share one.
 pub const APPS: [(&str, &[&str]); 3] = [
@@ -43,6 +45,12 @@ pub enum Fault {
     ClaimsAlone,
     /// A move is completed without a look at the directory that it leaves.
     MoveUnverified,
+    /// The copies of a deleted or excluded volume are deleted after 30 days.
+    CopiesExpire,
+    /// The generation before a sharp shrink is kept only for five weeks.
+    ShrinksExpire,
+    /// A consistent generation deletes all earlier unverified ones.
+    UnverifiedDropped,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -81,10 +89,20 @@ pub struct World {
     pub claims: BTreeMap<String, String>,
     /// The writes that have deleted all rows.
     pub deletions: Writes,
-    /// The generations that a much smaller one has followed.
-    pub before_shrinks: BTreeSet<String>,
+    /// The generations that the owner has ordered deleted.
+    pub forgotten: BTreeSet<String>,
+    /// The generations that another cluster has made.
+    pub adopted: BTreeSet<String>,
+    /// The target that has no free space.
+    pub full: Option<BackupTarget>,
+    /// Whether the apps cannot be paused, so that their copies are unverified.
+    pub are_apps_busy: bool,
+    /// The claim whose restores fail.
+    pub unrestorable: Option<&'static str>,
     pub has_host_paths: bool,
     pub are_apps_stopped: bool,
+    /// Whether the apps never delete their rows by chance.
+    pub are_rows_kept: bool,
     /// Whether a board loses its power instead of verifying the directory that a move leaves.
     pub fails_before_verifying: bool,
     pub log: Vec<String>,
@@ -208,6 +226,14 @@ impl World {
         }
     }
 
+    /// Sets or removes the annotation that excludes a claim's volume.
+    pub fn exclude(&mut self, claim: &str, is_excluded: bool) {
+        let Volume { name, object, .. } = self.volume(claim).clone();
+        let mut volume = PersistentVolume::read(&object.value).unwrap();
+        volume.metadata.annotations.insert(annotations::BACKUP.into(), (!is_excluded).to_string());
+        self.put(objects::stored(&name, &volume));
+    }
+
     pub fn create_directory(&mut self, board: usize, volume: &str) {
         let lineage = VolumeDirectory {
             identity: self.unique().to_string(),
@@ -266,7 +292,7 @@ impl World {
         for app in APPS {
             let Some(board) = self.start(app) else { continue };
             let write = self.unique();
-            if self.below(40) == 0 {
+            if self.below(40) == 0 && !self.are_rows_kept {
                 self.deletions.insert(write);
             }
             for claim in app.1 {

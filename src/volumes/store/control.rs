@@ -113,6 +113,7 @@ impl Call<'_> {
 
     async fn survey_result(&self, survey: BoardSurvey) -> HandlerResult {
         self.commit(survey::storing(&self.node, &survey)).await?;
+        self.service.upkeep.notify_one();
         Ok(json(&()))
     }
 
@@ -175,7 +176,8 @@ impl Call<'_> {
 
     async fn session(&self, request: SessionRequest) -> HandlerResult {
         let (service, node) = (self.service, self.node.clone());
-        let is_exclusive = schedule::may_open(&self.state, &node, &request);
+        let is_exclusive = schedule::may_open(&self.state, &node, &request)
+            || survey::may_prune(&self.state, &node, &request);
         if !is_exclusive
             && (request.writes || !survey::may_list(&self.state, &node, &request.target))
         {

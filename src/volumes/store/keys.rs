@@ -141,10 +141,14 @@ impl<'a> KnownKeys<'a> {
         Ok(())
     }
 
-    /// Deletes the keys of retired passwords, if the current one opens the repository.
+    /// Deletes the keys of retired passwords, if the current one opens the repository. No other cluster
+    /// uses a server's card, so the keys of adopted passwords are deleted there too.
     pub(super) fn remove_retired(&self) -> Result<()> {
+        let current = &*self.keyring.current;
+        let others =
+            self.keys.iter().filter(|it| it.1 != current && self.password() == Some(current));
         let mut obsolete =
-            self.retired().filter(|_| self.password() == Some(&self.keyring.current));
-        obsolete.try_for_each(|key| self.storage.remove(key_file(key)?))
+            others.filter(|it| self.storage.is_on_card() || self.retired().any(|key| *key == it.0));
+        obsolete.try_for_each(|(key, _)| self.storage.remove(key_file(key)?))
     }
 }

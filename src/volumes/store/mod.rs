@@ -3,10 +3,11 @@
 //! It is separate from the daemon so that a backup shares neither its memory nor its processor and
 //! I/O priority, and cannot stop it. `control` serves the agents, `rest` serves restic, `storage`
 //! reads and writes the files, `passwords` and `keys` change the repositories' password, and
-//! `upkeep` deletes expired copies.
+//! `upkeep` deletes whole repositories.
 
 mod control;
 mod http;
+mod keyring_backup;
 mod keys;
 mod passwords;
 mod rest;

@@ -8,11 +8,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::keyring_backup::KeyringBackup;
 use super::keys::KnownKeys;
 use super::service::{StoreService, blocking};
 use super::storage::RepositoryStorage;
 use crate::failure::{Context as _, Result};
-use crate::records::BackupTarget;
+use crate::records::{BackupTarget, Repository};
 use crate::secrets::{ClusterKey, Keyring, PASSWORD_FILE, SealedKeyring};
 use crate::state::{self, VolumeClusterState};
 use k3s_server_appliance::boards::record;
@@ -31,12 +32,13 @@ const KEYRING_FILE: &str = "KEYRING";
 pub(super) async fn run(service: Arc<StoreService>) {
     let pause = |usual| Timings::of_process().pause(usual);
     let (mut seen, mut retry_at, mut last_failure) = (None, Some(Instant::now()), None);
+    let mut backup = KeyringBackup::default();
     loop {
         let record = record::get_local_through::<SealedKeyring>(&service.datastore).await;
         let has_changed = record.is_ok_and(|it| seen.replace(it.revision) != Some(it.revision));
         let is_due = retry_at.map_or(!service.outdated().is_empty(), |at| at <= Instant::now());
         if has_changed || is_due {
-            let result = round(&service).await;
+            let result = round(&service, &mut backup).await;
             let failure = result.as_ref().err().cloned();
             if let Some(failure) = failure.as_ref().filter(|_| failure != last_failure) {
                 tracing::info!("the update of the passwords is postponed: {failure}");
@@ -51,7 +53,7 @@ pub(super) async fn run(service: Arc<StoreService>) {
 }
 
 /// Does the next step. Returns the time until another is due even if the keyring is unchanged.
-async fn round(service: &StoreService) -> Result<Option<Duration>> {
+async fn round(service: &StoreService, backup: &mut KeyringBackup) -> Result<Option<Duration>> {
     let state = VolumeClusterState::read(&service.datastore, false).await?;
     let (key, local) = (ClusterKey::beside(&service.datastore)?, read_files(&service.directory));
     let is_encrypted = state.policy()?.password.is_empty();
@@ -72,9 +74,20 @@ async fn round(service: &StoreService) -> Result<Option<Duration>> {
         return Ok(Some(INTERVAL));
     }
     // A job that has started with the previous password runs restic several times.
-    let (may_remove, before) = (!state.has_running_job(), pending.clone());
+    let is_idle = !state.has_running_job();
+    // New cards can decrypt only the copy of the keyring that the leader adds for the token.
+    let may_remove = is_idle && state.sealed.as_ref().is_some_and(|it| !it.for_token.is_empty());
+    let before = pending.clone();
     for change in before.iter().filter(|it| state.is_served_by(&it.target, &service.name)) {
-        let converted = convert_target(service, &state, &change.target, &keyring, may_remove).await;
+        let target = &change.target;
+        let converted = async {
+            if may_remove && !target.is_card() {
+                convert_target(service, &state, target, &keyring, false).await?;
+                backup.ensure(&service.datastore, &keyring).await?;
+            }
+            convert_target(service, &state, target, &keyring, may_remove).await
+        };
+        let converted = converted.await;
         pending.retain(|it| it != change || converted.is_err() || !may_remove);
         for it in pending.iter_mut().filter(|it| it.target == change.target) {
             it.failure = converted.as_ref().err().map(|failure| one_line(&failure.message));
@@ -89,7 +102,10 @@ async fn round(service: &StoreService) -> Result<Option<Duration>> {
     }
     let outdated = if may_remove { std::mem::take(&mut *service.outdated()) } else { Vec::new() };
     for storage in outdated {
-        convert(service, storage, &keyring, true).await?;
+        if !storage.is_on_card() {
+            backup.ensure(&service.datastore, &keyring).await?;
+        }
+        convert(service, storage, &keyring, true, true).await?;
     }
     Ok(delay)
 }
@@ -103,12 +119,14 @@ async fn convert_target(
     keyring: &Keyring,
     may_remove: bool,
 ) -> Result<()> {
-    let target = service.open(state, target).await?;
-    let listed = target.clone();
+    let opened = service.open(state, target).await?;
+    let listed = opened.clone();
     let mut result = Ok(());
     for name in blocking(move || listed.listings()).await?.into_keys() {
-        let storage = target.repository(&name)?;
-        let converted = convert(service, storage, keyring, may_remove).await;
+        let storage = opened.repository(&name)?;
+        let is_own = target.is_card()
+            || state.record(&name).repository(target).is_some_and(Repository::is_written);
+        let converted = convert(service, storage, keyring, is_own, may_remove).await;
         result = result.and(converted.cannot(format!("change the password of {name}")));
     }
     result
@@ -118,6 +136,7 @@ async fn convert(
     service: &StoreService,
     storage: RepositoryStorage,
     keyring: &Keyring,
+    is_own: bool,
     may_remove: bool,
 ) -> Result<()> {
     let (_writing, keyring) = (service.queue(&storage).writing.lock().await, keyring.clone());
@@ -126,6 +145,10 @@ async fn convert(
             return Ok(());
         }
         let mut keys = KnownKeys::of(&storage, &keyring)?;
+        // An adopted repository stays exactly as its cluster has left it.
+        if !is_own && keys.retired().next().is_none() {
+            return Ok(());
+        }
         keys.add_current()?;
         if may_remove { keys.remove_retired() } else { Ok(()) }
     })

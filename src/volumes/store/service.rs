@@ -36,6 +36,8 @@ pub(super) struct StoreService {
     unauthenticated: tokio::sync::Mutex<()>,
     card: TargetQueue,
     second_target: TargetQueue,
+    /// Starts a round of the upkeep before its time, so that `volume forget` need not wait.
+    pub(super) upkeep: tokio::sync::Notify,
 }
 
 /// The limits on the writes to one target. Each target has its own, so that it delays no other.
@@ -112,15 +114,12 @@ impl StoreService {
             unauthenticated: Default::default(),
             card: queue(),
             second_target: queue(),
+            upkeep: Default::default(),
         }
     }
 
     pub(super) const fn queue(&self, storage: &RepositoryStorage) -> &TargetQueue {
-        if matches!(storage.target, TargetStorage::Card(_)) {
-            &self.card
-        } else {
-            &self.second_target
-        }
+        if storage.is_on_card() { &self.card } else { &self.second_target }
     }
 
     /// Refuses a caller whose key belongs to no board. It reads two records of the local state,

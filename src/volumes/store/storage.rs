@@ -21,6 +21,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::generations;
+use crate::old_copies::TargetSpace;
+use crate::retention::DeletableRepository;
 use k3s_server_base::env::{Open, host, small_file};
 use k3s_server_cluster::client::block_on;
 use k3s_server_data::backup::s3::objects::ObjectFolder;
@@ -195,6 +197,16 @@ impl TargetStorage {
         })
     }
 
+    /// Returns the space of a card or a disk; `None` for a bucket.
+    pub(super) fn space(&self) -> Result<Option<TargetSpace>> {
+        let (directory, percent) = match self.clone() {
+            Self::Card(directory) => (directory, CARD_RESERVE_PERCENT),
+            Self::Disk(directory) => (directory, DISK_RESERVE_PERCENT),
+            Self::S3(_) => return Ok(None),
+        };
+        self.access(backup_target::TIMEOUT, move || space(&directory, percent).map(Some))
+    }
+
     /// Returns the place of a volume's repository, without an access.
     pub(super) fn repository(&self, volume: &str) -> Result<RepositoryStorage> {
         let volume = checked(volume)?;
@@ -252,6 +264,10 @@ impl TargetStorage {
 }
 
 impl RepositoryStorage {
+    pub(super) const fn is_on_card(&self) -> bool {
+        matches!(self.target, TargetStorage::Card(_))
+    }
+
     fn access<T: Send + 'static>(
         &self,
         work: impl FnOnce(Files) -> Result<T> + Send + 'static,
@@ -309,8 +325,23 @@ impl RepositoryStorage {
             .try_for_each(|(hash, _)| self.remove(RepositoryFile { kind, hash }))
     }
 
+    /// Returns the space that the files take, each in whole blocks.
+    pub(super) fn bytes(&self) -> Result<u64> {
+        let mut bytes = 0;
+        for kind in
+            RepositoryFileKind::ALL.into_iter().filter(|it| *it != RepositoryFileKind::Config)
+        {
+            bytes += self.list(kind)?.iter().map(|it| it.1.next_multiple_of(4096)).sum::<u64>();
+        }
+        Ok(bytes)
+    }
+
     /// Deletes the whole repository.
-    pub(super) fn destroy(&self) -> Result<()> {
+    pub(super) fn destroy(&self, decision: &DeletableRepository) -> Result<()> {
+        let snapshots = self.list(RepositoryFileKind::Snapshots)?;
+        if !decision.covers(&generations::listing(snapshots.iter().map(|it| &*it.0))) {
+            return Err("it has changed since it was last read").cannot("delete a repository");
+        }
         RepositoryFileKind::ALL.into_iter().try_for_each(|kind| self.remove_kind(kind))?;
         self.access(|files| {
             let Files::Directory { path, .. } = files else { return Ok(()) };
@@ -405,10 +436,15 @@ fn list_directory(directory: &Path) -> io::Result<Vec<(String, u64)>> {
     Ok(files)
 }
 
-fn check_space(directory: &Path, bytes: u64, reserve_percent: u64) -> Result<()> {
+fn space(directory: &Path, reserve_percent: u64) -> Result<TargetSpace> {
     let found = rustix::fs::statvfs(directory).cannot("read the free space")?;
-    let reserve = found.f_blocks * found.f_frsize / 100 * reserve_percent;
-    if reserve + bytes <= found.f_bavail * found.f_frsize {
+    let capacity = found.f_blocks * found.f_frsize;
+    let usable = (found.f_bavail * found.f_frsize).saturating_sub(capacity / 100 * reserve_percent);
+    Ok(TargetSpace { capacity, usable })
+}
+
+fn check_space(directory: &Path, bytes: u64, reserve_percent: u64) -> Result<()> {
+    if bytes <= space(directory, reserve_percent)?.usable {
         return Ok(());
     }
     let message = format!("{} must keep {reserve_percent} % free", directory.display());

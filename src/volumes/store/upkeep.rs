@@ -1,19 +1,19 @@
-//! Keeps the records true to this store's repositories, and deletes copies that have expired.
-//!
-//! A repository without a record is never deleted, and the record that a survey makes for it never
-//! expires: the datastore may have been restored to an earlier state, or be that of a new cluster.
+//! Keeps the records true to this store's repositories, deletes those that `retention` allows, and
+//! watches the space that old copies take.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::OnceCell;
+
 use super::service::{StoreService, blocking};
-use super::storage::RepositoryFileKind;
+use super::storage::{RepositoryFileKind, TargetStorage};
 use crate::failure::Result;
-use crate::records::{DirectoryState, Repository, VolumeRecord};
+use crate::records::{BackupTarget, Repository};
+use crate::retention::{self, DeletableRepository};
 use crate::state::{self, VolumeClusterState};
-use crate::{retention, schedule};
+use crate::{old_copies, schedule};
 use k3s_server_base::announce;
-use k3s_server_base::env::host;
 use k3s_server_base::events::EventId;
 use k3s_server_base::timings::Timings;
 
@@ -28,95 +28,125 @@ pub(super) async fn run(service: Arc<StoreService>) {
             tracing::info!("the upkeep of the repositories is postponed: {failure}");
         }
         last_failure = failure;
-        tokio::time::sleep(Timings::of_process().pause(INTERVAL)).await;
+        let pause = Timings::of_process().pause(INTERVAL);
+        tokio::time::timeout(pause, service.upkeep.notified()).await.unwrap_or_default();
     }
 }
 
 async fn round(service: &StoreService) -> Result<()> {
     let state = VolumeClusterState::read(&service.datastore, false).await?;
     state.policy()?;
-    let is_clock_right = host::env().clock.is_synchronized() == Some(true);
+    let round =
+        Round { service, state: &state, card: OnceCell::new(), second_target: OnceCell::new() };
+    let being_read = retention::being_read(&state);
     let mut result = Ok(());
-    for (name, (record, _)) in &state.records {
-        let mut updated = record.clone();
-        let is_expired = retention::update_expiry(&state, name, &mut updated, is_clock_right);
-        result = result.and(update(service, &state, name, updated, is_expired).await);
+    for name in state.records.keys().filter(|name| !being_read.contains(name)) {
+        result = result.and(round.update(name).await);
     }
-    result
+    result.and(round.watch_space().await)
 }
 
-/// Deletes this store's obsolete repositories of one volume, and writes the record if it changed.
-async fn update(
-    service: &StoreService,
-    state: &VolumeClusterState,
-    name: &str,
-    mut record: VolumeRecord,
-    is_expired: bool,
-) -> Result<()> {
-    let mut orders = state.records.values().filter_map(|(it, _)| it.pending_restore(state.now));
-    if orders.any(|order| order.source == name) {
-        return Ok(());
+/// One pass over the records. It opens a target only if that is needed, because a disk may sleep.
+struct Round<'a> {
+    service: &'a StoreService,
+    state: &'a VolumeClusterState,
+    card: OnceCell<Result<TargetStorage>>,
+    second_target: OnceCell<Result<TargetStorage>>,
+}
+
+impl Round<'_> {
+    fn serves(&self, target: &BackupTarget) -> bool {
+        self.state.has_target(target) && self.state.is_served_by(target, &self.service.name)
     }
-    for repository in record.repositories.clone() {
-        let is_gone = match state.is_served_by(&repository.target, &service.name)
-            && state.has_target(&repository.target)
+
+    async fn open(&self, target: &BackupTarget) -> Result<TargetStorage> {
+        let opened = if target.is_card() { &self.card } else { &self.second_target };
+        opened.get_or_init(|| self.service.open(self.state, target)).await.clone()
+    }
+
+    /// Maintains this store's repositories of one volume, and writes the record if it changed.
+    async fn update(&self, name: &str) -> Result<()> {
+        let Self { service, state, .. } = self;
+        let (mut record, mut result) = (state.record(name).clone(), Ok(()));
+        for mut repository in std::mem::take(&mut record.repositories) {
+            let exists = self.maintain(name, &mut repository).await;
+            record.repositories.extend((exists != Ok(false)).then_some(repository));
+            result = result.and(exists.map(drop));
+        }
+        let record = old_copies::tidied(state, name, &record);
+        if record.as_ref() != Some(state.record(name))
+            && !state::commit(&service.datastore, state.replacing(name, record.as_ref())).await?
         {
-            true => clear(service, state, name, &repository, is_expired).await,
-            false => Ok(is_expired && !state.has_target(&repository.target)),
-        };
-        // A second target that fails is tried again in the next round, and its backups report it.
-        let is_gone = if repository.target.is_card() { is_gone? } else { is_gone.unwrap_or(false) };
-        record.repositories.retain(|known| !is_gone || known.target != repository.target);
+            // Another store has changed the record, so the next round decides again.
+            service.upkeep.notify_one();
+        }
+        result
     }
-    // A directory stays listed until the operator deletes it.
-    let has_files = record
-        .directories
-        .iter()
-        .any(|it| it.state == DirectoryState::Present && state.board_of(&it.node).is_some());
-    let is_needed = if state.volumes.contains_key(name) { !is_expired } else { has_files };
-    let record = Some(&record).filter(|record| is_needed || !record.repositories.is_empty());
-    if record != Some(state.record(name)) {
-        // After a conflict the next round decides again.
-        state::commit(&service.datastore, state.replacing(name, record)).await?;
-    }
-    Ok(())
-}
 
-/// Deletes a repository of this store if it is obsolete, and returns whether it is gone. It does
-/// not wake the second target otherwise.
-async fn clear(
-    service: &StoreService,
-    state: &VolumeClusterState,
-    name: &str,
-    repository: &Repository,
-    is_expired: bool,
-) -> Result<bool> {
-    let Repository { target, generations, listing, unreadable, .. } = repository;
-    if !is_expired && !target.is_card() {
-        return Ok(false);
+    /// Deletes or measures a repository if that is due, and returns whether it still exists.
+    async fn maintain(&self, name: &str, repository: &mut Repository) -> Result<bool> {
+        let Self { service, state, .. } = self;
+        let target = &repository.target.clone();
+        if !self.serves(target) {
+            return Ok(true);
+        }
+        let open = async || self.open(target).await?.repository(name);
+        let receiver = state.volumes.get(name).and_then(|it| schedule::receiver(state, it));
+        if let Some(decision) = DeletableRepository::of(state, name, repository, receiver.as_ref())
+        {
+            let storage = open().await?;
+            let _writing = service.queue(&storage).writing.lock().await;
+            // A backup that still runs must fail, because its base is about to be deleted.
+            service.end_session(name, target);
+            blocking(move || storage.destroy(&decision)).await?;
+            announce!(
+                EventId::VolumeCopiesDeleted,
+                "{}: deleted the copies of {name} on {target}",
+                state.record(name).claim
+            );
+            return Ok(false);
+        }
+        if !state.is_protected(name) && repository.stored_bytes().is_none() {
+            let storage = open().await?;
+            repository.measured =
+                Some((repository.listing.clone(), blocking(move || storage.bytes()).await?));
+        } else if state.is_protected(name) && target.is_card() && !repository.generations.is_empty()
+        {
+            // This server may have a new card, and then the record promises copies that are lost.
+            let storage = open().await?;
+            return Ok(!blocking(move || storage.list(RepositoryFileKind::Snapshots))
+                .await?
+                .is_empty());
+        }
+        Ok(state.is_protected(name)
+            || repository.stored_bytes() != Some(0)
+            || !repository.generations.is_empty())
     }
-    let storage = service.open(state, target).await?.repository(name)?;
-    let listed = storage.clone();
-    let is_empty = blocking(move || listed.list(RepositoryFileKind::Snapshots)).await?.is_empty();
-    // Snapshots that no password of this cluster has opened may belong to another one.
-    let is_ours =
-        is_empty || !generations.is_empty() || (!listing.is_empty() && unreadable.is_none());
-    let is_superseded = state.volumes.get(name).is_some_and(|volume| {
-        schedule::receiver(state, volume)
-            .is_some_and(|it| retention::is_superseded(state, volume, repository, &it))
-    });
-    if !is_ours || !(is_expired || is_superseded) {
-        // This server may have a new card, and then the record promises copies that are lost.
-        return Ok(is_expired || (is_empty && !generations.is_empty()));
+
+    /// Records which of this store's targets are about to be filled by old copies.
+    async fn watch_space(&self) -> Result<()> {
+        let Self { service, state, .. } = self;
+        let (old, mut crowded) = (old_copies::freeable(state), state.crowded.clone());
+        let disk = state.second_target().filter(|it| *it != BackupTarget::S3 && self.serves(it));
+        for target in disk.into_iter().chain([BackupTarget::Server(service.name.clone())]) {
+            let bytes: u64 =
+                old.iter().filter(|it| it.is_on(state, &target)).map(|it| it.bytes).sum();
+            let mut space = None;
+            if 0 < bytes {
+                // The backups report a target that fails.
+                let Ok(storage) = self.open(&target).await else { continue };
+                space = blocking(move || storage.space()).await?;
+            }
+            if !space.is_some_and(|it| old_copies::is_crowded(state, &target, bytes, it)) {
+                crowded.targets.retain(|it| it.0 != target);
+            } else if crowded.targets.iter().all(|it| it.0 != target) {
+                crowded.targets.push((target, state.now));
+            }
+        }
+        if crowded != state.crowded {
+            state::commit(&service.datastore, state::writing(&crowded, state.crowded_revision))
+                .await?;
+        }
+        Ok(())
     }
-    let _writing = service.queue(&storage).writing.lock().await;
-    // A backup that still runs must fail, because its base is about to be deleted.
-    service.end_session(name, target);
-    blocking(move || storage.destroy()).await?;
-    announce!(
-        EventId::VolumeCopiesDeleted,
-        "{}: deleted the copies on {target}",
-        state.record(name).claim
-    );
-    Ok(true)
 }

@@ -147,19 +147,57 @@ impl Ledger {
     }
 }
 
-/// A namespace is deleted and comes back, while its replicas are reset all the time. Then the app is
-/// installed twice before anything is restored.
+/// Adds a second app with a claim of its own to the shop, and returns its directory on `pi-3` once
+/// it runs.
+fn install_replica(scene: &Scene<'_>, shop: &Ledger) -> String {
+    let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Gi" } } });
+    let claim = apps::object("v1", "PersistentVolumeClaim", "replica", &spec);
+    scene.api.apply(&shop.path("persistentvolumeclaims"), &claim);
+    let mut pod = apps::template("replica", BOARDS[2]);
+    pod["metadata"]["labels"] = json!({ "app": "replica" });
+    pod["spec"]["volumes"] =
+        json!([{ "name": "data", "persistentVolumeClaim": { "claimName": "replica" } }]);
+    let script = "trap 'exit 0' TERM; echo >>/data/starts; while :; do busybox sleep 1; done";
+    pod["spec"]["containers"][0]["volumeMounts"] =
+        json!([{ "name": "data", "mountPath": "/data" }]);
+    pod["spec"]["containers"][0]["command"] = json!(["/bin/busybox", "sh", "-c", script]);
+    let set = apps::controller("StatefulSet", "replica", &pod);
+    scene.api.apply("/apis/apps/v1/namespaces/shop/statefulsets", &set);
+    until("the replica runs", || is_ready(&scene.api.get(&shop.path("pods/replica-0"))));
+    scene.host(2).shell("ls -d /var/lib/rancher/k3s/storage/*_shop_replica").trim().to_owned()
+}
+
+/// A namespace with two apps is deleted and comes back, while its replicas are reset all the time.
+/// Then one app is installed twice before anything is restored, and the old copies are deleted.
 pub fn namespace(scene: &mut Scene<'_>) {
     let shop = Ledger { namespace: "shop", home: 1, kind: "local" };
     shop.install(scene);
     scene.host(1).shell(&format!("head -c 100K /dev/urandom >{}/orders", shop.directory(scene)));
+    install_replica(scene, &shop);
+    scene.run(&["volume", "backup", "shop/replica"]);
     let copied = shop.back_up(scene, 1);
     shop.delete(scene);
     shop.install(scene);
+    let replica = install_replica(scene, &shop);
     let fix = wait_for_fix(scene, "volume-claim-recreated").join(" ");
     scene.host(0).shell("systemd-run --unit=flux sh -c 'while sleep 2; do kubectl -n shop scale statefulset ledger --replicas=1; done'");
     print!("{}", scene.host(0).shell(&format!("k3s-server volume {fix}; systemctl stop flux")));
     assert!(copied <= shop.started(scene).1);
+    until("the replica runs with its data", || {
+        scene.host(2).shell(&format!("wc -l <{replica}/starts")).trim() == "2"
+    });
+    let times = |name: &str| {
+        [(1, &shop.directory(scene)), (2, &replica)].map(|(at, directory)| {
+            scene
+                .host(at)
+                .shell(&format!("stat -c %Z {directory}{name}"))
+                .trim()
+                .parse::<u64>()
+                .unwrap()
+        })
+    };
+    let (restored, started) = (times(".replaced-*"), times("/start*"));
+    assert!(restored.iter().max() <= started.iter().min(), "{restored:?} {started:?}");
 
     let copied = shop.back_up(scene, 1);
     for _ in 0..2 {
@@ -174,6 +212,11 @@ pub fn namespace(scene: &mut Scene<'_>) {
     run_printed(scene, &printed_command(&output, false));
     assert!(copied <= shop.started(scene).1);
     scene.host(1).shell(&format!("test -s {}/orders", shop.directory(scene)));
+    print!("{}", scene.run(&["volume", "list"]));
+    print!("{}", scene.run(&["volume", "forget", "--all"]));
+    for at in [1, 2] {
+        scene.host(at).shell("! ls -d /var/lib/rancher/k3s/storage/*_shop_*.replaced-*");
+    }
     shop.remove(scene);
 }
 

@@ -195,5 +195,34 @@ fn copies_outlive_their_claim_and_an_annotation_excludes_one() {
     lab.succeeds(&["restore", CLAIM, "--from", VOLUME]);
     assert_eq!(shell(&new, "cat data"), "1\n");
     lab.succeeds(&["forget", VOLUME]);
-    until("the copies are deleted", || !repository.exists());
+    assert!(!repository.exists());
+}
+
+#[test]
+fn old_copies_on_a_filling_card_are_a_warning_whose_command_frees_only_them() {
+    let mut lab = Lab::new(2, "");
+    shell(&lab.volume(OWNER), "head -c 8M /dev/urandom >photo");
+    lab.enable(&["--keep=1"]);
+    shell(&lab.volume(OWNER), "rm photo");
+    lab.succeeds(&["backup"]);
+    lab.succeeds(&["restore", CLAIM]);
+    until("the line in status", || {
+        lab.cluster.any().run(&["status"]).contains("volume forget --all")
+    });
+    lab.fails(&["forget", CLAIM, "--at=2"]);
+    lab.succeeds(&["forget", CLAIM, "--dry-run"]);
+    assert_eq!((lab.generations(), lab.replaced(OWNER).len()), (vec![1, 2], 1));
+
+    let card = lab.card(RECEIVER);
+    shell(
+        &card,
+        "fallocate -l $(df --output=size,avail -B1 . | awk 'NR == 2 {print int($2 - $1 * 0.27)}') other",
+    );
+    lab.apply_fix("volume-old-copies", 0);
+
+    assert_eq!((lab.generations(), lab.replaced(OWNER).len()), (vec![2], 0));
+    assert_eq!(shell(&card, "du -sm store | cut -f 1"), "1\n");
+    lab.new_card(OWNER);
+    lab.succeeds(&["restore"]);
+    assert_eq!(shell(&lab.volume(OWNER), "cat data"), "1\n");
 }

@@ -133,7 +133,7 @@ fn a_volume_that_is_a_mount_point_is_restored_into_it_and_a_partial_restore_gets
 }
 
 #[test]
-fn a_new_cluster_adopts_a_disk_with_only_its_password() {
+fn a_new_cluster_adopts_a_disk_with_only_its_password_and_never_changes_those_copies() {
     let mut old = Lab::new(2, "");
     shell(&old.volume(OWNER), "echo precious >data");
     old.enable(&[]);
@@ -156,7 +156,13 @@ fn a_new_cluster_adopts_a_disk_with_only_its_password() {
     let disk = format!("--disk=pi-1:{top}/disk");
     lab.fails(&["enable", &disk, &format!("--password-file={saved}/wrong")]);
     let printed = lab.succeeds(&["enable", &disk, &format!("--password-file={saved}/password")]);
-    assert!(printed.contains(&format!("{CLAIM} ({VOLUME})")), "{printed}");
+    let rows = printed.lines().filter(|line| line.starts_with('|') && line.contains(CLAIM));
+    assert!(rows.count() == 1 && !printed.contains("deleted"), "{printed}");
+    let adopted = fingerprint(&lab.cluster.dir().join("disk").join(VOLUME));
     lab.succeeds(&["restore", CLAIM, "--from", CLAIM]);
     assert_eq!(fingerprint(&lab.card(OWNER).join("storage/pvc-2")), expected);
+
+    lab.succeeds(&["password", "--change"]);
+    lab.succeeds(&["forget", "--all"]);
+    assert_eq!(fingerprint(&lab.cluster.dir().join("disk").join(VOLUME)), adopted);
 }

@@ -35,7 +35,13 @@ pub const RECEIVER: usize = 0;
 /// agent's probe of the sandbox does not count.
 const SANDBOX_SHIM: &str = r#"#!/bin/sh
 case "$*" in *" -- chown "*) exec /usr/bin/bwrap "$@" ;; esac
-/usr/bin/bwrap "$@"; status=$?
+for last; do :; done
+if [ "$last" = init ] && [ -e "${0%/*}/cheap_init.py" ]; then
+    python3 -S "${0%/*}/cheap_init.py"
+else
+    /usr/bin/bwrap "$@"
+fi
+status=$?
 cd "${0%/*}" || exit 1
 echo >>runs
 limit=$(cat pause-after)
@@ -84,18 +90,25 @@ impl Lab {
             machine.environment.push(("RUNTIME_DIRECTORY", &*run.leak()));
             machine
                 .environment
-                .extend((machine.name == "pi-1").then_some(("K3S_TOKEN", "a-long-random-text")));
+                .extend((machine.name == "pi-1").then_some(("K3S_TOKEN", "a-long-secret-text")));
             shell(&machine.dir, "mkdir run scratch card");
         });
         let mut lab = Self { stores: (0..servers).map(|_| None).collect(), cluster };
         shell(lab.cluster.dir(), "mkdir mounted bin; echo 0 >bin/pause-after");
         let shim = lab.cluster.dir().join("bin/bwrap");
+        fs::write(shim.with_file_name("cheap_init.py"), include_str!("cheap_init.py")).unwrap();
         fs::write(&shim, SANDBOX_SHIM).unwrap();
         fs::set_permissions(shim, PermissionsExt::from_mode(0o755)).unwrap();
         (0..servers).for_each(|board| lab.new_card(board));
         lab.put("/registry/minions/pi-2", stored::NODE);
         lab.add_volume(VOLUME);
         lab
+    }
+
+    /// Lets restic create the repositories, with its real and slow key derivation.
+    pub fn with_real_keys(self) -> Self {
+        shell(self.cluster.dir(), "rm bin/cheap_init.py");
+        self
     }
 
     pub fn add_volume(&self, name: &str) {

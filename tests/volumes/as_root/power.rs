@@ -58,7 +58,7 @@ fn a_backup_resumes_after_both_boards_lose_power_at_any_step() {
 
 #[test]
 fn a_repository_whose_creation_was_cut_is_created_again() {
-    let mut lab = Lab::new(2, "");
+    let mut lab = Lab::new(2, "").with_real_keys();
     lab.enable(&[]);
     shell(&lab.card(RECEIVER), "cd store/pvc-1; rm -r config data index snapshots");
     lab.succeeds(&["backup"]);

@@ -11,7 +11,7 @@ use crate::support::machine::until;
 #[test]
 fn copies_of_0_3_0_and_0_4_0_are_restored_and_get_a_successor() {
     for (release, at) in [("0.3.0", 1), ("0.4.0", 2)] {
-        let mut lab = Lab::new(2, "");
+        let mut lab = Lab::new(2, "").with_real_keys();
         let card = lab.card(OWNER);
         let archive =
             format!("{}/tests/released/{release}-volumes.tar.gz", env!("CARGO_MANIFEST_DIR"));

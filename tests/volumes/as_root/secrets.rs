@@ -44,7 +44,7 @@ fn backup_of_the_datastore_has_no_password_and_the_rotated_token_alone_decrypts_
     assert_eq!((written_down.len(), found(&written_down)), (64, String::new()));
     assert_ne!(found("volume-secrets"), "");
 
-    let (before, token) = (lab.state().sealed.unwrap().token_id, "another-long-random-text");
+    let (before, token) = (lab.state().sealed.unwrap().token_id, "another-long-secret-text");
     let [authority, key] =
         ["ca.crt", "ca.key"].map(|it| fs::read(server.tls_dir().join(it)).unwrap());
     let new = Token::parse(token).unwrap().password;
@@ -92,7 +92,7 @@ fn plain_secrets_of_an_earlier_release_are_encrypted_and_the_servers_keys_are_re
 
 #[test]
 fn change_of_the_password_survives_a_power_cut_an_absent_disk_and_a_restored_datastore() {
-    let mut lab = Lab::new(2, "");
+    let mut lab = Lab::new(2, "").with_real_keys();
     let mount = "mount -o loop disk.img disk";
     shell(lab.cluster.dir(), &format!("mkdir disk; mkfs.ext4 -q disk.img 50M; {mount}"));
     lab.enable(&[&format!("--disk=pi-1:{}/disk", lab.cluster.dir().display())]);
@@ -133,15 +133,17 @@ fn change_of_the_password_survives_a_power_cut_an_absent_disk_and_a_restored_dat
 }
 
 #[test]
-fn change_of_the_password_reaches_a_bucket() {
+fn change_of_the_password_reaches_a_bucket_after_a_backup_of_the_datastore_that_has_it() {
     let bucket = Storage::new();
-    let mut lab = Lab::new(2, &bucket.lines());
+    let mut lab = Lab::new(2, &bucket.lines()).with_real_keys();
     lab.enable(&["--s3"]);
     until("both copies", || {
         lab.work(OWNER);
         lab.generations().len() == 2
     });
     assert!(lab.succeeds(&["password", "--change"]).contains("S3"));
+    let for_token = lab.state().sealed.unwrap().for_token;
+    shell(&bucket.folder(), &format!("grep -qF {} volume-password-*", &for_token[..128]));
     let (new, target) = (password(lab.cluster.any()), json!("s3"));
     let key = secrets::key_of_server(&lab.state().policy.unwrap(), &lab.datastore(), "pi-2");
     let request = json!({ "volume": VOLUME, "target": target, "writes": true }).to_string();

@@ -56,7 +56,7 @@ fn one_file_fills_a_bucket_that_a_new_cluster_keeps_and_one_command_restores() {
     lab.revive_stores();
     lab.apply_fix("volume-copies-unreadable", 2);
     lab.succeeds(&["forget", VOLUME]);
-    until("the record expires", || !lab.state().records.contains_key(VOLUME));
+    until("the record is gone", || !lab.state().records.contains_key(VOLUME));
     assert_eq!(fingerprint(&bucket.folder().join("volumes")), repositories);
 
     let backup = shell(&bucket.folder(), "ls \"$PWD\"/last-*");

@@ -1,0 +1,279 @@
+//! Finds the data that is kept only until the operator deletes it. Every function is pure.
+//!
+//! *Old copies* are the repositories of deleted and excluded volumes, the generations from before a
+//! sharp shrink, and the directories that a restore or a move has renamed.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use crate::failure::{Result, VolumeFailure};
+use crate::records::{
+    BackupTarget, DirectoryState, FOUND_WITHOUT_VOLUME, Generation, NEVER, REPLACED, Repository,
+    VolumeDirectory, VolumeRecord,
+};
+use crate::state::VolumeClusterState;
+use crate::{choice, retention};
+use k3s_server_appliance::conditions::formatting::size;
+
+/// The content of an [`OldCopy`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OldData {
+    /// The generations with these ids on a target.
+    Generations(BackupTarget, BTreeSet<String>),
+    /// A renamed directory.
+    Directory(Box<VolumeDirectory>),
+}
+
+/// Something that `volume forget` can delete.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OldCopy {
+    /// The name of the PersistentVolume.
+    pub volume: String,
+    pub data: OldData,
+    /// The space that it takes. For a part of a repository, this is the size of its files.
+    pub bytes: u64,
+    /// Whether another cluster may still use it, so that it is deleted only by its name.
+    pub is_adopted: bool,
+}
+
+impl OldCopy {
+    fn in_repository(
+        name: &str,
+        repository: &Repository,
+        is_old: impl Fn(&Generation) -> bool,
+    ) -> Self {
+        let old: Vec<_> = repository.generations.iter().filter(|it| is_old(it)).collect();
+        let measured =
+            repository.stored_bytes().filter(|_| old.len() == repository.generations.len());
+        Self {
+            volume: name.to_owned(),
+            data: OldData::Generations(
+                repository.target.clone(),
+                old.iter().map(|it| it.id.clone()).collect(),
+            ),
+            bytes: measured.or(old.iter().map(|it| it.bytes).max()).unwrap_or(0),
+            is_adopted: !repository.target.is_card() && !repository.is_written(),
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        matches!(&self.data, OldData::Generations(_, ids) if ids.is_empty())
+    }
+
+    /// Returns whether it takes space on a target. A server's directories count for its card.
+    pub fn is_on(&self, state: &VolumeClusterState, target: &BackupTarget) -> bool {
+        match &self.data {
+            OldData::Generations(its, _) => its == target,
+            OldData::Directory(it) => {
+                target.is_card() && state.board_of(&it.node).map(|it| &*it.name) == target.server()
+            }
+        }
+    }
+
+    /// Returns the reason why it cannot be deleted now, if there is one.
+    pub fn obstacle(&self, state: &VolumeClusterState) -> Option<String> {
+        match &self.data {
+            OldData::Generations(target, _) => {
+                state.obstacle(target).filter(|_| state.has_target(target))
+            }
+            OldData::Directory(it) => {
+                (!state.is_up(&it.node)).then(|| format!("{} is unreachable", it.node))
+            }
+        }
+    }
+
+    /// Returns whether the cluster can only drop its entry, because the repository is unreadable or
+    /// on a former target.
+    pub fn is_only_listed(&self, state: &VolumeClusterState) -> bool {
+        let OldData::Generations(target, _) = &self.data else { return false };
+        state.record(&self.volume).repository(target).is_some_and(|it| is_only_listed(state, it))
+    }
+
+    /// Returns whether the records still have any of it.
+    pub fn exists(&self, state: &VolumeClusterState) -> bool {
+        let record = state.record(&self.volume);
+        match &self.data {
+            OldData::Generations(target, ids) => record.repository(target).is_some_and(|it| {
+                it.forgotten.is_some() || it.generations.iter().any(|it| ids.contains(&it.id))
+            }),
+            OldData::Directory(own) => record.directories.iter().any(|it| it.key() == own.key()),
+        }
+    }
+
+    /// Writes the operator's order to delete it into the record of its volume.
+    pub fn forget(&self, record: &mut VolumeRecord) {
+        match &self.data {
+            OldData::Generations(target, ids) => {
+                let found = record.repositories.iter_mut().filter(|it| it.target == *target);
+                found.for_each(|it| it.forgotten.get_or_insert_default().extend(ids.clone()));
+            }
+            OldData::Directory(own) => {
+                let keys = record.directories.iter().map(VolumeDirectory::key);
+                record.forgotten_directories.extend(keys.filter(|key| *key == own.key()));
+            }
+        }
+    }
+}
+
+impl fmt::Display for OldCopy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (volume, bytes) = (&self.volume, size(self.bytes));
+        match &self.data {
+            OldData::Generations(target, ids) => match ids.len() {
+                0 => write!(f, "the repository of {volume} on {target}"),
+                1 => write!(f, "1 generation of {volume} on {target} ({bytes})"),
+                count => write!(f, "{count} generations of {volume} on {target} ({bytes})"),
+            },
+            OldData::Directory(it) => {
+                write!(f, "the directory {}:{} ({bytes})", it.node, it.path.display())
+            }
+        }
+    }
+}
+
+fn is_only_listed(state: &VolumeClusterState, repository: &Repository) -> bool {
+    !state.has_target(&repository.target)
+        || (repository.unreadable.is_some() && repository.generations.is_empty())
+}
+
+/// Returns the old copies of one volume.
+pub fn of_volume(state: &VolumeClusterState, name: &str) -> Vec<OldCopy> {
+    let record = state.record(name);
+    let protected = state.volumes.get(name).filter(|_| state.is_protected(name));
+    let generations = record.repositories.iter().filter_map(|repository| {
+        let Some(volume) = protected else {
+            return Some(OldCopy::in_repository(name, repository, |_| true));
+        };
+        let Repository { target, generations, .. } = repository;
+        let ids = retention::kept_for_shrinks(generations, &retention::of(state, volume, target));
+        Some(OldCopy::in_repository(name, repository, |it| ids.contains(&it.id)))
+            .filter(|it| !it.is_empty() && state.has_target(target))
+    });
+    let renamed = record.directories.iter().filter(|it| {
+        it.state != DirectoryState::Missing
+            && it.path.file_name().is_some_and(|name| name.to_string_lossy().contains(REPLACED))
+            && state.board_of(&it.node).is_some()
+            && state.volumes.values().all(|volume| !volume.path.starts_with(&it.path))
+    });
+    let directories = renamed.map(|it| OldCopy {
+        volume: name.to_owned(),
+        data: OldData::Directory(it.clone().into()),
+        bytes: it.bytes.unwrap_or(0),
+        is_adopted: false,
+    });
+    generations.chain(directories).collect()
+}
+
+/// Returns all old copies, except for the newest data of a claim in use, which a restore needs.
+pub fn all(state: &VolumeClusterState) -> Vec<OldCopy> {
+    let mut all: Vec<_> = state.records.keys().flat_map(|name| of_volume(state, name)).collect();
+    let claims: BTreeSet<_> = all.iter().map(|it| &state.record(&it.volume).claim).collect();
+    let used =
+        state.bound_volumes().filter(|it| it.exclusion.is_none() && claims.contains(&it.claim));
+    for needed in used.flat_map(|it| choice::newest(&choice::candidates(state, it))) {
+        all.retain(|it| {
+            it.volume != needed.volume
+                || match &it.data {
+                    OldData::Generations(_, ids) => {
+                        state.is_protected(&it.volume)
+                            && needed.generation().is_none_or(|it| !ids.contains(&it.id))
+                    }
+                    OldData::Directory(directory) => needed.directory() != Some(directory),
+                }
+        });
+    }
+    all
+}
+
+/// Returns the old copies whose space `volume forget --all` frees.
+pub fn freeable(state: &VolumeClusterState) -> Vec<OldCopy> {
+    all(state).into_iter().filter(|it| !it.is_adopted && !it.is_only_listed(state)).collect()
+}
+
+/// Returns the generation of a volume that has this number, unless it is the newest in its place.
+pub fn generation(state: &VolumeClusterState, name: &str, number: u64) -> Result<Vec<OldCopy>> {
+    let record = state.record(name);
+    let refusal = |cause: &str| {
+        Err(VolumeFailure::other(format!("generation {number} of {} {cause}", record.claim))
+            .with_fix(format!("choose another from `k3s-server volume list {name}`")))
+    };
+    let all = record.repositories.iter().filter(|it| state.has_target(&it.target));
+    let found = all.flat_map(|it| it.generations.iter().map(move |one| (it, one)));
+    match Vec::from_iter(found.filter(|(_, one)| one.number == number))[..] {
+        [] => refusal("does not exist"),
+        [(it, one)] if newest_in_place(record, it) == Some(one) => {
+            refusal(&format!("is the newest on {}", it.target))
+        }
+        [(it, one)] => Ok(vec![OldCopy::in_repository(name, it, |other| other == one)]),
+        [..] => refusal("exists more than once"),
+    }
+}
+
+fn newest_in_place<'a>(
+    record: &'a VolumeRecord,
+    repository: &Repository,
+) -> Option<&'a Generation> {
+    let target = &repository.target;
+    let place = record
+        .repositories
+        .iter()
+        .filter(|it| it.target == *target || (it.target.is_card() && target.is_card()));
+    place.flat_map(|it| &it.generations).max_by_key(|it| it.number)
+}
+
+/// Returns a record without the orders and the entries that have become pointless, or `None` if
+/// nothing is left of it.
+pub fn tidied(
+    state: &VolumeClusterState,
+    name: &str,
+    record: &VolumeRecord,
+) -> Option<VolumeRecord> {
+    let is_protected = state.is_protected(name);
+    let mut tidied = record.clone();
+    tidied.expires_at = (!is_protected)
+        .then(|| record.expires_at.filter(|it| *it == FOUND_WITHOUT_VOLUME).unwrap_or(NEVER));
+    tidied.repositories.retain_mut(|repository| {
+        if retention::is_wholly_forgotten(state, name, repository) {
+            return !is_only_listed(state, repository);
+        }
+        let newest = newest_in_place(record, repository).filter(|_| is_protected);
+        // Including a volume again cancels the order to delete its copies.
+        repository.forgotten.take_if(|ids| {
+            newest.is_some_and(|it| ids.contains(&it.id))
+                || repository.generations.iter().all(|it| !ids.contains(&it.id))
+        });
+        true
+    });
+    let has_files = |it: &VolumeDirectory| {
+        let is_kept =
+            it.state == DirectoryState::Present || record.forgotten_directories.contains(&it.key());
+        is_kept && state.board_of(&it.node).is_some()
+    };
+    let is_needed = state.volumes.contains_key(name)
+        || !tidied.repositories.is_empty()
+        || record.directories.iter().any(has_files);
+    is_needed.then_some(tidied)
+}
+
+/// The space of a card or a disk, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct TargetSpace {
+    pub capacity: u64,
+    /// What backups may still write before they reach the reserve.
+    pub usable: u64,
+}
+
+/// Returns whether backups to a target are about to fail, and deleting its `old` bytes would help.
+pub fn is_crowded(
+    state: &VolumeClusterState,
+    target: &BackupTarget,
+    old: u64,
+    space: TargetSpace,
+) -> bool {
+    let used = state.volumes.keys().filter(|name| state.is_protected(name));
+    let largest = used.filter_map(|name| Some(state.record(name).last_generation()?.bytes)).max();
+    let margin = largest.unwrap_or(0).min(old).max(space.capacity / 10);
+    // The warning ends only well above the margin, because each backup changes the free space.
+    let is_reported = state.crowded.targets.iter().any(|(it, _)| it == target);
+    space.capacity / 100 <= old && space.usable < margin + if is_reported { margin / 4 } else { 0 }
+}

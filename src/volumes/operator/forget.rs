@@ -1,0 +1,107 @@
+//! Implements `volume forget`. It stores exactly what is to be deleted, and the boards delete that,
+//! also after a power cut or when they are switched on again.
+
+use std::collections::BTreeSet;
+
+use super::requests::{ClusterAccess, Operator, SURVEY_TIMEOUT};
+use crate::choice;
+use crate::failure::{Result, VolumeFailure};
+use crate::old_copies::{self, OldCopy};
+use crate::restore::command;
+use crate::state::VolumeClusterState;
+use k3s_server_appliance::conditions::formatting::size;
+
+/// The arguments of `volume forget`.
+#[derive(Clone, Debug, Default)]
+pub struct ForgetCommand {
+    /// A claim or a PersistentVolume; `None` for all.
+    pub claim: Option<String>,
+    /// The number of the only generation to delete.
+    pub at: Option<u64>,
+}
+
+impl ForgetCommand {
+    fn select(&self, state: &VolumeClusterState) -> Result<Vec<OldCopy>> {
+        let mut all = old_copies::all(state);
+        let Some(text) = &self.claim else {
+            return Ok(all.into_iter().filter(|it| !it.is_only_listed(state)).collect());
+        };
+        if let Some(number) = self.at {
+            return old_copies::generation(state, &command::resolve(state, text)?, number);
+        }
+        let names = command::named(state, text)?;
+        if names == [text] && !state.is_protected(text) {
+            return Ok(old_copies::of_volume(state, text));
+        }
+        all.retain(|it| names.contains(&&*it.volume));
+        if all.is_empty() && state.is_protected(names[0]) {
+            let fix = "to delete its present copies, delete or exclude the claim first";
+            return Err(VolumeFailure::other("it is in use, and has no old copies")
+                .with_fix(fix)
+                .of(text));
+        }
+        Ok(all)
+    }
+}
+
+impl<A: ClusterAccess> Operator<A> {
+    /// Prints and returns what a command would delete.
+    pub async fn plan_forget(&mut self, command: &ForgetCommand) -> Result<Vec<OldCopy>> {
+        self.refresh(&[]).await?;
+        let state = self.read().await?;
+        let mut all = command.select(&state)?;
+        for kept in all.extract_if(.., |it| it.is_adopted && command.claim.is_none()) {
+            self.access.print(&format!("Keeping {kept}, which another cluster may have made; to delete it, run `k3s-server volume forget {}`", kept.volume));
+        }
+        let offered = state.bound_volumes().flat_map(|it| choice::predecessors(&state, it));
+        let offered = BTreeSet::from_iter(offered.map(|it| it.volume));
+        for copy in &all {
+            let remark = if copy.is_only_listed(&state) {
+                "; this cluster cannot read it, so its files stay"
+            } else if offered.contains(&copy.volume) {
+                "; the claim was created again, and does NOT have this data"
+            } else {
+                ""
+            };
+            let claim = Some(&state.record(&copy.volume).claim).filter(|it| !it.is_empty());
+            self.access.print(&format!("{}: {copy}{remark}", claim.unwrap_or(&copy.volume)));
+        }
+        Ok(all)
+    }
+
+    /// Deletes old copies, and waits for those that are reachable.
+    pub async fn forget(&mut self, all: &[OldCopy]) -> Result<()> {
+        let mut state = self.read().await?;
+        let deleted: Vec<_> = all.iter().filter(|it| !it.is_only_listed(&state)).collect();
+        let names = Vec::from_iter(BTreeSet::from_iter(all.iter().map(|it| it.volume.clone())));
+        self.change_each(&names, &|_, changes, name| {
+            all.iter()
+                .filter(|it| it.volume == name)
+                .for_each(|it| it.forget(changes.record(name)));
+        })
+        .await?;
+        self.refresh(&[]).await?;
+        let (mut waiting, mut changed_at) = (deleted.clone(), self.read().await?.now);
+        while !waiting.is_empty() {
+            let before = waiting.len();
+            state = self.poll().await?;
+            waiting.retain(|it| it.exists(&state) && it.obstacle(&state).is_none());
+            if waiting.len() < before {
+                changed_at = state.now;
+            } else if SURVEY_TIMEOUT < state.now.abs_diff(changed_at) {
+                let message =
+                    format!("the boards have not yet deleted {}, and keep trying", waiting[0]);
+                let fix = "look for the cause in `journalctl -u 'k3s-server-volume-*'` on that board, and repeat the command";
+                return Err(VolumeFailure::other(message).with_fix(fix));
+            }
+        }
+        let (left, gone): (Vec<&OldCopy>, Vec<_>) =
+            deleted.into_iter().partition(|it| it.exists(&state));
+        self.access
+            .print(&format!("Deleted about {}.", size(gone.iter().map(|it| it.bytes).sum())));
+        for cause in BTreeSet::from_iter(left.iter().filter_map(|it| it.obstacle(&state))) {
+            self.access.print(&format!("More is deleted as soon as it is reachable: {cause}"));
+        }
+        Ok(())
+    }
+}
