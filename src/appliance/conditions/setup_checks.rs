@@ -49,7 +49,8 @@ pub(super) fn names_taken(RefusedWorkers(refused): &RefusedWorkers, wall: i64) -
     let findings = current.map(|(name, board)| {
         let address = board.address.map(|it| format!(" ({it})")).unwrap_or_default();
         let sentence = format!("A second board{address} has the name {name}, and is refused");
-        Finding::new(Kind::WorkerNameTaken, sentence, &name_taken_fix(name)).on(name)
+        let fix = name_taken_fix(name, board.is_name_of_server);
+        Finding::new(Kind::WorkerNameTaken, sentence, &fix).on(name)
     });
     findings.collect()
 }

@@ -14,7 +14,7 @@ use tonic::Code;
 use super::board_agent::BoardAgent;
 use super::job::BoardState;
 use super::worker_endpoint::{WorkerRequest, WorkerResponse};
-use super::worker_names::{NameClaim, name_taken_fix};
+use super::worker_names::{HOLDER_IS_SERVER, NameClaim, name_taken_fix};
 use crate::boards::K3sState;
 use crate::boards::K3sWatch;
 use crate::boards::poweroff_files;
@@ -336,7 +336,7 @@ impl<'a> Worker<'a> {
             |code| matches!(&error, WorkerRequestError::Refused(it) if it.code() == code);
         let fix = if has_code(Code::AlreadyExists) {
             self.set_refused(true).await;
-            name_taken_fix(&self.config.node_name)
+            name_taken_fix(&self.config.node_name, why.contains(&format!("by {HOLDER_IS_SERVER}")))
         } else if has_code(Code::Aborted) {
             "wait a minute; this board then takes over the name by itself".to_owned()
         } else {

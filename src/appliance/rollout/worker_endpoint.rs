@@ -16,7 +16,8 @@ use super::plan::RegisteredWorkers;
 use super::sequencing;
 use super::view::RolloutReport;
 use super::worker_names::{
-    BOOT_TIME, HolderActivity, NameClaim, NameDecision, RefusedWorker, RefusedWorkers, WorkerNames,
+    BOOT_TIME, HOLDER_IS_SERVER, HolderActivity, NameClaim, NameDecision, RefusedWorker,
+    RefusedWorkers, WorkerNames,
 };
 use crate::boards::poweroff_files;
 use crate::boards::poweroff_request::{BoardList, PoweroffRequest};
@@ -127,7 +128,8 @@ impl WorkerEndpoint {
         let RefusedWorkers(mut refused) = boards.own().unwrap_or_default();
         refused.retain(|_, worker| worker.is_current(at));
         let address = addresses.iter().copied().find(|address| !address.is_loopback());
-        if refused.insert(name.clone(), RefusedWorker { address, at }).is_none() {
+        let board = RefusedWorker { address, at, is_name_of_server: holder == HOLDER_IS_SERVER };
+        if refused.insert(name.clone(), board).is_none() {
             tracing::warn!("refused a second board with the name {name}");
         }
         boards.publish(&RefusedWorkers(refused));
@@ -171,7 +173,7 @@ impl WorkerEndpoint {
         name.parse::<NodeName>().map_err(Status::invalid_argument)?;
         let node = &self.server.node;
         if node.status().members.iter().any(|member| member.name == name) {
-            return Err(self.refuse(request, "a server"));
+            return Err(self.refuse(request, HOLDER_IS_SERVER));
         }
         let RevisedRecord { value, revision } =
             record::get::<RegisteredWorkers>(node).map_err(unavailable)?;

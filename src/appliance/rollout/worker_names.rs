@@ -134,6 +134,9 @@ pub struct RefusedWorker {
     pub address: Option<IpAddr>,
     /// The time of the latest refusal on the server's clock, in Unix seconds.
     pub at: i64,
+    /// Whether the name is that of a server.
+    #[serde(default)]
+    pub is_name_of_server: bool,
 }
 
 impl RefusedWorker {
@@ -151,8 +154,17 @@ impl ReportSection for RefusedWorkers {
     const NAME: &'static str = "refused-workers";
 }
 
+/// The end of the refusal if a server has the name. Earlier releases send the same words.
+pub(super) const HOLDER_IS_SERVER: &str = "a server";
+
 /// Returns the advice for a board that was refused the name `name`.
-pub fn name_taken_fix(name: &str) -> String {
+pub fn name_taken_fix(name: &str, is_name_of_server: bool) -> String {
+    if is_name_of_server {
+        return format!(
+            "if the server {name} has become this worker, run `k3s-server member remove {name}` on \
+             another server; or set another `node-name` on the refused board, and reboot it"
+        );
+    }
     format!(
         "set another `node-name` in /etc/k3s/config.yaml on the refused board, and reboot it. If it \
          is to replace the worker {name}, switch that worker off, and run `k3s-server rollout \
