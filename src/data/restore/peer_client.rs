@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::{Credentials, HelloReply, Inventory, InventoryRequest, Order};
+use k3s_server_base::timings::Timings;
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_cluster::peers::address::Location;
 use k3s_server_cluster::peers::{CallMetadata, Peers};
@@ -17,6 +19,10 @@ use k3s_server_raft::{self as raft, Member};
 
 use super::error::RestoreError;
 use super::replaced_history::ReplacedHistory;
+
+/// The time for which an undo waits for a server that does not respond. A restart takes about 2 s.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+const RESTART_POLL: Duration = Duration::from_millis(500);
 
 /// The responses, by node.
 pub(super) type PeerResponses = BTreeMap<NodeId, HelloReply>;
@@ -147,6 +153,30 @@ impl PeerClient {
             }
         }
         inventories
+    }
+
+    /// Repeats the queries until all servers besides `own` have described their data, or are down. A
+    /// server closes its port for a moment at each step of a restore, and may have the newest data.
+    pub(super) async fn wait_for_restarts(
+        &self,
+        history: &mut ReplacedHistory,
+        own: &Member,
+        (responses, inventories): (&mut PeerResponses, &mut BTreeMap<NodeId, Inventory>),
+        wanted: InventoryRequest,
+    ) {
+        let deadline = Instant::now() + Timings::of_process().pause(RESTART_TIMEOUT);
+        while Instant::now() < deadline {
+            let is_described = |one: &Member| {
+                inventories.contains_key(&one.id)
+                    || responses.get(&one.id).is_some_and(|reply| reply.yields)
+            };
+            if history.left(own).iter().all(is_described) {
+                return;
+            }
+            tokio::time::sleep(RESTART_POLL).await;
+            responses.extend(self.query(history).await);
+            inventories.extend(self.add_inventories(history, responses, wanted).await);
+        }
     }
 
     /// Reserves the servers for a `resolve-split`, and returns their present responses. Every

@@ -103,7 +103,7 @@ impl Restore<'_> {
         // The preview calls under a random id, because this server is running and is queried too.
         let caller = if step == Step::Preview { identity::random_node(env) } else { node };
         let others = PeerClient::new(env, scratch, caller, &authority).await?;
-        let responses = others.query(&mut history).await;
+        let mut responses = others.query(&mut history).await;
         if scope == RestoreScope::Alone {
             self.refuse_if_others_have_quorum(here, scratch, node, &authority, &responses).await?;
         }
@@ -114,7 +114,7 @@ impl Restore<'_> {
         let compared = compared.filter(|_| step == Step::Preview && !request.allows_older);
         let quarantined = compared.is_some();
         let wanted = InventoryRequest { former_members: true, quarantined, last_write: false };
-        let inventories = others.add_inventories(&mut history, &responses, wanted).await;
+        let mut inventories = others.add_inventories(&mut history, &responses, wanted).await;
         let keeps_cluster = here.identity.is_some_and(|own| own.cluster.get() == authority.cluster);
         if keeps_cluster && !responses.contains_key(&node) {
             self.add_local_former_members(&mut history, scratch).await;
@@ -123,6 +123,8 @@ impl Restore<'_> {
         if let Some(path) = compared {
             let data = inventory::describe(env, path, scratch).await;
             let data = data.map_err(|why| RestoreError::Quarantine { path: path.into(), why })?;
+            let found = (&mut responses, &mut inventories);
+            others.wait_for_restarts(&mut history, &server, found, wanted).await;
             let left = history.left(&server);
             let mut copies = Copies::collect(config, env, scratch, &left, inventories).await;
             copies.add_waiting(&data, &left, &responses);

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 
-use super::orders::{quarantined, run_confirmed, split_command, wait_for_restart_with_order};
+use super::orders::{quarantined, run_confirmed, split_command};
 use super::other_servers::{three, wait_for_value};
 use crate::support::events::{EventId, assert_mentions};
 use crate::support::fixes::{expect_fix, quoted};
@@ -41,8 +41,7 @@ fn undo_is_refused_with_the_command_that_restores_the_newest_data_of_any_server(
     let former = quarantined(&cluster.machines[0]).remove(0);
     let undo = ["restore", &former, "--yes"];
 
-    // pi-2 still holds its order, and has not quarantined its data.
-    wait_for_restart_with_order(&mut cluster.machines[1]);
+    // pi-2 is restarting with its order, and has not quarantined its data.
     let (status, output) = cluster.machines[0].command(&undo);
     assert_eq!(status, 1, "{output}");
     expect_fix(&output, &["pi-2", "--allow-older"]);
