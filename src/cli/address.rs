@@ -12,7 +12,7 @@ use super::failure::CommandFailure;
 use super::options::ConfigFlags;
 use k3s_server_appliance::boards;
 use k3s_server_appliance::boards::record::{self};
-use k3s_server_appliance::cluster_address::setting::AddressSetting;
+use k3s_server_appliance::cluster_address::setting::{self, AddressSetting};
 use k3s_server_appliance::cluster_address::{self, AddressOverview, session, unit};
 use k3s_server_base::events::EventId;
 use k3s_server_base::run_dir;
@@ -24,6 +24,8 @@ use k3s_server_settings::config::{Config, usable_as_cluster_address};
 /// The number of times that `set` polls for a server to acquire the address.
 const HOLDER_POLLS: u32 = 120;
 const HOLDER_POLL: Duration = Duration::from_millis(250);
+
+const KEPT_FILE: &str = "the file that you keep, and run `k3s-server config apply` with it";
 
 /// Show, set or remove the cluster address, a floating IP held by one healthy server
 #[derive(Args)]
@@ -110,11 +112,30 @@ async fn set(config: &Config, address: IpAddr, out: &mut dyn Write) -> Result<()
         })?;
     let connection = ClientTarget::of(config);
     let found = record::get_through::<AddressSetting>(&connection).await?;
-    let wanted = AddressSetting { address: Some(address) };
-    if found.value != Some(wanted) {
+    let before = found.value.and_then(|setting| setting.address);
+    if before != Some(address) {
         refuse_if_taken(address).await?;
-        swap(&connection, found.revision, wanted).await?;
+        swap(&connection, before, Some(address)).await?;
     }
+    take_into_use(config, address, out).await.map_err(|failure| CommandFailure {
+        text: format!("the cluster address is now {address}, but {}", failure.text),
+        ..failure
+    })?;
+    if before != Some(address) {
+        writeln!(out, "`k3s-server kubeconfig` prints a kubeconfig with this address")?;
+    }
+    if config.cluster_address != Some(address) {
+        writeln!(out, "write `cluster-address: {address}` into {KEPT_FILE}")?;
+    }
+    Ok(())
+}
+
+async fn take_into_use(
+    config: &Config,
+    address: Ipv4Addr,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
+    let connection = ClientTarget::of(config);
     add_to_k3s_certificate(address, out)?;
     let mut seen = None;
     for _ in 0..HOLDER_POLLS {
@@ -127,7 +148,7 @@ async fn set(config: &Config, address: IpAddr, out: &mut dyn Write) -> Result<()
     print(seen.as_ref(), out)
 }
 
-async fn refuse_if_taken(address: Ipv4Addr) -> Result<(), CommandFailure> {
+pub(super) async fn refuse_if_taken(address: Ipv4Addr) -> Result<(), CommandFailure> {
     match session::probe(address).await {
         Ok(None) => Ok(()),
         Ok(Some(mac)) => {
@@ -142,10 +163,10 @@ async fn refuse_if_taken(address: Ipv4Addr) -> Result<(), CommandFailure> {
 
 async fn swap(
     connection: &ClientTarget,
-    revision: i64,
-    setting: AddressSetting,
+    from: Option<Ipv4Addr>,
+    to: Option<Ipv4Addr>,
 ) -> Result<(), CommandFailure> {
-    if record::swap_through(connection, revision, Some(&setting)).await? {
+    if setting::replace(connection, from, to).await? {
         return Ok(());
     }
     Err(CommandFailure::failed("another command changed the cluster address at the same time"))
@@ -161,7 +182,16 @@ fn add_to_k3s_certificate(address: Ipv4Addr, out: &mut dyn Write) -> Result<(), 
              {address} to its `tls-san`"
         )?;
     } else if units::runs(systemctl::K3S) {
+        let process = || systemctl::property("MainPID", systemctl::K3S).ok();
+        let before = process();
         units::hand_over_again().map_err(|error| CommandFailure::failed(error.to_string()))?;
+        if process() != before {
+            writeln!(
+                out,
+                "K3s is restarting to add {address} to its certificate; kubectl rejects the \
+                 address until `k3s-server status` shows that K3s is ready"
+            )?;
+        }
     } else {
         writeln!(
             out,
@@ -178,7 +208,10 @@ async fn remove(config: &Config, out: &mut dyn Write) -> Result<(), CommandFailu
     let Some(address) = found.value.and_then(|setting| setting.address) else {
         return print(None, out);
     };
-    swap(&connection, found.revision, AddressSetting::default()).await?;
+    swap(&connection, Some(address), None).await?;
+    if config.cluster_address.is_some() {
+        writeln!(out, "remove `cluster-address` from {KEPT_FILE}")?;
+    }
     Ok(writeln!(
         out,
         "removed the cluster address {address}; kubeconfigs and `server` settings that use it \

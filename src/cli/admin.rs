@@ -7,6 +7,7 @@ use tonic::Response;
 use tonic::transport::Channel;
 
 use super::failure::CommandFailure;
+use k3s_server_appliance::boards::record::may_have_happened;
 use k3s_server_appliance::rollout::RolloutError;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{ServerStatus, ServerStatusRequest};
@@ -50,6 +51,13 @@ pub enum AdminError {
     /// The rollout that applies the change to every board failed.
     #[error(transparent)]
     Rollout(#[from] RolloutError),
+    /// A change was sent, and no response has confirmed or rejected it.
+    #[error("the change was not confirmed, and may still take effect: {why}")]
+    Unconfirmed {
+        why: String,
+        /// The command that shows whether it did.
+        check: &'static str,
+    },
     /// The operator did not confirm.
     #[error("not confirmed; nothing was changed")]
     NotConfirmed,
@@ -59,12 +67,23 @@ pub enum AdminError {
 }
 
 impl AdminError {
+    /// Returns the conversion for the failure of a request that changes the cluster.
+    pub(super) fn of_change(check: &'static str) -> impl Fn(tonic::Status) -> Self {
+        move |status| match may_have_happened(&status) {
+            true => Self::Unconfirmed { why: status.message().to_owned(), check },
+            false => status.into(),
+        }
+    }
+
     /// Returns the suggested fix for the operator.
     pub fn remedy(&self) -> Option<String> {
         match self {
             Self::Connection(error) => Some(error.remedy()),
             Self::Rollout(error) => error.remedy(),
             Self::Waits { remedy, .. } => Some(remedy.clone()),
+            Self::Unconfirmed { check, .. } => Some(format!(
+                "check the result with `k3s-server {check}`, and run this command again if needed"
+            )),
             Self::Member(_) => Some("`k3s-server member list` shows names and ids".to_owned()),
             Self::NotConfirmed => Some(
                 "answer `y` on a terminal; in a script, or over ssh without -t, add --yes"

@@ -254,7 +254,11 @@ async fn record(
     out: &mut dyn Write,
 ) -> Result<String, AdminError> {
     let request = ChangeFlagRequest { flag: flag.to_owned(), value: value.to_owned() };
-    let reply = AdminClient::new(channel).change_flag(request).await?.into_inner();
+    let reply = AdminClient::new(channel)
+        .change_flag(request)
+        .await
+        .map_err(AdminError::of_change("flags show"))?
+        .into_inner();
     writeln!(out, "{flag} of the cluster changed from {} to {}", reply.old, reply.new)?;
     Ok(reply.line)
 }
@@ -291,6 +295,7 @@ async fn roll_out(
         record(channel, name, value, out).await?;
     }
     let rollout = command::begin(connection, &env, plan).await?;
+    writeln!(out, "make the same change in the copy of the file that you keep")?;
     if !waits {
         return Ok(writeln!(out, "{}", rollout.summary())?);
     }

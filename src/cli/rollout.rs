@@ -211,7 +211,7 @@ async fn request(
     follow(connection, &command::send_request(connection, request).await?, waits, out).await
 }
 
-async fn follow(
+pub(super) async fn follow(
     connection: &ClientTarget,
     rollout: &Rollout,
     waits: bool,
@@ -318,7 +318,8 @@ fn handler_for(action: &RolloutAction) -> Box<dyn ActionHandler> {
         RolloutAction::RestartK3s => Box::new(FollowUp::RestartK3s),
         RolloutAction::Reboot => Box::new(FollowUp::Reboot),
         RolloutAction::RenewCertificates => Box::new(RenewCertificatesHandler),
-        RolloutAction::ApplyFlags => Box::new(reconfigure::ApplyFlagsHandler),
+        RolloutAction::ApplyFlags => Box::new(reconfigure::ApplySettingsHandler::RecordedFlags),
+        RolloutAction::ApplySettings => Box::new(reconfigure::ApplySettingsHandler::OfJob),
         RolloutAction::ApplyToken => Box::new(reconfigure::ApplyTokenHandler),
         RolloutAction::SecretsEncrypt(step) => Box::new(reconfigure::SecretsEncryptHandler(*step)),
         RolloutAction::Upgrade(what) => Box::new(what.clone()),

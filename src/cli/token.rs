@@ -19,6 +19,10 @@ use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::token::rotate::{self, RotateError};
 use k3s_server_settings::config::Config;
 
+const KEPT_FILE_NOTICE: &str = "IMPORTANT: backups from now on can be restored only with the new \
+    token. Copy the `token` line of `k3s-server config new-board` into the file that you keep, and \
+    keep the old token for older backups.";
+
 /// Print the cluster token or the path of its file, or rotate the token
 #[derive(Args)]
 pub(super) struct TokenArgs {
@@ -92,33 +96,35 @@ fn rotate(
         Err(RolloutError::Older(_) | RolloutError::Record(_)) => false,
         found => found?,
     };
+    if by_rollout {
+        client::block_on(reconfigure::rotation::request_rollout(&connection))??;
+    }
     let rotated = client::block_on(rotate::rotate(&env, config, paths, wanted.as_deref()))?;
-    let k3s_too = rotated.map_err(|error| {
-        CommandFailure::failed(error.to_string()).fix(match error {
-            RotateError::Token(_) => {
-                "write a different token into the file, or omit --new-token-file to generate a \
-                 random one"
-            }
-            RotateError::Take(_)
-            | RotateError::K3s(_)
-            | RotateError::Io { .. }
-            | RotateError::Store(_)
-            | RotateError::Elsewhere => {
-                "run this as root, on a server where k3s-server and K3s are running"
-            }
-        })
-    })?;
+    let k3s_too =
+        rotated.map_err(|error| CommandFailure::failed(error.to_string()).fix(remedy(&error)))?;
     writeln!(
         out,
         "the cluster has a new token; `k3s-server token --show` will print it in a few seconds"
     )?;
+    writeln!(out, "{KEPT_FILE_NOTICE}")?;
     if by_rollout {
         writeln!(
             out,
             "workers that do not run k3s-server need the new token in their configuration \
              before their next start"
         )?;
-        return rollout::begin_and_follow(&connection, reconfigure::plans::of_token(), waits, out);
+        return client::block_on(async {
+            let begun = reconfigure::rotation::begin_rollout(&connection, &env).await?;
+            rollout::follow(&connection, &begun, waits, out).await
+        })?
+        .map_err(|error| {
+            let failure = CommandFailure::from(error);
+            let text = format!(
+                "the token has changed, but not yet in every board's file: {}",
+                failure.text
+            );
+            CommandFailure { text, ..failure }
+        });
     }
     if k3s_too {
         writeln!(
@@ -128,4 +134,25 @@ fn rotate(
         writeln!(out, "workers need the new token in their configuration before their next start")?;
     }
     Ok(())
+}
+
+const fn remedy(error: &RotateError) -> &'static str {
+    match error {
+        RotateError::Token(_) => {
+            "write a different token into the file, or omit --new-token-file to generate a random \
+             one"
+        }
+        RotateError::Unconfirmed(_) => {
+            "if K3s still takes the token, the servers finish the rotation, and \
+             `k3s-server status` reports it; later backups then need the token that \
+             `k3s-server token --show` prints"
+        }
+        RotateError::Take(_)
+        | RotateError::K3s(_)
+        | RotateError::Io { .. }
+        | RotateError::Store(_)
+        | RotateError::Elsewhere => {
+            "run this as root, on a server where k3s-server and K3s are running"
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! Changes one key in the operator's configuration, and leaves every other line as it is.
+//! Changes keys in the operator's configuration, and leaves every other line as it is.
 //!
 //! # Invariants
 //!
@@ -11,10 +11,13 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use serde::{Deserialize, Serialize};
+
+use super::existing_config::shared_values::{self, SharedValues};
 use super::grant;
 use k3s_server_settings::config::{
-    self, Assignment, Config, ConfigPaths, ConfigSources, EnvVariables, HostFacts, Problems,
-    SourceFile, keys, parse_text,
+    self, Assignment, Config, ConfigPaths, ConfigSources, EnvVariables, HostFacts, MergedSettings,
+    Problems, SourceFile, keys, parse_text,
 };
 
 /// The drop-in that is used if the configuration cannot be edited by line, as with JSON.
@@ -37,21 +40,142 @@ pub fn problems_of(files: &[(String, String)]) -> Option<Problems> {
         .err()
 }
 
+/// The names and texts of a board's configuration files, in the order in which they are read. Never
+/// log them: they may contain secrets.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfigFiles(Vec<(String, String)>);
+
+impl ConfigFiles {
+    /// Reads the files from which `config` was loaded, and any that an edit has added since.
+    pub fn read(config: &Config) -> io::Result<Self> {
+        let mut names = config.files().to_vec();
+        let added = fallback_file(&names);
+        if !names.contains(&added) && Path::new(&added).exists() {
+            names.push(added);
+        }
+        let read = |name: String| {
+            let bytes = fs::read(&name).map_err(at(Path::new(&name)))?;
+            let text = config::decode_text(&bytes)
+                .map_err(|_| io::Error::other(format!("{name} is not text")))?;
+            Ok((name, text.into_owned()))
+        };
+        names.into_iter().map(read).collect::<io::Result<_>>().map(Self)
+    }
+
+    fn merged(&self) -> MergedSettings {
+        let layers: Vec<_> =
+            self.0.iter().map(|(name, text)| config::read_layer(name, text.as_bytes()).0).collect();
+        MergedSettings::merge(&layers, &[], &EnvVariables::new())
+    }
+
+    /// Returns the files with these values of shared keys. A key without values is removed, and the
+    /// lines of a key that already has its values stay as they are.
+    pub fn with_shared(&self, wanted: &SharedValues) -> Result<Self, String> {
+        let (merged, mut edited) = (self.merged(), self.clone());
+        let found = shared_values::of(&merged, false);
+        for (name, values) in wanted {
+            if found.get(name).map_or(values.is_empty(), |found| found == values) {
+                continue;
+            }
+            let key = keys::find(name).filter(|key| shared_values::is_shared(key));
+            let key = key.ok_or_else(|| format!("a rollout cannot change {name} on this board"))?;
+            let items = merged.items(name).iter().map(|item| item.text.clone());
+            let own = items.filter(|item| shared_values::is_of_one_board(key, item));
+            let values: Vec<_> = values.iter().cloned().chain(own).collect();
+            // `key+` extends the list in K3s' own file, which `key` would replace.
+            let extends = key.is_list() && !key.critical && merged.is_only_appended(name);
+            if !((values.is_empty() || extends) && edited.remove(name)) {
+                edited.set(
+                    name,
+                    &if values.is_empty() && !key.is_list() { vec![String::new()] } else { values },
+                )?;
+            } else if !values.is_empty() {
+                edited.set(&format!("{name}+"), &values)?;
+            }
+        }
+        self.check(edited)
+    }
+
+    /// Removes a key from all files, and returns whether that was possible.
+    fn remove(&mut self, key: &str) -> bool {
+        let edit = |(name, text): &(String, String)| Some((name.clone(), without_key(text, key)?));
+        self.0.iter().map(edit).collect::<Option<_>>().map(|files| self.0 = files).is_some()
+    }
+
+    fn set(&mut self, key: &str, values: &[String]) -> Result<(), String> {
+        let edited = plan(&self.0, key, values)?;
+        match self.0.iter_mut().find(|(name, _)| *name == edited.0) {
+            Some(file) => *file = edited,
+            None => self.0.push(edited),
+        }
+        Ok(())
+    }
+
+    /// Returns `edited`, unless it has an error that these files do not have.
+    fn check(&self, edited: Self) -> Result<Self, String> {
+        // If the files already had errors, those are due to missing variables or host addresses here.
+        let problems = problems_of(&edited.0).filter(|_| problems_of(&self.0).is_none());
+        problems.map_or(Ok(edited), |problems| Err(problems.to_string()))
+    }
+
+    /// Writes the files that differ from `old`, and returns their paths. With `copy`, the old text
+    /// stays beside each file, under that additional extension.
+    pub fn replace(
+        &self,
+        config: &Config,
+        old: &Self,
+        copy: Option<&str>,
+    ) -> io::Result<Vec<PathBuf>> {
+        let mut changed: Vec<_> =
+            self.0.iter().filter(|file| !old.0.contains(file)).cloned().collect();
+        let is_added =
+            |name: &String| name.ends_with(DROPIN) && self.0.iter().all(|(own, _)| own != name);
+        changed.extend(
+            old.0
+                .iter()
+                .filter(|(name, text)| is_added(name) && !text.is_empty())
+                .map(|(name, _)| (name.clone(), String::new())),
+        );
+        let write = |(name, text): (String, String)| {
+            if let Some((extension, (_, text))) =
+                copy.zip(old.0.iter().find(|(old, _)| *old == name))
+            {
+                let path = Path::new(&name).with_added_extension(extension);
+                replace(config, &path, text).map_err(at(&path))?;
+            }
+            // The path may be a link to a file that the operator keeps elsewhere.
+            let path = fs::canonicalize(&name).unwrap_or_else(|_| name.into());
+            replace(config, &path, &text).map_err(at(&path))?;
+            Ok(path)
+        };
+        changed.into_iter().map(write).collect()
+    }
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
 /// Sets a key to these values, and returns the file that was changed.
 pub fn set(config: &Config, key: &str, values: &[String]) -> io::Result<PathBuf> {
-    let mut files = Vec::new();
-    for name in config.files() {
-        let bytes = fs::read(name)?;
-        let text =
-            config::decode_text(&bytes).map_err(|_| io::Error::other("the file is not text"))?;
-        files.push((name.clone(), text.into_owned()));
+    let files = ConfigFiles::read(config)?;
+    let mut edited = files.clone();
+    let edited =
+        edited.set(key, values).and_then(|()| files.check(edited)).map_err(io::Error::other)?;
+    Ok(edited.replace(config, &files, None)?.pop().unwrap_or_default())
+}
+
+fn is_dropin(name: &str) -> bool {
+    Path::new(name).parent().is_some_and(|dir| dir.extension() == Some("d".as_ref()))
+}
+
+/// Returns the file that takes a key if none of these files can.
+fn fallback_file(names: &[String]) -> String {
+    match (names.iter().find(|name| !is_dropin(name)), names.last()) {
+        (Some(main), _) => format!("{main}.d/{DROPIN}"),
+        (None, Some(last)) => Path::new(last).with_file_name(DROPIN).display().to_string(),
+        (None, None) => keys::DEFAULT_FILE.to_owned(),
     }
-    let (name, text) = plan(&files, key, values).map_err(io::Error::other)?;
-    // The path may be a link to a file that the operator keeps elsewhere.
-    let path = fs::canonicalize(&name).unwrap_or_else(|_| name.into());
-    replace(config, &path, &text)
-        .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-    Ok(path)
 }
 
 /// Durably replaces a configuration file. The daemon can read the file, and other users cannot.
@@ -65,36 +189,19 @@ fn plan(
     key: &str,
     values: &[String],
 ) -> Result<(String, String), String> {
-    let is_dropin = |name: &str| {
-        Path::new(name).parent().is_some_and(|dir| dir.extension() == Some("d".as_ref()))
-    };
     let sets =
         |text: &str| assignments(text).is_some_and(|all| all.iter().any(|one| one.key.name == key));
     let main = files.iter().find(|(name, _)| !is_dropin(name));
     let first = files.iter().rfind(|(_, text)| sets(text)).or(main).cloned();
-    let dropin = match (main, files.last()) {
-        (Some((name, _)), _) => format!("{name}.d/{DROPIN}"),
-        (None, Some((name, _))) => Path::new(name).with_file_name(DROPIN).display().to_string(),
-        (None, None) => keys::DEFAULT_FILE.to_owned(),
-    };
+    let dropin = fallback_file(&files.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>());
     let counts = first.as_ref().is_none_or(|(name, _)| !is_dropin(name) || *name < dropin);
     let second = files.iter().find(|(name, _)| *name == dropin).cloned();
     let second = counts.then(|| second.unwrap_or((dropin, String::new())));
     let edit = |(name, text): (String, String)| Some((name, with_key(&text, key, values)?));
     let edited = first.into_iter().chain(second).find_map(edit);
-    let edited = edited.ok_or_else(|| {
+    edited.ok_or_else(|| {
         format!("the lines that set `{key}` cannot be edited without changing other keys")
-    })?;
-    let mut after = files.to_vec();
-    match after.iter_mut().find(|(name, _)| *name == edited.0) {
-        Some(file) => file.1.clone_from(&edited.1),
-        None => after.push(edited.clone()),
-    }
-    // If the files already had errors, those are due to missing variables or host addresses here.
-    match problems_of(&after).filter(|_| problems_of(files).is_none()) {
-        Some(problems) => Err(problems.to_string()),
-        None => Ok(edited),
-    }
+    })
 }
 
 fn assignments(text: &str) -> Option<Vec<Assignment>> {
@@ -114,7 +221,7 @@ fn line(key: &str, values: &[String]) -> Option<String> {
         }
     };
     let words = values.iter().map(word).collect::<Vec<_>>().join(", ");
-    Some(if keys::find(key)?.is_list() {
+    Some(if keys::find(key.trim_end_matches('+'))?.is_list() {
         format!("{key}: [{words}]")
     } else {
         format!("{key}: {words}")
@@ -123,11 +230,27 @@ fn line(key: &str, values: &[String]) -> Option<String> {
 
 /// Replaces all lines that set the key with a single line. Returns `None` if that would change
 /// another key.
-pub(crate) fn with_key(text: &str, key: &str, values: &[String]) -> Option<String> {
-    let before = assignments(text)?;
+pub fn with_key(text: &str, key: &str, values: &[String]) -> Option<String> {
+    edit(text, key, Some(values))
+}
+
+/// Removes all lines that set the key. Returns `None` if that would change another key.
+pub fn without_key(text: &str, key: &str) -> Option<String> {
+    edit(text, key, None)
+}
+
+/// Replaces or removes the lines of a key. `written` may end with `+`.
+fn edit(text: &str, written: &str, values: Option<&[String]>) -> Option<String> {
+    let (key, before) = (written.trim_end_matches('+'), assignments(text)?);
+    if values.is_none() && before.iter().all(|one| one.key.name != key) {
+        return Some(text.to_owned());
+    }
     let end = if text.contains("\r\n") { "\r\n" } else { "\n" };
     let indent = " ".repeat(before.first().map_or(0, |first| first.position.column - 1));
-    let mut new = Some(format!("{indent}{}{end}", line(key, values)?));
+    let mut new = match values {
+        Some(values) => Some(format!("{indent}{}{end}", line(written, values)?)),
+        None => None,
+    };
     let mut lines: Vec<String> = text.lines().map(|line| format!("{line}{end}")).collect();
     for one in before.iter().rev().filter(|one| one.key.name == key) {
         let at = one.position.line - 1;
@@ -148,7 +271,8 @@ pub(crate) fn with_key(text: &str, key: &str, values: &[String]) -> Option<Strin
         some.map(|one| -> (_, _, Vec<String>) { (one.key.name, one.append, texts(one)) }).collect()
     };
     let after = assignments(&edited)?;
-    let has_it = matches!(&meaning(&after, true)[..], [(_, false, found)] if found == values);
+    let has_it = meaning(&after, true)
+        == Vec::from_iter(values.map(|it| (key, key != written, it.to_vec())));
     (has_it && meaning(&before, false) == meaning(&after, false)).then_some(edited)
 }
 
@@ -204,6 +328,42 @@ mod tests {
             assert_eq!(set(files), written(name));
         }
         assert!(planned(&[("c.d/zzz.yaml", json)], "disable", &["traefik"]).is_err());
-        assert!(planned(&[main], "flannel-backend", &["ipip"]).is_err());
+    }
+
+    fn shared(files: &[&str], wanted: &[(&str, &[&str])]) -> Result<Vec<String>, String> {
+        let named = ["c", "c.d/1.yaml"].iter().zip(files);
+        let files =
+            ConfigFiles(named.map(|(name, text)| ((*name).into(), (*text).into())).collect());
+        let texts = |values: &[&str]| values.iter().map(|it| (*it).to_owned()).collect();
+        let wanted =
+            wanted.iter().map(|(key, values)| ((*key).to_owned(), texts(values))).collect();
+        Ok(files.with_shared(&wanted)?.0.into_iter().map(|(_, text)| text).collect())
+    }
+
+    #[test]
+    fn shared_key_is_removed_from_every_file_and_an_equal_one_keeps_its_spelling() {
+        let files = ["debug: yes # mine\ntls-san:\n- a\nnode-name: x\n", "tls-san+: b\n"];
+        let edited = shared(&files, &[("debug", &["true"]), ("tls-san", &[])]).unwrap();
+        assert_eq!(edited, ["debug: yes # mine\nnode-name: x\n", ""]);
+        let json = r#"{"debug": true, "etcd-s3-folder": "a"}"#;
+        assert_eq!(
+            shared(&[json], &[("etcd-s3-folder", &[])]).unwrap(),
+            [json, "etcd-s3-folder: \"\"\n"]
+        );
+    }
+
+    #[test]
+    fn list_keeps_its_plus_and_the_arguments_of_this_board() {
+        let edited =
+            shared(&["kubelet-arg+: [v=1, node-ip=10.0.0.2]\n"], &[("kubelet-arg", &["v=2"])]);
+        assert_eq!(edited.unwrap(), ["kubelet-arg+: [\"v=2\", \"node-ip=10.0.0.2\"]\n"]);
+    }
+
+    #[test]
+    fn invalid_value_and_key_that_is_not_shared_are_refused() {
+        for key in ["flannel-backend", "node-name", "data-dir", "token", "cluster-domain", "newer"]
+        {
+            assert!(shared(&[""], &[(key, &["ipip"])]).is_err(), "{key}");
+        }
     }
 }

@@ -16,6 +16,7 @@ use k3s_server_api::etcd::{self, Api, ApiSettings, Retention};
 use k3s_server_appliance::boards::{self, K3sWatch};
 use k3s_server_appliance::cluster_address::AddressController;
 use k3s_server_appliance::conditions::{self, IoCheckInputs};
+use k3s_server_appliance::reconfigure::ConfigWatcher;
 use k3s_server_appliance::rollout::{BoardAgent, RolloutCoordinator, WorkerEndpoint};
 use k3s_server_appliance::upgrade::{self, InstalledSoftware};
 use k3s_server_base::timings::Timings;
@@ -101,7 +102,8 @@ impl TaskInputs<'_> {
     fn start_cluster_tasks(&self, tasks: &mut Tasks) {
         let (config, LiveNode { node, boards, lifecycle, .. }) = (self.config, self.live);
         let CheckedNode { transport, password, worker_endpoint, .. } = self.checked;
-        let rollouts = RolloutCoordinator::new(self.node(), boards.clone());
+        let rollouts =
+            RolloutCoordinator::new(self.node(), boards.clone()).with_db_dir(config.db_dir.clone());
         worker_endpoint
             .get_or_init(|| Box::new(WorkerEndpoint::new(rollouts.clone(), password.clone())));
         let (handle, written) = (self.context.cluster_address.clone(), config.cluster_address);
@@ -127,6 +129,14 @@ impl TaskInputs<'_> {
             "relay poweroff requests",
             k3s_server_appliance::poweroff::relay::run(boards.clone()),
         );
+        let watcher = ConfigWatcher {
+            node: self.node(),
+            boards: boards.clone(),
+            rollouts: rollouts.clone(),
+            config: config.clone(),
+            password: password.clone(),
+        };
+        tasks.spawn("compare the configuration with the cluster's", watcher.run());
         tasks.spawn("run rollouts", rollouts.run(BoardAgent::of_host(node.env(), config)));
     }
 

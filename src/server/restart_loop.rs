@@ -14,7 +14,9 @@ use super::host::address;
 use super::host::upstream;
 use super::instance::{EndReason, RunningInstance, begin, save, stop, wait};
 use super::upkeep::backoff::Backoff;
+use k3s_server_appliance::boards::config_report::Refusal;
 use k3s_server_appliance::conditions;
+use k3s_server_appliance::rollout::refusal;
 use k3s_server_base::announce;
 use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};
@@ -23,6 +25,7 @@ use k3s_server_cluster::listen::ListenError;
 use k3s_server_data::data_dir::replaced::DirectoryWatch;
 use k3s_server_data::recovery::instance_end::AfterInstance;
 use k3s_server_settings::config::Config;
+use k3s_server_settings::critical_flags::{FlagMismatch, FlagsError};
 
 /// The time that the previous instance's tasks may take to release its ports.
 const CLOSING_MAX: Duration = Duration::from_secs(10);
@@ -77,6 +80,9 @@ impl<'a> RestartLoop<'a> {
                 _reason = context.shutdown.begun() => Some(Ok(())),
             };
             if let Some(ended) = next {
+                if let Some(refusal) = ended.as_ref().err().and_then(refusal_of) {
+                    Box::pin(refusal::report(&self.config, &context.env, refusal)).await;
+                }
                 return ended;
             }
         }
@@ -230,4 +236,31 @@ async fn start(
     running.serving.spawn(async move { Ok(follower.run().await) });
     running.serving.spawn(unsettled.settling.run(unsettled.settled, unsettled.stopping));
     Ok(ControlFlow::Continue(running))
+}
+
+/// Returns the report for the cluster, if the error means that the cluster does not accept this server.
+fn refusal_of(error: &RunError) -> Option<Refusal> {
+    let is_name_taken = matches!(error, RunError::NameTaken(_));
+    let (reason, fix) = if let RunError::Flags(FlagsError::Differ(all)) = error {
+        let list = |text: fn(&FlagMismatch) -> String| {
+            all.iter().map(text).collect::<Vec<_>>().join(" and ")
+        };
+        let edits = list(|it| match it.cluster.value().is_empty() {
+            true => format!("remove `{}`", it.flag),
+            false => format!("write `{}`", it.line()),
+        });
+        let reason =
+            list(|it| format!("{} is {} instead of {}", it.flag, it.here, it.cluster.value()));
+        (reason, format!("in that board's file, {edits}, and reboot the board"))
+    } else if is_name_taken {
+        (
+            "a running server has the same name".to_owned(),
+            "give that board another `node-name`, and reboot it".to_owned(),
+        )
+    } else if let RunError::Incompatible(detail) = error {
+        (detail.clone(), "install the cluster's release of k3s-server on that board".to_owned())
+    } else {
+        return None;
+    };
+    Some(Refusal { reason, fix, is_name_taken, ..Refusal::default() })
 }

@@ -13,6 +13,7 @@
 //! - A release treats a section that it does not know or cannot parse as absent.
 
 pub mod card_failure;
+pub mod config_report;
 mod exchange;
 mod k3s_health;
 mod k3s_probe;

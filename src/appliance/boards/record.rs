@@ -51,6 +51,9 @@ pub enum RecordError {
     /// The server rejected the request.
     #[error("the datastore rejected the request: {}", .0.message())]
     Refused(#[from] tonic::Status),
+    /// The server has not confirmed a write.
+    #[error("the datastore has not confirmed the change, which may still take effect: {}", .0.message())]
+    Unconfirmed(tonic::Status),
     /// The local store could not be read.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -132,8 +135,46 @@ pub async fn swap_through<R: ClusterRecord>(
     revision: i64,
     value: Option<&R>,
 ) -> Result<bool, RecordError> {
-    let request = swapping(revision, value);
-    Ok(KvClient::new(through.open().await?).txn(request).await?.into_inner().succeeded)
+    commit(through, swapping(revision, value), value).await
+}
+
+/// Writes two records in one transaction, unless either has changed since its revision.
+pub async fn swap_both_through<A: ClusterRecord, B: ClusterRecord>(
+    through: &ClientTarget,
+    first: (i64, &A),
+    second: (i64, &B),
+) -> Result<bool, RecordError> {
+    let (mut request, more) =
+        (swapping(first.0, Some(first.1)), swapping(second.0, Some(second.1)));
+    request.compare.extend(more.compare);
+    request.success.extend(more.success);
+    commit(through, request, Some(first.1)).await
+}
+
+/// Sends a transaction that writes `value`. A write whose response is lost may have happened, so the
+/// record is then read back.
+async fn commit<R: ClusterRecord>(
+    through: &ClientTarget,
+    request: TxnRequest,
+    value: Option<&R>,
+) -> Result<bool, RecordError> {
+    match KvClient::new(through.open().await?).txn(request).await {
+        Ok(response) => Ok(response.into_inner().succeeded),
+        Err(status) if may_have_happened(&status) => {
+            let json = |value: Option<&R>| serde_json::to_vec(&value).ok();
+            let is_stored = get_through::<R>(through)
+                .await
+                .is_ok_and(|it| json(it.value.as_ref()) == json(value));
+            is_stored.then_some(true).ok_or(RecordError::Unconfirmed(status))
+        }
+        Err(status) => Err(status.into()),
+    }
+}
+
+/// Returns whether a request that has failed in this way may have taken effect nevertheless.
+pub fn may_have_happened(status: &tonic::Status) -> bool {
+    use tonic::Code::{Cancelled, DeadlineExceeded, Unavailable, Unknown};
+    matches!(status.code(), Cancelled | DeadlineExceeded | Unavailable | Unknown)
 }
 
 /// Deletes the record if this release cannot parse it. Returns whether it was deleted.

@@ -2,7 +2,7 @@
 //!
 //! The configuration key `cluster-address` sets the address only if the cluster has never had one.
 //! From then on the stored record is authoritative, so that servers with different configuration
-//! files agree, and only `k3s-server address` changes it.
+//! files agree, and only `config apply` and `address` change it.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -29,6 +29,9 @@ pub struct AddressSetting {
     /// The address, or `None` if it was removed. A leftover line in a configuration file does not
     /// bring it back.
     pub address: Option<Ipv4Addr>,
+    /// The address before the last change, by which an old file is recognized.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous: Option<Ipv4Addr>,
 }
 
 impl ClusterRecord for AddressSetting {
@@ -46,6 +49,22 @@ pub fn stored(store: &Store) -> Option<Ipv4Addr> {
 pub async fn fetch(config: &Config) -> Result<Option<Ipv4Addr>, RecordError> {
     let found = record::get_local_through::<AddressSetting>(&ClientTarget::of(config)).await?;
     Ok(found.value.map_or(config.cluster_address, |setting| setting.address))
+}
+
+/// Replaces the address `from` with `to`. Returns whether the cluster then has `to`, which is false
+/// if another command has changed the address.
+pub async fn replace(
+    connection: &ClientTarget,
+    from: Option<Ipv4Addr>,
+    to: Option<Ipv4Addr>,
+) -> Result<bool, RecordError> {
+    let found = record::get_through::<AddressSetting>(connection).await?;
+    let AddressSetting { address, previous } = found.value.unwrap_or_default();
+    if address != from {
+        return Ok(address == to);
+    }
+    let next = AddressSetting { address: to, previous: from.or(previous) };
+    record::swap_through(connection, found.revision, Some(&next)).await
 }
 
 /// Publishes every change of the record to `to`, and stores the configured address if there is no
@@ -68,7 +87,7 @@ pub(super) async fn follow(
                 publish(None, &to);
                 // Only the first server's write succeeds. After an error, the next iteration
                 // retries.
-                let first = AddressSetting { address: written };
+                let first = AddressSetting { address: written, previous: None };
                 if written.is_some() && record::swap(&node, 0, Some(&first)).await.unwrap_or(false)
                 {
                     publish(written, &to);
@@ -99,7 +118,7 @@ fn compare(written: Option<Ipv4Addr>, address: Option<Ipv4Addr>) {
     if let Some(written) = written.filter(|_| written != address) {
         announce!(
             EventId::ConfigurationWarning,
-            fix: "remove `cluster-address` from the file, or run `k3s-server address set` with its value",
+            fix: "run `k3s-server config apply` on this server; or write the stored address into its file",
             { fields::ADDRESS } = %written,
             "cluster-address is set to {written} on this server but has no effect: the \
              cluster's stored address is {}",

@@ -1,28 +1,49 @@
-//! Finds settings that differ between the servers, and a CA that newer releases of K3s ignore.
+//! Finds settings that differ between the servers or from the cluster's records, servers that were
+//! refused, and a CA that newer releases of K3s ignore.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::condition::Kind;
+use super::condition::{Kind, Severity};
 use super::formatting::one_line;
 use super::tracker::Finding;
+use crate::boards::config_report::{FileReport, Refusal, RefusedServers, UnappliedSetting};
 use crate::boards::{ReportSection, ReportedBoard};
+use crate::rollout::RolloutView;
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
-use k3s_server_k3s::existing_config::shared::{self, CLUSTER_WIDE, OF_ONE_FILE, SettingDigests};
+use k3s_server_k3s::existing_config::shared::{self, CLUSTER_WIDE, OF_ONE_FILE};
+use k3s_server_k3s::existing_config::shared_values::{self, SettingDigests};
 use k3s_server_k3s::handover::own_authority;
 use k3s_server_settings::config::{CLUSTER_SERVERS, Config};
+use k3s_server_settings::critical_flags::Flag;
 
-/// The time after a start in which the handover publishes K3s' own settings.
-const GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// The time after a start in which the handover publishes K3s' own settings, and the server
+/// reports them.
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
+
+/// The time for which an edited file is a notice, because the other servers may be edited next.
+const EDIT_WARNING_AFTER: Duration = Duration::from_mins(1);
+
+/// The keys that must be equal among the servers that use one bucket.
+const OF_ONE_BUCKET: [&str; 3] = ["etcd-s3-access-key", "etcd-s3-retention", "etcd-s3-secret-key"];
+const RETENTION: &str = "etcd-snapshot-retention";
+
+/// The name under which the critical flags of the running K3s are compared. They differ after a
+/// cancelled rollout.
+const K3S_FLAGS: &str = "the set of K3s' critical flags";
 
 /// The section of a server's report on its configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ServerSettings {
     digests: SettingDigests,
+    /// The digests of settings that only some servers must share: by key, the group and the value.
+    grouped: BTreeMap<String, (String, Option<String>)>,
+    /// The values of the compared settings that can be shown.
+    shown: BTreeMap<String, String>,
     /// The paths of K3s' CAs that lack the key usage `keyCertSign`.
     unusable_authorities: Vec<String>,
 }
@@ -36,7 +57,35 @@ impl ServerSettings {
         let handover = run_dir::of_handover();
         let unusable_authorities = handover.iter().flat_map(|it| own_authority::published(it));
         let digests = shared::in_force(config, handover.as_deref());
-        Self { digests, unusable_authorities: unusable_authorities.collect() }
+        let digest = |key: &str| shared_values::digest(&[config.text(key).to_owned()]);
+        let mut grouped = BTreeMap::from([(
+            RETENTION.to_owned(),
+            (config.backups.dir.is_some().to_string(), digest(RETENTION)),
+        )]);
+        if let Some(bucket) = digests.get("etcd-s3-bucket") {
+            // Servers with files of their own may have credentials of their own.
+            let keys = OF_ONE_BUCKET
+                .iter()
+                .filter(|key| !key.ends_with("-key") || digests.contains_key(CLUSTER_SERVERS));
+            grouped.extend(keys.map(|key| ((*key).to_owned(), (bucket.clone(), digest(key)))));
+        }
+        if let Some(start) = handover.as_deref().and_then(shared_values::K3sStart::read) {
+            let flags = Flag::NAMES
+                .iter()
+                .filter_map(|name| Some(format!("{name}{}", start.given.get(*name)?)));
+            grouped.insert(
+                K3S_FLAGS.to_owned(),
+                (String::new(), shared_values::digest(&flags.collect::<Vec<_>>())),
+            );
+        }
+        let compared = shared_values::keys(false)
+            .filter(|key| digests.contains_key(key.name) || grouped.contains_key(key.name));
+        let shown = compared.filter(|key| !key.is_secret()).map(|key| {
+            let values: Vec<_> = config.texts(key.name).into_iter().map(str::to_owned).collect();
+            (key.name.to_owned(), shared_values::shown(key, &values))
+        });
+        let shown = shown.filter(|(_, text)| !text.is_empty()).collect();
+        Self { digests, grouped, shown, unusable_authorities: unusable_authorities.collect() }
     }
 }
 
@@ -48,29 +97,108 @@ pub(super) fn evaluate(reports: &[ReportedBoard]) -> Vec<Finding> {
         let sentence = format!("The CA {} {}", one_line(path), own_authority::UNUSABLE);
         Finding::new(Kind::AuthorityUnusable, sentence, own_authority::UNUSABLE_FIX)
     });
-    differences(&servers).into_iter().chain(authority).collect()
+    let mut found = Vec::from_iter(authority);
+    let files: Vec<(_, FileReport)> =
+        reports.iter().filter_map(|it| Some((one_line(&it.member.name), it.section()?))).collect();
+    let mut differing = Vec::from_iter(differences(&servers));
+    differing.extend(files.iter().filter_map(|(name, file)| unapplied(name, &file.unapplied)));
+    differing.extend(outdated_token(&files));
+    if !differing.is_empty()
+        && !RolloutView::of(reports).rollout.is_some_and(|it| it.is_reconfiguring())
+    {
+        found.extend(differing);
+    }
+    found.extend(files.iter().any(|(_, file)| file.token_changed.is_some()).then(changed_token));
+    let refused = reports.iter().filter_map(ReportedBoard::section::<RefusedServers>);
+    found.extend(refused.flat_map(|it| it.0.into_values()).map(refused_server));
+    found
+}
+
+fn unapplied(name: &str, settings: &[UnappliedSetting]) -> Option<Finding> {
+    settings.first()?;
+    let describe = |it: &UnappliedSetting| {
+        let [file, cluster] =
+            [&it.in_file, &it.in_cluster].map(|it| if it.is_empty() { "not set" } else { it });
+        format!("{} is {file} there, and {cluster} in the cluster", it.key)
+    };
+    let is_old = settings.iter().all(|it| it.is_old);
+    let state = if is_old { "an earlier value" } else { "an edit" };
+    let list = settings.iter().map(describe).collect::<Vec<_>>().join("; ");
+    let sentence =
+        one_line(&format!("The file on {name} has {state} that is not in force: {list}"));
+    let decrypts =
+        settings.iter().any(|it| it.key == Flag::SecretsEncryption.name() && it.in_file.is_empty());
+    let command = if decrypts { "flags set secrets-encryption false" } else { "config apply" };
+    let take =
+        format!("to give the cluster the file's value, run `k3s-server {command}` on {name}");
+    let keep = "to keep the cluster's value, write it into your copy of the file, and run \
+                `k3s-server config apply FILE`";
+    let fix = if is_old || decrypts {
+        format!("{keep}; or, {take}")
+    } else {
+        format!("{take}; or, {keep}")
+    };
+    let warning_after = Timings::of_process().pause(EDIT_WARNING_AFTER);
+    Some(Finding { warning_after, ..Finding::new(Kind::EditNotApplied, sentence, &fix) }.on(name))
+}
+
+fn outdated_token(files: &[(String, FileReport)]) -> Option<Finding> {
+    let names: Vec<_> =
+        files.iter().filter(|(_, it)| it.has_other_token).map(|(name, _)| &**name).collect();
+    names.first()?;
+    let sentence = format!(
+        "The token in the file on {} is not the cluster's, and cannot open new backups",
+        names.join(" and ")
+    );
+    let fix = "run `k3s-server token --show | k3s-server token rotate --new-token-file /dev/stdin` \
+               as root, which writes the cluster's token into every board's file, and put that \
+               token into your own copy too";
+    Some(Finding {
+        warning_after: EDIT_WARNING_AFTER,
+        ..Finding::new(Kind::TokenOutdated, sentence, fix)
+    })
+}
+
+fn changed_token() -> Finding {
+    let sentence = "The cluster's token has changed, and later backups need the new token";
+    let fix = "copy the `token` line of `k3s-server config new-board` into the file that you keep, \
+               and keep the old token for older backups";
+    Finding::new(Kind::TokenChanged, sentence.to_owned(), fix).with(Severity::Notice)
+}
+
+fn refused_server(Refusal { name, address, reason, fix, .. }: Refusal) -> Finding {
+    let address = address.map(|it| format!(" ({it})")).unwrap_or_default();
+    let sentence = one_line(&format!("The server {name}{address} was refused, because {reason}"));
+    Finding::new(Kind::ServerRefused, sentence, &one_line(&fix)).on(&one_line(&name))
 }
 
 fn differences(servers: &BTreeMap<&str, ServerSettings>) -> Option<Finding> {
-    let difference = |key: &&str| {
-        let mut groups: BTreeMap<Option<&String>, Vec<&str>> = BTreeMap::new();
-        for (name, ServerSettings { digests, .. }) in servers {
-            if CLUSTER_WIDE.contains(key) || digests.contains_key(CLUSTER_SERVERS) {
-                groups.entry(digests.get(*key)).or_default().push(name);
-            }
+    // The servers with each value, by key and group.
+    let mut compared: BTreeMap<(&str, &str), BTreeMap<_, Vec<&str>>> = BTreeMap::new();
+    for (name, ServerSettings { digests, grouped, .. }) in servers {
+        let of_file = OF_ONE_FILE.iter().filter(|_| digests.contains_key(CLUSTER_SERVERS));
+        let of_all = CLUSTER_WIDE.iter().chain(of_file).map(|key| ((*key, ""), digests.get(*key)));
+        let of_some =
+            grouped.iter().map(|(key, (group, digest))| ((&**key, &**group), digest.as_ref()));
+        for (place, digest) in of_all.chain(of_some) {
+            compared.entry(place).or_default().entry(digest).or_default().push(name);
         }
+    }
+    let mut found = Vec::new();
+    for ((key, _), values) in compared.iter().filter(|(_, values)| 1 < values.len()) {
         let describe = |(digest, names): (&Option<_>, &Vec<&str>)| {
-            let value = if digest.is_some() { "one value" } else { "the default" };
+            let shown = names.iter().find_map(|name| servers[name].shown.get(*key));
+            let value = digest.map_or("the default", |_| shown.map_or("one value", |it| it));
             format!("{value} on {}", names.join(" and "))
         };
-        let described: Vec<_> = groups.iter().map(describe).collect();
-        (1 < groups.len()).then(|| format!("{key} has {}", described.join(", and ")))
-    };
-    let found: Vec<_> = CLUSTER_WIDE.iter().chain(OF_ONE_FILE).filter_map(difference).collect();
+        found.push(format!(
+            "{key} has {}",
+            values.iter().map(describe).collect::<Vec<_>>().join(", and ")
+        ));
+    }
     let sentence = one_line(&format!("The servers' settings differ: {}", found.join("; ")));
-    let fix = "`k3s-server config new-board` prints a server's values; write the same ones into \
-               /etc/k3s/config.yaml on one server after the other, and run \
-               `systemctl restart k3s-server k3s` there";
+    let fix = "run `k3s-server config apply` on the server whose /etc/k3s/config.yaml has the right \
+               values";
     let grace_period = Timings::of_process().pause(GRACE_PERIOD);
     (!found.is_empty())
         .then(|| Finding { grace_period, ..Finding::new(Kind::SettingsDiffer, sentence, fix) })

@@ -1,22 +1,17 @@
-//! Writes the cluster's critical flags into a server's configuration, and restarts its datastore.
+//! Reads and changes the cluster's critical flags from the root unit.
 
-use std::fs;
 use std::time::Duration;
 
-use super::plans::encrypts;
-use crate::rollout::{ActionHandler, FollowUp, JobContext};
-use k3s_server_base::proto::node::FlagsRequest;
+use crate::rollout::FollowUp;
 use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_base::proto::node::{ChangeFlagRequest, FlagsRequest};
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_cluster::join::flags;
-use k3s_server_host::systemctl;
+use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::token::store::TokenStoreError;
 use k3s_server_k3s::token::take;
-use k3s_server_k3s::{K3sPaths, owner_file, server_file};
 use k3s_server_settings::config::Config;
-use k3s_server_settings::critical_flags::{
-    Changeability, ClusterFlags, CriticalFlags, Flag, FlagValue,
-};
+use k3s_server_settings::critical_flags::{ClusterFlags, Flag, FlagValue};
 
 /// The file in which K3s records the last completed encryption stage and the hash of its key file.
 pub(super) const STATE: &str = "cred/encryption-state.json";
@@ -24,9 +19,6 @@ pub(super) const STATE: &str = "cred/encryption-state.json";
 /// The number of attempts in [`until`]. The daemon normally persists a change within seconds.
 const POLLS: u32 = 120;
 const POLL: Duration = Duration::from_millis(500);
-
-/// The handler of [`crate::rollout::RolloutAction::ApplyFlags`].
-pub struct ApplyFlagsHandler;
 
 /// Returns the cluster's flags, read from a quorum, and the flags that the local daemon is running
 /// with.
@@ -61,65 +53,33 @@ pub(super) fn then() -> FollowUp {
     if K3sPaths::default().is_handed_over() { FollowUp::RestartK3s } else { FollowUp::Nothing }
 }
 
-impl ActionHandler for ApplyFlagsHandler {
-    fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
-        let config = context.config;
-        let (record, running) = until(|| fetch_flags(config))?;
-        if encrypts(&record) && !encrypts(&running) {
-            // K3s would mistake the hash from an earlier period of encryption for that of its
-            // current keys.
-            drop(fs::remove_file(server_file(&config.data_dir, STATE)));
-        }
-        let differing = CriticalFlags::of(config).matches(&record).err();
-        for one in differing.iter().flat_map(|all| all.iter()) {
-            write(context, one.flag, one.cluster.value())?;
-        }
-        // Wait for the daemon's file, because K3s' configuration is generated from it.
-        until(|| {
-            let bytes = take::read_below(&config.db_dir, &[flags::FILE]).ok();
-            let seen =
-                bytes.and_then(|bytes| ClusterFlags::decode(&flags::parse(&bytes)?.flags).ok());
-            let (record, _) = fetch_flags(config)?;
-            let has_it = seen.is_some_and(|seen| seen == record);
-            has_it
-                .then_some(())
-                .ok_or_else(|| "the datastore has not saved the new flags".to_owned())
-        })?;
-        if record.agrees_with(&running).is_err() {
-            (context.progress)("is restarting its datastore");
-            systemctl::run(&["restart", systemctl::DATASTORE])
-                .map_err(|error| error.to_string())?;
-        }
-        Ok(then())
+/// Gives a flag this value in the cluster's record, unless it has it.
+pub(super) fn record(config: &Config, flag: Flag, value: &str) -> Result<(), String> {
+    if fetch_flags(config)?.0.value(flag).is_some_and(|stored| stored.text() == value) {
+        return Ok(());
     }
-
-    fn check(&self, context: &JobContext<'_>) -> Result<(), String> {
-        let (record, running) = until(|| fetch_flags(context.config))?;
-        record.agrees_with(&running).map(drop).map_err(|differing| {
-            let names: Vec<_> = differing.into_iter().map(Flag::name).collect();
-            format!("the command line of k3s-server.service overrides {}", names.join(", "))
-        })
-    }
+    let request = ChangeFlagRequest { flag: flag.name().to_owned(), value: value.to_owned() };
+    call(async {
+        AdminClient::new(ClientTarget::of(config).open().await?).change_flag(request).await?;
+        Ok(())
+    })
 }
 
-fn write(context: &JobContext<'_>, flag: Flag, value: &FlagValue) -> Result<(), String> {
-    if let Changeability::Never(_) = flag.change() {
-        return Err(format!(
-            "{flag} in this node's configuration differs from the cluster's value {value}, and \
-             cannot be changed"
-        ));
+/// Waits for the daemon's copy of the record, because K3s' configuration is generated from it.
+pub(super) fn wait_until_saved(config: &Config) -> Result<(), String> {
+    until(|| {
+        let bytes = take::read_below(&config.db_dir, &[flags::FILE]).ok();
+        let seen = bytes.and_then(|bytes| ClusterFlags::decode(&flags::parse(&bytes)?.flags).ok());
+        let has_it = seen == Some(fetch_flags(config)?.0);
+        has_it.then_some(()).ok_or_else(|| "the datastore has not saved the new flags".to_owned())
+    })
+}
+
+/// Returns a flag's values for a file. A default is written out, to override the environment.
+pub(super) fn written_out(value: &FlagValue) -> Vec<String> {
+    if let FlagValue::Set(words) = value {
+        words.iter().cloned().collect()
+    } else {
+        vec![value.text()]
     }
-    let values = match value {
-        FlagValue::Set(words) => words.iter().cloned().collect(),
-        FlagValue::Switch(_)
-        | FlagValue::Text(_)
-        | FlagValue::Networks(_)
-        | FlagValue::Addresses(_) => {
-            vec![value.text()]
-        }
-    };
-    let path = owner_file::set(context.config, flag.name(), &values)
-        .map_err(|error| format!("cannot write {flag} to the configuration: {error}"))?;
-    (context.progress)(&format!("has written {flag}: {value} to {}", path.display()));
-    Ok(())
 }

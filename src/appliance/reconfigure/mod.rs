@@ -1,10 +1,12 @@
-//! Applies a changed flag or token to every node's configuration and K3s.
+//! Applies changed settings or a new token to every node's configuration and K3s.
 //!
 //! # Structure
 //!
-//! [`plans`] determines the passes of the rollout for a change. In each node's step, the root unit
-//! does the work: [`ApplyFlagsHandler`] and [`ApplyTokenHandler`] rewrite the configuration, and
-//! [`SecretsEncryptHandler`] performs the additional steps that `secrets-encryption` needs.
+//! [`ClusterSettings::preview`] compares a file with the cluster, and [`ApplySession`] starts its
+//! rollout. [`plans`] determines the passes for one flag or a token. In each node's step, the root
+//! unit does the work: [`ApplySettingsHandler`] and [`ApplyTokenHandler`] rewrite the configuration,
+//! and [`SecretsEncryptHandler`] performs the additional steps that `secrets-encryption` needs.
+//! [`ConfigWatcher`] follows edits by hand, and finishes a [`rotation`] of the token.
 //!
 //! # Invariants
 //!
@@ -13,13 +15,22 @@
 //!   after the last one is decrypted, and only while K3s has a shared key file. Any K3s may restart
 //!   at any moment, and then uses the cluster's value.
 
+mod apply;
 mod flags;
+mod hand_edits;
 mod method;
 pub mod plans;
+mod preview;
+pub mod rotation;
 mod secrets;
+mod step;
 mod token;
+mod watcher;
 
-pub use flags::ApplyFlagsHandler;
+pub use apply::ApplySession;
 pub use method::is_by_rollout;
+pub use preview::{ApplyRefused, ClusterSettings, KeyChange, Preview};
 pub use secrets::{RemainingSecrets, SecretsEncryptHandler};
+pub use step::ApplySettingsHandler;
 pub use token::ApplyTokenHandler;
+pub use watcher::ConfigWatcher;

@@ -11,12 +11,10 @@ use std::process::{Command, Stdio};
 use serde_json::Value as Json;
 use sha2::{Digest as _, Sha256};
 
-use super::flags::{STATE, call, fetch_flags, until};
+use super::flags::{self, STATE, call, fetch_flags, until};
 use super::plans::encrypts;
 use crate::rollout::{ActionHandler, EncryptStep, FollowUp, JobContext};
 use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_base::proto::node::ChangeFlagRequest;
-use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_host::systemctl;
 use k3s_server_k3s::install::release::Checksum;
@@ -63,7 +61,7 @@ impl ActionHandler for SecretsEncryptHandler {
             EncryptStep::Enable => {
                 enable(config)?;
                 if !is_on {
-                    record_flag(config, true)?;
+                    flags::record(config, Flag::SecretsEncryption, "true")?;
                 }
             }
             EncryptStep::RotateKeys if writes == wanted.as_ref() => {}
@@ -99,7 +97,7 @@ impl ActionHandler for SecretsEncryptHandler {
             EncryptStep::Decrypt => {
                 rewrite(context, None)?;
                 if is_on {
-                    record_flag(config, false)?;
+                    flags::record(config, Flag::SecretsEncryption, "false")?;
                 }
             }
         }
@@ -149,15 +147,6 @@ fn enable(config: &Config) -> Result<(), String> {
         providers(config).first().ok_or(error)?;
         systemctl::run(&["restart", systemctl::K3S]).map_err(|error| error.to_string())?;
         until(|| k3s(config, "enable"))
-    })
-}
-
-fn record_flag(config: &Config, on: bool) -> Result<(), String> {
-    let flag = Flag::SecretsEncryption.name().to_owned();
-    call(async {
-        let mut client = AdminClient::new(ClientTarget::of(config).open().await?);
-        client.change_flag(ChangeFlagRequest { flag, value: on.to_string() }).await?;
-        Ok(())
     })
 }
 

@@ -5,13 +5,15 @@
 //!
 //! - An action contains no command, path or URL. Its parameters are types that parse only from
 //!   valid text, because the unprivileged daemon writes what root reads. Anything beyond that
-//!   requires root's signature.
+//!   requires root's signature. The settings of `config apply` are the one exception; see
+//!   docs/reference/security.md.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::settings::SettingsChange;
 use super::upgrade::Upgrade;
 use k3s_server_base::env::Env;
 use k3s_server_settings::config::Config;
@@ -28,6 +30,8 @@ pub enum RolloutAction {
     RenewCertificates,
     /// Write the cluster's critical flags to the node's configuration, and restart K3s.
     ApplyFlags,
+    /// Write the rollout's shared settings to the node's configuration, and restart what uses them.
+    ApplySettings,
     /// Write the cluster's token to the node's configuration, and restart K3s.
     ApplyToken,
     /// Run one step of enabling or disabling the encryption of Secrets.
@@ -68,6 +72,7 @@ impl fmt::Display for RolloutAction {
             Self::Reboot => "is rebooting",
             Self::RenewCertificates => "is renewing K3s' certificates",
             Self::ApplyFlags => "is applying the cluster's flags",
+            Self::ApplySettings => "is applying the new settings",
             Self::ApplyToken => "is applying the cluster's token",
             Self::SecretsEncrypt(EncryptStep::Enable) => "is enabling the encryption of Secrets",
             Self::SecretsEncrypt(EncryptStep::Disable) => "is disabling the encryption of Secrets",
@@ -138,6 +143,10 @@ pub struct JobContext<'a> {
     /// Access to the disk, the clock and randomness.
     pub env: &'a Env,
     pub is_worker: bool,
+    /// The id of the job, which stays the same after a power cut.
+    pub job: u64,
+    /// The settings of [`RolloutAction::ApplySettings`].
+    pub settings: Option<&'a SettingsChange>,
     /// The password of the cluster's token. Set only on a worker, for an action that
     /// [`RolloutAction::needs_token`].
     pub token: Option<&'a str>,
@@ -157,6 +166,17 @@ pub trait ActionHandler {
     /// Verifies that the action took effect. Called once the datastore and K3s are ready again.
     fn check(&self, _context: &JobContext<'_>) -> Result<(), String> {
         Ok(())
+    }
+
+    /// Returns whether [`Self::undo`] also follows a failed [`Self::perform`], and follows without
+    /// the usual wait if K3s keeps exiting.
+    fn reverts_any_failure(&self) -> bool {
+        false
+    }
+
+    /// Returns whether a Node that was ready before the action must be ready after it.
+    fn keeps_node_ready(&self, _context: &JobContext<'_>) -> bool {
+        true
     }
 
     /// Reverts the action after the node failed to become ready or [`Self::check`] failed. The

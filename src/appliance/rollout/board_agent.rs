@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use super::action::RolloutAction;
 use super::certificates;
-use super::job::{BoardState, JobOrder, JobTask, RootState};
+use super::job::{BoardState, JobOrder, JobState, JobTask, RootState};
 use super::mailbox::{FileMailbox, Mailbox};
+use super::settings::BoardSettings;
 use crate::boards::K3sState;
 use crate::boards::probe::ProbeResults;
 use k3s_server_base::announce;
@@ -43,6 +44,9 @@ const FACTS_AGE_MAX: Duration = Duration::from_mins(5);
 /// The interval between checks that the package's units and files exist.
 const INVENTORY: Duration = Duration::from_secs(20);
 
+/// The interval at which the configuration files are read.
+const SETTINGS: Duration = Duration::from_secs(5);
+
 /// The daemon's agent that tracks the local node's state and passes jobs to the root unit.
 pub struct BoardAgent {
     env: Env,
@@ -61,6 +65,9 @@ pub struct BoardAgent {
     inventory: Option<BoardInventory>,
     /// The time of the last inventory check, and the files that it found missing.
     missing: Option<(Instant, Vec<String>)>,
+    config: Option<Config>,
+    /// The time at which the settings were read, the job that had ended by then, and the settings.
+    settings: Option<(Instant, Option<u64>, BoardSettings)>,
 }
 
 impl BoardAgent {
@@ -74,6 +81,8 @@ impl BoardAgent {
             facts_requested,
             renews_alone,
             repaired: None,
+            config: None,
+            settings: None,
             runs_k3s: || {
                 let run = run_dir::of_handover().and_then(|it| runs::current(&it).ok());
                 run.is_some_and(|id| !id.is_empty())
@@ -86,7 +95,11 @@ impl BoardAgent {
     /// Creates the agent for this host's daemon.
     pub fn of_host(env: &Env, config: &Config) -> Self {
         let (mailbox, renews) = (FileMailbox::of_daemon(), config.boolean("renew-certificates"));
-        Self { inventory: BoardInventory::of_daemon(), ..Self::new(env, Arc::new(mailbox), renews) }
+        Self {
+            inventory: BoardInventory::of_daemon(),
+            config: Some(config.clone()),
+            ..Self::new(env, Arc::new(mailbox), renews)
+        }
     }
 
     /// Returns the node's current state. Asks the root unit to refresh its facts daily, whenever
@@ -121,12 +134,24 @@ impl BoardAgent {
             // Like the inventory, the probe exists only beside the package's unit.
             probe: self.inventory.as_ref().map(|_| ProbeResults::read()).unwrap_or_default(),
             memory: MemoryReport::of_daemon(),
+            settings: if lacks_root { None } else { self.settings(job.as_ref(), now) },
             k3s,
             facts,
             job,
             wants_renewal,
             is_shutting_down,
         }
+    }
+
+    /// Returns the shared settings. They are read again at once when a job has ended.
+    fn settings(&mut self, job: Option<&JobState>, now: Instant) -> Option<BoardSettings> {
+        let (config, ended) =
+            (self.config.as_ref()?, job.filter(|it| it.outcome.is_some()).map(|it| it.id));
+        self.settings.take_if(|(at, known, _)| {
+            *known != ended || *at + Timings::of_process().pause(SETTINGS) <= now
+        });
+        let read = || (now, ended, blocking(|| BoardSettings::read(config)));
+        Some(self.settings.get_or_insert_with(read).2.clone())
     }
 
     /// Returns the missing units and files. Returns none while K3s is not ready, which has its own

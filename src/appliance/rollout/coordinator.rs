@@ -2,6 +2,7 @@
 //! while it is the leader, advances the rollout record.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -10,9 +11,10 @@ use prost::Message as _;
 use super::action::RolloutAction;
 use super::board_agent::{BoardAgent, DAILY};
 use super::error::RolloutError;
-use super::job::{BoardState, JobOrder, RolloutJob};
+use super::job::{BoardState, JobOrder, JobTask, RolloutJob};
 use super::plan::{PassScope, RegisteredWorkers, Rollout, RolloutPlan, RolloutState, StepStage};
 use super::sequencing::{self, Stopwatch};
+use super::settings::{BoardSettings, SealedChange, SettingsChange};
 use super::view::{RolloutReport, RolloutView};
 use crate::boards::poweroff_files;
 use crate::boards::record::{self, RecordError, RevisedRecord};
@@ -24,6 +26,7 @@ use k3s_server_base::events::{EventId, trouble};
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::status;
+use k3s_server_k3s::token::take;
 use k3s_server_raft::{Node, Role};
 use k3s_server_store::apply;
 
@@ -37,6 +40,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct RolloutCoordinator {
     pub(super) node: Node,
     pub(super) boards: ReportRegistry,
+    /// The data directory, whose CA key decrypts the settings of a rollout.
+    db_dir: Option<PathBuf>,
     step_timeout: Duration,
     worker_reports: Arc<Mutex<BTreeMap<String, (Instant, BoardState)>>>,
 }
@@ -65,11 +70,18 @@ impl RolloutCoordinator {
     pub fn new(node: Node, boards: ReportRegistry) -> Self {
         let board = BoardState {
             datastore_problem: Some("is starting".to_owned()),
+            settings: Some(BoardSettings::default()),
             ..BoardState::default()
         };
         boards.publish(&RolloutReport { board, ..RolloutReport::default() });
         let step_timeout = Timings::of_process().rollout_step_timeout;
-        Self { node, boards, step_timeout, worker_reports: Arc::default() }
+        Self { node, boards, step_timeout, db_dir: None, worker_reports: Arc::default() }
+    }
+
+    /// Sets the data directory, without which a job gets no settings.
+    #[must_use]
+    pub fn with_db_dir(self, db_dir: PathBuf) -> Self {
+        Self { db_dir: Some(db_dir), ..self }
     }
 
     /// Overrides the time for which a node may be unreachable during its step.
@@ -297,7 +309,20 @@ impl RolloutCoordinator {
         let view = self.view();
         let order = JobOrder::from(sequencing::due(&rollout, &view, name)?);
         let (ignores_budgets, drain_seconds) = (rollout.ignores_budgets, view.drain_seconds());
-        Some(JobOrder { ignores_budgets, drain_seconds, ..order })
+        let is_worker = view.board(name)?.is_worker;
+        let settings = (order.task == JobTask::Act(RolloutAction::ApplySettings))
+            .then(|| self.settings(&rollout));
+        let settings =
+            settings.flatten().map(|change| change.for_step(is_worker, rollout.done == 0));
+        Some(JobOrder { settings, ignores_budgets, drain_seconds, ..order })
+    }
+
+    fn settings(&self, rollout: &Rollout) -> Option<SettingsChange> {
+        let sealed = record::get::<SealedChange>(&self.node)
+            .ok()?
+            .value
+            .filter(|it| it.rollout == rollout.id)?;
+        sealed.open(&threads::blocking(|| take::take(self.db_dir.as_ref()?).ok())?.key)
     }
 
     /// Starts a rollout to renew certificates if any node needs it. Does so only while all nodes

@@ -12,12 +12,18 @@ pub(super) const LEFT_THE_CLUSTER: &str = "is no longer a member";
 /// A part of the reason for a stop after a disruption budget has blocked a drain.
 pub(super) const REFUSED_BY_BUDGET: &str = "failed: the disruption budget ";
 
+/// The end of the reason for a stop after a board has rejected new settings.
+pub(super) const REVERTED: &str = "the board has its previous settings again";
+
 /// Returns the suggested fix for a rollout that has stopped for the reason `why`.
 pub fn stopped_remedy(why: &str) -> &'static str {
     if why.ends_with(LEFT_THE_CLUSTER) {
         "run `k3s-server rollout resume` to continue with the remaining boards, after checking \
          with `k3s-server status` that enough servers are left; or end the rollout with \
          `k3s-server rollout cancel`"
+    } else if why.ends_with(REVERTED) {
+        "correct the file, and run `k3s-server config apply` with it again; or try the same \
+         settings again with `k3s-server rollout resume`"
     } else if why.contains(REFUSED_BY_BUDGET) {
         "find out with `kubectl get poddisruptionbudgets -A` why the budget refuses, or raise \
          `drain-timeout` if it only needs longer, then run `k3s-server rollout resume`; or end the \

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::action::{NodeName, RolloutAction};
+use super::settings::{BoardSettings, SettingsChange};
 use crate::boards::K3sState;
 use crate::boards::probe::ProbeResults;
 use k3s_server_k3s::install::release::K3sVersion;
@@ -64,6 +65,9 @@ pub struct JobOrder {
     /// The password of the cluster's token, if the job runs on a worker and needs it.
     #[serde(default)]
     pub token: Option<String>,
+    /// The settings that the job writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<SettingsChange>,
     /// Whether a drain may ignore PodDisruptionBudgets.
     #[serde(default)]
     pub ignores_budgets: bool,
@@ -75,7 +79,7 @@ pub struct JobOrder {
 impl JobOrder {
     /// Creates an order without a token that respects disruption budgets.
     pub const fn new(id: u64, task: JobTask) -> Self {
-        Self { id, task, token: None, ignores_budgets: false, drain_seconds: None }
+        Self { id, task, token: None, settings: None, ignores_budgets: false, drain_seconds: None }
     }
 }
 
@@ -172,6 +176,9 @@ pub struct BoardState {
     /// The state of the memory reserve, and the pods that were killed for lack of memory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<MemoryReport>,
+    /// The shared settings, or `None` if the release cannot apply any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub settings: Option<BoardSettings>,
     pub k3s: K3sState,
     /// The facts from the root unit.
     pub facts: RootFacts,

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::action::{ActionHandler, FollowUp, JobContext, NodeName, RolloutAction};
 use super::certificates;
 use super::cordon::{cordon, uncordon};
+use super::error::REVERTED;
 use super::job::{JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState};
 use super::mailbox::FileMailbox;
 use k3s_server_base::env::{Env, small_file};
@@ -58,6 +59,10 @@ const KUBECTL_INTERVAL: Duration = Duration::from_secs(5);
 /// The length limit of a progress or failure text, which goes into the rollout record and into
 /// every report.
 const TEXT_CHARACTERS_MAX: usize = 500;
+
+/// The number of exits after which K3s counts as unable to start with new settings. A busy board
+/// can make it exit once or twice.
+const EXITS_MAX: u32 = 5;
 
 /// The stored progress of a job.
 #[derive(Serialize, Deserialize)]
@@ -244,7 +249,7 @@ impl<'a> JobRunner<'a> {
         let done = match job.order.task.clone() {
             JobTask::Act(action) => return self.act(job, &*(self.handler_for)(&action)),
             JobTask::Reboot if job.boot == boot() => self.reboot(),
-            JobTask::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready),
+            JobTask::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready, None),
             JobTask::Drain(node) => self.drain(&job.order, &node),
             JobTask::Uncordon(node) => self.with_retries(uncordon, &node),
         };
@@ -258,7 +263,10 @@ impl<'a> JobRunner<'a> {
     ) -> io::Result<Result<JobOutcome, String>> {
         let token = job.order.token.as_deref().and_then(|token| Token::parse(token).ok());
         let token = token.map(|token| token.password.text());
+        let settings = job.order.settings.clone();
         let context = JobContext {
+            job: job.order.id,
+            settings: settings.as_ref(),
             config: self.config,
             env: self.env,
             is_worker: self.config.boolean("agent"),
@@ -267,12 +275,19 @@ impl<'a> JobRunner<'a> {
         };
         let then = match job.performed.map_or_else(|| work.perform(&context), Ok) {
             Ok(then) => then,
+            Err(why) if work.reverts_any_failure() => {
+                job.failed = Some(why);
+                FollowUp::Nothing
+            }
             Err(why) => return Ok(Err(why)),
         };
         job.performed = Some(then);
         self.store(UNFINISHED, job)?;
-        let with_node = job.was_node_ready;
-        let verify = || self.follow(then, with_node).and_then(|()| work.check(&context)).err();
+        let with_node = job.was_node_ready && work.keeps_node_ready(&context);
+        let exits_max =
+            (work.reverts_any_failure() && then == FollowUp::RestartK3s).then_some(EXITS_MAX);
+        let verify =
+            || self.follow(then, with_node, exits_max).and_then(|()| work.check(&context)).err();
         let Some(why) = job.failed.take().or_else(verify) else {
             return Ok(Ok(if then == FollowUp::Reboot {
                 JobOutcome::NeedsReboot
@@ -283,21 +298,28 @@ impl<'a> JobRunner<'a> {
         job.failed = Some(why.clone());
         self.store(UNFINISHED, job)?;
         Ok(Err(match work.undo(&context) {
-            Ok(FollowUp::RestartK3s) => match self.follow(FollowUp::RestartK3s, with_node) {
+            Ok(FollowUp::RestartK3s) => match self.follow(FollowUp::RestartK3s, with_node, None) {
+                Ok(()) if work.reverts_any_failure() => format!("{why}; {REVERTED}"),
                 Ok(()) => format!("{why}; the change was reverted"),
                 Err(again) => format!("{why}; after reverting the change: {again}"),
             },
+            Ok(FollowUp::Nothing) if work.reverts_any_failure() => format!("{why}; {REVERTED}"),
             Ok(FollowUp::Nothing | FollowUp::Reboot) => why,
             Err(again) => format!("{why}; {again}"),
         }))
     }
 
-    fn follow(&self, then: FollowUp, with_node: bool) -> Result<(), String> {
+    fn follow(
+        &self,
+        then: FollowUp,
+        with_node: bool,
+        exits_max: Option<u32>,
+    ) -> Result<(), String> {
         if let Some(unit) = self.k3s_unit().filter(|_| then == FollowUp::RestartK3s) {
             // A blocking call would hang on a K3s that never becomes ready.
             systemctl::run(&["--no-block", "restart", unit]).map_err(|error| error.to_string())?;
         }
-        self.wait_until_ready()?;
+        self.wait_until_ready(exits_max)?;
         if with_node { self.wait_for_node() } else { Ok(()) }
     }
 
@@ -380,19 +402,31 @@ impl<'a> JobRunner<'a> {
     }
 
     /// Waits until the datastore and K3s have been ready for the required time. Both notify systemd
-    /// of their readiness.
-    fn wait_until_ready(&self) -> Result<(), String> {
+    /// of their readiness. Fails early once K3s has exited `exits_max` times.
+    fn wait_until_ready(&self, exits_max: Option<u32>) -> Result<(), String> {
         let timings = Timings::of_process();
         let seconds = std::env::var(STEADY).ok().and_then(|text| text.parse().ok());
         let steady = Duration::from_secs(seconds.unwrap_or_default());
         let began = self.env.clock.now();
         let units: Vec<&str> = [systemctl::DATASTORE].into_iter().chain(self.k3s_unit()).collect();
-        let mut shown = String::new();
+        let (mut shown, mut restarts_before) = (String::new(), u32::MAX);
         loop {
             let mut ages = units.iter().map(|unit| (unit, ready_for(unit)));
             let Some((unit, age)) = ages.find(|(_, age)| age.is_none_or(|age| age < steady)) else {
                 return Ok(());
             };
+            if let Some(exits) = exits_max.filter(|_| *unit != systemctl::DATASTORE)
+                && let Some(restarts) =
+                    systemctl::property("NRestarts", unit).ok().and_then(|it| it.parse().ok())
+            {
+                // systemd resets its counter at some point of a requested restart.
+                restarts_before = restarts_before.min(restarts);
+                if exits <= restarts - restarts_before {
+                    return Err(format!(
+                        "{unit} has exited {exits} times (see `journalctl -u {unit}`)"
+                    ));
+                }
+            }
             let (activity, verb, limit) = match age {
                 None => (format!("is waiting for {unit}"), "become", timings.rollout_step_timeout),
                 Some(_) => (

@@ -21,8 +21,8 @@
 //! - The record names a node from before it is cordoned until after it is uncordoned, even if the
 //!   rollout has stopped or was cancelled.
 //! - A record that a restore brought back never starts a step.
-//! - The root unit accepts from the cluster only an [`RolloutAction`], a [`NodeName`] and, on a
-//!   worker, the token.
+//! - The root unit accepts from the cluster only an [`RolloutAction`], a [`NodeName`], shared
+//!   [`settings`] and, on a worker, the token.
 
 mod action;
 mod board_agent;
@@ -35,7 +35,9 @@ mod job;
 pub mod job_runner;
 mod mailbox;
 mod plan;
+pub mod refusal;
 pub mod sequencing;
+pub mod settings;
 pub mod upgrade;
 mod view;
 pub mod worker;

@@ -154,6 +154,17 @@ impl Rollout {
         matches!(&self.state, RolloutState::Stopped(why) if why.contains(REFUSED_BY_BUDGET))
     }
 
+    /// Returns whether the rollout is unfinished and rewrites the boards' files, which are then
+    /// expected to differ.
+    pub fn is_reconfiguring(&self) -> bool {
+        use RolloutAction::{ApplyFlags, ApplySettings, ApplyToken};
+        !self.has_ended()
+            && self
+                .steps
+                .iter()
+                .any(|it| matches!(it.action, ApplyFlags | ApplySettings | ApplyToken))
+    }
+
     /// Returns the step that is in progress or comes next.
     pub fn step(&self) -> Option<&PlannedStep> {
         self.steps.get(self.done)

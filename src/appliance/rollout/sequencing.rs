@@ -145,7 +145,7 @@ pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&
     let job = rollout.job.as_ref().filter(is_new).filter(|job| {
         let knows_job = |board: &RolloutBoard| board.is_worker || board.known_job == Some(job.id);
         let is_safe =
-            view.unhealthy_reason(Some(name)).is_none() && view.boards.iter().all(knows_job);
+            view.step_blocker(rollout, name).is_none() && view.boards.iter().all(knows_job);
         rollout.is_active() && (is_safe || is_planted(Mutant::TurnUnchecked))
     });
     rollout
@@ -172,7 +172,7 @@ pub fn describe_activity(rollout: &Rollout, view: &RolloutView) -> Option<String
         StepStage::Returning => view.board(board)?.unhealthy_reason(),
         StepStage::Waiting if rollout.state == RolloutState::Paused => None,
         StepStage::Waiting | StepStage::Acting | StepStage::Draining | StepStage::Rebooting => {
-            view.unhealthy_reason(Some(board))
+            view.step_blocker(rollout, board)
         }
     };
     why.map(|why| format!("waiting, because {why}"))
@@ -424,7 +424,7 @@ fn advance(rollout: &mut Rollout, view: &RolloutView) {
         return;
     }
     let Some(board) = view.board(&name) else { return skip_removed_node(rollout, view) };
-    let is_safe = view.unhealthy_reason(Some(&name)).is_none();
+    let is_safe = view.step_blocker(rollout, &name).is_none();
     let runner = choose_delegate(rollout, view);
     let is_clear = rollout.cordoned.is_none() || runner.is_none();
     match rollout.stage {

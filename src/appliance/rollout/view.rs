@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::action::RolloutAction;
 use super::job::{BoardState, JobOutcome, RolloutJob};
 use super::plan::Rollout;
 use crate::boards::silence;
-use crate::boards::{ReportSection, ReportedBoard};
+use crate::boards::{K3sState, ReportSection, ReportedBoard};
 
 /// A server's report section for rollouts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,6 +159,30 @@ impl RolloutView {
     /// Returns the outcome of a job, if its node has reported one.
     pub fn outcome(&self, job: &RolloutJob) -> Option<&JobOutcome> {
         self.state(&job.board)?.job.as_ref().filter(|last| last.id == job.id)?.outcome.as_ref()
+    }
+
+    /// Returns the reason why the node `name` cannot start the rollout's current step now.
+    pub fn step_blocker(&self, rollout: &Rollout, name: &str) -> Option<String> {
+        if rollout.step().is_none_or(|step| step.action != RolloutAction::ApplySettings) {
+            return self.unhealthy_reason(Some(name));
+        }
+        // A board that was off when the rollout began may turn out to have an older release.
+        if self.state(name).is_some_and(|it| it.busy_reason().is_none() && it.settings.is_none()) {
+            return Some(format!("{name} runs a release that cannot apply settings"));
+        }
+        // New settings move no pods, so another worker is not needed, and may need them to recover.
+        let needed = self.boards.iter().filter(|it| !it.is_worker || it.name == name);
+        let mut needed = Self { boards: needed.cloned().collect(), ..Self::default() };
+        // The step cannot take away a K3s that does not serve, and may repair a setting that all share.
+        if self.state(name).is_some_and(|it| matches!(it.k3s, K3sState::Down | K3sState::Starting))
+        {
+            needed
+                .boards
+                .iter_mut()
+                .flat_map(|it| &mut it.state)
+                .for_each(|it| it.k3s = K3sState::Absent);
+        }
+        needed.unhealthy_reason(Some(name))
     }
 
     /// Returns the reason why the node `but` cannot start its step now or, with `None`, why the

@@ -299,6 +299,7 @@ impl<'a> Worker<'a> {
             poweroff,
             claim: self.claim,
             password_id: password::replacement_id(),
+            refusal: None,
             wants_volumes: self.volumes_after <= self.env.clock.now(),
         };
         match visit.send(encode(&request)).await {

@@ -19,6 +19,7 @@ use super::worker_names::{
     BOOT_TIME, HOLDER_IS_SERVER, HolderActivity, NameClaim, NameDecision, RefusedWorker,
     RefusedWorkers, WorkerNames,
 };
+use crate::boards::config_report::{Refusal, RefusedServers};
 use crate::boards::poweroff_files;
 use crate::boards::poweroff_request::{BoardList, PoweroffRequest};
 use crate::boards::probe::VolumeDirectories;
@@ -28,6 +29,7 @@ use crate::k3s_version;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::timings::Timings;
+use k3s_server_base::types::unix_seconds;
 use k3s_server_cluster::join::worker_session::WorkerHandler;
 use k3s_server_cluster::token::Password;
 use k3s_server_cluster::token::rotation::Current;
@@ -40,6 +42,9 @@ use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject};
 
 /// The maximum number of workers. Every server's report lists all of them, every second.
 const WORKERS_MAX: usize = 64;
+
+/// The maximum number of refused servers in a report.
+const REFUSALS_MAX: usize = 4;
 
 /// A worker's request. When it registers with the token, it has no key and no state.
 #[derive(Default, Serialize, Deserialize)]
@@ -56,6 +61,8 @@ pub(super) struct WorkerRequest {
     pub(super) password_id: Option<u64>,
     /// Whether the response should list the worker's volumes.
     pub(super) wants_volumes: bool,
+    /// The only content of a request from a server that cannot join or start.
+    pub(super) refusal: Option<Refusal>,
 }
 
 /// A server's response to a worker.
@@ -134,6 +141,17 @@ impl WorkerEndpoint {
         }
         boards.publish(&RefusedWorkers(refused));
         Status::already_exists(format!("the name {name} is already used by {holder}"))
+    }
+
+    fn record_refusal(&self, refusal: Refusal) {
+        let RolloutCoordinator { node, boards, .. } = &self.server;
+        let RefusedServers(mut refused) = boards.own().unwrap_or_default();
+        if REFUSALS_MAX <= refused.len() {
+            refused.pop_first();
+        }
+        let at = unix_seconds(node.env().clock.wall()).cast_signed();
+        refused.insert(refusal.name.clone(), Refusal { at, ..refusal });
+        boards.publish(&RefusedServers(refused));
     }
 
     fn holder_activity(
@@ -292,6 +310,10 @@ impl WorkerHandler for WorkerEndpoint {
             let request: WorkerRequest = serde_json::from_slice(&message).map_err(|_| {
                 Status::invalid_argument("the request is not a valid worker report")
             })?;
+            if let Some(refusal) = request.refusal.clone().filter(|_| knows_token) {
+                self.record_refusal(refusal);
+                return Ok(Bytes::new());
+            }
             let mut response = match knows_token {
                 true => self.enrol(&request).await?,
                 false => self.handle_report(request).await?,

@@ -13,7 +13,9 @@ use std::sync::Arc;
 use clap::Args;
 
 pub(super) use self::outcome::refusal;
-use self::outcome::{CheckOutcome, FlagsFetchError, RecordSources, query_cluster_flags};
+use self::outcome::{
+    CheckOutcome, FlagComparison, FlagsFetchError, RecordSources, query_cluster_flags,
+};
 pub(super) use self::report::origin;
 use super::call::CommandContext;
 use super::failure::CommandFailure;
@@ -51,6 +53,10 @@ pub(super) struct CheckArgs {
     keys: ConfigFlags,
     #[command(flatten)]
     format: TextOrJson,
+    /// Exit with 78 only if this board could not serve, judged by its own disk if need be (for the
+    /// board's scripts)
+    #[arg(long, hide = true)]
+    would_start: bool,
 }
 
 pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
@@ -80,8 +86,10 @@ pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(),
     let is_named = call.given.iter().any(|given| given.key.name == "server");
     let valid = result.as_ref().ok().filter(|loaded| !loaded.problems.has_errors());
     // A worker has no datastore, and its K3s gets the critical flags from a server.
-    let check_outcome =
-        valid.filter(|_| !is_worker).map(|loaded| evaluate(&loaded.config, &effective, is_named));
+    let check_outcome = valid.filter(|_| !is_worker).map(|loaded| {
+        evaluate(&loaded.config, &effective, is_named, args.would_start)
+            .with_edits(paths.is_handed_over() && !is_named)
+    });
     report::check(&result, check_outcome.as_ref(), format, call.out)?;
     if let (Some(LoadedConfig { config, .. }), OutputFormat::Text) = (valid, format) {
         carried.iter().try_for_each(|carried| carried.show(call.out))?;
@@ -100,6 +108,10 @@ pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(),
         return Ok(());
     }
     match check_outcome {
+        // Scripts rely on this status to find a file that differs from the cluster.
+        Some(it) if matches!(it.flags, FlagComparison::Edited { .. }) && !args.would_start => {
+            Err(CommandFailure::configuration(""))
+        }
         Some(check_outcome) if check_outcome.is_good() => Ok(()),
         Some(check_outcome) if !check_outcome.is_configuration() => Err(CommandFailure::failed("")),
         Some(_) | None => Err(CommandFailure::configuration("")),
@@ -123,7 +135,12 @@ fn worker_problem(config: &Config, paths: &K3sPaths) -> Option<Problem> {
 
 /// Gathers the facts about this host and predicts the start. If `server_named` is set, the flags
 /// are compared with the cluster of `server`, even if there is a datastore on disk.
-fn evaluate(config: &Config, effective: &EffectiveConfig, server_named: bool) -> CheckOutcome {
+fn evaluate(
+    config: &Config,
+    effective: &EffectiveConfig,
+    server_named: bool,
+    trusts_disk: bool,
+) -> CheckOutcome {
     let identity = Identity::load(&host::env(), &config.db_dir);
     let on_disk = identity.as_ref().ok().copied().flatten();
     let disk = || match &identity {
@@ -156,6 +173,7 @@ fn evaluate(config: &Config, effective: &EffectiveConfig, server_named: bool) ->
         import_blocker: &|| differences::import_blocker(config, effective),
         corrects: &corrects,
         named: server_named,
+        trusts_disk,
     };
     outcome::check(config, &sources)
 }

@@ -76,6 +76,13 @@ pub enum FlagComparison {
         /// The flags that differ, with the cluster's current values.
         mismatches: Mismatches,
     },
+    /// A member's flags were edited. The server would start, and K3s would get the cluster's values.
+    Edited {
+        /// A description of where the record came from, for messages.
+        source: String,
+        /// The flags that differ, with the cluster's current values.
+        mismatches: Mismatches,
+    },
     /// The local flags were edited while K3s has stored nothing. The start would record them.
     Corrects {
         /// A description of where the record came from, for messages.
@@ -122,6 +129,32 @@ impl From<ObtainError> for FlagsFetchError {
 }
 
 impl CheckOutcome {
+    /// Accounts for a K3s that gets the cluster's flags, with which a member starts despite an edit.
+    pub fn with_edits(mut self, configures_k3s: bool) -> Self {
+        if !configures_k3s || !matches!(self.plan, Ok(StartPlan::Continue { .. })) {
+            return self;
+        }
+        if let FlagComparison::With { source, result: Err(FlagsError::Differ(mismatches)) } =
+            self.flags.clone()
+            && mismatches.are_changeable()
+        {
+            self.flags = FlagComparison::Edited { source, mismatches };
+        }
+        if let FlagComparison::Edited { mismatches, .. }
+        | FlagComparison::Outdated { mismatches, .. } = &self.flags
+        {
+            self.warnings.extend(mismatches.iter().map(|one| {
+                let (flag, here, value) = (one.flag, &one.here, one.cluster.value());
+                let what = format!(
+                    "{flag} is {here} here, but the cluster's value {value} stays in force"
+                );
+                Problem::warning(one.origin.clone(), what)
+                    .fix("run `k3s-server config apply` on this board to change the cluster")
+            }));
+        }
+        self
+    }
+
     /// Returns whether the start is expected to succeed.
     pub const fn is_good(&self) -> bool {
         let refused = self.token.is_some() || !self.refusals.is_empty();
@@ -156,6 +189,7 @@ impl FlagComparison {
             Self::Unavailable { reason, .. } => reason.certain,
             Self::With { .. }
             | Self::Outdated { .. }
+            | Self::Edited { .. }
             | Self::Corrects { .. }
             | Self::Nothing(_) => false,
         }
@@ -166,6 +200,7 @@ impl FlagComparison {
             self,
             Self::Nothing(_)
                 | Self::Outdated { .. }
+                | Self::Edited { .. }
                 | Self::Corrects { .. }
                 | Self::With { result: Ok(()), .. }
         )
@@ -200,6 +235,8 @@ pub struct RecordSources<'a> {
     /// Whether `server` was given on the command line. Its cluster is then used for the comparison,
     /// even if there is a datastore on disk.
     pub named: bool,
+    /// Whether the record on disk decides, without a query to the other members.
+    pub trusts_disk: bool,
 }
 
 /// Predicts whether a server with this configuration would start and be admitted.
@@ -218,6 +255,7 @@ pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
     let (mut warnings, mut refusals) = (Problems::default(), rights::refused(config));
     warnings.extend(other_cluster_warning(config, sources));
     warnings.extend(unusable_backup_directory(config));
+    warnings.extend(other_token_warning(config).filter(|_| sources.trusts_disk && token.is_none()));
     if let Ok(StartPlan::Bootstrap | StartPlan::Listed { imports: true }) = plan {
         warnings.extend(awaited_token(config));
         match bootstrap_guard::describe_first_start(config, &host::env(), &config.db_dir) {
@@ -300,6 +338,18 @@ fn refused(config: &Config, error: impl ToString, remedy: impl Into<String>) -> 
         Some(TokenSource::Inline(_) | TokenSource::Credential(_)) | None => "token",
     };
     Problem::error(config.origin(key), error.to_string()).fix(remedy)
+}
+
+/// Warns about a member's token that is not the stored one, and therefore has no effect.
+fn other_token_warning(config: &Config) -> Option<Problem> {
+    let Some(TokenSource::Inline(text)) = &config.token else { return None };
+    let kept = token::load(&host::env(), &config.db_dir).ok()??;
+    token::Token::parse(text.expose()).ok().filter(|it| !it.password.equals(&kept.password))?;
+    let warning = Problem::warning(
+        config.origin("token"),
+        "token is not the cluster's, which stays in force",
+    );
+    Some(warning.fix("`k3s-server token --show` prints the token, and `token rotate` changes it"))
 }
 
 /// Warns about a missing token file. This is not an error, because an installer may still create
@@ -429,7 +479,7 @@ fn on_disk(config: &Config, own: &CriticalFlags, sources: &RecordSources<'_>) ->
     let source = format!("the datastore in {}", config.db_dir.display());
     let local = outcome(own, source, (sources.disk)(), sources);
     let FlagComparison::With { result: Err(differs), .. } = &local else { return local };
-    if sources.others.is_empty() {
+    if sources.others.is_empty() || sources.trusts_disk {
         return local;
     }
     let connection = ClientTarget::of(config);
@@ -475,6 +525,7 @@ fn outcome(
         compared @ (FlagComparison::Nothing(_)
         | FlagComparison::With { .. }
         | FlagComparison::Outdated { .. }
+        | FlagComparison::Edited { .. }
         | FlagComparison::Corrects { .. }
         | FlagComparison::Unavailable { .. }) => compared,
     }
@@ -585,6 +636,7 @@ pub fn refusal(config: &Config, dial: Arc<dyn Dial>) -> Option<FlagsFetchError> 
         }
         FlagComparison::With { result: Ok(()), .. }
         | FlagComparison::Outdated { .. }
+        | FlagComparison::Edited { .. }
         | FlagComparison::Corrects { .. }
         | FlagComparison::Nothing(_) => None,
     }
@@ -649,6 +701,7 @@ mod tests {
             import_blocker: &|| None,
             corrects: &|_| false,
             named,
+            trusts_disk: false,
         };
         check(&config(text), &sources)
     }
@@ -658,6 +711,7 @@ mod tests {
             FlagComparison::Nothing(why) => why,
             FlagComparison::With { source, .. }
             | FlagComparison::Outdated { source, .. }
+            | FlagComparison::Edited { source, .. }
             | FlagComparison::Corrects { source, .. }
             | FlagComparison::Unavailable { source, .. } => source,
         }
@@ -759,6 +813,7 @@ mod tests {
                 import_blocker: &|| None,
                 corrects: &|_| false,
                 named: false,
+                trusts_disk: false,
             };
             let check_outcome = check(&config(JOIN), &sources);
             assert!(check_outcome.is_good(), "{check_outcome:?}");
@@ -791,6 +846,7 @@ mod tests {
             import_blocker: &|| None,
             corrects: &|_| false,
             named: false,
+            trusts_disk: false,
         };
         let check_outcome = check(&config(""), &sources);
 

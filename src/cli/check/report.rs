@@ -98,6 +98,10 @@ fn print_outcome(
             "the server would start with outdated values and log a warning. Compared with \
              {source}:\n{mismatches}"
         ),
+        FlagComparison::Edited { source, .. } => writeln!(
+            out,
+            "the critical flags differ from those of {source}; K3s would get the cluster's"
+        ),
         FlagComparison::Corrects { mismatches, .. } => {
             writeln!(
                 out,
@@ -138,6 +142,12 @@ fn compared(compared: &FlagComparison) -> Json {
         FlagComparison::Outdated { source, mismatches } => json!({
             "equal": false,
             "outdated": true,
+            "with": source,
+            "mismatches": mismatches.iter().map(mismatch).collect::<Vec<_>>(),
+        }),
+        FlagComparison::Edited { source, mismatches } => json!({
+            "equal": false,
+            "edited": true,
             "with": source,
             "mismatches": mismatches.iter().map(mismatch).collect::<Vec<_>>(),
         }),

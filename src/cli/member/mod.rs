@@ -508,7 +508,12 @@ fn consequence(roll: &ClusterMembers, row: &MemberEntry) -> String {
 }
 
 fn refused(status: &Status, numbers: &str) -> AdminError {
-    AdminError::Refused(format!("{}\n{numbers}", status.message()))
+    let text = format!("{}\n{numbers}", status.message());
+    // etcd's API also has the code `Unavailable` for a change that would cost the quorum.
+    if ["unhealthy cluster", "not enough started"].iter().any(|it| text.contains(it)) {
+        return AdminError::Refused(text);
+    }
+    AdminError::of_change("member list")(Status::new(status.code(), text))
 }
 
 /// Runs `member promote`.

@@ -238,7 +238,7 @@ fn report(own: &CriticalFlags, before: &[u8], record: &[u8]) {
         // The startup has just logged this.
         Ok(_) if before.is_empty() => {}
         Ok(_) => announce!(EventId::FlagsMatch, "the critical flags match the cluster's"),
-        Err(FlagsError::Differ(mismatches)) => mismatches.announce_outdated(),
+        Err(FlagsError::Differ(mismatches)) => mismatches.announce_outdated(own),
         Err(FlagsError::Unrecorded) => {}
         Err(error @ FlagsError::Record(_)) => {
             tracing::warn!(%error, "cannot compare the critical flags with the cluster's");
@@ -248,7 +248,7 @@ fn report(own: &CriticalFlags, before: &[u8], record: &[u8]) {
 
 /// Returns the command that records the flags of a new cluster. It is idempotent and never replaces
 /// an existing record.
-fn record_command(record: &ClusterFlags) -> Command {
+pub fn record_command(record: &ClusterFlags) -> Command {
     let flags = record.encode().into();
     Command::Cluster(ClusterChange { change: Some(Change::RecordFlags(RecordFlags { flags })) })
 }

@@ -499,8 +499,9 @@ pub fn is_current_or_previous(env: &Env, dir: &Path, configured: &Token, stored:
     if was {
         tracing::warn!(
             { fields::CODE } = "token-outdated",
-            "the configured `token` is a previous token of this cluster; remove it from the \
-             configuration"
+            "the configured `token` is a previous token of this cluster, and cannot open newer \
+             backups; replace it, also in your own copy of the file, with the one that \
+             `k3s-server config new-board` prints"
         );
     }
     was

@@ -90,22 +90,39 @@ pub fn seal(
     authority: AuthorityHash,
     password: &Password,
 ) -> Vec<u8> {
+    seal_bytes(entropy, authority_key, authority.bytes(), password.expose().into())
+}
+
+/// Encrypts any secret for the cluster's servers. [`open_bytes`] needs the same `about`.
+pub fn seal_bytes(
+    entropy: &dyn Entropy,
+    authority_key: &[u8],
+    about: &[u8],
+    mut bytes: Vec<u8>,
+) -> Vec<u8> {
     let mut salt = [0; SALT_BYTES];
     entropy.fill(&mut salt);
-    let mut sealed = password.expose().as_bytes().to_vec();
-    let about = aead::Aad::from(authority.bytes());
-    let done = key(authority_key, &salt).seal_in_place_append_tag(nonce(), about, &mut sealed);
-    assert!(done.is_ok(), "a password is within the cipher's size limit");
-    [&[VERSION][..], &salt, &sealed].concat()
+    let done = key(authority_key, &salt).seal_in_place_append_tag(
+        nonce(),
+        aead::Aad::from(about),
+        &mut bytes,
+    );
+    assert!(done.is_ok(), "a value of the datastore is within the cipher's size limit");
+    [&[VERSION][..], &salt, &bytes].concat()
 }
 
 /// Decrypts a password. Returns `None` unless a server of this cluster encrypted the value.
 pub fn open(authority_key: &[u8], authority: AuthorityHash, value: &[u8]) -> Option<Password> {
+    let plain = open_bytes(authority_key, authority.bytes(), value)?;
+    Some(Token::parse(std::str::from_utf8(&plain).ok()?).ok()?.password)
+}
+
+/// Decrypts the output of [`seal_bytes`].
+pub fn open_bytes(authority_key: &[u8], about: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     let (&[VERSION], rest) = value.split_first_chunk::<1>()? else { return None };
     let (salt, sealed) = rest.split_first_chunk::<SALT_BYTES>()?;
-    let (mut sealed, about) = (sealed.to_vec(), aead::Aad::from(authority.bytes()));
-    let plain = key(authority_key, salt).open_in_place(nonce(), about, &mut sealed).ok()?;
-    Some(Token::parse(std::str::from_utf8(plain).ok()?).ok()?.password)
+    let (mut sealed, about) = (sealed.to_vec(), aead::Aad::from(about));
+    Some(key(authority_key, salt).open_in_place(nonce(), about, &mut sealed).ok()?.to_vec())
 }
 
 /// Returns the password of the last rotation or restore, which a [`Follower`] may not have applied

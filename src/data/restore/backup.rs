@@ -13,7 +13,7 @@ use k3s_server_base::layout::FORMER;
 use k3s_server_base::proto::node::Credentials;
 use k3s_server_cluster::token::{self, Password, Token, sealed};
 use k3s_server_settings::config::{Config, Secret, TokenSource};
-use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, matching};
+use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, FlagsError, Mismatches};
 use prost::Message;
 
 use super::board_objects::BoardObjects;
@@ -184,6 +184,12 @@ pub(super) struct LoadedBackup {
     changes: u64,
     /// Whether the backup's password is neither the given one nor this server's current one.
     uses_previous_token: bool,
+    /// Whether the backup's password was given, and is not the one that this server has stored.
+    uses_given_token: bool,
+    /// The backup's critical flags. A snapshot of K3s has none, and an unreadable record is ignored.
+    flags: Option<ClusterFlags>,
+    /// The flags in which this server's file differs from the backup.
+    pub(super) differing_flags: Option<Mismatches>,
 }
 
 impl LoadedBackup {
@@ -200,12 +206,40 @@ impl LoadedBackup {
         let (changes, bootstrap) = scan(&mut database, &mut objects)?;
         let (passwords, current) = request.passwords(env, &config.db_dir);
         let secrets = secrets(&database, &bootstrap, &passwords, request.of_k3s.as_ref());
-        let mut backup =
-            Self { path, database, secrets, objects, bytes, changes, uses_previous_token: false };
+        let record = database.origin().and_then(|origin| origin.record("flags"));
+        let flags = record.and_then(|record| ClusterFlags::decode(&record).ok());
+        let differing_flags =
+            flags.as_ref().and_then(|it| CriticalFlags::of(config).matches(it).err());
+        let mut backup = Self {
+            path,
+            database,
+            secrets,
+            objects,
+            bytes,
+            changes,
+            uses_previous_token: false,
+            uses_given_token: false,
+            flags,
+            differing_flags,
+        };
         backup.uses_previous_token = backup
             .password()
             .is_some_and(|found| !passwords[..current].iter().any(|one| one.equals(found)));
+        let stored = token::load(env, &config.db_dir).ok().flatten();
+        backup.uses_given_token = backup
+            .password()
+            .is_some_and(|found| !stored.is_some_and(|it| it.password.equals(found)));
         Ok(backup)
+    }
+
+    /// Returns the flags of the restored cluster. The file's values count as earlier ones, so servers
+    /// with that file start, and do not change the flags back.
+    pub(super) fn restored_flags(&self) -> Option<ClusterFlags> {
+        let mut flags = self.flags.clone()?;
+        for one in self.differing_flags.iter().flat_map(Mismatches::iter) {
+            flags.supersede(one.flag, one.here.clone());
+        }
+        Some(flags)
     }
 
     /// Returns the cluster's password at the time of the backup, if it is known.
@@ -222,11 +256,10 @@ impl LoadedBackup {
     /// Refuses a backup that this server cannot use. The keys in a snapshot of K3s must be
     /// decryptable only if `for_k3s` is set, because K3s' token may be one that the datastore does
     /// not accept.
-    pub(super) fn check(&self, config: &Config, for_k3s: bool) -> Result<(), RestoreError> {
-        // The data depends on the cluster's networks. An unreadable record is ignored.
-        let record = self.database.origin().and_then(|origin| origin.record("flags"));
-        let compared = record.map(|record| matching::start(&CriticalFlags::of(config), &record));
-        if let Some(Err(error @ FlagsError::Differ(_))) = compared {
+    pub(super) fn check(&self, for_k3s: bool) -> Result<(), RestoreError> {
+        // The data depends on the cluster's networks.
+        if let Some(differing) = self.differing_flags.clone().filter(|it| !it.are_changeable()) {
+            let error = FlagsError::Differ(differing);
             error.announce();
             return Err(RestoreError::Flags(error));
         }
@@ -251,6 +284,7 @@ impl LoadedBackup {
             (_, Some(_)) if self.uses_previous_token => {
                 "it needs a previous token, which this server has kept but a new card would lack"
             }
+            (_, Some(_)) if self.uses_given_token => "the given token decrypts it",
             (_, Some(_)) => "this server's token decrypts it",
         };
         let revision = self.database.facts().revision;

@@ -91,7 +91,7 @@ impl Restore<'_> {
         let Self { config, env, request, scope } = *self;
         let backup = LoadedBackup::read(config, env, request, scratch).await?;
         let is_new = here.identity.is_none() && request.given.is_some();
-        backup.check(config, scope != RestoreScope::Alone || is_new)?;
+        backup.check(scope != RestoreScope::Alone || is_new)?;
         check_space(env, &config.db_dir, &backup)?;
         let node = here.identity.map_or_else(|| identity::random_node(env), |one| one.node);
         let (authority, mut history) =

@@ -33,6 +33,7 @@ pub(super) fn warning(plan: &RestorePlan, here: &LocalData, scope: RestoreScope)
     {
         text += &format!("The backup was made by another cluster ({}).\n", origin.cluster);
     }
+    text += &flags_warning(backup);
     text.extend(backup.objects.claims_warning(&here.objects));
     text.extend(backup.objects.release_warning(&here.objects));
     if !not_asked.is_empty() {
@@ -45,6 +46,19 @@ pub(super) fn warning(plan: &RestorePlan, here: &LocalData, scope: RestoreScope)
         "WARNING: This replaces the data on {replaced} with the backup, and restarts K3s there. Every write since the backup is lost.{}\n{UNDO}",
         exceptions(plan),
     )
+}
+
+/// Returns a line for each critical flag in which this server's file differs from the backup.
+fn flags_warning(backup: &LoadedBackup) -> String {
+    let differing = backup.differing_flags.iter().flat_map(|all| all.iter());
+    let lines = differing.map(|one| {
+        let (flag, here, restored) = (one.flag, &one.here, one.cluster.value());
+        format!(
+            "{flag} is {restored} in the backup, and {here} in this server's file. The cluster \
+             gets the backup's value; put that into the file that you keep.\n"
+        )
+    });
+    lines.collect()
 }
 
 /// Returns the sentence about the restored data, without a full stop.

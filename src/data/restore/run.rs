@@ -149,6 +149,7 @@ impl Restore<'_> {
         let at_millis = unix_millis(env.clock.wall());
         let record = Reset { id, restored: true, at_millis, token, ..Reset::default() };
         let mut succession = history.succession(server, record);
+        succession.left.extend(backup.restored_flags().map(|it| join::flags::record_command(&it)));
         if matches!(self.scope, RestoreScope::Trial { .. }) {
             succession.left.push(delete_shared_records());
         }

@@ -31,7 +31,7 @@ const UNSUPPORTED: [&str; 3] = ["disable-apiserver", "disable-etcd", "cluster-re
 /// The advice for every conflict.
 pub const FIX: &str = "remove the setting from that file, or give it the value that k3s-server \
     uses, then restart K3s. To use the other value, set it in /etc/k3s/config.yaml; \
-    `k3s-server flags set` changes a cluster-wide setting, and `k3s-server join` changes the cluster";
+    `k3s-server config apply` gives it to all boards, and `k3s-server join` changes the cluster";
 
 /// A setting of K3s that contradicts k3s-server's. The values are omitted, as they may be secret.
 #[derive(Clone, Debug, PartialEq, Eq)]

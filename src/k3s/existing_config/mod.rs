@@ -5,7 +5,8 @@
 //! two configurations for `check` and the import, and [`conflicts`] does so for a running board.
 //! [`adopt`] takes over a K3s that the operator has pointed at this datastore by hand.
 //! [`start_refusal`] keeps a new board with an invalid K3s configuration from starting.
-//! [`shared`] selects from both configurations what all servers should have.
+//! [`shared`] selects from both configurations what all servers should have, and
+//! [`shared_values`] what `config apply` gives them.
 
 pub mod adopt;
 pub mod carry;
@@ -14,4 +15,5 @@ pub mod differences;
 pub mod effective;
 pub(crate) mod membership;
 pub mod shared;
+pub mod shared_values;
 pub mod start_refusal;

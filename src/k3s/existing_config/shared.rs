@@ -3,13 +3,11 @@
 //! `config new-board` prints all of them. The servers also compare those whose difference changes
 //! what the cluster does. They exchange digests, because a value may be secret.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
-use sha2::{Digest as _, Sha256};
-
 use super::effective::EffectiveConfig;
+use super::shared_values::{self, OF_ONE_BOARD, SettingDigests};
 use crate::handover::settings::{self, K3sSetting};
 use k3s_server_base::env::small_file;
 use k3s_server_settings::config::keys::KEYS;
@@ -17,30 +15,6 @@ use k3s_server_settings::config::{CLUSTER_SERVERS, Config, ConfigKey, ServerUrl}
 
 /// The file in the handover's runtime directory. Only root can read K3s' own configuration.
 const FILE: &str = "shared-settings";
-
-/// The prefixes of the keys that describe one board: its name, addresses, disks and roles.
-const OF_ONE_BOARD: &[&str] = &[
-    "advertise-address",
-    "apiserver-bind-address",
-    "bind-address",
-    "client-listen",
-    "container-runtime-endpoint",
-    "data-dir",
-    "db-dir",
-    "disable-agent",
-    "disable-apiserver",
-    "disable-controller-manager",
-    "disable-scheduler",
-    "docker",
-    "flannel-iface",
-    "image-service-endpoint",
-    "metrics-listen",
-    "node-",
-    "peer-listen",
-    "storage-medium",
-    "wal-linger",
-    "with-node-id",
-];
 
 /// The prefixes of the keys that choose a cluster, or whose value the cluster stores itself.
 const OF_MEMBERSHIP: &[&str] = &["cluster-", "config", "datastore-", "server", "token"];
@@ -61,9 +35,6 @@ pub const CLUSTER_WIDE: &[&str] = &[
 /// The settings that may be on some servers only, unless the servers are meant to share one file.
 pub const OF_ONE_FILE: &[&str] =
     &["auto-upgrade", CLUSTER_SERVERS, "etcd-s3-bucket", "heartbeat-url", "notify-url"];
-
-/// The digests of a server's compared settings, by key. A key without a value is absent.
-pub type SettingDigests = BTreeMap<String, String>;
 
 fn is_among(key: &ConfigKey, prefixes: &[&str]) -> bool {
     prefixes.iter().any(|prefix| key.name.starts_with(prefix))
@@ -108,8 +79,7 @@ fn digests(config: &Config, k3s: Option<&EffectiveConfig>) -> SettingDigests {
         values.dedup();
         let text = values.join("\n");
         let text = text.trim_end_matches('/');
-        // So few bits find a difference, and cannot confirm a guess of a long secret.
-        let digest = hex::encode(&Sha256::digest(text)[..3]);
+        let digest = shared_values::digest(&[text.to_owned()])?;
         (!text.is_empty() && text != key.default).then(|| (key.name.to_owned(), digest))
     };
     let is_compared = |key: &&ConfigKey| [CLUSTER_WIDE, OF_ONE_FILE].concat().contains(&key.name);
@@ -118,6 +88,7 @@ fn digests(config: &Config, k3s: Option<&EffectiveConfig>) -> SettingDigests {
 
 /// Publishes the digests of the settings that K3s gets, for the daemon.
 pub(crate) fn publish(directory: &Path, config: &Config, k3s: &EffectiveConfig) -> io::Result<()> {
+    shared_values::publish_start(directory, config)?;
     let mut digests = digests(config, Some(k3s));
     digests
         .retain(|name, _| KEYS.iter().any(|key| key.name == name && settings::is_passed_on(key)));

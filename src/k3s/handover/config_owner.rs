@@ -3,13 +3,20 @@
 //! An operator may have written `datastore-endpoint` into K3s' own file. Such a configuration stays
 //! in effect through every upgrade, until the operator runs `k3s-server k3s adopt`.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use super::own_authority;
 use crate::K3sPaths;
 use crate::existing_config::effective::EffectiveConfig;
+use k3s_server_base::env::small_file;
+use k3s_server_base::run_dir;
 use k3s_server_cluster::token::AuthorityHash;
+
+/// The marker in the handover's runtime directory for a K3s that k3s-server configures.
+const MARKER: &str = "handed-over";
 
 /// The party that configures K3s.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +78,23 @@ pub fn inspect(
         naming: effective.names_datastore(),
         state: own.into_iter().find(|path| path.exists()).or(authority),
     }
+}
+
+/// Tells the daemon, which cannot read K3s' drop-ins, whether K3s was handed over. Root calls this
+/// before each start of the daemon. It does nothing outside the unit.
+pub fn publish(paths: &K3sPaths) -> io::Result<()> {
+    let Some(directory) = run_dir::of_handover() else { return Ok(()) };
+    if !paths.is_handed_over() {
+        return small_file::withdraw(&directory.join(MARKER)).map(drop);
+    }
+    fs::create_dir_all(&directory)?;
+    fs::set_permissions(&directory, Permissions::from_mode(0o755))?;
+    small_file::publish(&directory.join(MARKER), b"", 0o644)
+}
+
+/// Returns what [`publish`] has found.
+pub fn was_handed_over_at_start() -> bool {
+    run_dir::of_handover().is_some_and(|directory| directory.join(MARKER).exists())
 }
 
 #[cfg(test)]

@@ -302,6 +302,10 @@ impl Handover<'_> {
         let head: Vec<_> = [format!("{AUTHORITY_LINE}{now}")].into_iter().chain(restore).collect();
         self.write_dropins(&head, &settings).await?;
         let outcome = self.give_token().await?;
+        // The daemon's file lags behind on a server that has just received restored data.
+        if let Some(newer) = self.store.read_flags().await.filter(|it| Some(it) != flags.as_ref()) {
+            self.write_dropins(&head, &self.settings(Some(&newer), &token_file)).await?;
+        }
         link_node_token(&token_file)?;
         Ok(outcome)
     }

@@ -1,13 +1,14 @@
 //! Rotates the cluster's token, in K3s and in the datastore.
 //!
 //! The new token is first announced in the datastore in encrypted form, then given to K3s, and
-//! finally made the cluster's token. After a power cut in between, the next start of K3s on any
-//! server uses [`super::bootstrap`] to find out which token K3s has, and completes or abandons the
-//! rotation.
+//! finally made the cluster's token. After an interruption in between, the leader or the next
+//! start of K3s uses [`super::bootstrap`] to find out which token K3s has, and completes or abandons
+//! the rotation.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use thiserror::Error;
 
@@ -20,7 +21,11 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::{Password, Token, TokenError, rotation};
 use k3s_server_settings::config::{Config, Secret};
 
-/// The reason why the token was not rotated.
+/// The time for which the command waits for a K3s that has not answered its request.
+const OUTCOME_TIMEOUT: Duration = Duration::from_mins(3);
+const POLL: Duration = Duration::from_secs(1);
+
+/// The reason why a rotation has failed, or is not known to have succeeded.
 #[derive(Debug, Error)]
 pub enum RotateError {
     /// The daemon's token or CA is missing or invalid.
@@ -30,7 +35,7 @@ pub enum RotateError {
     #[error("the new token: {0}")]
     Token(#[from] TokenError),
     /// K3s is unreachable or rejects the new token.
-    #[error("{0}")]
+    #[error("the token was not changed: {0}")]
     K3s(io::Error),
     /// A file of K3s cannot be read.
     #[error("{path}: {source}")]
@@ -43,6 +48,9 @@ pub enum RotateError {
     /// The datastore is unreachable or rejects the request.
     #[error(transparent)]
     Store(#[from] TokenStoreError),
+    /// The new token was sent, and may still become the cluster's.
+    #[error("it is not known yet whether the token has changed: {0}")]
+    Unconfirmed(String),
     /// K3s would keep the old token.
     #[error("K3s has the same token, and none that k3s-server configures runs on this board")]
     Elsewhere,
@@ -78,11 +86,36 @@ pub async fn rotate(
         // Repeating the command with the same token completes a rotation whose rollout did not
         // begin.
         if !store.read_tokens().await?.bootstrap.opens_with(&new.text()) {
-            supervisor.rotate(&Secret::new(new.text())).await.map_err(RotateError::K3s)?;
+            let answer = supervisor.rotate(&Secret::new(new.text())).await;
+            confirm(env, &store, &new, answer).await?;
         }
     }
-    store.settle(sealed(env, &taken, &new)).await?;
-    Ok(by_k3s)
+    let settled = store.settle(sealed(env, &taken, &new)).await;
+    settled.map(|()| by_k3s).map_err(|error| RotateError::Unconfirmed(error.to_string()))
+}
+
+/// Finds out from the datastore whether K3s has taken the token. K3s continues after a timeout, and
+/// can report an error after it has stored the token.
+async fn confirm(
+    env: &Env,
+    store: &dyn TokenStore,
+    new: &Password,
+    answer: io::Result<()>,
+) -> Result<(), RotateError> {
+    let Err(error) = answer else { return Ok(()) };
+    let is_final =
+        matches!(error.kind(), io::ErrorKind::NotConnected | io::ErrorKind::PermissionDenied);
+    let deadline = env.clock.now() + OUTCOME_TIMEOUT;
+    loop {
+        match store.read_tokens().await {
+            Ok(seen) if seen.bootstrap.opens_with(&new.text()) => return Ok(()),
+            Ok(_) if is_final => return Err(RotateError::K3s(error)),
+            _ if deadline <= env.clock.now() => {
+                return Err(RotateError::Unconfirmed(format!("the request to K3s: {error}")));
+            }
+            _ => env.clock.sleep(POLL).await,
+        }
+    }
 }
 
 /// Encrypts a password so that only the cluster's servers can read it.

@@ -11,8 +11,11 @@ use k3s_server_base::proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_base::proto::node::FlagsRequest;
+use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::{ClientTarget, ConnectionError};
 use k3s_server_cluster::token::rotation;
+use k3s_server_settings::critical_flags::ClusterFlags;
 
 /// The reason why a request to the datastore failed.
 #[derive(Debug, Error)]
@@ -38,6 +41,11 @@ pub struct StoredTokens {
 pub trait TokenStore: Send + Sync {
     /// Reads the current state with a linearizable read.
     fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>>;
+    /// Reads the critical flags that belong to the data of the last [`Self::read_tokens`].
+    fn read_flags(&self) -> BoxFuture<'_, Option<ClusterFlags>> {
+        Box::pin(async { None })
+    }
+
     /// Stores an encrypted token until K3s has it too, in case the rotation is interrupted.
     fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>>;
     /// Makes an encrypted token the cluster's token.
@@ -45,6 +53,14 @@ pub trait TokenStore: Send + Sync {
 }
 
 impl TokenStore for ClientTarget {
+    fn read_flags(&self) -> BoxFuture<'_, Option<ClusterFlags>> {
+        Box::pin(async move {
+            let mut client = AdminClient::new(self.open().await.ok()?);
+            let reply = client.flags(FlagsRequest { local: true }).await.ok()?;
+            ClusterFlags::decode(&reply.get_ref().record).ok()
+        })
+    }
+
     fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>> {
         Box::pin(async move {
             let mut client = KvClient::new(self.open().await?);

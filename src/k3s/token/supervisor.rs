@@ -36,6 +36,8 @@ pub struct Supervisor<'a> {
 
 impl Supervisor<'_> {
     /// Replaces the token. When this returns, K3s has written the new token to its own file.
+    ///
+    /// After an error other than `NotConnected` or `PermissionDenied`, K3s may still be working.
     pub async fn rotate(&self, new: &Secret) -> io::Result<()> {
         let body = serde_json::json!({ "newToken": new.expose() }).to_string();
         tokio::time::timeout(TIMEOUT, self.put("/v1-k3s/token", body)).await?
@@ -44,8 +46,9 @@ impl Supervisor<'_> {
     async fn put(&self, path: &str, body: String) -> io::Result<()> {
         let clock = CertificateClock::new(host::env().clock);
         let config = call_with_authority(self.authority, clock).map_err(io::Error::other)?;
-        let mut sender =
-            http_client::to_k3s((Ipv4Addr::LOCALHOST, self.port).into(), config).await?;
+        let mut sender = http_client::to_k3s((Ipv4Addr::LOCALHOST, self.port).into(), config)
+            .await
+            .map_err(|error| io::Error::new(io::ErrorKind::NotConnected, error))?;
         let request = self.request(path, body).map_err(io::Error::other)?;
         let response = sender.send_request(request).await.map_err(io::Error::other)?;
         let status = response.status();
@@ -54,7 +57,10 @@ impl Supervisor<'_> {
         }
         let reported = to_bytes(Body::new(response.into_body()), RESPONSE_BYTES_MAX).await;
         let reported = String::from_utf8_lossy(&reported.unwrap_or_default()).trim().to_owned();
-        Err(io::Error::other(format!("K3s rejected the new token: {reported} ({status})")))
+        Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            format!("K3s rejected the new token: {reported} ({status})"),
+        ))
     }
 
     fn request(&self, path: &str, body: String) -> http::Result<Request<String>> {

@@ -55,6 +55,7 @@ use k3s_server_data::recovery::instance_end::{AfterInstance, until_stopped};
 use k3s_server_data::recovery::inventory::Inspector;
 use k3s_server_data::recovery::{damaged, last_write, listed_cluster};
 use k3s_server_data::restore;
+use k3s_server_k3s::handover::config_owner::was_handed_over_at_start;
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::transport::Transport;
 use k3s_server_raft::{Member, reset};
@@ -160,7 +161,8 @@ pub(crate) async fn enter(
     // Check this before binding, because the K3s whose data is to be imported may hold the ports.
     bootstrap_checks::wait_for_k3s(config, env)?;
     last_datastore::refuse_outdated_copy(config, env)?;
-    let flags = Arc::new(CriticalFlags::of(config));
+    let flags =
+        Arc::new(CriticalFlags::of(config).overruled_by_cluster(was_handed_over_at_start()));
     let ports = Ports::bind(config, context)?;
     let locked = LockedDataDir::take(env, &config.db_dir)?;
     let identity = match identify(config, context, follower, &locked, &flags, &ports.peers).await? {

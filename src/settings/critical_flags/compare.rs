@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::config::{Config, ValueOrigin, default_dns};
 
-use super::flag::Flag;
+use super::flag::{Changeability, Flag};
 use super::value::FlagValue;
 use k3s_server_base::types::unix_seconds;
 
@@ -23,6 +23,8 @@ pub struct CriticalFlags {
     /// The `set_by` of a flag that this server's file corrects, or `None` if the file has networks
     /// that must not be recorded.
     pub(super) author: Option<String>,
+    /// Whether K3s gets the cluster's flags on this server, whatever the file says.
+    pub(super) is_overruled: bool,
 }
 
 /// One flag in the cluster's record.
@@ -124,6 +126,11 @@ impl Mismatches {
         self.0.iter()
     }
 
+    /// Returns whether the cluster can change every flag that differs, or once had its value.
+    pub fn are_changeable(&self) -> bool {
+        self.0.iter().all(|it| it.outdated || it.flag.change() == Changeability::WithRestart)
+    }
+
     /// Returns whether every differing value is one that the cluster had before.
     pub fn are_outdated(&self) -> bool {
         self.0.iter().all(|mismatch| mismatch.outdated)
@@ -138,7 +145,14 @@ impl CriticalFlags {
         let entry = |flag: Flag| (flag, (FlagValue::of(flag, config), config.origin(flag.name())));
         let author =
             config.network_errors().is_empty().then(|| format!("{}'s file", config.node_name));
-        Self { entries: Flag::ALL.into_iter().map(entry).collect(), author }
+        Self { entries: Flag::ALL.into_iter().map(entry).collect(), author, is_overruled: false }
+    }
+
+    /// States whether k3s-server gives K3s the cluster's flags on this server. If so, a member can
+    /// start with an edited flag, because the edit does not reach K3s.
+    #[must_use]
+    pub fn overruled_by_cluster(self, is_overruled: bool) -> Self {
+        Self { is_overruled, ..self }
     }
 
     /// Returns the value of a flag.
@@ -216,8 +230,21 @@ impl ClusterFlags {
 
     /// Returns whether a flag had this value before an operator changed it.
     pub(super) fn had(&self, flag: Flag, value: &FlagValue) -> bool {
+        self.previous_values(flag).contains(value)
+    }
+
+    /// Returns the values that a flag had before an operator changed it.
+    pub fn previous_values(&self, flag: Flag) -> &[FlagValue] {
         let previous = self.previous.get(&flag).filter(|previous| self.is_known(flag, previous));
-        previous.is_some_and(|previous| previous.values.contains(value))
+        previous.map_or(&[], |previous| &previous.values)
+    }
+
+    /// Records a value as one that the current value has replaced, as a restore does with the file's.
+    pub fn supersede(&mut self, flag: Flag, value: FlagValue) {
+        if let Some(RecordedFlag { value: current, since, set_by }) = self.recorded(flag).cloned() {
+            self.change(flag, value, since, &set_by);
+            self.change(flag, current, since, &set_by);
+        }
     }
 
     /// Returns a flag's entry, if the record has one.

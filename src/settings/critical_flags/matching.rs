@@ -12,6 +12,9 @@
 //! needs the current values. A member's edited flags replace the record's while K3s has stored
 //! nothing ([`super::correction()`]).
 //!
+//! Where K3s gets its flags from the record, a member also starts with an edited flag, unless that
+//! flag can never change.
+//!
 //! This module performs no I/O. Its callers treat a record as opaque bytes.
 //!
 //! # Out of scope
@@ -94,11 +97,17 @@ impl FlagsError {
 
 impl Mismatches {
     /// Logs that the cluster's flags were changed and that this server still uses the old values.
-    pub fn announce_outdated(&self) {
+    pub fn announce_outdated(&self, own: &CriticalFlags) {
         for mismatch in self.iter() {
             // The value is not marked as outdated if a release that does not track previous values
             // made the change.
-            let then = if mismatch.outdated { "" } else { " and will not restart with it" };
+            let what = match (own.is_overruled, mismatch.outdated) {
+                (true, _) => "K3s gets the cluster's value, and not the one in this server's file",
+                (false, true) => "this server still runs with an outdated value",
+                (false, false) => {
+                    "this server still runs with an outdated value and will not restart with it"
+                }
+            };
             announce!(
                 EventId::FlagsOutdated,
                 { fields::FLAG } = mismatch.flag.name(),
@@ -107,7 +116,7 @@ impl Mismatches {
                 { fields::PATH } = %mismatch.origin,
                 { fields::BY } = mismatch.cluster.set_by(),
                 { fields::SINCE } = mismatch.cluster.since().as_deref(),
-                "this server still runs with an outdated value{then}: {}",
+                "{what}: {}",
                 mismatch.sentence()
             );
         }
@@ -124,11 +133,15 @@ pub fn against(own: &CriticalFlags, record: &[u8]) -> Result<MatchedFlags, Flags
 }
 
 /// Compares a starting member's flags with the record. Returns the mismatches if they are only
-/// outdated values, with which the member may start.
+/// outdated values, or edits that do not reach K3s. The member may start with those.
 pub fn start(own: &CriticalFlags, record: &[u8]) -> Result<Option<Mismatches>, FlagsError> {
     match against(own, record) {
         Ok(_matched) => Ok(None),
-        Err(FlagsError::Differ(mismatches)) if mismatches.are_outdated() => Ok(Some(mismatches)),
+        Err(FlagsError::Differ(mismatches))
+            if mismatches.are_outdated() || (own.is_overruled && mismatches.are_changeable()) =>
+        {
+            Ok(Some(mismatches))
+        }
         Err(error) => Err(error),
     }
 }

@@ -17,6 +17,7 @@ mod layout;
 mod scenario;
 
 mod address;
+mod applying;
 mod backup_disks;
 mod board;
 mod bus;

@@ -81,13 +81,13 @@ fn encryption_that_was_half_switched_off_is_switched_on_again() {
 #[test]
 fn rotated_token_reaches_a_worker_that_was_off() {
     const AGENT: &str = "k3s-agent.service";
-    const NEW: &str = "another-long-random-text";
+    const NEW: &str = "another-long-secret-text";
     const PASSWORD: &str = "/registry/secrets/kube-system/pi-2.node-password.k3s";
     let lab = cluster(1, 1, "");
     let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
     let sealed = "/etc/credstore.encrypted/k3s-server.token-sealed";
     worker.shell(&format!(
-        "mkdir -p /etc/credstore.encrypted; echo a-long-random-text | systemd-creds encrypt --name=token-sealed - {sealed}"
+        "mkdir -p /etc/credstore.encrypted; echo a-long-secret-text | systemd-creds encrypt --name=token-sealed - {sealed}"
     ));
     worker.write(CONFIG, "agent: true\nserver: https://10.88.0.1:6443\n");
     server.put(PASSWORD, "of the first card");

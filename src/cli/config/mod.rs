@@ -1,4 +1,6 @@
-//! The `config` command, which shows the configuration or generates one for a new board.
+//! The `config` command, which shows or applies the configuration, or generates one for a new board.
+
+mod apply;
 
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr};
@@ -26,7 +28,7 @@ use k3s_server_settings::config;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{Config, ConfigKey, KeyRole, REDACTED, ServerUrl, ValueKind};
 
-/// Show the configuration, or generate one for a new board
+/// Show the configuration, apply it to all boards, or generate one for a new board
 #[derive(Subcommand)]
 pub(super) enum ConfigCommand {
     /// Print the merged configuration and the source of each value, with secrets redacted
@@ -39,6 +41,7 @@ pub(super) enum ConfigCommand {
         #[arg(long)]
         all: bool,
     },
+    Apply(apply::ApplyArgs),
     NewBoard(NewBoardArgs),
     /// Print one value as written, and its source on a second line (for the board's scripts)
     #[command(hide = true)]
@@ -78,6 +81,7 @@ pub(super) fn run(
         ConfigCommand::Show { format, all, .. } => {
             Ok(show(&call.config()?, format.output, all, call.out)?)
         }
+        ConfigCommand::Apply(args) => apply::run(&args, call),
         ConfigCommand::NewBoard(args) => {
             let config = call.config_of_k3s()?;
             new_board(&config, &EffectiveConfig::of(&config, &call.paths()), &args, call.out)

@@ -1,0 +1,99 @@
+//! Reads the cluster's settings through the local server, and starts the rollout that changes them.
+
+use super::plans::encrypts;
+use super::preview::{ClusterSettings, NAME};
+use super::secrets::RemainingSecrets;
+use crate::boards::record::{self, RecordError, RevisedRecord};
+use crate::rollout::settings::{SealedChange, SettingsChange};
+use crate::rollout::{
+    Rollout, RolloutAction, RolloutError, RolloutPlan, RolloutState, StepStage, command, sequencing,
+};
+use k3s_server_base::env::Env;
+use k3s_server_base::proto::node::FlagsRequest;
+use k3s_server_base::proto::node::admin_client::AdminClient;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_settings::critical_flags::ClusterFlags;
+
+/// The state of the cluster at one moment, on which at most one rollout can be based.
+pub struct ApplySession<'a> {
+    pub cluster: ClusterSettings,
+    connection: &'a ClientTarget,
+    key: &'a [u8],
+    rollout: RevisedRecord<Rollout>,
+    sealed_revision: i64,
+}
+
+async fn fetch_record(connection: &ClientTarget) -> Result<ClusterFlags, RecordError> {
+    let reply =
+        AdminClient::new(connection.open().await?).flags(FlagsRequest { local: false }).await?;
+    Ok(ClusterFlags::decode(&reply.get_ref().record)
+        .map_err(|it| tonic::Status::internal(it.to_string()))?)
+}
+
+impl<'a> ApplySession<'a> {
+    /// Reads the state. `key` is the contents of `ca.key`.
+    pub async fn open(connection: &'a ClientTarget, key: &'a [u8]) -> Result<Self, RolloutError> {
+        // This record is read first, so that any later change of the others fails `begin`.
+        let rollout = record::get_through::<Rollout>(connection).await?;
+        let sealed = record::get_through::<SealedChange>(connection).await?;
+        let flags = fetch_record(connection).await?;
+        let is_partial =
+            |it: &Rollout| it.name == NAME && 0 < it.done && it.state != RolloutState::Done;
+        let cluster = ClusterSettings {
+            has_plain_secrets: encrypts(&flags)
+                && RemainingSecrets::of(connection, &flags).await.is_ok_and(|left| 0 < left.plain),
+            address: record::get_through(connection).await?.value.unwrap_or_default(),
+            last: sealed.value.and_then(|it| it.open(key)).unwrap_or_default(),
+            is_last_partial: rollout.value.as_ref().is_some_and(is_partial),
+            view: command::view(connection).await?,
+            flags,
+        };
+        Ok(Self { cluster, connection, key, rollout, sealed_revision: sealed.revision })
+    }
+
+    /// Returns the unfinished rollout of an earlier file, if a new file can take its place: it has
+    /// stopped after a failed step, or it waits for a board that is off.
+    pub fn superseded(&self) -> Option<&Rollout> {
+        self.rollout.value.as_ref().filter(|it| {
+            let view = &self.cluster.view;
+            let Some(step) = it.step().filter(|step| step.action == RolloutAction::ApplySettings)
+            else {
+                return false;
+            };
+            let is_blocked = view.boards.iter().any(|board| {
+                board.state.is_none() && (!board.is_worker || board.name == step.board)
+            });
+            it.stage == StepStage::Waiting && !it.has_ended() && (!it.is_active() || is_blocked)
+        })
+    }
+
+    fn predecessor(&self) -> Option<Rollout> {
+        let ended = self.superseded().map(|it| Rollout { state: RolloutState::Done, ..it.clone() });
+        ended.or_else(|| self.rollout.value.clone())
+    }
+
+    /// Fails if a rollout cannot start now.
+    pub fn check_can_start(&self) -> Result<(), RolloutError> {
+        sequencing::check_can_start(self.predecessor().as_ref(), &self.cluster.view).map(drop)
+    }
+
+    /// Stores the change and its rollout in one transaction.
+    pub async fn begin(
+        &self,
+        env: &Env,
+        plan: &RolloutPlan,
+        change: &SettingsChange,
+    ) -> Result<Rollout, RolloutError> {
+        let id = env.entropy.next_u64();
+        let rollout = sequencing::begin(self.predecessor().as_ref(), &self.cluster.view, plan, id)?;
+        let sealed = SealedChange::new(&*env.entropy, self.key, id, change);
+        let both = record::swap_both_through(
+            self.connection,
+            (self.sealed_revision, &sealed),
+            (self.rollout.revision, &rollout),
+        );
+        both.await?
+            .then_some(rollout)
+            .ok_or_else(|| RolloutError::Busy("it has just started".to_owned()))
+    }
+}

@@ -1,0 +1,372 @@
+//! Decides what applying a set of shared settings changes, and which boards restart. It does no I/O.
+
+use std::collections::BTreeSet;
+use std::time::UNIX_EPOCH;
+
+use super::plans::{self, encrypts};
+use crate::boards::K3sState;
+use crate::cluster_address::setting::AddressSetting;
+use crate::rollout::settings::{BoardSettings, SettingsChange, Transition};
+use crate::rollout::{
+    PassScope, RolloutAction, RolloutBoard, RolloutPass, RolloutPlan, RolloutView,
+};
+use k3s_server_k3s::existing_config::shared_values::{self, SharedValues, digest, is_read_by_k3s};
+use k3s_server_settings::config::{self, CLUSTER_SERVERS, ConfigKey};
+use k3s_server_settings::critical_flags::{self, ChangeRefused, ClusterFlags, Flag, FlagValue};
+
+/// The name of the rollout.
+pub const NAME: &str = "config apply";
+
+pub(super) const CLUSTER_ADDRESS: &str = "cluster-address";
+
+/// The size limit of the values. Root reads at most 64 KiB of a job.
+const VALUES_BYTES_MAX: usize = 48 * 1024;
+
+/// The number of replaced values that are remembered for each key.
+const REPLACED_MAX: usize = 8;
+
+/// The state with which the wanted settings are compared.
+#[derive(Clone, Default)]
+pub struct ClusterSettings {
+    pub view: RolloutView,
+    pub flags: ClusterFlags,
+    pub address: AddressSetting,
+    /// The change that was applied last.
+    pub last: SettingsChange,
+    /// Whether the last change has reached some boards, but not all.
+    pub is_last_partial: bool,
+    /// Whether Secrets are stored unencrypted although the cluster's flag is on.
+    pub has_plain_secrets: bool,
+}
+
+/// The reason why none of the settings is applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ApplyRefused {
+    pub why: String,
+    pub fix: String,
+}
+
+fn refuse<T>(why: impl Into<String>, fix: impl Into<String>) -> Result<T, ApplyRefused> {
+    Err(ApplyRefused { why: why.into(), fix: fix.into() })
+}
+
+/// One key that changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyChange {
+    pub key: &'static ConfigKey,
+    /// `added`, `changed` or `removed`.
+    pub verb: &'static str,
+    /// The new value, without secrets.
+    pub shown: String,
+    /// The responding boards that have another value.
+    pub boards: Vec<String>,
+    /// Whether the value takes back a change that may be newer than the file.
+    pub takes_back: bool,
+}
+
+/// The effect of applying settings.
+#[derive(Default)]
+pub struct Preview {
+    pub keys: Vec<KeyChange>,
+    /// The keys that the file lacks, and that the cluster keeps nevertheless.
+    pub kept: Vec<&'static str>,
+    /// The boards on which k3s-server restarts, and those on which K3s restarts too.
+    pub daemon_restarts: BTreeSet<String>,
+    pub k3s_restarts: BTreeSet<String>,
+    pub change: SettingsChange,
+    /// The rollout, or `None` if nothing changes.
+    pub plan: Option<RolloutPlan>,
+}
+
+impl ClusterSettings {
+    fn responding(&self) -> impl Iterator<Item = (&RolloutBoard, &BoardSettings)> {
+        self.view.boards.iter().filter_map(|it| Some((it, it.state.as_ref()?.settings.as_ref()?)))
+    }
+
+    /// Returns the effect of giving all boards these values.
+    pub fn preview(&self, values: SharedValues) -> Result<Preview, ApplyRefused> {
+        self.check_boards()?;
+        let bytes = serde_json::to_vec(&values).unwrap_or_default().len();
+        if VALUES_BYTES_MAX < bytes {
+            return refuse(
+                format!(
+                    "the shared settings have {bytes} bytes, expected at most {VALUES_BYTES_MAX}"
+                ),
+                "put long values, such as certificates, into files on the boards",
+            );
+        }
+        let change = SettingsChange {
+            values,
+            replaced: self.last.replaced.clone(),
+            ..SettingsChange::default()
+        };
+        let mut preview = Preview { change, ..Preview::default() };
+        self.keep_what_boards_depend_on(&mut preview);
+        let starts_encrypting = self.starts_encrypting(&preview.change.values)?;
+        self.compare_records(&mut preview.change)?;
+        for key in shared_values::keys(false) {
+            let is_encryption = starts_encrypting && key.name == Flag::SecretsEncryption.name();
+            self.compare(key, is_encryption, &mut preview)?;
+        }
+        if preview.change.restarts_workers {
+            let workers =
+                || self.responding().filter(|(it, _)| it.is_worker).map(|(it, _)| it.name.clone());
+            preview.daemon_restarts.extend(workers());
+            preview.k3s_restarts.extend(workers());
+        }
+        let has_work = !preview.daemon_restarts.is_empty()
+            || (self.is_last_partial && self.view.boards.iter().any(|it| it.state.is_none()));
+        preview.plan = has_work.then(|| self.plan(&preview, starts_encrypting));
+        if starts_encrypting {
+            preview.change.values.remove(Flag::SecretsEncryption.name());
+        }
+        Ok(preview)
+    }
+
+    fn check_boards(&self) -> Result<(), ApplyRefused> {
+        for RolloutBoard { name, state, is_older, .. } in &self.view.boards {
+            let state = state.as_ref();
+            if state.is_some_and(|it| it.lacks_root) {
+                return refuse(
+                    format!("{name} has not run k3s-server-turn.service, which writes its file"),
+                    "if that board has just started, try again; without the package's units, edit \
+                     each server's file and restart it, and change a critical flag with \
+                     `k3s-server flags set`",
+                );
+            }
+            if *is_older || state.is_some_and(|it| it.settings.is_none()) {
+                return refuse(
+                    format!(
+                        "{name} runs an older release of k3s-server, which cannot apply a file"
+                    ),
+                    "upgrade all boards with `k3s-server upgrade`, and run this command again",
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the list through which workers find the servers, and an address that no file has set.
+    fn keep_what_boards_depend_on(&self, preview: &mut Preview) {
+        let is_written = |key| self.responding().any(|(_, it)| it.daemon.contains_key(key));
+        for (key, is_kept) in [
+            (CLUSTER_SERVERS, is_written(CLUSTER_SERVERS)),
+            (CLUSTER_ADDRESS, self.address.address.is_some() && !is_written(CLUSTER_ADDRESS)),
+        ] {
+            if is_kept && preview.change.values.get(key).is_some_and(Vec::is_empty) {
+                preview.change.values.remove(key);
+                preview.kept.push(key);
+            }
+        }
+    }
+
+    fn starts_encrypting(&self, values: &SharedValues) -> Result<bool, ApplyRefused> {
+        match (
+            values.get(Flag::SecretsEncryption.name()).map(|it| !it.is_empty()),
+            encrypts(&self.flags),
+        ) {
+            (Some(false), true) => refuse(
+                "the cluster encrypts its Secrets, and this file would turn that off",
+                "write `secrets-encryption: true` into the file; or turn it off first with \
+                 `k3s-server flags set secrets-encryption false`",
+            ),
+            (wanted, is_on) => Ok(wanted == Some(true) && (!is_on || self.has_plain_secrets)),
+        }
+    }
+
+    /// Fills in the changes of the critical flags and of the cluster address.
+    fn compare_records(&self, change: &mut SettingsChange) -> Result<(), ApplyRefused> {
+        let mut record = self.flags.clone();
+        for flag in Flag::ALL.into_iter().filter(|flag| !plans::records_itself(*flag)) {
+            let is_new = |values: &&Vec<String>| self.stored(flag.name()).as_ref() != Some(values);
+            let Some(values) = change.values.get(flag.name()).filter(is_new) else { continue };
+            match critical_flags::change(&record, flag.name(), &values.join(","), UNIX_EPOCH, "") {
+                Ok(one) if flag == Flag::SecretsEncryptionProvider && encrypts(&record) => {
+                    return refuse(
+                        "this file would change the cipher of Secrets that are encrypted",
+                        format!(
+                            "write `{flag}: {}` into the file; or run \
+                             `k3s-server flags set secrets-encryption false` first",
+                            one.old
+                        ),
+                    );
+                }
+                Ok(one) => {
+                    change.flags.push((
+                        flag.name().to_owned(),
+                        Transition { from: one.old.text(), to: one.new.text() },
+                    ));
+                    record = one.record;
+                }
+                Err(ChangeRefused::Same { .. }) => {}
+                Err(error) => {
+                    return refuse(error.to_string(), format!("correct `{flag}` in the file"));
+                }
+            }
+        }
+        change.restarts_workers =
+            !change.flags.is_empty() || (self.is_last_partial && self.last.restarts_workers);
+        let wanted = change.values.get(CLUSTER_ADDRESS).map(|it| it.first()?.parse().ok());
+        let from = self.address.address;
+        change.address = wanted.filter(|to| *to != from).map(|to| Transition { from, to });
+        Ok(())
+    }
+
+    /// Returns the value of a key that the cluster stores itself.
+    pub(super) fn stored(&self, key: &str) -> Option<Vec<String>> {
+        if key == CLUSTER_ADDRESS {
+            return Some(self.address.address.iter().map(ToString::to_string).collect());
+        }
+        let flag = Flag::of_name(key)?;
+        Some(shared_values::of_flag(flag, &self.flags.value(flag)?))
+    }
+
+    /// Returns whether the cluster's records had this value before it was changed.
+    pub(super) fn had(&self, key: &str, values: &[String]) -> bool {
+        match Flag::of_name(key) {
+            Some(flag) => self
+                .flags
+                .previous_values(flag)
+                .iter()
+                .any(|it| shared_values::of_flag(flag, it) == values),
+            None => {
+                key == CLUSTER_ADDRESS
+                    && self.address.previous.is_some_and(|it| values == [it.to_string()])
+            }
+        }
+    }
+
+    fn compare(
+        &self,
+        key: &'static ConfigKey,
+        is_forced: bool,
+        preview: &mut Preview,
+    ) -> Result<(), ApplyRefused> {
+        let (name, change) = (key.name, &mut preview.change);
+        let Some(values) = change.values.get(name) else { return Ok(()) };
+        let (wanted, stored) = (digest(values), self.stored(name));
+        let changes_record = is_forced || stored.as_ref().is_some_and(|it| it != values);
+        let mut others: BTreeSet<_> = stored.iter().map(|it| digest(it)).collect();
+        let (mut boards, mut is_in_force) =
+            (Vec::new(), self.last.values.get(name) == Some(values));
+        let users =
+            self.responding().filter(|(it, _)| !it.is_worker || config::is_used_by_worker(key));
+        for (board, settings) in users {
+            let of_k3s = settings
+                .k3s
+                .as_ref()
+                .filter(|_| is_read_by_k3s(key, board.is_worker))
+                .map(|it| &it.given);
+            let places = [&settings.files, &settings.daemon].into_iter().chain(of_k3s);
+            let found: Vec<_> = places.map(|it| it.get(name).cloned()).collect();
+            if !changes_record && found.iter().all(|it| *it == wanted) {
+                is_in_force = true;
+                continue;
+            }
+            check_change(key, board, settings)?;
+            if of_k3s.is_some_and(|it| changes_record || it.get(name) != wanted.as_ref()) {
+                preview.k3s_restarts.insert(board.name.clone());
+            }
+            others.extend(found);
+            boards.push(board.name.clone());
+        }
+        if boards.is_empty() {
+            return Ok(());
+        }
+        others.remove(&wanted);
+        let replaced = change.replaced.entry(name.to_owned()).or_default();
+        let takes_back = match stored {
+            Some(_) => changes_record && self.had(name, values),
+            None => {
+                replaced.contains(&wanted)
+                    || (is_in_force
+                        && others.iter().any(|it| it.is_some() && !replaced.contains(it)))
+            }
+        };
+        replaced.retain(|it| *it != wanted && !others.contains(it));
+        replaced.extend(others.iter().cloned());
+        replaced.drain(..replaced.len().saturating_sub(REPLACED_MAX));
+        let verb = match wanted {
+            None => "removed",
+            Some(_) if others.iter().all(Option::is_none) => "added",
+            Some(_) => "changed",
+        };
+        preview.daemon_restarts.extend(boards.iter().cloned());
+        preview.keys.push(KeyChange {
+            key,
+            verb,
+            shown: shared_values::shown(key, values),
+            boards,
+            takes_back,
+        });
+        Ok(())
+    }
+
+    fn plan(&self, preview: &Preview, starts_encrypting: bool) -> RolloutPlan {
+        let pass = |selects: fn(&RolloutBoard) -> bool| {
+            let is_due = |it: &&RolloutBoard| {
+                it.state.is_none() || preview.daemon_restarts.contains(&it.name)
+            };
+            let boards = self.view.boards.iter().filter(is_due).filter(|it| selects(it));
+            RolloutPass {
+                action: RolloutAction::ApplySettings,
+                on: PassScope::Boards(boards.map(|it| it.name.clone()).collect()),
+            }
+        };
+        let mut passes = vec![
+            pass(|it| !it.is_worker),
+            pass(|it| it.is_worker && it.state.is_some()),
+            pass(|it| it.is_worker && it.state.is_none()),
+        ];
+        // Encryption cannot be reverted by a step, so it starts only after all other keys work.
+        if starts_encrypting {
+            if preview.keys.len() == 1 && !self.is_last_partial {
+                passes.clear();
+            }
+            let (flag, mut wanted) = (Flag::SecretsEncryption, self.flags.clone());
+            wanted.set(flag, FlagValue::Switch(true), UNIX_EPOCH, "");
+            passes.extend(plans::of_flag(flag, &wanted, &self.view).passes);
+        }
+        RolloutPlan::of(NAME, passes)
+    }
+}
+
+/// Refuses a change of a key that this board could not follow.
+fn check_change(
+    key: &ConfigKey,
+    board: &RolloutBoard,
+    settings: &BoardSettings,
+) -> Result<(), ApplyRefused> {
+    let (name, has_k3s) =
+        (key.name, board.state.as_ref().is_some_and(|it| it.k3s != K3sState::Absent));
+    let needs_k3s =
+        name == Flag::SecretsEncryption.name() || (has_k3s && is_read_by_k3s(key, board.is_worker));
+    if needs_k3s && !settings.configures_k3s {
+        return refuse(
+            format!(
+                "{name} is a setting of K3s, which k3s-server does not configure on {}",
+                board.name
+            ),
+            format!(
+                "run `k3s-server k3s {}` on that board first",
+                if has_k3s { "adopt" } else { "install" }
+            ),
+        );
+    }
+    // A worker with `server` has the port in that URL, and never had this key.
+    let has_list = settings.files.contains_key(CLUSTER_SERVERS);
+    if board.is_worker && has_list && name == "https-listen-port" {
+        return refuse(
+            format!(
+                "with another {name}, the worker {} would lose all servers before its step",
+                board.name
+            ),
+            "keep the port; or edit the file on every board, and reboot all of them",
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[path = "preview_tests.rs"]
+mod tests;

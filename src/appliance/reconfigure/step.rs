@@ -1,0 +1,262 @@
+//! Writes shared settings into one board's files, and restarts the programs that use them.
+//!
+//! # Invariants
+//!
+//! - The previous files are stored before anything changes, once for each job. A step that is
+//!   repeated after a power cut can therefore still be undone.
+//! - Only shared keys are written, whatever the daemon asks for.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::flags::{self, STATE, fetch_flags, until};
+use super::plans::encrypts;
+use crate::cluster_address::setting;
+use crate::rollout::settings::{SettingsChange, Transition};
+use crate::rollout::{ActionHandler, FollowUp, JobContext};
+use k3s_server_base::env::small_file;
+use k3s_server_base::run_dir;
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::client::{ClientTarget, block_on};
+use k3s_server_host::systemctl::{self, DATASTORE};
+use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
+use k3s_server_k3s::owner_file::ConfigFiles;
+use k3s_server_k3s::server_file;
+use k3s_server_settings::config::keys::find;
+use k3s_server_settings::critical_flags::{CriticalFlags, Flag};
+
+/// The file with the [`UndoRecord`] of the latest step. Only root can read it.
+const UNDO_FILE: &str = "/var/lib/k3s-server-turn/settings-undo.json";
+
+/// The extensions of the copies that stay beside a changed file: as it was before a step, and as it
+/// was when a step failed.
+const PREVIOUS: &str = "previous";
+const REJECTED: &str = "rejected";
+
+const POLL: Duration = Duration::from_millis(500);
+
+/// The handler of the actions that write settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ApplySettingsHandler {
+    /// Writes the change that comes with the job, and reverts it if the board does not come back.
+    OfJob,
+    /// Writes the critical flags that the cluster has already recorded.
+    RecordedFlags,
+}
+
+/// The state of a board before its step.
+#[derive(Serialize, Deserialize)]
+struct UndoRecord {
+    job: u64,
+    /// The files with which the board has last worked.
+    files: ConfigFiles,
+    then: FollowUp,
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+fn change_of<'a>(context: &JobContext<'a>) -> Result<&'a SettingsChange, String> {
+    context.settings.ok_or_else(|| {
+        "the settings of this rollout cannot be read; run `k3s-server config apply` again"
+            .to_owned()
+    })
+}
+
+impl UndoRecord {
+    fn load(context: &JobContext<'_>) -> Option<Self> {
+        serde_json::from_slice(&fs::read(UNDO_FILE).ok()?)
+            .ok()
+            .filter(|it: &Self| it.job == context.job)
+    }
+
+    fn create(
+        context: &JobContext<'_>,
+        files: &ConfigFiles,
+        change: &SettingsChange,
+    ) -> io::Result<Self> {
+        let is_worker = context.is_worker;
+        let mut started = shared_values::started_with(Path::new(run_dir::HANDOVER))
+            .unwrap_or_else(|| shared_values::of(context.config.settings(), is_worker));
+        started.retain(|name, values| {
+            find(name).is_some_and(|key| shared_values::is_read_by_k3s(key, is_worker))
+                && change.values.get(name).is_some_and(|wanted| wanted != values)
+        });
+        // The servers share one certificate, which gains the address when one of them starts.
+        let adds_address =
+            change.is_first_step && change.address.as_ref().is_some_and(|it| it.to.is_some());
+        let restarts = !started.is_empty()
+            || if is_worker {
+                change.restarts_workers
+            } else {
+                adds_address || !change.flags.is_empty()
+            };
+        // The operator may have made the edit in this board's file, which K3s has then not tried.
+        let files = files.with_shared(&started).unwrap_or_else(|_| files.clone());
+        let record = Self {
+            job: context.job,
+            files,
+            then: if restarts { flags::then() } else { FollowUp::Nothing },
+        };
+        block_on(small_file::replace(
+            context.env,
+            Path::new(UNDO_FILE),
+            &serde_json::to_vec(&record)?,
+        ))??;
+        Ok(record)
+    }
+}
+
+impl ActionHandler for ApplySettingsHandler {
+    fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
+        let files = ConfigFiles::read(context.config).map_err(text)?;
+        if *self == Self::RecordedFlags {
+            return apply_recorded_flags(context, &files);
+        }
+        let change = change_of(context)?;
+        let edited = files.with_shared(&change.values)?;
+        let undo = UndoRecord::load(context)
+            .map_or_else(|| UndoRecord::create(context, &files, change), Ok);
+        let undo = undo.map_err(|error| format!("{UNDO_FILE}: {error}"))?;
+        if !context.is_worker {
+            wait_for_daemon(context)?;
+            change_records(context, change)?;
+        }
+        write(context, &files, &edited, PREVIOUS)?;
+        restart_daemon(context)?;
+        Ok(undo.then)
+    }
+
+    fn check(&self, context: &JobContext<'_>) -> Result<(), String> {
+        if context.is_worker {
+            return Ok(());
+        }
+        let (record, running) = until(|| fetch_flags(context.config))?;
+        let differing = record.agrees_with(&running).err().into_iter().flatten().map(Flag::name);
+        let is_written =
+            |name: &&str| context.settings.is_none_or(|it| it.values.contains_key(*name));
+        match differing.filter(is_written).collect::<Vec<_>>().join(", ") {
+            names if names.is_empty() => Ok(()),
+            names => Err(format!("the command line of {DATASTORE} overrides {names}")),
+        }
+    }
+
+    fn undo(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
+        let Some(undo) = UndoRecord::load(context) else { return Ok(FollowUp::Nothing) };
+        let change = change_of(context)?;
+        (context.progress)("is returning to its previous configuration");
+        let files = ConfigFiles::read(context.config).map_err(text)?;
+        let restored =
+            write(context, &files, &undo.files, REJECTED).and_then(|()| restart_daemon(context));
+        if change.is_first_step && !context.is_worker {
+            change_records(context, &reversed(change))?;
+        }
+        restored.map(|()| undo.then)
+    }
+
+    fn reverts_any_failure(&self) -> bool {
+        *self == Self::OfJob
+    }
+
+    fn keeps_node_ready(&self, context: &JobContext<'_>) -> bool {
+        // The operator installs another network plugin afterwards.
+        let mut flags = context.settings.iter().flat_map(|change| &change.flags);
+        !flags.any(|(name, value)| name == Flag::FlannelBackend.name() && value.to == "none")
+    }
+}
+
+fn apply_recorded_flags(context: &JobContext<'_>, files: &ConfigFiles) -> Result<FollowUp, String> {
+    let config = context.config;
+    let (record, running) = until(|| fetch_flags(config))?;
+    // After an edit by hand, the daemon already runs with the flag, and K3s does not.
+    let started = shared_values::started_with(Path::new(run_dir::HANDOVER)).unwrap_or_default();
+    let is_off_in_k3s = started.get(Flag::SecretsEncryption.name()).is_some_and(Vec::is_empty);
+    if encrypts(&record) && (is_off_in_k3s || !encrypts(&running)) {
+        // K3s would mistake the hash from an earlier period of encryption for that of its current
+        // keys.
+        drop(fs::remove_file(server_file(&config.data_dir, STATE)));
+    }
+    let differing = CriticalFlags::of(config).matches(&record).err();
+    let values: SharedValues = differing
+        .iter()
+        .flat_map(|all| all.iter())
+        .map(|one| (one.flag.name().to_owned(), flags::written_out(one.cluster.value())))
+        .collect();
+    write(context, files, &files.with_shared(&values)?, PREVIOUS)?;
+    flags::wait_until_saved(config)?;
+    if record.agrees_with(&running).is_err() {
+        restart_daemon(context)?;
+    }
+    Ok(flags::then())
+}
+
+fn write(
+    context: &JobContext<'_>,
+    old: &ConfigFiles,
+    new: &ConfigFiles,
+    copy: &str,
+) -> Result<(), String> {
+    let written = new.replace(context.config, old, Some(copy));
+    for path in written.map_err(|error| format!("cannot write the configuration: {error}"))? {
+        (context.progress)(&format!("has written {}", path.display()));
+    }
+    Ok(())
+}
+
+/// Returns the change that returns the cluster's records to their previous values.
+fn reversed(change: &SettingsChange) -> SettingsChange {
+    fn back<T: Clone>(it: &Transition<T>) -> Transition<T> {
+        Transition { from: it.to.clone(), to: it.from.clone() }
+    }
+    let flags =
+        change.flags.iter().rev().map(|(name, value)| (name.clone(), back(value))).collect();
+    SettingsChange {
+        flags,
+        address: change.address.as_ref().map(back),
+        ..SettingsChange::default()
+    }
+}
+
+/// Stores the critical flags and the cluster address, unless an earlier step has done so.
+fn change_records(context: &JobContext<'_>, change: &SettingsChange) -> Result<(), String> {
+    let config = context.config;
+    for (name, value) in &change.flags {
+        let flag =
+            Flag::of_name(name).ok_or_else(|| format!("this release does not know {name}"))?;
+        until(|| flags::record(config, flag, &value.to))?;
+    }
+    if let Some(Transition { from, to }) = change.address {
+        until(|| {
+            block_on(setting::replace(&ClientTarget::of(config), from, to))
+                .map_err(text)?
+                .map_err(text)
+        })?;
+    }
+    flags::wait_until_saved(config)
+}
+
+fn restart_daemon(context: &JobContext<'_>) -> Result<(), String> {
+    (context.progress)("is restarting k3s-server");
+    // A blocking call would hang on a daemon that never becomes ready.
+    systemctl::run(&["--no-block", "restart", DATASTORE]).map_err(text)?;
+    wait_for_daemon(context)
+}
+
+/// Waits until the daemon is ready, which after a power cut depends on the other servers.
+fn wait_for_daemon(context: &JobContext<'_>) -> Result<(), String> {
+    let (timings, clock) = (Timings::of_process(), &context.env.clock);
+    let deadline = clock.now() + timings.rollout_step_timeout;
+    let property = |name| systemctl::property(name, DATASTORE).map_err(text);
+    while clock.now() < deadline {
+        match (&*property("Job")?, &*property("ActiveState")?) {
+            ("", "active") => return Ok(()),
+            ("", "failed") => return Err(format!("{DATASTORE} has failed to start")),
+            _ => std::thread::sleep(POLL),
+        }
+    }
+    Err(format!("{DATASTORE} has not become ready in {} s", timings.rollout_step_timeout.as_secs()))
+}

@@ -1,0 +1,242 @@
+//! The values of the shared settings in a form that can be compared between boards, and the record
+//! of those with which K3s was started.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::Path;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::handover::settings;
+use crate::{K3sPaths, units};
+use k3s_server_base::env::small_file;
+use k3s_server_settings::config::keys::{KEYS, find};
+use k3s_server_settings::config::{
+    self, CommandLineArgument, Config, ConfigItem, ConfigKey, ConfigPaths, ConfigSources,
+    EnvVariables, HostFacts, KeyRole, MergedSettings, RepeatMode, ValueKind, ValueOrigin, kinds,
+};
+use k3s_server_settings::critical_flags::{Changeability, Flag, FlagValue};
+
+/// The files in the handover's runtime directory. Only root can read the values.
+const STARTED_VALUES: &str = "k3s-settings";
+const STARTED_DIGESTS: &str = "k3s-settings-digests";
+
+/// The prefixes of the keys that describe one board: its name, addresses, disks and roles.
+pub(super) const OF_ONE_BOARD: &[&str] = &[
+    "advertise-address",
+    "apiserver-bind-address",
+    "bind-address",
+    "client-listen",
+    "container-runtime-endpoint",
+    "data-dir",
+    "db-dir",
+    "disable-agent",
+    "disable-apiserver",
+    "disable-controller-manager",
+    "disable-scheduler",
+    "docker",
+    "flannel-iface",
+    "image-service-endpoint",
+    "metrics-listen",
+    "node-",
+    "peer-listen",
+    "storage-medium",
+    "wal-linger",
+    "with-node-id",
+];
+
+/// The other keys that stay on their board: how it found its cluster, how it reaches its datastore,
+/// and its backup disk. The token has its own rollout.
+const NOT_SPREAD: &[&str] = &[
+    "agent",
+    "cluster-init",
+    "cluster-init-empty",
+    "cluster-reset",
+    "cluster-reset-restore-path",
+    "config",
+    "datastore-cafile",
+    "datastore-certfile",
+    "datastore-endpoint",
+    "datastore-keyfile",
+    "disable-etcd",
+    "etcd-snapshot-dir",
+    "insecure-http",
+    "rootless",
+    "server",
+    "token",
+    "token-file",
+];
+
+/// The arguments of Kubernetes' components that describe one board.
+const ARGUMENTS_OF_ONE_BOARD: &[&str] = &[
+    "hostname-override",
+    "node-ip",
+    "node-labels",
+    "provider-id",
+    "register-with-taints",
+    "root-dir",
+];
+
+/// The values of shared settings, by key. They may be secret.
+pub type SharedValues = BTreeMap<String, Vec<String>>;
+
+/// The digests of settings, by key. A key without a value is absent.
+pub type SettingDigests = BTreeMap<String, String>;
+
+/// Returns whether `config apply` gives a key the same value on all boards. A new key is shared
+/// unless it is listed above.
+pub fn is_shared(key: &ConfigKey) -> bool {
+    Flag::of_name(key.name).is_none_or(|flag| flag.change() == Changeability::WithRestart)
+        && !matches!(key.role, KeyRole::Renamed(_))
+        && !NOT_SPREAD.contains(&key.name)
+        && !OF_ONE_BOARD.iter().any(|prefix| key.name.starts_with(prefix))
+}
+
+/// Returns the shared keys that a server or a worker uses.
+pub fn keys(is_worker: bool) -> impl Iterator<Item = &'static ConfigKey> {
+    KEYS.iter().filter(move |key| is_shared(key) && (!is_worker || config::is_used_by_worker(key)))
+}
+
+/// Returns whether K3s gets a key from the board's configuration.
+pub fn is_read_by_k3s(key: &ConfigKey, is_worker: bool) -> bool {
+    settings::is_passed_on(key) && (key.agent || !is_worker)
+}
+
+/// Returns whether an item of a shared list describes one board, as `node-ip=` in `kubelet-arg` does.
+pub fn is_of_one_board(key: &ConfigKey, item: &str) -> bool {
+    let Some((name, value)) = item.trim_start_matches('-').split_once('=') else { return false };
+    let is_one_host = |address: IpAddr| !address.is_unspecified() && !address.is_loopback();
+    key.kind == ValueKind::Argument
+        && (ARGUMENTS_OF_ONE_BOARD.contains(&name)
+            || (name.ends_with("address") && value.parse().is_ok_and(is_one_host)))
+}
+
+/// Returns a key's values in one spelling. Only a critical flag equals its default: another key that
+/// is written out may override K3s' own file, or a default that depends on a second key.
+fn canonical<'a>(key: &ConfigKey, texts: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let is_separator =
+        |c: char| key.kind == ValueKind::Component && (c.is_whitespace() || ",;".contains(c));
+    let spelled = |text: &str| match (key.kind, kinds::boolean(text), kinds::port_range(text)) {
+        (ValueKind::Bool, Ok(is_on), _) => is_on.to_string(),
+        (ValueKind::PortRange, _, Ok((first, last))) => format!("{first}-{last}"),
+        _ => text.to_owned(),
+    };
+    let mut values: Vec<_> = texts.flat_map(|text| text.split(is_separator)).map(spelled).collect();
+    values.retain(|it| {
+        !(it.is_empty() || is_of_one_board(key, it) || (key.critical && it == key.default))
+    });
+    if key.repeat == RepeatMode::Split {
+        values.sort();
+        values.dedup();
+    }
+    values
+}
+
+/// Returns the values with which a file gives a critical flag this value.
+pub fn of_flag(flag: Flag, value: &FlagValue) -> Vec<String> {
+    find(flag.name()).map(|key| canonical(key, [&*value.text()].into_iter())).unwrap_or_default()
+}
+
+/// Returns every shared key with the values that the files give it. A critical flag counts wherever
+/// it is set, as it does for the cluster.
+pub fn of(settings: &MergedSettings, is_worker: bool) -> SharedValues {
+    let entry = |key: &ConfigKey| {
+        let counts =
+            |item: &&ConfigItem| key.critical || matches!(item.origin, ValueOrigin::File(_));
+        let items = settings.items(key.name).iter().filter(counts);
+        (key.name.to_owned(), canonical(key, items.map(|item| &*item.text)))
+    };
+    keys(is_worker).map(entry).collect()
+}
+
+/// Reads the files of a running process again. A critical flag from its command line or its
+/// environment keeps its value.
+pub fn read_again(config: &Config) -> MergedSettings {
+    let outside = config.settings().set().filter(|(key, _)| key.critical || key.name == "config");
+    let argument = |(key, items): (_, &[ConfigItem])| {
+        let items = items.iter().filter(|item| !matches!(item.origin, ValueOrigin::File(_)));
+        CommandLineArgument { key, items: items.cloned().collect() }
+    };
+    config::written(&ConfigSources {
+        command_line: outside.map(argument).collect(),
+        environment: EnvVariables::new(),
+        host: HostFacts::default(),
+        paths: ConfigPaths::default(),
+    })
+}
+
+/// Returns the digest of a key's values, or `None` if it has none.
+pub fn digest(values: &[String]) -> Option<String> {
+    // So few bits find a difference, and cannot confirm a guess of a long secret.
+    (!values.is_empty()).then(|| hex::encode(&Sha256::digest(values.join("\n"))[..3]))
+}
+
+/// Returns the digests of the keys that have a value.
+pub fn digests(values: &SharedValues) -> SettingDigests {
+    values.iter().filter_map(|(key, values)| Some((key.clone(), digest(values)?))).collect()
+}
+
+/// Formats values for the operator. An argument or a URL may contain a password.
+pub fn shown(key: &ConfigKey, values: &[String]) -> String {
+    let one = |value: &String| match value.split_once('=') {
+        Some((name, rest)) if key.kind == ValueKind::Argument => {
+            let is_plain = kinds::boolean(rest).is_ok() || rest.parse::<u16>().is_ok();
+            format!("{name}={}", if is_plain { rest } else { config::REDACTED })
+        }
+        _ if key.is_secret() || value.contains("://") => config::REDACTED.to_owned(),
+        _ => value.escape_debug().take(100).collect(),
+    };
+    values.iter().map(one).collect::<Vec<_>>().join(", ")
+}
+
+/// The digests of the settings at the last start of K3s.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct K3sStart {
+    /// The settings that K3s got, which include the cluster's critical flags.
+    pub given: SettingDigests,
+    /// The critical flags in the board's files.
+    pub written: SettingDigests,
+}
+
+impl K3sStart {
+    /// Reads the record in the handover's runtime directory.
+    pub fn read(directory: &Path) -> Option<Self> {
+        serde_json::from_slice(&fs::read(directory.join(STARTED_DIGESTS)).ok()?).ok()
+    }
+}
+
+/// Returns the values that K3s got at its last start. Only root can read them.
+pub fn started_with(directory: &Path) -> Option<SharedValues> {
+    serde_json::from_slice(&fs::read(directory.join(STARTED_VALUES)).ok()?).ok()
+}
+
+/// Records the settings of the next start of K3s. A K3s that is running keeps those that it has.
+pub(super) fn publish_start(directory: &Path, config: &Config) -> io::Result<()> {
+    let is_worker = config.boolean("agent");
+    let Ok(dropin) = fs::read(K3sPaths::default().file()) else { return Ok(()) };
+    if directory.join(STARTED_DIGESTS).exists() && units::runs(units::of_k3s(is_worker)) {
+        return Ok(());
+    }
+    let flags = |settings: &MergedSettings| -> SharedValues {
+        of(settings, is_worker)
+            .into_iter()
+            .filter(|(key, _)| Flag::of_name(key).is_some())
+            .collect()
+    };
+    // The drop-in leaves out what K3s' command line already has.
+    let effective = super::effective::EffectiveConfig::of(config, &K3sPaths::default());
+    let arguments = effective
+        .arguments
+        .set()
+        .map(|(key, items)| CommandLineArgument { key, items: items.to_vec() });
+    let (layer, arguments) = (config::read_layer("", &dropin).0, arguments.collect::<Vec<_>>());
+    let mut given = of(config.settings(), is_worker);
+    given.retain(|name, _| find(name).is_some_and(|key| is_read_by_k3s(key, is_worker)));
+    given.extend(flags(&MergedSettings::merge(&[layer], &arguments, &EnvVariables::new())));
+    let start = K3sStart { given: digests(&given), written: digests(&flags(config.settings())) };
+    small_file::publish(&directory.join(STARTED_VALUES), &serde_json::to_vec(&given)?, 0o600)?;
+    small_file::publish(&directory.join(STARTED_DIGESTS), &serde_json::to_vec(&start)?, 0o644)
+}

@@ -1,0 +1,289 @@
+//! `config apply`, edits by hand, and files that have become old.
+
+use crate::support::events::assert_mentions;
+use crate::support::fixes::quoted;
+use crate::system::fake;
+use crate::system::host::{Host, UNIT, until};
+use crate::system::k3s::{K3S, journal, property, ready};
+use crate::system::lab::Lab;
+use crate::system::rollouts::{
+    WRAPPER, assert_stopped, cluster, follow, progress, status, succeeds, wait_until_healthy,
+};
+use crate::system::scenario::CONFIG;
+
+const AGENT: &str = "k3s-agent.service";
+const KEPT: &str = "/root/kept.yaml";
+const DROPIN: &str = "/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
+
+/// A `systemctl` that hangs when a rollout step calls it with the text in `/hold`.
+const HOLDING_SYSTEMCTL: &str = r#"#!/bin/sh
+if [ -n "$STEADY_SECONDS" ] && [ -e /hold ] && echo "$*" | grep -qf /hold; then
+    touch /run/held; exec sleep 600
+fi
+exec /usr/bin/systemctl "$@"
+"#;
+
+fn file(host: &Host) -> String {
+    host.run(&["cat", CONFIG])
+}
+
+fn apply(host: &Host, text: &str, flags: &str) -> (i32, String) {
+    host.write(KEPT, text);
+    host.command(&["sh", "-c", &format!("timeout 240 k3s-server config apply {flags} - <{KEPT}")])
+}
+
+#[track_caller]
+fn applies(host: &Host, text: &str, flags: &str) -> String {
+    let (code, output) = apply(host, text, flags);
+    assert_eq!(code, 0, "{output}");
+    output
+}
+
+/// Returns the `disable` with which K3s was started last.
+fn disabled(host: &Host) -> String {
+    let journal = journal(host, K3S);
+    let last = journal.lines().rev().find_map(|line| line.split_once("serving with disable:"));
+    last.map_or("not started", |(_, value)| value.trim()).to_owned()
+}
+
+fn wait_for_condition(host: &Host, id: &str) -> (String, String) {
+    let mut found = None;
+    until(id, || {
+        found = host.status().condition(id).map(|it| (it.sentence.clone(), it.remedy.clone()));
+        found.is_some()
+    });
+    found.unwrap()
+}
+
+/// Makes K3s exit at once if its configuration contains `no-such-flag`.
+fn reject_unknown_flag(host: &Host) {
+    let check = format!("server* | agent*)\n    ! grep -q no-such-flag {DROPIN} || exit 1");
+    fake::install(host, WRAPPER.replace("server* | agent*)", &check));
+    host.write("/etc/systemd/system/k3s.service.d/zz-soon.conf", "[Service]\nRestartSec=0.2\n");
+    host.run(&["systemctl", "daemon-reload"]);
+}
+
+fn power_cycle(lab: &mut Lab) {
+    lab.hosts.iter_mut().for_each(Host::power_cut);
+    lab.boot_all();
+}
+
+#[test]
+fn file_reaches_servers_and_a_worker_that_was_off_and_restarts_only_what_it_must() {
+    const SECRET: &str = "secret-of-the-bucket";
+    let lab = cluster(2, 1);
+    let [first, second, worker] = &lab.hosts[..] else { unreachable!("three hosts") };
+    let (kept, own) = (file(first), format!("{}# mine\nnode-label: [a=b]\n", file(second)));
+    second.write(CONFIG, &own);
+    let processes = || {
+        [(first, K3S), (second, K3S), (worker, AGENT)]
+            .map(|(it, unit)| property(it, unit, "MainPID"))
+    };
+    let (before, line) = (processes(), format!("etcd-s3-secret-key: {SECRET}\n"));
+
+    first.write(KEPT, format!("{kept}{line}"));
+    let run =
+        format!("(k3s-server config apply --yes {KEPT} 2>&1 && echo status 0 || echo status $?)");
+    let both = first.shell(&format!("{run} & {run}; wait"));
+
+    assert_mentions(
+        &both,
+        &["status 0", "status 1", "another rollout", "added    etcd-s3-secret-key"],
+    );
+    assert_eq!((file(second), processes()), (format!("{own}{line}"), before.clone()));
+    assert_eq!(second.run(&["cat", &format!("{CONFIG}.previous")]), own);
+    let readable = first.ctl(&["get", "--prefix", "/k3s-server/"]) + &second.shell("journalctl");
+    assert!(![both, readable, file(worker)].concat().contains(SECRET));
+    assert_mentions(&applies(second, &format!("{kept}{line}"), ""), &["Nothing to change"]);
+
+    worker.run(&["systemctl", "stop", UNIT]);
+    until("the worker is missed", || status(first)["boards"][2]["trouble"] == "is not responding");
+    let output =
+        applies(first, &format!("{kept}disable: traefik\nkubelet-arg: v=2\n"), "--yes --no-wait");
+    assert_mentions(
+        &output,
+        &["takes back a change of etcd-s3-secret-key", "pi-3 is not responding"],
+    );
+    until("the servers are done", || progress(first) == "config apply running 2/3");
+    assert_eq!([first, second].map(disabled), ["[traefik]"; 2]);
+    worker.run(&["systemctl", "start", UNIT]);
+    until("the worker is done", || progress(first) == "config apply done 3/3");
+    worker.shell(&format!("grep -q v=2 {DROPIN} && ! grep disable {CONFIG}"));
+    assert!(!file(second).contains(SECRET));
+}
+
+#[test]
+fn refused_or_unconfirmed_file_changes_nothing() {
+    let lab = cluster(1, 0);
+    let (host, kept) = (&lab.hosts[0], file(&lab.hosts[0]));
+    let with = |line: &str| format!("{kept}debug: true\n{line}\n");
+    for (text, cause) in [
+        (with("service-cidr: 10.99.0.0/16"), "service-cidr cannot be changed"),
+        (with("disable: treafik"), "traefik"),
+        (with("notify-ulr: x"), "notify-url"),
+        (with("token: a-token-of-another-cluster"), "token rotate"),
+        (with("lb-server-port: many"), "lb-server-port"),
+        (with("disable: [traefik"), "(standard input):"),
+        ("debug: true\n".to_owned(), "a part"),
+        (String::new(), "no settings"),
+    ] {
+        let (code, output) = apply(host, &text, "--yes");
+        assert!(code == 78 && output.contains(cause), "{text}: {code} {output}");
+    }
+    let from_notepad = format!("\u{feff}{}", with("node-name: other").replace('\n', "\r\n"));
+    assert_mentions(
+        &applies(host, &from_notepad, "--yes --dry-run"),
+        &["debug: true", "skipped  node-name"],
+    );
+    assert_eq!(apply(host, &with(""), "").0, 1);
+    assert_eq!((file(host), status(host)["rollout"].is_null()), (kept, true));
+}
+
+#[test]
+fn first_board_whose_k3s_cannot_start_takes_everything_back() {
+    let lab = cluster(2, 0);
+    lab.hosts.iter().for_each(reject_unknown_flag);
+    let files = || lab.hosts.iter().map(file).collect::<Vec<_>>();
+    let (host, before) = (&lab.hosts[0], files());
+    let good = format!("{}disable: traefik\ncluster-address: 10.88.0.50\n", before[0]);
+
+    assert_eq!(apply(host, &format!("{good}kubelet-arg: no-such-flag=1\n"), "--yes").0, 1);
+
+    assert_stopped(host, &["has exited", "previous settings"]);
+    assert_eq!(files(), before);
+    assert!(lab.hosts.iter().all(|host| disabled(host).is_empty()));
+    assert!(!host.shell("k3s-server address").contains("10.88.0.50"));
+    // The corrected file replaces the stopped rollout.
+    applies(host, &good, "--yes");
+    assert!(lab.hosts.iter().all(|host| disabled(host) == "[traefik]"));
+    until("the address is held", || follow(host, &["address"]).1.contains("10.88.0.50"));
+}
+
+#[test]
+fn power_cut_at_each_step_ends_with_the_change_or_with_its_undo() {
+    let mut lab = cluster(1, 0);
+    let kept = format!("{}disable: [traefik]\n", file(&lab.hosts[0]));
+    reject_unknown_flag(&lab.hosts[0]);
+    lab.hosts[0].write("/usr/local/sbin/systemctl", HOLDING_SYSTEMCTL);
+    lab.hosts[0].shell("chmod +x /usr/local/sbin/systemctl; echo Job >/hold");
+    let cut_and_hold = |lab: &mut Lab, next: &str| {
+        until("the step is held", || lab.hosts[0].command(&["test", "-e", "/run/held"]).0 == 0);
+        lab.hosts[0].write("/hold", next);
+        power_cycle(lab);
+    };
+
+    applies(&lab.hosts[0], &kept, "--yes --no-wait");
+    for next in ["restart k3s-server.service", "restart k3s.service", "nothing"] {
+        cut_and_hold(&mut lab, next);
+    }
+    until("the change is done", || progress(&lab.hosts[0]) == "config apply done 1/1");
+    assert_eq!(
+        (file(&lab.hosts[0]), disabled(&lab.hosts[0])),
+        (kept.clone(), "[traefik]".to_owned())
+    );
+
+    // This edit is in the board's own file, so that file is not the one to return to.
+    lab.hosts[0]
+        .write(CONFIG, kept.replace("traefik", "coredns") + "kubelet-arg: no-such-flag=1\n");
+    lab.hosts[0].write("/hold", "restart k3s.service");
+    succeeds(&lab.hosts[0], &["config", "apply", "--yes", "--no-wait"]);
+    for next in ["restart k3s-server.service", "nothing"] {
+        cut_and_hold(&mut lab, next);
+    }
+    let host = &lab.hosts[0];
+    until("the change is undone", || progress(host) == "config apply stopped 0/1");
+    assert_eq!((file(host), disabled(host)), (kept, "[traefik]".to_owned()));
+    host.shell(&format!("grep -q no-such-flag {CONFIG}.rejected"));
+}
+
+#[test]
+fn edit_by_hand_stops_no_server_and_takes_effect_once_all_have_it() {
+    let lab = cluster(2, 0);
+    let [first, second] = &lab.hosts[..] else { unreachable!("two hosts") };
+    first.put("/registry/object", "1");
+    let edit = format!("echo 'disable: traefik' >>{CONFIG}; systemctl restart");
+
+    first.shell(&format!("{edit} {UNIT} {K3S}"));
+
+    assert_mentions(&wait_for_condition(second, "edit-not-applied").0, &["pi-1", "traefik"]);
+    assert_eq!(disabled(first), "");
+    assert_eq!(
+        [&["check"][..], &["check", "--would-start"]].map(|it| follow(first, it).0),
+        [78, 0]
+    );
+
+    // A playbook restarts only K3s.
+    second.shell(&format!("{edit} {K3S}"));
+    until("the edit is applied", || progress(first) == "config apply done 2/2");
+    assert_eq!([first, second].map(disabled), ["[traefik]"; 2]);
+    until("the warning ends", || first.status().condition("edit-not-applied").is_none());
+}
+
+#[test]
+fn status_names_a_refused_server_until_its_fix_is_applied() {
+    let lab = super::nodes::cluster(1, 1, "disable: traefik\n");
+    let [member, new] = &lab.hosts[..] else { unreachable!("two hosts") };
+    let old = file(member)
+        .replace("cluster-init: true", "server: https://10.88.0.1:6443")
+        .replace("disable: traefik\n", "");
+    new.write(CONFIG, &old);
+
+    new.command(&["systemctl", "start", UNIT]);
+
+    assert_eq!(new.property("ExecMainStatus"), "78");
+    let (sentence, fix) = wait_for_condition(member, "server-refused");
+    assert_mentions(&sentence, &["pi-2", "10.88.0.2", "disable"]);
+    new.write(CONFIG, format!("{old}{}\n", quoted(&fix, "disable")));
+    new.run(&["systemctl", "start", UNIT]);
+    until("the refusal ends", || member.status().condition("server-refused").is_none());
+}
+
+#[test]
+fn old_file_turns_encryption_off_neither_by_apply_nor_by_a_restore() {
+    let lab = super::nodes::cluster(1, 0, "");
+    let (host, old) = (&lab.hosts[0], file(&lab.hosts[0]));
+    host.put("/registry/secrets/default/password", "plain");
+    wait_until_healthy(host, 1);
+    applies(host, &format!("{old}secrets-encryption: true\ndisable: traefik\n"), "--yes");
+    assert_eq!(host.value("/registry/secrets/default/password"), "k8s:enc:aescbc:v1:");
+    let (code, output) = apply(host, &old, "--yes");
+    assert!(code == 78 && output.contains("flags set secrets-encryption false"), "{output}");
+    succeeds(host, &["etcd-snapshot", "save"]);
+    host.write(CONFIG, format!("{old}disable: coredns\n"));
+
+    let output = host.shell("k3s-server restore --yes /var/lib/k3s-server/backups/on-demand* 2>&1");
+
+    assert_mentions(&output, &["secrets-encryption is true in the backup", "coredns"]);
+    ready(host, K3S);
+    assert_mentions(&wait_for_condition(host, "edit-not-applied").0, &["an earlier value"]);
+    assert_eq!(disabled(host), "[traefik]");
+    host.shell(&format!("grep -q '^secrets-encryption: .true' {DROPIN}"));
+}
+
+#[test]
+fn servers_finish_a_rotation_whose_command_has_failed_and_report_an_old_token() {
+    const NEW: &str = "the-token-after-the-rotation";
+    let lab = cluster(1, 0);
+    let (host, old) = (&lab.hosts[0], file(&lab.hosts[0]));
+    // K3s does not answer the command, and takes the token later.
+    host.shell(&format!("systemctl stop k3s-server-handover.path; systemctl kill -s STOP {K3S}; echo {NEW} >/run/new"));
+    host.shell(
+        "systemd-run --quiet --unit=rotate k3s-server token rotate --new-token-file /run/new",
+    );
+    until("the token is announced", || {
+        host.ctl(&["get", "--keys-only", "/k3s-server/token.next"]).contains("next")
+    });
+    host.shell(&format!(
+        "systemctl stop rotate; systemctl kill -s CONT {K3S}; k3s token rotate {NEW}"
+    ));
+
+    until("the rollout ends", || progress(host) == "token rotate done 1/1");
+
+    assert!(file(host).contains(NEW));
+    wait_for_condition(host, "token-changed");
+    assert_mentions(&apply(host, &old, "--yes").1, &["previous token"]);
+    host.write(CONFIG, old);
+    let (_, fix) = wait_for_condition(host, "token-outdated");
+    host.shell(quoted(&fix, "k3s-server token"));
+    assert!(file(host).contains(NEW));
+}
