@@ -63,7 +63,7 @@ pub fn merge(adopted: &str, current: &str, edited: &str) -> Option<String> {
     for key in &kept {
         merged = match current.get(key) {
             Some((values, _)) => owner_file::with_key(&merged, key, values)?,
-            None => owner_file::with_key(&merged, key, &[])?,
+            None => owner_file::without_key(&merged, key)?,
         };
     }
     differences(&settings(&merged)?, &current).is_disjoint(&kept).then_some(merged)

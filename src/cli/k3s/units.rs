@@ -14,6 +14,7 @@ use k3s_server_host::systemctl::{self, DATASTORE};
 use k3s_server_k3s::detect::{self, K3sInstallation};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{carry, start_refusal};
+use k3s_server_k3s::handover::config_owner;
 use k3s_server_k3s::runtime_state::quarantine;
 use k3s_server_k3s::{K3sPaths, disks, empty_keys, grant, program, units, unpacked, worker};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
@@ -72,6 +73,7 @@ fn record_refusal(reason: Option<&str>) -> Result<(), CommandFailure> {
 /// configuration.
 pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     record_refusal(None)?;
+    config_owner::publish(&call.paths()).map_err(failed)?;
     let (Ok(loaded), paths) = (call.load(), call.paths()) else { return Ok(()) };
     let plan = || carry::plan(&loaded, &paths);
     let config = plan().map_or_else(|| loaded.config.clone(), |carried| carried.loaded.config);

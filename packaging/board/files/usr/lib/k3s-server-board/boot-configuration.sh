@@ -48,6 +48,11 @@ merge() {
     fi
     [ -e "$CONFIG" ] && ! cmp -s "$CONFIG" "$WORK/config.yaml" || return 0
     changed=$(boot_partition differences "$CONFIG" "$WORK/config.yaml")
+    case $changed in *cluster-address*)
+        say "  warning: a cluster that already has a cluster-address keeps it"
+        say "    fix: run \`k3s-server config apply\` on this board"
+        ;;
+    esac
     say "  ${changed:+Changed: $changed. }The previous file is $PREVIOUS."
 }
 
