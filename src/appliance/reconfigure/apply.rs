@@ -37,14 +37,19 @@ impl<'a> ApplySession<'a> {
         let rollout = record::get_through::<Rollout>(connection).await?;
         let sealed = record::get_through::<SealedChange>(connection).await?;
         let flags = fetch_record(connection).await?;
-        let is_partial =
-            |it: &Rollout| it.name == NAME && 0 < it.done && it.state != RolloutState::Done;
+        let last = sealed.value.and_then(|it| it.open(key)).unwrap_or_default();
+        let is_partial = |it: &Rollout| {
+            it.name == NAME
+                && (0 < it.done || last.follows_partial)
+                && it.state != RolloutState::Done
+        };
         let cluster = ClusterSettings {
             has_plain_secrets: encrypts(&flags)
                 && RemainingSecrets::of(connection, &flags).await.is_ok_and(|left| 0 < left.plain),
             address: record::get_through(connection).await?.value.unwrap_or_default(),
-            last: sealed.value.and_then(|it| it.open(key)).unwrap_or_default(),
+
             is_last_partial: rollout.value.as_ref().is_some_and(is_partial),
+            last,
             view: command::view(connection).await?,
             flags,
         };

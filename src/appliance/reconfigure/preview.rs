@@ -73,6 +73,8 @@ pub struct Preview {
     /// The boards on which k3s-server restarts, and those on which K3s restarts too.
     pub daemon_restarts: BTreeSet<String>,
     pub k3s_restarts: BTreeSet<String>,
+    /// Whether a rollout of the same values only waits for boards that are off.
+    pub is_under_way: bool,
     pub change: SettingsChange,
     /// The rollout, or `None` if nothing changes.
     pub plan: Option<RolloutPlan>,
@@ -98,6 +100,7 @@ impl ClusterSettings {
         let change = SettingsChange {
             values,
             replaced: self.last.replaced.clone(),
+            follows_partial: self.is_last_partial,
             ..SettingsChange::default()
         };
         let mut preview = Preview { change, ..Preview::default() };
@@ -107,6 +110,10 @@ impl ClusterSettings {
         for key in shared_values::keys(false) {
             let is_encryption = starts_encrypting && key.name == Flag::SecretsEncryption.name();
             self.compare(key, is_encryption, &mut preview)?;
+        }
+        let is_running = self.view.rollout.as_ref().is_some_and(|it| it.is_active());
+        if is_running && preview.keys.is_empty() && self.last.values == preview.change.values {
+            return Ok(Preview { is_under_way: true, ..preview });
         }
         if preview.change.restarts_workers {
             let workers =
@@ -121,6 +128,10 @@ impl ClusterSettings {
             preview.change.values.remove(Flag::SecretsEncryption.name());
         }
         Ok(preview)
+    }
+
+    fn is_server(&self, name: Option<&String>) -> bool {
+        name.and_then(|it| self.view.board(it)).is_some_and(|it| !it.is_worker)
     }
 
     fn check_boards(&self) -> Result<(), ApplyRefused> {
@@ -263,7 +274,7 @@ impl ClusterSettings {
                 is_in_force = true;
                 continue;
             }
-            check_change(key, board, settings)?;
+            check_change(key, board, settings, self.is_server(boards.first()))?;
             if of_k3s.is_some_and(|it| changes_record || it.get(name) != wanted.as_ref()) {
                 preview.k3s_restarts.insert(board.name.clone());
             }
@@ -336,6 +347,7 @@ fn check_change(
     key: &ConfigKey,
     board: &RolloutBoard,
     settings: &BoardSettings,
+    changes_servers: bool,
 ) -> Result<(), ApplyRefused> {
     let (name, has_k3s) =
         (key.name, board.state.as_ref().is_some_and(|it| it.k3s != K3sState::Absent));
@@ -353,9 +365,7 @@ fn check_change(
             ),
         );
     }
-    // A worker with `server` has the port in that URL, and never had this key.
-    let has_list = settings.files.contains_key(CLUSTER_SERVERS);
-    if board.is_worker && has_list && name == "https-listen-port" {
+    if board.is_worker && changes_servers && name == "https-listen-port" {
         return refuse(
             format!(
                 "with another {name}, the worker {} would lose all servers before its step",

@@ -13,7 +13,7 @@ use crate::boards::config_report::{FileReport, RefusedServers, UnappliedSetting}
 use crate::boards::{ReportRegistry, record};
 use crate::rollout::RolloutCoordinator;
 use k3s_server_base::env::threads::blocking;
-use k3s_server_base::layout::FORMER_TOKENS;
+use k3s_server_base::layout::TOKEN;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::unix_seconds;
 use k3s_server_base::{run_dir, task_health};
@@ -111,10 +111,10 @@ impl ConfigWatcher {
         token.is_some_and(|it| !it.password.equals(&self.password.password()))
     }
 
-    /// Returns the time of a recent rotation. A restore also writes the file of previous tokens, and
-    /// has its own condition.
+    /// Returns the time of a recent rotation. A join or a restore also writes the token file, but
+    /// leaves no other token as the latest previous one.
     fn token_changed(&self) -> Option<i64> {
-        let at = fs::metadata(self.config.db_dir.join(FORMER_TOKENS)).ok()?.modified().ok()?;
+        let at = fs::metadata(self.config.db_dir.join(TOKEN)).ok()?.modified().ok()?;
         self.node.env().clock.wall().duration_since(at).ok().filter(|age| *age < TOKEN_NOTICE)?;
         let former = k3s_server_cluster::token::former(self.node.env(), &self.config.db_dir);
         let is_new = !former.first()?.equals(&self.password.password());

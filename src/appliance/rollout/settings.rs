@@ -44,6 +44,8 @@ pub struct SettingsChange {
     pub restarts_workers: bool,
     /// The digests of the values that this and earlier changes have replaced, oldest first.
     pub replaced: BTreeMap<String, Vec<Option<String>>>,
+    /// Whether this change has replaced one that had reached only some boards.
+    pub follows_partial: bool,
     /// Whether no board has completed the change yet, so that a failure also reverts the records.
     pub is_first_step: bool,
 }

@@ -231,7 +231,7 @@ async fn apply(
         return Ok(writeln!(out, "This was a dry run; nothing was changed.")?);
     }
     let Some(plan) = &preview.plan else {
-        if session.superseded().is_some() {
+        if session.superseded().is_some() && !preview.is_under_way {
             command::send_request(&connection, OperatorRequest::Cancel).await?;
             writeln!(out, "The unfinished rollout of an earlier file is cancelled.")?;
         }
@@ -286,6 +286,7 @@ fn print(preview: &Preview, view: &RolloutView, out: &mut dyn Write) -> io::Resu
     }
     for board in view.boards.iter().filter(|board| board.state.is_none()) {
         let effect = match (&preview.plan, board.is_worker) {
+            (None, _) if preview.is_under_way => "the running rollout waits for it",
             (None, _) => "its file was not compared",
             (Some(_), true) => "it gets the change when it is back",
             (Some(_), false) => "the rollout starts when it is back, so that the quorum is safe",

@@ -87,7 +87,7 @@ pub async fn rotate(
         // begin.
         if !store.read_tokens().await?.bootstrap.opens_with(&new.text()) {
             let answer = supervisor.rotate(&Secret::new(new.text())).await;
-            confirm(env, &store, &new, answer).await?;
+            confirm(&store, &new, answer).await?;
         }
     }
     let settled = store.settle(sealed(env, &taken, &new)).await;
@@ -97,7 +97,6 @@ pub async fn rotate(
 /// Finds out from the datastore whether K3s has taken the token. K3s continues after a timeout, and
 /// can report an error after it has stored the token.
 async fn confirm(
-    env: &Env,
     store: &dyn TokenStore,
     new: &Password,
     answer: io::Result<()>,
@@ -105,15 +104,15 @@ async fn confirm(
     let Err(error) = answer else { return Ok(()) };
     let is_final =
         matches!(error.kind(), io::ErrorKind::NotConnected | io::ErrorKind::PermissionDenied);
-    let deadline = env.clock.now() + OUTCOME_TIMEOUT;
+    let deadline = tokio::time::Instant::now() + OUTCOME_TIMEOUT;
     loop {
         match store.read_tokens().await {
             Ok(seen) if seen.bootstrap.opens_with(&new.text()) => return Ok(()),
             Ok(_) if is_final => return Err(RotateError::K3s(error)),
-            _ if deadline <= env.clock.now() => {
+            _ if deadline <= tokio::time::Instant::now() => {
                 return Err(RotateError::Unconfirmed(format!("the request to K3s: {error}")));
             }
-            _ => env.clock.sleep(POLL).await,
+            _ => tokio::time::sleep(POLL).await,
         }
     }
 }
@@ -138,7 +137,46 @@ pub(crate) fn password_of(line: &str) -> Secret {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicI32, Ordering};
+
     use super::*;
+    use crate::token::bootstrap::{self, BootstrapKeys};
+    use crate::token::store::StoredTokens;
+    use k3s_server_base::env::BoxFuture;
+
+    const NEW: &str = "the-token-after-the-rotation";
+
+    /// A datastore in which K3s stores the new token after this number of reads.
+    struct SlowK3s(AtomicI32);
+
+    impl TokenStore for SlowK3s {
+        fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>> {
+            let token = if self.0.fetch_sub(1, Ordering::Relaxed) <= 0 { NEW } else { "old" };
+            let bootstrap = BootstrapKeys::of([(bootstrap::name(token), 1)]);
+            Box::pin(async { Ok(StoredTokens { bootstrap, next: None }) })
+        }
+
+        fn announce(&self, _: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>> {
+            unreachable!("only reads are expected")
+        }
+
+        fn settle(&self, _: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>> {
+            unreachable!("only reads are expected")
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn datastore_decides_whether_a_failed_request_has_changed_the_token() {
+        use io::ErrorKind::{NotConnected, PermissionDenied, TimedOut};
+        let new = Token::parse(NEW).unwrap().password;
+        let after = async |reads: i32, kind: io::ErrorKind| {
+            confirm(&SlowK3s(reads.into()), &new, Err(kind.into())).await
+        };
+        assert!(after(17, TimedOut).await.is_ok());
+        assert!(after(0, PermissionDenied).await.is_ok());
+        assert!(matches!(after(1, NotConnected).await, Err(RotateError::K3s(_))));
+        assert!(matches!(after(1000, TimedOut).await, Err(RotateError::Unconfirmed(_))));
+    }
 
     #[test]
     fn password_is_what_follows_the_user() {

@@ -106,6 +106,7 @@ fn file_reaches_servers_and_a_worker_that_was_off_and_restarts_only_what_it_must
     );
     until("the servers are done", || progress(first) == "config apply running 2/3");
     assert_eq!([first, second].map(disabled), ["[traefik]"; 2]);
+    assert_mentions(&succeeds(first, &["config", "apply", KEPT]), &["waits for it"]);
     worker.run(&["systemctl", "start", UNIT]);
     until("the worker is done", || progress(first) == "config apply done 3/3");
     worker.shell(&format!("grep -q v=2 {DROPIN} && ! grep disable {CONFIG}"));
