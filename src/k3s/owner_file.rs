@@ -113,7 +113,8 @@ impl ConfigFiles {
 
     /// Returns `edited`, unless it has an error that these files do not have.
     fn check(&self, edited: Self) -> Result<Self, String> {
-        // If the files already had errors, those are due to missing variables or host addresses here.
+        // If the files already had errors, those are due to missing variables or host addresses
+        // here.
         let problems = problems_of(&edited.0).filter(|_| problems_of(&self.0).is_none());
         problems.map_or(Ok(edited), |problems| Err(problems.to_string()))
     }

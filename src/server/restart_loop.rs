@@ -238,7 +238,8 @@ async fn start(
     Ok(ControlFlow::Continue(running))
 }
 
-/// Returns the report for the cluster, if the error means that the cluster does not accept this server.
+/// Returns the report for the cluster, if the error means that the cluster does not accept this
+/// server.
 fn refusal_of(error: &RunError) -> Option<Refusal> {
     let is_name_taken = matches!(error, RunError::NameTaken(_));
     let (reason, fix) = if let RunError::Flags(FlagsError::Differ(all)) = error {

@@ -151,8 +151,8 @@ pub async fn swap_both_through<A: ClusterRecord, B: ClusterRecord>(
     commit(through, request, Some(first.1)).await
 }
 
-/// Sends a transaction that writes `value`. A write whose response is lost may have happened, so the
-/// record is then read back.
+/// Sends a transaction that writes `value`. A write whose response is lost may have happened, so
+/// the record is then read back.
 async fn commit<R: ClusterRecord>(
     through: &ClientTarget,
     request: TxnRequest,

@@ -16,7 +16,8 @@ use crate::rollout::RolloutBoard;
 use k3s_server_k3s::existing_config::shared_values::{SharedValues, digest};
 use k3s_server_settings::critical_flags::Flag;
 
-/// The record of the edits for which the leader has started a rollout. Critical flags are not secret.
+/// The record of the edits for which the leader has started a rollout. Critical flags are not
+/// secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct HandEdits {

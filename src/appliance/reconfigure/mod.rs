@@ -4,9 +4,10 @@
 //!
 //! [`ClusterSettings::preview`] compares a file with the cluster, and [`ApplySession`] starts its
 //! rollout. [`plans`] determines the passes for one flag or a token. In each node's step, the root
-//! unit does the work: [`ApplySettingsHandler`] and [`ApplyTokenHandler`] rewrite the configuration,
-//! and [`SecretsEncryptHandler`] performs the additional steps that `secrets-encryption` needs.
-//! [`ConfigWatcher`] follows edits by hand, and finishes a [`rotation`] of the token.
+//! unit does the work: [`ApplySettingsHandler`] and [`ApplyTokenHandler`] rewrite the
+//! configuration, and [`SecretsEncryptHandler`] performs the additional steps that
+//! `secrets-encryption` needs. [`ConfigWatcher`] follows edits by hand, and finishes a [`rotation`]
+//! of the token.
 //!
 //! # Invariants
 //!

@@ -1,4 +1,5 @@
-//! Decides what applying a set of shared settings changes, and which boards restart. It does no I/O.
+//! Decides what applying a set of shared settings changes, and which boards restart. It does no
+//! I/O.
 
 use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;

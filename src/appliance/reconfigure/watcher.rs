@@ -131,7 +131,8 @@ impl ConfigWatcher {
             (ClientTarget::of(&self.config), blocking(|| take::take(&self.config.db_dir))?.key);
         let session = ApplySession::open(&connection, &key).await?;
         let edits = hand_edits::due(&session.cluster, own, &tried);
-        // After a refusal the files still differ, and the command in that condition names the cause.
+        // After a refusal the files still differ, and the command in that condition names the
+        // cause.
         let Ok(preview) = session.cluster.preview(edits.clone()) else { return Ok(()) };
         let Some(plan) = preview.plan.filter(|_| !edits.is_empty()) else { return Ok(()) };
         session.begin(self.node.env(), &plan, &preview.change).await?;

@@ -173,7 +173,8 @@ impl RolloutView {
         // New settings move no pods, so another worker is not needed, and may need them to recover.
         let needed = self.boards.iter().filter(|it| !it.is_worker || it.name == name);
         let mut needed = Self { boards: needed.cloned().collect(), ..Self::default() };
-        // The step cannot take away a K3s that does not serve, and may repair a setting that all share.
+        // The step cannot take away a K3s that does not serve, and may repair a setting that all
+        // share.
         if self.state(name).is_some_and(|it| matches!(it.k3s, K3sState::Down | K3sState::Starting))
         {
             needed

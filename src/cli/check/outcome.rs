@@ -76,7 +76,8 @@ pub enum FlagComparison {
         /// The flags that differ, with the cluster's current values.
         mismatches: Mismatches,
     },
-    /// A member's flags were edited. The server would start, and K3s would get the cluster's values.
+    /// A member's flags were edited. The server would start, and K3s would get the cluster's
+    /// values.
     Edited {
         /// A description of where the record came from, for messages.
         source: String,
@@ -129,7 +130,8 @@ impl From<ObtainError> for FlagsFetchError {
 }
 
 impl CheckOutcome {
-    /// Accounts for a K3s that gets the cluster's flags, with which a member starts despite an edit.
+    /// Accounts for a K3s that gets the cluster's flags, with which a member starts despite an
+    /// edit.
     pub fn with_edits(mut self, configures_k3s: bool) -> Self {
         if !configures_k3s || !matches!(self.plan, Ok(StartPlan::Continue { .. })) {
             return self;

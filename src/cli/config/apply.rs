@@ -37,9 +37,9 @@ const MEMBERSHIP_KEYS: [&str; 5] =
 ///
 /// Run it as root on a server. It validates the file, shows what would change, and asks. A rollout
 /// then edits the configuration of one board at a time, and restarts K3s only if K3s' settings have
-/// changed; pods keep running. A shared setting that the file lacks is removed. Each board keeps its
-/// name, role, addresses, labels and directories. A board that does not come back returns to its
-/// previous file, and the rollout stops.
+/// changed; pods keep running. A shared setting that the file lacks is removed. Each board keeps
+/// its name, role, addresses, labels and directories. A board that does not come back returns to
+/// its previous file, and the rollout stops.
 #[derive(Args)]
 pub(in crate::cli) struct ApplyArgs {
     #[command(flatten)]

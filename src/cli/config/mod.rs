@@ -1,4 +1,5 @@
-//! The `config` command, which shows or applies the configuration, or generates one for a new board.
+//! The `config` command, which shows or applies the configuration, or generates one for a new
+//! board.
 
 mod apply;
 

@@ -186,7 +186,8 @@ pub(super) struct LoadedBackup {
     uses_previous_token: bool,
     /// Whether the backup's password was given, and is not the one that this server has stored.
     uses_given_token: bool,
-    /// The backup's critical flags. A snapshot of K3s has none, and an unreadable record is ignored.
+    /// The backup's critical flags. A snapshot of K3s has none, and an unreadable record is
+    /// ignored.
     flags: Option<ClusterFlags>,
     /// The flags in which this server's file differs from the backup.
     pub(super) differing_flags: Option<Mismatches>,
@@ -232,8 +233,8 @@ impl LoadedBackup {
         Ok(backup)
     }
 
-    /// Returns the flags of the restored cluster. The file's values count as earlier ones, so servers
-    /// with that file start, and do not change the flags back.
+    /// Returns the flags of the restored cluster. The file's values count as earlier ones, so
+    /// servers with that file start, and do not change the flags back.
     pub(super) fn restored_flags(&self) -> Option<ClusterFlags> {
         let mut flags = self.flags.clone()?;
         for one in self.differing_flags.iter().flat_map(Mismatches::iter) {

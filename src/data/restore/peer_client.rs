@@ -155,8 +155,9 @@ impl PeerClient {
         inventories
     }
 
-    /// Repeats the queries until all servers besides `own` have described their data, or are down. A
-    /// server closes its port for a moment at each step of a restore, and may have the newest data.
+    /// Repeats the queries until all servers besides `own` have described their data, or are down.
+    /// A server closes its port for a moment at each step of a restore, and may have the newest
+    /// data.
     pub(super) async fn wait_for_restarts(
         &self,
         history: &mut ReplacedHistory,

@@ -104,7 +104,8 @@ pub fn is_read_by_k3s(key: &ConfigKey, is_worker: bool) -> bool {
     settings::is_passed_on(key) && (key.agent || !is_worker)
 }
 
-/// Returns whether an item of a shared list describes one board, as `node-ip=` in `kubelet-arg` does.
+/// Returns whether an item of a shared list describes one board, as `node-ip=` in `kubelet-arg`
+/// does.
 pub fn is_of_one_board(key: &ConfigKey, item: &str) -> bool {
     let Some((name, value)) = item.trim_start_matches('-').split_once('=') else { return false };
     let is_one_host = |address: IpAddr| !address.is_unspecified() && !address.is_loopback();
@@ -113,8 +114,8 @@ pub fn is_of_one_board(key: &ConfigKey, item: &str) -> bool {
             || (name.ends_with("address") && value.parse().is_ok_and(is_one_host)))
 }
 
-/// Returns a key's values in one spelling. Only a critical flag equals its default: another key that
-/// is written out may override K3s' own file, or a default that depends on a second key.
+/// Returns a key's values in one spelling. Only a critical flag equals its default: another key
+/// that is written out may override K3s' own file, or a default that depends on a second key.
 fn canonical<'a>(key: &ConfigKey, texts: impl Iterator<Item = &'a str>) -> Vec<String> {
     let is_separator =
         |c: char| key.kind == ValueKind::Component && (c.is_whitespace() || ",;".contains(c));

@@ -2,8 +2,8 @@
 //!
 //! The new token is first announced in the datastore in encrypted form, then given to K3s, and
 //! finally made the cluster's token. After an interruption in between, the leader or the next
-//! start of K3s uses [`super::bootstrap`] to find out which token K3s has, and completes or abandons
-//! the rotation.
+//! start of K3s uses [`super::bootstrap`] to find out which token K3s has, and completes or
+//! abandons the rotation.
 
 use std::fs;
 use std::io;

@@ -239,7 +239,8 @@ impl ClusterFlags {
         previous.map_or(&[], |previous| &previous.values)
     }
 
-    /// Records a value as one that the current value has replaced, as a restore does with the file's.
+    /// Records a value as one that the current value has replaced, as a restore does with the
+    /// file's.
     pub fn supersede(&mut self, flag: Flag, value: FlagValue) {
         if let Some(RecordedFlag { value: current, since, set_by }) = self.recorded(flag).cloned() {
             self.change(flag, value, since, &set_by);
