@@ -45,6 +45,7 @@ test-system: setup
 
 # Runs failures and maintenance on a real K3s with pods; see docs/reference/tested.md. Needs root, 12 GB of memory, and up to three hours.
 #   make test-k3s                          downloads K3s with its add-ons' images; K3S=/path/to/k3s uses that binary
+#   make test-k3s QUICK=1                  the ten most valuable events
 #   make test-k3s ONLY=reboot,dead-worker  only these events
 #   make test-k3s IMAGES=DIRECTORY         image archives, such as K3s' air-gap images: adds CoreDNS and local-path
 #   make test-k3s STOCK=1                  on K3s' embedded etcd, for comparison
@@ -117,6 +118,7 @@ lint:
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo test --quiet --package tidy
 	.ci/shellcheck
+	.ci/same-features
 
 # Checks the dependencies for advisories, yanked releases and licences. Needs cargo-deny and the internet.
 audit:

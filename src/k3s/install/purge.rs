@@ -31,7 +31,7 @@ const K3S_DIRECTORIES: [&str; 4] = ["server", "agent", "storage", "data"];
 const VOLUME_COPIES: &str = "/var/lib/k3s-server-volumes";
 
 /// The state and the configuration that are at the same path on every board.
-const FIXED_PATHS: [&str; 11] = [
+const FIXED_PATHS: [&str; 13] = [
     "/var/lib/k3s-server-memory",
     "/var/lib/k3s-server-turn",
     "/run/k3s",
@@ -39,6 +39,8 @@ const FIXED_PATHS: [&str; 11] = [
     "/etc/rancher/k3s",
     disks::MOUNT_RECORD,
     disks::DATASTORE_RECORD,
+    "/etc/k3s/config.yaml.previous",
+    "/etc/k3s/config.yaml.rejected",
     "/etc/default/k3s-server",
     "/etc/systemd/system/k3s-server.service.env",
     "/etc/credstore/k3s-server.token",
