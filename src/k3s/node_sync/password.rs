@@ -112,10 +112,9 @@ async fn delete(connection: &ClientTarget, node: &str) -> Result<bool, TokenStor
     let mut client = KvClient::new(connection.open().await?);
     let range = RangeRequest { key: schema::NodeObject::key(node), ..Default::default() };
     let found = client.range(range).await?.into_inner().kvs.pop();
-    // A worker with the same name may still be running.
-    if found
-        .is_some_and(|node| !schema::NodeObject::read(&node.value).is_some_and(|it| it.is_server()))
-    {
+    // A worker with the same name may still be running. If it is not, this server replaces it.
+    let is_replaced = |node: schema::NodeObject| node.is_server() || !node.is_ready();
+    if found.is_some_and(|node| !schema::NodeObject::read(&node.value).is_some_and(is_replaced)) {
         return Ok(false);
     }
     let request = DeleteRangeRequest { key: key(node).into(), ..Default::default() };

@@ -110,7 +110,7 @@ describe_adopted() {
         say "$SOURCE is in force, EXCEPT for these keys, which were changed on the board: $overridden."
         say "  To change one of them, give it a new value in this file, or use \`k3s-server config apply\`."
     elif grep -q 'warning: ' "$WORK/details"; then
-        say "$SOURCE is in force, EXCEPT where a warning says otherwise:"
+        say "$SOURCE is in force, EXCEPT where these warnings from its first boot still apply:"
     else
         say "$SOURCE was adopted."
     fi
