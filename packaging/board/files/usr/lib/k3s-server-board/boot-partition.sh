@@ -23,14 +23,14 @@ operator_files() {
         -e 'firstrun\.sh|System Volume Information|.RECYCLE\.BIN|lost\+found|desktop\.ini|Thumbs\.db'
 }
 
-# Undoes what editors on other systems add: UTF-16, a byte order mark and carriage returns.
+# Undoes what editors on other systems add: UTF-16, a byte order mark and carriage returns. grep ends the last line.
 clean() {
     case $(od -An -N2 -tx1 "$1" | tr -d ' ') in
     fffe | feff) iconv -c -f UTF-16 -t UTF-8 "$1" ;;
     ??00) iconv -c -f UTF-16LE -t UTF-8 "$1" ;;
     00??) iconv -c -f UTF-16BE -t UTF-8 "$1" ;;
     *) cat "$1" ;;
-    esac 2>/dev/null | sed -e 's/^\xef\xbb\xbf//' -e 's/\r*$//' -e 's/\r/\n/g'
+    esac 2>/dev/null | grep -a '' | sed -e 's/^\xef\xbb\xbf//' -e 's/\r*$//' -e 's/\r/\n/g'
 }
 
 # Prints why a file is not plain text, with the fix. Fails if it is.
