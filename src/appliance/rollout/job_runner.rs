@@ -316,6 +316,8 @@ impl<'a> JobRunner<'a> {
         exits_max: Option<u32>,
     ) -> Result<(), String> {
         if let Some(unit) = self.k3s_unit().filter(|_| then == FollowUp::RestartK3s) {
+            // The start limit would refuse the restart that follows an undo.
+            drop(systemctl::run(&["reset-failed", unit]));
             // A blocking call would hang on a K3s that never becomes ready.
             systemctl::run(&["--no-block", "restart", unit]).map_err(|error| error.to_string())?;
         }
@@ -421,9 +423,13 @@ impl<'a> JobRunner<'a> {
             {
                 // systemd resets its counter at some point of a requested restart.
                 restarts_before = restarts_before.min(restarts);
-                if exits <= restarts - restarts_before {
+                // systemd gives up by itself on a unit that has reached its start limit.
+                let has = |name, value| systemctl::property(name, unit).is_ok_and(|it| it == value);
+                if exits <= restarts - restarts_before
+                    || (has("Job", "") && has("ActiveState", "failed"))
+                {
                     return Err(format!(
-                        "{unit} has exited {exits} times (see `journalctl -u {unit}`)"
+                        "{unit} has exited repeatedly (see `journalctl -u {unit}`)"
                     ));
                 }
             }

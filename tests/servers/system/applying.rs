@@ -97,7 +97,9 @@ fn file_reaches_servers_and_a_worker_that_was_off_and_restarts_only_what_it_must
     assert_mentions(&applies(second, &format!("{kept}{line}"), ""), &["Nothing to change"]);
 
     worker.run(&["systemctl", "stop", UNIT]);
-    until("the worker is missed", || status(first)["boards"][2]["trouble"] == "is not responding");
+    until("the worker is missed", || {
+        status(first)["boards"][2]["trouble"] == "pi-3 is not responding"
+    });
     let output =
         applies(first, &format!("{kept}disable: traefik\nkubelet-arg: v=2\n"), "--yes --no-wait");
     assert_mentions(
