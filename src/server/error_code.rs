@@ -13,8 +13,7 @@ impl RunError {
     pub(super) fn code(&self) -> Option<&'static str> {
         Some(match self {
             Self::Retired(_) => "member-removed",
-            Self::Duplicate(_) => "duplicate-identity",
-            Self::RenamedCopy { .. } => "renamed-copy",
+            Self::Duplicate(_) | Self::RenamedCopy { .. } => "duplicate-identity",
             Self::NameTaken(_) => "name-taken",
             Self::Incompatible(_) | Self::Join(JoinError::Incompatible { .. }) => {
                 "incompatible-release"

@@ -32,7 +32,7 @@ pub const SERVER_KEYS: &[&str] = &[
     "token-file",
 ];
 pub const AGENT_KEYS: &[&str] =
-    &["kubelet-arg", "node-label", "node-name", "server", "token", "token-file"];
+    &["kubelet-arg", "node-label", "node-name", "server", "token", "token-file", "with-node-id"];
 
 /// The last value of each key, without quotes.
 pub struct Config(BTreeMap<String, String>);

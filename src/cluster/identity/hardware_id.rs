@@ -2,11 +2,11 @@
 //! other hardware.
 //!
 //! The ids inform the operator, and reveal a copy that was given another name. Apart from that,
-//! whether this node may start is decided by the peers' records
-//! of it ([`start_check`](crate::start_check)), which also works on hardware without serial
-//! numbers. A card in another board is the same node, and a copy may replace a dead card. But only
-//! the hardware ids show which of two cards is the copy, so a change is logged at every start,
-//! before the two can meet, until this node has rejoined the cluster.
+//! the peers' records decide whether this node may start ([`start_check`](crate::start_check)),
+//! which also works on hardware without serial numbers. A card in another board is the same node,
+//! and a copy may replace a dead card. But only the hardware ids show which of two cards is the
+//! copy, so a change is logged at every start, before the two can meet, until this node has
+//! rejoined the cluster.
 //!
 //! [`hardware`] reads the ids from `/sys` and `/proc`.
 

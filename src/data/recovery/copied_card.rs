@@ -25,8 +25,8 @@ use k3s_server_store::apply;
 const BACKOFF_MIN: Duration = Duration::from_secs(2);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// Advises replacing `cluster-init` with `cluster-servers` once other voters exist. With a new card,
-/// this server would otherwise bootstrap a second cluster unless the others call it in time.
+/// Advises replacing `cluster-init` with `cluster-servers` once other voters exist. With a new
+/// card, this server would otherwise bootstrap a second cluster unless the others call it in time.
 pub async fn advise_first_server(node: Node) {
     let mut status = node.watch_status();
     let has_others = |status: &Status| 1 < status.voters();

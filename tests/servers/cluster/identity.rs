@@ -149,7 +149,7 @@ fn renamed_copy_that_starts_first_is_refused_and_then_joins_as_a_new_server() {
     for name in ["pi-1", "pi-9"] {
         copy.set(&format!("node-name: {name}\n"));
         let output = copy.refused();
-        assert_logged(&output, Code("renamed-copy"));
+        assert_logged(&output, Code("duplicate-identity"));
         expect_fix(&output, &["`k3s-server join`"]);
     }
     cluster.machines[1].up();

@@ -72,9 +72,9 @@ fn copied_card(original: &Machine, joining: &str) {
     copy(original.db_dir(), copied.db_dir());
     let output = failed_start(&copied);
     assert_logged(&output, Code("duplicate-identity"));
-    expect_fix(&output, &["`server`", "`token`"]);
-    move_away(copied.db_dir());
+    expect_fix(&output, &["`k3s-server join`"]);
     copied.configure(joining);
+    copied.run(&["join", "--yes"]);
     copied.up();
 
     expect_fix(&copied.wait_for_with(EventId::EvenVoters, &["count=4"]), &[]);
