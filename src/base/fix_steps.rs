@@ -1,31 +1,48 @@
 //! Writes and reads fixes that have several steps.
 //!
-//! Such a fix is ordinary text with one numbered step on each line, so JSON, D-Bus, notifications
-//! and earlier releases carry it as they carry any other. An alternative is a step that begins with
-//! "or", and the choice that keeps the most data comes first.
+//! Such a fix is ordinary text with one step on each line, so JSON, D-Bus, notifications and earlier
+//! releases carry it as they carry any other. Numbers mark a sequence. A step that begins with "or"
+//! is an alternative to the one before it, and has no number. The choice that keeps the most data
+//! comes first.
 
 use crate::wrap::hanging;
 
 /// Stands for a space inside a command while a text is wrapped. No fix contains it.
 const JOINER: &str = "\0";
 
+fn is_alternative(step: &str) -> bool {
+    step.starts_with("or ") || step.starts_with("or, ")
+}
+
 /// Returns the fix that consists of these steps. A single step gets no number.
 pub fn numbered<S: AsRef<str>>(steps: impl IntoIterator<Item = S>) -> String {
     let mut lines: Vec<_> =
         steps.into_iter().map(|step| step.as_ref().replace(char::is_control, " ")).collect();
-    if 1 < lines.len() {
-        for (number, line) in (1..).zip(&mut lines) {
-            line.insert_str(0, &format!("{number}. "));
+    let sequence: Vec<_> = lines.chunk_by_mut(|_, next| is_alternative(next)).collect();
+    if 1 < sequence.len() {
+        for (number, choices) in (1..).zip(sequence) {
+            choices[0].insert_str(0, &format!("{number}. "));
         }
     }
     lines.join("\n")
 }
 
-/// Returns the steps of a fix without their numbers. Any other text is one step.
+/// Returns the steps and alternatives of a fix without their numbers. Any other text is one step.
 pub fn steps(fix: &str) -> Vec<&str> {
-    let lines = (1..).zip(fix.lines());
-    let steps = lines.map(|(number, line)| line.strip_prefix(&format!("{number}. ")));
+    if fix.lines().skip(1).all(is_alternative) {
+        return fix.lines().collect();
+    }
+    let mut numbers = 1..;
+    let steps = fix.lines().map(|line| match is_alternative(line) {
+        true => Some(line),
+        false => line.strip_prefix(&format!("{}. ", numbers.next()?)),
+    });
     steps.collect::<Option<_>>().unwrap_or_else(|| vec![fix])
+}
+
+/// Returns the steps that follow each other, each together with its alternatives.
+pub fn sequence(fix: &str) -> Vec<Vec<&str>> {
+    steps(fix).chunk_by(|_, next| is_alternative(next)).map(<[_]>::to_vec).collect()
 }
 
 /// Returns `lead` and the wrapped fix. A command in backticks stays on one line, so that it can be
@@ -36,15 +53,20 @@ pub fn wrapped(lead: &str, fix: &str) -> String {
         *command = command.replace(' ', JOINER);
     }
     let fix = parts.join("`");
-    let steps = steps(&fix);
-    if steps.len() < 2 {
-        return hanging(lead, &fix).replace(JOINER, " ");
+    let sequence = sequence(&fix);
+    let blank = |text: &str| " ".repeat(text.chars().count());
+    let mut lines = Vec::new();
+    for (number, choices) in (1..).zip(&sequence) {
+        let mut prefix = if number == 1 { lead.to_owned() } else { blank(lead) };
+        if 1 < sequence.len() {
+            prefix += &format!("{number}. ");
+        }
+        for choice in choices {
+            lines.push(hanging(&prefix, choice));
+            prefix = blank(&prefix);
+        }
     }
-    let indent = " ".repeat(lead.chars().count());
-    let lines = (1..).zip(steps).map(|(number, step)| {
-        hanging(&format!("{}{number}. ", if number == 1 { lead } else { &indent }), step)
-    });
-    lines.collect::<Vec<_>>().join("\n").replace(JOINER, " ")
+    lines.join("\n").replace(JOINER, " ")
 }
 
 #[cfg(test)]
@@ -64,5 +86,17 @@ mod tests {
         let command = format!("`{}`", ["word"; 20].join(" "));
         let fix = numbered([&format!("run {command}"), "wait"]);
         assert_eq!(wrapped("fix: ", &fix), format!("fix: 1. run\n        {command}\n     2. wait"));
+    }
+
+    #[test]
+    fn only_a_sequence_is_numbered() {
+        for (given, expected) in [
+            (["a", "or b", "or c"], "fix: a\n     or b\n     or c"),
+            (["a", "or b", "c"], "fix: 1. a\n        or b\n     2. c"),
+        ] {
+            assert_eq!(steps(&numbered(given)), given);
+            assert_eq!(wrapped("fix: ", &numbered(given)), expected);
+        }
+        assert_eq!(sequence("1. a\n2. or b"), [["a", "or b"]], "a fix from release 0.5.0");
     }
 }

@@ -182,7 +182,10 @@ fn prose(text: &str) -> Markup {
 
 fn condition(condition: &Condition, wall: i64) -> Markup {
     let tone = SeverityStyle::of(Some(condition.severity));
-    let steps = fix_steps::steps(&condition.remedy);
+    let steps = fix_steps::sequence(&condition.remedy);
+    let choices = |step: &[&str]| {
+        html! { @for (at, choice) in step.iter().enumerate() { @if 0 < at { br; } (prose(choice)) } }
+    };
     html! {
         li class={ "panel " (tone.0) } {
             (tone.sign())
@@ -190,9 +193,9 @@ fn condition(condition: &Condition, wall: i64) -> Markup {
                 p.sentence { (condition.sentence) "." }
                 @if 1 < steps.len() {
                     p { b { "Fix:" } }
-                    ol.steps { @for step in steps { li { (prose(step)) } } }
+                    ol.steps { @for step in &steps { li { (choices(step)) } } }
                 } @else {
-                    p { b { "Fix: " } (prose(&condition.remedy)) "." }
+                    p { b { "Fix: " } (choices(&steps.concat())) "." }
                 }
                 p.quiet {
                     span.severity { (condition.severity.word()) }

@@ -86,7 +86,17 @@ pub(in crate::conditions) fn evaluate(
         .iter()
         .map(|(node, kind)| pressure(&shell_word(node), kind).on(&board(node)));
     let of_pods = groups.iter().map(|((node, problem), pods)| {
-        describe(&shell_word(node), problem, pods, volumes).on(&board(node))
+        let mut finding = describe(&shell_word(node), problem, pods, volumes).on(&board(node));
+        let is_online = board_of(&view.boards, node).is_some_and(|it| it.state.is_some());
+        // The taint for a lost board would let the pods of a running board run twice.
+        if is_online && matches!(problem, NodeProblem::DownWithPod | NodeProblem::Down) {
+            finding.remedy = format!(
+                "that board is online, so wait until its Node is ready; `kubectl describe node {}` \
+                 shows its state",
+                shell_word(node)
+            );
+        }
+        finding
     });
     of_nodes.chain(of_pods).collect()
 }
@@ -181,10 +191,10 @@ fn lost_node_steps(
     pods: &[&WaitingPod],
     report: &VolumeReport,
 ) -> Vec<String> {
-    let mut steps = vec![format!("bring {node} back, if you can")];
+    let mut steps = Vec::new();
     if *problem == NodeProblem::DownWithPod {
         steps.push(format!(
-            "if it is powered off and will stay off, run `kubectl taint node {node} \
+            "make sure that it is powered off, and run `kubectl taint node {node} \
              {OUT_OF_SERVICE}=nodeshutdown:NoExecute`; this deletes its pods, and those with a \
              controller and no local volume start elsewhere"
         ));
@@ -205,5 +215,11 @@ fn lost_node_steps(
     if *problem == NodeProblem::DownWithPod {
         steps.push(format!("run `kubectl taint node {node} {OUT_OF_SERVICE}-` when it is back"));
     }
-    steps
+    let first = format!("bring {node} back");
+    match &mut steps[..] {
+        [] => vec![first],
+        [only] => vec![first, format!("or {only}")],
+        _ => [vec![format!("{first} if you can; the next steps apply only if you cannot")], steps]
+            .concat(),
+    }
 }

@@ -138,7 +138,12 @@ fn scheduled_pod_is_an_alarm_only_if_its_board_or_its_volume_is_at_fault() {
                 "nothing",
                 "",
             ),
-            (|it| it.nodes[0].status.conditions.clear(), "pods-waiting", "NoExecute"),
+            (|it| it.nodes[0].status.conditions.clear(), "pods-waiting", "is online"),
+            (
+                |it| (it.nodes[0].status.conditions, it.view.boards[0].state) = (vec![], None),
+                "pods-waiting",
+                "NoExecute",
+            ),
             (
                 |it| {
                     it.nodes[0]
