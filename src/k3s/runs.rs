@@ -12,7 +12,7 @@ const STEADY_AFTER: Duration = Duration::from_mins(3);
 /// The link to systemd's invocation id. It exists from before K3s starts until after it has exited.
 const RUN: &str = "k3s.run";
 
-/// The link that exists until K3s has notified systemd that it is ready.
+/// The link that exists from the start of K3s' unit until K3s has notified systemd that it is ready.
 const STARTING: &str = "k3s.starting";
 
 /// The link to systemd's restart count at the last start.
@@ -35,7 +35,7 @@ pub fn current(directory: &Path) -> io::Result<String> {
     }
 }
 
-/// Returns whether the running K3s has not reported readiness yet.
+/// Returns whether K3s' unit is starting, and K3s has not reported readiness yet.
 pub fn is_starting(directory: &Path) -> bool {
     directory.join(STARTING).is_symlink()
 }

@@ -130,7 +130,9 @@ impl K3sWatch {
     pub async fn probe_health(&mut self, now: Instant) -> K3sHealth {
         let notes = run_dir::of_handover().unwrap_or_default();
         let has_run = runs::current(&notes).is_ok_and(|run| !run.is_empty());
-        let run = has_run.then(|| runs::is_starting(&notes));
+        // The unit is already starting while it waits for the first K3s of a new cluster.
+        let is_starting = runs::is_starting(&notes);
+        let run = (has_run || is_starting).then_some(is_starting);
         let serves = if run == Some(true) { None } else { self.serves(has_run).await };
         self.has_accepted |= serves.is_some();
         let is_expected = has_run || serves == Some(true) || self.is_expected(now);

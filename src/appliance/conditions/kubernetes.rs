@@ -73,7 +73,7 @@ fn worker(name: &str, state: &BoardState) -> Option<Finding> {
         K3sState::Ready => return None,
         K3sState::Absent => ("is not installed, or its unit is masked", K3S_STARTING),
         K3sState::Down => ("is not running", K3S_DOWN),
-        K3sState::Starting => ("has started but is not ready", K3S_STARTING),
+        K3sState::Starting => ("is starting, but is not ready", K3S_STARTING),
     };
     let sentence = format!("K3s on the worker {name} {how}");
     Some(Finding { warning_after, ..Finding::new(Kind::K3sNotReady, sentence, K3S_REMEDY) })

@@ -207,8 +207,8 @@ fn k3s(
 ) -> Option<Finding> {
     let (how, allowed) = match (*k3s)? {
         K3sState::Absent | K3sState::Ready => return None,
-        K3sState::Down => ("is not running", K3S_DOWN),
-        K3sState::Starting => ("has started but is not ready", K3S_STARTING),
+        K3sState::Down => ("is stopped or does not respond", K3S_DOWN),
+        K3sState::Starting => ("is starting, but is not ready", K3S_STARTING),
     };
     let is_late = before.open(Kind::K3sNotReady).is_some_and(|open| {
         open.severity != Severity::Notice || allowed <= now.saturating_duration_since(open.began)

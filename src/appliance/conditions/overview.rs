@@ -118,15 +118,40 @@ impl HealthOverview {
         }
     }
 
-    /// Returns the highest severity among the conditions, ignoring notices.
+    /// Returns the severity of the headline, or `None` if all is well.
     pub fn severity(&self) -> Option<Severity> {
+        let is_degraded = self.kubernetes_outage().is_some() || !self.unready_boards().is_empty();
+        self.alarm().or(is_degraded.then_some(Severity::Notice))
+    }
+
+    /// Returns the highest severity among the conditions, ignoring notices.
+    fn alarm(&self) -> Option<Severity> {
         self.conditions.first().filter(|first| first.is_alarm()).map(|first| first.severity)
     }
 
-    /// Returns whether the cluster is healthy, meaning that there is no warning or critical
-    /// condition.
+    /// Returns whether Kubernetes serves, if it is installed, and no condition needs the operator.
     pub fn is_healthy(&self) -> bool {
-        self.severity().is_none()
+        self.alarm().is_none() && self.kubernetes_outage().is_none()
+    }
+
+    /// Describes a cluster that has K3s but no API server. No grace period applies to this.
+    fn kubernetes_outage(&self) -> Option<&'static str> {
+        let has = |state| self.boards.iter().any(|it| it.k3s.is_some_and(|k3s| k3s.state == state));
+        // A start that has used up its grace period is a failure.
+        let is_late = self.conditions.iter().any(|it| it.is(Kind::K3sNotReady) && it.is_alarm());
+        if has(K3sState::Ready) || !(has(K3sState::Starting) || has(K3sState::Down)) {
+            None
+        } else if has(K3sState::Starting) && !is_late {
+            Some("Kubernetes is starting.")
+        } else {
+            Some("Kubernetes is down.")
+        }
+    }
+
+    /// Returns the boards whose K3s or Node is not ready, even within a grace period.
+    fn unready_boards(&self) -> BTreeSet<&str> {
+        let is_unready = |it: &&Condition| it.is(Kind::K3sNotReady) || it.is(Kind::NodeNotReady);
+        self.conditions.iter().filter(is_unready).filter_map(|it| it.board.as_deref()).collect()
     }
 
     pub fn has_quorum(&self) -> bool {
@@ -139,10 +164,17 @@ impl HealthOverview {
         if !self.has_quorum() {
             return "There is no quorum. The cluster cannot accept writes.".to_owned();
         }
-        let state = match self.severity() {
-            None | Some(Severity::Notice) => "All is well.",
-            Some(Severity::Warning) => "The cluster needs attention.",
-            Some(Severity::Critical) => "The cluster needs attention now.",
+        let attention = self.alarm().map(|severity| match severity {
+            Severity::Notice | Severity::Warning => "The cluster needs attention.",
+            Severity::Critical => "The cluster needs attention now.",
+        });
+        let unready = Vec::from_iter(self.unready_boards()).join(", ");
+        let state = match (self.kubernetes_outage(), attention) {
+            (Some(outage), Some(attention)) => return format!("{outage} {attention}"),
+            (Some(outage), None) => return format!("{outage} The datastore is serving."),
+            (None, Some(attention)) => attention,
+            (None, None) if unready.is_empty() => "All is well.",
+            (None, None) => &format!("Kubernetes is not ready on {unready}."),
         };
         match self.tolerated_failures {
             0 => format!("{state} No redundancy: a server failure stops writes."),
@@ -328,5 +360,27 @@ mod tests {
         let hangs =
             TaskConditions(vec![condition(Kind::TaskFailing, Some("pi-2"), Severity::Warning, 3)]);
         assert_eq!(with_second(board(2).with(&hangs)), [r#"duty-failing Some("pi-2") 3"#]);
+    }
+
+    #[test]
+    fn headline_names_the_state_of_kubernetes_within_the_grace_period() {
+        use K3sState::{Absent, Down, Ready, Starting};
+        use Severity::{Notice, Warning};
+        for (states, severity, is_healthy, expected) in [
+            ([Absent, Absent], None, true, "All is well."),
+            ([Ready, Ready], None, true, "All is well."),
+            ([Down, Absent], None, false, "Kubernetes is down."),
+            ([Down, Starting], Some(Notice), false, "Kubernetes is starting."),
+            ([Starting, Starting], Some(Warning), false, "Kubernetes is down. The cluster needs"),
+            ([Starting, Ready], Some(Notice), true, "Kubernetes is not ready on pi-1."),
+        ] {
+            let own = severity.map(|it| condition(Kind::K3sNotReady, Some("pi-1"), it, 0));
+            let section = ConditionsSection { own: Vec::from_iter(own), ..Default::default() };
+            let [first, second] = states.map(|state| K3sHealth { state, restarts: 0 });
+            let overview =
+                HealthOverview::of(&[board(1).with(&section).with(&first), board(2).with(&second)]);
+            assert!(overview.headline().starts_with(expected), "{}", overview.headline());
+            assert_eq!(overview.is_healthy(), is_healthy, "{states:?}");
+        }
     }
 }
