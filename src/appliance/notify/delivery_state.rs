@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
+use super::causes::{explains, outlasts_its_cause};
 use crate::conditions::{Condition, Kind};
 
 /// The maximum number of times that the delay before a "resolved" notification is doubled. It
@@ -23,6 +24,10 @@ const SLOW_TO_DETECT: [(Kind, u32); 3] =
 /// The absence, in multiples of the delay, after which a recurring condition no longer counts as
 /// flapping: six hours.
 const STABLE_DELAYS: u32 = 720;
+
+/// The time, in multiples of the delay, for which an effect may outlast its cause before it gets a
+/// notification of its own: 16 minutes, which is longer than `k3s-restarting` counts restarts.
+const RECOVERY_DELAYS: u32 = 32;
 
 /// The last notification sent about one condition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,11 +56,22 @@ struct Observation {
     was_stable: bool,
     /// The condition at the last update, if it was one to notify about.
     alarm: Option<Condition>,
+    /// The key of the open notification that covers this condition.
+    cause: Option<String>,
+    /// The last time at which this condition's notification covered another condition.
+    had_effect_at: Instant,
 }
 
 impl Observation {
     const fn new(at: Instant) -> Self {
-        Self { at, alarm_for: Duration::ZERO, was_stable: false, alarm: None }
+        Self {
+            at,
+            alarm_for: Duration::ZERO,
+            was_stable: false,
+            alarm: None,
+            cause: None,
+            had_effect_at: at,
+        }
     }
 }
 
@@ -128,6 +144,7 @@ impl ConditionNotifier {
         };
         for (key, seen) in &mut self.seen {
             let (gap, was_alarm) = (now.duration_since(seen.at), seen.alarm.take().is_some());
+            seen.cause.take_if(|_| self.delay <= gap);
             match holding.get(key) {
                 Some(condition) if condition.is_alarm() || condition.is_past_event() => {
                     if was_alarm {
@@ -146,6 +163,41 @@ impl ConditionNotifier {
                 None => {}
             }
         }
+        for (key, condition) in holding {
+            let cause = self.open_cause(now, &key, condition);
+            if let Some(of_cause) = cause.as_ref().and_then(|cause| self.seen.get_mut(cause)) {
+                of_cause.had_effect_at = now;
+            }
+            self.seen.entry(key).and_modify(|seen| seen.cause = cause);
+        }
+    }
+
+    /// Returns the key of an open notification that covers this condition. The link to a cause
+    /// persists, because a fix changes while the operator works through it.
+    fn open_cause(&self, now: Instant, key: &str, effect: &Condition) -> Option<String> {
+        let mut open = self.delivery_state.0.iter().filter(|(_, sent)| !sent.is_over);
+        if open.clone().any(|(own, _)| own == key) {
+            return None;
+        }
+        let previous = self.seen.get(key)?.cause.as_ref();
+        let covers = |(key, sent): &(&String, &SentNotification)| {
+            let Some(seen) = self.seen.get(*key) else { return false };
+            let is_recovering =
+                now < seen.at + self.delay * RECOVERY_DELAYS && outlasts_its_cause(effect);
+            (previous == Some(*key) || explains(&sent.condition, effect))
+                && effect.severity <= sent.condition.severity
+                && (seen.at == now || is_recovering)
+        };
+        open.find(covers).map(|(key, _)| key.clone())
+    }
+
+    /// Returns whether the cause of an alarm is about to be notified, within one delay.
+    fn awaits_cause(&self, effect: &Condition) -> bool {
+        let is_unsent = |key: &str| self.delivery_state.0.get(key).is_none_or(|sent| sent.is_over);
+        let unsent = self.seen.iter().filter(|(key, seen)| seen.cause.is_none() && is_unsent(key));
+        unsent
+            .filter_map(|(_, seen)| seen.alarm.as_ref())
+            .any(|cause| explains(cause, effect) && !explains(effect, cause))
     }
 
     /// Records that the conditions are currently unknown, so that this time does not count as their
@@ -160,7 +212,9 @@ impl ConditionNotifier {
         let due = self.seen.iter().filter_map(|(key, seen)| {
             let sent_notification = self.delivery_state.0.get(key);
             match &seen.alarm {
+                Some(alarm) if seen.cause.is_some() || self.awaits_cause(alarm) => None,
                 Some(alarm) => self.begin(seen, alarm, sent_notification),
+                None if now < seen.had_effect_at + self.delay => None,
                 None => self.end(now.duration_since(seen.at), sent_notification?),
             }
         });
@@ -249,6 +303,7 @@ mod tests {
                     };
                     sent.push(format!("{state} {}", sent_notification.condition.id));
                     self.0.delivered(sent_notification);
+                    self.0.observe(self.1, conditions);
                 }
             }
             sent
@@ -328,5 +383,72 @@ mod tests {
         assert_eq!(run.lasts(60, &late), ["warning backup-old"]);
         assert!(run.lasts(25 * 60, &[]).is_empty() && run.lasts(60, &late).is_empty());
         assert_eq!(run.lasts(35 * 60, &[]), ["end backup-old"]);
+    }
+
+    fn on(board: &str, kind: Kind) -> Condition {
+        Condition { board: Some(board.to_owned()), ..condition(kind, Warning) }
+    }
+
+    #[test]
+    fn dead_card_gives_one_notification_and_one_end_after_the_restore() {
+        for away in [Kind::ServerAway, Kind::WorkerAway] {
+            let mut run = Run::new();
+            let dead =
+                [Kind::PodsWaiting, away, Kind::VolumeBackupOverdue].map(|it| on("pi-2", it));
+            assert_eq!(run.lasts(DELAY - 5, &dead[..1]), NOTHING);
+            assert_eq!(run.lasts(7_200, &dead), [format!("warning {}", away.id())]);
+            assert_eq!(run.lasts(120, &[condition(Kind::K3sNotReady, Notice)]), NOTHING);
+            assert_eq!(run.lasts(600, &[on("pi-2", Kind::VolumeDirectoryMissing)]), NOTHING);
+            assert_eq!(run.lasts(DELAY, &[]), [format!("end {}", away.id())]);
+        }
+    }
+
+    #[test]
+    fn effect_that_stays_after_its_cause_gets_its_own_notification() {
+        for (kind, seconds) in [(Kind::VolumeDirectoryMissing, 1_000), (Kind::K3sNotReady, 31)] {
+            let mut run = Run::new();
+            run.lasts(60, &[on("pi-2", Kind::ServerAway)]);
+            let mut sent = run.lasts(seconds, &[on("pi-2", kind)]);
+            sent.sort();
+            assert_eq!(sent, ["end server-away".to_owned(), format!("warning {}", kind.id())]);
+        }
+    }
+
+    #[test]
+    fn one_cause_on_several_boards_is_notified_once_and_ends_with_the_last_board() {
+        for kind in [Kind::AddressUnusable, Kind::VolumeDirectoryMissing] {
+            let (mut run, mut all) = (Run::new(), ["pi-1", "pi-2", "pi-3"].map(|it| on(it, kind)));
+            assert_eq!(run.lasts(7_200, &all), [format!("warning {}", kind.id())]);
+            all[2].remedy = "a command for the last board".to_owned();
+            assert_eq!(run.lasts(300, &all[2..]), NOTHING);
+            assert_eq!(run.lasts(300, &[]), [format!("end {}", kind.id())]);
+        }
+    }
+
+    #[test]
+    fn independent_fault_is_neither_hidden_nor_delayed() {
+        let (away, missing) = (Kind::ServerAway, Kind::VolumeDirectoryMissing);
+        let elsewhere = Kind::ALL.iter().map(|kind| (away, on("pi-3", *kind)));
+        for (first, second) in elsewhere.chain([
+            (Kind::K3sNotReady, on("pi-2", Kind::CardFull)),
+            (Kind::K3sNotReady, on("pi-2", away)),
+            (away, condition(Kind::PodsWaiting, Critical)),
+            (missing, Condition { since: 3_600, ..on("pi-3", missing) }),
+            (missing, Condition { remedy: "mount a disk".to_owned(), ..on("pi-3", missing) }),
+        ]) {
+            let (mut run, both) = (Run::new(), [on("pi-2", first), second]);
+            run.lasts(60, &both[..1]);
+            assert_eq!(run.lasts(DELAY + 1, &both).len(), 1, "{both:?}");
+        }
+    }
+
+    #[test]
+    fn server_that_takes_over_does_not_notify_an_effect() {
+        let (mut first, mut second) = (Run::new(), Run::new());
+        let failing = [Kind::K3sNotReady, Kind::K3sRestarting].map(|it| on("pi-2", it));
+        assert_eq!(first.lasts(60, &failing), ["warning k3s-not-ready"]);
+        second.0.merge(first.0.delivery_state.clone());
+        assert_eq!(second.lasts(900, &failing[1..]), NOTHING);
+        assert_eq!(second.lasts(60, &[]), ["end k3s-not-ready"]);
     }
 }

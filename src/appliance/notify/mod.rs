@@ -9,12 +9,14 @@
 //!
 //! # Invariants
 //!
+//! - A condition is withheld only while a notification about its cause is open (`causes`).
 //! - Sending needs no quorum, no card and, once `receiver_address` knows the address, no DNS.
 //! - No datastore task waits for a receiver.
 //! - No text that leaves this module contains a URL, because the URLs are secrets.
 //! - A notification is delivered at least once. It is repeated if the receiver's response is lost,
 //!   or if a server starts without the others, because the delivery state is kept only in memory.
 
+mod causes;
 mod delivery_state;
 mod message;
 mod post;

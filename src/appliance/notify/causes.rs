@@ -1,0 +1,49 @@
+//! Decides which conditions follow from another, so that one cause gives one notification.
+
+use crate::conditions::{Condition, Kind};
+
+/// Each cause, and the conditions that it raises on the same board.
+const EFFECTS: [(Kind, &[Kind]); 6] = [
+    (Kind::ServerAway, OF_A_LOST_BOARD),
+    (Kind::WorkerAway, OF_A_LOST_BOARD),
+    (Kind::K3sStateDamaged, OF_A_FAILED_K3S),
+    (Kind::K3sNotReady, OF_A_FAILED_K3S),
+    (Kind::K3sRestarting, OF_A_FAILED_K3S),
+    (Kind::NodeNotReady, &[Kind::PodsWaiting]),
+];
+
+const OF_A_LOST_BOARD: &[Kind] = &[
+    Kind::K3sNotReady,
+    Kind::NodeNotReady,
+    Kind::PodsWaiting,
+    Kind::VolumeBackupOverdue,
+    Kind::VolumeRestoreWaiting,
+    Kind::VolumeDirectoryMissing,
+];
+
+const OF_A_FAILED_K3S: &[Kind] =
+    &[Kind::K3sNotReady, Kind::K3sRestarting, Kind::NodeNotReady, Kind::PodsWaiting];
+
+/// The conditions that one cause raises on several boards, and that one command ends on all.
+const SHARED: [Kind; 2] = [Kind::AddressUnusable, Kind::VolumeDirectoryMissing];
+
+/// The time within which all boards detect a shared cause.
+const SHARED_WITHIN_SECONDS: u64 = 600;
+
+/// Returns whether a notification about `cause` makes one about `effect` unnecessary.
+pub(super) fn explains(cause: &Condition, effect: &Condition) -> bool {
+    if cause.id == effect.id {
+        return cause.board != effect.board
+            && SHARED.iter().any(|kind| cause.is(*kind))
+            && cause.remedy.lines().next() == effect.remedy.lines().next()
+            && cause.since.abs_diff(effect.since) <= SHARED_WITHIN_SECONDS;
+    }
+    let mut effects = EFFECTS.iter().filter(|(kind, _)| cause.is(*kind)).flat_map(|(_, all)| *all);
+    cause.board == effect.board && effects.any(|kind| effect.is(*kind))
+}
+
+/// Returns whether an effect may still be expected after its cause has ended. K3s and its Node have
+/// their own grace periods after a boot, so a warning about them is a new fault.
+pub(super) fn outlasts_its_cause(effect: &Condition) -> bool {
+    !effect.is_alarm() || !(effect.is(Kind::K3sNotReady) || effect.is(Kind::NodeNotReady))
+}
