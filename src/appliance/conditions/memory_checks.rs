@@ -6,7 +6,8 @@ use super::condition::{Kind, Severity};
 use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::rollout::RolloutBoard;
-use k3s_server_k3s::pod_memory::report::ReserveState;
+use k3s_server_base::fix_steps;
+use k3s_server_k3s::pod_memory::report::{MemoryReport, PodGrowth, ReserveState, Shortage};
 
 /// The time that the unit of the reserve gets for a restart.
 const RESTART_TIME: Duration = Duration::from_secs(30);
@@ -16,22 +17,55 @@ pub(super) fn evaluate(boards: &[RolloutBoard]) -> Vec<Finding> {
     let of_board = |board: &RolloutBoard| {
         let report = board.state.as_ref()?.memory.as_ref()?;
         let name = one_line(&board.name);
-        Some(killed(&name, &report.killed).into_iter().chain(unreserved(&name, report.reserve)))
+        Some(killed(&name, report).into_iter().chain(unreserved(&name, report.reserve)))
     };
     boards.iter().filter_map(of_board).flatten().collect()
 }
 
-fn killed(name: &str, pods: &[String]) -> Option<Finding> {
-    let noun = match pods {
+fn killed(name: &str, report: &MemoryReport) -> Option<Finding> {
+    let noun = match report.killed[..] {
         [] => return None,
         [_] => "pod",
         _ => "pods",
     };
-    let pods = one_line(&pods.join(", "));
-    let sentence = format!("{name} ran out of memory, and the kernel killed the {noun} {pods}");
-    let fix = "set `resources.limits.memory` for the app that grows, or move an app to another \
-               board; this warning ends an hour after the last kill";
-    Some(Finding::new(Kind::OutOfMemory, sentence, fix).on(name))
+    let Shortage { limit_and_reserve, largest_growth } =
+        report.shortage.clone().unwrap_or_default();
+    let event = match limit_and_reserve {
+        Some((limit, reserve)) => format!(
+            "The pods on {name} reached their limit of {limit} MiB (memory-reserve: {reserve})"
+        ),
+        None => format!("{name} ran out of memory"),
+    };
+    let pods = one_line(&report.killed.join(", "));
+    let mut sentence = format!("{event}, and the kernel killed the {noun} {pods}");
+    // A board with release 0.5.0 reports no cause.
+    if report.shortage.is_some() {
+        sentence += &format!(". {}", cause(largest_growth.as_ref()));
+    }
+    let mut choices = match largest_growth.filter(|it| it.is_leak) {
+        Some(leak) => vec![format!("set `resources.limits.memory` for {}", one_line(&leak.pod))],
+        None => vec![
+            "move an app to another board".to_owned(),
+            "or set `resources.limits.memory` for an app that takes too much".to_owned(),
+        ],
+    };
+    if 1 < choices.len() && limit_and_reserve.is_some() {
+        choices.push("or lower `memory-reserve`, at the risk that K3s stalls".to_owned());
+    }
+    let fix = fix_steps::numbered(choices) + "; this warning ends an hour after the last kill";
+    Some(Finding::new(Kind::OutOfMemory, sentence, &fix).on(name))
+}
+
+fn cause(growth: Option<&PodGrowth>) -> String {
+    let Some(PodGrowth { pod, from_mib, to_mib, is_leak }) = growth else {
+        return "The board is full: no pod has grown since its start".to_owned();
+    };
+    let verdict = if *is_leak { "This looks like a leak" } else { "The board is full" };
+    let extent = match from_mib {
+        0 => format!("to {to_mib} MiB while it started"),
+        _ => format!("from {from_mib} to {to_mib} MiB"),
+    };
+    format!("{verdict}: the pod {} grew most, {extent}", one_line(pod))
 }
 
 fn unreserved(name: &str, state: ReserveState) -> Option<Finding> {
@@ -61,5 +95,21 @@ mod tests {
             let found = evaluate(&[board]).pop().map(|it| (it.kind, it.board.unwrap()));
             assert_eq!(found, expected.map(|kind| (kind, "pi-4".to_owned())), "{report}");
         }
+    }
+
+    #[test]
+    fn leak_and_full_board_have_their_own_description_and_fix() {
+        let describe = |(from_mib, is_leak)| {
+            let growth = PodGrowth { pod: "home/new".into(), from_mib, to_mib: 250, is_leak };
+            let shortage = Some(Shortage {
+                limit_and_reserve: Some((1400, 128)),
+                largest_growth: Some(growth),
+            });
+            let report =
+                MemoryReport { killed: vec!["home/photos".into()], shortage, ..Default::default() };
+            let finding = killed("pi-1", &report).unwrap();
+            format!("{}\n{}\n", finding.sentence, finding.remedy)
+        };
+        expect_test::expect![[""]].assert_eq(&[(10, true), (0, false)].map(describe).concat());
     }
 }

@@ -1,16 +1,19 @@
 //! Reads the memory counters of the pods and of the board, and sets the pods' limit.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use super::decision::MemoryUsage;
+use super::kills::pod_uid;
 
 /// The names of the memory controller's files and counters in one version of cgroups.
 struct Controller {
     mount: &'static str,
     limit: &'static str,
     usage: &'static str,
+    anonymous: &'static str,
     /// The counters of the page cache, without tmpfs.
     cache: [&'static str; 2],
     /// The counters of cached pages that cannot be dropped at once, or would be read again at once.
@@ -22,6 +25,7 @@ static CONTROLLERS: [Controller; 2] = [
         mount: "sys/fs/cgroup",
         limit: "memory.max",
         usage: "memory.current",
+        anonymous: "anon",
         cache: ["active_file", "inactive_file"],
         busy_cache: ["file_mapped", "file_dirty", "file_writeback"],
     },
@@ -29,6 +33,7 @@ static CONTROLLERS: [Controller; 2] = [
         mount: "sys/fs/cgroup/memory",
         limit: "memory.limit_in_bytes",
         usage: "memory.usage_in_bytes",
+        anonymous: "total_rss",
         cache: ["total_active_file", "total_inactive_file"],
         busy_cache: ["total_mapped_file", "total_dirty", "total_writeback"],
     },
@@ -49,6 +54,7 @@ struct Charges {
     pinned: u64,
     /// The bytes without the idle part of the page cache.
     needed: u64,
+    anonymous: u64,
 }
 
 /// Returns the last number in the line of `text` that starts with the word `name`.
@@ -92,12 +98,28 @@ impl MemoryCgroup {
         Ok(Charges {
             pinned: usage.saturating_sub(cache),
             needed: usage.saturating_sub(idle_cache),
+            anonymous: sum(&[self.controller.anonymous]),
         })
+    }
+
+    /// Returns the size of each pod below this cgroup in MiB, by UID. The page cache does not count.
+    pub(super) fn pod_sizes(&self) -> BTreeMap<String, u64> {
+        let mut sizes = BTreeMap::new();
+        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        for entry in entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+            let child = Self { directory: entry.path(), ..*self };
+            match pod_uid(&child.directory.to_string_lossy()) {
+                // A pod may be deleted at any moment.
+                Some(uid) => sizes.extend(child.charges().map(|it| (uid, it.pinned >> 20))),
+                None => sizes.extend(child.pod_sizes()),
+            }
+        }
+        sizes
     }
 
     /// Measures the pods in this cgroup, and the board around them.
     pub(super) fn usage(&self, root: &Path) -> io::Result<MemoryUsage> {
-        let Charges { pinned, needed } = self.charges()?;
+        let Charges { pinned, needed, anonymous } = self.charges()?;
         let meminfo = fs::read_to_string(root.join("proc/meminfo"))?;
         let kib = counter(&meminfo, "MemAvailable:")
             .ok_or_else(|| io::Error::other("/proc/meminfo has no MemAvailable"))?;
@@ -107,10 +129,29 @@ impl MemoryCgroup {
         if let Ok(limit) = top.limit() {
             available = available.min(limit.saturating_sub(top.charges()?.pinned));
         }
-        let swap = |name| counter(&meminfo, name).unwrap_or(0) << 10;
-        let swapped = swap("SwapTotal:").saturating_sub(swap("SwapFree:"));
-        Ok(MemoryUsage { needed, swapped, obtainable: pinned + available })
+        let bytes = |name| counter(&meminfo, name).unwrap_or(0) << 10;
+        let swapped = bytes("SwapTotal:").saturating_sub(bytes("SwapFree:") + bytes("SwapCached:"));
+        // Pods use swap only if the operator allows it, and their limit does not count it.
+        let swapped = swapped.saturating_sub(self.bytes("memory.swap.current").unwrap_or(0));
+        let freed = swapped.saturating_sub(zram_bytes(root) + bytes("Zswap:"));
+        Ok(MemoryUsage {
+            needed,
+            unswapped: (pinned + available).saturating_sub(freed),
+            swappable: (bytes("AnonPages:").saturating_sub(anonymous) + swapped)
+                .min(bytes("SwapTotal:")),
+        })
     }
+}
+
+/// Returns the memory that holds the compressed pages of all swap devices in zram.
+fn zram_bytes(root: &Path) -> u64 {
+    let swaps = fs::read_to_string(root.join("proc/swaps")).unwrap_or_default();
+    let occupied = |line: &str| -> Option<u64> {
+        let device = Path::new(line.split_whitespace().next()?).file_name()?;
+        let stat = fs::read_to_string(root.join("sys/block").join(device).join("mm_stat")).ok()?;
+        stat.split_whitespace().nth(2)?.parse().ok()
+    };
+    swaps.lines().skip(1).filter_map(occupied).sum()
 }
 
 /// Returns the bytes that ZFS gives back under pressure, which `MemAvailable` does not include.

@@ -1,5 +1,7 @@
 //! Computes the limit for all pods together. Performs no I/O.
 
+use std::collections::VecDeque;
+
 /// The distance that a falling limit keeps from the pods' need. It holds their page cache, and
 /// their growth between two measurements.
 const SLACK: u64 = 64 << 20;
@@ -11,22 +13,35 @@ const PEAK_DECAY: u64 = 256 << 10;
 /// limit as it is written.
 const STEP: u64 = 4 << 20;
 
+/// The share of the services' anonymous memory that swap frees while K3s stays healthy.
+/// docs/internals/memory.md has the measurement.
+const FREED_BY_SWAP_PERCENT: u64 = 30;
+
+/// The number of measurements for which memory must be free before the limit rises. The memory of
+/// a K3s that exits is free some seconds before its unit records the exit.
+pub(super) const RISE_AFTER: usize = 10;
+
 /// One measurement, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MemoryUsage {
     /// The memory of the pods, without their idle page cache.
     pub(super) needed: u64,
-    /// The memory that the pods would have if they took all free memory and every cache.
-    pub(super) obtainable: u64,
-    /// The memory that the kernel has moved to swap.
-    pub(super) swapped: u64,
+    /// The memory that the pods would have if they took all free memory and every cache, and if
+    /// nothing were in swap.
+    pub(super) unswapped: u64,
+    /// The anonymous memory outside the pods that fits into swap, whether or not it is there now.
+    pub(super) swappable: u64,
 }
 
 impl MemoryUsage {
-    /// Returns whether the board has the reserve to spare beside its present pods. That must still
-    /// be so after a reboot, when nothing is in swap yet.
+    /// Returns the memory that the pods can get. It does not change when the kernel swaps.
+    pub(super) const fn obtainable(self) -> u64 {
+        self.unswapped + self.swappable / 100 * FREED_BY_SWAP_PERCENT
+    }
+
+    /// Returns whether the board has the reserve to spare beside its present pods.
     pub(super) const fn fits(self, reserve: u64) -> bool {
-        self.needed + self.swapped + SLACK + reserve <= self.obtainable
+        self.needed + SLACK + reserve <= self.obtainable()
     }
 }
 
@@ -36,6 +51,8 @@ pub(super) struct LimitHistory {
     previous: Option<u64>,
     /// The highest recent need, so that a pod that restarts gets its memory back.
     peak: u64,
+    /// The obtainable memory at the last [`RISE_AFTER`] measurements.
+    obtainable: VecDeque<u64>,
 }
 
 impl LimitHistory {
@@ -46,7 +63,10 @@ impl LimitHistory {
     pub(super) fn next(&mut self, usage: MemoryUsage, reserve: u64) -> u64 {
         self.peak = usage.needed.max(self.peak.saturating_sub(PEAK_DECAY));
         let floor = (self.peak + SLACK).min(self.previous.unwrap_or(u64::MAX));
-        let limit = usage.obtainable.saturating_sub(reserve).max(floor).next_multiple_of(STEP);
+        self.obtainable.push_front(usage.obtainable());
+        self.obtainable.truncate(RISE_AFTER);
+        let obtainable = self.obtainable.iter().copied().fold(u64::MAX, u64::min);
+        let limit = obtainable.saturating_sub(reserve).max(floor).next_multiple_of(STEP);
         *self.previous.insert(limit)
     }
 
@@ -61,7 +81,7 @@ mod tests {
     use super::*;
 
     fn next(history: &mut LimitHistory, needed: u64, obtainable: u64) -> u64 {
-        let usage = MemoryUsage { needed: needed << 20, obtainable: obtainable << 20, swapped: 0 };
+        let usage = MemoryUsage { needed: needed << 20, unswapped: obtainable << 20, swappable: 0 };
         history.next(usage, 200 << 20) >> 20
     }
 
@@ -74,19 +94,18 @@ mod tests {
             ("a backup takes the reserve", 800, 900, 864),
             ("a pod restarts meanwhile", 100, 900, 864),
             ("a pod leaks meanwhile", 864, 900, 864),
-            ("the backup ends", 864, 1200, 1000),
+            ("the backup ends", 864, 1200, 864),
+        ]
+        .into_iter()
+        .chain([("the memory stays free", 864, 1200, 864); RISE_AFTER - 2])
+        .chain([
+            ("it has been free for long enough", 864, 1200, 1000),
             ("the leak reaches the limit", 1000, 1200, 1000),
-        ] {
+        ]) {
             assert_eq!(next(&mut history, needed, obtainable), expected, "{what}");
         }
         history.forget_peak();
         assert_eq!(next(&mut history, 100, 900), 700);
-    }
-
-    #[test]
-    fn reserve_does_not_fit_beside_pods_that_depend_on_swap() {
-        let usage = |swapped| MemoryUsage { needed: 900 << 20, obtainable: 1200 << 20, swapped };
-        assert_eq!([0, 300 << 20].map(|swapped| usage(swapped).fits(200 << 20)), [true, false]);
     }
 
     #[test]

@@ -8,8 +8,11 @@ use std::time::{Duration, Instant};
 
 use super::cgroup::MemoryCgroup;
 use super::decision::{LimitHistory, MemoryUsage};
-use super::kills::KernelLog;
-use super::report::{MemoryReport, PublishedMemory, ReserveState, TOO_FULL_FILE};
+use super::growth::GrowthHistory;
+use super::kills::{KernelLog, KilledPod, pod_name};
+use super::report::{
+    MemoryReport, PodGrowth, PublishedMemory, ReserveState, Shortage, TOO_FULL_FILE,
+};
 use super::settings::ReserveSetting;
 use crate::runs;
 use k3s_server_base::env::{Env, small_file};
@@ -21,6 +24,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval at which the settings are read again.
 const SETTINGS_INTERVAL: Duration = Duration::from_mins(1);
+
+/// The interval at which each pod's size is recorded.
+const SIZES_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time in which a ready K3s starts its controllers, and reaches its usual size.
+const K3S_GROWS_FOR: Duration = Duration::from_mins(2);
 
 /// The time for which a full board must have the reserve to spare. It outlasts a drain,
 /// and includes the nightly jobs.
@@ -67,7 +76,7 @@ pub async fn run(env: &Env, settings: impl Fn() -> ReserveSetting) -> io::Result
 pub fn release(root: &Path) -> io::Result<()> {
     let mut published = PublishedMemory::read(root).unwrap_or_default();
     lift_limit(root, &mut published)?;
-    published.report = MemoryReport { reserve: ReserveState::Stopped, killed: Vec::new() };
+    published.report = MemoryReport { reserve: ReserveState::Stopped, ..MemoryReport::default() };
     published.write(root)
 }
 
@@ -100,8 +109,14 @@ struct Keeper<'a> {
     has_earlier_pods: bool,
     /// Whether K3s has its memory. Otherwise the board looks emptier than it is.
     is_k3s_ready: bool,
+    /// The time until which the limit stays as it is, because K3s is restarting.
+    held_until: Instant,
     /// The killed pods, newest first.
     kills: Vec<(String, Instant)>,
+    /// The state of the board at the newest kill.
+    shortage: Option<Shortage>,
+    growth: GrowthHistory,
+    sizes_due: Instant,
 }
 
 impl<'a> Keeper<'a> {
@@ -116,20 +131,54 @@ impl<'a> Keeper<'a> {
             last_spare: env.clock.now(),
             has_earlier_pods: pods.next().is_some() && !root.join(FITTED_FILE).exists(),
             is_k3s_ready: true,
+            held_until: env.clock.now(),
             kills: Vec::new(),
+            shortage: None,
+            growth: GrowthHistory::default(),
+            sizes_due: env.clock.now(),
         }
     }
 
-    fn record_kills(&mut self, pods: impl IntoIterator<Item = String>) {
+    /// Records the size of each pod. A killed pod counts with its size before the kill.
+    fn record_sizes(&mut self, killed: &[KilledPod]) {
         let now = self.env.clock.now();
+        let mut sizes =
+            MemoryCgroup::of_pods(self.root).map(|it| it.pod_sizes()).unwrap_or_default();
+        for pod in killed {
+            sizes.insert(pod.uid.clone(), pod.mib.max(self.growth.size_of(&pod.uid)));
+        }
+        self.growth.record(now, sizes);
+        self.sizes_due = now + SIZES_INTERVAL;
+    }
+
+    fn shortage_at(&self, victim: &KilledPod) -> Shortage {
+        let mut largest_growth = self.growth.largest_growth(&victim.uid);
+        if let Some(PodGrowth { pod, .. }) = &mut largest_growth {
+            *pod = pod_name(self.root, pod).unwrap_or_else(|| format!("with the UID {pod}"));
+        }
+        let bytes = self.published.limit.zip(self.published.accepted_reserve);
+        let limit_and_reserve = bytes.map(|(limit, reserve)| (limit >> 20, reserve >> 20));
+        Shortage { limit_and_reserve, largest_growth }
+    }
+
+    fn record_kills(&mut self, pods: impl IntoIterator<Item = KilledPod>) {
+        let (now, pods) = (self.env.clock.now(), Vec::from_iter(pods));
+        if !pods.is_empty() || self.sizes_due <= now {
+            self.record_sizes(&pods);
+        }
         for pod in pods {
-            tracing::warn!("the pods ran out of memory, and the kernel killed the pod {pod}");
+            tracing::warn!(
+                "the pods ran out of memory, and the kernel killed the pod {}",
+                pod.name
+            );
+            self.shortage = Some(self.shortage_at(&pod));
             self.history.forget_peak();
-            self.kills.retain(|(known, _)| *known != pod);
-            self.kills.insert(0, (pod, now));
+            self.kills.retain(|(known, _)| *known != pod.name);
+            self.kills.insert(0, (pod.name, now));
         }
         self.kills.retain(|(_, at)| now < *at + KILL_REPORTED_FOR);
         self.kills.truncate(KILLS_REPORTED_MAX);
+        self.shortage.take_if(|_| self.kills.is_empty());
     }
 
     async fn step(&mut self, setting: ReserveSetting) -> io::Result<()> {
@@ -148,7 +197,8 @@ impl<'a> Keeper<'a> {
             tracing::info!("this board {state}");
         }
         let killed = self.kills.iter().map(|(pod, _)| pod.clone()).collect();
-        self.published.report = MemoryReport { reserve: state, killed };
+        self.published.report =
+            MemoryReport { reserve: state, killed, shortage: self.shortage.clone() };
         self.published.write(self.root)
     }
 
@@ -165,9 +215,13 @@ impl<'a> Keeper<'a> {
         {
             return Ok(refusal);
         }
-        self.published.accepted_reserve = Some(reserve);
+        if self.published.accepted_reserve.replace(reserve) != Some(reserve) {
+            self.held_until = now;
+        } else if !self.is_k3s_ready {
+            self.held_until = now + K3S_GROWS_FOR;
+        }
         let limit = match self.published.limit {
-            Some(last) if !self.is_k3s_ready => last,
+            Some(last) if now < self.held_until => last,
             Some(_) | None => self.history.next(usage, reserve),
         };
         if limit != found {
@@ -177,7 +231,7 @@ impl<'a> Keeper<'a> {
             pods.set_limit(limit)?;
             self.published.replaced_limit = None;
         }
-        if limit + reserve / 2 <= usage.obtainable {
+        if limit + reserve / 2 <= usage.obtainable() {
             self.last_spare = now;
         }
         Ok(if now < self.last_spare + USED_FOR { ReserveState::Kept } else { ReserveState::UsedUp })

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::ReserveState::{Kept, LeftToKubelet, Observing, TooFull, TurnedOff, UsedUp};
 use super::*;
+use crate::pod_memory::decision::RISE_AFTER;
 use k3s_server_base::env::host;
 use k3s_server_base::testkit::ManualClock;
 
@@ -66,6 +67,67 @@ fn limit(root: &Path) -> u64 {
 async fn step(keeper: &mut Keeper<'_>, setting: ReserveSetting) -> (ReserveState, u64) {
     keeper.step(setting).await.unwrap();
     (PublishedMemory::read(keeper.root).unwrap().report.reserve, limit(keeper.root))
+}
+
+/// Measures until free memory counts.
+async fn settle(keeper: &mut Keeper<'_>) -> (ReserveState, u64) {
+    for _ in 1..RISE_AFTER {
+        step(keeper, RESERVE).await;
+    }
+    step(keeper, RESERVE).await
+}
+
+#[tokio::test]
+async fn limit_holds_from_the_exit_of_k3s_until_it_has_its_usual_size() {
+    let board = Board::with_pods(300, 0);
+    let mut keeper = board.keeper();
+    for (seconds, services, is_ready) in
+        [(1, 600, true), (3, 150, true), (300, 150, false), (100, 450, true), (60, 600, true)]
+    {
+        board.set_memory(services, 300, 0);
+        keeper.is_k3s_ready = is_ready;
+        for _ in 0..seconds {
+            board.clock.advance(INTERVAL);
+            assert_eq!(step(&mut keeper, RESERVE).await, (Kept, 1200), "{services} {is_ready}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn limit_counts_what_swap_can_free_and_not_what_it_holds() {
+    let board = Board::with_pods(0, 0);
+    board.put("proc/swaps", "Filename Type Size\n/dev/zram0 partition 2048000\n");
+    let mut keeper = board.keeper();
+    for (swapped, compressed) in [(0_u64, 0_u64), (300, 90), (100, 25)] {
+        let mib = [2000, 1400 + swapped - compressed, 400 - swapped, 2000, 2000 - swapped];
+        let names = ["MemTotal", "MemAvailable", "AnonPages", "SwapTotal", "SwapFree"];
+        let lines = names.iter().zip(mib).map(|(name, mib)| format!("{name}: {} kB\n", mib << 10));
+        board.put("proc/meminfo", lines.collect::<String>());
+        board.put("sys/block/zram0/mm_stat", format!("{} 0 {}", swapped << 20, compressed << 20));
+        assert_eq!(settle(&mut keeper).await, (Kept, 1320), "{swapped} MiB in swap");
+    }
+}
+
+#[tokio::test]
+async fn kill_is_reported_with_the_limit_and_the_pod_that_grew() {
+    let board = Board::with_pods(0, 0);
+    board.put("var/log/pods/home_leak_2b/0.log", "");
+    let mut keeper = board.keeper();
+    let victim = KilledPod { name: "home/big".into(), uid: "1a".into(), mib: 600 };
+    for (sizes, killed) in [([600_u64, 10], None), ([600, 10], None), ([0, 590], Some(victim))] {
+        for (uid, mib) in ["1a", "2b"].into_iter().zip(sizes) {
+            let class = "kubepods-besteffort";
+            let pod = format!("sys/fs/cgroup/kubepods.slice/{class}.slice/{class}-pod{uid}.slice");
+            board.put(&format!("{pod}/memory.current"), mib << 20);
+            board.put(&format!("{pod}/memory.stat"), "");
+        }
+        keeper.record_kills(killed);
+        step(&mut keeper, RESERVE).await;
+        board.clock.advance(Duration::from_mins(1));
+    }
+    let growth = PodGrowth { pod: "home/leak".into(), from_mib: 10, to_mib: 590, is_leak: true };
+    let expected = Shortage { limit_and_reserve: Some((1200, 200)), largest_growth: Some(growth) };
+    assert_eq!(keeper.published.report.shortage, Some(expected));
 }
 
 #[tokio::test]
@@ -156,7 +218,7 @@ async fn reserve_that_stays_in_use_is_reported_and_its_limit_stays() {
     ] {
         board.clock.advance(Duration::from_mins(minutes));
         board.set_memory(services, 1100, 0);
-        assert_eq!(step(&mut keeper, RESERVE).await, expected);
+        assert_eq!(settle(&mut keeper).await, expected);
     }
 }
 
@@ -181,7 +243,9 @@ async fn last_killed_pods_are_reported_for_an_hour() {
     let board = Board::with_pods(0, 0);
     let mut keeper = board.keeper();
     for (killed, expected) in [("abcd", "dcb"), ("c", "cdb"), ("", "c"), ("", "")] {
-        keeper.record_kills(killed.chars().map(String::from));
+        keeper.record_kills(
+            killed.chars().map(|it| KilledPod { name: it.into(), ..KilledPod::default() }),
+        );
         step(&mut keeper, RESERVE).await;
         assert_eq!(keeper.published.report.killed.concat(), expected);
         board.clock.advance(Duration::from_mins(31));

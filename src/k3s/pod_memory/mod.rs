@@ -9,7 +9,8 @@
 //!
 //! Once a second, [`keeper`] reads the kernel's counters (`cgroup`), computes the limit
 //! (`decision`), sets it, and publishes a [`report`] with the pods that the kernel has killed
-//! (`kills`). [`settings`] reads the size of the reserve and the operator's kubelet settings.
+//! (`kills`) and the pod that had grown most (`growth`). [`settings`] reads the size of the reserve
+//! and the operator's kubelet settings.
 //!
 //! # Invariants
 //!
@@ -20,6 +21,7 @@
 
 mod cgroup;
 mod decision;
+mod growth;
 pub mod keeper;
 mod kills;
 pub mod report;

@@ -83,6 +83,28 @@ pub struct MemoryReport {
     pub reserve: ReserveState,
     /// The last pods that the kernel has killed for lack of memory within an hour, newest first.
     pub killed: Vec<String>,
+    /// The state of the board at the last of those kills.
+    pub shortage: Option<Shortage>,
+}
+
+/// The state of a board when the kernel killed a pod.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Shortage {
+    /// The limit of all pods and the reserve in MiB, if the reserve was in force.
+    pub limit_and_reserve: Option<(u64, u64)>,
+    pub largest_growth: Option<PodGrowth>,
+}
+
+/// The growth of one pod.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PodGrowth {
+    pub pod: String,
+    /// The size after the pod's start, or 0 if it was still starting.
+    pub from_mib: u64,
+    pub to_mib: u64,
+    pub is_leak: bool,
 }
 
 impl MemoryReport {

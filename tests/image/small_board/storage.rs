@@ -22,9 +22,6 @@ fn enable_backups(lab: &mut Lab) {
     if lab.dir(PEERS[0]).join("store").exists() {
         return;
     }
-    // Even idle services fill most of an emulated core. With its own weight, the agent would need
-    // many minutes for steps that test its memory and its I/O.
-    lab.shell("systemctl set-property --runtime k3s-server-volume-agent CPUWeight=60");
     lab.shell(&format!("mkdir -p {VOLUME}; echo 1 >{VOLUME}/small"));
     let mut volume = PersistentVolume::read(stored::VOLUME).unwrap();
     "pvc-1".clone_into(&mut volume.metadata.name);
