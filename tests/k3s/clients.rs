@@ -124,10 +124,24 @@ fn call_app(address: &str, port: u16, source_port: u16) -> std::io::Result<()> {
     answer.ends_with(b"200").then_some(()).ok_or_else(|| std::io::ErrorKind::InvalidData.into())
 }
 
-/// Receives notifications, and logs the id of each condition that begins.
-pub fn phone() -> Log<String> {
+/// The receiver of the notifications. It logs the condition and the state of each.
+pub struct Phone(Log<[String; 2]>);
+
+impl Phone {
+    /// Returns the ids of the conditions whose beginning was notified.
+    pub fn since(&self, moment: Instant) -> Vec<(Instant, String)> {
+        self.with_state("begin", moment)
+    }
+
+    pub fn with_state(&self, wanted: &str, moment: Instant) -> Vec<(Instant, String)> {
+        let all = self.0.since(moment).into_iter();
+        all.filter_map(|(at, [id, state])| (state == wanted).then_some((at, id))).collect()
+    }
+}
+
+pub fn phone() -> Phone {
     let listener = TcpListener::bind(PHONE).unwrap();
-    Log::of(Duration::ZERO, move || {
+    Phone(Log::of(Duration::ZERO, move || {
         let (mut stream, _) = listener.accept().ok()?;
         let mut reader = BufReader::new(&stream);
         reader.by_ref().lines().map_while(Result::ok).find(String::is_empty)?;
@@ -136,6 +150,7 @@ pub fn phone() -> Log<String> {
         stream
             .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
             .ok()?;
-        message["condition"].as_str().filter(|_| message["state"] == "begin").map(str::to_owned)
-    })
+        println!("  notification: {}", message["message"]);
+        Some([message["condition"].as_str()?, message["state"].as_str()?].map(str::to_owned))
+    }))
 }

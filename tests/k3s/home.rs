@@ -3,13 +3,13 @@
 use std::fmt::Debug;
 use std::fs::{self, File};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
 
 use crate::api::{Addresses, Api, is_ready, items, name};
 use crate::apps;
-use crate::clients::{self, Clients, Log, PHONE};
+use crate::clients::{self, Clients, PHONE, Phone};
 use crate::system::host::Host;
 use crate::system::lab::Lab;
 use crate::system::layout::root;
@@ -74,7 +74,11 @@ pub struct Setup {
 
 pub struct Home {
     pub clients: Clients,
-    pub messages: Log<String>,
+    pub messages: Phone,
+    /// The notifications from the first boot until all Nodes were ready.
+    pub first_notifications: Vec<(Instant, String)>,
+    /// The end of the last event, before which every call had succeeded for several seconds.
+    pub calm_at: Option<Instant>,
     pub api: Api,
     pub setup: Setup,
     pub lab: Lab,
@@ -92,6 +96,7 @@ impl Home {
         let switch = File::open(format!("/proc/{}/ns/net", lab.switch())).unwrap();
         setns(switch, CloneFlags::CLONE_NEWNET).unwrap();
         let (messages, images) = (clients::phone(), vec![apps::IMAGE.to_owned()]);
+        let began = Instant::now();
         publish_names(&lab);
         for (at, host) in lab.hosts.iter().enumerate() {
             install(host, &setup.first, &setup, &images);
@@ -106,8 +111,18 @@ impl Home {
             (Api::of(&lab.hosts[0], Addresses::default()), Addresses::default());
         point(&lab, setup.is_stock, [&api.addresses, &app_addresses]);
         let clients = Clients::start(&api, app_addresses.clone());
-        let mut home =
-            Self { clients, messages, api, setup, lab, images, app_addresses, previous_exits: 0 };
+        let mut home = Self {
+            clients,
+            messages,
+            api,
+            setup,
+            lab,
+            images,
+            app_addresses,
+            previous_exits: 0,
+            first_notifications: Vec::new(),
+            calm_at: None,
+        };
         apps::serve(&home.api);
         home.images.push(apps::image_of_service_lb(&home.api));
         home.lab.hosts.iter().for_each(|host| add_image(host, &home.images[1]));
@@ -116,6 +131,7 @@ impl Home {
             let path = format!("/apis/apps/v1/namespaces/kube-system/deployments/{addon}");
             until(addon, || home.api.get(&path)["status"]["readyReplicas"] == 1);
         }
+        home.first_notifications = home.messages.since(began);
         home
     }
 
@@ -320,8 +336,10 @@ pub fn configure(host: &Host, at: usize, is_stock: bool, lines: &str) {
         host.shell(&format!("systemctl enable --now --no-block --quiet {} && sync", unit(at)));
         return;
     }
-    // A real board detects its SD card by itself.
-    let text = format!("{text}storage-medium: sd\nnotify-url: http://{PHONE}/\n");
+    // A real board detects its SD card by itself. No event may depend on today's date.
+    let text = format!(
+        "{text}storage-medium: sd\nwarn-end-of-support: false\nnotify-url: http://{PHONE}/\n"
+    );
     // A file from `config new-board` has some of the lab's settings already.
     let mut keys = std::collections::BTreeSet::new();
     let lines = text.split_inclusive('\n').filter(|line| keys.insert(line.split(':').next()));

@@ -10,6 +10,7 @@
 //! | `PACKAGES_BEFORE=DIRECTORY` | an earlier release for `upgrade-packages` to start from |
 //! | `IMAGES=DIRECTORY` | image archives, such as K3s' air-gap images; CoreDNS and `local-path` then run |
 //! | `ONLY=a,b` | only the events with these names |
+//! | `QUICK=1` | only the ten most valuable events |
 //! | `TIMEOUT=SECONDS` | the limit of each wait, instead of 15 minutes |
 //! | `STOCK=1` | K3s' embedded etcd with its defaults, instead of our packages |
 //!
@@ -49,8 +50,9 @@ mod table;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
+use std::time::Instant;
 
-use events::{EVENTS, Event};
+use events::{EVENTS, Event, QUICK};
 use home::{Home, Setup};
 use scene::Scene;
 
@@ -60,7 +62,8 @@ fn variable(name: &str) -> Option<String> {
 
 fn chosen(is_stock: bool) -> Vec<&'static Event> {
     let names: Vec<_> = EVENTS.iter().map(|event| event.name).collect();
-    let only = variable("ONLY").unwrap_or_else(|| names.join(","));
+    let default = if variable("QUICK").is_some() { &QUICK[..] } else { &names };
+    let only = variable("ONLY").unwrap_or_else(|| default.join(","));
     let find = |name| {
         let event = EVENTS.iter().find(|event| event.name == name);
         event.unwrap_or_else(|| panic!("found ONLY={name}, expected some of {}", names.join(",")))
@@ -89,6 +92,7 @@ fn main() -> ExitCode {
             is_stock,
             images,
         };
+        let began = Instant::now();
         let ran = catch_unwind(AssertUnwindSafe(|| {
             // A cluster in which an event fails is dropped, and saves its journals.
             let fitting = home
@@ -100,6 +104,7 @@ fn main() -> ExitCode {
             table::keep(event, is_stock, &scene.end());
             home = Some(here);
         }));
+        println!("  {} took {} s", event.name, began.elapsed().as_secs());
         failed.extend(ran.err().map(|_| event.name));
     }
     drop(home);

@@ -39,6 +39,8 @@ pub struct Scene<'a> {
     may_delete: BTreeSet<String>,
     /// The conditions that must cause no notification.
     false_alarms: BTreeSet<&'static str>,
+    /// The only conditions that may cause a notification, if the event has named them.
+    expected: Option<&'static [&'static str]>,
     outcome: Outcome,
 }
 
@@ -60,19 +62,49 @@ impl<'a> Scene<'a> {
     /// Starts an event, once every app runs on its own board and responds.
     pub fn begin(home: &'a mut Home) -> Self {
         apps::put_in_order(&home.api);
-        wait_for_responses(home);
+        // The end of the previous event has just waited, unless a pod had to be moved since.
+        if home.calm_at.take().is_none_or(|at| Duration::from_secs(2) < at.elapsed()) {
+            wait_for_responses(home);
+        }
         // Sync, because real pods are older than a few seconds. If containerd loses all trace of a
         // pod that may not restart, the kubelet leaves it pending forever.
         home.lab.hosts.iter().for_each(|host| drop(host.shell("sync -f /")));
         let (before, exits) = (apps::pods(&home.api), home.exits());
         let (may_delete, outcome) = Default::default();
         let false_alarms = ["pods-not-starting", "k3s-state-damaged", "worker-name-taken"].into();
-        Self { home, began: Instant::now(), before, exits, may_delete, false_alarms, outcome }
+        Self {
+            home,
+            began: Instant::now(),
+            before,
+            exits,
+            may_delete,
+            false_alarms,
+            expected: None,
+            outcome,
+        }
     }
 
     /// Allows a notification that no boot, rollout or dead board may cause.
     pub fn may_notify(&mut self, id: &str) {
         self.false_alarms.remove(id);
+    }
+
+    /// Allows only these notifications, each at most once and with exactly one end.
+    pub const fn expect_notifications(&mut self, ids: &'static [&'static str]) {
+        self.expected = Some(ids);
+    }
+
+    fn assert_notifications(&self, expected: &[&str]) {
+        let sent = || self.messages.since(self.began);
+        // The notification of a restore has no end.
+        for (at, id) in sent().iter().filter(|(_, id)| id != "restored") {
+            assert!(expected.contains(&&**id), "{id} was notified; expected only {expected:?}");
+            until(&format!("one end of {id}"), || {
+                self.messages.with_state("end", *at).iter().filter(|it| it.1 == *id).count() == 1
+            });
+        }
+        let ids: Vec<_> = sent().into_iter().map(|(_, id)| id).collect();
+        assert_eq!(BTreeSet::from_iter(&ids).len(), ids.len(), "repeated notifications: {ids:?}");
     }
 
     /// Allows these kinds of pods to be deleted from a board.
@@ -95,15 +127,31 @@ impl<'a> Scene<'a> {
         thread::sleep(Duration::from_secs(seconds).saturating_sub(self.began.elapsed()));
     }
 
+    /// Returns the cluster's part of `status`, and checks its headline against the state of K3s.
+    fn cluster_status(&self) -> Json {
+        let (_, output) = self.command(&["status", "-o", "json"]);
+        let first = serde_json::Deserializer::from_str(&output).into_iter::<Json>().next();
+        let cluster = first.and_then(Result::ok).unwrap_or_default()["cluster"].take();
+        let is_unready = |board: &Json| board["k3s"] == "down" || board["k3s"] == "starting";
+        let is_called_well = cluster["headline"].to_string().contains("All is well");
+        assert!(!(is_called_well && items(&cluster["boards"]).iter().all(is_unready)), "{cluster}");
+        cluster
+    }
+
+    /// Waits until the headline of `status` contains this word.
+    pub fn wait_for_headline(&self, word: &str) {
+        eventually(&format!("a headline with {word}"), || {
+            let headline = self.cluster_status()["headline"].to_string();
+            if headline.contains(word) { Ok(()) } else { Err(headline) }
+        });
+    }
+
     /// Returns the conditions that `status` reports, and records their ids.
     pub fn conditions(&mut self) -> Vec<Json> {
         if self.setup.is_stock {
             return Vec::new();
         }
-        let (_, output) = self.command(&["status", "-o", "json"]);
-        let first = serde_json::Deserializer::from_str(&output).into_iter::<Json>().next();
-        let status = first.and_then(Result::ok).unwrap_or_default();
-        let conditions = items(&status["cluster"]["conditions"]).to_vec();
+        let conditions = items(&self.cluster_status()["conditions"]).to_vec();
         let ids = conditions.iter().filter_map(|one| one["id"].as_str());
         self.outcome.status.extend(ids.map(str::to_owned));
         conditions
@@ -134,7 +182,9 @@ impl<'a> Scene<'a> {
         wait_for_responses(&self);
         if !self.setup.is_stock {
             self.wait_until_well();
+            self.expected.inspect(|expected| self.assert_notifications(expected));
         }
+        self.calm_at = Some(Instant::now());
         let seconds = |(count, last): (usize, Duration)| (count, last.as_secs());
         let outcome = Outcome {
             deleted: self.deleted(),

@@ -30,6 +30,7 @@ fn wait_for_kubelets(scene: &Scene<'_>) {
 }
 
 pub fn fire(scene: &mut Scene<'_>) {
+    scene.expect_notifications(&["restored", "volume-directory-missing"]);
     let bucket = Storage::at("10.88.0.254:0");
     let before: Vec<_> = scene.lab.hosts.iter().map(|host| host.run(&["cat", CONFIG])).collect();
     let with_bucket = |file| format!("{file}{}volume-backups: s3\n", bucket.lines());
@@ -48,10 +49,11 @@ pub fn fire(scene: &mut Scene<'_>) {
         scene.cut_power(at);
     }
     let lost_backups = bucket.names();
+    (0..BOARDS.len()).for_each(|at| scene.new_card(at));
     for (at, file) in files.iter().enumerate() {
-        scene.new_card(at);
         home::start_with(scene.host(at), file);
     }
+    scene.wait_for_headline("starting");
     wait_for_kubelets(scene);
     scene.run(&["etcd-snapshot", "save"]);
     let offer = eventually("status offers the backup", || {

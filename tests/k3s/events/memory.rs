@@ -9,6 +9,7 @@ use crate::api::{items, name};
 use crate::apps::{self, PODS};
 use crate::home::{BOARDS, WORKER, eventually, until};
 use crate::scene::Scene;
+use crate::support::events::contains_all;
 use crate::system::host::Host;
 
 const DAEMON_SETS: &str = "/apis/apps/v1/namespaces/default/daemonsets";
@@ -92,8 +93,10 @@ pub fn leak(scene: &mut Scene<'_>) {
             let last = &pod["status"]["containerStatuses"][0]["lastState"]["terminated"];
             if last["exitCode"] == 137 { Ok(name(&pod).to_owned()) } else { Err(last.clone()) }
         });
-        until("`status` names the board and the pod", || {
-            let names_pod = |it: &Json| it["sentence"].to_string().contains(&pod);
+        until("`status` names the board, the limit and the leaking pod", || {
+            let names_pod = |it: &Json| {
+                contains_all(&it["sentence"].to_string(), &[&pod, "memory-reserve", "leak:"])
+            };
             scene.conditions().iter().any(|it| it["board"] == board && names_pod(it))
         });
     }

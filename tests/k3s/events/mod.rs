@@ -43,6 +43,20 @@ const fn with_addons(name: &'static str, what: &'static str, happens: fn(&mut Sc
     Event { needs_images: true, ..ours(name, what, happens) }
 }
 
+/// The events of `QUICK=1`: what every cluster meets, and the ways in which its data comes back.
+pub const QUICK: [&str; 10] = [
+    "upgrade-packages",
+    "first-day",
+    "dead-server",
+    "power-cut",
+    "drain",
+    "encryption",
+    "token",
+    "restore",
+    "volume-dead-card",
+    "fire",
+];
+
 /// All events, in the order of a full run.
 pub const EVENTS: &[Event] = &[
     ours("upgrade", "`upgrade --k3s`", rollouts::upgrade),

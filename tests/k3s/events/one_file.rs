@@ -5,6 +5,8 @@ use crate::scene::Scene;
 
 /// Checks the cluster that [`home::Home::bootstrap`] has formed without a command on any board.
 pub fn first_day(scene: &mut Scene<'_>) {
+    assert_eq!(scene.first_notifications, [], "a healthy first boot sends no notification");
+    scene.expect_notifications(&[]);
     let file = |at: usize| scene.host(at).run(&["cat", CONFIG]);
     assert!(SERVERS.iter().all(|at| file(*at) == file(0)));
     assert_eq!(file(WORKER).replace("agent: true\n", ""), file(0));
@@ -29,6 +31,8 @@ pub fn dead_first_card(scene: &mut Scene<'_>) {
         scene.may_delete(&["web", "files", "db", "job", "bare"], at);
         scene.cut_power(at);
     }
+    scene.expect_notifications(&["server-away", "worker-away"]);
+    scene.wait_for_headline("attention");
     // A worker with a new card knows no server but those in its file.
     for (at, lines) in [(WORKER, "agent: true\n"), (0, "")] {
         scene.new_card(at);

@@ -47,6 +47,7 @@ pub fn upgrade_packages(scene: &mut Scene<'_>) {
 }
 
 pub fn upgrade(scene: &mut Scene<'_>) {
+    scene.expect_notifications(&[]);
     trust_first_server(scene);
     scene.host(0).write("/root/new", fs::read(&scene.setup.k3s).unwrap());
     let version =
@@ -121,6 +122,7 @@ pub fn token(scene: &mut Scene<'_>) {
 }
 
 pub fn encryption(scene: &mut Scene<'_>) {
+    scene.expect_notifications(&[]);
     let secret = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": "one" }, "data": { "word": "aGlkZGVu" } });
     scene.api.apply("/api/v1/namespaces/default/secrets", &secret);
 
