@@ -38,6 +38,11 @@ pub struct Timings {
     pub wal_slots_min: usize,
     /// The size of the ballast file.
     pub ballast_bytes: u64,
+    /// The number of rounds of PBKDF2 with SHA-256 for a new key. Each file stores its own number.
+    pub key_rounds: u32,
+    /// The Unix time with which the end of K3s' support is compared, so that no test depends on
+    /// today's date. A release has `None`, and uses the servers' clocks.
+    pub support_clock: Option<i64>,
     /// The divisor that [`Self::pause`] applies.
     pause_divisor: u32,
 }
@@ -57,6 +62,8 @@ impl Timings {
             fence_extension: Duration::ZERO,
             wal_slots_min: limits::WAL_SLOTS_MIN,
             ballast_bytes: limits::BALLAST_BYTES,
+            key_rounds: 600_000,
+            support_clock: None,
             pause_divisor: 1,
         }
     }
@@ -65,7 +72,13 @@ impl Timings {
     /// polls five times as often.
     #[cfg(feature = "testkit")]
     pub const fn small() -> Self {
-        Self { wal_slots_min: 2, ballast_bytes: 1 << 20, pause_divisor: 5, ..Self::usual() }
+        Self {
+            wal_slots_min: 2,
+            ballast_bytes: 1 << 20,
+            key_rounds: 1_000,
+            pause_divisor: 5,
+            ..Self::usual()
+        }
     }
 
     /// Scales the interval between two polls or retries. Do not use this for timeouts, which a busy
@@ -99,6 +112,7 @@ impl Timings {
             clock_settle: seconds("CLOCK_SETTLE", base.clock_settle),
             task_failure_timeout: seconds("DUTY", base.task_failure_timeout),
             fence_extension: seconds("FENCE_EXTENSION", base.fence_extension),
+            support_clock: Some(seconds("SUPPORT_CLOCK", Duration::ZERO).as_secs().cast_signed()),
             ..base
         }
     }

@@ -21,9 +21,10 @@ use k3s_server_appliance::upgrade::files::IncomingFile;
 use k3s_server_appliance::upgrade::{apt, keys};
 use k3s_server_base::env::{Env, host};
 use k3s_server_cluster::client::{ClientTarget, block_on};
-use k3s_server_k3s::install::release::{Checksum, K3sVersion};
+use k3s_server_k3s::install::release::{CHANNELS, Checksum, K3sVersion};
 use k3s_server_k3s::install::{self, InstallError};
 use k3s_server_k3s::worker;
+use k3s_server_settings::config::Config;
 
 /// The software that an upgrade installs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +51,8 @@ pub(super) struct UpgradeArgs {
     /// Install this package instead of apt updates; may be repeated
     #[arg(long, value_name = "FILE")]
     deb: Vec<PathBuf>,
-    /// Install this K3s release or binary instead of apt updates
+    /// Install this K3s release or binary instead of apt updates; a minor version such as v1.37
+    /// means its newest release
     #[arg(long, value_name = "VERSION|FILE", value_parser = release_or_file)]
     #[arg(conflicts_with = "deb")]
     k3s: Option<String>,
@@ -78,18 +80,34 @@ enum UpgradeCommand {
 }
 
 fn release_or_file(text: &str) -> Result<String, &'static str> {
-    let is_one = text.parse::<K3sVersion>().is_ok() || Path::new(text).exists();
-    is_one.then(|| text.to_owned()).ok_or("expected a release such as v1.36.3+k3s1, or a file")
+    let is_one = text.parse::<K3sVersion>().is_ok()
+        || K3sVersion::first_of(text).is_some()
+        || Path::new(text).exists();
+    is_one
+        .then(|| text.to_owned())
+        .ok_or("expected a release such as v1.36.3+k3s1 or v1.37, or a file")
+}
+
+/// Returns the newest release of a minor version, according to the mirror or to K3s' own server.
+fn newest_release(minor: K3sVersion, config: &Config) -> Result<K3sVersion, CommandFailure> {
+    let mirror = Some(config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
+    install::newest_patch(mirror.unwrap_or(CHANNELS), minor).map_err(|error| {
+        about("nothing was upgraded")(error)
+            .fix(format!("name a file or the exact release, such as `--k3s {minor}`"))
+    })
 }
 
 /// Determines from the arguments what to install.
-fn wanted(args: &UpgradeArgs) -> Result<WantedSoftware, CommandFailure> {
+fn wanted(args: &UpgradeArgs, config: &Config) -> Result<WantedSoftware, CommandFailure> {
     let checksums = args.sha256.clone();
     let given = checksums.len();
     let wanted = match (&args.k3s, args.deb.clone()) {
-        (Some(text), _) => match text.parse() {
-            Ok(version) => WantedSoftware::Release(version),
-            Err(_) => WantedSoftware::Files(UpgradeFileKind::K3s, vec![text.into()], checksums),
+        (Some(text), _) => match (text.parse(), K3sVersion::first_of(text)) {
+            (Ok(version), _) => WantedSoftware::Release(version),
+            (_, Some(minor)) if !Path::new(text).is_file() => {
+                WantedSoftware::Release(newest_release(minor, config)?)
+            }
+            _ => WantedSoftware::Files(UpgradeFileKind::K3s, vec![text.into()], checksums),
         },
         (None, files) if files.is_empty() => WantedSoftware::Updates,
         (None, files) => WantedSoftware::Files(UpgradeFileKind::Deb, files, checksums),
@@ -104,7 +122,8 @@ fn wanted(args: &UpgradeArgs) -> Result<WantedSoftware, CommandFailure> {
 }
 
 pub(super) fn run(args: &UpgradeArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let (wanted, config, env) = (wanted(args)?, call.config()?, host::env());
+    let (config, env) = (call.config()?, host::env());
+    let wanted = wanted(args, &config)?;
     let trusts = args.command.is_some();
     if (trusts || matches!(wanted, WantedSoftware::Files(..))) && !nix::unistd::geteuid().is_root()
     {

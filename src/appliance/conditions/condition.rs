@@ -107,6 +107,8 @@ kinds! {
     K3sRestarting = "k3s-restarting",
     /// A board's K3s has another minor version than the cluster, outside a rollout.
     K3sVersionsMixed = "k3s-versions-mixed",
+    /// The cluster's minor version of K3s gets no more security fixes, or soon will not.
+    K3sEndOfSupport = "k3s-end-of-support",
     /// The scheduled backup is hours overdue.
     BackupOld = "backup-old",
     /// A server's last attempt to make or upload a backup failed.

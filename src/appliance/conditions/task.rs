@@ -170,6 +170,7 @@ impl Checker {
         of_all.extend(cluster_feature_checks::waiting(&view));
         of_all.extend(slow.quota.iter().map(super::quota::QuotaUsage::finding));
         of_all.extend(super::k3s_versions::evaluate(&reports, &view));
+        of_all.extend(super::k3s_support::evaluate(&reports, &overview.boards, config));
         of_all.extend(super::server_settings::evaluate(&reports));
         let clock_of = |board: &str| clock(&overview, Some(board), wall);
         of_all.extend(super::certificate_dates::not_yet_valid(&view.boards, clock_of));

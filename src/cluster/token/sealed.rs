@@ -14,9 +14,8 @@ use thiserror::Error;
 use super::Password;
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::Sealed;
+use k3s_server_base::timings::Timings;
 
-/// The number of rounds of PBKDF2 with SHA-256, as recommended for passwords.
-const ROUNDS: u32 = 600_000;
 /// The maximum number of rounds accepted from a file. More would keep a board busy for minutes.
 const ROUNDS_MAX: u32 = 10_000_000;
 const SALT_BYTES: usize = 16;
@@ -45,7 +44,7 @@ pub fn seal(env: &Env, password: &Password, about: &[u8], secret: &[u8]) -> Vec<
     let (mut salt, mut nonce) = ([0; SALT_BYTES], [0; NONCE_LEN]);
     env.entropy.fill(&mut salt);
     env.entropy.fill(&mut nonce);
-    let rounds = NonZeroU32::MIN.saturating_add(ROUNDS - 1);
+    let rounds = NonZeroU32::MIN.saturating_add(Timings::of_process().key_rounds - 1);
     let mut sealed = secret.to_vec();
     let done = key(password, &salt, rounds).and_then(|key| {
         let nonce = Nonce::assume_unique_for_key(nonce);
@@ -53,7 +52,7 @@ pub fn seal(env: &Env, password: &Password, about: &[u8], secret: &[u8]) -> Vec<
     });
     assert!(done.is_some(), "encrypting a few kilobytes with a 32-byte key cannot fail");
     let (salt, nonce) = (salt.to_vec().into(), nonce.to_vec().into());
-    Sealed { rounds: ROUNDS, salt, nonce, sealed: sealed.into() }.encode_to_vec()
+    Sealed { rounds: rounds.get(), salt, nonce, sealed: sealed.into() }.encode_to_vec()
 }
 
 /// Decrypts the output of [`seal`].
@@ -79,6 +78,7 @@ mod tests {
         let password = |text| Token::parse(text).unwrap().password;
         let right = password("a-password-of-somebody");
         let sealed = seal(&host::env(), &right, b"cluster", b"secret");
+        assert_eq!(Sealed::decode(&sealed[..]).unwrap().rounds, 600_000);
         assert!(!sealed.windows(6).any(|part| part == b"secret"));
         assert_eq!(open(&right, b"cluster", &sealed).unwrap(), b"secret");
         let wrong = open(&password("another-password"), b"cluster", &sealed);

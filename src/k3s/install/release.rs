@@ -65,6 +65,16 @@ impl K3sVersion {
         (self.0[0] == other.0[0]).then(|| i64::from(self.0[1]) - i64::from(other.0[1]))
     }
 
+    /// Returns the first release of a channel such as `v1.36`.
+    pub fn first_of(channel: &str) -> Option<Self> {
+        format!("{channel}.0+k3s1").parse().ok()
+    }
+
+    /// Returns the first release of the next minor version.
+    pub const fn next_minor(self) -> Self {
+        Self([self.0[0], self.0[1].saturating_add(1), 0, 1])
+    }
+
     /// Returns the channel of this minor version, such as `v1.36`.
     pub fn channel(self) -> String {
         format!("v{}.{}", self.0[0], self.0[1])

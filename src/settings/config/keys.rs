@@ -135,6 +135,9 @@ pub static KEYS: &[ConfigKey] = &[
     ConfigKey::new("pod-shutdown-timeout", K::Duration, G::Cluster, "Upper limit for the grace period of a pod when this board reboots or shuts down")
         .default("5m")
         .ours(),
+    ConfigKey::new("warn-end-of-support", K::Bool, G::Cluster, "Warn when the cluster's version of K3s is about to get no more security fixes")
+        .default("true")
+        .ours(),
     ConfigKey::new("memory-reserve", K::Int(0, 65_535), G::Cluster, "Memory in MiB that the pods must leave available on this board, so that a leak cannot \
          stall it; 0 turns the reserve off")
         .default_note("128 on a server, 96 on a worker")

@@ -8,7 +8,7 @@ use super::{keys, kinds};
 
 /// The keys of this daemon whose defaults cannot harm data. Keys that determine this server's
 /// identity, the location of its data, or which backups are deleted are deliberately absent.
-const HARMLESS: [&str; 20] = [
+const HARMLESS: [&str; 21] = [
     "auto-upgrade",
     "backup-copies",
     "cluster-address",
@@ -29,6 +29,7 @@ const HARMLESS: [&str; 20] = [
     "tls-san",
     "volume-backups",
     "wal-linger",
+    "warn-end-of-support",
 ];
 
 /// The prefix of the S3 keys. They are ignored together, because a partial set would point at a

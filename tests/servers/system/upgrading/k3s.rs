@@ -5,6 +5,7 @@ use k3s_server::k3s::install::release::Architecture;
 
 use super::repository::Repository;
 use crate::support::events::contains_all;
+use crate::support::fixes::quoted;
 use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, journal, property, ready};
@@ -78,6 +79,35 @@ fn failed_k3s_upgrade_is_rolled_back_only_for_a_patch_release() {
     succeeds(server, &["rollout", "cancel"]);
     succeeds(server, &["k3s", "install", "--file", "/usr/local/bin/.k3s.former", "--replace"]);
     assert_eq!(in_place(server), PATCH);
+}
+
+#[test]
+fn end_of_support_is_silenced_by_its_key_and_ended_by_its_command() {
+    const ENDING: &str = "k3s-end-of-support";
+    const JUNE_15_2027: u64 = 1_813_017_600;
+    let lab = cluster(1, 0);
+    let (server, repository) = (&lab.hosts[0], Repository::of(&lab.hosts));
+    repository.release(MINOR, &program(MINOR, true));
+    repository.put("channels/v1.37", MINOR);
+    server
+        .write("/etc/default/k3s-server", format!("K3S_SERVER_TEST_SUPPORT_CLOCK={JUNE_15_2027}"));
+    let restart_with = |line: &str| {
+        let lines = format!("k3s-mirror: {}\n{line}\n", repository.url);
+        server.write("/etc/k3s/config.yaml.d/test.yaml", lines);
+        server.run(&["systemctl", "restart", UNIT]);
+    };
+    let is_well = || server.status().cluster.is_some_and(|it| it.well);
+
+    restart_with("");
+    let warning = until("the warning", || server.status().condition(ENDING).cloned());
+    restart_with(quoted(&warning.remedy, "warn-"));
+    until("the warning is silenced", is_well);
+    restart_with("");
+    until("the warning returns", || server.status().has(ENDING));
+    server.shell(quoted(&warning.remedy, "k3s-server upgrade"));
+
+    assert_eq!(version(server), MINOR);
+    until("the warning ends", is_well);
 }
 
 #[test]
