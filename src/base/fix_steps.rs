@@ -10,6 +10,16 @@ use crate::wrap::hanging;
 /// Stands for a space inside a command while a text is wrapped. No fix contains it.
 const JOINER: &str = "\0";
 
+/// Returns text as one word of a command, which a shell reads literally.
+pub fn quoted(text: &str) -> String {
+    let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "/:._-".contains(it));
+    if is_plain && !text.is_empty() {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
 fn is_alternative(step: &str) -> bool {
     step.starts_with("or ") || step.starts_with("or, ")
 }

@@ -49,11 +49,6 @@ impl RootRequest {
         run_dir::own().map_or(Ok(()), |own| std::fs::write(own.join(self.file()), ""))
     }
 
-    /// Returns whether the request is still pending.
-    pub fn is_waiting(self) -> bool {
-        run_dir::own().is_some_and(|own| own.join(self.file()).exists())
-    }
-
     /// Deletes the request file. The root unit calls this before its work; sandboxed services do so
     /// in `ExecCondition=`.
     pub fn take(self) -> io::Result<()> {

@@ -45,11 +45,11 @@ pub struct UndervoltageEvents {
 
 impl UndervoltageEvents {
     fn read(runtime_dir: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(runtime_dir.join(FILE)).ok()?).ok()
+        small_file::read_json(&runtime_dir.join(FILE))
     }
 
     fn write(&self, runtime_dir: &Path) -> std::io::Result<()> {
-        small_file::publish(&runtime_dir.join(FILE), &serde_json::to_vec(self)?, 0o600)
+        small_file::publish_json(&runtime_dir.join(FILE), Some(self), 0o600)
     }
 
     /// Returns the counts after one more sample. An alarm that stays raised is a single event.

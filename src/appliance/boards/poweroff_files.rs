@@ -42,11 +42,7 @@ pub fn write<T: Serialize>(
     name: &str,
     value: Option<&T>,
 ) -> io::Result<()> {
-    let path = directory.as_ref().join(name);
-    match value {
-        Some(value) => small_file::publish(&path, &serde_json::to_vec(value)?, 0o644),
-        None => small_file::withdraw(&path).map(drop),
-    }
+    small_file::publish_json(&directory.as_ref().join(name), value, 0o644)
 }
 
 /// Returns whether the daemon has accepted a request to power off. Boards are then expected to

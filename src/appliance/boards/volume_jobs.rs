@@ -52,7 +52,7 @@ impl AgentRequest {
     /// Starts the agent. Does nothing in a daemon that systemd has not started.
     pub fn submit(&self) -> io::Result<()> {
         let Some(own) = run_dir::own() else { return Ok(()) };
-        small_file::publish(&own.join(FILE), &serde_json::to_vec(self)?, 0o600)
+        small_file::publish_json(&own.join(FILE), Some(self), 0o600)
     }
 
     /// Reads and removes the request in the daemon's runtime directory.

@@ -63,8 +63,7 @@ pub fn one_line(text: &str) -> String {
 
 /// Formats untrusted text as one argument of a shell command.
 pub(super) fn shell_word(text: &str) -> String {
-    let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it));
-    if is_plain { one_line(text) } else { format!("'{}'", one_line(text).replace('\'', r"'\''")) }
+    k3s_server_base::fix_steps::quoted(&one_line(text))
 }
 
 #[cfg(test)]

@@ -19,12 +19,10 @@ mod sharing;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::mpsc;
-use std::thread;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k3s_server_base::env::Env;
+use k3s_server_base::env::{Env, threads};
 use k3s_server_base::hardware::{self, BoardHardware, Card};
 
 pub use self::finding::{DoctorFinding, TestResult, summary};
@@ -77,9 +75,7 @@ fn within(
     limit: Duration,
     step: impl FnOnce() -> Vec<DoctorFinding> + Send + 'static,
 ) -> Vec<DoctorFinding> {
-    let (done, found) = mpsc::channel();
-    thread::spawn(move || done.send(step()));
-    found.recv_timeout(limit).unwrap_or_else(|_| {
+    threads::within(limit, step).unwrap_or_else(|| {
         let found = format!("the test did not finish within {} s", limit.as_secs());
         vec![DoctorFinding::new(test, TestResult::Failed, found).fix(
             "repeat the test while the board is idle; if it hangs again, look for disk errors with \
@@ -205,7 +201,7 @@ mod tests {
 
     #[test]
     fn hanging_test_fails_and_the_report_continues() {
-        let (_never, hang) = mpsc::channel::<Vec<DoctorFinding>>();
+        let (_never, hang) = std::sync::mpsc::channel::<Vec<DoctorFinding>>();
         let found = within("fsync", Duration::ZERO, move || hang.recv().unwrap_or_default());
         assert_eq!((found[0].test, found[0].result), ("fsync", TestResult::Failed));
         assert!(found[0].fix.is_some());

@@ -6,6 +6,9 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
 use crate::env::{Disk, Env, Open};
 
 /// The size limit for reading. Every file that k3s-server writes is far smaller.
@@ -101,6 +104,20 @@ pub fn publish(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     // The unit's umask must not make the file unreadable for its reader.
     file.set_permissions(fs::Permissions::from_mode(mode))?;
     fs::rename(temporary, path)
+}
+
+/// Publishes a value as JSON, or removes the file if there is no value.
+pub fn publish_json(path: &Path, value: Option<&impl Serialize>, mode: u32) -> io::Result<()> {
+    match value {
+        Some(value) => publish(path, &serde_json::to_vec(value)?, mode),
+        None => withdraw(path).map(drop),
+    }
+}
+
+/// Reads a file that [`publish_json`] wrote. This follows links, so root must not act on the
+/// content of a file in the daemon's directory.
+pub fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
 /// Removes a file that [`publish`] wrote. Returns whether it existed.

@@ -19,6 +19,7 @@ use std::io;
 use std::ops::Deref;
 use std::pin::pin;
 use std::task::ready;
+use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 use tokio::sync::{Semaphore, oneshot};
@@ -81,6 +82,16 @@ pub async fn apart<T: Send + 'static>(
     result.await.map_err(io::Error::other)
 }
 
+/// Runs work that may hang on a new thread, and abandons that thread after `limit`.
+pub fn within<T: Send + 'static>(
+    limit: Duration,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let (done, result) = std::sync::mpsc::channel();
+    std::thread::spawn(move || done.send(work()));
+    result.recv_timeout(limit).ok()
+}
+
 /// Polls a future in [`blocking`]. Each poll holds a permit of `turns`; between polls the future
 /// holds none.
 pub async fn blocking_steps<T>(turns: &Semaphore, work: impl Future<Output = T>) -> T {
@@ -121,7 +132,6 @@ impl<T> Drop for BlockingDrop<T> {
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
-    use std::time::Duration;
 
     use futures_util::FutureExt as _;
     use tokio::sync::oneshot;

@@ -11,7 +11,6 @@
 //! - [`StartupPhase::Meeting`] and all later phases imply that the local configuration, ports, log,
 //!   state, certificates and token are valid.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -76,7 +75,7 @@ pub struct PhaseReport {
 impl PhaseReport {
     /// Reads the last report from a runtime directory. Returns `None` if it is missing or invalid.
     pub fn read(directory: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(directory.join(FILE)).ok()?).ok()
+        small_file::read_json(&directory.join(FILE))
     }
 
     /// Returns whether the process that wrote the report is alive and still starting.
@@ -151,7 +150,7 @@ impl Phases {
 }
 
 fn write(directory: &Path, report: &PhaseReport) -> io::Result<()> {
-    small_file::publish(&directory.join(FILE), &serde_json::to_vec(report)?, 0o600)
+    small_file::publish_json(&directory.join(FILE), Some(report), 0o600)
 }
 
 #[cfg(test)]

@@ -259,7 +259,7 @@ pub fn refuse_outdated_copy(config: &Config, env: &Env) -> Result<(), ImportRefu
     if !is_outdated {
         return Ok(());
     }
-    let quoted = |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
+    let quoted = |path: &Path| k3s_server_base::fix_steps::quoted(&path.to_string_lossy());
     Err(ImportRefusal {
         why: format!(
             "db-dir {} is a copy that lacks the latest writes of the datastore in {}",

@@ -13,7 +13,6 @@
 //! - The datastore never shortens a timeout that the operator has set.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io;
 use std::path::Path;
 
@@ -138,16 +137,12 @@ impl OperatorArguments {
 
 /// Publishes the policy in the runtime directory, or removes it.
 pub fn leave(directory: &Path, terms: Option<&LeasePolicy>) -> io::Result<()> {
-    let path = directory.join(POLICY_FILE);
-    match terms {
-        Some(terms) => small_file::publish(&path, &serde_json::to_vec(terms)?, 0o644),
-        None => small_file::withdraw(&path).map(drop),
-    }
+    small_file::publish_json(&directory.join(POLICY_FILE), terms, 0o644)
 }
 
 /// Reads the published policy.
 pub fn read(directory: &Path) -> Option<LeasePolicy> {
-    serde_json::from_slice(&fs::read(directory.join(POLICY_FILE)).ok()?).ok()
+    small_file::read_json(&directory.join(POLICY_FILE))
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! The state of the memory reserve, which root publishes in `/run` and each board reports.
 
 use std::fmt;
-use std::fs;
 use std::io;
 use std::path::Path;
 
@@ -131,11 +130,11 @@ pub struct PublishedMemory {
 impl PublishedMemory {
     /// Reads the state. `root` is `/`, except in tests.
     pub fn read(root: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(root.join(STATE_FILE)).ok()?).ok()
+        small_file::read_json(&root.join(STATE_FILE))
     }
 
     pub(super) fn write(&self, root: &Path) -> io::Result<()> {
-        small_file::publish(&root.join(STATE_FILE), &serde_json::to_vec(self)?, 0o644)
+        small_file::publish_json(&root.join(STATE_FILE), Some(self), 0o644)
     }
 
     /// Returns whether the unit has set this limit.

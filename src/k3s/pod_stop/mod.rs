@@ -158,9 +158,8 @@ impl RunningPods {
             Hook::Http(hook) => {
                 let (hook, address) = (hook.clone(), self.cri.address(&container.sandbox).await?);
                 // The runtime would wait for a task of its blocking pool, even after the deadline.
-                let (sender, response) = tokio::sync::oneshot::channel();
-                std::thread::spawn(move || sender.send(get(&hook, &address, limit)));
-                response.await.map_err(io::Error::other)?
+                k3s_server_base::env::threads::apart("hook", move || get(&hook, &address, limit))
+                    .await?
             }
         }
     }

@@ -36,8 +36,7 @@ impl LinkProblem {
 /// Publishes the result of the daemon's latest report to a server.
 pub fn publish(problem: Option<&LinkProblem>) {
     let Some(path) = run_dir::own().map(|directory| directory.join(FILE)) else { return };
-    let bytes = serde_json::to_vec(&problem).unwrap_or_default();
-    if let Err(error) = small_file::publish(&path, &bytes, 0o600) {
+    if let Err(error) = small_file::publish_json(&path, Some(&problem), 0o600) {
         tracing::debug!(%error, "cannot write {}", path.display());
     }
 }

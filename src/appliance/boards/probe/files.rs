@@ -154,7 +154,7 @@ fn uptime() -> Duration {
 
 impl ProbeResults {
     pub(super) fn publish(&self) -> io::Result<()> {
-        small_file::publish(Path::new(RESULTS), &serde_json::to_vec(&(uptime(), self))?, 0o644)
+        small_file::publish_json(Path::new(RESULTS), Some(&(uptime(), self)), 0o644)
     }
 
     /// Returns the current results of this host.
