@@ -242,7 +242,7 @@ pub fn parser(width: Option<usize>) -> clap::Command {
             command.arg_required_else_help(false).disable_help_subcommand(true)
         })
         .version(env!("CARGO_PKG_VERSION"))
-        .about("etcd-compatible, replicated datastore for highly available K3s on SD cards")
+        .about(env!("CARGO_PKG_DESCRIPTION"))
         .after_help(AFTER_HELP)
         .subcommand_required(true)
         .max_term_width(WIDTH_MAX);

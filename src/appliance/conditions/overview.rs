@@ -120,7 +120,7 @@ impl HealthOverview {
 
     /// Returns the severity of the headline, or `None` if all is well.
     pub fn severity(&self) -> Option<Severity> {
-        let is_degraded = self.kubernetes_outage().is_some() || !self.unready_boards().is_empty();
+        let is_degraded = !self.is_healthy() || !self.unready_boards().is_empty();
         self.alarm().or(is_degraded.then_some(Severity::Notice))
     }
 
@@ -131,7 +131,7 @@ impl HealthOverview {
 
     /// Returns whether Kubernetes serves, if it is installed, and no condition needs the operator.
     pub fn is_healthy(&self) -> bool {
-        self.alarm().is_none() && self.kubernetes_outage().is_none()
+        self.alarm().is_none() && self.kubernetes_outage().is_none() && !self.has_unchecked_volumes
     }
 
     /// Describes a cluster that has K3s but no API server. No grace period applies to this.
@@ -173,6 +173,7 @@ impl HealthOverview {
             (Some(outage), Some(attention)) => return format!("{outage} {attention}"),
             (Some(outage), None) => return format!("{outage} The datastore is serving."),
             (None, Some(attention)) => attention,
+            (None, None) if self.has_unchecked_volumes => "The volumes have not been checked yet.",
             (None, None) if unready.is_empty() => "All is well.",
             (None, None) => &format!("Kubernetes is not ready on {unready}."),
         };
