@@ -4,7 +4,6 @@
 //! workers. The count is kept in the unit's runtime directory, so it survives a restart of the
 //! daemon, is reset by a reboot, and causes no writes to the card.
 
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -137,6 +136,8 @@ async fn count_below(root: &Path, runtime_dir: Option<&Path>, clock: &dyn Clock)
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use futures_util::FutureExt as _;
     use k3s_server_base::testkit::ManualClock;
 

@@ -43,7 +43,7 @@ pub(super) fn evaluate(
 fn end_of_support(version: K3sVersion) -> Option<i64> {
     let ahead = version.minors_ahead_of(K3sVersion::first_of(KNOWN_END.0)?)?;
     let end = KNOWN_END.1.checked_add(Span::new().try_months(ahead * MONTHS_PER_MINOR).ok()?);
-    Some(end.ok()?.to_zoned(TimeZone::UTC).ok()?.timestamp().as_second())
+    Some(end.ok()?.to_zoned_datetime(TimeZone::UTC).ok()?.timestamp().as_second())
 }
 
 /// Checks a version against each server's time, and whether that time comes from a time server.
