@@ -69,6 +69,7 @@ pub(super) struct SlowFacts {
     /// The cluster address, if this server holds it and its K3s accepts connections only on another
     /// address.
     pub(super) refuses_at: Option<SocketAddr>,
+    pub(super) has_published_token: bool,
     pub(super) pods: Arc<PodFacts>,
 }
 
@@ -105,6 +106,7 @@ fn stored(
     let view = node.store().read()?;
     let alarms = view.alarms()?.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
     let mut facts = SlowFacts { alarms: alarms.collect(), ..SlowFacts::default() };
+    facts.has_published_token = super::published_token::is_in_use(node.env(), &config.db_dir);
     let cluster = RolloutView::of(&boards.all());
     let own_node = cluster.board(&config.node_name).map_or(&*config.node_name, node_of);
     probe::request(config, VolumeDirectories::of_node(&volumes::stored(&view)?, own_node));

@@ -38,6 +38,7 @@ mod monitor;
 mod overview;
 mod pods;
 mod probe_checks;
+mod published_token;
 mod quota;
 mod recent;
 mod resets;

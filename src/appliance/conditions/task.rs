@@ -160,6 +160,7 @@ impl Checker {
         );
         found.extend(setup_checks::names_taken(&boards.own().unwrap_or_default(), wall));
         let mut of_all = cluster_checks::evaluate(&facts, &overview, now);
+        of_all.extend(slow.has_published_token.then(super::published_token::finding));
         let seen = backups::seen();
         found.extend(super::backups::of_server(&seen, config));
         of_all.extend(super::backups::of_cluster(&seen, &config.backups, &overview));

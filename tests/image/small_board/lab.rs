@@ -32,7 +32,7 @@ use crate::support::{Endpoint, TlsFiles, require};
 pub const BOARD: u8 = 2;
 pub const PEERS: [u8; 2] = [1, 3];
 
-const TOKEN: &str = "token: a-long-random-text\n";
+const TOKEN: &str = "token: a-long-secret-text\n";
 const JOIN: &str = "server: https://10.89.0.1:2380\n";
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
