@@ -106,7 +106,7 @@ fn assert_as_much_fits_as_into_etcd(load: Load) {
 #[test]
 fn as_many_large_values_fit_under_a_quota_as_into_etcd() {
     assert_as_much_fits_as_into_etcd(Load {
-        quota: 128 << 20,
+        quota: 32 << 20,
         value_bytes: 500_000,
         keys: 1_000,
         writers: 1,

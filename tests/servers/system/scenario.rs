@@ -87,12 +87,13 @@ fn write_until(through: &Host, stop: &AtomicBool) -> Written {
     let mut last = Instant::now();
     while !stop.load(Ordering::Relaxed) || written.acknowledged == 0 {
         let next = (written.acknowledged + 1).to_string();
-        match through.etcdctl(&["put", "written", &next]) {
-            (0, _) => written.acknowledged += 1,
-            (_, output) => written.failed.push(output),
+        match through.kv().put("written", &next) {
+            Ok(()) => written.acknowledged += 1,
+            Err(error) => written.failed.push(error),
         }
         written.gap = written.gap.max(last.elapsed());
         last = Instant::now();
+        thread::sleep(Duration::from_millis(20));
     }
     written
 }

@@ -1,0 +1,22 @@
+//! Finds a cluster whose token is an example from an earlier manual.
+
+use std::path::Path;
+
+use super::condition::Kind;
+use super::tracker::Finding;
+use k3s_server_base::env::Env;
+use k3s_server_cluster::token;
+use k3s_server_settings::config::is_published_token;
+
+/// Checks the stored token, because the configured one may be from before a rotation. Blocks.
+pub(super) fn is_in_use(env: &Env, db_dir: &Path) -> bool {
+    let stored = token::load(env, db_dir).ok().flatten();
+    stored.is_some_and(|token| is_published_token(&token.password.text()))
+}
+
+pub(super) fn finding() -> Finding {
+    let sentence = "The cluster's token is an example from the manual, with which anyone in your \
+                    network can become root on every board";
+    let fix = "run `k3s-server token rotate`, and write the new token into your copy of the file";
+    Finding::new(Kind::TokenPublished, sentence.to_owned(), fix)
+}

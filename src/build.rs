@@ -1,0 +1,11 @@
+//! Links the tests' build of the program at a fixed address.
+//!
+//! The tests start the program many thousand times, and the unoptimised one has 300,000 addresses
+//! to relocate at each start. A build without the feature `testkit` stays position-independent.
+
+fn main() {
+    println!("cargo::rerun-if-changed=src/build.rs");
+    if std::env::var_os("CARGO_FEATURE_TESTKIT").is_some() {
+        println!("cargo::rustc-link-arg-bins=-no-pie");
+    }
+}
