@@ -96,8 +96,8 @@ impl<'a> Scene<'a> {
 
     fn assert_notifications(&self, expected: &[&str]) {
         let sent = || self.messages.since(self.began);
-        // The notification of a restore has no end.
-        for (at, id) in sent().iter().filter(|(_, id)| id != "restored") {
+        // The notification of a past event has no end, and may belong to the previous event.
+        for (at, id) in sent().iter().filter(|(_, id)| id != "restored" && id != "token-changed") {
             assert!(expected.contains(&&**id), "{id} was notified; expected only {expected:?}");
             until(&format!("one end of {id}"), || {
                 self.messages.with_state("end", *at).iter().filter(|it| it.1 == *id).count() == 1

@@ -12,6 +12,7 @@ mod memory;
 mod notes;
 mod one_file;
 mod rollouts;
+mod settings;
 mod stopping;
 mod volume_annotations;
 mod volume_apps;
@@ -50,7 +51,7 @@ pub const QUICK: [&str; 10] = [
     "dead-server",
     "power-cut",
     "drain",
-    "encryption",
+    "apply",
     "token",
     "restore",
     "volume-dead-card",
@@ -166,6 +167,15 @@ pub const EVENTS: &[Event] = &[
     ),
     with_addons("volume-clone", "a new receiver; a cloned card", volume_apps::receiver_and_clone),
     with_addons("volume-recreated", "`restore` to before a claim", volume_apps::recreated),
+    ours("apply", "`config apply` of a new `notify-url`", settings::notify_url),
+    ours("apply-rejected", "`config apply` of a setting that stops K3s", settings::rejected),
+    ours("edit-by-hand", "`disable` is edited on every card", settings::by_hand),
+    ours("token-interrupted", "`token rotate` gets no answer", settings::interrupted_rotation),
+    ours(
+        "restore-old-file",
+        "`restore` with a file from before `flags set`",
+        settings::restore_with_old_file,
+    ),
     ours("fire", "all cards are lost; the file and the bucket are left", fire::fire),
     ours("encryption", "`flags set secrets-encryption true`", rollouts::encryption),
     // This event is the last, because its Secrets stay in the history until a compaction.
