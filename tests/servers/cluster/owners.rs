@@ -282,10 +282,10 @@ fn erased_first_server_rejoins_despite_cluster_init() {
     }
     cluster.settled(3);
     // The advice to replace `cluster-init`, so that a new card joins.
-    cluster.machines[0].wait_until("advises `server`", |first| {
+    cluster.machines[0].wait_until("advises the list", |first| {
         entries(&first.printed())
             .iter()
-            .any(|it| contains_all(it, &["server: https", "cluster-init"]))
+            .any(|it| contains_all(it, &["cluster-servers: ", "cluster-init"]))
     });
     cluster.machines[0].put("kept", "yes");
     cluster.machines[0].kill();
