@@ -12,7 +12,7 @@ const STEADY_AFTER: Duration = Duration::from_mins(3);
 /// The link to systemd's invocation id. It exists from before K3s starts until after it has exited.
 const RUN: &str = "k3s.run";
 
-/// The link that exists from the start of K3s' unit until K3s has notified systemd that it is ready.
+/// The link that exists from the start of K3s' unit until K3s reports that it is ready.
 const STARTING: &str = "k3s.starting";
 
 /// The link to systemd's restart count at the last start.

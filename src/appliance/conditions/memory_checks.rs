@@ -110,6 +110,13 @@ mod tests {
             let finding = killed("pi-1", &report).unwrap();
             format!("{}\n{}\n", finding.sentence, finding.remedy)
         };
-        expect_test::expect![[""]].assert_eq(&[(10, true), (0, false)].map(describe).concat());
+        expect_test::expect![[r#"
+            The pods on pi-1 reached their limit of 1400 MiB (memory-reserve: 128), and the kernel killed the pod home/photos. This looks like a leak: the pod home/new grew most, from 10 to 250 MiB
+            set `resources.limits.memory` for home/new; this warning ends an hour after the last kill
+            The pods on pi-1 reached their limit of 1400 MiB (memory-reserve: 128), and the kernel killed the pod home/photos. The board is full: the pod home/new grew most, to 250 MiB while it started
+            move an app to another board
+            or set `resources.limits.memory` for an app that takes too much
+            or lower `memory-reserve`, at the risk that K3s stalls; this warning ends an hour after the last kill
+        "#]].assert_eq(&[(10, true), (0, false)].map(describe).concat());
     }
 }

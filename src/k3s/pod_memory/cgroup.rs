@@ -102,7 +102,7 @@ impl MemoryCgroup {
         })
     }
 
-    /// Returns the size of each pod below this cgroup in MiB, by UID. The page cache does not count.
+    /// Returns the size of each pod below this cgroup in MiB, by UID, without its page cache.
     pub(super) fn pod_sizes(&self) -> BTreeMap<String, u64> {
         let mut sizes = BTreeMap::new();
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();

@@ -73,6 +73,13 @@ impl Case {
         rows
     }
 
+    /// Makes the pod's board unreachable, while another board still runs K3s.
+    fn lose_board(&mut self) {
+        self.nodes[0].status.conditions.clear();
+        let state = self.view.boards[0].state.take();
+        self.view.boards.push(RolloutBoard { name: "pi-1".into(), state, ..Default::default() });
+    }
+
     /// Returns the id and the fix of the finding after so many minutes, or `app`, or `nothing`.
     fn result_after(&self, minutes: u64) -> String {
         let dir = tempfile::tempdir().unwrap();
@@ -139,11 +146,7 @@ fn scheduled_pod_is_an_alarm_only_if_its_board_or_its_volume_is_at_fault() {
                 "",
             ),
             (|it| it.nodes[0].status.conditions.clear(), "pods-waiting", "is online"),
-            (
-                |it| (it.nodes[0].status.conditions, it.view.boards[0].state) = (vec![], None),
-                "pods-waiting",
-                "NoExecute",
-            ),
+            (Case::lose_board, "pods-waiting", "NoExecute"),
             (
                 |it| {
                     it.nodes[0]
@@ -185,7 +188,7 @@ fn unscheduled_pod_is_an_alarm_if_it_is_tied_to_a_node_that_does_not_take_it() {
         &[
             (|_| (), "app", ""),
             (|it| it.pod.spec.volumes.clear(), "app", ""),
-            (|it| it.nodes[0].status.conditions.clear(), waiting, "bring pi-2 back"),
+            (Case::lose_board, waiting, "bring pi-2 back"),
             (|it| drop(it.nodes.remove(0)), waiting, "bring pi-2 back"),
             (|it| it.nodes[0].spec.unschedulable = true, waiting, "uncordon pi-2"),
             (second_claim, waiting, "volume restore default/other --to pi-2"),
