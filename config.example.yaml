@@ -10,13 +10,13 @@
 # Keys marked [same on all servers] are recorded in the cluster and compared at every start. Keys marked [for K3s] are
 # validated and passed to K3s before it starts, so K3s needs no configuration file of its own.
 #
-# Minimal configurations (do not indent the keys):
+# A minimal configuration, in which only node-name differs between the servers (do not indent the keys):
 #
-#   first server         other servers
-#   cluster-init: true   server: https://first-server:6443
-#   token: SECRET        token: SECRET
+#   token: CHANGE-ME
+#   cluster-servers: [pi-1.local, pi-2.local, pi-3.local]
+#   node-name: pi-1
 #
-# SECRET is any text of at least 12 characters without spaces. It must be the same on all servers.
+# The token is the cluster's password. Replace CHANGE-ME with the output of `openssl rand -hex 16`.
 
 # ===== Store (k3s-server only) =====
 
@@ -119,6 +119,9 @@
 
 # Upper limit for the grace period of a pod when this board reboots or shuts down.
 #pod-shutdown-timeout: 5m
+
+# Warn when the cluster's version of K3s is about to get no more security fixes.
+#warn-end-of-support: true
 
 # Memory in MiB that the pods must leave available on this board, so that a leak cannot stall it; 0 turns the reserve off.
 # Default: 128 on a server, 96 on a worker.
