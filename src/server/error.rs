@@ -120,7 +120,7 @@ pub enum RunError {
         /// The configured name.
         name: String,
     },
-    /// The file on the boot partition has a token that everyone can read.
+    /// The file on the boot partition has the token of a published example.
     #[error("the token is an example from the manual, which everyone can read")]
     PublishedToken,
     /// Another member has this node's name.

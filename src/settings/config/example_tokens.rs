@@ -1,4 +1,4 @@
-//! Recognizes the tokens of the manual's examples, which everyone can read.
+//! Recognizes the tokens of the manual's examples, which are public.
 
 use super::merge::MergedSettings;
 use super::problem::Problem;
