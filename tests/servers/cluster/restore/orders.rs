@@ -117,6 +117,7 @@ fn restore_that_was_rehearsed_on_copies_of_the_cards_does_not_affect_the_origina
     cluster.machines.iter_mut().for_each(Machine::kill);
     for at in 0..3 {
         cluster.add().configure(&joining);
+        cluster.machines[3 + at].set(&format!("node-name: {}\n", cluster.machines[at].name));
         let (board, spare) = (cluster.machines[at].db_dir(), cluster.machines[3 + at].db_dir());
         fs::rename(board, spare).unwrap();
         fs::rename(original(at), board).unwrap();
