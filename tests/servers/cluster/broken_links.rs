@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::support::cluster::Cluster;
 use crate::support::events::{EventId, contains_all};
-use crate::support::lan::{Lan, inside};
+use crate::support::lan::{self, Lan, inside};
 use crate::support::machine::{Machine, until};
 use crate::support::process::CommandResult;
 
@@ -43,23 +43,41 @@ fn wait_for_report(machine: &mut Machine, data: &[&str]) {
 }
 
 fn write_large_value(machine: &Machine) {
-    let value = "v".repeat(3_000);
+    let value = "v".repeat(20_000);
     until("a large write", || {
         machine.etcdctl(&["put", "large", &value, "--command-timeout=3s"]).0 == 0
     });
 }
 
-#[test]
-fn as_root_leader_whose_large_packets_are_lost_resigns() {
-    let lan = Lan::new(3);
-    let mut cluster = Cluster::of_places(&lan, 3);
+/// Drops the leader's packets above a size, and waits until another server leads. Returns the
+/// previous leader and its followers.
+fn lose_packets_above(bytes: u32, lan: &Lan, cluster: &Cluster) -> (usize, Vec<usize>) {
     let (leader, followers) = (cluster.leader(), cluster.followers());
-    let rule = format!("ip saddr {} meta length > 1400", lan.address(leader));
+    let rule = format!("ip saddr {} meta length > {bytes}", lan.address(leader));
     followers.iter().for_each(|at| drop_incoming(&cluster.machines[*at], &rule));
-
     write_large_value(&cluster.machines[followers[0]]);
-
     assert_ne!(cluster.leader(), leader);
+    (leader, followers)
+}
+
+/// A report does not fit into such a packet, so it blocks the connection of the heartbeats too.
+#[test]
+fn as_root_leader_whose_full_packets_are_lost_is_replaced() {
+    let lan = Lan::new(3);
+    lose_packets_above(1400, &lan, &Cluster::of_places(&lan, 3));
+}
+
+#[test]
+fn as_root_leader_whose_jumbo_frames_are_lost_resigns() {
+    let lan = Lan::new(3);
+    for at in 0..3 {
+        lan::run(lan.place(at).router, &format!("ip link set v{at} mtu 9000"));
+        lan::run(lan.place(at).own, "ip link set eth0 mtu 9000");
+    }
+    let mut cluster = Cluster::of_places(&lan, 3);
+
+    let (leader, followers) = lose_packets_above(6000, &lan, &cluster);
+
     let [from, to] = [leader, followers[1]].map(|at| cluster.machines[at].name.clone());
     let address = format!("{}:2380", lan.address(followers[1]));
     wait_for_report(&mut cluster.machines[leader], &[&from, &to, &address, "MTU"]);
