@@ -58,8 +58,7 @@ pub fn notify_url(scene: &mut Scene<'_>) {
     assert!(status == 0 && !output.contains(&url));
     assert!(SERVERS.iter().all(|at| files(scene)[*at].contains(&url)));
     assert_eq!(stops(scene), before, "K3s was restarted");
-    assert!(!was_notified(scene, "settings-differ"));
-    scene.run(&["notify", "test"]);
+    scene.expect_notifications(&[]);
 }
 
 /// Applies an argument with which the kubelet exits, together with a critical flag.
