@@ -206,22 +206,24 @@ fn backup_right_after_a_rotation_opens_with_the_new_token() {
 }
 
 #[test]
-fn backup_with_other_critical_flags_is_restored_once_the_file_has_its_values() {
+fn restored_cluster_has_the_flags_of_the_backup_and_needs_its_networks() {
     let mut cluster = Cluster::of(1, "");
     let machine = &mut cluster.machines[0];
     machine.put("kept", "then");
     let backup = save(machine);
     machine.run(&["flags", "set", "disable", "traefik"]);
     machine.put("kept", "since");
-    machine.configure("cluster-init: true\ndisable: traefik\n");
+    machine.configure("cluster-init: true\nservice-cidr: 10.99.0.0/16\n");
     machine.stop();
     let (status, output) = restore(machine, &backup, &[]);
     assert_eq!(status, CONFIGURATION, "{output}");
-    assert_mentions(&output, &["disable", "traefik"]);
-    machine.configure("cluster-init: true\n");
+    assert_mentions(&output, &["service-cidr", "10.43.0.0/16"]);
+    machine.configure("cluster-init: true\ndisable: traefik\n");
     let (status, output) = restore(machine, &backup, &[]);
     assert_eq!(status, 0, "{output}");
+    assert_mentions(&output, &["disable", "traefik"]);
     machine.up();
+    assert!(!machine.run(&["flags", "show", "-o", "yaml"]).contains("traefik"));
     assert_eq!(machine.value("kept"), "then");
 }
 
