@@ -49,7 +49,7 @@ pub(super) fn warning(plan: &RestorePlan, here: &LocalData, scope: RestoreScope)
 }
 
 /// Returns a line for each critical flag in which this server's file differs from the backup.
-fn flags_warning(backup: &LoadedBackup) -> String {
+pub(super) fn flags_warning(backup: &LoadedBackup) -> String {
     let differing = backup.differing_flags.iter().flat_map(|all| all.iter());
     let lines = differing.map(|one| {
         let (flag, here, restored) = (one.flag, &one.here, one.cluster.value());

@@ -121,6 +121,12 @@ impl Restore<'_> {
             token::remember(env, dir, password).await.map_err(RestoreError::io(dir))?;
         }
         let quarantine_dir = replace_files::replace(env, dir).await?;
+        if self.scope == RestoreScope::Alone {
+            // A restore with K3s' flags has no prompt.
+            for line in report::flags_warning(&plan.backup).lines() {
+                tracing::warn!("{line}");
+            }
+        }
         // Last, so that a restore which fails or is interrupted leaves no order behind.
         let sources = std::slice::from_ref(&plan.server);
         let failed = plan.others.order(&plan.recipients, target, sources).await;
