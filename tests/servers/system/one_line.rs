@@ -209,7 +209,7 @@ fn script_does_not_override_an_existing_configuration() {
     assert!(output.contains("sudo reboot") && !host.is_active(), "{output}");
 
     let corrected = line("--token a-long-secret-text").replace("START=true", "START=false");
-    let output = refused(host, &corrected.replace("random", "other"));
+    let output = refused(host, &corrected.replace("secret", "other"));
     assert_mentions(&output, &["token"]);
     expect_fix(&output, &[CONFIG]);
     host.run(&["systemctl", "start", "--no-block", UNIT]);
