@@ -185,9 +185,9 @@ pub fn all(state: &VolumeClusterState) -> Vec<OldCopy> {
     all
 }
 
-/// Returns the old copies whose space `volume forget --all` frees.
+/// Returns the old copies whose space `volume forget` can free.
 pub fn freeable(state: &VolumeClusterState) -> Vec<OldCopy> {
-    all(state).into_iter().filter(|it| !it.is_adopted && !it.is_only_listed(state)).collect()
+    all(state).into_iter().filter(|it| !it.is_only_listed(state)).collect()
 }
 
 /// Returns the generation of a volume that has this number, unless it is the newest in its place.
@@ -232,7 +232,9 @@ pub fn tidied(
     let mut tidied = record.clone();
     tidied.expires_at = (!is_protected)
         .then(|| record.expires_at.filter(|it| *it == FOUND_WITHOUT_VOLUME).unwrap_or(NEVER));
-    tidied.repositories.retain_mut(|repository| {
+    // A server of an older release ends a hold without a look at this field.
+tidied.held_by.take_if(|_| state.volumes.get(name).is_none_or(|it| !it.is_held));
+tidied.repositories.retain_mut(|repository| {
         if retention::is_wholly_forgotten(state, name, repository) {
             return !is_only_listed(state, repository);
         }

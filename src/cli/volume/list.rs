@@ -59,7 +59,7 @@ pub(super) fn volumes(
         None => one_line(&state.record(name).claim),
     };
     let mut old = BTreeMap::<String, u64>::new();
-    for copy in old_copies::all(state).iter().filter(|it| !it.is_only_listed(state)) {
+    for copy in old_copies::freeable(state) {
         *old.entry(label(&copy.volume)).or_default() += copy.bytes;
     }
     let mut seen = BTreeSet::new();

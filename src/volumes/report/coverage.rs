@@ -70,10 +70,11 @@ fn ignored_setting(state: &VolumeClusterState, board: &VolumeHost) -> Option<Pro
 
 /// Returns the warnings on old copies that are about to fill a target or to burden the datastore.
 pub(super) fn of_old_copies(state: &VolumeClusterState, old: &[OldCopy]) -> Vec<Problem> {
-    let fix =
-        "list the old copies, and delete them after a question: `k3s-server volume forget --all`";
-    let crowded = state.crowded.targets.iter().filter_map(|(target, since)| {
-let bytes: u64 = old.iter().filter(|it| it.is_on(state, target)).map(|it| it.bytes).sum();
+    let fix = |option: &str| format!("delete old copies with `k3s-server volume forget {option}`, which lists them first");
+let crowded = state.crowded.targets.iter().filter_map(|(target, since)| {
+let there = || old.iter().filter(|it| it.is_on(state, target));
+let (bytes, largest) = (there().map(|it| it.bytes).sum(), there().max_by_key(|it| it.bytes)?);
+let fix = fix(if largest.is_adopted { &largest.volume } else { "--all" });
 let sentence = format!("{target} is running out of space for backups of volumes, and old copies take about {} there", size(bytes));
 (0 < bytes).then(|| Problem::new(Kind::VolumeOldCopies, target.server(), sentence, fix).since(*since))
 });
@@ -81,7 +82,7 @@ let sentence = format!("{target} is running out of space for backups of volumes,
     let many = (OLD_VOLUMES_MAX < count).then(|| {
         let sentence =
             format!("{count} volumes have old copies, and their records slow down every backup");
-        Problem::new(Kind::VolumeOldCopies, None, sentence, fix)
+        Problem::new(Kind::VolumeOldCopies, None, sentence, fix("--all"))
     });
     crowded.chain(many).collect()
 }
