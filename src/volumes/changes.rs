@@ -129,14 +129,15 @@ impl<'a> VolumeChanges<'a> {
     }
 }
 
-/// Returns whether the hold on a volume has to end. That of a restore of several apps stays, because
-/// a restored replica could otherwise resync from an empty one.
+/// Returns whether the hold on a volume has to end. That of a restore of several apps stays,
+/// because a restored replica could otherwise resync from an empty one.
 pub fn is_hold_abandoned(state: &VolumeClusterState, volume: &Volume) -> bool {
     is_hold_unattended(state, volume)
         && (volume.is_released || state.record(&volume.name).held_by.is_none())
 }
 
-/// Returns whether a volume is held, although no command renews that and no board replaces its data.
+/// Returns whether a volume is held, although no command renews that and no board replaces its
+/// data.
 pub fn is_hold_unattended(state: &VolumeClusterState, volume: &Volume) -> bool {
     let order = state.record(&volume.name).pending_restore(state.now);
     volume.is_held

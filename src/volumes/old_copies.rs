@@ -233,8 +233,8 @@ pub fn tidied(
     tidied.expires_at = (!is_protected)
         .then(|| record.expires_at.filter(|it| *it == FOUND_WITHOUT_VOLUME).unwrap_or(NEVER));
     // A server of an older release ends a hold without a look at this field.
-tidied.held_by.take_if(|_| state.volumes.get(name).is_none_or(|it| !it.is_held));
-tidied.repositories.retain_mut(|repository| {
+    tidied.held_by.take_if(|_| state.volumes.get(name).is_none_or(|it| !it.is_held));
+    tidied.repositories.retain_mut(|repository| {
         if retention::is_wholly_forgotten(state, name, repository) {
             return !is_only_listed(state, repository);
         }

@@ -17,12 +17,13 @@ use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::hardware;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::{self, Password};
 use k3s_server_k3s::objects;
 use k3s_server_raft::{Node, Role};
 use k3s_server_settings::config::Config;
-use k3s_server_store::mvcc::StoreView as _;
+use k3s_server_store::mvcc::{StoreError, StoreView as _};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -113,27 +114,8 @@ impl Sealer {
         if node.status().role != Role::Leader && !(is_encrypted && has_old_server()) {
             return Ok(None);
         }
-        let (view, mut keys) = (node.store().read().cannot("read the datastore")?, Vec::new());
         // Only the encryption depends on the volumes, whose running jobs it waits for.
-        if is_encrypted {
-            let read = view.visit(
-                &objects::range_of(state::OWN_PREFIX),
-                view.revision(),
-                &mut |key, entry| {
-                    if !key.starts_with(RECORD_PREFIX.as_bytes()) {
-                        keys.push(view.load(key, entry)?);
-                    }
-                    Ok(ControlFlow::Continue(()))
-                },
-            );
-            read.cannot("read the datastore")?;
-        } else {
-            for prefix in state::PREFIXES {
-                objects::each_stored(&view, prefix, 0, &mut |one| keys.push(one))
-                    .cannot("read the datastore")?;
-            }
-        }
-        drop(view);
+        let keys = read_keys(node, !is_encrypted).cannot("read the datastore")?;
         let state = VolumeClusterState::new(&keys, &reports, now)?;
         let (env, key) = (node.env(), ClusterKey::beside(&ClientTarget::of(config))?);
         let Some(token) = token::load(env, &config.db_dir).cannot("read the token")? else {
@@ -168,6 +150,19 @@ impl Sealer {
         });
         Ok(Some((state.replacing_secrets(&record, policy.as_ref()), conversion)))
     }
+}
+
+fn read_keys(node: &Node, with_volumes: bool) -> std::result::Result<Vec<KeyValue>, StoreError> {
+    let (view, mut keys) = (node.store().read()?, Vec::new());
+    for prefix in if with_volumes { &state::PREFIXES[..] } else { &[state::OWN_PREFIX] } {
+        view.visit(&objects::range_of(prefix), view.revision(), &mut |key, entry| {
+            if with_volumes || !key.starts_with(RECORD_PREFIX.as_bytes()) {
+                keys.push(view.load(key, entry)?);
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+    Ok(keys)
 }
 
 /// Decrypts a record that was encrypted with another CA's key.

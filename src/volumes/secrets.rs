@@ -70,8 +70,8 @@ impl Keyring {
         }
     }
 
-    /// Returns the keyring in which a new password has replaced the current one. The adopted ones stay,
-    /// because another cluster may still need them.
+    /// Returns the keyring in which a new password has replaced the current one. The adopted ones
+    /// stay, because another cluster may still need them.
     #[must_use]
     pub fn changed(&self, current: String) -> Self {
         let retired = [&self.current].into_iter().chain(&self.retired).filter(|it| !it.is_empty());

@@ -460,8 +460,9 @@ impl VolumeClusterState {
         self.volumes.get(name).is_some_and(|volume| volume.exclusion.is_none())
     }
 
-    /// Returns a running server that has yet to read its copies, because the servers have changed, the
-    /// datastore was restored, or the second target is new. The records may lack the newest ones.
+    /// Returns a running server that has yet to read its copies, because the servers have changed,
+    /// the datastore was restored, or the second target is new. The records may lack the newest
+    /// ones.
     pub fn reading_server(&self) -> Option<&VolumeHost> {
         let second = self.second_target();
         let has_read = |board: &VolumeHost| {

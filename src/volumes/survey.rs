@@ -79,29 +79,32 @@ pub fn may_prune(state: &VolumeClusterState, node: &str, session: &SessionReques
         && retention::surplus(state, &session.target).contains_key(&session.volume)
 }
 
+fn surveyed(
+    state: &VolumeClusterState,
+    board: &VolumeHost,
+    target: BackupTarget,
+) -> Option<SurveyedTarget> {
+    let listing = |(name, (record, _)): (&String, &(VolumeRecord, i64))| {
+        let repository = record.repository(&target)?;
+        // These never equal a digest, so the repository is read again.
+        let is_unknown = repository.unreadable.is_some()
+            || (repository.listing.is_empty() && !repository.generations.is_empty());
+        Some((name.clone(), format!("{}{}", repository.listing, if is_unknown { "?" } else { "" })))
+    };
+    let listings = state.records.iter().filter_map(listing).collect();
+    Some(SurveyedTarget {
+        store: board.store?,
+        surplus: retention::surplus(state, &target),
+        target,
+        listings,
+    })
+}
+
 /// Returns the survey that a node has to make now.
 pub fn next(state: &VolumeClusterState, node: &str) -> Option<SurveyJob> {
     let (board, request) = (state.board_of(node)?, &state.survey_request);
-    let surveyed = |target: BackupTarget| {
-        let listing = |(name, (record, _)): (&String, &(VolumeRecord, i64))| {
-            let repository = record.repository(&target)?;
-            // These never equal a digest, so the repository is read again.
-            let is_unknown = repository.unreadable.is_some()
-                || (repository.listing.is_empty() && !repository.generations.is_empty());
-            Some((
-                name.clone(),
-                format!("{}{}", repository.listing, if is_unknown { "?" } else { "" }),
-            ))
-        };
-        let listings = state.records.iter().filter_map(listing).collect();
-        Some(SurveyedTarget {
-            store: board.store?,
-            surplus: retention::surplus(state, &target),
-            target,
-            listings,
-        })
-    };
-    let targets: Vec<_> = due(state, board)?.into_iter().filter_map(surveyed).collect();
+    let targets: Vec<_> =
+        due(state, board)?.into_iter().filter_map(|it| surveyed(state, board, it)).collect();
     let is_requested = is_awaited(state, board, request.serial);
     let all: Vec<_> = state.volumes.values().cloned().chain(deleted_volumes(state)).collect();
     let configured = state.boards.iter().filter_map(|it| it.facts.as_ref()?.storage_path.clone());

@@ -92,9 +92,9 @@ pub(super) enum VolumeSubcommand {
     },
     /// Delete old copies, which are otherwise kept for ever
     ///
-    /// Old copies are the repositories of deleted and excluded volumes, the generations from before a
-    /// volume lost most of its data, and the directories that a restore or a move has renamed. On a
-    /// terminal, the command lists them and asks first.
+    /// Old copies are the repositories of deleted and excluded volumes, the generations from before
+    /// a volume lost most of its data, and the directories that a restore or a move has renamed. On
+    /// a terminal, the command lists them and asks first.
     Forget(ForgetArgs),
     /// Print the password of the restic repositories, or change it
     Password {

@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Component, Path};
 
 use crate::failure::{Result, VolumeFailure};
+use k3s_server_base::fix_steps;
 
 /// The directories that hold the system, its keys, or the copies. None is inside a volume.
 const PROTECTED: [&str; 20] = [
@@ -53,7 +54,7 @@ pub(super) fn check(path: &Path) -> Result<()> {
     match fs::symlink_metadata(path) {
         Ok(found) if found.is_symlink() => {
             let target = path.canonicalize().or_else(|_| path.read_link()).unwrap_or_default();
-            let quoted = |it: &Path| format!("'{}'", it.to_string_lossy().replace('\'', r"'\''"));
+            let quoted = |it: &Path| fix_steps::quoted(&it.to_string_lossy());
             let (path, target) = (quoted(path), quoted(&target));
             Err(VolumeFailure::other(format!(
                 "its directory is a symbolic link; replace that by a bind mount with `V={path}; \

@@ -23,7 +23,7 @@ pub struct ForgetCommand {
 impl ForgetCommand {
     fn select(&self, state: &VolumeClusterState) -> Result<Vec<OldCopy>> {
         let Some(text) = &self.claim else { return Ok(old_copies::freeable(state)) };
-if let Some(number) = self.at {
+        if let Some(number) = self.at {
             return old_copies::generation(state, &command::resolve(state, text)?, number);
         }
         let names = command::named(state, text)?;
@@ -31,7 +31,7 @@ if let Some(number) = self.at {
             return Ok(old_copies::of_volume(state, text));
         }
         let mut all = old_copies::all(state);
-all.retain(|it| names.contains(&&*it.volume));
+        all.retain(|it| names.contains(&&*it.volume));
         if all.is_empty() && state.is_protected(names[0]) {
             let fix = "to delete its present copies, delete or exclude the claim first";
             return Err(VolumeFailure::other("it is in use, and has no old copies")

@@ -70,8 +70,12 @@ fn ignored_setting(state: &VolumeClusterState, board: &VolumeHost) -> Option<Pro
 
 /// Returns the warnings on old copies that are about to fill a target or to burden the datastore.
 pub(super) fn of_old_copies(state: &VolumeClusterState, old: &[OldCopy]) -> Vec<Problem> {
-    let fix = |option: &str| format!("delete old copies with `k3s-server volume forget {option}`, which lists them first");
-let crowded = state.crowded.targets.iter().filter_map(|(target, since)| {
+    let fix = |option: &str| {
+        format!(
+            "delete old copies with `k3s-server volume forget {option}`, which lists them first"
+        )
+    };
+    let crowded = state.crowded.targets.iter().filter_map(|(target, since)| {
 let there = || old.iter().filter(|it| it.is_on(state, target));
 let (bytes, largest) = (there().map(|it| it.bytes).sum(), there().max_by_key(|it| it.bytes)?);
 let fix = fix(if largest.is_adopted { &largest.volume } else { "--all" });

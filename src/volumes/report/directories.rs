@@ -135,7 +135,7 @@ fn restore_fix(state: &VolumeClusterState, volume: &Volume) -> Option<String> {
     };
     Some(format!(
         "run `k3s-server volume restore {scope} {}{alone} --restart`",
-        advice::quoted(node)
+        fix_steps::quoted(node)
     ))
 }
 
@@ -187,7 +187,7 @@ fn wrong_directory(state: &VolumeClusterState, volume: &Volume) -> Option<Proble
             missing(&format!("cannot be used, because {failure}"), failure.fix?)
         }
         DirectoryState::Missing => {
-            let path = advice::quoted(&volume.path.to_string_lossy());
+            let path = fix_steps::quoted(&volume.path.to_string_lossy());
             let create = format!("start without data, by running this on {}", volume.node);
             let fix = restore_or(state, volume, &create, &format!("mkdir -p -m 777 {path}"));
             missing(

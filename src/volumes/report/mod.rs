@@ -96,7 +96,11 @@ pub fn report(state: &VolumeClusterState) -> VolumeReport {
     VolumeReport {
         volumes,
         conditions: problem::conditions(state, &problems),
-        old_copies_bytes: old.iter().filter(|it| !it.is_adopted).map(|it| it.bytes).reduce(u64::saturating_add),
+        old_copies_bytes: old
+            .iter()
+            .filter(|it| !it.is_adopted)
+            .map(|it| it.bytes)
+            .reduce(u64::saturating_add),
         is_unchecked: state.is_enabled() && state.bound_volumes().any(|it| is_unchecked(state, it)),
     }
 }

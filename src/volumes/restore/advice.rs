@@ -6,16 +6,10 @@ use crate::choice::{self, Candidate, Choice, Source};
 use crate::failure::{VolumeFailure, VolumeFailureKind};
 use crate::records::{BackupTarget, HoldScope, VolumeDirectory};
 use crate::state::{Volume, VolumeClusterState};
-use k3s_server_base::fix_steps;
+use k3s_server_base::fix_steps::{self, quoted};
 
 /// The number of alternatives in one fix. `volume list CLAIM` shows all data.
 const OFFERS_MAX: usize = 10;
-
-/// Returns a word as a shell reads it literally.
-pub fn quoted(word: &str) -> String {
-    let is_plain = word.chars().all(|it| it.is_ascii_alphanumeric() || "/:._-".contains(it));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
-}
 
 /// Returns the command that moves all apps off a node.
 pub fn move_command(node: &str) -> String {
@@ -30,8 +24,8 @@ pub fn unreachable(node: &str) -> VolumeFailure {
     ]))
 }
 
-/// Returns the fix for pods that a restore of several apps has left held. `first` is the fix for the
-/// app that has failed.
+/// Returns the fix for pods that a restore of several apps has left held. `first` is the fix for
+/// the app that has failed.
 pub fn after_kept_hold(first: Option<&str>, scope: HoldScope, namespace: &str) -> String {
     let option = match scope {
         HoldScope::Namespace => format!(" --namespace {namespace}"),

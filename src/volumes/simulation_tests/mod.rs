@@ -297,7 +297,8 @@ impl Owner {
         self.world.deletions.extend(first..=self.world.counter);
     }
 
-    /// Loses all cards and the datastore, and installs the apps in a new cluster that adopts the disk.
+    /// Loses all cards and the datastore, and installs the apps in a new cluster that adopts the
+    /// disk.
     fn adopt(&mut self) {
         let world = &mut self.world;
         world.cards = Default::default();

@@ -141,8 +141,8 @@ impl<'a> KnownKeys<'a> {
         Ok(())
     }
 
-    /// Deletes the keys of retired passwords, if the current one opens the repository. No other cluster
-    /// uses a server's card, so the keys of adopted passwords are deleted there too.
+    /// Deletes the keys of retired passwords, if the current one opens the repository. No other
+    /// cluster uses a server's card, so the keys of adopted passwords are deleted there too.
     pub(super) fn remove_retired(&self) -> Result<()> {
         let current = &*self.keyring.current;
         let others =

@@ -75,6 +75,7 @@ pub(super) fn run_printed(scene: &Scene<'_>, command: &[String]) {
 
 /// A server's card dies. The pod waits on the new card until the operator restores its volume.
 pub fn dead_card(scene: &mut Scene<'_>) {
+    scene.expect_notifications(&["server-away", "volume-directory-missing"]);
     let at = 1;
     let notes = Notes::start(scene, "diary", at);
     notes.write(scene, at, "second");
