@@ -71,8 +71,8 @@ impl Process {
         let env = server.env();
         let (notifier, phases) = (Notifier::silent(), Phases::new(None));
         let repeats = RepeatFilter::new(Arc::clone(&env.clock));
-        let context =
-            Arc::new(ProcessContext::new(&server.loaded, env, notifier, phases, repeats).unwrap());
+        let context = ProcessContext::new(&server.loaded, env, notifier, phases, repeats).unwrap();
+        let context = Arc::new(ProcessContext { timings: Timings::small(), ..context });
         let (lived, config) = (Arc::clone(&context), server.loaded.config.clone());
         let (killed, mut kill) = watch::channel(false);
         let thread = thread::spawn(move || {
