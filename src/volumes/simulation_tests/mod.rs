@@ -169,6 +169,12 @@ impl Owner {
         self.run_schedule(6, None);
         for _ in 0..12 {
             let Some(first) = self.status().into_iter().next() else {
+                // An explicit choice may separate two claims. `pods-waiting` then prints this move.
+                let [notes, files] = [2, 3].map(|it| self.world.volume(CLAIMS[it]).node.clone());
+                if notes != files {
+                    self.insist(&format!("restore {} --to {notes} --restart", CLAIMS[3]));
+                    continue;
+                }
                 for app in APPS {
                     let runs = self.world.start(app).is_some();
                     self.world.check(runs, || format!("rule 5: {} does not run", app.0));
