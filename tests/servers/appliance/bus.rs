@@ -66,7 +66,8 @@ impl Bus {
 
     /// Opens a connection for the test.
     pub async fn connect(&self) -> zbus::Connection {
-        zbus::connection::Builder::address(self.address.as_str()).build().await.unwrap()
+        let builder = zbus::connection::Builder::address(self.address.as_str());
+        builder.method_timeout(crate::support::HANG_TIMEOUT).build().await.unwrap()
     }
 }
 

@@ -32,6 +32,11 @@ async fn object(bus: &zbus::Connection) -> zbus::Proxy<'static> {
         assert!(std::time::Instant::now() < deadline, "{NAME} has no owner");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    // zbus subscribes to calls in a task of its own, and drops those that arrive before that.
+    let ping = || bus.call_method(Some(NAME), PATH, Some("org.freedesktop.DBus.Peer"), "Ping", &());
+    while tokio::time::timeout(Duration::from_secs(2), ping()).await.is_err() {
+        assert!(std::time::Instant::now() < deadline, "{NAME} does not respond");
+    }
     zbus::proxy::Builder::new(bus)
         .destination(NAME)
         .path(PATH)

@@ -208,3 +208,14 @@ fn datastore_near_its_quota_is_reported_with_the_largest_kinds_before_a_write_fa
         sentence.contains("secrets (10.0 MiB), volumes.longhorn.io (4.0 MiB)")
     });
 }
+
+#[test]
+fn cluster_with_the_token_of_a_former_example_serves_and_warns() {
+    let lines = "cluster-init: true\ntoken: a-long-random-text\n";
+    let machine = Machine::configured("pi-1", lines).started();
+
+    let condition = wait_for_condition(&machine, "token-published", None);
+
+    assert_eq!(condition["severity"], "warning");
+    assert_mentions(condition["remedy"].as_str().unwrap(), &["token rotate"]);
+}
