@@ -1,9 +1,9 @@
 //! Writes and reads fixes that have several steps.
 //!
-//! Such a fix is ordinary text with one step on each line, so JSON, D-Bus, notifications and earlier
-//! releases carry it as they carry any other. Numbers mark a sequence. A step that begins with "or"
-//! is an alternative to the one before it, and has no number. The choice that keeps the most data
-//! comes first.
+//! Such a fix is ordinary text with one step on each line, so JSON, D-Bus, notifications and
+//! earlier releases carry it as they carry any other. Numbers mark a sequence. A step that begins
+//! with "or" is an alternative to the one before it, and has no number. The choice that keeps the
+//! most data comes first.
 
 use crate::wrap::hanging;
 

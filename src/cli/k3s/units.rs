@@ -1,14 +1,13 @@
 //! The hidden subcommands of `k3s` that the package's units and its generator run.
 
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
 use std::time::Duration;
-use std::{fs, io, thread};
+use std::{fs, io};
 
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::server::is_configured;
-use k3s_server_base::env::host;
+use k3s_server_base::env::{host, threads};
 use k3s_server_cluster::identity;
 use k3s_server_host::systemctl::{self, DATASTORE};
 use k3s_server_k3s::detect::{self, K3sInstallation};
@@ -112,12 +111,9 @@ pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), Com
 
 /// Gives up after [`RECORD_TIMEOUT`], because the datastore does not need the disk of the volumes.
 fn record_mounts(config: Config, paths: K3sPaths) -> io::Result<()> {
-    let (sender, result) = mpsc::channel();
     let record = move || disks::record_mounts(&config, &EffectiveConfig::of(&config, &paths));
-    thread::spawn(move || sender.send(record()));
-    result
-        .recv_timeout(RECORD_TIMEOUT)
-        .map_err(|_late| io::Error::other("a disk does not respond"))?
+    threads::within(RECORD_TIMEOUT, record)
+        .ok_or_else(|| io::Error::other("a disk does not respond"))?
 }
 
 /// Runs before the handover and before K3s. A K3s that k3s-server does not configure is left alone.

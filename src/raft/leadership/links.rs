@@ -81,7 +81,11 @@ impl Link {
     /// Returns the fix to suggest to the operator.
     pub const fn remedy(&self) -> &'static str {
         match self.fault {
-            LinkFault::OneWay => "allow TCP port 2380 in the firewall of each server",
+            // One large report that is lost also blocks the calls behind it.
+            LinkFault::OneWay => {
+                "allow TCP port 2380 in the firewall of each server, and compare the MTU in \
+                 `ip link` on both"
+            }
             LinkFault::LosesEntries => {
                 "the receiving board is overloaded, or large packets are lost: check `uptime` there, \
                  compare the MTU in `ip link` on both servers, and try `ping -M do -s 1472` between \

@@ -80,7 +80,7 @@ fn as_root_leader_whose_jumbo_frames_are_lost_resigns() {
 
     let [from, to] = [leader, followers[1]].map(|at| cluster.machines[at].name.clone());
     let address = format!("{}:2380", lan.address(followers[1]));
-    wait_for_report(&mut cluster.machines[leader], &[&from, &to, &address, "MTU"]);
+    wait_for_report(&mut cluster.machines[leader], &[&from, &to, &address, "ping"]);
 }
 
 #[test]
