@@ -20,7 +20,8 @@ use tokio::sync::Mutex;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use k3s_server_base::env::{DiskFile, Env, Open};
+use k3s_server_base::env::Env;
+use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
 use k3s_server_base::proto::node::upgrade_files_client::UpgradeFilesClient;
 use k3s_server_base::proto::node::upgrade_files_server::{UpgradeFiles, UpgradeFilesServer};
 use k3s_server_base::proto::node::{ReadUpgradeFile, UpgradeFilePiece};
@@ -34,8 +35,6 @@ use k3s_server_k3s::install::release::Checksum;
 /// owns.
 const HOME: &str = "/var/lib/k3s-server-upgrade";
 const FILES: &str = "/var/lib/k3s-server-upgrade/files";
-
-const PIECE_BYTES: usize = 256 << 10;
 
 /// The maximum file size, which keeps an upload from filling the cards.
 const FILE_BYTES_MAX: u64 = 1 << 30;
@@ -78,7 +77,7 @@ pub(super) fn keep_only(files: &[SignedStatement]) -> io::Result<()> {
 /// called.
 pub struct IncomingFile {
     path: PathBuf,
-    file: Option<Arc<dyn DiskFile>>,
+    file: Option<PieceWriter>,
     hash: Sha256,
     length: u64,
 }
@@ -88,7 +87,7 @@ impl IncomingFile {
         prepare(env)?;
         // apt recognizes a package file only by this extension.
         let path = Path::new(FILES).join(format!("new-{:016x}.deb", env.entropy.next_u64()));
-        let file = Some(env.disk.open(&path, Open::Create)?);
+        let file = Some(PieceWriter::create(&*env.disk, &path)?);
         let incoming = Self { path, file, hash: Sha256::new(), length: 0 };
         fs::set_permissions(&incoming.path, Permissions::from_mode(0o755))?;
         Ok(incoming)
@@ -109,11 +108,9 @@ impl IncomingFile {
     }
 
     async fn push(&mut self, piece: &[u8]) -> io::Result<()> {
-        let file = self.file.as_ref().filter(|_| self.length < FILE_BYTES_MAX);
+        let file = self.file.as_mut().filter(|_| self.length < FILE_BYTES_MAX);
         let file = file.ok_or_else(|| io::Error::other("the file is larger than 1 GiB"))?;
-        file.write_at(piece, self.length)?;
-        // Write back each piece, or the datastore's WAL would have to wait behind the whole file.
-        file.write_out().await?;
+        file.append(piece).await?;
         self.hash.update(piece);
         self.length += piece.len() as u64;
         Ok(())
@@ -122,7 +119,7 @@ impl IncomingFile {
     /// Syncs and closes the file. A file cannot be executed while it is open for writing.
     async fn close(&mut self) -> io::Result<()> {
         match self.file.take() {
-            Some(file) => file.sync().await,
+            Some(file) => file.finish().await,
             None => Ok(()),
         }
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use k3s_server_base::env::pieces::PIECE_BYTES;
 use k3s_server_base::env::{Disk, DiskFile, Env, Open};
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_raft::Node;
@@ -17,7 +18,7 @@ use super::directory::BackupDirectory;
 use super::retention::Deletable;
 use super::s3::{BucketClient, BucketError, run_on_thread};
 use super::service::BackupService;
-use super::write::{PAUSE_MAX, PIECE_BYTES, STALL_POLL};
+use super::write::{PAUSE_MAX, STALL_POLL};
 use super::{name, places};
 use crate::etcd_file::label;
 

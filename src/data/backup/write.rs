@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use k3s_server_api::etcd::BackupStream;
+use k3s_server_base::env::pieces::PIECE_BYTES;
 use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_raft::Node;
 use sha2::{Digest as _, Sha256};
@@ -27,10 +28,6 @@ use crate::etcd_file::label::BackupStamp;
 
 /// The time without a change after which an unfinished file counts as abandoned.
 const ABANDONED: Duration = Duration::from_hours(1);
-
-/// The size of one write or read. An SD card takes about 13 ms for it, and a WAL fsync waits for at
-/// most one.
-pub(super) const PIECE_BYTES: usize = 256 << 10;
 
 /// The free space that a backup must leave on its file system for the datastore.
 pub(super) const FREE_BYTES_MIN: u64 = 128 << 20;

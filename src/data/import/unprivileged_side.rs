@@ -30,13 +30,10 @@ use crate::conversion::stage::{self, ConvertedState, ImportStage};
 use crate::conversion::{ConversionError, ConversionProgress};
 use crate::etcd_file::database::EtcdDatabase;
 use crate::etcd_file::snapshot;
+use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
 use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_store::mvcc::DrainOn;
-
-/// The number of bytes copied at a time. Chunks of zeros are skipped, because etcd preallocates its
-/// log with them.
-const CHUNK_BYTES: usize = 256 << 10;
 
 /// The path of an etcd's database file, for messages.
 const DATABASE: &str = "member/snap/db";
@@ -296,23 +293,26 @@ impl Importer<'_> {
         offered: &SourceFileInfo,
     ) -> Result<(), ImportError> {
         let path = stage::copy_of(self.dir, &offered.name);
-        let file = self.env.disk.open(&path, Open::Create).map_err(ConversionError::io(&path))?;
+        let mut file =
+            PieceWriter::create(&*self.env.disk, &path).map_err(ConversionError::io(&path))?;
         let mut from = root_side.request_file(number, offered.bytes).map_err(ImportError::Pipe)?;
-        let (mut chunk, mut offset) = (vec![0; CHUNK_BYTES], 0);
-        file.set_len(offered.bytes).map_err(ConversionError::io(&path))?;
-        while offset < offered.bytes {
-            let len = usize::try_from(offered.bytes - offset).unwrap_or(usize::MAX);
-            let part = &mut chunk[..len.min(CHUNK_BYTES)];
-            from.read_exact(part).map_err(ImportError::Pipe)?;
-            if part.iter().any(|byte| *byte != 0) {
-                file.write_at(part, offset).map_err(ConversionError::io(&path))?;
-                // One long write at the end would stall the I/O of running pods for seconds.
-                file.write_out().await.map_err(ConversionError::io(&path))?;
-            }
-            offset += part.len() as u64;
-            (self.progress)(ConversionProgress::Copying { done: offset, all: offered.bytes });
+        let mut piece = vec![0; PIECE_BYTES];
+        while file.length() < offered.bytes {
+            let left = usize::try_from(offered.bytes - file.length()).unwrap_or(usize::MAX);
+            let piece = &mut piece[..left.min(PIECE_BYTES)];
+            from.read_exact(piece).map_err(ImportError::Pipe)?;
+            // etcd preallocates its log with zeros.
+            let appended = match piece.iter().any(|byte| *byte != 0) {
+                true => file.append(piece).await,
+                false => file.append_hole(piece.len() as u64),
+            };
+            appended.map_err(ConversionError::io(&path))?;
+            (self.progress)(ConversionProgress::Copying {
+                done: file.length(),
+                all: offered.bytes,
+            });
         }
-        file.sync().await.map_err(ConversionError::io(&path))?;
+        file.finish().await.map_err(ConversionError::io(&path))?;
         Ok(self.env.disk.sync_dir(self.dir).map_err(ConversionError::io(self.dir))?)
     }
 

@@ -10,13 +10,12 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
 use k3s_server_base::env::{Env, Open, small_file};
 use sha2::{Digest as _, Sha256};
 
 use super::error::InstallError;
 use super::release::{self, Checksum};
-
-const PIECE_BYTES: usize = 256 << 10;
 
 /// The size limit, which protects the card from filling up. K3s has about 80 MB, and a debug build
 /// a few hundred.
@@ -90,26 +89,23 @@ impl BinaryLocation<'_> {
         source: &mut dyn Read,
         set_mode: impl FnOnce(&Path) -> io::Result<()>,
     ) -> Result<Checksum, CopyError> {
-        let file = self.env.disk.open(&self.staged(), Open::Create).map_err(CopyError::Card)?;
+        let mut file =
+            PieceWriter::create(&*self.env.disk, &self.staged()).map_err(CopyError::Card)?;
         set_mode(&self.staged()).map_err(CopyError::Card)?;
-        let (mut hash, mut piece, mut offset) = (Sha256::new(), Vec::new(), 0);
+        let (mut hash, mut piece) = (Sha256::new(), Vec::new());
         loop {
             piece.clear();
             let read = source.take(PIECE_BYTES as u64).read_to_end(&mut piece);
             if read.map_err(CopyError::Source)? == 0 {
                 break;
             }
-            if PROGRAM_BYTES_MAX <= offset {
+            if PROGRAM_BYTES_MAX <= file.length() {
                 return Err(CopyError::Source(io::Error::other("the file is larger than 1 GiB")));
             }
-            file.write_at(&piece, offset).map_err(CopyError::Card)?;
-            // Each piece is written out at once. Otherwise the datastore's log would wait for the
-            // whole binary.
-            file.write_out().await.map_err(CopyError::Card)?;
+            file.append(&piece).await.map_err(CopyError::Card)?;
             hash.update(&piece);
-            offset += piece.len() as u64;
         }
-        file.sync().await.map_err(CopyError::Card)?;
+        file.finish().await.map_err(CopyError::Card)?;
         Ok(hash.into())
     }
 

@@ -23,7 +23,8 @@ use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::generations;
 use crate::old_copies::TargetSpace;
 use crate::retention::DeletableRepository;
-use k3s_server_base::env::{Open, host, small_file};
+use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
+use k3s_server_base::env::{host, small_file};
 use k3s_server_cluster::client::block_on;
 use k3s_server_data::backup::s3::objects::ObjectFolder;
 use k3s_server_k3s::backup_target;
@@ -31,9 +32,6 @@ use k3s_server_settings::config::{S3, is_file_name};
 
 /// The size of the largest file. restic is told to make packs of 4 MiB.
 pub(super) const FILE_BYTES_MAX: usize = 64 << 20;
-
-/// The size of one write to the card. An fsync of the datastore waits for at most one of them.
-const PIECE_BYTES: usize = 256 << 10;
 
 /// The share of a server's card that stays free. The kubelet starts to delete images at 15 %.
 const CARD_RESERVE_PERCENT: u64 = 20;
@@ -463,15 +461,13 @@ async fn write_paced(repository: &Path, name: &str, bytes: &[u8]) -> io::Result<
         parents.take_while(|it| it.starts_with(top)).try_for_each(|it| disk.sync_dir(it))?;
     }
     small_file::withdraw(&incoming)?;
-    let (file, mut offset) = (disk.open(&incoming, Open::Create)?, 0);
+    let mut file = PieceWriter::create(&*disk, &incoming)?;
     for piece in bytes.chunks(PIECE_BYTES) {
         let began = Instant::now();
-        file.write_at(piece, offset)?;
-        file.write_out().await?;
-        offset += piece.len() as u64;
+        file.append(piece).await?;
         thread::sleep(began.elapsed());
     }
-    file.sync().await?;
+    file.finish().await?;
     disk.rename(&incoming, &path)?;
     disk.sync_dir(directory)
 }
