@@ -11,7 +11,7 @@ fail() {
 }
 
 version() { sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1; }
-maintainer() { sed -n 's/^maintainer = "\(.*\)"/\1/p' Cargo.toml; }
+maintainer() { echo 'k3s-server maintainers <maintainers@k3s-server.invalid>'; }
 
 # Uses the date of the commit, so that the same sources give the same package.
 source_date() { git log -1 --format=%ct 2>/dev/null || date +%s; }

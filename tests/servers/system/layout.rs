@@ -1,53 +1,14 @@
-//! Installs the package's files into a directory. The asset list in `Cargo.toml` is
-//! the only list of these files.
+//! Installs the package's files into a directory.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::process::Command;
 
 /// Returns the top directory of the repository.
 pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-}
-
-/// One entry of the asset list.
-#[derive(Debug)]
-struct Asset {
-    source: String,
-    destination: String,
-    mode: u32,
-}
-
-/// Parses a line of the form `["source", "destination", "mode"],`.
-fn asset(line: &str) -> Option<Asset> {
-    let line = line.trim().strip_prefix('[')?;
-    let mut quoted = line.split('"').skip(1).step_by(2);
-    let (source, destination) = (quoted.next()?.to_owned(), quoted.next()?.to_owned());
-    let mode = u32::from_str_radix(quoted.next()?, 8).ok()?;
-    Some(Asset { source, destination, mode })
-}
-
-fn assets() -> Vec<Asset> {
-    let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
-    let (_, package) = manifest.split_once("[package.metadata.deb]").expect("what is packaged");
-    let (_, list) = package.split_once("assets = [\n").expect("a list of files");
-    let (list, _) = list.split_once("\n]").expect("the end of the list");
-    list.lines().filter_map(asset).collect()
-}
-
-/// Returns the files that match a source pattern. A `*` in the file name matches any text.
-fn sources(pattern: &str) -> Vec<PathBuf> {
-    let path = root().join(pattern);
-    let Some((before, after)) = path.file_name().unwrap().to_str().unwrap().split_once('*') else {
-        return vec![path];
-    };
-    let entries = fs::read_dir(path.parent().unwrap()).into_iter().flatten();
-    let matches = |path: &PathBuf| {
-        let name = path.file_name().unwrap().to_string_lossy();
-        name.starts_with(before) && name.ends_with(after)
-    };
-    entries.map(|entry| entry.unwrap().path()).filter(matches).collect()
 }
 
 /// Installs a file, and fails if the destination exists: it may be a hard link to the source, which
@@ -64,34 +25,21 @@ pub fn install(from: &Path, to: &Path, mode: u32) {
 
 /// Installs the package's files under a directory, with the binary that was built for this test.
 pub fn lay_out(below: &Path) {
-    let program = Path::new(env!("CARGO_BIN_EXE_k3s-server"));
-    for Asset { source, destination, mode } in assets() {
-        let is_program = destination == "usr/bin/";
-        let sources = if is_program { vec![program.to_owned()] } else { sources(&source) };
-        for from in sources {
-            let mut to = below.join(&destination);
-            if destination.ends_with('/') {
-                to.push(from.file_name().unwrap());
-            }
-            install(&from, &to, mode);
-        }
-    }
+    let script = Command::new(root().join("packaging/install-files")).arg(below).status();
+    assert!(script.unwrap().success());
+    install(Path::new(env!("CARGO_BIN_EXE_k3s-server")), &below.join("usr/bin/k3s-server"), 0o755);
 }
 
 #[test]
-fn package_lists_what_the_daemon_needs_and_nothing_below_etc_or_var() {
-    let assets = assets();
-    for wanted in ["usr/bin/", "usr/lib/systemd/system/", "usr/lib/sysusers.d/k3s-server.conf"] {
-        assert!(assets.iter().any(|asset| asset.destination == wanted), "{wanted}: {assets:#?}");
-    }
-    for Asset { source, destination, .. } in &assets {
-        assert!(destination.starts_with("usr/"), "{destination}");
-        let there = source.starts_with("target/") || source.contains('*');
-        assert!(there || root().join(source).is_file(), "{source} is not there");
-    }
+fn package_has_every_file_of_the_systemd_directory_and_nothing_outside_usr() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    lay_out(dir.path());
+    let found = Command::new("find").arg(dir.path()).args(["-type", "f"]).output().unwrap();
+    let found = String::from_utf8(found.stdout).unwrap();
+    assert!(found.lines().all(|it| Path::new(it).starts_with(dir.path().join("usr"))), "{found}");
+    let packaged: Vec<_> = found.lines().map(|it| fs::read(it).unwrap()).collect();
     for entry in fs::read_dir(root().join("systemd")).unwrap() {
         let path = entry.unwrap().path();
-        let packaged = assets.iter().any(|asset| sources(&asset.source).contains(&path));
-        assert!(packaged, "{} is not packaged", path.display());
+        assert!(packaged.contains(&fs::read(&path).unwrap()), "{} is not packaged", path.display());
     }
 }
