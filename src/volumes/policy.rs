@@ -11,6 +11,7 @@ use crate::failure::{Result, VolumeFailure};
 use crate::records::{BackupPolicy, BackupTarget};
 use crate::state::{self, VolumeClusterState, VolumeHost};
 use crate::{password, secrets};
+use k3s_server_appliance::boards::record::swapping;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_settings::config::VolumeBackups;
@@ -124,7 +125,7 @@ pub async fn change(datastore: &ClientTarget, change: PolicyChange) -> Result<()
         server_secret: secrets::random(),
         ..BackupPolicy::default()
     });
-    let write = state::writing(&change.applied_to(policy, state.now), state.policy_revision);
+    let write = swapping(state.policy_revision, Some(&change.applied_to(policy, state.now)));
     let conflict = || VolumeFailure::other("another command changed the settings at the same time");
     state::commit(datastore, write).await?.then_some(()).ok_or_else(conflict)
 }

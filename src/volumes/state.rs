@@ -17,7 +17,7 @@ use crate::records::{
     Repository, SURVEY_PREFIX, SurveyRequest, VolumeDirectory, VolumeRecord,
 };
 use crate::secrets::{ClusterKey, Keyring, PendingChange, SealedKeyring, StoreFacts};
-use k3s_server_appliance::boards::record::ClusterRecord;
+use k3s_server_appliance::boards::record::{self, ClusterRecord, swapping, swapping_at};
 use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
 use k3s_server_appliance::boards::{self, ReportedBoard, silence};
 use k3s_server_appliance::conditions::formatting::unix;
@@ -36,7 +36,7 @@ use k3s_server_k3s::objects::schema::{
 use k3s_server_k3s::objects::{self, Object as _, ObjectChange};
 
 /// The prefix of k3s-server's own records.
-pub const OWN_PREFIX: &str = "/k3s-server/";
+pub const OWN_PREFIX: &str = record::PREFIX;
 
 /// The prefixes of all keys that [`VolumeClusterState::new`] reads.
 pub const PREFIXES: [&str; 4] =
@@ -441,9 +441,9 @@ impl VolumeClusterState {
         record: &SealedKeyring,
         policy: Option<&BackupPolicy>,
     ) -> TxnRequest {
-        let mut transaction = writing(record, self.sealed_revision);
+        let mut transaction = swapping(self.sealed_revision, Some(record));
         let TxnRequest { compare, success, .. } =
-            writing(policy.unwrap_or(&BackupPolicy::default()), self.policy_revision);
+            swapping(self.policy_revision, Some(policy.unwrap_or(&BackupPolicy::default())));
         transaction.compare.extend(compare);
         transaction.success.extend(success.into_iter().filter(|_| policy.is_some()));
         transaction
@@ -591,10 +591,7 @@ impl VolumeClusterState {
     /// was read.
     pub fn replacing(&self, volume: &str, record: Option<&VolumeRecord>) -> TxnRequest {
         let mod_revision = self.records.get(volume).map_or(0, |(_, revision)| *revision);
-        let key = format!("{RECORD_PREFIX}{volume}").into();
-        let write = |record| ObjectChange::Write(serde_json::to_vec(record).unwrap_or_default());
-        let change = record.map_or(ObjectChange::Delete, write);
-        objects::unless_changed(&KeyValue { key, mod_revision, ..KeyValue::default() }, change)
+        swapping_at(format!("{RECORD_PREFIX}{volume}").into(), mod_revision, record)
     }
 }
 
@@ -622,25 +619,13 @@ impl ClaimFacts {
     }
 }
 
-fn key_of<R: ClusterRecord>() -> String {
-    format!("{OWN_PREFIX}{}", R::NAME)
-}
-
 fn cluster_record<R: ClusterRecord>(keys: &BTreeMap<&[u8], &KeyValue>) -> Result<Option<R>> {
-    let key = key_of::<R>();
-    let read = keys.get(key.as_bytes()).map(|stored| serde_json::from_slice(&stored.value));
-    read.transpose().cannot(format!("read {key}"))
+    let read = keys.get(&*record::key::<R>()).map(|stored| serde_json::from_slice(&stored.value));
+    read.transpose().cannot(format!("read {OWN_PREFIX}{}", R::NAME))
 }
 
 fn revision<R: ClusterRecord>(keys: &BTreeMap<&[u8], &KeyValue>) -> i64 {
-    keys.get(key_of::<R>().as_bytes()).map_or(0, |stored| stored.mod_revision)
-}
-
-/// Returns the transaction that writes a record of the cluster, if that still has this revision.
-pub fn writing<R: ClusterRecord>(record: &R, mod_revision: i64) -> TxnRequest {
-    let stored = KeyValue { key: key_of::<R>().into(), mod_revision, ..KeyValue::default() };
-    let value = serde_json::to_vec(record).unwrap_or_default();
-    objects::unless_changed(&stored, ObjectChange::Write(value))
+    keys.get(&*record::key::<R>()).map_or(0, |stored| stored.mod_revision)
 }
 
 fn boards(reports: &[ReportedBoard], view: &RolloutView) -> Vec<VolumeHost> {

@@ -23,6 +23,9 @@ use k3s_server_store::apply::Reply;
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{Store, StoreError};
 
+/// The prefix of the keys of all records.
+pub const PREFIX: &str = "/k3s-server/";
+
 /// The timeout for writing a record.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -65,8 +68,9 @@ pub enum RecordError {
     Unreadable(&'static str, serde_json::Error),
 }
 
-fn key<R: ClusterRecord>() -> Bytes {
-    format!("/k3s-server/{}", R::NAME).into()
+/// Returns the key of a record.
+pub fn key<R: ClusterRecord>() -> Bytes {
+    format!("{PREFIX}{}", R::NAME).into()
 }
 
 fn found<R: ClusterRecord>(stored: Option<KeyValue>) -> Result<RevisedRecord<R>, RecordError> {
@@ -76,8 +80,14 @@ fn found<R: ClusterRecord>(stored: Option<KeyValue>) -> Result<RevisedRecord<R>,
     Ok(RevisedRecord { value: Some(value), revision: stored.mod_revision })
 }
 
-fn swapping<R: ClusterRecord>(revision: i64, value: Option<&R>) -> TxnRequest {
-    let stored = KeyValue { key: key::<R>(), mod_revision: revision, ..KeyValue::default() };
+/// Returns the transaction of a [`swap`].
+pub fn swapping<R: ClusterRecord>(revision: i64, value: Option<&R>) -> TxnRequest {
+    swapping_at(key::<R>(), revision, value)
+}
+
+/// Returns the transaction of a [`swap`] for a value of which the cluster stores many.
+pub fn swapping_at(key: Bytes, revision: i64, value: Option<&impl Serialize>) -> TxnRequest {
+    let stored = KeyValue { key, mod_revision: revision, ..KeyValue::default() };
     let write = |value| ObjectChange::Write(serde_json::to_vec(value).unwrap_or_default());
     unless_changed(&stored, value.map_or(ObjectChange::Delete, write))
 }

@@ -70,6 +70,7 @@ pub use sections::{BackupSummary, BoardMeasurements, MissingServers};
 pub use servers::BoardOverview;
 pub use task::run;
 pub use task_checks::publish_task_conditions;
+pub use tracker::Finding;
 pub use volumes::{VolumeCopy, VolumeOverview, VolumeReport};
 
 use crate::boards::ReportedBoard;
@@ -84,7 +85,7 @@ pub(crate) fn waiting_for_leader(name: &str, wall: std::time::SystemTime) -> Con
     let sentence = format!("{name} has no data yet and cannot reach a leader to get it from");
     let remedy = "start the other servers; if they are permanently lost, restore a backup with \
          `k3s-server restore`";
-    tracker::Finding::new(Kind::NoQuorum, sentence, remedy)
+    Finding::new(Kind::NoQuorum, sentence, remedy)
         .with(Severity::Critical)
         .at(formatting::unix(wall))
 }

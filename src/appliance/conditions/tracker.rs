@@ -10,12 +10,17 @@ const CLOCK_STEP_SECONDS: u64 = 5;
 
 /// A problem detected by one run of the checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Finding {
-    pub(super) kind: Kind,
-    pub(super) board: Option<String>,
-    pub(super) severity: Severity,
-    pub(super) sentence: String,
-    pub(super) remedy: String,
+pub struct Finding {
+    /// The kind of the condition.
+    pub kind: Kind,
+    /// The affected board, or `None` for the whole cluster.
+    pub board: Option<String>,
+    /// The severity of the condition.
+    pub severity: Severity,
+    /// The description of the problem.
+    pub sentence: String,
+    /// The fix.
+    pub remedy: String,
     /// The time for which the problem already existed when it was detected.
     pub(super) lasted: Duration,
     /// The time for which the problem must persist before it becomes a condition.
@@ -26,7 +31,7 @@ pub(super) struct Finding {
 
 impl Finding {
     /// Creates a cluster-wide warning without a grace period.
-    pub(super) fn new(kind: Kind, sentence: String, remedy: &str) -> Self {
+    pub fn new(kind: Kind, sentence: String, remedy: &str) -> Self {
         Self {
             kind,
             board: None,
@@ -45,7 +50,7 @@ impl Finding {
 
     /// Converts the finding directly into a condition, without tracking it. `wall` is the current
     /// time.
-    pub(super) fn at(self, wall: i64) -> Condition {
+    pub fn at(self, wall: i64) -> Condition {
         let Self { kind, board, severity, sentence, remedy, lasted, .. } = self;
         let since = wall.saturating_sub_unsigned(lasted.as_secs());
         Condition { id: kind.id().to_owned(), board, severity, since, sentence, remedy }

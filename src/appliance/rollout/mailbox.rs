@@ -14,8 +14,6 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use serde::Serialize;
-
 use super::job::{JobOrder, JobState, RootState};
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
@@ -87,7 +85,7 @@ impl FileMailbox {
     pub(super) fn show(&self, state: &RootState) -> io::Result<()> {
         fs::create_dir_all(&self.root)?;
         fs::set_permissions(&self.root, fs::Permissions::from_mode(0o755))?;
-        replace(&self.root.join(STATE), state, 0o644)
+        small_file::publish_json(&self.root.join(STATE), Some(state), 0o644)
     }
 }
 
@@ -95,8 +93,7 @@ impl Mailbox for FileMailbox {
     fn state(&self) -> Option<RootState> {
         self.daemon.as_ref()?;
         let waiting = self.waiting().ok();
-        let bytes = fs::read(self.root.join(STATE)).ok()?;
-        let mut state: RootState = serde_json::from_slice(&bytes).ok()?;
+        let mut state: RootState = small_file::read_json(&self.root.join(STATE))?;
         if let Some(JobOrder { id, task, .. }) = waiting {
             state.job = Some(JobState { id, activity: task.to_string(), outcome: None });
         }
@@ -104,18 +101,14 @@ impl Mailbox for FileMailbox {
     }
 
     fn order(&self, order: &JobOrder) -> io::Result<()> {
-        replace(&self.daemon()?.join(ORDER), order, 0o600)
+        small_file::publish_json(&self.daemon()?.join(ORDER), Some(order), 0o600)
     }
 
     fn abort(&self, id: u64) -> io::Result<()> {
-        replace(&self.daemon()?.join(ABORT), &id, 0o600)
+        small_file::publish_json(&self.daemon()?.join(ABORT), Some(&id), 0o600)
     }
 
     fn request_facts(&self) -> io::Result<()> {
         RootRequest::ReadCertificates.make()
     }
-}
-
-fn replace(path: &Path, value: &impl Serialize, mode: u32) -> io::Result<()> {
-    small_file::publish(path, &serde_json::to_vec(value)?, mode)
 }

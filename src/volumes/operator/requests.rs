@@ -10,6 +10,7 @@ use crate::records::{START_TIMEOUT, VolumeAction, VolumeRequest};
 use crate::restore::command;
 use crate::state::{self, VolumeClusterState};
 use crate::{choice, jobs, schedule, survey};
+use k3s_server_appliance::boards::record::swapping;
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::env::host;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
@@ -171,7 +172,7 @@ impl<A: ClusterAccess> Operator<A> {
             request.volumes.extend(volumes.iter().cloned());
             request.serial += 1;
             request.time = state.now;
-            if self.access.commit(state::writing(&request, state.survey_request_revision)).await? {
+            if self.access.commit(swapping(state.survey_request_revision, Some(&request))).await? {
                 break request;
             }
         };

@@ -150,7 +150,7 @@ fn volatile_copies(state: &VolumeClusterState) -> impl Iterator<Item = Problem> 
 
 fn password(state: &VolumeClusterState, policy: &BackupPolicy) -> Option<Problem> {
     let gap = |severity, sentence: String, fix: &str| {
-        Some(Problem { severity, ..Problem::new(Kind::VolumePassword, None, sentence, fix) })
+        Some(Problem::new(Kind::VolumePassword, None, sentence, fix).with(severity))
     };
     let facts = || state.boards.iter().filter(|it| it.is_up).filter_map(|it| it.facts.as_ref());
     if facts().any(|facts| facts.is_password_unreadable) {

@@ -39,8 +39,8 @@ pub(super) fn problems(state: &VolumeClusterState) -> Vec<Problem> {
         && works(state, &RestoreCommand { may_restart: true, ..Default::default() })
     {
         for problem in lost {
-            let others = fix_steps::steps(&problem.fix).into_iter().skip(1);
-            problem.fix = fix_steps::numbered(
+            let others = fix_steps::steps(&problem.finding.remedy).into_iter().skip(1);
+            problem.finding.remedy = fix_steps::numbered(
                 ["run `k3s-server volume restore --restart`"].into_iter().chain(others),
             );
         }
@@ -77,8 +77,9 @@ pub(super) fn kept_holds(state: &VolumeClusterState) -> impl Iterator<Item = Pro
             "keeps its pods from starting, because a restore of several apps has not finished";
         let fix =
             advice::after_kept_hold(refusal.and_then(|it| it.fix).as_deref(), scope, namespace);
-        let problem = Problem::of(state, volume, Kind::VolumeRestoreWaiting, cause, fix);
-        Some(Problem { board: None, since: state.holds.get(&volume.name).copied(), ..problem })
+        let mut problem = Problem::of(state, volume, Kind::VolumeRestoreWaiting, cause, fix);
+        problem.finding.board = None;
+        Some(Problem { since: state.holds.get(&volume.name).copied(), ..problem })
     })
 }
 

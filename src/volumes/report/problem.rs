@@ -5,19 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::state::{NO_NODE, Volume, VolumeClusterState};
 use k3s_server_appliance::conditions::formatting::one_line;
-use k3s_server_appliance::conditions::{Condition, Kind, Severity};
+use k3s_server_appliance::conditions::{Condition, Finding, Kind, Severity};
 use k3s_server_base::fix_steps;
 
 /// One problem of a volume, of a board or of the cluster.
 pub(super) struct Problem {
-    pub(super) kind: Kind,
-    pub(super) severity: Severity,
-    pub(super) board: Option<String>,
+    pub(super) finding: Finding,
     /// The time at which it began, if that was after backups were turned on.
     pub(super) since: Option<i64>,
     pub(super) volume: Option<String>,
-    pub(super) sentence: String,
-    pub(super) fix: String,
 }
 
 impl Problem {
@@ -28,16 +24,9 @@ impl Problem {
         sentence: String,
         fix: impl Into<String>,
     ) -> Self {
-        let board = board.map(one_line);
-        Self {
-            kind,
-            severity: Severity::Warning,
-            board,
-            since: None,
-            volume: None,
-            sentence,
-            fix: fix.into(),
-        }
+        let mut finding = Finding::new(kind, sentence, &fix.into());
+        finding.board = board.map(one_line);
+        Self { finding, since: None, volume: None }
     }
 
     /// Returns a warning about a volume. `cause` continues a sentence whose subject is the volume.
@@ -57,15 +46,16 @@ impl Problem {
 
     /// Returns whether the volume's pods get no data, or not the newest.
     pub(super) const fn is_wrong_directory(&self) -> bool {
-        matches!(self.kind, Kind::VolumeDirectoryMissing | Kind::VolumeDirectoryStale)
+        matches!(self.finding.kind, Kind::VolumeDirectoryMissing | Kind::VolumeDirectoryStale)
     }
 
     pub(super) fn since(self, time: i64) -> Self {
         Self { since: Some(time), ..self }
     }
 
-    pub(super) fn with(self, severity: Severity) -> Self {
-        Self { severity, ..self }
+    pub(super) const fn with(mut self, severity: Severity) -> Self {
+        self.finding.severity = severity;
+        self
     }
 }
 
@@ -73,22 +63,20 @@ impl Problem {
 pub(super) fn conditions(state: &VolumeClusterState, problems: &[Problem]) -> Vec<Condition> {
     let mut grouped = BTreeMap::<_, Vec<_>>::new();
     for problem in problems {
-        grouped.entry((problem.kind, &problem.board)).or_default().push(problem);
+        grouped.entry((problem.finding.kind, &problem.finding.board)).or_default().push(problem);
     }
     let enabled_at = state.policy.as_ref().map_or(state.now, |policy| policy.enabled_at);
     let conditions = grouped.into_values().filter_map(|all| {
-        let worst = all.iter().min_by_key(|problem| Reverse(problem.severity))?;
+        let worst = all.iter().map(|it| &it.finding).min_by_key(|it| Reverse(it.severity))?;
         let more = match all.iter().map(|it| &it.volume).collect::<BTreeSet<_>>().len() - 1 {
             0 => String::new(),
             more => format!(" (and {more} more)"),
         };
+        let since = all.iter().filter_map(|it| it.since).min().unwrap_or(enabled_at);
         Some(Condition {
-            id: worst.kind.id().to_owned(),
-            board: worst.board.clone(),
-            severity: worst.severity,
-            since: all.iter().filter_map(|it| it.since).min().unwrap_or(enabled_at).min(state.now),
             sentence: one_line(&worst.sentence) + &more,
-            remedy: fix_steps::numbered(fix_steps::steps(&worst.fix)),
+            remedy: fix_steps::numbered(fix_steps::steps(&worst.remedy)),
+            ..worst.clone().at(since.min(state.now))
         })
     });
     conditions.collect()

@@ -13,6 +13,7 @@ use crate::records::{BackupTarget, Repository};
 use crate::retention::{self, DeletableRepository};
 use crate::state::{self, VolumeClusterState};
 use crate::{old_copies, schedule};
+use k3s_server_appliance::boards::record::swapping;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
 use k3s_server_base::timings::Timings;
@@ -144,7 +145,7 @@ impl Round<'_> {
             }
         }
         if crowded != state.crowded {
-            state::commit(&service.datastore, state::writing(&crowded, state.crowded_revision))
+            state::commit(&service.datastore, swapping(state.crowded_revision, Some(&crowded)))
                 .await?;
         }
         Ok(())
