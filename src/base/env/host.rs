@@ -22,7 +22,7 @@ use nix::fcntl::{
 use nix::libc;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{Uid, User};
-use rustix::fs::{AtFlags, CWD, Statx, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, OFlags, Statx, StatxFlags, fcntl_getfl, statx};
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::io_priority;
@@ -82,7 +82,7 @@ struct HostFile {
     direct: OnceLock<Option<BlockingDrop<File>>>,
 }
 
-/// The alignment of direct reads, in the file and in memory. No block device has larger sectors.
+/// The alignment of direct I/O, in the file and in memory. No block device has larger sectors.
 const DIRECT_ALIGNMENT: usize = 4096;
 
 impl Disk for HostDisk {
@@ -170,27 +170,34 @@ impl HostFile {
     fn direct(&self) -> Option<&File> {
         let open = || {
             let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
-            OpenOptions::new().read(true).custom_flags(OFlag::O_DIRECT.bits()).open(path).ok()
+            let is_writable = fcntl_getfl(&*self.file).ok()?.contains(OFlags::RDWR);
+            let mut options = OpenOptions::new();
+            options
+                .read(true)
+                .write(is_writable)
+                .custom_flags(OFlag::O_DIRECT.bits())
+                .open(path)
+                .ok()
         };
         self.direct.get_or_init(|| open().map(BlockingDrop::new)).as_deref()
     }
 
-    /// Reads with `O_DIRECT`. Returns `None` if the file system does not support that, or if the
-    /// range is not aligned.
-    fn read_direct_at(&self, buffer: &mut [u8], offset: u64) -> Option<io::Result<()>> {
+    /// Runs a read or a write with `O_DIRECT` and an aligned buffer of `length` bytes. Returns
+    /// `None` if the file system does not support that, or if the range is not aligned.
+    fn transfer_directly(
+        &self,
+        length: usize,
+        offset: u64,
+        transfer: impl FnOnce(&File, &mut [u8]) -> io::Result<()>,
+    ) -> Option<io::Result<()>> {
         let is_aligned = offset.is_multiple_of(DIRECT_ALIGNMENT as u64)
-            && buffer.len().is_multiple_of(DIRECT_ALIGNMENT);
+            && length.is_multiple_of(DIRECT_ALIGNMENT);
         let direct = self.direct().filter(|_| is_aligned)?;
-        let mut memory = vec![0; buffer.len() + DIRECT_ALIGNMENT];
+        let mut memory = vec![0; length + DIRECT_ALIGNMENT];
         let start = memory.as_ptr().align_offset(DIRECT_ALIGNMENT);
-        let aligned = memory.get_mut(start..start + buffer.len())?;
-        match direct.read_exact_at(aligned, offset) {
-            Ok(()) => {
-                buffer.copy_from_slice(aligned);
-                Some(Ok(()))
-            }
+        match transfer(direct, memory.get_mut(start..start + length)?) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => None,
-            Err(error) => Some(Err(error)),
+            result => Some(result),
         }
     }
 
@@ -252,15 +259,27 @@ impl DiskFile for HostFile {
                 posix_fadvise(&*self.file, start, len, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
                     .ok();
             }
-            match self.read_direct_at(buffer, offset) {
-                Some(read) => read,
-                None => self.file.read_exact_at(buffer, offset),
-            }
+            let read = self.transfer_directly(buffer.len(), offset, |file, aligned| {
+                file.read_exact_at(aligned, offset).map(|()| buffer.copy_from_slice(aligned))
+            });
+            read.unwrap_or_else(|| self.file.read_exact_at(buffer, offset))
         })
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         blocking(|| self.file.write_all_at(bytes, offset))?;
+        WRITTEN.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn write_uncached_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        blocking(|| {
+            let written = self.transfer_directly(bytes.len(), offset, |file, aligned| {
+                aligned.copy_from_slice(bytes);
+                file.write_all_at(aligned, offset)
+            });
+            written.unwrap_or_else(|| self.file.write_all_at(bytes, offset))
+        })?;
         WRITTEN.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         Ok(())
     }
@@ -414,5 +433,23 @@ mod tests {
         }
         let behind = file.read_uncached_at(&mut [0; 4096], 5 * 4096).unwrap_err();
         assert_eq!(behind.kind(), io::ErrorKind::UnexpectedEof);
+    }
+
+    #[test]
+    fn uncached_write_replaces_cached_data_with_or_without_direct_io() {
+        for direct in [OnceLock::new(), OnceLock::from(None)] {
+            let file = tempfile::tempfile_in(std::env::current_exe().unwrap().parent().unwrap());
+            let file = HostFile { file: BlockingDrop::new(file.unwrap()), direct };
+            let mut expected = vec![0; 4 * 4096];
+            file.write_at(&expected, 0).unwrap();
+            for (byte, offset, len) in [(1, 4096, 8192), (2, 1, 4096), (3, 8192, 100), (4, 0, 4096)]
+            {
+                expected[offset..offset + len].fill(byte);
+                file.write_uncached_at(&vec![byte; len], offset as u64).unwrap();
+                let mut read = vec![0; expected.len()];
+                file.read_at(&mut read, 0).unwrap();
+                assert!(read == expected, "{len} bytes at {offset}");
+            }
+        }
     }
 }

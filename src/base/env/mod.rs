@@ -111,6 +111,11 @@ pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
     }
     /// Writes all of `bytes` at `offset`. The data is then in the page cache, but not yet durable.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+    /// Writes like [`DiskFile::write_at`], but sends whole 4 KiB blocks straight to the card where
+    /// the system allows that. The data still needs a sync to be durable.
+    fn write_uncached_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write_at(bytes, offset)
+    }
     /// Returns the length of the file.
     fn len(&self) -> io::Result<u64>;
     /// Returns whether the file is empty.

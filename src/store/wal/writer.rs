@@ -12,7 +12,8 @@
 //! - The first error stops the writer. All waiting callers receive it, and nothing is retried.
 //! - Dropping the writer fails the log, so no caller waits for an fsync that will never happen.
 //!
-//! Frames go through the page cache, because `O_DIRECT` saves only 0.01 to 0.02 ms per write.
+//! Frames bypass the page cache. During an image pull on a small board, the kernel would otherwise
+//! throttle them like every other write that makes a page dirty.
 
 use std::io;
 use std::sync::Arc;
@@ -159,11 +160,11 @@ impl Appender {
                 chain: start.chain,
                 state: start.state,
             };
-            file.write_at(frame.with_segment_header(header), 0)?;
+            file.write_uncached_at(frame.with_segment_header(header), 0)?;
             bytes += BLOCK as u64;
             self.header_due = false;
         } else {
-            file.write_at(frame.frame(), segment::offset_of(self.next_block))?;
+            file.write_uncached_at(frame.frame(), segment::offset_of(self.next_block))?;
         }
         let at = FrameAt { segment, block: self.next_block, blocks };
         self.position = Position { seq: self.position.seq + 1, chain: crc, state };
