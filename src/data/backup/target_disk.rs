@@ -3,8 +3,9 @@
 
 use std::fmt;
 use std::io;
+use std::mem;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use k3s_server_base::env::{BoxFuture, Disk, DiskFile, Open};
@@ -54,7 +55,12 @@ impl Disk for TargetDisk {
         let thread = TargetThread::start(&self.directory)?;
         let (disk, path) = (Arc::clone(&self.inner), path.to_owned());
         let file = thread.call(&|| self.is_stopping(), TIMEOUT, move || disk.open(&path, how))?;
-        Ok(Arc::new(TargetFile { disk: self.clone(), thread, file: Some(file) }))
+        Ok(Arc::new(TargetFile {
+            disk: self.clone(),
+            thread,
+            file: Some(file),
+            spare: Mutex::default(),
+        }))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -101,9 +107,15 @@ struct TargetFile {
     thread: TargetThread,
     /// The open file, until it is dropped.
     file: Option<Arc<dyn DiskFile>>,
+    /// The buffer of the last call. The allocator would map and unmap a new one for each piece.
+    spare: Mutex<Vec<u8>>,
 }
 
 impl TargetFile {
+    fn spare(&self) -> MutexGuard<'_, Vec<u8>> {
+        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn call<T: Send + 'static>(
         &self,
         work: impl FnOnce(&dyn DiskFile) -> io::Result<T> + Send + 'static,
@@ -118,10 +130,11 @@ impl TargetFile {
         offset: u64,
         read: fn(&dyn DiskFile, &mut [u8], u64) -> io::Result<()>,
     ) -> io::Result<()> {
-        let mut bytes = vec![0; buffer.len()];
-        buffer.copy_from_slice(
-            &self.call(move |file| read(file, &mut bytes, offset).map(|()| bytes))?,
-        );
+        let mut bytes = mem::take(&mut *self.spare());
+        bytes.resize(buffer.len(), 0);
+        let bytes = self.call(move |file| read(file, &mut bytes, offset).map(|()| bytes))?;
+        buffer.copy_from_slice(&bytes);
+        *self.spare() = bytes;
         Ok(())
     }
 }
@@ -144,8 +157,10 @@ impl DiskFile for TargetFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let bytes = bytes.to_vec();
-        self.call(move |file| file.write_at(&bytes, offset))
+        let mut copy = mem::take(&mut *self.spare());
+        bytes.clone_into(&mut copy);
+        *self.spare() = self.call(move |file| file.write_at(&copy, offset).map(|()| copy))?;
+        Ok(())
     }
 
     fn len(&self) -> io::Result<u64> {

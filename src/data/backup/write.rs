@@ -47,36 +47,6 @@ fn pause(took: Duration, is_log_written: bool) -> Duration {
     (took * if is_log_written { 4 } else { 1 }).min(PAUSE_MAX)
 }
 
-/// The encoding of the backup file: plain or zip.
-enum Packing {
-    Plain(Vec<u8>),
-    Zip(Box<ArchiveWriter>),
-}
-
-impl Packing {
-    fn push(&mut self, bytes: &[u8]) -> io::Result<()> {
-        match self {
-            Self::Plain(out) => out.extend_from_slice(bytes),
-            Self::Zip(zip) => zip.push(bytes)?,
-        }
-        Ok(())
-    }
-
-    fn take(&mut self) -> Vec<u8> {
-        match self {
-            Self::Plain(out) => std::mem::take(out),
-            Self::Zip(zip) => zip.take(),
-        }
-    }
-
-    fn finish(self) -> io::Result<Vec<u8>> {
-        match self {
-            Self::Plain(out) => Ok(out),
-            Self::Zip(zip) => zip.finish(),
-        }
-    }
-}
-
 /// The temporary path of a file that is being written. Dropping it deletes the file, unless it has
 /// been renamed.
 struct TemporaryPath<'a> {
@@ -141,12 +111,9 @@ pub(super) async fn write(
     packed: Option<&BackupStamp>,
 ) -> io::Result<u64> {
     let inner = target.path.file_stem().unwrap_or_default().to_string_lossy();
-    let packing = match packed {
-        None => Packing::Plain(Vec::with_capacity(PIECE_BYTES)),
-        Some(stamp) => Packing::Zip(Box::new(ArchiveWriter::new(&inner, &stamp.comment())?)),
-    };
+    let zip = packed.map(|stamp| ArchiveWriter::new(&inner, &stamp.comment())).transpose()?;
     let bytes = backup.bytes;
-    into_file(node, target, bytes, async |out| fill(out, &mut backup, packing).await).await
+    into_file(node, target, bytes, async |out| fill(out, &mut backup, zip).await).await
 }
 
 fn ensure_free(env: &Env, path: &Path) -> io::Result<()> {
@@ -211,7 +178,7 @@ pub(super) async fn into_file(
 async fn fill(
     out: &mut PacedWriter<'_>,
     backup: &mut BackupStream,
-    mut packing: Packing,
+    mut zip: Option<ArchiveWriter>,
 ) -> io::Result<()> {
     let (mut piece, mut sum, mut left) = (vec![0; PIECE_BYTES], Sha256::new(), backup.bytes);
     loop {
@@ -221,14 +188,26 @@ async fn fill(
         }
         left = left.saturating_sub(length as u64);
         sum.update(&piece[..length]);
-        packing.push(&piece[..length])?;
-        out.put(&packing.take()).await?;
+        put_packed(out, zip.as_mut(), &piece[..length]).await?;
     }
     if left != 0 {
         return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the backup ended early"));
     }
-    packing.push(&sum.finalize())?;
-    out.put(&packing.finish()?).await
+    put_packed(out, zip.as_mut(), &sum.finalize()).await?;
+    match zip {
+        Some(zip) => out.put(&zip.finish()?).await,
+        None => Ok(()),
+    }
+}
+
+async fn put_packed(
+    out: &mut PacedWriter<'_>,
+    zip: Option<&mut ArchiveWriter>,
+    bytes: &[u8],
+) -> io::Result<()> {
+    let Some(zip) = zip else { return out.put(bytes).await };
+    zip.push(bytes)?;
+    out.put(&zip.take()).await
 }
 
 /// A writer for a backup file that gives the WAL priority on the card.
