@@ -87,14 +87,19 @@ pub fn kept(own: &[Generation], retention: &Retention) -> BTreeSet<String> {
     ids
 }
 
-/// Returns the ids of the generations that are kept only because of a sharp shrink.
+/// Returns the ids of the generations that are kept only because of a sharp shrink, and of the
+/// earlier ones that would take their place if they were deleted.
 pub fn kept_for_shrinks(own: &[Generation], retention: &Retention) -> BTreeSet<String> {
-    let mut ids = kept(own, retention);
+    let all_kept = kept(own, retention);
+    let mut ids = all_kept.clone();
     for series in all_series(own.iter().chain(&retention.elsewhere)) {
         for at in ordinary(&series, retention) {
             ids.remove(&series[at].id);
         }
     }
+    let last = own.iter().filter(|it| ids.contains(&it.id)).map(|it| it.number).max();
+    let earlier = own.iter().filter(|it| Some(it.number) < last && !all_kept.contains(&it.id));
+    ids.extend(earlier.map(|it| it.id.clone()));
     ids
 }
 

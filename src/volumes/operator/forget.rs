@@ -33,7 +33,10 @@ impl ForgetCommand {
         let mut all = old_copies::all(state);
         all.retain(|it| names.contains(&&*it.volume));
         if all.is_empty() && state.is_protected(names[0]) {
-            let fix = "to delete its present copies, delete or exclude the claim first";
+            let fix = format!(
+                "to delete its present copies, first exclude the claim, or delete it and its PersistentVolume {}",
+                names[0]
+            );
             return Err(VolumeFailure::other("it is in use, and has no old copies")
                 .with_fix(fix)
                 .of(text));
@@ -48,7 +51,13 @@ impl<A: ClusterAccess> Operator<A> {
         self.refresh(&[]).await?;
         let state = self.read().await?;
         let mut all = command.select(&state)?;
-        for kept in all.extract_if(.., |it| it.is_adopted && command.claim.is_none()) {
+        // The cluster that made an adopted copy may still use a claim of the same name.
+        let is_named = |it: &OldCopy| {
+            let names =
+                |text: &String| *text == it.volume || state.volumes.contains_key(&it.volume);
+            command.at.is_some() || command.claim.as_ref().is_some_and(names)
+        };
+        for kept in all.extract_if(.., |it| it.is_adopted && !is_named(it)) {
             self.access.print(&format!("Keeping {kept}, which another cluster may have made; to delete it, run `k3s-server volume forget {}`", kept.volume));
         }
         let offered = state.bound_volumes().flat_map(|it| choice::predecessors(&state, it));
@@ -87,8 +96,7 @@ impl<A: ClusterAccess> Operator<A> {
             if waiting.len() < before {
                 changed_at = state.now;
             } else if SURVEY_TIMEOUT < state.now.abs_diff(changed_at) {
-                let message =
-                    format!("the boards have not yet deleted {}, and keep trying", waiting[0]);
+                let message = format!("the boards have not yet deleted {}", waiting[0]);
                 let fix = "look for the cause in `journalctl -u 'k3s-server-volume-*'` on that board, and repeat the command";
                 return Err(VolumeFailure::other(message).with_fix(fix));
             }

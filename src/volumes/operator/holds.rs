@@ -15,7 +15,7 @@ use crate::restore::command::RestoreCommand;
 use crate::restore::plan::{RestoreProgress, RestoreStep};
 use crate::restore::selection::is_established;
 use crate::state::{Volume, VolumeClusterState};
-use crate::{apps, choice, schedule};
+use crate::{apps, choice, jobs, schedule};
 
 /// The seconds for which a command waits until pods have ended or can start. K3s may be starting.
 pub(super) const STOP_TIMEOUT: u64 = 600;
@@ -31,6 +31,11 @@ fn runs_empty(state: &VolumeClusterState, command: &RestoreCommand, volume: &Vol
             && !is_established(state, volume))
 }
 
+/// Returns whether a volume's pods wait for its directory, and so need no hold.
+fn cannot_start(state: &VolumeClusterState, volume: &Volume) -> bool {
+    jobs::is_unmountable(state, volume) && !volume.is_host_path && !volume.is_held
+}
+
 /// Returns the volumes of the apps that have to wait for each other. An app whose restore cannot be
 /// planned is among them if another one of its namespace is restored.
 fn affected<'a>(
@@ -43,6 +48,9 @@ fn affected<'a>(
         match (VolumeRestore { state, volume, command }).plan(&RestoreProgress::default()) {
             _ if volume.is_held => stopped.push(volume),
             Ok(plan) if matches!(plan.steps.first(), Some(RestoreStep::Stop(_))) => {
+                stopped.push(volume)
+            }
+            Ok(plan) if !plan.steps.is_empty() && cannot_start(state, volume) => {
                 stopped.push(volume)
             }
             Err(_) if app.iter().any(|it| runs_empty(state, command, it)) => refused.push(volume),
@@ -63,7 +71,7 @@ impl<A: ClusterAccess> Operator<A> {
         let Some(scope) = command.joint_scope() else { return Ok(BTreeSet::new()) };
         let all = affected(state, command)?;
         let (mut stopped, mut kept) = (Vec::new(), Vec::new());
-        for volume in &all {
+        for volume in all.iter().filter(|it| !cannot_start(state, it)) {
             let pods = apps::pods_on(state, volume, &volume.node);
             if !volume.is_pinned || pods.iter().any(|user| user.pod.controller().is_none()) {
                 continue;

@@ -146,6 +146,21 @@ fn adopted_repository_of_an_excluded_volume_is_deleted_only_by_its_name() {
 }
 
 #[test]
+fn name_of_a_claim_spares_the_adopted_copies_of_another_clusters_volume() {
+    let mut owner = cluster();
+    let (data, theirs) = (owner.copied(), owner.world.volume(DATA).name.clone());
+    owner.reinstall("shop", 0);
+    owner.world.cards.iter_mut().for_each(|card| card.repositories.clear());
+    owner.world.state.records.clear();
+    owner.world.state.surveys.clear();
+    owner.months_pass();
+    owner.run("forget shop/data");
+    assert_eq!(owner.copies_of(DATA, &data), 1);
+    owner.run(&format!("forget {theirs}"));
+    assert_eq!(owner.copies_of(DATA, &data), 0);
+}
+
+#[test]
 fn board_that_was_off_deletes_what_was_forgotten_when_it_returns() {
     let mut owner = cluster();
     owner.copied();
