@@ -376,6 +376,24 @@ fn every_unused_file_is_named_and_the_systems_files_are_not() {
 }
 
 #[test]
+fn copied_ssh_folder_is_named() {
+    let board = Board::new();
+    board.put("boot/firmware/.ssh/authorized_keys", "");
+    board.start();
+    assert!(board.status().contains(".ssh "), "{}", board.status());
+}
+
+#[test]
+fn unknown_key_is_still_named_after_a_change_on_the_board() {
+    let board = Board::new();
+    board.write("cluster-init: true\nnotify-ulr: x\n");
+    board.start();
+    board.put("etc/k3s/config.yaml", &format!("{}debug: true\n", board.config()));
+    board.start();
+    assert!(board.status().contains("notify-ulr"), "{}", board.status());
+}
+
+#[test]
 fn unchanged_file_is_adopted_again_after_the_configuration_was_deleted() {
     let board = Board::new();
     board.write("cluster-init: true\n");

@@ -135,6 +135,8 @@ describe_configuration() {
     if [ -n "$SOURCE" ]; then
         : >"$WORK/details"
         [ "$(head -n 1 "$RESULT" 2>/dev/null)" != "$(checksum "$BOOT/$SOURCE" "$CONFIG")" ] || sed 1d "$RESULT" >"$WORK/details"
+        # A key that was unknown stays without effect, also after a change to the board's file.
+        [ -s "$WORK/details" ] || ! is_adopted || grep -s -A 1 'warning: unknown key' "$RESULT" >"$WORK/details" || :
         if is_adopted; then describe_adopted; else describe_refused >>"$WORK/problems"; fi
     elif [ -e "$CONFIG" ] || [ -n "$(ls "$CONFIG.d" 2>/dev/null)" ]; then
         say "The boot partition has no k3s-server.yaml with settings, so the board uses its own files in /etc/k3s."

@@ -16,7 +16,7 @@ boot_partition() { "$PROGRAM" k3s boot-partition "$@" 2>/dev/null; }
 
 # Prints the names on the boot partition that are neither the system's nor hidden, as macOS' `._` files are.
 operator_files() {
-    find "$BOOT/" -mindepth 1 -maxdepth 1 ! -name '.*' -printf '%f\n' | sort | grep -a -v -i -x -E \
+    find "$BOOT/" -mindepth 1 -maxdepth 1 \( ! -name '.*' -o -iname .ssh \) -printf '%f\n' | sort | grep -a -v -i -x -E \
         -e '.*\.(dtbo?|elf|dat|bin|img|upd|sig|scr|efi|rec|[0-9]{3})(\.bak)?|overlays|efi|current|new|old' \
         -e '(initramfs|initrd|vmlinu|System\.map|config-[0-9]|licen[cs]e|copying|dietpi|k3s-server\.status\.txt).*' \
         -e '(config|cmdline|issue|readme|autoboot|tryboot|sysconf|ssh)(\.txt)?|(user|meta|vendor)-data|network-config' \
@@ -52,6 +52,7 @@ describe_unused() { # name
     case $(say "$1" | tr '[:upper:]' '[:lower:]') in
     registries.y*) fix="log in, and move it to /etc/rancher/k3s/registries.yaml." ;;
     userconf* | custom.toml) fix="to log in as root, save your public ssh key as authorized_keys." ;;
+    .ssh) fix="save your public key as authorized_keys beside this folder, and delete the folder." ;;
     wpa_supplicant*) fix="connect a network cable." ;;
     *.deb) fix="log in, and install it with apt." ;;
     k3s* | *.yaml* | *.yml*)
@@ -59,7 +60,7 @@ describe_unused() { # name
         # On a board without a configuration, this is the likely cause.
         [ -e "$CONFIG" ] || [ -n "$SOURCE" ] || { say "$1 was NOT adopted: $fix" >>"$WORK/problems" && return; }
         ;;
-    *) fix="rename it to k3s-server.yaml or authorized_keys if it is one of those, or else delete it." ;;
+    *) fix="rename it to k3s-server.yaml or authorized_keys if it is one of those. Delete it only if no other program needs it." ;;
     esac
     if [ -f "$BOOT/$1" ] && is_private_key "$BOOT/$1"; then fix=$PRIVATE_KEY_FIX; fi
     say "$1 is not used by k3s-server: $fix"
