@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use k3s_server_appliance::conditions::own_fixes::CONNECT_DISK;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -117,7 +118,7 @@ impl VolumeFailure {
         let point = mount_point.display();
         let failure = VolumeFailureKind::Unmounted.because(format!("{point} is not mounted"));
         failure.with_fix(format!(
-            "connect the disk to {node}, and run `mount {point}` there. If the disk is gone for \
+            "{CONNECT_DISK} {node}, and run `mount {point}` there. If the disk is gone for \
              good, remove it from /etc/fstab, and run `k3s-server volume restore`"
         ))
     }

@@ -405,10 +405,15 @@ mod tests {
 
     #[test]
     fn effect_that_stays_after_its_cause_gets_its_own_notification() {
-        for (kind, seconds) in [(Kind::VolumeDirectoryMissing, 1_000), (Kind::K3sNotReady, 31)] {
+        for (kind, fix, seconds) in [
+            (Kind::VolumeDirectoryMissing, "restore it", 1_000),
+            (Kind::VolumeDirectoryMissing, crate::conditions::own_fixes::CONNECT_DISK, 31),
+            (Kind::K3sNotReady, "", 31),
+        ] {
             let mut run = Run::new();
             run.lasts(60, &[on("pi-2", Kind::ServerAway)]);
-            let mut sent = run.lasts(seconds, &[on("pi-2", kind)]);
+            let effect = Condition { remedy: fix.to_owned(), ..on("pi-2", kind) };
+            let mut sent = run.lasts(seconds, &[effect]);
             sent.sort();
             assert_eq!(sent, ["end server-away".to_owned(), format!("warning {}", kind.id())]);
         }

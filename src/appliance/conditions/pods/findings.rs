@@ -9,6 +9,7 @@ use super::watch::{PodFacts, WaitingPod};
 use crate::conditions::condition::Kind;
 use crate::conditions::formatting::{one_line, shell_word};
 use crate::conditions::kubernetes::board_of;
+use crate::conditions::own_fixes::{REMOVE_TAINT, UNCORDON};
 use crate::conditions::tracker::Finding;
 use crate::conditions::volumes::VolumeReport;
 use crate::rollout::RolloutView;
@@ -129,11 +130,11 @@ fn describe(
         ),
         NodeProblem::Cordoned => (
             format!("Pods can run only on {node}, which is cordoned"),
-            vec![format!("run `kubectl uncordon {node}`")],
+            vec![format!("{UNCORDON} {node}`")],
         ),
         NodeProblem::OutOfService => (
             format!("Pods can run only on {node}, which is still marked as out of service"),
-            vec![format!("run `kubectl taint node {node} {OUT_OF_SERVICE}-`")],
+            vec![format!("{REMOVE_TAINT} {node} {OUT_OF_SERVICE}-`")],
         ),
         NodeProblem::Unsuitable => (
             format!("Pods can run only on {node}, but the scheduler does not place them there"),
