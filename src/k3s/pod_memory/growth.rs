@@ -16,6 +16,9 @@ const STEADY_FOR: Duration = Duration::from_secs(15);
 /// The time after which a pod that still grows has started nevertheless.
 const START_MAX: Duration = Duration::from_mins(5);
 
+/// The time after which a size that has not grown becomes the usual one.
+const USUAL_AFTER: Duration = Duration::from_hours(6);
+
 /// The least growth that counts as a leak. The pod must also have grown by half.
 const LEAK_MIB_MIN: u64 = 64;
 
@@ -23,7 +26,7 @@ const LEAK_MIB_MIN: u64 = 64;
 #[derive(Clone, Copy, Debug)]
 struct PodSizes {
     current: u64,
-    /// The size at the end of the pod's start. A restarted container returns to it.
+    /// The size at the end of the pod's start, or one that it has kept for hours.
     usual: Option<u64>,
     started_at: Instant,
     /// The time and the size of the last notable growth.
@@ -44,6 +47,9 @@ impl PodSizes {
         }
         if self.grew.0 + STEADY_FOR <= now || self.started_at + START_MAX <= now {
             self.usual.get_or_insert(mib);
+        }
+        if self.grew.0 + USUAL_AFTER <= now {
+            (self.usual, self.grew) = (Some(mib), (now, mib));
         }
     }
 
@@ -117,5 +123,18 @@ mod tests {
                 "{what}"
             );
         }
+    }
+
+    #[test]
+    fn app_that_warmed_up_hours_ago_is_not_blamed_for_a_drain() {
+        let (mut history, began) = (GrowthHistory::default(), Instant::now());
+        for (hours, sizes) in
+            [(0, [150, 0]), (1, [150, 0]), (2, [600, 0]), (9, [600, 0]), (9, [600, 400])]
+        {
+            let sizes = ["app", "new"].map(String::from).into_iter().zip(sizes);
+            history.record(began + Duration::from_hours(hours), sizes.collect());
+        }
+        let found = history.largest_growth("app").unwrap();
+        assert_eq!((&*found.pod, found.is_leak), ("new", false));
     }
 }

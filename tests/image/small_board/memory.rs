@@ -70,9 +70,10 @@ pub fn full_board_and_operators_settings_turn_the_reserve_off(lab: &mut Lab) {
     // Without its files in /run, the unit starts as after an upgrade or a reboot.
     let first_start = "systemctl stop k3s-server-memory; rm -r /run/k3s-server-memory
         systemctl start k3s-server-memory";
-    let start_full_pod = || {
-        lab.start_pod("full", &format!("-p Type=notify load hold {}", all_but(100)));
-    };
+    wait_for_reserve(lab, "kept");
+    // Together with the app's 100 MiB, this pod exceeds the limit.
+    let size = lab.shell(&format!("echo $(($(cat {LIMIT}) / 1048576 - 100))"));
+    let start_full_pod = || lab.start_pod("full", &format!("-p Type=notify load hold {size}"));
     lab.shell("systemctl stop k3s-server-memory");
     assert_kubelets_limit();
     start_full_pod();
