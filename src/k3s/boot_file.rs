@@ -62,7 +62,8 @@ pub fn merge(adopted: &str, current: &str, edited: &str) -> Option<String> {
     let mut merged = edited.to_owned();
     for key in &kept {
         merged = match current.get(key) {
-            Some((values, _)) => owner_file::with_key(&merged, key, values)?,
+            Some((values, true)) => owner_file::with_key(&merged, &format!("{key}+"), values)?,
+            Some((values, false)) => owner_file::with_key(&merged, key, values)?,
             None => owner_file::without_key(&merged, key)?,
         };
     }
@@ -81,6 +82,7 @@ mod tests {
             ("node-name: a\n", "node-name: b\ndebug: true\n", Some("node-name: b\n")),
             ("node-name: c\ndebug: true\n", "node-name: b\n", Some("node-name: b\n")),
             ("node-name: c\ndisable: ccm\n", adopted, Some("node-name: c\ndisable: [ccm]\n")),
+            ("node-name: a\ntls-san+: x\n", adopted, Some("node-name: a\ntls-san+: [x]\n")),
             ("node-name: [\n", adopted, None),
         ] {
             assert_eq!(merge(adopted, current, edited).as_deref(), expected, "{current}{edited}");

@@ -69,8 +69,9 @@ impl ConfigFiles {
     }
 
     /// Returns the files with these values of shared keys. A key without values is removed, and the
-    /// lines of a key that already has its values stay as they are.
-    pub fn with_shared(&self, wanted: &SharedValues) -> Result<Self, String> {
+    /// lines of a key that already has its values stay as they are. The lists in `appended` are
+    /// written as `key+`.
+    pub fn with_shared(&self, wanted: &SharedValues, appended: &[String]) -> Result<Self, String> {
         let (merged, mut edited) = (self.merged(), self.clone());
         let found = shared_values::of(&merged, false);
         for (name, values) in wanted {
@@ -83,7 +84,8 @@ impl ConfigFiles {
             let own = items.filter(|item| shared_values::is_of_one_board(key, item));
             let values: Vec<_> = values.iter().cloned().chain(own).collect();
             // `key+` extends the list in K3s' own file, which `key` would replace.
-            let extends = key.is_list() && !key.critical && merged.is_only_appended(name);
+            let has_plus = appended.contains(name) || merged.is_only_appended(name);
+            let extends = key.is_list() && !key.critical && has_plus;
             if !((values.is_empty() || extends) && edited.remove(name)) {
                 edited.set(
                     name,
@@ -338,7 +340,7 @@ mod tests {
         let texts = |values: &[&str]| values.iter().map(|it| (*it).to_owned()).collect();
         let wanted =
             wanted.iter().map(|(key, values)| ((*key).to_owned(), texts(values))).collect();
-        Ok(files.with_shared(&wanted)?.0.into_iter().map(|(_, text)| text).collect())
+        Ok(files.with_shared(&wanted, &[])?.0.into_iter().map(|(_, text)| text).collect())
     }
 
     #[test]

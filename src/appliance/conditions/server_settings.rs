@@ -11,7 +11,7 @@ use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::boards::config_report::{FileReport, Refusal, RefusedServers, UnappliedSetting};
 use crate::boards::{ReportSection, ReportedBoard};
-use crate::rollout::RolloutView;
+use crate::rollout::{Rollout, RolloutView};
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::existing_config::shared::{self, CLUSTER_WIDE, OF_ONE_FILE};
@@ -103,9 +103,12 @@ pub(super) fn evaluate(reports: &[ReportedBoard]) -> Vec<Finding> {
     let mut differing = Vec::from_iter(differences(&servers));
     differing.extend(files.iter().filter_map(|(name, file)| unapplied(name, &file.unapplied)));
     differing.extend(outdated_token(&files));
-    if !differing.is_empty()
-        && !RolloutView::of(reports).rollout.is_some_and(|it| it.is_reconfiguring())
-    {
+    // A rollout may wait for months for a worker that is off.
+    let changes_servers = |it: Rollout| {
+        it.is_reconfiguring()
+            && it.steps.iter().skip(it.done).any(|step| it.servers.contains(&step.board))
+    };
+    if !differing.is_empty() && !RolloutView::of(reports).rollout.is_some_and(changes_servers) {
         found.extend(differing);
     }
     found.extend(files.iter().any(|(_, file)| file.token_changed.is_some()).then(changed_token));

@@ -47,7 +47,9 @@ impl<'a> ApplySession<'a> {
             has_plain_secrets: encrypts(&flags)
                 && RemainingSecrets::of(connection, &flags).await.is_ok_and(|left| 0 < left.plain),
             address: record::get_through(connection).await?.value.unwrap_or_default(),
-
+            is_last_reverted: rollout.value.as_ref().is_some_and(|it| {
+                it.name == NAME && it.done == 0 && matches!(it.state, RolloutState::Stopped(_))
+            }),
             is_last_partial: rollout.value.as_ref().is_some_and(is_partial),
             last,
             view: command::view(connection).await?,

@@ -36,6 +36,8 @@ pub struct ClusterSettings {
     pub last: SettingsChange,
     /// Whether the last change has reached some boards, but not all.
     pub is_last_partial: bool,
+    /// Whether the last change failed on its first board, which then took it back.
+    pub is_last_reverted: bool,
     /// Whether Secrets are stored unencrypted although the cluster's flag is on.
     pub has_plain_secrets: bool,
 }
@@ -288,6 +290,7 @@ impl ClusterSettings {
         others.remove(&wanted);
         let replaced = change.replaced.entry(name.to_owned()).or_default();
         let takes_back = match stored {
+            Some(_) if self.is_last_reverted && self.last.values.get(name) == Some(values) => false,
             Some(_) => changes_record && self.had(name, values),
             None => {
                 replaced.contains(&wanted)

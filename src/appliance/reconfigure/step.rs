@@ -96,7 +96,7 @@ impl UndoRecord {
                 adds_address || !change.flags.is_empty()
             };
         // The operator may have made the edit in this board's file, which K3s has then not tried.
-        let files = files.with_shared(&started).unwrap_or_else(|_| files.clone());
+        let files = files.with_shared(&started, &[]).unwrap_or_else(|_| files.clone());
         let record = Self {
             job: context.job,
             files,
@@ -118,7 +118,7 @@ impl ActionHandler for ApplySettingsHandler {
             return apply_recorded_flags(context, &files);
         }
         let change = change_of(context)?;
-        let edited = files.with_shared(&change.values)?;
+        let edited = files.with_shared(&change.values, &change.appended)?;
         let undo = UndoRecord::load(context)
             .map_or_else(|| UndoRecord::create(context, &files, change), Ok);
         let undo = undo.map_err(|error| format!("{UNDO_FILE}: {error}"))?;
@@ -186,7 +186,7 @@ fn apply_recorded_flags(context: &JobContext<'_>, files: &ConfigFiles) -> Result
         .flat_map(|all| all.iter())
         .map(|one| (one.flag.name().to_owned(), flags::written_out(one.cluster.value())))
         .collect();
-    write(context, files, &files.with_shared(&values)?, PREVIOUS)?;
+    write(context, files, &files.with_shared(&values, &[])?, PREVIOUS)?;
     flags::wait_until_saved(config)?;
     if record.agrees_with(&running).is_err() {
         restart_daemon(context)?;

@@ -36,6 +36,8 @@ pub struct Transition<T> {
 pub struct SettingsChange {
     /// The keys to write. A key without values is removed, and an absent key is left alone.
     pub values: SharedValues,
+    /// The keys that the file has as `key+`, so that they extend a list in K3s' own file.
+    pub appended: Vec<String>,
     /// The critical flags that change in the cluster's record, in a valid order.
     pub flags: Vec<(String, Transition<String>)>,
     /// The change of the stored cluster address.

@@ -133,11 +133,17 @@ fn check_file(wanted: &LoadedConfig, own: &LoadedConfig) -> Result<(), CommandFa
             || it.what.contains("is ignored")
             || it.what.contains("wrong type")
     };
+    let replaces_a_key = |problem: &Problem| {
+        let meant = problem.fix.as_ref().and_then(|fix| fix.split('`').nth(1));
+        problem.what.starts_with("unknown key")
+            && shared_values::keys(false)
+                .any(|key| Some(key.name) == meant && !sets(config, key.name))
+    };
     match wanted
         .problems
         .iter()
         .filter(is_ignored)
-        .find(|it| own.problems.iter().all(|known| known.what != it.what))
+        .find(|it| replaces_a_key(it) || own.problems.iter().all(|known| known.what != it.what))
     {
         Some(line) => Err(refused(
             format!("the line at {} would have no effect", line.origin),
@@ -220,7 +226,9 @@ async fn apply(
         settings.files = shared_values::digests(&shared_values::of(own.settings(), false));
     }
     let preview = session.cluster.preview(shared_values::of(wanted.settings(), false));
-    let preview = preview.map_err(|it| refused(it.why, it.fix))?;
+    let mut preview = preview.map_err(|it| refused(it.why, it.fix))?;
+    let keys = preview.change.values.keys().filter(|key| wanted.settings().is_only_appended(key));
+    preview.change.appended = keys.cloned().collect();
     check_values(&preview.keys, &preview.change.values)?;
     if let Some(new) = preview.change.address.as_ref().and_then(|it| it.to) {
         address::refuse_if_taken(new).await?;
@@ -282,6 +290,16 @@ fn print(preview: &Preview, view: &RolloutView, out: &mut dyn Write) -> io::Resu
             out,
             "WARNING: This takes back a change of {}, which may be newer than the file.",
             key.name
+        )?;
+    }
+    let keeps_targets = |it: &KeyChange| {
+        it.key.name == "volume-backups" && it.verb != "added" && matches!(&*it.shown, "" | "true")
+    };
+    if preview.keys.iter().any(keeps_targets) {
+        writeln!(
+            out,
+            "Volume backups keep their targets. `k3s-server volume enable --no-second-target` \
+             removes the second one, and `volume-backups: false` stops the backups."
         )?;
     }
     for board in view.boards.iter().filter(|board| board.state.is_none()) {

@@ -100,7 +100,7 @@ fn file_reaches_servers_and_a_worker_that_was_off_and_restarts_only_what_it_must
     worker.run(&["systemctl", "stop", UNIT]);
     until("the worker is missed", || status(first)["boards"][2]["trouble"].is_string());
     let output =
-        applies(first, &format!("{kept}disable: traefik\nkubelet-arg: v=2\n"), "--yes --no-wait");
+        applies(first, &format!("{kept}disable: traefik\nkubelet-arg+: v=2\n"), "--yes --no-wait");
     assert_mentions(&output, &["WARNING", "etcd-s3-secret-key", "pi-3"]);
     until("the servers are done", || progress(first) == "config apply running 2/3");
     assert_eq!([first, second].map(disabled), ["[traefik]"; 2]);
@@ -109,7 +109,7 @@ fn file_reaches_servers_and_a_worker_that_was_off_and_restarts_only_what_it_must
     worker.run(&["systemctl", "start", UNIT]);
     until("the worker is done", || progress(first) == "config apply done 3/3");
     worker.shell(&format!("grep -q v=2 {DROPIN} && ! grep disable {CONFIG}"));
-    assert!(!file(second).contains(SECRET));
+    assert!(file(second).contains("kubelet-arg+:") && !file(second).contains(SECRET));
 }
 
 #[test]
@@ -140,7 +140,9 @@ fn refused_or_unconfirmed_file_changes_nothing() {
         &["debug: true", "skipped  node-name"],
     );
     assert_eq!(apply(host, &with(""), "").0, 1);
-    assert_eq!((file(host), status(host)["rollout"].is_null()), (kept, true));
+    assert_eq!((&file(host), status(host)["rollout"].is_null()), (&kept, true));
+    host.write(CONFIG, &with("notify_url: x"));
+    assert_eq!(host.command(&["k3s-server", "config", "apply", "--yes"]).0, 78);
 }
 
 #[test]
