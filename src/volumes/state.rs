@@ -33,7 +33,7 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::schema::{
     Deployment, NodeObject, PersistentVolume, PersistentVolumeClaim, Pod, StatefulSet, Workload,
 };
-use k3s_server_k3s::objects::{self, Object as _, ObjectChange};
+use k3s_server_k3s::objects::{self, Object as _};
 
 /// The prefix of k3s-server's own records.
 pub const OWN_PREFIX: &str = record::PREFIX;
