@@ -243,10 +243,22 @@ fn assert_one_cluster_after_each_cut(action: &Action) {
     let (mut random, cards) = (chance(), Cards::of_a_cluster());
     let steps = cut(&cards, action, None, false, KEPT);
     assert!(40 < steps, "the action has only {steps} steps");
-    for (nth, at) in chosen(steps, &mut random).into_iter().enumerate() {
-        let crash_seed = if random.percent(50) { LOST } else { random.next_u64() };
-        cut(&cards, action, Some(at), nth % 2 == 1, crash_seed);
-    }
+    let points = chosen(steps, &mut random);
+    let with_seed = |(nth, at): (usize, usize)| {
+        (at, nth % 2 == 1, if random.percent(50) { LOST } else { random.next_u64() })
+    };
+    let cuts: Vec<_> = points.into_iter().enumerate().map(with_seed).collect();
+    // A run mostly waits for timeouts, so several run side by side, each in its own subnet.
+    thread::scope(|scope| {
+        for share in cuts.chunks(cuts.len().div_ceil(CRASH_POINTS)) {
+            scope.spawn(move || {
+                let cards = Cards::of_a_cluster();
+                for &(at, one_off, crash_seed) in share {
+                    cut(&cards, action, Some(at), one_off, crash_seed);
+                }
+            });
+        }
+    });
     println!("{steps} steps");
 }
 
