@@ -454,8 +454,8 @@ async fn alone(
     settings: &Settings,
 ) -> Result<Case, Failure> {
     let mut case = Case { name: group.case(work), ..Case::default() };
-    // The state in which a power cut catches a server is random, so it is repeated.
-    let rounds = if work == Work::PowerCut { settings.rounds } else { 1 };
+    // The state in which these cases stop a server is random, so they are repeated.
+    let rounds = if matches!(work, Work::PowerCut | Work::CatchUp) { settings.rounds } else { 1 };
     let subjects = compared(subjects).filter(|subject| runs_workload(subject, group, work));
     for subject in subjects.collect::<Vec<_>>().repeat(rounds) {
         let later = usize::from(matches!(work, Work::Upkeep | Work::NewMember));
@@ -463,6 +463,7 @@ async fn alone(
         let measures = match work {
             Work::Memory => memory(&cluster).await,
             Work::NewMember => large_data::new_member(&mut cluster).await,
+            Work::CatchUp => large_data::catch_up(&mut cluster).await,
             Work::Compaction => large_data::compaction(&mut cluster).await,
             Work::Backup => large_data::backup(&cluster).await,
             Work::Upkeep => upkeep::measure(&mut cluster).await,

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use crate::cluster::{Cluster, Process};
 use crate::load::{Random, puts};
 use crate::measures::Measures;
+use crate::sys;
 use crate::upkeep::compact;
 
 type Failure = Box<dyn Error>;
@@ -18,6 +19,8 @@ const JOIN_OBJECTS: u64 = 40_000;
 const OBJECTS: u64 = 29_000;
 /// The number of changes that a small cluster makes between two compactions.
 const CHANGES: u64 = 1_000;
+/// These objects exceed our log's memory cache, and both datastores still have them in their log.
+const MISSED_OBJECTS: u64 = 3_000;
 const OBJECT_BYTES: usize = 7_000;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -59,6 +62,23 @@ pub async fn compaction(cluster: &mut Cluster) -> Result<Measures, Failure> {
     cluster.wait_until_quiet().await?;
     measures.insert("restarted_cpu_s".into(), compaction_cpu_s(cluster).await?);
     Ok(measures)
+}
+
+/// Measures the time from the start of a follower that was stopped until its first write.
+pub async fn catch_up(cluster: &mut Cluster) -> Result<Measures, Failure> {
+    cluster.wait_until_quiet().await?;
+    let leader = cluster.term_and_leader().await?.1;
+    let follower = (leader + 1) % cluster.len();
+    cluster.end(follower, sys::SIGTERM);
+    let connection = cluster.connect(leader, CALL_TIMEOUT).await?;
+    let recorder = puts::fill_with(&[connection], MISSED_OBJECTS, object).await;
+    if let Some(failure) = &recorder.tally().first_failure {
+        return Err(format!("cannot write the objects: {failure}").into());
+    }
+    cluster.slow(true)?;
+    cluster.launch(follower)?;
+    let taken = cluster.wait_until_serves(follower).await?;
+    Ok(Measures::from([("seconds".to_owned(), taken.as_secs_f64())]))
 }
 
 /// Measures a backup onto the card of a single server. The processor time includes this process,

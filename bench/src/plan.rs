@@ -42,6 +42,8 @@ pub enum Work {
     Upkeep,
     /// The processor time for a new member, with 280 MB of data. Needs a new cluster.
     NewMember,
+    /// The time that a follower needs for 20 MB that it has missed. Needs a new cluster.
+    CatchUp,
     /// The cost of compactions, with 200 MB of data. Needs a new cluster.
     Compaction,
     /// The cost of a backup, with 200 MB of data. Needs a new cluster.
@@ -63,6 +65,7 @@ impl Work {
             Self::Idle
                 | Self::Memory
                 | Self::NewMember
+                | Self::CatchUp
                 | Self::Compaction
                 | Self::Backup
                 | Self::Restart
@@ -92,6 +95,7 @@ impl fmt::Display for Work {
             Self::Idle => write!(f, "idle"),
             Self::Memory => write!(f, "memory"),
             Self::NewMember => write!(f, "new-member"),
+            Self::CatchUp => write!(f, "catch-up"),
             Self::Compaction => write!(f, "compaction"),
             Self::Backup => write!(f, "backup"),
             Self::Restart => write!(f, "restart"),
@@ -142,6 +146,7 @@ pub fn everything() -> Vec<Group> {
         Work::Idle,
         Work::Memory,
         Work::NewMember,
+        Work::CatchUp,
         Work::Restart,
         Work::PowerCut,
         Work::ColdStall,
