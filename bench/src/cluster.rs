@@ -148,6 +148,11 @@ impl Cluster {
             let url = format!("https://{}:2380", self.addresses[index]);
             client.member_add([url], Some(MemberAddOptions::new().with_is_learner())).await?;
         }
+        self.catch_up(index, there).await
+    }
+
+    /// Starts server `index`, and waits until it has applied the log up to the index `there`.
+    pub async fn catch_up(&mut self, index: usize, there: u64) -> Result<(), Box<dyn Error>> {
         self.launch(index)?;
         let begin = Instant::now();
         let mut connection = None;

@@ -64,7 +64,7 @@ pub async fn compaction(cluster: &mut Cluster) -> Result<Measures, Failure> {
     Ok(measures)
 }
 
-/// Measures the time from the start of a follower that was stopped until its first write.
+/// Measures the time from the start of a follower that was stopped until it has applied all writes.
 pub async fn catch_up(cluster: &mut Cluster) -> Result<Measures, Failure> {
     cluster.wait_until_quiet().await?;
     let leader = cluster.term_and_leader().await?.1;
@@ -76,9 +76,10 @@ pub async fn catch_up(cluster: &mut Cluster) -> Result<Measures, Failure> {
         return Err(format!("cannot write the objects: {failure}").into());
     }
     cluster.slow(true)?;
-    cluster.launch(follower)?;
-    let taken = cluster.wait_until_serves(follower).await?;
-    Ok(Measures::from([("seconds".to_owned(), taken.as_secs_f64())]))
+    let there = cluster.connect(leader, CALL_TIMEOUT).await?.status().await?.raft_index();
+    let began = Instant::now();
+    cluster.catch_up(follower, there).await?;
+    Ok(Measures::from([("seconds".to_owned(), began.elapsed().as_secs_f64())]))
 }
 
 /// Measures a backup onto the card of a single server. The processor time includes this process,
