@@ -162,6 +162,7 @@ pub(super) async fn into_file(
         pending: Vec::new(),
         sum: 0,
         logged: node.wal().bytes_written(),
+        paused_until: env.clock.now(),
     };
     fill(&mut out).await?;
     out.write_piece(out.pending.len()).await?;
@@ -223,6 +224,8 @@ pub(super) struct PacedWriter<'a> {
     sum: u32,
     /// The WAL's count of written bytes at the end of the last piece.
     logged: u64,
+    /// The end of the pause after the last piece. The next piece is prepared during the pause.
+    paused_until: Instant,
 }
 
 impl PacedWriter<'_> {
@@ -234,10 +237,13 @@ impl PacedWriter<'_> {
         Ok(())
     }
 
-    /// Waits while the WAL is waiting for the card, and returns the time at which the next piece
-    /// starts.
+    /// Waits until the pause is over and the WAL is not waiting for the card. Returns the time at
+    /// which the next piece starts.
     async fn yield_to_wal(&self) -> Instant {
         let clock = &*self.env.clock;
+        if let Some(left) = self.paused_until.checked_duration_since(clock.now()) {
+            clock.sleep(left).await;
+        }
         let begin = clock.now();
         while self.node.wal().stalled_for().is_some() && clock.now() < begin + PAUSE_MAX {
             clock.sleep(STALL_POLL).await;
@@ -245,12 +251,11 @@ impl PacedWriter<'_> {
         clock.now()
     }
 
-    /// Pauses after a piece that started at `begin`.
-    async fn rest(&mut self, begin: Instant) {
+    /// Begins the pause after a piece that started at `begin`.
+    fn rest(&mut self, begin: Instant) {
         let before = std::mem::replace(&mut self.logged, self.node.wal().bytes_written());
-        let clock = &*self.env.clock;
-        let took = clock.now() - begin;
-        clock.sleep(pause(took, before < self.logged)).await;
+        let now = self.env.clock.now();
+        self.paused_until = now + pause(now - begin, before < self.logged);
     }
 
     /// Reads the file back and compares its checksum, so that a card that corrupts data is detected
@@ -261,9 +266,9 @@ impl PacedWriter<'_> {
             let length = usize::try_from(self.at - from).unwrap_or(usize::MAX).min(PIECE_BYTES);
             let begin = self.yield_to_wal().await;
             self.file.read_uncached_at(&mut piece[..length], from)?;
+            self.rest(begin);
             found = crc32c::crc32c_append(found, &piece[..length]);
             from += length as u64;
-            self.rest(begin).await;
         }
         if found != self.sum {
             let text = "the data read back from the card differs from what was written";
@@ -281,7 +286,7 @@ impl PacedWriter<'_> {
         self.file.write_out().await?;
         self.at += length as u64;
         self.pending.drain(..length);
-        self.rest(begin).await;
+        self.rest(begin);
         Ok(())
     }
 }
