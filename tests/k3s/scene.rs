@@ -94,6 +94,10 @@ impl<'a> Scene<'a> {
         self.expected = Some(ids);
     }
 
+    pub fn wait_for_notification(&self, id: &str) {
+        until(id, || self.messages.since(self.began).iter().any(|sent| sent.1 == id));
+    }
+
     fn assert_notifications(&self, expected: &[&str]) {
         let sent = || self.messages.since(self.began);
         // The notification of a past event has no end, and may belong to the previous event.

@@ -34,6 +34,10 @@ pub(super) fn provision(scene: &Scene<'_>, app: &str, at: usize) {
 /// Gives a server an empty card, and waits until its Node is back.
 fn replace_card(scene: &mut Scene<'_>, at: usize) {
     scene.cut_power(at);
+    replace_dead_card(scene, at);
+}
+
+fn replace_dead_card(scene: &mut Scene<'_>, at: usize) {
     scene.may_delete(&ALL_KINDS, at);
     let file = scene.run(&["config", "new-board", BOARDS[at]]);
     join_with_new_card(scene, at, &file);
@@ -75,12 +79,15 @@ pub(super) fn run_printed(scene: &Scene<'_>, command: &[String]) {
 
 /// A server's card dies. The pod waits on the new card until the operator restores its volume.
 pub fn dead_card(scene: &mut Scene<'_>) {
-    scene.expect_notifications(&["server-away", "volume-directory-missing"]);
+    scene.expect_notifications(&["server-away"]);
     let at = 1;
     let notes = Notes::start(scene, "diary", at);
     notes.write(scene, at, "second");
     print!("{}", scene.run(&["volume", "backup"]));
-    replace_card(scene, at);
+    scene.cut_power(at);
+    scene.wait_for_headline("attention");
+    scene.wait_for_notification("server-away");
+    replace_dead_card(scene, at);
     assert_ne!(scene.host(at).command(&["test", "-e", &notes.path]).0, 0);
     wait_for_fix(scene, "volume-directory-missing");
     notes.restore(scene, &[], at, "second");
