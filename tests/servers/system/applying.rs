@@ -141,7 +141,7 @@ fn refused_or_unconfirmed_file_changes_nothing() {
     );
     assert_eq!(apply(host, &with(""), "").0, 1);
     assert_eq!((&file(host), status(host)["rollout"].is_null()), (&kept, true));
-    host.write(CONFIG, &with("notify_url: x"));
+    host.write(CONFIG, with("notify_url: x"));
     assert_eq!(host.command(&["k3s-server", "config", "apply", "--yes"]).0, 78);
 }
 
