@@ -9,8 +9,8 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use crate::K3sPaths;
 use crate::handover::settings;
-use crate::{K3sPaths, units};
 use k3s_server_base::env::small_file;
 use k3s_server_settings::config::keys::{KEYS, find};
 use k3s_server_settings::config::{
@@ -214,13 +214,10 @@ pub fn started_with(directory: &Path) -> Option<SharedValues> {
     serde_json::from_slice(&fs::read(directory.join(STARTED_VALUES)).ok()?).ok()
 }
 
-/// Records the settings of the next start of K3s. A K3s that is running keeps those that it has.
+/// Records the settings of the next start of K3s.
 pub(super) fn publish_start(directory: &Path, config: &Config) -> io::Result<()> {
     let is_worker = config.boolean("agent");
     let Ok(dropin) = fs::read(K3sPaths::default().file()) else { return Ok(()) };
-    if directory.join(STARTED_DIGESTS).exists() && units::runs(units::of_k3s(is_worker)) {
-        return Ok(());
-    }
     let flags = |settings: &MergedSettings| -> SharedValues {
         of(settings, is_worker)
             .into_iter()
@@ -238,6 +235,14 @@ pub(super) fn publish_start(directory: &Path, config: &Config) -> io::Result<()>
     given.retain(|name, _| find(name).is_some_and(|key| is_read_by_k3s(key, is_worker)));
     given.extend(flags(&MergedSettings::merge(&[layer], &arguments, &EnvVariables::new())));
     let start = K3sStart { given: digests(&given), written: digests(&flags(config.settings())) };
-    small_file::publish(&directory.join(STARTED_VALUES), &serde_json::to_vec(&given)?, 0o600)?;
-    small_file::publish(&directory.join(STARTED_DIGESTS), &serde_json::to_vec(&start)?, 0o644)
+    publish_next(&directory.join(STARTED_VALUES), &serde_json::to_vec(&given)?, 0o600)?;
+    publish_next(&directory.join(STARTED_DIGESTS), &serde_json::to_vec(&start)?, 0o644)
+}
+
+/// Writes the file that K3s' unit links to `path` when it starts. The handover cannot tell whether
+/// a start follows, because systemd does not repeat it for a restart that is requested meanwhile.
+fn publish_next(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    small_file::publish(&path.with_extension("next"), bytes, mode)?;
+    // A K3s that an earlier release has started has no record.
+    if path.exists() { Ok(()) } else { small_file::publish(path, bytes, mode) }
 }

@@ -98,6 +98,8 @@ pub fn by_hand(scene: &mut Scene<'_>) {
     assert_eq!(started_with(scene, "runtimes"), SERVERS.len());
     until("the component is removed", || classes(scene) == 0);
     assert!(!was_notified(scene, "settings-differ"));
+    // Without `--yes`, this succeeds only if no board needs a restart.
+    scene.run(&["config", "apply"]);
 }
 
 /// Ends `token rotate` while K3s does not answer it. K3s takes the token afterwards.

@@ -75,6 +75,12 @@ fn file_reaches_servers_and_a_worker_that_was_off_and_restarts_only_what_it_must
     let [first, second, worker] = &lab.hosts[..] else { unreachable!("three hosts") };
     let (kept, own) = (file(first), format!("{}# mine\nnode-label: [a=b]\n", file(second)));
     second.write(CONFIG, &own);
+    // The restart of K3s is then requested while the handover of the restarted daemon still runs.
+    second.shell(
+        "cd /run/systemd/system; mkdir -p k3s-server-handover.service.d
+         printf '[Service]\\nExecStartPost=sleep 3\\n' >k3s-server-handover.service.d/slow.conf
+         systemctl daemon-reload",
+    );
     let processes = || {
         [(first, K3S), (second, K3S), (worker, AGENT)]
             .map(|(it, unit)| property(it, unit, "MainPID"))
