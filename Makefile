@@ -104,7 +104,7 @@ test-image:
 	PROFILE=$(PROFILE) image/test-boot
 
 # Boots the packages on Debian 13's kernel with 2 GB, and tests leaks, limits, backups, write errors and a shutdown.
-# Needs root, and up to 45 minutes after the build on two slow cores.
+# Needs root, and 12 to 45 minutes after the build on two cores.
 #   make test-board ONLY=leak,processor    some steps of tests/image/small_board; `candidates` measures other protections
 #   make test-board PACKAGE=FILE           this package of k3s-server
 test-board: setup
