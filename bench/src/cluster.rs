@@ -18,6 +18,8 @@ use crate::sys;
 
 /// The timeout for a server's start, on the slowest card.
 const START_LIMIT: Duration = Duration::from_secs(120);
+/// A duration that is longer than the join of a server while clients write.
+pub const JOIN_LIMIT: Duration = Duration::from_secs(300);
 
 /// A running cluster. Dropping it stops the servers and removes the cards.
 pub struct Cluster {
@@ -157,7 +159,7 @@ impl Cluster {
         let begin = Instant::now();
         let mut connection = None;
         while self.applied(index, &mut connection).await.unwrap_or(0) < there {
-            if begin.elapsed() > START_LIMIT {
+            if begin.elapsed() > JOIN_LIMIT {
                 return Err(format!(
                     "server {} did not catch up in time\n{}",
                     index + 1,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use etcd_client::{Client, CompactionOptions};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, JOIN_LIMIT};
 use crate::load::{Recorder, puts};
 use crate::measures::{Measures, clients};
 use crate::sys;
@@ -29,8 +29,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const MISSED_OBJECTS: u64 = 40_000;
 /// A duration that is longer than the resync of a server.
 const REFILL: Duration = Duration::from_secs(30);
-/// A duration that is longer than the join of a server.
-const JOIN: Duration = Duration::from_secs(300);
 
 /// Measures a new cluster's first minute. Then, with 100 MB of data, measures a quiet period, a
 /// checkpoint, a compaction, backups, the resync of a server, and a join.
@@ -66,7 +64,9 @@ pub async fn measure(cluster: &mut Cluster) -> Result<Measures, Failure> {
     note(&mut measures, "backup", &recorder?);
 
     refill(cluster, leader, &mut measures).await?;
+    let began = Instant::now();
     note(&mut measures, "join", &join(cluster).await?);
+    measures.insert("join_s".into(), began.elapsed().as_secs_f64());
     let quiet = measures["quiet_p99_ms"];
     for (name, value) in measures.clone() {
         if let Some(what) = name.strip_suffix("_p99_ms").filter(|what| *what != "quiet") {
@@ -112,7 +112,7 @@ async fn join(cluster: &mut Cluster) -> Result<Recorder, Failure> {
     let recorder = Recorder::new();
     let writing = tokio::spawn({
         let recorder = recorder.clone();
-        async move { puts::write_steadily(&connections, WRITES_S, JOIN, recorder).await }
+        async move { puts::write_steadily(&connections, WRITES_S, JOIN_LIMIT, recorder).await }
     });
     let joined = cluster.join(cluster.len() - 1).await;
     recorder.stop();
