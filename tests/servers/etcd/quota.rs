@@ -60,8 +60,11 @@ async fn fill(client: &Client, load: Load) -> u64 {
 /// The number of values that fit under the quota.
 #[derive(Debug)]
 struct FillCounts {
-    /// The values that fit into an empty store.
+    /// The values that an empty store accepted.
     first: u64,
+    /// The share of those values that lies within the quota. etcd updates its size only every
+    /// 100 ms, so a fast client exceeds its quota by an amount that depends on the machine.
+    within_quota: u64,
     /// The keys that were then deleted, compacted and defragmented.
     deleted: u64,
     /// The values that fit afterwards.
@@ -73,6 +76,8 @@ async fn fills(release: &Release, endpoint: &Endpoint, load: Load) -> FillCounts
     let first = fill(&client, load).await;
     let status = client.status().await.unwrap();
     println!("{first} fit: {} bytes, {} in use", status.db_size(), status.raft_used_db_size());
+    let used = u64::try_from(status.raft_used_db_size()).unwrap();
+    let within_quota = first * load.quota / used.max(load.quota);
     let upper_half = DeleteOptions::new().with_range("l");
     let deleted = client.delete("k5", Some(upper_half)).await.unwrap();
     assert!(0 < deleted.deleted());
@@ -82,7 +87,7 @@ async fn fills(release: &Release, endpoint: &Endpoint, load: Load) -> FillCounts
     let disarmed = release.etcdctl(endpoint).args(["alarm", "disarm"]).output().unwrap();
     assert!(disarmed.status.success(), "{disarmed:?}");
     let deleted = u64::try_from(deleted.deleted()).unwrap();
-    FillCounts { first, deleted, second: fill(&client, load).await }
+    FillCounts { first, within_quota, deleted, second: fill(&client, load).await }
 }
 
 fn assert_as_much_fits_as_into_etcd(load: Load) {
@@ -95,7 +100,7 @@ fn assert_as_much_fits_as_into_etcd(load: Load) {
     let ours = Machine::like_etcd(&options).started();
     let ours = runtime.block_on(fills(&release, &ours.endpoint(), load));
     println!("values of {} bytes: etcd {theirs:?}, ours {ours:?}", load.value_bytes);
-    assert!(theirs.first * 9 <= ours.first * 10, "less fits than into etcd");
+    assert!(theirs.within_quota * 9 <= ours.first * 10, "less fits than into etcd");
     // etcd's file has gaps between large values and ours has none, so more may fit, up to the
     // quota.
     assert!(ours.first * load.value_bytes as u64 <= load.quota);
