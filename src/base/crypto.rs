@@ -1,12 +1,15 @@
 //! The cryptography that every TLS connection uses.
 
 use rustls::crypto::CryptoProvider;
-use rustls::{CipherSuite, SupportedCipherSuite};
+use rustls::{CipherSuite, NamedGroup, SupportedCipherSuite};
 
-/// Returns ring's algorithms for rustls, with the cipher suites that are fastest on this CPU first.
+/// Returns ring's algorithms for rustls, with those that are fastest on this CPU first.
 pub fn provider() -> CryptoProvider {
     let mut provider = ring_provider();
     prefer_fast(&mut provider.cipher_suites, has_aes_instructions());
+    // rustls starts with P-384, which would take most of a handshake's processor time. X25519 is
+    // as strong as the P-256 keys of our certificates, and etcd also prefers it to P-384.
+    provider.kx_groups.sort_by_key(|group| group.name() != NamedGroup::X25519);
     provider
 }
 
@@ -53,6 +56,13 @@ mod tests {
         let mut suites = ring_provider().cipher_suites;
         prefer_fast(&mut suites, has_aes);
         suites.iter().map(SupportedCipherSuite::suite).collect()
+    }
+
+    #[test]
+    fn key_exchange_starts_with_x25519_and_offers_every_group() {
+        let groups = provider().kx_groups;
+        assert_eq!(groups[0].name(), NamedGroup::X25519);
+        assert_eq!(groups.len(), ring_provider().kx_groups.len());
     }
 
     #[test]
