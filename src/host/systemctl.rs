@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 /// The datastore's unit. K3s' unit has `Wants=` on it, so starting K3s also starts the datastore.
 pub const DATASTORE: &str = "k3s-server.service";
@@ -53,12 +54,17 @@ pub struct UnitState {
     pub restarts: u32,
     /// The id of the main process, or 0 if there is none.
     pub pid: u32,
+    /// Whether a start, stop or restart is queued or running.
+    pub has_job: bool,
+    /// The time since the boot at which the service last became active.
+    pub active_since: Option<Duration>,
 }
 
 impl UnitState {
     /// Queries a unit. Returns `None` if systemd is unavailable or has no such unit.
     pub fn of(unit: &str) -> Option<Self> {
-        let names = "--property=LoadState,ActiveState,SubState,Result,StatusText,NRestarts,MainPID";
+        let names = "--property=LoadState,ActiveState,SubState,Result,StatusText,NRestarts,MainPID,\
+                     Job,ActiveEnterTimestampMonotonic";
         let output = Command::new("systemctl").args(["show", names, unit]).output().ok()?;
         let text = String::from_utf8_lossy(&output.stdout);
         let value = |name: &str| {
@@ -72,7 +78,17 @@ impl UnitState {
             text: value("StatusText"),
             restarts: value("NRestarts").parse().unwrap_or(0),
             pid: value("MainPID").parse().unwrap_or(0),
+            has_job: !value("Job").is_empty(),
+            active_since: value("ActiveEnterTimestampMonotonic")
+                .parse()
+                .ok()
+                .map(Duration::from_micros),
         })
+    }
+
+    /// Returns whether the service has this `ActiveState`, and no job is about to change it.
+    pub fn stays(&self, state: &str) -> bool {
+        !self.has_job && self.active == state
     }
 
     /// Returns whether the service is running, starting or still stopping.

@@ -21,7 +21,7 @@ use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::{ClientTarget, block_on};
-use k3s_server_host::systemctl::{self, DATASTORE};
+use k3s_server_host::systemctl::{self, DATASTORE, UnitState};
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
 use k3s_server_k3s::owner_file::ConfigFiles;
 use k3s_server_k3s::server_file;
@@ -250,11 +250,12 @@ fn restart_daemon(context: &JobContext<'_>) -> Result<(), String> {
 fn wait_for_daemon(context: &JobContext<'_>) -> Result<(), String> {
     let (timings, clock) = (Timings::of_process(), &context.env.clock);
     let deadline = clock.now() + timings.rollout_step_timeout;
-    let property = |name| systemctl::property(name, DATASTORE).map_err(text);
     while clock.now() < deadline {
-        match (&*property("Job")?, &*property("ActiveState")?) {
-            ("", "active") => return Ok(()),
-            ("", "failed") => return Err(format!("{DATASTORE} has failed to start")),
+        match UnitState::of(DATASTORE) {
+            Some(unit) if unit.stays("active") => return Ok(()),
+            Some(unit) if unit.stays("failed") => {
+                return Err(format!("{DATASTORE} has failed to start"));
+            }
             _ => std::thread::sleep(POLL),
         }
     }

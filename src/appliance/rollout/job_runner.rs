@@ -29,7 +29,7 @@ use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::token::Token;
 use k3s_server_host::root_requests::RootRequest;
-use k3s_server_host::systemctl;
+use k3s_server_host::systemctl::{self, UnitState};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::kubectl::Kubectl;
 use k3s_server_k3s::node_sync::drain::Drain;
@@ -413,21 +413,21 @@ impl<'a> JobRunner<'a> {
         let units: Vec<&str> = [systemctl::DATASTORE].into_iter().chain(self.k3s_unit()).collect();
         let (mut shown, mut restarts_before) = (String::new(), u32::MAX);
         loop {
-            let mut ages = units.iter().map(|unit| (unit, ready_for(unit)));
-            let Some((unit, age)) = ages.find(|(_, age)| age.is_none_or(|age| age < steady)) else {
+            let mut states = units.iter().map(|unit| {
+                let state = UnitState::of(unit);
+                (unit, state.as_ref().and_then(ready_for), state)
+            });
+            let unready = states.find(|(_, age, _)| age.is_none_or(|age| age < steady));
+            let Some((unit, age, state)) = unready else {
                 return Ok(());
             };
             if let Some(exits) = exits_max.filter(|_| *unit != systemctl::DATASTORE)
-                && let Some(restarts) =
-                    systemctl::property("NRestarts", unit).ok().and_then(|it| it.parse().ok())
+                && let Some(state) = state
             {
                 // systemd resets its counter at some point of a requested restart.
-                restarts_before = restarts_before.min(restarts);
+                restarts_before = restarts_before.min(state.restarts);
                 // systemd gives up by itself on a unit that has reached its start limit.
-                let has = |name, value| systemctl::property(name, unit).is_ok_and(|it| it == value);
-                if exits <= restarts - restarts_before
-                    || (has("Job", "") && has("ActiveState", "failed"))
-                {
+                if exits <= state.restarts - restarts_before || state.stays("failed") {
                     return Err(format!(
                         "{unit} has exited repeatedly (see `journalctl -u {unit}`)"
                     ));
@@ -461,12 +461,8 @@ fn k3s_unit(is_worker: bool) -> Option<&'static str> {
 }
 
 /// Returns how long a unit has been active, or `None` if it is inactive or a restart is pending.
-fn ready_for(unit: &str) -> Option<Duration> {
-    let of = |name| systemctl::property(name, unit).ok();
-    if !of("Job")?.is_empty() || of("ActiveState")? != "active" {
-        return None;
-    }
-    let since = Duration::from_micros(of("ActiveEnterTimestampMonotonic")?.parse().ok()?);
+fn ready_for(state: &UnitState) -> Option<Duration> {
+    let since = state.active_since.filter(|_| state.stays("active"))?;
     let uptime = fs::read_to_string("/proc/uptime").ok()?;
     let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?).ok()?;
     Some(uptime.saturating_sub(since))
