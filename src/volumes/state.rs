@@ -366,7 +366,8 @@ impl VolumeClusterState {
         let request =
             TxnRequest { success: PREFIXES.iter().map(range).collect(), ..Default::default() };
         let channel = datastore.open().await.cannot("reach the datastore")?;
-        let mut client = KvClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let mut client =
+            KvClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let response = client.txn(request).await.map_err(|status| status.message().to_owned());
         let mut keys = Vec::new();
         for one in response.cannot("read the datastore")?.into_inner().responses {
@@ -374,7 +375,8 @@ impl VolumeClusterState {
                 keys.extend(range.kvs);
             }
         }
-        let reports = boards::fetch_reports(datastore).await.cannot("read the servers' reports")?;
+        let reports =
+            boards::fetch_reports_on(channel).await.cannot("read the servers' reports")?;
         Self::new(&keys, &reports, unix(host::env().clock.wall()))
     }
 

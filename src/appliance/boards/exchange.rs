@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use tonic::transport::Channel;
 
 use super::record::RecordError;
 use super::reports::{ReportRegistry, ReportedBoard, ServerReport};
@@ -95,7 +96,12 @@ pub fn reply(boards: &ReportRegistry) -> BoardsReply {
 
 /// Fetches every member's report from the server behind `connection`. Needs no quorum.
 pub async fn fetch_reports(connection: &ClientTarget) -> Result<Vec<ReportedBoard>, RecordError> {
-    let reply = AdminClient::new(connection.open().await?).boards(Nothing {}).await?;
+    fetch_reports_on(connection.open().await?).await
+}
+
+/// Fetches the reports like [`fetch_reports`] on a connection that is already open.
+pub async fn fetch_reports_on(channel: Channel) -> Result<Vec<ReportedBoard>, RecordError> {
+    let reply = AdminClient::new(channel).boards(Nothing {}).await?;
     let board = |one: BoardReport| ReportedBoard {
         member: Member { learner: one.learner, ..member_from_wire(one.member.unwrap_or_default()) },
         is_own: one.own,

@@ -25,6 +25,6 @@ mod reports;
 pub mod silence;
 pub mod volume_jobs;
 
-pub use exchange::{exchange, fetch_reports, handle_exchange, reply};
+pub use exchange::{exchange, fetch_reports, fetch_reports_on, handle_exchange, reply};
 pub use k3s_health::{K3sHealth, K3sState, K3sWatch, api_address};
 pub use reports::{ReportChanges, ReportRegistry, ReportSection, ReportedBoard};
