@@ -29,7 +29,7 @@ pub struct HostProperties {
     pub address: String,
     /// The directory with the host's writable layer and its console log.
     pub disk: PathBuf,
-    /// The read-only layers, in the syntax of overlayfs' `lowerdir`.
+    /// The read-only layers, in the syntax of overlayfs' `lowerdir` and relative to `disk`.
     pub lower: String,
     /// The process that holds the host's network namespace.
     pub network: u32,

@@ -130,7 +130,8 @@ impl Lab {
             lay_out(&layer);
             shorten_waits(&layer);
         }
-        let lower = format!("{}:{}", layer.display(), tree.display());
+        std::os::unix::fs::symlink(tree, dir.path().join("tree")).unwrap();
+        let lower = "../layer:../tree".to_owned();
         let has_kubelet = kind == Kind::ForKubelets;
         let switch = hold_network(&dir.path().join("switch"));
         network(
