@@ -102,6 +102,7 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
         if systemctl::is_booted() && planned.changed.iter().any(|it| it.role != KeyRole::Upstream) {
             systemctl::run(&["--no-block", "try-restart", DATASTORE]).map_err(failed)?;
         }
+        units::restart_running_handover().map_err(failed)?;
     }
     let warnings = config::load(&files).map_or_else(|errors| errors, |loaded| loaded.problems);
     warnings.iter().for_each(|problem| report(problem.to_string()));

@@ -72,6 +72,15 @@ pub fn hand_over_again() -> std::io::Result<()> {
     systemctl::run(&["restart", HANDOVER])
 }
 
+/// Restarts a handover that is in progress, without waiting. It may have read the settings before
+/// they changed, and a start of K3s would wait for that handover instead of running another.
+pub fn restart_running_handover() -> std::io::Result<()> {
+    if systemctl::is_booted() && property("ActiveState", HANDOVER)? == "activating" {
+        systemctl::run(&["--no-block", "restart", HANDOVER])?;
+    }
+    Ok(())
+}
+
 /// Returns whether the datastore's unit is active. The datastore responds shortly before systemd
 /// considers it started, so this waits while the unit is activating.
 fn is_store_up() -> std::io::Result<bool> {

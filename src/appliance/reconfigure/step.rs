@@ -24,7 +24,7 @@ use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::systemctl::{self, DATASTORE, UnitState};
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
 use k3s_server_k3s::owner_file::ConfigFiles;
-use k3s_server_k3s::server_file;
+use k3s_server_k3s::{server_file, units};
 use k3s_server_settings::config::keys::find;
 use k3s_server_settings::critical_flags::{CriticalFlags, Flag};
 
@@ -154,6 +154,7 @@ impl ActionHandler for ApplySettingsHandler {
             write(context, &files, &undo.files, REJECTED).and_then(|()| restart_daemon(context));
         if change.is_first_step && !context.is_worker {
             change_records(context, &reversed(change))?;
+            units::restart_running_handover().map_err(text)?;
         }
         restored.map(|()| undo.then)
     }

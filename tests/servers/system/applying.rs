@@ -104,7 +104,9 @@ fn file_reaches_servers_and_a_worker_that_was_off_and_restarts_only_what_it_must
     applies(second, &format!("{kept}{line}"), "");
 
     worker.run(&["systemctl", "stop", UNIT]);
-    until("the worker is missed", || status(first)["boards"][2]["trouble"].is_string());
+    until("the worker is missed", || {
+        status(first)["boards"][2]["trouble"] == "pi-3 is not responding"
+    });
     let output =
         applies(first, &format!("{kept}disable: traefik\nkubelet-arg+: v=2\n"), "--yes --no-wait");
     assert_mentions(&output, &["WARNING", "etcd-s3-secret-key", "pi-3"]);
@@ -169,6 +171,31 @@ fn first_board_whose_k3s_cannot_start_takes_everything_back() {
     applies(host, &good, "--yes");
     assert!(lab.hosts.iter().all(|host| disabled(host) == "[traefik]"));
     until("the address is held", || follow(host, &["address"]).1.contains("10.88.0.50"));
+}
+
+#[test]
+fn undo_does_not_start_k3s_from_a_handover_that_read_the_rejected_flags() {
+    let lab = cluster(1, 0);
+    let host = &lab.hosts[0];
+    // During the undo, the handover reads the flags before the step resets them, and ends later.
+    let sleep = |seconds| format!("[ ! -e {CONFIG}.rejected ] || sleep {seconds}");
+    host.write(
+        "/run/systemd/system/k3s-server-handover.service.d/slow.conf",
+        format!("[Service]\nExecStartPost=sh -c '{}'\n", sleep(12)),
+    );
+    let delay = format!("[ \"$*\" != '--no-block restart {UNIT}' ] || {}", sleep(8));
+    host.write(
+        "/usr/local/sbin/systemctl",
+        format!("#!/bin/sh -e\n/usr/bin/systemctl \"$@\"\n{delay}\n"),
+    );
+    host.shell("chmod +x /usr/local/sbin/systemctl");
+    reject_unknown_flag(host);
+    let rejected = format!("{}disable: traefik\nkubelet-arg: no-such-flag=1\n", file(host));
+
+    applies(host, &rejected, "--yes --no-wait");
+
+    until("the change is undone", || progress(host) == "config apply stopped 0/1");
+    assert_eq!(disabled(host), "");
 }
 
 #[test]
