@@ -135,8 +135,9 @@ impl Card {
 fn subnet() -> [u8; 2] {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = std::process::id().wrapping_mul(37) + NEXT.fetch_add(1, Ordering::Relaxed);
-    let [.., high, low] = (number % (200 * 250)).to_be_bytes();
-    [high % 200 + 10, low]
+    // The process tests, which run at the same time, use the subnets below 127.250.0.
+    let [.., high, low] = (number % (5 << 8)).to_be_bytes();
+    [250 + high, low]
 }
 
 struct Server {

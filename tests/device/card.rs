@@ -16,7 +16,7 @@ impl Card {
     pub fn make() -> Result<Self, String> {
         let mut card = Self { dir: tempfile::tempdir().unwrap(), device: None, mounted: false };
         let image = card.dir.path().join("card.img");
-        fs::File::create(&image).unwrap().set_len(256 << 20).unwrap();
+        fs::File::create(&image).unwrap().set_len(320 << 20).unwrap();
         run("mkfs.ext4", &["-q", "-b", "4096", "-F", text(&image)])?;
         let device = run("losetup", &["--find", "--show", text(&image)])?;
         card.device = Some(PathBuf::from(device.trim()));
@@ -78,7 +78,7 @@ impl Drop for Card {
             Some(device) => run("losetup", &["--detach", text(device)]).map(drop),
             None => Ok(()),
         };
-        // A leftover would occupy 256 MiB of /tmp and a loop device. A second panic would abort the
+        // A leftover would occupy 320 MiB of /tmp and a loop device. A second panic would abort the
         // process.
         if !std::thread::panicking() {
             unmounted.and(detached).expect("a card that is no longer in use");

@@ -16,10 +16,12 @@ use std::time::Duration;
 
 use card::{Card, Counters};
 use k3s_server::env::{Env, Open, host};
+use k3s_server::layout::BALLAST;
+use k3s_server::limits::BALLAST_BYTES;
 use k3s_server::testkit::{ManualClock, Random};
 use k3s_server::types::{ClusterId, LogId, LogIndex, NodeId, Term};
 use k3s_server::wal::{LogIdentity, LogRecord, Urgency, Wal, WalOptions};
-use support::machine::Machine;
+use support::machine::{Machine, until};
 use tokio::sync::oneshot;
 
 const BLOCK: u64 = 4_096;
@@ -286,6 +288,10 @@ async fn an_isolated_put_costs_one_block_and_one_flush() {
     let mut client = etcd_client::Client::connect([endpoint.url()], None).await.unwrap();
     client.put("first", "write", None).await.unwrap();
     wait_for_filled_slots(&endpoint.metrics_address).await;
+    let ballast = server.db_dir().join(BALLAST);
+    until("the ballast is written", || {
+        ballast.metadata().is_ok_and(|it| it.len() == BALLAST_BYTES)
+    });
     card.settle();
 
     const PUTS: u64 = 30;

@@ -93,6 +93,8 @@ async fn node_without_an_address_is_unreachable() {
 async fn call_without_a_response_is_interrupted_at_its_deadline() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.node(1).await, cluster.node(2).await);
+    // A deadline that passed while connecting would give `Unreachable`.
+    one.peers.call(&two.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await.unwrap();
     let wait = Duration::from_millis(300);
     let reply = one.peers.call(&two.member(), HANG, Bytes::new(), wait).await;
     assert!(matches!(reply, Err(CallError::Interrupted(_))), "{reply:?}");

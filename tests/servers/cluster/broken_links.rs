@@ -56,7 +56,7 @@ fn lose_packets_above(bytes: u32, lan: &Lan, cluster: &Cluster) -> (usize, Vec<u
     let rule = format!("ip saddr {} meta length > {bytes}", lan.address(leader));
     followers.iter().for_each(|at| drop_incoming(&cluster.machines[*at], &rule));
     write_large_value(&cluster.machines[followers[0]]);
-    assert_ne!(cluster.leader(), leader);
+    until("another server leads", || cluster.leader() != leader);
     (leader, followers)
 }
 
