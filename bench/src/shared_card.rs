@@ -39,8 +39,8 @@ enum Row {
     WithoutLazytime,
     /// All settings, on a card that never stalls for garbage collection.
     WithoutCardPauses,
-    /// All settings, for a log that bypasses the page cache.
-    WithDirectWrites,
+    /// All settings, for a log that writes through the page cache.
+    WithoutDirectWrites,
     /// All settings, except that this queue setting has the given value.
     Without(&'static str, &'static str),
 }
@@ -56,7 +56,7 @@ const ROWS: [(&str, Row); 11] = [
     ("without-lazytime", Row::WithoutLazytime),
     ("without-card-pauses", Row::WithoutCardPauses),
     ("with-nr_requests-512", Row::Without("nr_requests", "512")),
-    ("with-direct-writes", Row::WithDirectWrites),
+    ("without-direct-writes", Row::WithoutDirectWrites),
 ];
 
 /// Runs the selected cases and prints their table.
@@ -100,7 +100,7 @@ fn card(profile: &str, seed: u64, row: Row, ours: &Path) -> Result<Medium, Box<d
             run("mount", &["-o", "remount,nolazytime", text(&card.path())]).map(drop)?;
         }
         Row::WithoutCardPauses => card.set_garbage_collection(false)?,
-        Row::Stock | Row::All | Row::WithoutClass | Row::WithDirectWrites => {}
+        Row::Stock | Row::All | Row::WithoutClass | Row::WithoutDirectWrites => {}
     }
     Ok(card)
 }
@@ -112,7 +112,7 @@ fn round(
     neighbour: Neighbour,
     length: Duration,
 ) -> Result<[f64; 5], Box<dyn Error>> {
-    let flags = if row == Row::WithDirectWrites { libc::O_DIRECT } else { 0 };
+    let flags = if row == Row::WithoutDirectWrites { 0 } else { libc::O_DIRECT };
     let mut options = File::options();
     let log =
         options.write(true).create_new(true).custom_flags(flags).open(card.path().join("log"))?;
