@@ -25,7 +25,8 @@ check:
 	@.ci/setup check
 	@.ci/test check
 
-test: setup
+test:
+	@.ci/setup packages
 	@.ci/test
 
 setup:
