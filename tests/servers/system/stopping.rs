@@ -10,9 +10,10 @@ use crate::system::rollouts::{cluster, wait_until_healthy};
 const POWEROFF: &str = "k3s-server-poweroff.service";
 
 /// A fake container, which records the state of K3s and of the unit that stops the pods at SIGTERM,
-/// and that of the network two seconds later.
+/// and that of the network two seconds later. Its commands ignore SIGTERM, because systemd also
+/// signals the processes that appear while it is stopping the scope.
 const CONTAINER: &str = "state() { systemctl is-active $@ >>/stopped; }
-trap 'state k3s k3s-server-pods; sleep 2; state network.target; exit' TERM
+trap 'trap \"\" TERM; state k3s k3s-server-pods; sleep 2; state network.target; exit' TERM
 touch /run/started
 while :; do sleep 1 & wait; done";
 
