@@ -301,7 +301,7 @@ pub fn search(data_dir: &Path) -> io::Result<ImportCandidates> {
 
 /// Returns the reason why K3s may have a datastore although none was found.
 fn unseen(effective: &EffectiveConfig, paths: &k3s::K3sPaths, data_dir: &Path) -> Option<String> {
-    if effective.names_datastore().is_some() || paths.is_handed_over() {
+    if effective.names_datastore().is_some() || paths.has_served() {
         return None;
     }
     if let Some(unread) = effective.unread.first() {

@@ -13,7 +13,7 @@ use crate::system::scenario::CONFIG;
 
 const AGENT: &str = "k3s-agent.service";
 const KEPT: &str = "/root/kept.yaml";
-const DROPIN: &str = "/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
+pub const DROPIN: &str = "/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
 
 /// A `systemctl` that hangs when a rollout step calls it with the text in `/hold`.
 const HOLDING_SYSTEMCTL: &str = r#"#!/bin/sh

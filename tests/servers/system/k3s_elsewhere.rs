@@ -1,6 +1,7 @@
 //! Tests of a K3s that was installed differently: under another unit name, in another directory, on
 //! a host without D-Bus, or with its embedded etcd on the datastore's ports.
 
+use super::applying::DROPIN;
 use super::journal::wait_for;
 use crate::support::events::{EventId, contains_all};
 use crate::support::fixes::quoted;
@@ -20,6 +21,23 @@ fn install_as(host: &Host, unit: &str, program: &str) {
 }
 
 #[test]
+fn k3s_whose_data_cannot_be_located_gets_no_empty_cluster_at_the_second_start_either() {
+    let lab = boot(1);
+    let host = &lab.hosts[0];
+    install_as(host, K3S, "/usr/local/bin/wrapper");
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+
+    for start in ["first", "second"] {
+        host.command(&["systemctl", "start", UNIT]);
+        assert_eq!(host.property("ExecMainStatus"), "78", "{start} start: {}", host.journal());
+        until("the handover writes its file", || host.command(&["test", "-e", DROPIN]).0 == 0);
+    }
+
+    host.write(CONFIG, format!("cluster-init: true\ncluster-init-empty: true\n{TOKEN}"));
+    host.run(&["systemctl", "start", UNIT]);
+}
+
+#[test]
 fn k3s_unit_with_another_name_is_managed_without_dbus() {
     let lab = Lab::boot(1);
     let (host, garden) = (&lab.hosts[0], "k3s-garden.service");
@@ -31,6 +49,8 @@ fn k3s_unit_with_another_name_is_managed_without_dbus() {
     until("a refusal", || {
         contains_all(&journal(host, HANDOVER), &[garden, "systemctl disable --now"])
     });
+    // `k3s locate` logs the same text before the handover refuses.
+    until("the handover fails", || property(host, HANDOVER, "ActiveState") == "failed");
     assert_eq!(property(host, K3S, "MainPID"), "0");
 
     host.shell("systemctl disable --now k3s-old; mv /etc/systemd/system/k3s-old.service /root");
@@ -69,6 +89,7 @@ fn embedded_etcd_on_the_same_port_is_a_configuration_error() {
     host.write("/usr/local/bin/k3s", etcd);
     host.write("/etc/systemd/system/k3s.service", INSTALLED.replace("=notify", "=exec"));
     host.shell("systemctl daemon-reload; systemctl start k3s");
+    until("the etcd listens", || host.run(&["ss", "-Hltn"]).contains("127.0.0.1:2379"));
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
 
     host.command(&["systemctl", "start", UNIT]);
