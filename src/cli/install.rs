@@ -98,11 +98,11 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
         let written = grant::file(config, path, text);
         written.map_err(|error| failed(format!("cannot write {}: {error}", path.display())))?;
         report(format!("wrote {}", path.display()));
+        units::wait_for_handover();
         // The handover reads K3s' settings anew, but the daemon reads its own only when it starts.
         if systemctl::is_booted() && planned.changed.iter().any(|it| it.role != KeyRole::Upstream) {
             systemctl::run(&["--no-block", "try-restart", DATASTORE]).map_err(failed)?;
         }
-        units::restart_running_handover().map_err(failed)?;
     }
     let warnings = config::load(&files).map_or_else(|errors| errors, |loaded| loaded.problems);
     warnings.iter().for_each(|problem| report(problem.to_string()));

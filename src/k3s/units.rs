@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use k3s_server_base::env::small_file;
-use k3s_server_host::systemctl::{self, DATASTORE, HANDOVER, K3S, property};
+use k3s_server_host::systemctl::{self, DATASTORE, HANDOVER, K3S, UnitState, property};
 
 /// The number of polls while a unit starts or stops. They take a minute, which is less than the
 /// handover's own timeout.
@@ -72,13 +72,18 @@ pub fn hand_over_again() -> std::io::Result<()> {
     systemctl::run(&["restart", HANDOVER])
 }
 
-/// Restarts a handover that is in progress, without waiting. It may have read the settings before
-/// they changed, and a start of K3s would wait for that handover instead of running another.
-pub fn restart_running_handover() -> std::io::Result<()> {
-    if systemctl::is_booted() && property("ActiveState", HANDOVER)? == "activating" {
-        systemctl::run(&["--no-block", "restart", HANDOVER])?;
+/// Waits for a handover in progress, for at most a minute. It may have read older settings, and a
+/// start of K3s would use that handover instead of running another.
+pub fn wait_for_handover() {
+    // Between two attempts the unit counts as activating too, but the next one reads everything.
+    let runs =
+        |unit: UnitState| unit.active == "activating" && !unit.sub.starts_with("auto-restart");
+    for _ in 0..POLLS {
+        if !(systemctl::is_booted() && UnitState::of(HANDOVER).is_some_and(runs)) {
+            return;
+        }
+        std::thread::sleep(POLL);
     }
-    Ok(())
 }
 
 /// Returns whether the datastore's unit is active. The datastore responds shortly before systemd

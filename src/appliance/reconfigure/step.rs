@@ -154,7 +154,7 @@ impl ActionHandler for ApplySettingsHandler {
             write(context, &files, &undo.files, REJECTED).and_then(|()| restart_daemon(context));
         if change.is_first_step && !context.is_worker {
             change_records(context, &reversed(change))?;
-            units::restart_running_handover().map_err(text)?;
+            units::wait_for_handover();
         }
         restored.map(|()| undo.then)
     }

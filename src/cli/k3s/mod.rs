@@ -27,6 +27,7 @@ use k3s_server_k3s::kubectl::Kubectl;
 use k3s_server_k3s::node_sync::members;
 use k3s_server_k3s::token::rotate;
 use k3s_server_k3s::token::store::TokenStore as _;
+use k3s_server_k3s::units::wait_for_handover;
 use k3s_server_k3s::{K3sPaths, program};
 use k3s_server_settings::config::Config;
 
@@ -155,9 +156,14 @@ pub(super) fn run(
         K3sCommand::Adopt { .. } => {
             let config = call.config_of_k3s()?;
             let holds = client::block_on(holds_data_of_k3s(&config))??;
+            wait_for_handover();
             adopt::adopt(&config, &paths, own_file, holds)
         }
-        K3sCommand::Release { .. } => adopt::release(&paths, own_file),
+        K3sCommand::Release { .. } => {
+            // A handover in progress would write the deleted drop-in again.
+            wait_for_handover();
+            adopt::release(&paths, own_file)
+        }
     };
     Ok(write!(call.out, "{}", done.map_err(failed)?)?)
 }
