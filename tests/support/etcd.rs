@@ -103,6 +103,8 @@ impl Release {
         let mut command = Command::new(self.dir.join("etcdctl"));
         // The developer's own `ETCDCTL_*` variables must not affect the test.
         command.env_clear().env("ETCDCTL_API", "3").args(endpoint.etcdctl_flags());
+        // A busy machine can exceed the defaults of 5 s and 2 s. A later flag overrides these.
+        command.args(["--command-timeout=60s", "--dial-timeout=20s"]);
         command
     }
 

@@ -95,6 +95,6 @@ fn health_check_ignores_missing_peers() {
     host.write(CONFIG, "cluster-cidr: 10.42.0.0/33\n");
     let (status, _) = host.command(&["systemctl", "start", HEALTH]);
     assert_ne!(status, 0, "a release that refuses the configuration passed");
-    let output = host.shell(&format!("journalctl --no-pager -o cat -u {HEALTH}"));
+    let output = super::k3s::journal(host, HEALTH);
     assert!(output.contains("config.yaml:1:"), "{output}");
 }

@@ -19,6 +19,7 @@ fn differing_flag_fails_the_unit_once_with_status_78() {
     assert_eq!(host.property("ActiveState"), "failed");
     assert_eq!(host.property("ExecMainStatus"), "78");
     assert_eq!(host.property("NRestarts"), "0");
+    host.run(&["journalctl", "--sync"]);
     let (_, shown) = host.command(&["systemctl", "status", "--no-pager", "--full", UNIT]);
     assert!(shown.contains("status=78/CONFIG"), "{shown}");
     let journal = host.journal();

@@ -15,7 +15,7 @@ use crate::system::scenario::bootstrap;
 fn watched(lab: &Lab) -> (&Host, String) {
     let host = &lab.hosts[0];
     let dropin = format!("/etc/systemd/system/{UNIT}.d/test.conf");
-    host.write(&dropin, "[Service]\nWatchdogSec=3\nRestartSec=1\n");
+    host.write(&dropin, "[Service]\nWatchdogSec=8\nRestartSec=1\n");
     host.run(&["systemctl", "daemon-reload"]);
     bootstrap(host);
     host.put("kept", "1");
