@@ -87,6 +87,8 @@ fn health_check_ignores_missing_peers() {
         other.run(&["systemctl", "stop", UNIT]);
     }
     host.run(&["systemctl", "restart", "--no-block", UNIT]);
+    // The check would otherwise pass on the report of the old process, which was ready.
+    until("the new process starts", || host.property("ActiveState") == "activating");
     // Without a quorum the unit does not become ready, which is not the release's fault.
     host.run(&["systemctl", "start", HEALTH]);
     assert!(!host.is_active());
