@@ -19,6 +19,7 @@ use text::{blank_comments_and_strings, blank_test_modules, is_test};
 const TEST_ONLY: &[&str] = &["testkit"];
 /// Packages that are one component. Their modules have no order, but their files form no circle.
 const UNORDERED: &[&str] = &["raft", "k3s"];
+/// Blank lines and comments do not count, so that the limit does not reward dense code.
 const FUNCTION_LINES_MAX: usize = 70;
 const FILE_LINES_MAX: usize = 1_000;
 /// rustfmt holds code to this, and leaves comments alone.
@@ -166,7 +167,8 @@ fn body_lines(code: &str) -> Option<usize> {
             b'}' => {
                 braces -= 1;
                 if seen && braces == 0 {
-                    return Some(code[..index].matches('\n').count() + 1);
+                    let lines = code[..=index].lines();
+                    return Some(lines.filter(|line| !line.trim().is_empty()).count());
                 }
             }
             _ => {}
