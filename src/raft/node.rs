@@ -227,26 +227,41 @@ impl Node {
     async fn replay_and_start(parts: NodeParts, options: &NodeOptions) -> Result<Self, StartError> {
         let NodeParts { env, cluster, member, wal, store, mut followers, transport, led_to } =
             parts;
-        let (id, silent_max) = (member.id, limits::leader_silent_max(options.election_max));
+        let id = member.id;
+        let silent_max = limits::leader_silent_max(options.election_max);
+
         let (applied, end) = store.read().map(|view| (view.applied(), stored::end(&view, &wal)))?;
         let vote_guard = VoteGuard::new(led_to, end);
         let config = Arc::new(raft_config(cluster, options, vote_guard.is_over())?);
+
         let mark = Arc::new(CheckpointMark::new(applied));
         let counters = Arc::new(counters(&env, options, &wal, &store)?);
         let log_store = LogStore::new(wal.clone(), Arc::clone(&mark));
-        let (state, log, fences) = (store.clone(), wal.clone(), Fences::of(&store)?);
+        let fences = Fences::of(&store)?;
         followers.insert(0, Arc::new(fences.clone()));
-        let machine = StateMachine::new(state, log, mark.clone(), followers, counters.clone());
+        let machine = StateMachine::new(
+            store.clone(),
+            wal.clone(),
+            mark.clone(),
+            followers,
+            counters.clone(),
+        );
+
         let check_quorum = CheckQuorum::new(silent_max);
         let peers = Peers::new(Arc::clone(&transport), id, counters.clone(), check_quorum.clone());
-        let (follower_activity, deliveries) = (peers.follower_activity(), peers.deliveries());
+        let follower_activity = peers.follower_activity();
+        let deliveries = peers.deliveries();
+
+        // openraft replays the committed entries after the checkpoint before it returns.
         let raft = Raft::new(id.get(), config, peers, log_store, machine)
             .await
             .map_err(|error| StartError::Storage(error.to_string()))?;
         check_quorum.follow(&raft);
+
         let (fail, failure) = watch::channel(None);
-        let (StatusChannels { status, leader }, follow) =
+        let (StatusChannels { status, leader }, status_updater) =
             spawn_status_updater(&raft, cluster, id, &counters, fail.clone());
+
         let (checkpoint_requests, receiver) = mpsc::unbounded_channel();
         let checkpointer = Checkpointer {
             schedule: Schedule::new(options.checkpoint, env.clock.now(), bytes_written(&wal)),
@@ -258,9 +273,11 @@ impl Node {
             mark: Arc::clone(&mark),
             counters: Arc::clone(&counters),
         };
+        let checkpoints = tokio::spawn(checkpointer.run(receiver));
+
         let (reads, requests) = mpsc::channel(read::WAITING_MAX);
         let reader = Reader { raft: raft.clone(), transport: Arc::clone(&transport), id, requests };
-        let checkpoints = tokio::spawn(checkpointer.run(receiver));
+
         let shared = Shared {
             raft,
             wal,
@@ -288,11 +305,15 @@ impl Node {
             proposal_lock: Arc::default(),
             unchecked_bytes: Mutex::default(),
             stopping: AtomicBool::default(),
-            tasks: vec![follow, checkpoints, tokio::spawn(reader.run())],
+            tasks: vec![status_updater, checkpoints, tokio::spawn(reader.run())],
         };
+        Ok(Self::with_background_tasks(shared, options))
+    }
+
+    fn with_background_tasks(shared: Shared, options: &NodeOptions) -> Self {
         let node = Self { shared: Arc::new(shared) };
         node.spawn_background_tasks(options);
-        Ok(node)
+        node
     }
 
     fn spawn_background_tasks(&self, options: &NodeOptions) {

@@ -106,6 +106,8 @@ fn number(node: NodeId, term: Term, after: LogId) -> u64 {
     Sha256::digest(parts.concat()).first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
+/// Returns the log records that make `member` the only voter, as the leader of a new term, and
+/// retire the members in `left`.
 fn records(
     wal: &Wal,
     applied: Option<LogId>,
@@ -115,6 +117,7 @@ fn records(
 ) -> Result<Vec<LogRecord>, ResetError> {
     let state = wal.hard_state();
     let mut records = Vec::new();
+
     let mut last = state.last;
     if let Some(applied) = applied
         && last.map(|id| id.index) < Some(applied.index)
@@ -124,25 +127,30 @@ fn records(
         last = Some(applied);
     }
     let last = last.ok_or(ResetError::Empty)?;
-    let term = state.vote.map_or(last.term, |vote| vote.term.max(last.term));
-    let term = Term::new(term.get() + 1);
+
+    let last_term = state.vote.map_or(last.term, |vote| vote.term.max(last.term));
+    let term = Term::new(last_term.get() + 1);
     records.push(LogRecord::Vote(Vote { term, node: member.id, committed: true }));
-    let mut index = last.index;
-    let mut entry = |payload: &Payload| {
-        index = index.next();
-        let id = LogId { term, leader: member.id, index };
-        LogRecord::Entry { id, payload: types::encode_payload(payload) }
-    };
-    let id = member.id.get();
-    let alone = Membership::new(vec![[id].into()], BTreeMap::from([(id, Contact::of(member))]))
-        .map_err(|error| ResetError::Unreadable(error.to_string()))?;
-    records.push(entry(&Payload::Membership(alone)));
+
+    let voter = member.id.get();
+    let alone =
+        Membership::new(vec![[voter].into()], BTreeMap::from([(voter, Contact::of(member))]))
+            .map_err(|error| ResetError::Unreadable(error.to_string()))?;
+    let mut payloads = vec![Payload::Membership(alone)];
+
     let id = number(member.id, term, last);
     let reset = on(member, left, Reset { id, at_millis: unix_millis(now), ..Reset::default() });
-    for one in left {
-        records.push(entry(&Payload::Normal(retire(one.id, reason(&reset)).encode())));
+    for retired in left {
+        payloads.push(Payload::Normal(retire(retired.id, reason(&reset)).encode()));
     }
-    records.push(entry(&Payload::Normal(record(reset).encode())));
+    payloads.push(Payload::Normal(record(reset).encode()));
+
+    let mut index = last.index;
+    for payload in &payloads {
+        index = index.next();
+        let id = LogId { term, leader: member.id, index };
+        records.push(LogRecord::Entry { id, payload: types::encode_payload(payload) });
+    }
     Ok(records)
 }
 

@@ -378,31 +378,34 @@ impl Api {
             Extent::FewKeys => FIRST_BYTES_ONE_KEY,
             Extent::ManyKeys => FIRST_BYTES_MANY_KEYS,
         };
+
         loop {
             let permit = call.account.reserve(bytes, Some(call.deadline)).await?;
             let meter = Meter::new(permit, bytes, limit.built);
+            let read = read.clone();
+
             // Open the view as late as possible. It then satisfies the read barrier all the same,
             // and pins fewer old pages.
             let (found, revision, meter) = match extent {
                 Extent::FewKeys => {
-                    let read = read.clone();
                     let read = move |view: ReadTxn| (read(&view, &meter), view.revision(), meter);
                     self.look_up(|| self.view(freshness).map(read)).await?
                 }
                 Extent::ManyKeys => {
                     let slot = self.scan_slot(call).await?;
-                    let (view, read) = (self.view(freshness)?, read.clone());
+                    let view = self.view(freshness)?;
                     let read = move || (read(&view, &meter), view.revision(), meter);
                     scan(slot, || io_priority::for_client(read)).await?
                 }
             };
+
             match found {
                 Ok(found) => {
                     let found = found.map_err(EtcdError::from)?;
                     return Ok(Some((found, revision, meter.into_permit())));
                 }
                 Err(QueryError::Store(error)) => return Err(store_failed(&error)),
-                Err(QueryError::OverBudget) if limit.awaited < meter.used() => return Ok(None),
+                Err(QueryError::OverBudget) if meter.used() > limit.awaited => return Ok(None),
                 Err(QueryError::OverBudget) => {
                     bytes = (2 * meter.used().max(bytes)).min(limit.awaited);
                 }

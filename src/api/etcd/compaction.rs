@@ -77,6 +77,7 @@ impl Api {
     ) -> Result<Revision, Status> {
         let reply_at = self.now() + EARLY_REPLY_AFTER;
         let _one_at_a_time = self.compacting().lock().await;
+
         let to = Revision::new(request.revision);
         let freshness = self.barrier(self.own_deadline()).await?;
         let (mut reached, mut newest) = {
@@ -85,12 +86,19 @@ impl Api {
         };
         // An invalid request is proposed as a single step, so that it is refused as a whole.
         let has_steps = reached < to && to <= newest;
-        let (mut begun, mut others_write, mut time) = (Some(begun), false, COMPACTION_STEP);
+
+        let mut begun = Some(begun);
+        let mut others_write = false;
+        let mut step_time = COMPACTION_STEP;
         loop {
             let from = reached;
-            reached =
-                if has_steps { self.prefetch_for_compaction(from, to, time).await? } else { to };
+            reached = if has_steps {
+                self.prefetch_for_compaction(from, to, step_time).await?
+            } else {
+                to
+            };
             let step = pb::CompactionRequest { revision: reached.get(), ..request };
+
             // Once the client has had its response, a step may wait to share the fsync of another
             // write. Before that, each such wait would add to the client's latency.
             let may_wait = others_write && reached < to && reply_at <= self.now();
@@ -107,10 +115,13 @@ impl Api {
                 );
                 EtcdError::from(error)
             })?;
+
             match outcome.reply {
                 Ok(Reply::Compact(_)) => {
-                    // The caller may have been cancelled.
-                    begun.take().map(|begun| begun.send(()).ok());
+                    if let Some(begun) = begun.take() {
+                        // The caller may have been cancelled.
+                        begun.send(()).ok();
+                    }
                 }
                 Ok(other) => return Err(wrong_reply(&other)),
                 // Another call has compacted further meanwhile.
@@ -120,9 +131,11 @@ impl Api {
             if reached == to {
                 return Ok(outcome.revision);
             }
-            others_write = newest < outcome.revision;
+
+            // A step blocks other writes, so the steps are shorter while there are any.
+            others_write = outcome.revision > newest;
             newest = outcome.revision;
-            time = if others_write { COMPACTION_STEP } else { STEP_ALONE };
+            step_time = if others_write { COMPACTION_STEP } else { STEP_ALONE };
             if others_write && reached.get() - from.get() < REVISIONS_IN_MEMORY {
                 self.parts().env.clock.sleep(STEP_DELAY).await;
             }

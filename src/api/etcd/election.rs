@@ -39,18 +39,24 @@ impl ElectionService {
         let lease = api.session(request.lease).await?;
         let queue = Queue::new(&request.name);
         let key = queue.key(lease);
+
         let join = pb::TxnRequest {
             compare: vec![created_at(&key, 0)],
             success: vec![put(&key, request.value.clone(), lease)],
             failure: vec![op(Op::RequestRange(get(&key)))],
         };
         let joined = api.txn(join, &api.own_call(caller)).await?.payload;
+
+        // A session that campaigns again keeps its position in the queue.
         let mut entry = Entry { key: key.clone(), created: revision_of(joined.header.as_ref()) };
         let mut old_value = None;
-        if let (false, Some(kv)) = (joined.succeeded, kvs(&joined, 0).first()) {
+        if !joined.succeeded
+            && let Some(kv) = kvs(&joined, 0).first()
+        {
             entry.created = kv.create_revision;
             old_value = Some(kv.value.clone());
         }
+
         let created = entry.created;
         let waiting = Waiting::new(api.clone(), caller.clone(), entry.clone());
         if old_value.is_some_and(|value| value != request.value) {
@@ -58,6 +64,7 @@ impl ElectionService {
         }
         api.wait_for_turn(&queue, created - 1, caller).await?;
         waiting.succeeded();
+
         let leader = Some(LeaderKey { name: request.name, key, rev: created, lease });
         Ok(CampaignResponse { header: joined.header, leader })
     }

@@ -56,8 +56,10 @@ impl Api {
     ) -> Result<Response<pb::RangeResponse>, Status> {
         let freshness = self.begin_range(&request, call).await?;
         let request = Arc::new(request);
+
         let counting = self.counts().counting(&request);
-        let (extent, range) = (Extent::of(&request), Arc::clone(&request));
+        let extent = Extent::of(&request);
+        let range = Arc::clone(&request);
         let read = move |view: &_, meter: &_| {
             apply::list_within(view, &range, counting, usize::MAX, meter)
         };
@@ -66,8 +68,12 @@ impl Api {
             self.counts().note(&request, &list, revision);
             return Ok(list::respond(self.header_at(revision), list, permit));
         }
+
+        // The response is too large for memory. Its outline has everything but the key-values,
+        // which are read while they are sent.
         let outline = move |api: &Self, view: &ReadTxn| {
-            let (revision, header) = (view.revision(), api.header_at(view.revision()));
+            let revision = view.revision();
+            let header = api.header_at(revision);
             let count = pb::RangeRequest { count_only: true, ..pb::RangeRequest::clone(&request) };
             let outline = apply::range(view, &count)?;
             let outline = outline.map(|outline| pb::RangeResponse { header, ..outline });
@@ -240,6 +246,7 @@ impl Api {
         let serializable = validate::is_serializable(&request);
         let freshness = self.freshness(serializable, call.deadline).await?;
         let request = Arc::new(request);
+
         let txn = Arc::clone(&request);
         let read = move |view: &_, meter: &_| apply::read_only_txn_within(view, &txn, meter);
         let whole =
@@ -248,6 +255,8 @@ impl Api {
             let response = self.complete_read(response, revision);
             return Ok(AnySize::Whole(MeteredResponse::new(response, permit)));
         }
+
+        // The response is too large for memory, so it is streamed as in `list`.
         let outline = move |api: &Self, view: &ReadTxn| {
             let revision = view.revision();
             let outline = apply::read_only_txn(view, &outline_request(&request))?;

@@ -191,6 +191,7 @@ impl Api {
         let id = LeaseId::new(request.id);
         let header = self.header_now()?;
         let lease = self.parts().leases.lease(id, term).map_err(|_| EtcdError::LeaderChanged)?;
+
         let mut payload =
             pb::LeaseTimeToLiveResponse { header, id: request.id, ..Default::default() };
         let Some(lease) = lease else {
@@ -202,15 +203,16 @@ impl Api {
         if !request.keys {
             return Ok(MeteredResponse { payload, permit: None });
         }
-        let keys = move |view: &ReadTxn, meter: &Meter| {
+
+        let read_keys = move |view: &ReadTxn, meter: &Meter| {
             let keys = view.lease_keys(id)?;
             let bytes = keys.iter().map(|key| 2 * key.len() + size_of::<Bytes>()).sum();
             if meter.keep(bytes) { Ok(Ok(keys)) } else { Err(ReadFailure::OverBudget) }
         };
         // Everything that was committed before the confirmation is applied, so the local store is
         // recent enough.
-        let read = self.read(call, &Freshness::Serializable, Extent::ManyKeys, keys).await?;
-        let (keys, _, permit) = read;
+        let (keys, _, permit) =
+            self.read(call, &Freshness::Serializable, Extent::ManyKeys, read_keys).await?;
         payload.keys = keys;
         Ok(MeteredResponse::new(payload, permit))
     }

@@ -81,11 +81,18 @@ pub async fn keep(api: Api, retention: Retention) {
     loop {
         task_health::rest(&*api.parts().env.clock, schedule.interval()).await;
         task_health::allow(Duration::from_hours(1));
+
         let Ok(view) = api.parts().node.store().read() else { continue };
-        let (newest, compacted) = (view.revision(), view.compacted().get());
+        let newest = view.revision().get();
+        let compacted = view.compacted().get();
         drop(view);
-        let due = schedule.due(api.now(), newest.get()).filter(|to| compacted < *to);
-        let Some(revision) = due.filter(|_| api.status().role == Role::Leader) else { continue };
+
+        // A follower updates its schedule too, so that it can continue as the leader.
+        let Some(revision) = schedule.due(api.now(), newest) else { continue };
+        if revision <= compacted || api.status().role != Role::Leader {
+            continue;
+        }
+
         let request = pb::CompactionRequest { revision, physical: false };
         match api.compact_in_steps(request, oneshot::channel().0).await {
             Ok(_) => {

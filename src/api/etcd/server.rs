@@ -124,32 +124,21 @@ async fn run(
 ) -> Result<(), ServeError> {
     let settings = *api.settings();
     let budget = api.budget().clone();
+
     let accounts = budget.clone();
     let intake = api.intake().clone();
     let incoming = incoming
         .map(move |io| io.map(|io| TrackedConnection::new(io, accounts.open(), intake.open())));
-    let stopping = api.clone();
-    let begun = Arc::new(Notify::new());
-    let stopped = Arc::clone(&begun);
-    let shutdown = async move {
-        shutdown.await;
-        stopping.stop();
-        stopped.notify_one();
-    };
+
     let clock = Arc::clone(&api.parts().env.clock);
-    // Store each part as a separate extension, which is where the services look for it.
-    let unpack = |mut request: Request<tonic::body::Body>| {
-        let extensions = request.extensions_mut();
-        if let Some(ConnectionAccounts { account, request_accounts, info }) =
-            extensions.remove::<ConnectionAccounts<Caller>>()
-        {
-            extensions.insert(account);
-            extensions.insert(request_accounts);
-            extensions.insert(info);
-        }
-        request.map(axum::body::Body::new)
+    let shutdown_began = Notify::new();
+    let shutdown = async {
+        shutdown.await;
+        api.stop();
+        shutdown_began.notify_one();
     };
-    let services = MapRequest::new(services, unpack);
+
+    let services = MapRequest::new(services, unpack_accounts);
     let served = Server::builder()
         .accept_http1(true)
         .max_concurrent_streams(settings.concurrent_streams_max)
@@ -161,16 +150,32 @@ async fn run(
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .serve_with_incoming_shutdown(services, incoming, shutdown);
-    let cut = async {
-        begun.notified().await;
+
+    let close_remaining_connections = async {
+        shutdown_began.notified().await;
         clock.sleep(LINGER).await;
         budget.end_connections();
         std::future::pending::<()>().await;
     };
     tokio::select! {
         served = served => Ok(served?),
-        () = cut => unreachable!("closing the connections ends the server first"),
+        () = close_remaining_connections => {
+            unreachable!("closing the connections ends the server first")
+        }
     }
+}
+
+/// Stores each account of the connection as a separate extension, where the services look for it.
+fn unpack_accounts(mut request: Request<tonic::body::Body>) -> Request<axum::body::Body> {
+    let extensions = request.extensions_mut();
+    if let Some(ConnectionAccounts { account, request_accounts, info }) =
+        extensions.remove::<ConnectionAccounts<Caller>>()
+    {
+        extensions.insert(account);
+        extensions.insert(request_accounts);
+        extensions.insert(info);
+    }
+    request.map(axum::body::Body::new)
 }
 
 /// Builds all services, and wraps them in the request filter.

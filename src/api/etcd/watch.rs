@@ -184,8 +184,12 @@ impl Session {
     /// others back. Returns `false` if the client has disconnected.
     async fn send(&self, messages: Vec<WatchMessage>, mut permit: Permit) -> Result<bool, Status> {
         let mut pieces = Vec::with_capacity(messages.len());
-        let (mut messages, mut previous_left) = (VecDeque::from(messages), PREVIOUS_BYTES_MAX);
+        let mut messages = VecDeque::from(messages);
+        // The memory that the events' previous values may still take.
+        let mut previous_left = PREVIOUS_BYTES_MAX;
+
         while let Some(message) = messages.pop_front() {
+            // A revision that is too large for memory is sent alone, directly from the store.
             if pieces.is_empty() && matches!(message.body, Body::Stored { .. }) {
                 self.stream.put_back(messages.into());
                 drop(permit);
@@ -194,11 +198,13 @@ impl Session {
                     () = self.outbox.closed() => Ok(false),
                 };
             }
-            let cut = matches!(&message.body, Body::Events { options, .. } if options.fragment);
+
+            let wants_fragments =
+                matches!(&message.body, Body::Events { options, .. } if options.fragment);
             match self.encode(message, previous_left).await? {
                 Encoded::Whole(response, left) => {
                     previous_left = left;
-                    if cut {
+                    if wants_fragments {
                         pieces.extend(fragments(response, self.api.settings().message_bytes_max()));
                     } else {
                         pieces.push(response);
@@ -214,6 +220,7 @@ impl Session {
             }
         }
         self.stream.put_back(messages.into());
+
         let bytes = pieces.iter().map(|piece| piece.encoded_len() as u64).sum();
         if !permit.grow(bytes) {
             let deadline = self.api.now() + GROW_TIMEOUT;

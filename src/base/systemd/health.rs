@@ -46,32 +46,38 @@ fn evaluate(
     steady: Duration,
     time_is_up: bool,
 ) -> Option<ReleaseHealth> {
-    let healthy = |why: String| Some(ReleaseHealth::Healthy(why));
-    let late = |why: String| time_is_up.then_some(ReleaseHealth::Broken(why));
+    use ReleaseHealth::{Broken, Healthy};
+
     let Some(report) = seen else {
-        return late("k3s-server has not started: see `systemctl status k3s-server`".to_owned());
+        if !time_is_up {
+            return None;
+        }
+        let why = "k3s-server has not started: see `systemctl status k3s-server`";
+        return Some(Broken(why.to_owned()));
     };
+
     let detail = &report.detail;
-    match (report.phase, alive) {
-        (StartupPhase::Failed, _) if matches!(report.exit, Some(64 | 78)) => {
-            Some(ReleaseHealth::Broken(format!("k3s-server cannot start: {detail}")))
+    let health_at_timeout = match report.phase {
+        StartupPhase::Failed if matches!(report.exit, Some(64 | 78)) => {
+            return Some(Broken(format!("k3s-server cannot start: {detail}")));
         }
-        (StartupPhase::Failed, _) => late(format!("k3s-server has failed: {detail}")),
-        (StartupPhase::Stopping, _) => {
-            time_is_up.then(|| ReleaseHealth::Healthy("k3s-server was stopped cleanly".to_owned()))
-        }
-        (_, false) => late(format!("k3s-server exited in the phase `{}`", report.phase.word())),
-        (StartupPhase::Ready, true) => healthy("k3s-server is serving clients".to_owned()),
-        (StartupPhase::Joining | StartupPhase::Meeting | StartupPhase::Settling, true)
-            if STEADY <= steady =>
-        {
-            healthy(format!(
+        StartupPhase::Failed => Broken(format!("k3s-server has failed: {detail}")),
+        StartupPhase::Stopping => Healthy("k3s-server was stopped cleanly".to_owned()),
+        phase if !alive => Broken(format!("k3s-server exited in the phase `{}`", phase.word())),
+        StartupPhase::Opening => Broken(format!("k3s-server is still {detail}")),
+        StartupPhase::Ready => return Some(Healthy("k3s-server is serving clients".to_owned())),
+        StartupPhase::Joining | StartupPhase::Meeting | StartupPhase::Settling => {
+            if steady < STEADY {
+                return None;
+            }
+            return Some(Healthy(format!(
                 "this server is healthy, and is only waiting for the other servers: {detail}"
-            ))
+            )));
         }
-        (StartupPhase::Joining | StartupPhase::Meeting | StartupPhase::Settling, true) => None,
-        (StartupPhase::Opening, true) => late(format!("k3s-server is still {detail}")),
-    }
+    };
+
+    // Until the timeout, the process may still make progress, or be restarted by systemd.
+    if time_is_up { Some(health_at_timeout) } else { None }
 }
 
 /// Polls the phase file until the release's health is clear, or until `timeout` has elapsed.

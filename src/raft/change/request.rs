@@ -64,36 +64,43 @@ impl Node {
     pub async fn leave_to_rejoin_via_peers(&self, deadline: Instant) -> Result<(), ChangeError> {
         let members = self.status().members;
         let others: Vec<&Member> = members.iter().filter(|one| one.id != self.id()).collect();
-        let (mut next, mut last) = (0, ChangeError::NoLeader);
-        while let (Some(to), true) = (others.get(next), self.env().clock.now() < deadline) {
-            let timeout_millis =
-                millis_until(self.env().clock.now(), deadline).min(REMOVAL_TIMEOUT_MILLIS);
-            let change =
-                Some(encode_change(&Change::Remove(self.id(), RetirementReason::Resyncing)));
-            let request = wire::ChangeMembersRequest { change, timeout_millis };
-            let (request, timeout) =
-                (request.encode_to_vec().into(), Duration::from_millis(timeout_millis));
-            let call = self.transport().call(to, Method::ChangeMembers, request, timeout);
-            let named = match call.await {
-                Ok(bytes) => {
-                    let reply = wire::ChangeMembersReply::decode(bytes).unwrap_or_default();
-                    match read_reply(reply) {
-                        Ok(()) | Err(ChangeError::NotFound) => return Ok(()),
-                        Err(error) => {
-                            last = error;
-                            None
-                        }
-                    }
-                }
+
+        let mut next = 0;
+        let mut last_error = ChangeError::NoLeader;
+        while let Some(peer) = others.get(next)
+            && self.env().clock.now() < deadline
+        {
+            let mut leader_hint = None;
+            match self.request_own_removal(peer, deadline).await {
+                Ok(reply) => match read_reply(reply) {
+                    Ok(()) | Err(ChangeError::NotFound) => return Ok(()),
+                    Err(error) => last_error = error,
+                },
                 Err(CallError::Refused(Refused::Removed(_))) => return Ok(()),
-                Err(CallError::Refused(Refused::NotLeader(named))) => named,
-                Err(_) => None,
-            };
-            let leader = others.iter().position(|one| Some(one.id) == named);
+                Err(CallError::Refused(Refused::NotLeader(leader))) => leader_hint = leader,
+                Err(_) => {}
+            }
+
+            let leader = others.iter().position(|member| Some(member.id) == leader_hint);
             next = leader.unwrap_or((next + 1) % others.len());
             self.env().clock.sleep(RETRY_DELAY).await;
         }
-        Err(last)
+        Err(last_error)
+    }
+
+    async fn request_own_removal(
+        &self,
+        peer: &Member,
+        deadline: Instant,
+    ) -> Result<wire::ChangeMembersReply, CallError> {
+        let timeout_millis =
+            millis_until(self.env().clock.now(), deadline).min(REMOVAL_TIMEOUT_MILLIS);
+        let change = Some(encode_change(&Change::Remove(self.id(), RetirementReason::Resyncing)));
+        let request = wire::ChangeMembersRequest { change, timeout_millis }.encode_to_vec().into();
+
+        let timeout = Duration::from_millis(timeout_millis);
+        let reply = self.transport().call(peer, Method::ChangeMembers, request, timeout).await?;
+        Ok(wire::ChangeMembersReply::decode(reply).unwrap_or_default())
     }
 
     /// Promotes a learner to a voter. Fails if the learner has not caught up.

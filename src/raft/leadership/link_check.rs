@@ -103,24 +103,35 @@ impl Node {
     /// Checks the links of a follower that is in contact with `leader`.
     pub(super) async fn check_links_to(&self, leader: NodeId, status: &Status) {
         let own = self.id();
+        let others: Vec<_> = status.members.iter().filter(|member| member.id != own).collect();
+
         let broken = self.broken_links();
-        let was_broken = |id| broken.iter().any(|one| one.link == Link::calls(own, id));
-        let others = || status.members.iter().filter(|member| member.id != own);
-        let pinged = others().filter(|member| member.id == leader || was_broken(member.id));
-        let responses =
-            join_all(pinged.map(|to| async move { (to.id, self.ping(to).await) })).await;
+        let mut pings = Vec::new();
+        for member in &others {
+            let was_broken = broken.iter().any(|it| it.link == Link::calls(own, member.id));
+            if member.id == leader || was_broken {
+                pings.push(async move { (member.id, self.ping(member).await) });
+            }
+        }
+
         // A failure counts only for the leader, because any other server that does not respond may
         // be down.
-        let conclusive =
-            responses.into_iter().filter(|(to, responded)| *responded || *to == leader);
-        let outgoing =
-            conclusive.map(|(to, responded)| (Link::calls(own, to), observed(!responded)));
+        let mut observations = BTreeMap::new();
+        for (id, responded) in join_all(pings).await {
+            if responded || id == leader {
+                observations.insert(Link::calls(own, id), observed(!responded));
+            }
+        }
+
         // A recent probe from the leader proves that the port is open. Contact alone does not,
         // because a deposed leader may know of its successor only from a response.
-        let is_open = self.link_check().was_probed_lately(self.env().clock.now());
-        let callers = others().filter(|_| is_open);
-        let incoming = callers.map(|member| (Link::calls(member.id, own), Observed::Works));
-        self.note_links(&outgoing.chain(incoming).collect());
+        if self.link_check().was_probed_lately(self.env().clock.now()) {
+            for member in &others {
+                observations.insert(Link::calls(member.id, own), Observed::Works);
+            }
+        }
+
+        self.note_links(&observations);
     }
 
     /// Records that the incoming links from `leaders` fail. These nodes lead a quorum, but this
@@ -139,10 +150,12 @@ impl Node {
 
     /// Checks the leader's links, using the responses to its latest probe.
     pub(super) fn check_links_of_leader(&self, roster: &Roster, alive: &BTreeMap<NodeId, Health>) {
-        let (own, matched) = (self.id(), self.matched());
+        let own = self.id();
+        let matched = self.matched();
         // While the leader's card is stalled, entries cannot be read and resent, so a missing
         // acknowledgement does not indicate a broken link.
         let card_is_responsive = self.health().stalled < limits::CARD_SLOW;
+
         let mut observations = BTreeMap::new();
         for id in roster.members.iter().map(|member| member.id).filter(|id| *id != own) {
             let Some(health) = alive.get(&id) else {
@@ -151,14 +164,18 @@ impl Node {
                 }
                 continue;
             };
+
             observations.insert(Link::calls(own, id), Observed::Works);
             let is_locked_out =
                 health.misses_leader && !self.follower_activity().was_active_within(id, FORWARDED);
             observations.insert(Link::calls(id, own), observed(is_locked_out));
+
             let lacks_entries = matched.get(&id).is_none_or(|matched| *matched < roster.last_index);
-            let unacknowledged = self.deliveries().unacknowledged_for(id).filter(|_| lacks_entries);
             if card_is_responsive {
-                let entries = unacknowledged.map_or(Observed::Works, Observed::Unacknowledged);
+                let entries = match self.deliveries().unacknowledged_for(id) {
+                    Some(duration) if lacks_entries => Observed::Unacknowledged(duration),
+                    Some(_) | None => Observed::Works,
+                };
                 observations.insert(Link::entries(own, id), entries);
             }
         }

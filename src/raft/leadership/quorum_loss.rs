@@ -120,31 +120,38 @@ impl Node {
         let voters: BTreeSet<NodeId> =
             status.members.iter().filter(|one| !one.learner).map(|one| one.id).collect();
         let silent_max = self.quorum_monitor().leader_silent_max;
-        let led = status.leader.is_some()
+        let has_contact = status.leader.is_some()
             && self.leader_silent_for().await.is_none_or(|silent| silent < silent_max);
-        if led || status.role == Role::Learner || voters.is_empty() {
+
+        if has_contact || status.role == Role::Learner || voters.is_empty() {
             self.record_probe(&voters, &voters, true);
-            match status.leader.filter(|_| led) {
-                Some(leader) => self.check_links_to(leader, status).await,
-                None => self.check_links_from(std::iter::empty()),
+            match status.leader {
+                Some(leader) if has_contact => self.check_links_to(leader, status).await,
+                Some(_) | None => self.check_links_from(std::iter::empty()),
             }
             return;
         }
+
+        // Any request without side effects would serve as a probe.
         let others = status.members.iter().filter(|one| !one.learner && one.id != self.id());
-        let responses = others.map(|member| {
-            // Any request without side effects would serve as a probe.
+        let probes = others.map(|member| {
             let call = self.transport().call(member, Method::ReadIndex, Bytes::new(), PROBE);
-            async move {
-                let response = tokio::time::timeout(PROBE, call).await;
-                let responded = matches!(response, Ok(Ok(_) | Err(CallError::Refused(_))));
-                responded.then_some((member.id, matches!(response, Ok(Ok(_)))))
-            }
+            async move { (member.id, tokio::time::timeout(PROBE, call).await) }
         });
-        let responses: Vec<(NodeId, bool)> =
-            join_all(responses).await.into_iter().flatten().collect();
-        // Only a leader with a quorum confirms a read.
-        self.check_links_from(responses.iter().filter(|(_, leads)| *leads).map(|(id, _)| *id));
-        let responding = responses.iter().map(|(id, _)| *id).chain([self.id()]).collect();
+
+        let mut responding = BTreeSet::from([self.id()]);
+        let mut leaders = Vec::new();
+        for (id, response) in join_all(probes).await {
+            match response {
+                // Only a leader with a quorum confirms a read.
+                Ok(Ok(_)) => leaders.push(id),
+                Ok(Err(CallError::Refused(_))) => {}
+                Ok(Err(_)) | Err(_) => continue,
+            }
+            responding.insert(id);
+        }
+
+        self.check_links_from(leaders.into_iter());
         self.record_probe(&voters, &responding, false);
     }
 }

@@ -245,6 +245,8 @@ impl<T> Drop for AbortOnDrop<T> {
     }
 }
 
+/// Receives a snapshot, verifies it and installs it. Returns this node's vote, which differs from
+/// the sender's if that is no longer the leader.
 async fn accept(
     node: Node,
     from: NodeId,
@@ -256,22 +258,26 @@ async fn accept(
     if let Some(vote) = not_wanted(&node, &header).await? {
         return Ok(vote);
     }
+
     let receiving = node.store().receive().map_err(|error| not_stored(&error))?;
     let Some(receiving) = receiving else { return Err(Refused::Busy) };
     let transfer = node.counters().receives_snapshot(header.records_estimate);
     tracing::info!(%from, records = header.records_estimate, "receiving a snapshot");
     let received = store_all(receiving, &mut requests, &stored, &transfer).await?;
-    let expected = (header.meta.last_log_id, node.status().cluster);
-    let last = received.applied().map(types::raft_log_id);
-    if let Some(cluster) = received.cluster_id().filter(|found| *found != expected.1) {
+
+    if let Some(cluster) = received.cluster_id()
+        && cluster != node.status().cluster
+    {
         return Err(Refused::WrongCluster(format!("the snapshot belongs to cluster {cluster}")));
     }
-    if last != expected.0 {
+    let last = received.applied().map(types::raft_log_id);
+    if last != header.meta.last_log_id {
         let found = received.applied().map_or_else(|| "nothing".to_owned(), |id| id.to_string());
         return Err(Refused::Malformed(format!(
             "the snapshot ends at {found}, which differs from its header"
         )));
     }
+
     let promise = Promise { vote: Some(header.vote), upto: last };
     let snapshot = Snapshot { meta: header.meta, snapshot: SnapshotData::Received(received) };
     let done = node.raft().install_full_snapshot(header.vote, snapshot).await;

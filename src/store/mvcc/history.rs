@@ -75,31 +75,35 @@ impl HistoryImporter {
     pub fn take(&mut self, txn: &mut WriteTxn<'_>, change: &KeyChange) -> Result<bool, StoreError> {
         let KeyChange { revision, sub, key, written } = change;
         let at = RevisionPosition::new(*revision, *sub);
-        let held = self.newest.get_mut(&**key);
-        let old = match &held {
-            Some(held) => Some(**held),
+
+        let cached = self.newest.get_mut(&**key);
+        let old = match &cached {
+            Some(record) => Some(**record),
             None => txn.keys().newest(key)?,
         };
         if *revision < txn.head.revision || old.is_some_and(|old| at <= old.at) {
             return Ok(false);
         }
+
         let deleted = WrittenValue::default();
-        let WrittenValue { create, version, lease, value } = written.as_ref().unwrap_or(&deleted);
-        let (create, version, lease) = (*create, *version, *lease);
+        let &WrittenValue { create, version, lease, ref value } =
+            written.as_ref().unwrap_or(&deleted);
         let new = CurRecord { at, tombstone: written.is_none(), create, version, lease };
         txn.remember(key, value, &new, old)?;
-        match held {
-            Some(held) => *held = new,
+        match cached {
+            Some(record) => *record = new,
             None => {
                 self.newest.insert(Box::from(&**key), new);
                 self.bytes += key.len() + KEY_OVERHEAD_BYTES;
             }
         }
-        let detached = old.map_or(0, |old| old.lease);
-        if detached != lease {
-            txn.detach(detached, key)?;
+
+        let old_lease = old.map_or(0, |old| old.lease);
+        if old_lease != lease {
+            txn.detach(old_lease, key)?;
             txn.attach(lease, key)?;
         }
+
         txn.head.revision = *revision;
         Ok(true)
     }

@@ -130,35 +130,43 @@ impl RangeCursor {
     /// Scans the range for the keys that come next in the requested order.
     fn fill_window(&mut self, view: &ReadTxn) -> Result<(), StoreError> {
         self.pass.window = VecDeque::new();
-        let (request, from) = (&self.request, self.pass.next.take());
-        let by_value = sort_target(request) == Some(SortTarget::Value);
-        let wanted = self.limit() - self.pass.added;
+        let resume_at = self.pass.next.take();
+        let request = &self.request;
+        let sorts_by_value = sort_target(request) == Some(SortTarget::Value);
+        let fetched_max = fetched_max(request);
+
         let mut window = Window { request, keys: Vec::new(), bytes: 0, first_dropped: None };
-        let (mut passed, fetched_max) = (0, fetched_max(request));
-        let keys = KeyRange::new(request.key.clone(), request.range_end.clone());
-        view.visit_before(&keys, self.before, &mut |key, entry| {
+        let mut matching_count = 0;
+        let range = KeyRange::new(request.key.clone(), request.range_end.clone());
+        view.visit_before(&range, self.before, &mut |key, entry| {
             if passes(request, entry) {
-                passed += 1;
-                let copy = |stored: &StoredValue<'_>| Bytes::copy_from_slice(stored.value);
-                let value =
-                    if by_value { view.with_value(key, entry, copy)? } else { Bytes::new() };
+                matching_count += 1;
+                let value = if sorts_by_value {
+                    view.with_value(key, entry, copy_value)?
+                } else {
+                    Bytes::new()
+                };
                 let found = SelectedKey::new(key, entry, value);
-                if from.as_ref().is_none_or(|from| window.order(from, &found).is_le()) {
+                if resume_at.as_ref().is_none_or(|start| window.order(start, &found).is_le()) {
                     window.offer(found);
                 }
             }
-            Ok(if passed < fetched_max {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            })
+
+            if matching_count >= fetched_max {
+                return Ok(ControlFlow::Break(()));
+            }
+            Ok(ControlFlow::Continue(()))
         })?;
+
         window.trim();
         let Window { mut keys, first_dropped, .. } = window;
-        keys.truncate(wanted);
-        self.pass.more = self.limit() < passed;
-        self.pass.is_scanned = first_dropped.is_none() || keys.len() == wanted;
-        (self.pass.next, self.pass.window) = (first_dropped, keys.into());
+        let wanted_count = self.limit() - self.pass.added;
+        keys.truncate(wanted_count);
+
+        self.pass.more = matching_count > self.limit();
+        self.pass.is_scanned = first_dropped.is_none() || keys.len() == wanted_count;
+        self.pass.next = first_dropped;
+        self.pass.window = keys.into();
         Ok(())
     }
 
@@ -221,4 +229,8 @@ impl Window<'_> {
         }
         self.keys = keys;
     }
+}
+
+fn copy_value(stored: &StoredValue<'_>) -> Bytes {
+    Bytes::copy_from_slice(stored.value)
 }

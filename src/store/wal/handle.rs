@@ -137,9 +137,10 @@ impl Wal {
         let now = self.shared.env.clock.now();
         let largest = records.iter().map(format::record_bytes).max().unwrap_or(0);
         let expected = self.shared.record_bytes_max();
-        if expected < largest {
+        if largest > expected {
             return Err(AppendRefused::TooLarge { found: largest, expected });
         }
+
         let mut state = self.shared.lock();
         if let Some(failed) = state.refusal() {
             drop(state);
@@ -147,22 +148,28 @@ impl Wal {
             return Ok(());
         }
         state.view.check(&records)?;
-        let before = state.batcher.step(now);
-        let (count, bytes) = self.shared.accept(&mut state, now, records, urgency);
-        let nothing_to_wait_for = state.when_durable(Box::new(done));
-        let after = state.batcher.step(now);
-        let evicted = state.batcher.durable().upto();
-        state.view.evict(evicted, self.shared.options.cache_bytes);
+
+        let count = records.len() as u64;
+        let previous_step = state.batcher.step(now);
+        let bytes = self.shared.accept(&mut state, now, records, urgency);
+        let already_durable = state.when_durable(Box::new(done));
+        let next_step = state.batcher.step(now);
+
+        let last_durable = state.batcher.durable().upto();
+        state.view.evict(last_durable, self.shared.options.cache_bytes);
         drop(state);
+
         add(&self.shared.counters.records, count);
         add(&self.shared.counters.record_bytes, bytes);
-        if urgency == Urgency::Lease && matches!(after, WriterStep::WaitUntil(_)) {
+        if urgency == Urgency::Lease && matches!(next_step, WriterStep::WaitUntil(_)) {
             add(&self.shared.counters.lingered, count);
         }
-        if before != after && matches!(after, WriterStep::Write | WriterStep::WaitUntil(_)) {
+
+        let writer_has_work = matches!(next_step, WriterStep::Write | WriterStep::WaitUntil(_));
+        if writer_has_work && next_step != previous_step {
             self.shared.wake_writer.notify_one();
         }
-        if let Some((done, durable)) = nothing_to_wait_for {
+        if let Some((done, durable)) = already_durable {
             done(Ok(durable));
         }
         Ok(())
@@ -376,20 +383,21 @@ impl Shared {
             .min(frame_raw_max(self.options.segment_bytes))
     }
 
+    /// Adds records to the queued frames and to the view. Returns their size in bytes.
     fn accept(
         &self,
         state: &mut State,
         now: Instant,
         records: Vec<LogRecord>,
         urgency: Urgency,
-    ) -> (u64, u64) {
+    ) -> u64 {
         let raw_max = frame_raw_max(self.options.segment_bytes);
+        let total_bytes: usize = records.iter().map(format::record_bytes).sum();
+
         // Records that fit into one frame are never split over two, which makes them crash-atomic.
-        let mut unsplit: usize = records.iter().map(format::record_bytes).sum();
-        if raw_max < unsplit {
-            unsplit = 0;
-        }
-        let (mut count, mut bytes) = (0, 0);
+        // The first of them therefore reserves the space for all.
+        let mut reserved_bytes = if total_bytes <= raw_max { total_bytes } else { 0 };
+
         for record in records {
             let size = format::record_bytes(&record);
             let urgency = match record {
@@ -402,10 +410,14 @@ impl Shared {
             state.batcher.accepted(now, size as u64, urgency);
             state.last_write = state.last_write.next();
             let last = state.last_write;
-            let needed_bytes = size.max(mem::take(&mut unsplit));
-            if state.queue.back().is_none_or(|b| raw_max < b.frame.raw_bytes() + needed_bytes) {
+
+            let needed_bytes = size.max(reserved_bytes);
+            reserved_bytes = 0;
+            let open_frame_bytes = state.queue.back().map(|batch| batch.frame.raw_bytes());
+            if open_frame_bytes.is_none_or(|bytes| bytes + needed_bytes > raw_max) {
                 state.open_batch(now);
             }
+
             let after = state.view.state_after(&record);
             if let Some(batch) = state.queue.back_mut() {
                 batch.frame.push(&record);
@@ -413,6 +425,7 @@ impl Shared {
                 batch.last = last;
                 batch.state = after;
             }
+
             match record {
                 LogRecord::Committed(id) => {
                     let rest = state.view.accepted_after(id.index);
@@ -422,10 +435,9 @@ impl Shared {
                 LogRecord::Entry { .. } | LogRecord::TruncateAfter(_) | LogRecord::Purge(_) => {}
             }
             state.view.accept(record, last, now);
-            count += 1;
-            bytes += size as u64;
         }
-        (count, bytes)
+
+        total_bytes as u64
     }
 
     /// Waits until the writer has something to do, and returns that action.
@@ -458,7 +470,8 @@ impl Shared {
 
     /// Records that a frame's fsync has returned, and runs the frame's callbacks.
     pub(super) fn finished(&self, batch: Batch, at: FrameAt, bytes: u64, appender: &Appender) {
-        let Batch { mut frame, state: hard, started, effects, .. } = batch;
+        let Batch { mut frame, state: hard_state, started, effects, .. } = batch;
+
         let elapsed = self.env.clock.now().duration_since(started);
         let counters = &self.counters;
         add(&counters.barriers, 1);
@@ -466,28 +479,34 @@ impl Shared {
         counters.batch_records.observe(u64::from(frame.records()));
         counters.fsync_latency_micros.observe_micros(elapsed);
         frame.clear();
+
         let mut state = self.lock();
         let durable = state.batcher.finished(self.env.clock.now());
-        state.durable = hard;
-        state.runs.apply(&effects, at, &hard);
+        state.durable = hard_state;
+        state.runs.apply(&effects, at, &hard_state);
+
         let segment = appender.segment();
-        if state.segments.insert(segment.number, segment.clone()).is_none() {
+        let is_new_segment = state.segments.insert(segment.number, segment.clone()).is_none();
+        if is_new_segment {
             state.taken = None;
             state.retire(appender.oldest_live());
             add(&counters.segments_started, 1);
         }
         state.free_blocks = appender.free_blocks();
+
         state.view.evict(durable.upto(), self.options.cache_bytes);
         state.idle_buffers.push(frame);
         state.idle_buffers.truncate(2);
-        let done = mem::take(&mut state.in_flight_done);
+
+        let callbacks = mem::take(&mut state.in_flight_done);
         let wake_filler =
             state.filling || state.wants_slot(&self.options) || state.has_too_many(&self.options);
         drop(state);
+
         if wake_filler {
             self.wake_filler.notify_one();
         }
-        for done in done {
+        for done in callbacks {
             done(Ok(durable));
         }
     }

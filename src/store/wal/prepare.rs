@@ -186,34 +186,56 @@ impl Filler {
         let slot_bytes = shared.options.segment_bytes;
         let file = create(&shared.env, &shared.dir, number)?;
         let zeros = vec![0; CHUNK_BYTES];
-        let (mut offset, mut barriers) = (0, 0);
+
+        let mut offset = 0;
+        let mut previous_fsyncs = 0;
         while offset < slot_bytes {
-            let lead =
-                shared.env.entropy.next_u64() % (2 * CHUNK_BYTES as u64).min(slot_bytes / 32);
-            let due = |lead| chunks_due(shared.bytes_until_needed(), slot_bytes - offset, lead);
-            let before = std::mem::replace(&mut barriers, shared.counters.barriers.load(Relaxed));
-            let pause = shared.options.fill_pause / if before == barriers { IDLE } else { 1 };
-            self.pause_unless(|_| 0 < due(lead), shared.env.entropy.about(pause)).await;
-            // Wait for one fsync at most. Under load there is always another, and a slot that is
-            // not ready in time stalls all writes.
-            if shared.must_filling_wait() {
-                shared.wake_filler.notified().await;
-            }
+            let fsyncs = shared.counters.barriers.load(Relaxed);
+            let is_log_idle = fsyncs == previous_fsyncs;
+            previous_fsyncs = fsyncs;
+
+            let remaining_bytes = slot_bytes - offset;
+            self.wait_for_next_chunk(remaining_bytes, is_log_idle).await;
             if shared.is_closed() {
                 return Ok(None);
             }
-            let (begin, end) = (offset, offset + due(0).max(1) * CHUNK_BYTES as u64);
-            while offset < end.min(slot_bytes) {
+
+            let chunks = chunks_due(shared.bytes_until_needed(), remaining_bytes, 0).max(1);
+            let begin = offset;
+            let end = slot_bytes.min(begin + chunks * CHUNK_BYTES as u64);
+            while offset < end {
                 offset += fill_chunk(file.as_ref(), &zeros, offset, slot_bytes)?;
             }
             file.write_out().await?;
             super::stats::add(&shared.counters.fill_bytes, offset - begin);
         }
+
         // The header declares that the slot is filled, so it must not reach the card before the
         // zeros.
         file.sync().await?;
-        let (dir, identity) = (&shared.dir, self.identity);
-        finish(&shared.env, dir, number, identity, slot_bytes).await.map(Some)
+        finish(&shared.env, &shared.dir, number, self.identity, slot_bytes).await.map(Some)
+    }
+
+    /// Pauses between two chunks. The pause ends early if the writer will soon need the slot.
+    async fn wait_for_next_chunk(&self, remaining_bytes: u64, is_log_idle: bool) {
+        let shared = &self.shared;
+
+        // The random lead keeps the servers from writing their chunks at the same time.
+        let lead_max = (2 * CHUNK_BYTES as u64).min(shared.options.segment_bytes / 32);
+        let lead = shared.env.entropy.next_u64() % lead_max;
+        let pause =
+            if is_log_idle { shared.options.fill_pause / IDLE } else { shared.options.fill_pause };
+        self.pause_unless(
+            |_| chunks_due(shared.bytes_until_needed(), remaining_bytes, lead) > 0,
+            shared.env.entropy.about(pause),
+        )
+        .await;
+
+        // Wait for one fsync at most. Under load there is always another, and a slot that is not
+        // ready in time stalls all writes.
+        if shared.must_filling_wait() {
+            shared.wake_filler.notified().await;
+        }
     }
 
     /// Sleeps for `duration`, but returns early if `is_urgent` becomes true or the log closes.

@@ -836,13 +836,17 @@ async fn resume(
         || tail.content.as_ref().is_none_or(|content| {
             content.at.segment == last.number && content.before.is_start_of(&tail.header)
         });
-    let content = tail.content.filter(|_| !is_planted(Mutant::LastFrameNotRepeated));
-    let repeat = content.and_then(|content| {
-        let replaces = u16::try_from(tail.position.seq - content.before.seq).ok()?;
+
+    let mut repeat = None;
+    if let Some(content) = tail.content
+        && !is_planted(Mutant::LastFrameNotRepeated)
+        && let Ok(replaces) = u16::try_from(tail.position.seq - content.before.seq)
+    {
         frame.push_raw(&content.raw, content.records);
-        Some(Repeat { before: content.before, at: content.at, replaces })
-    });
-    let repeats = repeat.as_ref().map(|repeat| repeat.at);
+        repeat = Some(Repeat { before: content.before, at: content.at, replaces });
+    }
+    let original_at = repeat.as_ref().map(|repeat| repeat.at);
+
     let mut appender =
         Appender::resume(last.clone(), &tail.header, tail.next_block, tail.position, repeat);
     frame.compress(&mut Vec::new());
@@ -850,16 +854,23 @@ async fn resume(
         let slot = spare(env, dir, tail.header.identity, options, found).await?;
         appender.switch(slot, env.entropy.next_u64(), found.runs.oldest_segment());
     }
+
     if header_in_doubt {
-        let mut block = vec![0; BLOCK];
-        SlotHeader::Segment(tail.header).encode(&mut block);
-        let (slot, at) = (&last.slot, segment::offset_of(last.slot.copy_block()));
-        slot.file.write_at(&block, at).map_err(WalOpenError::io("write", &slot.path))?;
-        // The copy needs its own fsync. If only the repeated frame reached the card, the slot would
-        // appear to have lost its header.
-        slot.file.sync().await.map_err(WalOpenError::io("sync", &slot.path))?;
+        write_header_copy(&last.slot, tail.header).await?;
     }
-    Ok((appender, repeats))
+    Ok((appender, original_at))
+}
+
+/// Writes a durable second copy of a segment's header into its slot.
+async fn write_header_copy(slot: &Slot, header: SegmentHeader) -> Result<(), WalOpenError> {
+    let mut block = vec![0; BLOCK];
+    SlotHeader::Segment(header).encode(&mut block);
+    let offset = segment::offset_of(slot.copy_block());
+    slot.file.write_at(&block, offset).map_err(WalOpenError::io("write", &slot.path))?;
+
+    // The copy needs its own fsync. If only the repeated frame reached the card, the slot would
+    // appear to have lost its header.
+    slot.file.sync().await.map_err(WalOpenError::io("sync", &slot.path))
 }
 
 /// Returns a spare slot, and fills a new one if there is none.

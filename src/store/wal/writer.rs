@@ -135,9 +135,10 @@ impl Appender {
     ) -> io::Result<(FrameAt, u64)> {
         let blocks = frame.blocks();
         assert!(self.fits(blocks), "a frame of {blocks} blocks at {}", self.next_block);
+
         let repeat = self.repeat.take();
-        let start = repeat.map_or(self.position, |repeat| repeat.before);
-        let (segment, generation) = (self.segment.number, self.segment.generation);
+        let segment = self.segment.number;
+        let generation = self.segment.generation;
         let crc = frame.seal(&FramePosition {
             segment,
             generation,
@@ -147,9 +148,12 @@ impl Appender {
             replaces: repeat.map_or(0, |repeat| repeat.replaces),
             replaced_chain: repeat.map_or(0, |repeat| repeat.before.chain),
         });
+
+        // The first frame of a segment shares one write with the segment's header.
         let file = &self.segment.slot.file;
         let mut bytes = u64::from(blocks) * BLOCK as u64;
         if self.header_due {
+            let start = repeat.map_or(self.position, |repeat| repeat.before);
             let header = SegmentHeader {
                 identity: self.identity,
                 segment,
@@ -166,6 +170,7 @@ impl Appender {
         } else {
             file.write_uncached_at(frame.frame(), segment::offset_of(self.next_block))?;
         }
+
         let at = FrameAt { segment, block: self.next_block, blocks };
         self.position = Position { seq: self.position.seq + 1, chain: crc, state };
         self.next_block += blocks;

@@ -369,25 +369,30 @@ impl Core {
     fn offer(&mut self, run: &[Arc<RevisionEvents>], found: &[MatchedEvent]) {
         let Some(key) = found.first().map(|found| found.watcher) else { return };
         let Some(watcher) = self.watchers.get_mut(&key) else { return };
+
         let mut parts = Vec::new();
-        for one in found.chunk_by(|a, b| a.revision == b.revision) {
-            let revision = one.first().and_then(|found| run.get(found.revision as usize));
-            let Some(events) = revision.filter(|events| watcher.next <= events.revision) else {
-                continue;
-            };
-            let indexes = one.iter().map(|found| found.event);
-            parts.extend(part(events, watcher.options, indexes));
+        for same_revision in found.chunk_by(|a, b| a.revision == b.revision) {
+            let events = same_revision.first().and_then(|found| run.get(found.revision as usize));
+            if let Some(events) = events
+                && events.revision >= watcher.next
+            {
+                let indexes = same_revision.iter().map(|found| found.event);
+                parts.extend(part(events, watcher.options, indexes));
+            }
         }
-        let (Some(first), Some(last)) = (parts.first(), parts.last()) else { return };
-        let (first, revision) = (first.events.revision, last.events.revision);
+
+        let Some(first_revision) = parts.first().map(|part| part.events.revision) else { return };
+        let last_revision = parts.last().map_or(first_revision, |part| part.events.revision);
         let bytes = parts.iter().map(Part::bytes).sum::<u64>() + MESSAGE_BYTES;
-        let (stream, id, options) = (watcher.stream, watcher.id, watcher.options);
+        let body = Body::Events { parts, options: watcher.options };
+        let message = WatchMessage { id: watcher.id, revision: last_revision, body };
+
         watcher.active = true;
+        let stream = watcher.stream;
         if self.has_capacity(stream, bytes) {
-            let body = Body::Events { parts, options };
-            self.enqueue(stream, WatchMessage { id, revision, body }, bytes);
+            self.enqueue(stream, message, bytes);
         } else {
-            self.fall_behind(key, first);
+            self.fall_behind(key, first_revision);
         }
     }
 
@@ -443,17 +448,22 @@ impl Core {
     /// nothing to do.
     pub(super) fn upcoming(&self, key: StreamKey) -> Option<u64> {
         let stream = self.streams.get(&key)?;
-        let history = || (!stream.behind.is_empty()).then_some(self.limits.replay_bytes_max as u64);
-        let mut queued = stream.queue.iter().map(|(_, bytes)| *bytes);
-        let first = queued.next();
-        let together = |first| {
-            let sums = queued.scan(first, |sum, bytes| {
-                *sum += bytes;
-                (*sum <= BATCH_BYTES).then_some(*sum)
-            });
-            sums.last().unwrap_or(first)
+        let mut queued_sizes = stream.queue.iter().map(|(_, bytes)| *bytes);
+
+        let Some(mut batch_bytes) = queued_sizes.next() else {
+            if stream.behind.is_empty() {
+                return None;
+            }
+            return Some(self.limits.replay_bytes_max as u64);
         };
-        first.map(together).or_else(history)
+
+        for bytes in queued_sizes {
+            if batch_bytes + bytes > BATCH_BYTES {
+                break;
+            }
+            batch_bytes += bytes;
+        }
+        Some(batch_bytes)
     }
 
     /// Takes the queued messages that fit into `bytes_max`, and at least one.
@@ -535,8 +545,9 @@ impl Core {
         if watcher.live || watcher.next != replay.from {
             return Ok(());
         }
+
+        let Watcher { stream, id, options, .. } = *watcher;
         if replay.from < read.compacted {
-            let (stream, id) = (watcher.stream, watcher.id);
             self.remove(replay.watcher);
             self.push(stream, id, Revision::new(0), Body::Compacted(read.compacted));
             return Ok(());
@@ -544,13 +555,15 @@ impl Core {
         if read.looked < replay.from {
             return Err(Stuck);
         }
+
         let parts = read
             .events
             .into_iter()
-            .filter_map(|events| matching(&Arc::new(events), &watcher.range, watcher.options))
+            .filter_map(|events| matching(&Arc::new(events), &watcher.range, options))
             .collect();
-        let (stream, id, options) = (watcher.stream, watcher.id, watcher.options);
         self.advance(replay.watcher, parts, read.looked, read.current);
+
+        // A revision that is too large for memory is read from the store while it is sent.
         if read.is_last_omitted {
             let body = Body::Stored { revision: read.looked, range: replay.range.clone(), options };
             self.push(stream, id, read.current.max(self.published), body);

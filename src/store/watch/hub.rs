@@ -44,41 +44,53 @@ impl History for Store {
         bytes_max: usize,
     ) -> Result<Replayed, StoreError> {
         let view = self.read()?;
-        let (current, compacted) = (view.revision(), view.compacted());
-        let (events, is_last_omitted) = (Vec::new(), false);
-        let mut read = Replayed { events, looked: from, current, compacted, is_last_omitted };
-        if from < compacted {
+        let mut read = Replayed {
+            events: Vec::new(),
+            looked: from,
+            current: view.revision(),
+            compacted: view.compacted(),
+            is_last_omitted: false,
+        };
+        if from < read.compacted {
             return Ok(read);
         }
-        let (mut bytes, mut revision_bytes, mut has_ended) = (0, 0, true);
+
+        let mut total_bytes = 0;
+        let mut revision_bytes = 0;
+        let mut has_more = false;
         view.changes(RevisionPosition { main: from.get(), sub: 0 }, &mut |change| {
+            // A watcher receives whole revisions, so the limit applies only between two of them.
             let revision = Revision::new(change.at.main);
-            if read.looked < revision {
-                has_ended = bytes < bytes_max as u64;
-                if !has_ended {
+            if revision > read.looked {
+                if total_bytes >= bytes_max as u64 {
+                    has_more = true;
                     return Ok(ControlFlow::Break(()));
                 }
-                (read.looked, revision_bytes) = (revision, 0);
+                read.looked = revision;
+                revision_bytes = 0;
             }
+
             if !range.contains(change.key()) || !options.wants(change.kind()) {
-                bytes += change.stored_bytes() as u64;
+                total_bytes += change.stored_bytes() as u64;
                 return Ok(ControlFlow::Continue(()));
             }
+
             let event = change.event();
-            bytes += event_bytes(&event);
+            total_bytes += event_bytes(&event);
             revision_bytes += event_bytes(&event);
             RevisionEvents::append(&mut read.events, revision, event);
-            read.is_last_omitted = REVISION_EVENTS_BYTES_MAX < revision_bytes;
-            Ok(if read.is_last_omitted {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            })
+
+            if revision_bytes > REVISION_EVENTS_BYTES_MAX {
+                read.is_last_omitted = true;
+                return Ok(ControlFlow::Break(()));
+            }
+            Ok(ControlFlow::Continue(()))
         })?;
+
         if read.is_last_omitted {
             read.events.pop();
-        } else if has_ended {
-            read.looked = current;
+        } else if !has_more {
+            read.looked = read.current;
         }
         Ok(read)
     }
