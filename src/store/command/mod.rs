@@ -149,11 +149,10 @@ impl Command {
 
     /// Returns the command's urgency: how long it may wait to share an fsync.
     ///
-    /// Kubernetes lease renewals (`/registry/leases/`, `/registry/masterleases/`) are most of an
-    /// idle cluster's writes, and their clients wait 5 seconds or more. An API server renews its
-    /// masterlease with a new lease each time, so that grant, recognised by its TTL, counts as a
-    /// renewal. Other grants are not delayed, because an event or a lock waits for them. No other
-    /// client request is delayed.
+    /// Kubernetes' lease renewals are most of an idle cluster's writes, and their clients wait 5
+    /// seconds or more. An API server renews its masterlease and its peer lease with a new lease
+    /// each time, so that grant, recognised by its TTL, counts as a renewal. Other grants are not
+    /// delayed, because an event or a lock waits for them. No other client request is delayed.
     pub fn class(&self) -> Class {
         let renews = match self {
             Self::Put(put) => is_lease_key(&put.key),
@@ -170,12 +169,16 @@ impl Command {
     }
 }
 
-const LEASE_PREFIXES: [&[u8]; 2] = [b"/registry/leases/", b"/registry/masterleases/"];
+/// The keys that Kubernetes renews periodically. The event `idle` of `make test-k3s` fails if a
+/// release of K3s has more of them.
+const LEASE_PREFIXES: [&[u8]; 3] =
+    [b"/registry/leases/", b"/registry/masterleases/", b"/registry/peerserverleases/"];
 
 /// The TTL that API servers request every ten seconds: Kubernetes' `DefaultEndpointReconcilerTTL`.
 const MASTERLEASE_TTL_SECS: i64 = 15;
 
-fn is_lease_key(key: &[u8]) -> bool {
+/// Returns whether a write of this key is a renewal, which may wait to share an fsync.
+pub fn is_lease_key(key: &[u8]) -> bool {
     LEASE_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
@@ -237,6 +240,7 @@ mod tests {
     fn only_lease_renewals_may_wait() {
         assert_eq!(txn(&["/registry/leases/kube-system/kcm"]).class(), Class::Lease);
         assert_eq!(txn(&["/registry/masterleases/10.0.0.1"]).class(), Class::Lease);
+        assert_eq!(txn(&["/registry/peerserverleases/apiserver-a"]).class(), Class::Lease);
         assert_eq!(txn(&["/registry/pods/a"]).class(), Class::Urgent);
         assert_eq!(txn(&["/registry/leases/a", "/registry/pods/a"]).class(), Class::Urgent);
         assert_eq!(txn(&[]).class(), Class::Urgent);
