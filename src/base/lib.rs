@@ -7,9 +7,9 @@
 compile_error!("k3s-server builds and runs only on Linux: use a Debian virtual machine");
 
 pub mod crypto;
+pub mod isolation;
 pub mod layout;
 pub mod limits;
-pub mod mdns;
 pub mod mutants;
 pub mod panics;
 pub mod proto;
@@ -21,6 +21,7 @@ pub mod wrap;
 pub mod env;
 pub mod fix_steps;
 pub mod hardware;
+pub mod mdns;
 pub mod metrics;
 pub mod timings;
 

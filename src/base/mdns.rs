@@ -10,6 +10,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use crate::isolation;
+
 const SOCKET: &str = "/run/avahi-daemon/socket";
 
 /// The time that avahi gets. It repeats a query after 1 s, and would give up only after 5 s, which
@@ -25,11 +27,20 @@ fn is_local(host: &str) -> bool {
         && host.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
+/// Returns whether this process must not resolve the name, neither here nor with the C library,
+/// which may query avahi too.
+pub fn is_hidden(host: &str) -> bool {
+    is_local(host) && isolation::is_isolated()
+}
+
 /// Returns the address that avahi finds, or `None` if the C library has to resolve the name.
 /// `/etc/hosts` keeps its precedence. Blocks.
 pub fn resolve(host: &str) -> Option<Ipv4Addr> {
     let name = host.trim_end_matches('.');
-    if !is_local(name) || is_listed(&fs::read_to_string("/etc/hosts").unwrap_or_default(), name) {
+    if !is_local(name) || is_hidden(name) {
+        return None;
+    }
+    if is_listed(&fs::read_to_string("/etc/hosts").unwrap_or_default(), name) {
         return None;
     }
     address_in(&request(name).ok()?)

@@ -51,6 +51,8 @@ pub mod inventory;
 
 use std::path::{Path, PathBuf};
 
+use k3s_server_base::isolation::k3s_location;
+
 /// The locations of K3s' configuration and units.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct K3sPaths {
@@ -75,11 +77,11 @@ impl Default for K3sPaths {
     /// Returns the locations on an installed system.
     fn default() -> Self {
         Self {
-            k3s_file: PathBuf::from(k3s_server_settings::config::keys::UPSTREAM_FILE),
+            k3s_file: k3s_location(k3s_server_settings::config::keys::UPSTREAM_FILE),
             units: ["/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib"]
-                .map(|dir| Path::new(dir).join("systemd/system"))
+                .map(|dir| k3s_location(dir).join("systemd/system"))
                 .into(),
-            variables: PathBuf::from("/etc/default/k3s"),
+            variables: k3s_location("/etc/default/k3s"),
         }
     }
 }

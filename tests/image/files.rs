@@ -77,6 +77,7 @@ impl Board {
             .env("PATH", format!("{}:{PATH}", self.path("bin").display()))
             .env("BOARD_ROOT", self.dir.path())
             .env("ADOPT_GROUP", "nogroup")
+            .env(k3s_server::isolation::VARIABLE, "1")
             .env("ADOPT_PROGRAM", env!("CARGO_BIN_EXE_k3s-server"))
             .output()
             .unwrap();

@@ -9,7 +9,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
@@ -58,8 +58,8 @@ fn output(dir: &Path) -> String {
 
 fn launch(dir: &Path, [client, metrics, peer]: [u16; 3]) -> Child {
     let log = fs::OpenOptions::new().create(true).append(true).open(dir.join("log")).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_k3s-server"));
-    command.env_clear().arg("server").arg("--config").arg(dir.join("config.yaml"));
+    let mut command = crate::support::machine::program();
+    command.arg("server").arg("--config").arg(dir.join("config.yaml"));
     for (flag, port) in
         [("--client-listen", client), ("--metrics-listen", metrics), ("--peer-listen", peer)]
     {

@@ -10,6 +10,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use k3s_server::isolation;
 use k3s_server::timings::SMALL;
 use k3s_server::versions::PRETEND;
 use nix::sys::signal::Signal;
@@ -39,6 +40,7 @@ pub fn program() -> Command {
     // Servers look up the names of their peers. No query may reach the developer's name server,
     // which may be slow, or know a real board named `pi-1`.
     command.env("RES_OPTIONS", "attempts:0");
+    command.env(isolation::VARIABLE, "1");
     command
 }
 

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use dns_lookup::{AddrFamily, AddrInfoHints, SockType, getaddrinfo};
 
-use k3s_server_base::mdns;
+use k3s_server_base::{isolation, mdns};
 
 /// Resolves a host name. avahi comes first, because a router's zone `local` may be outdated.
 pub async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
@@ -21,6 +21,11 @@ pub async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 
 /// Resolves a host name to all its addresses, with an extra IPv4 lookup if the result has none.
 pub(super) async fn from_c_library(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    if mdns::is_hidden(host) {
+        let why = format!("{} hides the name {host}", isolation::VARIABLE);
+        return Err(io::Error::new(io::ErrorKind::NotFound, why));
+    }
+
     let found: io::Result<Vec<SocketAddr>> =
         tokio::net::lookup_host((host, port)).await.map(Iterator::collect);
     let has_ipv4 = found.as_ref().is_ok_and(|found| found.iter().any(SocketAddr::is_ipv4));

@@ -12,6 +12,7 @@ use std::time::SystemTime;
 use crate::conversion::description::{DatastoreKind, ImportRefusal};
 use k3s_server_base::env::{Env, Open};
 use k3s_server_base::hardware;
+use k3s_server_base::isolation::k3s_location;
 use k3s_server_k3s as k3s;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
@@ -278,7 +279,7 @@ impl ImportPaths {
 
 /// Searches for a K3s datastore in `data_dir`, and in the other directories that K3s may use.
 pub fn search(data_dir: &Path) -> io::Result<ImportCandidates> {
-    let others = [Path::new(DEFAULT_DATA_DIR).to_owned(), PathBuf::from(ROOTLESS_DATA_DIR)];
+    let others = [DEFAULT_DATA_DIR, ROOTLESS_DATA_DIR].map(k3s_location);
     let paths = k3s::K3sPaths::default();
     let effective = EffectiveConfig::read(&paths);
     let found = search_directories(data_dir, others.into_iter().chain(effective.data_dir()))?;

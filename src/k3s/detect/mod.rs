@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use self::service::{K3sService, matching};
 use super::K3sPaths;
 use super::units::of_k3s;
+use k3s_server_base::isolation::k3s_location;
 use k3s_server_host::systemctl::DATASTORE;
 
 /// The path at which `k3s install`, K3s' installer and the image put the binary.
@@ -95,7 +96,7 @@ impl K3sInstallation {
         let unit = unit_of(paths, is_worker);
         let named = K3sService::of(paths, &unit).program.unwrap_or_else(|| "k3s".to_owned());
         // If the unit names an absolute path, `join` discards the directory.
-        let mut candidates = SEARCH_PATH.iter().map(|dir| Path::new(dir).join(&named));
+        let mut candidates = SEARCH_PATH.iter().map(|dir| k3s_location(dir).join(&named));
         let program = candidates.find(|path| path.is_file())?;
         let directories = paths.units.iter().map(PathBuf::as_path);
         let mut directories = [Path::new(EARLY_UNITS)].into_iter().chain(directories);

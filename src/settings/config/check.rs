@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use k3s_server_base::isolation::k3s_location;
+
 use super::key::ConfigKey;
 use super::keys::find;
 use super::kinds;
@@ -54,6 +56,10 @@ impl Validator<'_> {
     /// Returns a directory setting, and reports a relative path, which would depend on the daemon's
     /// working directory.
     pub(super) fn directory(&mut self, name: &'static str) -> PathBuf {
+        if name == "data-dir" && self.settings.one(name).is_none() {
+            return k3s_location(self.text(name));
+        }
+
         let path = PathBuf::from(self.text(name));
         if !path.is_absolute() {
             let shown = path.display().to_string();

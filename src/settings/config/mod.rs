@@ -132,7 +132,7 @@ impl Default for ConfigPaths {
     fn default() -> Self {
         Self {
             default_file: PathBuf::from(keys::DEFAULT_FILE),
-            upstream_file: PathBuf::from(keys::UPSTREAM_FILE),
+            upstream_file: k3s_server_base::isolation::k3s_location(keys::UPSTREAM_FILE),
         }
     }
 }

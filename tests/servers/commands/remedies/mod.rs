@@ -88,6 +88,7 @@ fn shell(line: &str) -> CommandResult {
     let bin = Path::new(program.get_program()).parent().unwrap().display();
     let mut shell = Command::new("sh");
     shell.env_clear().env("PATH", format!("{bin}:/usr/sbin:/usr/bin:/sbin:/bin"));
+    shell.env(k3s_server::isolation::VARIABLE, "1");
     CommandResult::of(shell.args(["-ec", line]))
 }
 
