@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::owner_file;
+use crate::config_editor;
 use k3s_server_settings::config::{Config, EnvVariables, MergedSettings, parse_text};
 
 /// The script's files beside the configuration: the checksum and a copy of the adopted file, the
@@ -62,9 +62,9 @@ pub fn merge(adopted: &str, current: &str, edited: &str) -> Option<String> {
     let mut merged = edited.to_owned();
     for key in &kept {
         merged = match current.get(key) {
-            Some((values, true)) => owner_file::with_key(&merged, &format!("{key}+"), values)?,
-            Some((values, false)) => owner_file::with_key(&merged, key, values)?,
-            None => owner_file::without_key(&merged, key)?,
+            Some((values, true)) => config_editor::with_key(&merged, &format!("{key}+"), values)?,
+            Some((values, false)) => config_editor::with_key(&merged, key, values)?,
+            None => config_editor::without_key(&merged, key)?,
         };
     }
     differences(&settings(&merged)?, &current).is_disjoint(&kept).then_some(merged)

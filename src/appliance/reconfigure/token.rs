@@ -12,7 +12,7 @@ use k3s_server_base::proto::etcdserverpb::RangeRequest;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_cluster::token::rotation;
-use k3s_server_k3s::owner_file;
+use k3s_server_k3s::config_editor;
 use k3s_server_k3s::token::take;
 use k3s_server_settings::config::{Config, TokenSource};
 
@@ -67,13 +67,13 @@ fn write(context: &JobContext<'_>, password: &str) -> io::Result<()> {
     let path = match &config.token {
         Some(TokenSource::Inline(old)) => {
             let Some(new) = renewed(old.expose()) else { return Ok(()) };
-            owner_file::set(config, "token", &[new])?
+            config_editor::set(config, "token", &[new])?
         }
         // The daemon updates that file itself.
         Some(TokenSource::File(path)) if path.starts_with(&config.db_dir) => return Ok(()),
         Some(TokenSource::File(path)) => {
             let Some(new) = renewed(&fs::read_to_string(path)?) else { return Ok(()) };
-            owner_file::replace(config, path, &format!("{new}\n"))?;
+            config_editor::replace(config, path, &format!("{new}\n"))?;
             path.clone()
         }
         Some(TokenSource::Credential(_)) | None => {

@@ -22,11 +22,11 @@ const MARKER: &str = "handed-over";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConfigOwner {
     /// k3s-server configures K3s.
-    Program,
+    K3sServer,
     /// The operator has configured a datastore in this file.
-    Owner(PathBuf),
+    Operator(PathBuf),
     /// K3s has data at this path that is not in our datastore.
-    Itself(PathBuf),
+    NotImported(PathBuf),
 }
 
 /// The traces of K3s on a board.
@@ -51,10 +51,10 @@ impl K3sOnBoard {
 pub fn config_owner(found: K3sOnBoard, imported: bool) -> ConfigOwner {
     let K3sOnBoard { handed_over, naming, state } = found;
     match (handed_over, naming, state) {
-        (true, _, _) => ConfigOwner::Program,
-        (false, Some(file), _) => ConfigOwner::Owner(file),
-        (false, None, Some(state)) if !imported => ConfigOwner::Itself(state),
-        (false, None, _) => ConfigOwner::Program,
+        (true, _, _) => ConfigOwner::K3sServer,
+        (false, Some(file), _) => ConfigOwner::Operator(file),
+        (false, None, Some(state)) if !imported => ConfigOwner::NotImported(state),
+        (false, None, _) => ConfigOwner::K3sServer,
     }
 }
 
@@ -107,9 +107,9 @@ mod tests {
         let found = inspect(&board.paths(), &board.read(), &board.path("data"), &board.path("db"));
         let name = |path: PathBuf| path.strip_prefix(board.path("")).unwrap().display().to_string();
         match config_owner(found, imported) {
-            ConfigOwner::Program => "program".to_owned(),
-            ConfigOwner::Owner(path) => format!("owner: {}", name(path)),
-            ConfigOwner::Itself(path) => format!("itself: {}", name(path)),
+            ConfigOwner::K3sServer => "program".to_owned(),
+            ConfigOwner::Operator(path) => format!("owner: {}", name(path)),
+            ConfigOwner::NotImported(path) => format!("itself: {}", name(path)),
         }
     }
 

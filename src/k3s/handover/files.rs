@@ -74,7 +74,7 @@ pub enum HandoverOutcome {
 impl fmt::Display for HandoverOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Server | Self::Left(ConfigOwner::Program) => {
+            Self::Server | Self::Left(ConfigOwner::K3sServer) => {
                 f.write_str("K3s runs on this datastore")
             }
             Self::OwnToken(error) => write!(
@@ -83,10 +83,10 @@ impl fmt::Display for HandoverOutcome {
                  `k3s-server token rotate` gives both a new one"
             ),
             Self::Worker => f.write_str("K3s runs as a worker"),
-            Self::Left(ConfigOwner::Owner(path)) => {
+            Self::Left(ConfigOwner::Operator(path)) => {
                 write!(f, "K3s keeps its own configuration: {} names a datastore", path.display())
             }
-            Self::Left(ConfigOwner::Itself(path)) => {
+            Self::Left(ConfigOwner::NotImported(path)) => {
                 write!(f, "K3s has run without this datastore and goes on so: {}", path.display())
             }
         }
@@ -193,7 +193,7 @@ impl Handover<'_> {
         );
         let imported = found.depends_on_import() && self.holds_data_of_k3s().await;
         match config_owner::config_owner(found, imported) {
-            ConfigOwner::Program => {
+            ConfigOwner::K3sServer => {
                 match effective.other_file.as_deref().map(differences::other_file) {
                     Some((why, fix)) => Err(HandoverError::OtherFile(why, fix)),
                     None => {
@@ -202,7 +202,7 @@ impl Handover<'_> {
                     }
                 }
             }
-            theirs @ (ConfigOwner::Owner(_) | ConfigOwner::Itself(_)) => {
+            theirs @ (ConfigOwner::Operator(_) | ConfigOwner::NotImported(_)) => {
                 Ok(HandoverOutcome::Left(theirs))
             }
         }

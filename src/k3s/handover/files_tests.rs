@@ -206,7 +206,10 @@ async fn k3s_with_a_configured_datastore_is_not_touched() {
 
     let outcome = board.hand_over().await.unwrap();
 
-    assert_eq!(outcome, HandoverOutcome::Left(ConfigOwner::Owner(board.path("etc/config.yaml"))));
+    assert_eq!(
+        outcome,
+        HandoverOutcome::Left(ConfigOwner::Operator(board.path("etc/config.yaml")))
+    );
     assert!(!board.path("k3s").exists() && !board.path("etc/config.yaml.d").exists());
 }
 
@@ -280,7 +283,8 @@ async fn token_of_an_imported_k3s_becomes_the_clusters() {
     board.put("k3s/server/db/state.db", "");
     board.put("k3s/server/tls/server-ca.crt", "its own");
     board.put("k3s/server/token", "K10own::server:imported-password");
-    let left = HandoverOutcome::Left(ConfigOwner::Itself(board.path("k3s/server/db/state.db")));
+    let left =
+        HandoverOutcome::Left(ConfigOwner::NotImported(board.path("k3s/server/db/state.db")));
     assert_eq!(board.hand_over().await.unwrap(), left, "before the import");
 
     board.store.written.lock().unwrap().push("imported-password");

@@ -10,9 +10,9 @@
 use std::path::Path;
 
 use super::arguments::InstallRefusal;
+use crate::config_editor;
 use crate::existing_config::effective::texts;
 use crate::handover::settings;
-use crate::owner_file;
 use k3s_server_settings::config::{
     self, Assignment, CommandLineArgument, ConfigKey, ConfigSources, MergedSettings, ValueOrigin,
 };
@@ -85,7 +85,7 @@ fn assignments(text: &str) -> Vec<Assignment> {
 pub(super) fn apply(text: &str, setting: &CommandLineArgument) -> Option<String> {
     let (name, given) = (setting.key.name, texts(&setting.items));
     if !settings::is_additive(setting.key) {
-        return owner_file::with_key(text, name, &given);
+        return config_editor::with_key(text, name, &given);
     }
     let mut lines = assignments(text);
     lines.retain(|line| line.key.name == name);
@@ -93,7 +93,7 @@ pub(super) fn apply(text: &str, setting: &CommandLineArgument) -> Option<String>
     // The entry `zone=b` replaces the entry `zone=a`.
     values.retain(|old| given.iter().all(|new| new.split('=').next() != old.split('=').next()));
     values.extend(given);
-    let edited = owner_file::with_key(text, name, &values)?;
+    let edited = config_editor::with_key(text, name, &values)?;
     if !lines.iter().all(|line| line.append) {
         return Some(edited);
     }
