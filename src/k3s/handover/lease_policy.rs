@@ -136,7 +136,7 @@ impl OperatorArguments {
 }
 
 /// Publishes the policy in the runtime directory, or removes it.
-pub fn leave(directory: &Path, terms: Option<&LeasePolicy>) -> io::Result<()> {
+pub fn publish(directory: &Path, terms: Option<&LeasePolicy>) -> io::Result<()> {
     small_file::publish_json(&directory.join(POLICY_FILE), terms, 0o644)
 }
 
@@ -186,9 +186,9 @@ mod tests {
     fn policy_is_published_and_withdrawn() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, terms) = (dir.path(), OperatorArguments::default().terms("pi-1", "pi-1"));
-        leave(dir, Some(&terms)).unwrap();
+        publish(dir, Some(&terms)).unwrap();
         assert_eq!(read(dir), Some(terms));
-        leave(dir, None).unwrap();
+        publish(dir, None).unwrap();
         assert_eq!(read(dir), None);
     }
 }

@@ -183,7 +183,7 @@ impl HandoverSequence<'_> {
             let arguments = settings::component_arguments(config, &settings::elsewhere(effective));
             arguments.terms(&hostname.to_string_lossy(), &program::own_node(config, effective))
         });
-        lease_policy::leave(directory, policy.as_ref())?;
+        lease_policy::publish(directory, policy.as_ref())?;
         let (given, conflicts) = match unit {
             None => (EnvVariables::new(), Vec::new()),
             Some(unit) => {
@@ -195,7 +195,7 @@ impl HandoverSequence<'_> {
         shared::publish(directory, config, effective)?;
         own_authority::publish(directory, &config.data_dir)?;
         conflicts::publish(directory, &conflicts)?;
-        variables::leave(directory, &given)
+        variables::publish(directory, &given)
     }
 
     /// Starts K3s even if the preparation fails. The error makes systemd repeat the handover.

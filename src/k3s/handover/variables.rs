@@ -63,7 +63,7 @@ pub fn text(variables: &EnvVariables) -> String {
 
 /// Publishes the variables in the runtime directory. Only root may read them, because a proxy's URL
 /// may contain a password.
-pub fn leave(directory: &Path, variables: &EnvVariables) -> io::Result<()> {
+pub fn publish(directory: &Path, variables: &EnvVariables) -> io::Result<()> {
     small_file::publish(&directory.join(FILE), text(variables).as_bytes(), 0o600)
 }
 

@@ -104,7 +104,7 @@ fn cluster(lan: &Lan) -> Cluster {
         (machine.address, machine.place) = (lan.address(at), Some(lan.place(at)));
         let (own, handover) = (machine.dir.join("k3s-server"), handover_directory(machine));
         [&own, &handover].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
-        lease_policy::leave(
+        lease_policy::publish(
             &handover,
             Some(&OperatorArguments::default().terms(&machine.name, &machine.name)),
         )
