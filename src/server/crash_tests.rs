@@ -151,10 +151,12 @@ struct Server {
 impl Server {
     fn new(disk: FaultDisk, [high, low]: [u8; 2], number: u8, lines: &str) -> Self {
         let address = Ipv4Addr::new(127, high, low, number);
+        // The last two keys keep the server from reading a K3s that is installed on this machine.
         let text = format!(
             "node-name: pi-{number}\nnode-ip: {address}\ndb-dir: {DIR}\n\
              client-listen: {address}:2379\npeer-listen: {address}:2380\n\
-             metrics-listen: {address}:2381\n{lines}"
+             metrics-listen: {address}:2381\ndata-dir: /nonexistent\ncluster-init-empty: true\n\
+             {lines}"
         );
         let request = ConfigSources {
             command_line: Vec::new(),
