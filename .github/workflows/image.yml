@@ -5,6 +5,11 @@ name: image
 on:
   workflow_dispatch:
   workflow_call:
+    inputs:
+      for-release:
+        description: Build with the profile of a release, and keep the tested files for it
+        type: boolean
+        default: false
   schedule:
     - cron: "23 4 * * 2"
 
@@ -19,7 +24,7 @@ jobs:
       - uses: actions/checkout@v7.0.1
         with:
           persist-credentials: false
-      - run: .ci/in-debian make image
+      - run: .ci/in-debian make image PROFILE=${{ inputs.for-release && 'dist' || 'release' }}
       # The upload comes first, so that an image that fails the test can be examined.
       - uses: actions/upload-artifact@v7
         with:
@@ -31,6 +36,16 @@ jobs:
       # A container can neither load modules nor raise this limit.
       - run: sudo modprobe --all overlay br_netfilter vxlan && sudo sysctl fs.inotify.max_user_instances=1024
       - run: .ci/in-debian make test-install IMAGES=download
+      - uses: actions/upload-artifact@v7
+        if: inputs.for-release
+        with:
+          name: tested
+          path: |
+            target/in-debian/image/*.img.zst
+            target/in-debian/image/*.txt
+            target/in-debian/deb/*.deb
+          if-no-files-found: error
+          overwrite: true
       - uses: actions/upload-artifact@v7
         if: failure()
         with:

@@ -41,6 +41,8 @@ jobs:
   image:
     needs: check
     uses: ./.github/workflows/image.yml
+    with:
+      for-release: true
 
   test-k3s:
     needs: check
@@ -51,24 +53,12 @@ jobs:
     runs-on: ${{ matrix.runner }}
     steps:
       - uses: actions/checkout@v7.0.1
+      # A container can neither load modules nor raise this limit.
+      - run: sudo modprobe --all overlay br_netfilter vxlan && sudo sysctl fs.inotify.max_user_instances=1024
       - run: .ci/in-debian make test-k3s
 
-  # A native build uses the Rust of rust-toolchain.toml. A cross build would use whichever one Debian has.
-  build-arm64:
-    needs: check
-    runs-on: ubuntu-24.04-arm
-    steps:
-      - uses: actions/checkout@v7.0.1
-      - run: .ci/in-debian cargo build --locked --profile dist
-      - uses: actions/upload-artifact@v7
-        with:
-          name: arm64
-          path: target/in-debian/dist/k3s-server
-          if-no-files-found: error
-          overwrite: true
-
   release:
-    needs: [test, audit, image, test-k3s, build-arm64]
+    needs: [test, audit, image, test-k3s]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -78,10 +68,10 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v8
         with:
-          name: arm64
-          path: target/in-debian/built/arm64
+          name: tested
+          path: target/in-debian/tested
       - run: >-
-          .ci/in-debian make release BUILT=target/built
+          .ci/in-debian make release TESTED=target/tested
           RELEASE_URL="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
       - run: packaging/github release "$GITHUB_REF_NAME" target/in-debian/publish/k3s-server-*
         if: github.event_name == 'push'
