@@ -105,6 +105,14 @@ make_target_directory() {
     ! is_under_sudo || chown "$SUDO_USER:" target
 }
 
+# Lets the user replace or delete what root has written into the clone.
+give_to_builder() { # paths
+    is_under_sudo || return 0
+    for written in "$@"; do
+        [ ! -e "$written" ] || chown -R "$SUDO_USER:" "$written"
+    done
+}
+
 rust_version() { sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml; }
 is_at_most() { [ "$(printf '%s\n' "$1" "$2" | sort -V | tail -n 1)" = "$2" ]; }
 

@@ -34,7 +34,11 @@ const READY: &str = " event=Ready";
 
 /// Returns a command that runs the binary under test.
 pub fn program() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_k3s-server"));
+    // `.ci/test` provides a copy that other users can run, even if they cannot enter the clone.
+    let public_copy = std::env::var_os("TEST_SERVER");
+    let binary = public_copy.unwrap_or_else(|| env!("CARGO_BIN_EXE_k3s-server").into());
+    let mut command = Command::new(binary);
+
     // The developer's own `K3S_*` and journal variables must not affect the test.
     command.env_clear();
     // Servers look up the names of their peers. No query may reach the developer's name server,
