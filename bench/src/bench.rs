@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Cluster;
 use crate::limit::{self, Limit};
 use crate::load::watchers::Watchers;
-use crate::load::{Recorder, burst, kubernetes, puts, updates};
+use crate::load::{Recorder, apps, burst, kubernetes, puts, updates};
 use crate::measures::{Measures, between};
 use crate::plan::{Group, StalledCard, Work};
 use crate::rig::Medium;
@@ -87,7 +87,7 @@ pub async fn run_group(
     }
     for work in fresh {
         let case = match work {
-            Work::Idle => idle(group, subjects, settings).await?,
+            Work::Idle | Work::Apps => wear(group, work, subjects, settings).await?,
             _ => alone(group, work, subjects, settings).await?,
         };
         done(case)?;
@@ -95,7 +95,7 @@ pub async fn run_group(
     Ok(())
 }
 
-/// Returns etcd and the default k3s-server. Variants take part only in the idle trace.
+/// Returns etcd and the default k3s-server. Variants take part only in [`wear`].
 fn compared(subjects: &[Subject]) -> impl Iterator<Item = &Subject> {
     subjects.iter().filter(|subject| subject.settings.is_empty())
 }
@@ -406,11 +406,16 @@ async fn roll(cluster: &mut Cluster) -> Result<(Measures, Recorder), Failure> {
     Ok((measures, recorder))
 }
 
-/// Runs the idle trace on all subjects at once. It uses 1 % of the machine, and byte counts are
-/// exact.
-async fn idle(group: &Group, subjects: &[Subject], settings: &Settings) -> Result<Case, Failure> {
+/// Simulates a Kubernetes cluster on all subjects at once. That uses little of the machine, and
+/// byte counts are exact.
+async fn wear(
+    group: &Group,
+    work: Work,
+    subjects: &[Subject],
+    settings: &Settings,
+) -> Result<Case, Failure> {
     let mut clusters = Vec::new();
-    for subject in subjects.iter().filter(|subject| runs_workload(subject, group, Work::Idle)) {
+    for subject in subjects.iter().filter(|subject| runs_workload(subject, group, work)) {
         let mut cluster = start(group, subject, settings, 0, clusters.len()).await?;
         // Write as many objects as a small cluster has.
         let connections = cluster.connections(3, CALL_TIMEOUT).await?;
@@ -433,9 +438,9 @@ async fn idle(group: &Group, subjects: &[Subject], settings: &Settings) -> Resul
     for cluster in &clusters {
         let connections = cluster.connections(3, CALL_TIMEOUT).await?;
         before.push(cluster.sample().await?);
-        tasks.push(tokio::spawn(async move { kubernetes::idle(&connections, length).await }));
+        tasks.push(tokio::spawn(simulate_cluster(connections, work, length)));
     }
-    let mut case = Case { name: group.case(Work::Idle), ..Case::default() };
+    let mut case = Case { name: group.case(work), ..Case::default() };
     for ((cluster, before), task) in clusters.iter().zip(before).zip(tasks) {
         let recorder = task.await?;
         let after = cluster.sample().await?;
@@ -444,6 +449,24 @@ async fn idle(group: &Group, subjects: &[Subject], settings: &Settings) -> Resul
         case.rounds.insert(cluster.subject.name.clone(), vec![measures]);
     }
     Ok(case)
+}
+
+async fn simulate_cluster(
+    connections: Vec<etcd_client::Client>,
+    work: Work,
+    length: Duration,
+) -> Recorder {
+    let recorder = Recorder::new();
+    let mut clients = vec![kubernetes::spawn(&connections, &recorder)];
+    if work == Work::Apps {
+        clients.push(apps::spawn(&connections, &recorder));
+    }
+
+    recorder.run_for(length).await;
+    for tasks in clients {
+        tasks.join_all().await;
+    }
+    recorder
 }
 
 /// Runs a workload that needs a new cluster, for one subject after the other.

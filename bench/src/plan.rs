@@ -35,6 +35,8 @@ pub enum Work {
     Roll,
     /// An idle Kubernetes cluster. All subjects run at the same time, on new clusters.
     Idle,
+    /// The same cluster with add-ons, GitOps and a CronJob.
+    Apps,
     /// The memory usage when idle, with 100 MB of data, and with 10,000 watchers. Needs a new
     /// cluster.
     Memory,
@@ -63,6 +65,7 @@ impl Work {
         matches!(
             self,
             Self::Idle
+                | Self::Apps
                 | Self::Memory
                 | Self::NewMember
                 | Self::CatchUp
@@ -93,6 +96,7 @@ impl fmt::Display for Work {
             Self::LeaderKill => write!(f, "leader-kill"),
             Self::Roll => write!(f, "roll"),
             Self::Idle => write!(f, "idle"),
+            Self::Apps => write!(f, "apps"),
             Self::Memory => write!(f, "memory"),
             Self::NewMember => write!(f, "new-member"),
             Self::CatchUp => write!(f, "catch-up"),
@@ -144,6 +148,7 @@ pub fn everything() -> Vec<Group> {
         Work::Roll,
         Work::Upkeep,
         Work::Idle,
+        Work::Apps,
         Work::Memory,
         Work::NewMember,
         Work::CatchUp,

@@ -152,8 +152,9 @@ fn seconds(case: &Case, subject: &str) -> Option<f64> {
 fn more(case: &Case) -> String {
     let mut output = Vec::new();
     for measure in MORE {
-        let is_idle_only = measure.ends_with("per_day") || *measure == "flushes_s";
-        if is_idle_only && !case.name.ends_with("/idle") {
+        let is_wear_case = case.name.ends_with("/idle") || case.name.ends_with("/apps");
+        let is_wear = measure.ends_with("per_day") || *measure == "flushes_s";
+        if is_wear && !is_wear_case {
             continue;
         }
         let of = |subject: &String| {

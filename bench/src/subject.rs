@@ -182,6 +182,7 @@ impl Subject {
     pub fn backup_command(&self, data: &Path) -> Option<Command> {
         let mut command = Command::new(&self.program);
         command.args(["etcd-snapshot", "save", "--config"]).arg(data.join("config.yaml"));
+        command.env("K3S_SERVER_ISOLATED", "1");
         (self.kind == Kind::Ours).then_some(command)
     }
 
@@ -267,6 +268,7 @@ impl Subject {
         let mut command = Command::new("ionice");
         command.args(["-c", if self.is_realtime { "realtime" } else { "none" }]).arg(&self.program);
         command.arg("server").arg("--config").arg(file);
+        command.env("K3S_SERVER_ISOLATED", "1");
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         Ok(command)
     }

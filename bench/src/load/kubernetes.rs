@@ -2,9 +2,9 @@
 //!
 //! Each lease holder is a task on its own server's connection, and writes as the API server does,
 //! with a transaction that compares the object's revision. The load is reconstructed from
-//! Kubernetes' intervals, not recorded: controller leases every 2 s; node, API server and master
-//! leases every 10 s; an event every 20 s; a node status and a compaction every 5 minutes; and for
-//! each server two reads a second and five watches.
+//! Kubernetes' intervals, not recorded: controller leases every 2 s; node, API server, master and
+//! peer leases every 10 s; an event every 20 s; a node status and a compaction every 5 minutes; and
+//! for each server two reads a second and five watches.
 
 use std::time::{Duration, Instant};
 
@@ -21,21 +21,24 @@ const CONTROLLERS: &[&str] =
 const SERVERS: usize = 3;
 const NODES: usize = 5;
 
+pub(super) const EVENT_BYTES: usize = 850;
+pub(super) const EVENT_TTL_SECONDS: i64 = 3_660;
+
 /// An object that is updated repeatedly.
-struct Object {
-    key: String,
+pub(super) struct Object {
+    pub(super) key: String,
     revision: i64,
     size: usize,
 }
 
 impl Object {
-    fn new(key: String, size: usize) -> Self {
+    pub(super) fn new(key: String, size: usize) -> Self {
         Self { key, revision: 0, size }
     }
 
     /// Updates the object. After a conflict it adopts the current revision, so that the next update
     /// succeeds.
-    async fn update(
+    pub(super) async fn update(
         &mut self,
         client: &mut KvClient,
         recorder: &Recorder,
@@ -68,9 +71,8 @@ impl Object {
     }
 }
 
-/// Simulates one idle cluster for `length`.
-pub async fn idle(connections: &[Client], length: Duration) -> Recorder {
-    let recorder = Recorder::new();
+/// Starts the clients, which run until the recorder stops them.
+pub fn spawn(connections: &[Client], recorder: &Recorder) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     let at = |index: usize| connections[index % connections.len()].clone();
     for (index, name) in CONTROLLERS.iter().enumerate() {
@@ -89,7 +91,10 @@ pub async fn idle(connections: &[Client], length: Duration) -> Recorder {
         let key = format!("/registry/leases/kube-system/apiserver-{server:032x}");
         let object = Object::new(key, 460);
         tasks.spawn(renew(at(server), recorder.clone(), object, 10.0, 0.1 + phase));
-        tasks.spawn(reconcile_endpoint(at(server), recorder.clone(), server, phase));
+        for (kind, offset) in [("masterleases", 0.0), ("peerserverleases", 0.2)] {
+            let key = format!("/registry/{kind}/10.0.0.{server}");
+            tasks.spawn(reconcile_endpoint(at(server), recorder.clone(), key, phase + offset));
+        }
         tasks.spawn(read_leases(at(server), recorder.clone()));
         for kind in ["leases", "minions", "events", "pods", "masterleases"] {
             tasks.spawn(follow(at(server), recorder.clone(), format!("/registry/{kind}/")));
@@ -97,14 +102,18 @@ pub async fn idle(connections: &[Client], length: Duration) -> Recorder {
     }
     tasks.spawn(emit_events(at(0), recorder.clone()));
     tasks.spawn(compact(at(0), recorder.clone()));
-    recorder.run_for(length).await;
-    tasks.join_all().await;
-    recorder
+    tasks
 }
 
 /// Updates one object every `seconds`. The first update comes after the fraction `phase` of that
 /// interval.
-async fn renew(client: Client, recorder: Recorder, mut object: Object, seconds: f64, phase: f64) {
+pub(super) async fn renew(
+    client: Client,
+    recorder: Recorder,
+    mut object: Object,
+    seconds: f64,
+    phase: f64,
+) {
     let mut client = client.kv_client();
     let mut random = Random::new(object.key.len() as u64 + (phase * 1e3) as u64);
     let begin = Instant::now();
@@ -119,10 +128,10 @@ async fn renew(client: Client, recorder: Recorder, mut object: Object, seconds: 
 
 /// Simulates the API server's endpoint reconciler, which every 10 s grants a lease of 15 s and
 /// writes a key under it.
-async fn reconcile_endpoint(client: Client, recorder: Recorder, server: usize, phase: f64) {
+async fn reconcile_endpoint(client: Client, recorder: Recorder, key: String, phase: f64) {
     let (mut kv, mut leases) = (client.kv_client(), client.lease_client());
-    let mut object = Object::new(format!("/registry/masterleases/10.0.0.{server}"), 140);
-    let mut random = Random::new(900 + server as u64);
+    let mut object = Object::new(key, 140);
+    let mut random = Random::new(phase.to_bits());
     let begin = Instant::now();
     for round in 0.. {
         let due = begin + Duration::from_secs_f64(10.0 * (f64::from(round) + phase));
@@ -152,13 +161,13 @@ async fn emit_events(client: Client, recorder: Recorder) {
             return;
         }
         if round % 3 == 0 {
-            match leases.grant(3_660, None).await {
+            match leases.grant(EVENT_TTL_SECONDS, None).await {
                 Ok(granted) => lease = granted.id(),
                 Err(error) => recorder.failed(&error),
             }
         }
         let key = format!("/registry/events/default/event.{:016x}", random.next());
-        let mut event = Object::new(key, 850);
+        let mut event = Object::new(key, EVENT_BYTES);
         event.update(&mut kv, &recorder, "event", &mut random, lease).await;
     }
 }

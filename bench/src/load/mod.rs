@@ -1,5 +1,6 @@
 //! The workloads and the recording of their results. They are the same for every datastore.
 
+pub mod apps;
 pub mod burst;
 pub mod kubernetes;
 pub mod puts;
