@@ -101,6 +101,17 @@ impl std::ops::Sub for Counters {
     }
 }
 
+/// Counts the pages of a directory's files that are in the page cache.
+pub fn cached_pages(directory: &Path) -> u64 {
+    let mut pages = 0;
+    for entry in fs::read_dir(directory).unwrap() {
+        let file = entry.unwrap().path();
+        let count = run("fincore", &["--noheadings", "--output=PAGES", text(&file)]).unwrap();
+        pages += count.trim().parse::<u64>().unwrap();
+    }
+    pages
+}
+
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }

@@ -111,6 +111,24 @@ async fn isolated_append_costs_one_block_and_one_flush() {
     assert_eq!(cost, Counters { bytes: WRITES * BLOCK, flushes: WRITES });
 }
 
+/// A write through the page cache can wait for other programs' dirty pages. The log falls back to
+/// such writes without an error, so only the cache shows which kind it has used.
+#[tokio::test]
+async fn appends_bypass_the_page_cache() {
+    let mut log = Log::open(card(), &host::env(), WalOptions::default().linger).await;
+    let directory = log.card.mount_point().join("wal");
+    log.card.forget(&directory);
+    let cached_before = card::cached_pages(&directory);
+
+    for _ in 0..20 {
+        log.append(1, Urgency::Urgent).await.unwrap();
+    }
+
+    let cached_after = card::cached_pages(&directory);
+    log.close().await;
+    assert!(cached_after <= cached_before, "{cached_after} pages after {cached_before}");
+}
+
 /// Without `lazytime`, the first append reads the inode's block to journal the new modification
 /// time.
 #[tokio::test]

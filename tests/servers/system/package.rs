@@ -173,6 +173,7 @@ fn board_package_upgrades_an_old_card_reversibly() {
     let realtime = "cd /proc/$(systemctl show --value --property=MainPID k3s-server)/task; \
         for id in *; do ionice -p $id 2>&1 | grep -q ^realtime && cat $id/comm; done | grep -v client-io | sort";
     assert_eq!(host.shell(realtime), "io-priority\nwal-filler\nwal-writer\n");
+    assert!(writes_log_directly(host), "the unit's sandbox prevents direct writes");
     // These hosts have no SD card, so the script only reverts the changes that are recorded.
     let noted = "touch /root/queue; echo write $$ /root/queue >/run/k3s-server-board.card";
     let is_taken_back = "grep -qx $$ /root/queue";
@@ -183,4 +184,21 @@ fn board_package_upgrades_an_old_card_reversibly() {
     assert_eq!(host.shell(SETTINGS), before);
     host.shell("test ! -L /etc/systemd/system/sysinit.target.wants/k3s-server-adopt.service");
     assert_eq!(host.value("kept"), "1");
+}
+
+/// Returns whether the server has a file of its log open for writing with `O_DIRECT`.
+fn writes_log_directly(host: &Host) -> bool {
+    use nix::fcntl::OFlag;
+
+    host.put("direct", "1");
+    let octal_flags = host.shell(&format!(
+        "cd /proc/{}; for fd in $(find fd -lname '*/wal/*' -printf '%f ' 2>/dev/null); do \
+         sed -n 's/^flags://p' fdinfo/$fd; done",
+        host.main_pid()
+    ));
+
+    octal_flags
+        .split_whitespace()
+        .map(|octal| OFlag::from_bits_retain(i32::from_str_radix(octal, 8).unwrap()))
+        .any(|flags| flags.contains(OFlag::O_DIRECT | OFlag::O_RDWR))
 }
