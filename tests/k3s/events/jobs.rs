@@ -6,6 +6,7 @@ use std::thread;
 
 use serde_json::{Value as Json, json};
 
+use super::periodic_writes;
 use crate::api::items;
 use crate::apps::{self, DEPLOYMENTS, PODS};
 use crate::home::{self, SERVERS, WORKER, until};
@@ -56,11 +57,25 @@ fn memory(host: &Host) -> u64 {
 /// Measures an idle cluster. This is the only event that pauses the writing client.
 pub fn idle(scene: &mut Scene<'_>) {
     scene.clients.writes.pause(true);
+    let mut key_writes = None;
     let cards = thread::scope(|scope| {
         let hosts = SERVERS.map(|at| scene.host(at));
-        hosts.map(|host| scope.spawn(move || written(host))).map(|one| one.join().unwrap())
+        let traces = hosts.map(|host| scope.spawn(move || written(host)));
+        if !scene.setup.is_stock {
+            let length = std::time::Duration::from_secs(IDLE_SECONDS);
+            key_writes = Some(periodic_writes::observe(hosts[0], length));
+        }
+        traces.map(|trace| trace.join().unwrap())
     });
     scene.clients.writes.pause(false);
+
+    if let Some(writes) = key_writes {
+        let counts: Vec<_> =
+            writes.iter().map(|(kind, it)| format!("{kind} {}", it.count)).collect();
+        scene.note(format!("writes in {IDLE_SECONDS} s: {}", counts.join(", ")));
+        periodic_writes::assert_all_known(&writes);
+    }
+
     let mut all = BTreeMap::<_, u64>::new();
     cards.iter().flatten().for_each(|(writer, bytes)| *all.entry(*writer).or_default() += bytes);
     let daily = |bytes: u64| bytes / 3 * 86_400 / IDLE_SECONDS / 1_000_000;

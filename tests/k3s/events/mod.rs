@@ -11,6 +11,7 @@ mod large_lists;
 mod memory;
 mod notes;
 mod one_file;
+mod periodic_writes;
 mod rollouts;
 mod settings;
 mod stopping;
