@@ -239,13 +239,7 @@ impl Node {
         let log_store = LogStore::new(wal.clone(), Arc::clone(&mark));
         let fences = Fences::of(&store)?;
         followers.insert(0, Arc::new(fences.clone()));
-        let machine = StateMachine::new(
-            store.clone(),
-            wal.clone(),
-            mark.clone(),
-            followers,
-            counters.clone(),
-        );
+        let machine = StateMachine::new(&store, &wal, mark.clone(), followers, counters.clone());
 
         let check_quorum = CheckQuorum::new(silent_max);
         let peers = Peers::new(Arc::clone(&transport), id, counters.clone(), check_quorum.clone());
@@ -259,14 +253,13 @@ impl Node {
         check_quorum.follow(&raft);
 
         let (fail, failure) = watch::channel(None);
-        let (StatusChannels { status, leader }, status_updater) =
-            spawn_status_updater(&raft, cluster, id, &counters, fail.clone());
+        let (channels, updater) = spawn_status_updater(&raft, cluster, id, &counters, fail.clone());
 
         let (checkpoint_requests, receiver) = mpsc::unbounded_channel();
         let checkpointer = Checkpointer {
             schedule: Schedule::new(options.checkpoint, env.clock.now(), bytes_written(&wal)),
             env: env.clone(),
-            status: status.clone(),
+            status: channels.status.clone(),
             raft: raft.clone(),
             wal: wal.clone(),
             store: store.clone(),
@@ -275,8 +268,7 @@ impl Node {
         };
         let checkpoints = tokio::spawn(checkpointer.run(receiver));
 
-        let (reads, requests) = mpsc::channel(read::WAITING_MAX);
-        let reader = Reader { raft: raft.clone(), transport: Arc::clone(&transport), id, requests };
+        let (reads, reader) = Reader::new(raft.clone(), Arc::clone(&transport), id);
 
         let shared = Shared {
             raft,
@@ -285,12 +277,12 @@ impl Node {
             store,
             env,
             id,
-            status,
+            status: channels.status,
             failure,
             fail,
             counters,
             mark,
-            relay: Relay::new(Arc::clone(&transport), leader),
+            relay: Relay::new(Arc::clone(&transport), channels.leader),
             follower_activity,
             deliveries,
             transport,
@@ -305,7 +297,7 @@ impl Node {
             proposal_lock: Arc::default(),
             unchecked_bytes: Mutex::default(),
             stopping: AtomicBool::default(),
-            tasks: vec![status_updater, checkpoints, tokio::spawn(reader.run())],
+            tasks: vec![updater, checkpoints, tokio::spawn(reader.run())],
         };
         Ok(Self::with_background_tasks(shared, options))
     }

@@ -77,7 +77,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
         let mark = Arc::new(CheckpointMark::new(Some(everything)));
         let counters = Counters::new(host::env().clock, Duration::from_secs(1), LogIndex::new(0));
         let machine =
-            StateMachine::new(store, wal.clone(), Arc::clone(&mark), vec![], Arc::new(counters));
+            StateMachine::new(&store, &wal, Arc::clone(&mark), vec![], Arc::new(counters));
         Ok((dir, LogStore::new(wal, mark), machine))
     }
 }

@@ -118,13 +118,23 @@ struct Position {
 
 /// The task that confirms the read index for all waiting reads.
 pub(crate) struct Reader {
-    pub(crate) raft: Raft,
-    pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) id: NodeId,
-    pub(crate) requests: mpsc::Receiver<Request>,
+    raft: Raft,
+    transport: Arc<dyn Transport>,
+    id: NodeId,
+    requests: mpsc::Receiver<Request>,
 }
 
 impl Reader {
+    /// Creates the task, and the channel on which it receives the reads.
+    pub(crate) fn new(
+        raft: Raft,
+        transport: Arc<dyn Transport>,
+        id: NodeId,
+    ) -> (mpsc::Sender<Request>, Self) {
+        let (sender, requests) = mpsc::channel(WAITING_MAX);
+        (sender, Self { raft, transport, id, requests })
+    }
+
     pub(crate) async fn run(mut self) {
         let mut waiting: Vec<Request> = Vec::new();
         loop {

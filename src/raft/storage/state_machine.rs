@@ -109,14 +109,14 @@ struct Done {
 
 impl StateMachine {
     pub(crate) fn new(
-        store: Store,
-        wal: Wal,
+        store: &Store,
+        wal: &Wal,
         checkpoint: Arc<CheckpointMark>,
         followers: Vec<Arc<dyn StoreObserver>>,
         counters: Arc<Counters>,
     ) -> Self {
         let window = (counters.now(), 0);
-        Self { store, wal, checkpoint, followers, counters, window }
+        Self { store: store.clone(), wal: wal.clone(), checkpoint, followers, counters, window }
     }
 
     /// Throttles the store's background writes while the load is low, to leave the card free for
