@@ -27,7 +27,7 @@ use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::{self, flags};
 use k3s_server_cluster::pki::CertificateOwner;
 use k3s_server_data::data_dir;
-use k3s_server_data::recovery::configured_server::closest_relation;
+use k3s_server_data::recovery::configured_server::{ServerRelation, closest_relation};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{carry, conflicts, differences};
 use k3s_server_k3s::handover::own_authority;
@@ -60,61 +60,91 @@ pub(super) struct CheckArgs {
 }
 
 pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let (mut result, format, paths) =
-        (config::load(&call.request()), args.format.output, call.paths());
-    let carried = result.as_ref().ok().and_then(|loaded| carry::plan(loaded, &paths));
+    let format = args.format.output;
+    let paths = call.paths();
+    let mut loaded = match config::load(&call.request()) {
+        Ok(loaded) => loaded,
+        Err(problems) => {
+            report::check(&problems, &[], None, format, call.out)?;
+            return Err(CommandFailure::configuration(""));
+        }
+    };
+
+    let carried = carry::plan(&loaded, &paths);
     if let Some(carried) = &carried {
-        let mut loaded = carried.loaded.clone();
-        let refusal = carried.refusal.as_ref().map(|why| Problem::error(ValueOrigin::Default, why));
-        loaded.problems.extend(refusal.map(|it| it.fix("correct K3s' configuration")));
-        result = Ok(loaded);
+        loaded = carried.loaded.clone();
+        if let Some(why) = &carried.refusal {
+            loaded
+                .problems
+                .push(Problem::error(ValueOrigin::Default, why).fix("correct K3s' configuration"));
+        }
     }
-    let is_worker = result.as_ref().is_ok_and(|loaded| worker::is_worker(&loaded.config));
-    if let Some(loaded) = result.as_mut().ok().filter(|_| is_worker) {
-        loaded.problems.extend(worker_problem(&loaded.config, &paths));
-    }
+
+    let LoadedConfig { config, mut problems, .. } = loaded;
+    let is_worker = worker::is_worker(&config);
     let effective = EffectiveConfig::of_role(&paths, is_worker);
-    if let Ok(loaded) = &mut result {
-        loaded.problems.extend(config::refused_labels(&effective.all, "so K3s will not start"));
-        loaded.problems.extend(config::refused_taints(&effective.all));
-        for path in own_authority::unusable(&loaded.config.data_dir) {
-            let what = format!("the CA {} {}", path.display(), own_authority::UNUSABLE);
-            let warning = Problem::warning(ValueOrigin::Default, what);
-            loaded.problems.push(warning.fix(own_authority::UNUSABLE_FIX));
-        }
+    if is_worker {
+        problems.extend(worker_problem(&config, &paths));
     }
-    let is_named = call.given.iter().any(|given| given.key.name == "server");
-    let valid = result.as_ref().ok().filter(|loaded| !loaded.problems.has_errors());
+    problems.extend(k3s_warnings(&config, &effective));
+
     // A worker has no datastore, and its K3s gets the critical flags from a server.
-    let check_outcome = valid.filter(|_| !is_worker).map(|loaded| {
-        evaluate(&loaded.config, &effective, is_named, args.would_start)
-            .with_edits(paths.is_handed_over() && !is_named)
-    });
-    report::check(&result, check_outcome.as_ref(), format, call.out)?;
-    if let (Some(LoadedConfig { config, .. }), OutputFormat::Text) = (valid, format) {
-        carried.iter().try_for_each(|carried| carried.show(call.out))?;
-        let is_handed_over = paths.is_handed_over();
-        let mut remarks = if is_worker {
-            Vec::new()
-        } else {
-            differences::remarks(config, &effective, is_handed_over)
-        };
-        if is_handed_over && carried.is_none() {
-            remarks.extend(conflicts::remark(config, &effective, &call.world.host));
-        }
-        remarks.iter().try_for_each(|remark| writeln!(call.out, "{remark}"))?;
+    let outcome = if is_worker || problems.has_errors() {
+        None
+    } else {
+        let is_named = call.given.iter().any(|given| given.key.name == "server");
+        let outcome = evaluate(&config, &effective, is_named, args.would_start);
+        Some(outcome.with_edits(paths.is_handed_over() && !is_named))
+    };
+    report::check(&problems, config.files(), outcome.as_ref(), format, call.out)?;
+    if problems.has_errors() {
+        return Err(CommandFailure::configuration(""));
     }
-    if is_worker && valid.is_some() {
-        return Ok(());
-    }
-    match check_outcome {
-        // Scripts rely on this status to find a file that differs from the cluster.
-        Some(it) if matches!(it.flags, FlagComparison::Edited { .. }) && !args.would_start => {
-            Err(CommandFailure::configuration(""))
+
+    if format == OutputFormat::Text {
+        let mut remarks = Vec::new();
+        if !is_worker {
+            remarks = differences::remarks(&config, &effective, paths.is_handed_over());
         }
-        Some(check_outcome) if check_outcome.is_good() => Ok(()),
-        Some(check_outcome) if !check_outcome.is_configuration() => Err(CommandFailure::failed("")),
-        Some(_) | None => Err(CommandFailure::configuration("")),
+        if let Some(carried) = &carried {
+            carried.show(call.out)?;
+        } else if paths.is_handed_over() {
+            remarks.extend(conflicts::remark(&config, &effective, &call.world.host));
+        }
+        for remark in remarks {
+            writeln!(call.out, "{remark}")?;
+        }
+    }
+
+    outcome.map_or(Ok(()), |outcome| exit_status(&outcome, args))
+}
+
+/// Returns the warnings about settings and files with which K3s would not work.
+fn k3s_warnings(config: &Config, effective: &EffectiveConfig) -> Vec<Problem> {
+    let mut warnings = config::refused_labels(&effective.all, "so K3s will not start");
+    warnings.extend(config::refused_taints(&effective.all));
+
+    for path in own_authority::unusable(&config.data_dir) {
+        let what = format!("the CA {} {}", path.display(), own_authority::UNUSABLE);
+        warnings
+            .push(Problem::warning(ValueOrigin::Default, what).fix(own_authority::UNUSABLE_FIX));
+    }
+
+    warnings
+}
+
+fn exit_status(outcome: &CheckOutcome, args: &CheckArgs) -> Result<(), CommandFailure> {
+    // Scripts rely on this status to find a file that differs from the cluster.
+    if matches!(outcome.flags, FlagComparison::Edited { .. }) && !args.would_start {
+        return Err(CommandFailure::configuration(""));
+    }
+
+    if outcome.is_good() {
+        Ok(())
+    } else if outcome.is_configuration() {
+        Err(CommandFailure::configuration(""))
+    } else {
+        Err(CommandFailure::failed(""))
     }
 }
 
@@ -143,37 +173,34 @@ fn evaluate(
 ) -> CheckOutcome {
     let identity = Identity::load(&host::env(), &config.db_dir);
     let on_disk = identity.as_ref().ok().copied().flatten();
-    let disk = || match &identity {
-        Err(error) => Err(FlagsFetchError::for_now(error)),
-        Ok(_) => data_dir::recorded_flags(&config.db_dir).map_err(FlagsFetchError::for_now),
-    };
-    let cluster = || query_cluster_flags(config, Arc::new(join::NetworkDialer));
     let seen = flags::seen(&host::env(), &config.db_dir).ok().flatten().unwrap_or_default();
     let others = seen.client_urls;
-    let neighbour = || {
-        let identity = on_disk?;
-        let own = CertificateOwner { cluster: identity.cluster, node: identity.node };
-        Some(block_on(closest_relation(config, own, &join::NetworkDialer)).ok()??.1)
-    };
-    let removed = || {
-        let target = ClientTarget::of(config);
-        block_on(target.fetch_removal_reason(&others)).ok().flatten()
-    };
-    let corrects = |record: &[u8]| {
-        let servers = [others.clone(), ClientTarget::of(config).endpoints].concat();
-        block_on(server::predict_correction(config, record, &servers)).is_ok_and(|it| it.is_some())
-    };
+
     let sources = RecordSources {
         on_disk,
         others: others.clone(),
-        disk: &disk,
-        cluster: &cluster,
-        neighbour: &neighbour,
-        removed: &removed,
+        disk: &|| match &identity {
+            Err(error) => Err(FlagsFetchError::for_now(error)),
+            Ok(_) => data_dir::recorded_flags(&config.db_dir).map_err(FlagsFetchError::for_now),
+        },
+        cluster: &|| query_cluster_flags(config, Arc::new(join::NetworkDialer)),
+        neighbour: &|| relation_to_named_servers(config, on_disk?),
+        removed: &|| block_on(ClientTarget::of(config).fetch_removal_reason(&others)).ok()?,
         import_blocker: &|| differences::import_blocker(config, effective),
-        corrects: &corrects,
+        corrects: &|record| would_correct_flags(config, record, &others),
         named: server_named,
         trusts_disk,
     };
     outcome::check(config, &sources)
+}
+
+fn relation_to_named_servers(config: &Config, identity: Identity) -> Option<ServerRelation> {
+    let local = CertificateOwner { cluster: identity.cluster, node: identity.node };
+    let (_, relation) = block_on(closest_relation(config, local, &join::NetworkDialer)).ok()??;
+    Some(relation)
+}
+
+fn would_correct_flags(config: &Config, record: &[u8], other_servers: &[String]) -> bool {
+    let servers = [other_servers.to_vec(), ClientTarget::of(config).endpoints].concat();
+    matches!(block_on(server::predict_correction(config, record, &servers)), Ok(Some(_)))
 }

@@ -245,47 +245,73 @@ pub struct RecordSources<'a> {
 pub fn check(config: &Config, sources: &RecordSources<'_>) -> CheckOutcome {
     let plan = start_plan(sources.on_disk.as_ref(), config);
     let is_named = sources.named && !config.text("server").is_empty();
-    let goes_on = sources.on_disk.is_some() && !is_named;
-    let runs = if goes_on { running(config) } else { None };
-    let removed = if goes_on && runs.is_none() { (sources.removed)() } else { None };
-    let flags = compare(config, sources, runs, plan.is_ok());
+    let continues = sources.on_disk.is_some() && !is_named;
+    let running_server = if continues { running(config) } else { None };
+    let removal_reason =
+        if continues && running_server.is_none() { (sources.removed)() } else { None };
+
+    let flags = compare(config, sources, running_server, plan.is_ok());
     let token = match plan {
         Ok(StartPlan::Bootstrap) => bootstrap_token(config),
         Ok(StartPlan::Continue { .. } | StartPlan::Reset { .. }) => kept_token(config),
         Ok(StartPlan::Join(_) | StartPlan::Listed { .. }) | Err(_) => None,
     };
-    let (mut warnings, mut refusals) = (Problems::default(), rights::refused(config));
+
+    let mut warnings = Problems::default();
     warnings.extend(other_cluster_warning(config, sources));
     warnings.extend(unusable_backup_directory(config));
-    warnings.extend(other_token_warning(config).filter(|_| sources.trusts_disk && token.is_none()));
-    if let Ok(StartPlan::Bootstrap | StartPlan::Listed { imports: true }) = plan {
-        warnings.extend(awaited_token(config));
-        match bootstrap_guard::describe_first_start(config, &host::env(), &config.db_dir) {
-            Ok(None) => refusals.append(config.network_errors().clone()),
-            Ok(Some(text)) => match (sources.import_blocker)() {
-                None => warnings.push(Problem::note(config.origin("cluster-init"), text)),
-                Some((why, fix)) => {
-                    refusals.push(Problem::error(config.origin("cluster-init"), why).fix(fix));
-                }
-            },
-            Err(refusal) => refusals
-                .push(Problem::error(config.origin("data-dir"), refusal.why).fix(refusal.fix)),
+    if sources.trusts_disk && token.is_none() {
+        warnings.extend(other_token_warning(config));
+    }
+
+    let mut refusals = rights::refused(config);
+    match plan {
+        Ok(StartPlan::Bootstrap | StartPlan::Listed { imports: true }) => {
+            warnings.extend(awaited_token(config));
+            match check_bootstrap(config, sources) {
+                Ok(import_note) => warnings.extend(import_note),
+                Err(errors) => refusals.append(errors),
+            }
         }
+        Ok(StartPlan::Listed { imports: false }) => warnings.extend(existing_k3s_warning(config)),
+        Ok(StartPlan::Reset { .. }) => refusals.extend(completed_reset(config)),
+        Ok(StartPlan::Join(_) | StartPlan::Continue { .. }) | Err(_) => {}
     }
-    if let Ok(StartPlan::Listed { imports: false }) = plan {
-        let first_start =
-            bootstrap_guard::describe_first_start(config, &host::env(), &config.db_dir);
-        let warning = |why| Problem::warning(config.origin("data-dir"), why);
-        warnings.extend(first_start.err().map(|refusal| warning(refusal.why).fix(refusal.fix)));
-    }
-    if let Ok(StartPlan::Reset { .. }) = plan {
-        refusals.extend(completed_reset(config));
-    }
-    refusals.extend(removed.map(|reason| {
+    if let Some(reason) = removal_reason {
         let what = format!("this server was removed from the cluster: {reason}");
-        Problem::error(config.origin("db-dir"), what).fix(remedy_of_removal())
-    }));
+        refusals.push(Problem::error(config.origin("db-dir"), what).fix(remedy_of_removal()));
+    }
+
     CheckOutcome { plan, token, refusals, flags, warnings }
+}
+
+/// Checks that this server can bootstrap a cluster. Returns a note if it would import K3s' data.
+fn check_bootstrap(
+    config: &Config,
+    sources: &RecordSources<'_>,
+) -> Result<Option<Problem>, Problems> {
+    let import = match bootstrap_guard::describe_first_start(config, &host::env(), &config.db_dir) {
+        Ok(Some(description)) => description,
+        Ok(None) if config.network_errors().is_empty() => return Ok(None),
+        Ok(None) => return Err(config.network_errors().clone()),
+        Err(refusal) => {
+            return Err(Problem::error(config.origin("data-dir"), refusal.why)
+                .fix(refusal.fix)
+                .into());
+        }
+    };
+
+    match (sources.import_blocker)() {
+        None => Ok(Some(Problem::note(config.origin("cluster-init"), import))),
+        Some((why, fix)) => Err(Problem::error(config.origin("cluster-init"), why).fix(fix).into()),
+    }
+}
+
+/// Warns about K3s' data on a listed server, which could join a cluster but not bootstrap one.
+fn existing_k3s_warning(config: &Config) -> Option<Problem> {
+    let refusal =
+        bootstrap_guard::describe_first_start(config, &host::env(), &config.db_dir).err()?;
+    Some(Problem::warning(config.origin("data-dir"), refusal.why).fix(refusal.fix))
 }
 
 /// Warns if other servers are named but the datastore on disk belongs to another cluster. The

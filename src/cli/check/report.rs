@@ -4,9 +4,7 @@ use std::io::{self, Write};
 
 use serde_json::{Value as Json, json};
 
-use k3s_server_settings::config::{
-    FIRST_STEPS, LoadedConfig, Problem, ProblemSeverity, Problems, ValueOrigin,
-};
+use k3s_server_settings::config::{FIRST_STEPS, Problem, ProblemSeverity, Problems, ValueOrigin};
 
 use super::outcome::{CheckOutcome, FlagComparison};
 use crate::cli::options::OutputFormat;
@@ -15,51 +13,54 @@ use k3s_server_settings::critical_flags::{FlagMismatch, FlagsError};
 
 /// Prints the configuration's problems and the predicted outcome of a start.
 pub fn check(
-    result: &Result<LoadedConfig, Problems>,
-    check_outcome: Option<&CheckOutcome>,
+    problems: &Problems,
+    files: &[String],
+    outcome: Option<&CheckOutcome>,
     format: OutputFormat,
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    let (mut problems, files) = match result {
-        Ok(loaded) => (loaded.problems.clone(), loaded.config.files()),
-        Err(problems) => (problems.clone(), [].as_slice()),
-    };
-    if let Some(check_outcome) = check_outcome {
-        problems.append(check_outcome.problems());
+    let mut problems = problems.clone();
+    if let Some(outcome) = outcome {
+        problems.append(outcome.problems());
     }
     let problems = problems.sorted();
-    let refused = check_outcome.is_some_and(CheckOutcome::is_configuration);
-    let (valid, configured) = (!problems.has_errors() && !refused, !files.is_empty());
+    let is_valid = !problems.has_errors() && !outcome.is_some_and(CheckOutcome::is_configuration);
+
     if format == OutputFormat::Json {
         let listed: Vec<Json> = problems.iter().map(problem).collect();
         let report = json!({
-            "valid": valid,
+            "valid": is_valid,
             "files": files,
             "problems": listed,
-            "start": check_outcome.and_then(|check_outcome| check_outcome.plan.as_ref().ok()).map(start),
-            "token": check_outcome.and_then(|check_outcome| check_outcome.token.as_ref()).map(|wrong| &wrong.what),
-            "flags": check_outcome.map(|check_outcome| compared(&check_outcome.flags)),
+            "start": outcome.and_then(|it| it.plan.as_ref().ok()).map(start),
+            "token": outcome.and_then(|it| it.token.as_ref()).map(|wrong| &wrong.what),
+            "flags": outcome.map(|it| compared(&it.flags)),
         });
         return writeln!(out, "{report:#}");
     }
+
     for problem in &problems {
         writeln!(out, "{problem}")?;
     }
-    let count = |severity| problems.iter().filter(|problem| problem.severity == severity).count();
-    let (errors, warnings) = (count(ProblemSeverity::Error), count(ProblemSeverity::Warning));
-    if valid {
-        writeln!(out, "the configuration is valid{}", counted(", with ", warnings, "warning"))?;
+    writeln!(out, "{}", summary(&problems, is_valid))?;
+    outcome.map_or(Ok(()), |outcome| print_outcome(outcome, !files.is_empty(), out))
+}
+
+fn summary(problems: &Problems, is_valid: bool) -> String {
+    let errors = problems.errors().count();
+    let warnings = problems.iter().filter(|it| it.severity == ProblemSeverity::Warning).count();
+
+    if is_valid {
+        format!("the configuration is valid{}", counted(", with ", warnings, "warning"))
     } else if errors == 0 {
-        writeln!(out, "the server would fail to start{}", counted(", with ", warnings, "warning"))?;
+        format!("the server would fail to start{}", counted(", with ", warnings, "warning"))
     } else {
-        writeln!(
-            out,
+        format!(
             "the configuration is not valid:{}{}",
             counted(" ", errors, "error"),
             counted(", ", warnings, "warning")
-        )?;
+        )
     }
-    check_outcome.map_or(Ok(()), |check_outcome| print_outcome(check_outcome, configured, out))
 }
 
 fn print_outcome(
@@ -224,6 +225,7 @@ mod tests {
 
     use super::*;
     use crate::cli::check::outcome::FlagsFetchError;
+    use k3s_server_settings::config::LoadedConfig;
     use k3s_server_settings::config::{
         self, ConfigPaths, ConfigSources, EnvVariables, HostFacts, SourceFile,
     };
@@ -242,7 +244,9 @@ mod tests {
         let (refusals, warnings, mut out) = (Problems::default(), Problems::default(), Vec::new());
         let plan = Ok(StartPlan::Continue { ignored: Vec::new() });
         let check_outcome = CheckOutcome { plan, token: None, refusals, warnings, flags };
-        check(&Ok(loaded(text)), Some(&check_outcome), format, &mut out).unwrap();
+        let loaded = loaded(text);
+        check(&loaded.problems, loaded.config.files(), Some(&check_outcome), format, &mut out)
+            .unwrap();
         String::from_utf8(out).unwrap()
     }
 

@@ -47,9 +47,42 @@ pub fn is_file_name(text: &str) -> bool {
 
 impl Validator<'_> {
     pub(super) fn backups(&mut self) -> BackupSettings {
+        let name = self.backup_name();
+        let dir = if self.settings.one("etcd-snapshot-dir").is_some() {
+            Some(self.directory("etcd-snapshot-dir"))
+        } else {
+            None
+        };
+
+        BackupSettings {
+            schedule: self.backup_schedule(),
+            name,
+            retention: usize::try_from(self.number("etcd-snapshot-retention"))
+                .unwrap_or(usize::MAX),
+            copies_quota_bytes: self.number("backup-copies") << 20,
+            dir,
+            compress: self.boolean("etcd-snapshot-compress"),
+            compare_every: kinds::duration(self.text("etcd-snapshot-reconcile-interval"))
+                .unwrap_or_default(),
+            s3: self.s3(),
+        }
+    }
+
+    fn number(&self, name: &'static str) -> u64 {
+        kinds::integer(self.text(name), 0, i64::MAX).unwrap_or_default().unsigned_abs()
+    }
+
+    fn backup_schedule(&self) -> Option<CronSchedule> {
+        if self.boolean("etcd-disable-snapshots") {
+            return None;
+        }
+
         // An invalid schedule was already reported, so fall back to the default.
-        let texts = [Some(self.text(SCHEDULE)), find(SCHEDULE).map(|key| key.default)];
-        let schedule = texts.into_iter().flatten().find_map(|text| CronSchedule::parse(text).ok());
+        let default = find(SCHEDULE)?.default;
+        CronSchedule::parse(self.text(SCHEDULE)).or_else(|_| CronSchedule::parse(default)).ok()
+    }
+
+    fn backup_name(&mut self) -> String {
         let name = self.text("etcd-snapshot-name").to_owned();
         if !is_file_name(&name) {
             self.problems.push(
@@ -62,24 +95,6 @@ impl Validator<'_> {
                 .fix("write such a name, or remove `etcd-snapshot-name`"),
             );
         }
-        let number = |name| {
-            let number = kinds::integer(self.text(name), 0, i64::MAX).unwrap_or_default();
-            u64::try_from(number).unwrap_or_default()
-        };
-        let retention = usize::try_from(number("etcd-snapshot-retention")).unwrap_or(usize::MAX);
-        let copies_quota_bytes = number("backup-copies") << 20;
-        let has_dir =
-            self.settings.one("etcd-snapshot-dir").is_some_and(|dir| !dir.text.is_empty());
-        BackupSettings {
-            schedule: schedule.filter(|_| !self.boolean("etcd-disable-snapshots")),
-            name,
-            retention,
-            copies_quota_bytes,
-            dir: has_dir.then(|| self.directory("etcd-snapshot-dir")),
-            compress: self.boolean("etcd-snapshot-compress"),
-            compare_every: kinds::duration(self.text("etcd-snapshot-reconcile-interval"))
-                .unwrap_or_default(),
-            s3: self.s3(),
-        }
+        name
     }
 }

@@ -3,6 +3,8 @@
 //! These are warnings rather than errors, because the datastore itself can run with each of them,
 //! and a running server must still start after an upgrade.
 
+use std::net::SocketAddr;
+
 use super::check::Validator;
 use super::kinds;
 use super::problem::Problem;
@@ -27,7 +29,8 @@ impl Validator<'_> {
             self.warn("rootless", what, "remove `rootless`");
         }
         self.cluster_address_combinations();
-        self.port_combinations();
+        self.unreachable_peer_listener();
+        self.port_collisions();
     }
 
     fn cluster_address_combinations(&mut self) {
@@ -48,31 +51,43 @@ impl Validator<'_> {
         }
     }
 
-    fn port_combinations(&mut self) {
-        let listeners = |key| {
-            let items = self.settings.items(key).iter();
-            items.filter_map(|item| kinds::socket_address(&item.text).ok()).collect::<Vec<_>>()
-        };
-        let mut own_ports = Vec::new();
-        for (key, default) in
-            [("client-listen", 2379), ("peer-listen", 2380), ("metrics-listen", 2381)]
-        {
-            let written = listeners(key);
-            own_ports.extend(
-                written.iter().map(|at| at.port()).chain(written.is_empty().then_some(default)),
-            );
-        }
-        let peers = listeners("peer-listen");
-        let named = ["server", "cluster-servers"].map(|key| self.settings.items(key));
-        let mut urls = named.into_iter().flatten().map(|it| ServerUrl::parse_listed(&it.text));
-        let joins_another_host = urls.any(|url| url.is_ok_and(|url| !url.is_loopback()));
-        if joins_another_host && !peers.is_empty() && peers.iter().all(|at| at.ip().is_loopback()) {
+    fn listeners(&self, key: &str) -> Vec<SocketAddr> {
+        let items = self.settings.items(key).iter();
+        items.filter_map(|item| kinds::socket_address(&item.text).ok()).collect()
+    }
+
+    fn unreachable_peer_listener(&mut self) {
+        let joins_another_host = ["server", "cluster-servers"]
+            .into_iter()
+            .flat_map(|key| self.settings.items(key))
+            .filter_map(|item| ServerUrl::parse_listed(&item.text).ok())
+            .any(|url| !url.is_loopback());
+        let listeners = self.listeners("peer-listen");
+        let is_loopback_only =
+            !listeners.is_empty() && listeners.iter().all(|it| it.ip().is_loopback());
+
+        if joins_another_host && is_loopback_only {
             let what =
                 "peer-listen has only loopback addresses, so the other servers cannot connect";
             self.warn("peer-listen", what, "add this server's address to `peer-listen`");
         }
+    }
+
+    fn port_collisions(&mut self) {
+        let mut datastore_ports = Vec::new();
+        for (key, default) in
+            [("client-listen", 2379), ("peer-listen", 2380), ("metrics-listen", 2381)]
+        {
+            let listeners = self.listeners(key);
+            if listeners.is_empty() {
+                datastore_ports.push(default);
+            }
+            datastore_ports.extend(listeners.iter().map(SocketAddr::port));
+        }
+
         for key in ["https-listen-port", "supervisor-port", "apiserver-port", "lb-server-port"] {
-            if self.text(key).parse().is_ok_and(|port| port != 0 && own_ports.contains(&port)) {
+            if self.text(key).parse().is_ok_and(|port| port != 0 && datastore_ports.contains(&port))
+            {
                 let what = format!("{key} is a port that the datastore listens on");
                 self.warn(key, &what, &format!("choose another port for `{key}`"));
             }

@@ -97,18 +97,28 @@ pub fn meant(name: &str) -> Option<&'static str> {
     if name.starts_with("x-") {
         return None;
     }
-    let plain = plain(name);
-    let plain = plain.strip_prefix("k3s-").unwrap_or(&plain);
-    let known =
-        BOOTSTRAP_KEYS.iter().find(|(key, others)| *key == plain || others.contains(&plain));
-    let near = || {
-        let typed: String = plain.chars().take(32).collect();
-        let distance = |key: &str| strsim::osa_distance(&typed, key);
-        let all = BOOTSTRAP_KEYS.iter().map(|row| (distance(row.0), row));
-        let (distance, row) = all.min_by_key(|(distance, _)| *distance)?;
-        (distance <= DISTANCE_MAX).then_some(row)
-    };
-    known.or_else(near).map(|(key, _)| *key).or(names_role(plain).then_some("agent"))
+
+    let normalized = plain(name);
+    let normalized = normalized.strip_prefix("k3s-").unwrap_or(&normalized);
+    for (key, other_names) in BOOTSTRAP_KEYS {
+        if *key == normalized || other_names.contains(&normalized) {
+            return Some(key);
+        }
+    }
+
+    match mistyped_key(normalized) {
+        None if names_role(normalized) => Some("agent"),
+        key => key,
+    }
+}
+
+/// Returns the bootstrap key from which a normalized name differs only by a typo.
+fn mistyped_key(normalized: &str) -> Option<&'static str> {
+    let typed: String = normalized.chars().take(32).collect();
+    let distance = |key: &&str| strsim::osa_distance(&typed, key);
+
+    let keys = BOOTSTRAP_KEYS.iter().map(|(key, _)| *key);
+    keys.filter(|key| distance(key) <= DISTANCE_MAX).min_by_key(distance)
 }
 
 /// Returns whether a key chooses between bootstrap and join.

@@ -384,51 +384,55 @@ fn resolve_with_non_fatal(
     sources: &[SourceFile],
     mut problems: Problems,
     request: &ConfigSources,
-    spares: bool,
+    ignores_non_fatal: bool,
 ) -> Result<LoadedConfig, Problems> {
     let mut layers = Vec::new();
     let mut first_start_errors = Problems::default();
     for source in sources {
-        let (mut layer, found) = layer::read(&source.name, &source.bytes);
-        problems.append(found);
+        let (mut layer, file_problems) = layer::read(&source.name, &source.bytes);
+        problems.append(file_problems);
+        problems.extend(readable_secret(source, &layer));
         first_start_errors.append(std::mem::take(&mut layer.first_start_errors));
-        if let Some(problem) = readable_secret(source, &layer) {
-            problems.push(problem);
-        }
         layers.push(layer);
     }
+
     let mut settings = MergedSettings::merge(&layers, &request.command_line, &request.environment);
-    let (mut values, mut found) = validate::validate(&settings, &request.host);
+    let (mut values, mut value_problems) = validate::validate(&settings, &request.host);
+
     let mut unread = Vec::new();
-    if spares && (problems.has_errors() || found.has_errors()) {
+    if ignores_non_fatal && (problems.has_errors() || value_problems.has_errors()) {
         let written = settings.clone();
-        problems =
-            non_fatal::downgrade_harmless(&problems, &written, &mut settings, &mut unread, |_| {
-                true
-            });
-        let is_error = |problem: &Problem| problem.severity == ProblemSeverity::Error;
-        let mut spared =
-            non_fatal::downgrade_harmless(&found, &written, &mut settings, &mut unread, is_error);
-        if !spared.has_errors() {
-            (values, found) = validate::validate(&settings, &request.host);
-            values.iter_mut().for_each(|it| it.passthrough = validate::passthrough(&written));
-            spared.append(found);
-            found = spared;
+        problems = non_fatal::downgrade_harmless(&problems, &written, &mut settings, &mut unread);
+        let mut downgraded = non_fatal::downgrade_harmless(
+            value_problems.errors(),
+            &written,
+            &mut settings,
+            &mut unread,
+        );
+
+        // The remaining settings are validated again. K3s still gets its keys as they are written.
+        if !downgraded.has_errors() {
+            (values, value_problems) = validate::validate(&settings, &request.host);
+            if let Some(values) = &mut values {
+                values.passthrough = validate::passthrough(&written);
+            }
+            downgraded.append(value_problems);
+            value_problems = downgraded;
         }
     }
-    problems.append(found);
+
+    problems.append(value_problems);
     problems.extend(example_tokens::problem(&settings));
     let problems = problems.sorted();
+    let values = match values {
+        Some(values) if !problems.has_errors() => values,
+        Some(_) | None => return Err(problems),
+    };
+
     let files = sources.iter().map(|source| source.name.clone()).collect();
-    match values {
-        Some(values) if !problems.has_errors() => {
-            let network_errors = network_errors(&settings, &values, &request.host);
-            let config =
-                Config { values, settings, files, first_start_errors, network_errors, unread };
-            Ok(LoadedConfig { config, problems, request: request.clone() })
-        }
-        _ => Err(problems),
-    }
+    let network_errors = network_errors(&settings, &values, &request.host);
+    let config = Config { values, settings, files, first_start_errors, network_errors, unread };
+    Ok(LoadedConfig { config, problems, request: request.clone() })
 }
 
 /// Parses one file, and runs the checks that need no other source. Never panics; this is the

@@ -49,30 +49,41 @@ fn harmless(problem: &Problem, written: &MergedSettings) -> Option<&'static Conf
     (is_theirs || HARMLESS.contains(&key.name) || key.name.starts_with(S3)).then_some(key)
 }
 
-/// Returns the `wanted` problems, with errors about harmless keys downgraded to warnings. Those
+/// Returns the problems, with errors about harmless keys downgraded to warnings. Those
 /// keys are removed from `settings` and added to `unread`.
-pub(super) fn downgrade_harmless(
-    problems: &Problems,
+pub(super) fn downgrade_harmless<'a>(
+    problems: impl IntoIterator<Item = &'a Problem>,
     written: &MergedSettings,
     settings: &mut MergedSettings,
     unread: &mut Vec<&'static str>,
-    wanted: impl Fn(&Problem) -> bool,
 ) -> Problems {
-    let mut left = Problems::default();
-    for mut problem in problems.iter().filter(|problem| wanted(problem)).cloned() {
-        if let Some(key) =
-            harmless(&problem, written).filter(|_| problem.severity == ProblemSeverity::Error)
+    let mut downgraded = Problems::default();
+
+    for mut problem in problems.into_iter().cloned() {
+        if problem.severity == ProblemSeverity::Error
+            && let Some(key) = harmless(&problem, written)
         {
-            let goes =
-                |name: &str| name == key.name || (name.starts_with(S3) && key.name.starts_with(S3));
-            keys::KEYS.iter().filter(|it| goes(it.name)).for_each(|it| settings.unset(it.name));
-            unread.extend((!unread.contains(&key.name)).then_some(key.name));
+            unset(key, settings);
+            if !unread.contains(&key.name) {
+                unread.push(key.name);
+            }
             problem.severity = ProblemSeverity::Warning;
             problem.what.push_str("; k3s-server ignores this setting");
         }
-        left.push(problem);
+        downgraded.push(problem);
     }
-    left
+
+    downgraded
+}
+
+fn unset(key: &ConfigKey, settings: &mut MergedSettings) {
+    settings.unset(key.name);
+
+    if key.name.starts_with(S3) {
+        for s3_key in keys::KEYS.iter().filter(|it| it.name.starts_with(S3)) {
+            settings.unset(s3_key.name);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -185,6 +185,11 @@ impl Problems {
         self.0.iter().any(|problem| problem.severity == ProblemSeverity::Error)
     }
 
+    /// Iterates over the problems that prevent a start.
+    pub fn errors(&self) -> impl Iterator<Item = &Problem> {
+        self.0.iter().filter(|problem| problem.severity == ProblemSeverity::Error)
+    }
+
     /// Returns whether there are no problems at all.
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -160,23 +160,36 @@ impl S3Texts {
         Err(S3Error::Missing(missing.join(", ")))
     }
 
-    /// Parses and validates the settings.
-    pub fn read(&self) -> Result<S3, S3Error> {
-        for (name, text) in &self.0 {
-            let Some(key) = find(name).filter(|_| !text.expose().is_empty()) else { continue };
-            kinds::check(key.kind, text.expose()).map_err(|wrong| S3Error::Wrong {
-                key: name.clone(),
-                what: wrong.what,
-                expected: wrong.expected,
-            })?;
+    fn boolean(&self, name: &'static str) -> bool {
+        kinds::boolean(self.text(name)).unwrap_or(false)
+    }
+
+    fn optional_secret(&self, name: &'static str) -> Option<Secret> {
+        match self.text(name) {
+            "" => None,
+            text => Some(Secret::new(text)),
         }
-        let is_set = |name| kinds::boolean(self.text(name)).unwrap_or(false);
-        let secret = |name| Some(self.text(name)).filter(|text| !text.is_empty()).map(Secret::new);
-        let [bucket, access_key, secret_key] = self.needed()?;
-        let region = self.text("etcd-s3-region").to_owned();
-        let endpoint = self.text("etcd-s3-endpoint");
-        let endpoint = url(endpoint, is_set("etcd-s3-insecure"), &region, bucket);
-        let in_host = match self.text("etcd-s3-bucket-lookup-type").to_ascii_lowercase().as_str() {
+    }
+
+    fn check_values(&self) -> Result<(), S3Error> {
+        for (name, text) in &self.0 {
+            let Some(key) = find(name) else { continue };
+            if !text.expose().is_empty()
+                && let Err(wrong) = kinds::check(key.kind, text.expose())
+            {
+                return Err(S3Error::Wrong {
+                    key: name.clone(),
+                    what: wrong.what,
+                    expected: wrong.expected,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a request has the bucket in its host name instead of in its path.
+    fn is_bucket_in_host(&self, endpoint: &str, bucket: &str) -> bool {
+        match self.text("etcd-s3-bucket-lookup-type").to_ascii_lowercase().as_str() {
             "dns" => true,
             "path" => false,
             // A wildcard certificate does not cover a bucket name that contains dots.
@@ -184,8 +197,20 @@ impl S3Texts {
                 HOSTS_WITH_BUCKETS.iter().any(|host| endpoint.ends_with(host))
                     && !bucket.contains('.')
             }
-        };
+        }
+    }
+
+    /// Parses and validates the settings.
+    pub fn read(&self) -> Result<S3, S3Error> {
+        self.check_values()?;
+        let [bucket, access_key, secret_key] = self.needed()?;
+
+        let region = self.text("etcd-s3-region").to_owned();
+        let endpoint =
+            url(self.text("etcd-s3-endpoint"), self.boolean("etcd-s3-insecure"), &region, bucket);
+        let in_host = self.is_bucket_in_host(&endpoint, bucket);
         let retention = kinds::integer(self.text(RETENTION), 0, i64::MAX).unwrap_or_default();
+
         Ok(S3 {
             endpoint,
             in_host,
@@ -194,14 +219,14 @@ impl S3Texts {
             folder: folder(self.text("etcd-s3-folder")),
             access_key: Secret::new(access_key),
             secret_key: Secret::new(secret_key),
-            session_token: secret("etcd-s3-session-token"),
+            session_token: self.optional_secret("etcd-s3-session-token"),
             authorities: self
                 .text("etcd-s3-endpoint-ca")
                 .split_whitespace()
                 .map(str::to_owned)
                 .collect(),
-            verify: !is_set("etcd-s3-skip-ssl-verify"),
-            proxy: secret("etcd-s3-proxy"),
+            verify: !self.boolean("etcd-s3-skip-ssl-verify"),
+            proxy: self.optional_secret("etcd-s3-proxy"),
             timeout: kinds::duration(self.text("etcd-s3-timeout")).unwrap_or_default(),
             retention: usize::try_from(retention).unwrap_or(usize::MAX),
         })
@@ -241,47 +266,69 @@ impl Validator<'_> {
     /// starting.
     pub(super) fn s3(&mut self) -> S3Texts {
         let mut texts = S3Texts::new(self.valid_values(SWITCH));
-        let common = self.settings.one("etcd-snapshot-retention");
-        if let Some(common) = common.filter(|_| !texts.0.contains_key(RETENTION)) {
-            texts.0.insert(RETENTION.to_owned(), Secret::new(&common.text));
+        if let Some(local_retention) = self.settings.one("etcd-snapshot-retention") {
+            texts
+                .0
+                .entry(RETENTION.to_owned())
+                .or_insert_with(|| Secret::new(&local_retention.text));
         }
         // Ignore values that equal the default, because the example file sets all of them.
         texts.0.retain(|name, text| find(name).is_none_or(|key| key.default != text.expose()));
-        let origin = self.settings.origin(SWITCH);
-        if texts.is_on() && texts.secret().is_none() {
-            if let Err(error) = texts.read() {
-                let text = format!("backups are not uploaded to S3: {error}");
-                let fix = "add the missing settings, or remove `etcd-s3`";
-                self.problems.push(Problem::warning(origin, text).fix(fix));
-            } else if !texts.text(CONFIG_SECRET).is_empty() {
-                let text =
-                    format!("{CONFIG_SECRET} is ignored, because other S3 settings are given");
-                self.problems.push(
-                    Problem::warning(origin, text)
-                        .fix("remove either this key or the other S3 settings"),
-                );
-            }
-        } else if texts.is_on() && self.boolean("secrets-encryption") {
-            let text = format!(
-                "backups are not uploaded to S3: with secrets-encryption, only K3s can read the \
-                 Secret that {CONFIG_SECRET} names"
-            );
-            let fix = "replace that line with the settings from the Secret";
-            self.problems
-                .push(Problem::warning(self.settings.origin(CONFIG_SECRET), text).fix(fix));
-        } else if self.settings.one(SWITCH).is_none() && texts.has_others() {
-            let text = "S3 is off, so this setting has no effect";
-            // Ignore environment variables, because other programs use the same names.
-            let written = |origin: &ValueOrigin| {
-                matches!(origin, ValueOrigin::File(..) | ValueOrigin::CommandLine)
-            };
-            let names = texts.0.keys().filter(|name| *name != RETENTION);
-            if let Some(origin) = names.map(|name| self.settings.origin(name)).find(written) {
-                let fix = "write `etcd-s3: true`, or remove the S3 settings";
-                self.problems.push(Problem::warning(origin, text).fix(fix));
-            }
-        }
+
+        let warning = if !texts.is_on() {
+            self.unused_s3_warning(&texts)
+        } else if texts.secret().is_some() {
+            self.encrypted_s3_secret_warning()
+        } else {
+            self.s3_settings_warning(&texts)
+        };
+        self.problems.extend(warning);
+
         texts
+    }
+
+    fn s3_settings_warning(&self, texts: &S3Texts) -> Option<Problem> {
+        let origin = self.settings.origin(SWITCH);
+        if let Err(error) = texts.read() {
+            let text = format!("backups are not uploaded to S3: {error}");
+            let fix = "add the missing settings, or remove `etcd-s3`";
+            return Some(Problem::warning(origin, text).fix(fix));
+        }
+
+        if texts.text(CONFIG_SECRET).is_empty() {
+            return None;
+        }
+        let text = format!("{CONFIG_SECRET} is ignored, because other S3 settings are given");
+        Some(Problem::warning(origin, text).fix("remove either this key or the other S3 settings"))
+    }
+
+    fn encrypted_s3_secret_warning(&self) -> Option<Problem> {
+        if !self.boolean("secrets-encryption") {
+            return None;
+        }
+
+        let text = format!(
+            "backups are not uploaded to S3: with secrets-encryption, only K3s can read the \
+             Secret that {CONFIG_SECRET} names"
+        );
+        let fix = "replace that line with the settings from the Secret";
+        Some(Problem::warning(self.settings.origin(CONFIG_SECRET), text).fix(fix))
+    }
+
+    /// Warns about S3 settings in a configuration that lacks `etcd-s3`.
+    fn unused_s3_warning(&self, texts: &S3Texts) -> Option<Problem> {
+        if self.settings.one(SWITCH).is_some() || !texts.has_others() {
+            return None;
+        }
+
+        // Ignore environment variables, because other programs use the same names.
+        let names = texts.0.keys().filter(|name| *name != RETENTION);
+        let origin = names
+            .map(|name| self.settings.origin(name))
+            .find(|origin| matches!(origin, ValueOrigin::File(..) | ValueOrigin::CommandLine))?;
+
+        let fix = "write `etcd-s3: true`, or remove the S3 settings";
+        Some(Problem::warning(origin, "S3 is off, so this setting has no effect").fix(fix))
     }
 }
 

@@ -24,7 +24,7 @@ impl Validator<'_> {
     /// Returns the listed servers in a canonical order, so that the order in a file has no meaning.
     pub(super) fn server_list(&mut self, node_name: &str, host: &HostFacts) -> Vec<ServerUrl> {
         let items = self.settings.items(CLUSTER_SERVERS);
-        if SERVERS_MAX < items.len() {
+        if items.len() > SERVERS_MAX {
             self.problems.push(
                 Problem::error(items[SERVERS_MAX].origin.clone(), "cluster-servers is too long")
                     .found(format!("{} servers", items.len()))
@@ -33,6 +33,7 @@ impl Validator<'_> {
             );
             return Vec::new();
         }
+
         let mut servers: Vec<ServerUrl> = Vec::new();
         for item in items {
             let Ok(server) = ServerUrl::parse_listed(&item.text) else { continue };
@@ -51,12 +52,14 @@ impl Validator<'_> {
             }
             servers.push(server);
         }
+
         // All boards share the file, so a list without ports means the port of `peer-listen`.
         if let Some(port) = peer_port(self.settings)
             && !servers.iter().any(ServerUrl::has_port)
         {
             servers = servers.iter().map(|server| server.with_port(port)).collect();
         }
+
         servers.sort_by_key(ServerUrl::listed);
         servers
     }

@@ -30,24 +30,39 @@ impl UpgradeWindow {
     }
 }
 
+/// Converts `[DAYS] HOUR:MINUTE [ZONE]` into a cron schedule.
 fn as_cron(text: &str) -> Option<String> {
     let words: Vec<&str> = text.split_whitespace().collect();
-    let at = words.iter().position(|word| word.contains(':'))?;
-    let is_days = |days: &str| days.chars().all(|c| c.is_ascii_alphabetic() || ",-".contains(c));
-    let days = match words[..at] {
+    let time_index = words.iter().position(|word| word.contains(':'))?;
+
+    let time = cron_time(words[time_index])?;
+    let days = match words[..time_index] {
         [] => "*".to_owned(),
-        [days] if is_days(days) => days.split(',').map(across_sunday).collect::<Vec<_>>().join(","),
+        [days] => cron_days(days)?,
         _ => return None,
     };
-    let zone = match words[at + 1..] {
+    let zone = match words[time_index + 1..] {
         [] => String::new(),
         [zone] => format!("CRON_TZ={zone} "),
         _ => return None,
     };
-    let (hour, minute) = words[at].split_once(':')?;
-    let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    let is_time = is_number(hour) && is_number(minute) && minute.len() == 2;
-    is_time.then(|| format!("{zone}{minute} {hour} * * {days}"))
+
+    Some(format!("{zone}{time} * * {days}"))
+}
+
+fn cron_time(time: &str) -> Option<String> {
+    let (hour, minute) = time.split_once(':')?;
+    if minute.len() != 2 || !hour.chars().chain(minute.chars()).all(|c| c.is_ascii_digit()) {
+        return None;
+    }
+    Some(format!("{minute} {hour}"))
+}
+
+fn cron_days(days: &str) -> Option<String> {
+    if !days.chars().all(|c| c.is_ascii_alphabetic() || ",-".contains(c)) {
+        return None;
+    }
+    Some(days.split(',').map(across_sunday).collect::<Vec<_>>().join(","))
 }
 
 /// Splits a range of days that wraps past Saturday, because cron's ranges cannot wrap.

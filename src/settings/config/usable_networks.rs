@@ -228,37 +228,55 @@ impl Rules<'_> {
     }
 
     fn overlaps_with_host(&self) -> Vec<Problem> {
-        let addresses = if self.is_local() { Vec::new() } else { self.host_addresses() };
-        let ClusterNetworks { cluster_cidrs, service_cidrs, .. } = self.networks;
-        let problem = |(key, networks): (&str, &Vec<Cidr>)| {
-            let inside = |network: &Cidr| {
-                Some((*network, addresses.iter().find(|address| network.contains(**address))?))
-            };
-            let (network, address) = networks.iter().find_map(inside)?;
-            let is_free = |free: &Cidr| {
-                free.family() == network.family()
-                    && !addresses.iter().any(|address| free.contains(*address))
-                    && !cluster_cidrs.iter().chain(service_cidrs).any(|used| used.overlaps(*free))
-            };
-            let spare = if key == "cluster-cidr" {
-                ["10.52.0.0/16", "172.28.0.0/16", "fd00:52::/56"]
-            } else {
-                ["10.53.0.0/16", "172.29.0.0/16", "fd00:53::/112"]
-            };
-            let spare = spare.into_iter().filter_map(|text| Cidr::parse(text).ok()).find(is_free);
-            let what = format!("{key} contains this host's own network, which K3s would cut off");
-            Some(
-                Problem::warning(self.settings.origin(key), what)
-                    .found(format!("{address} in {network}"))
-                    .fix(format!(
-                        "for a new cluster, set `{key}` to an unused network{}; an existing \
-                         cluster needs other addresses from the router",
-                        spare.map(|spare| format!(" such as {spare}")).unwrap_or_default()
-                    )),
-            )
-        };
-        let both = [("cluster-cidr", cluster_cidrs), ("service-cidr", service_cidrs)];
-        both.into_iter().filter_map(problem).collect()
+        if self.is_local() {
+            return Vec::new();
+        }
+
+        let for_pods = ["10.52.0.0/16", "172.28.0.0/16", "fd00:52::/56"];
+        let for_services = ["10.53.0.0/16", "172.29.0.0/16", "fd00:53::/112"];
+        let pods = self.overlap_with_host("cluster-cidr", &self.networks.cluster_cidrs, &for_pods);
+        let services =
+            self.overlap_with_host("service-cidr", &self.networks.service_cidrs, &for_services);
+        pods.into_iter().chain(services).collect()
+    }
+
+    /// Reports the first network that contains an address of this host. The fix suggests one of the
+    /// `alternatives`.
+    fn overlap_with_host(
+        &self,
+        key: &str,
+        networks: &[Cidr],
+        alternatives: &[&str],
+    ) -> Option<Problem> {
+        let (network, address) =
+            networks.iter().find_map(|it| Some((it, self.host_address_in(*it)?)))?;
+
+        let example = alternatives
+            .iter()
+            .filter_map(|text| Cidr::parse(text).ok())
+            .find(|it| it.family() == network.family() && self.is_unused(*it))
+            .map(|unused| format!(" such as {unused}"))
+            .unwrap_or_default();
+
+        let what = format!("{key} contains this host's own network, which K3s would cut off");
+        let fix = format!(
+            "for a new cluster, set `{key}` to an unused network{example}; an existing cluster \
+             needs other addresses from the router"
+        );
+        Some(
+            Problem::warning(self.settings.origin(key), what)
+                .found(format!("{address} in {network}"))
+                .fix(fix),
+        )
+    }
+
+    fn host_address_in(&self, network: Cidr) -> Option<IpAddr> {
+        self.host_addresses().into_iter().find(|address| network.contains(*address))
+    }
+
+    fn is_unused(&self, network: Cidr) -> bool {
+        let mut used = self.networks.cluster_cidrs.iter().chain(&self.networks.service_cidrs);
+        self.host_address_in(network).is_none() && !used.any(|it| it.overlaps(network))
     }
 }
 

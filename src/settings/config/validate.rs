@@ -63,12 +63,14 @@ pub fn is_used_by_worker(key: &ConfigKey) -> bool {
 pub fn validate(settings: &MergedSettings, host: &HostFacts) -> (Option<ConfigValues>, Problems) {
     let mut check = Validator { settings, problems: Problems::default(), wrong: BTreeSet::new() };
     check.validate_each_value();
+
     let network = check.network(host);
     let start = check.start();
     let token = check.token(host);
     let node_name = check.node_name(host);
     let cluster_servers = check.server_list(&node_name, host);
     let datastore_arguments = check.datastore(host);
+
     check.contradictions();
     check.combinations();
     check.receivers();
@@ -78,6 +80,7 @@ pub fn validate(settings: &MergedSettings, host: &HostFacts) -> (Option<ConfigVa
     check.own_address(host);
     check.absent_addresses(host);
     check.certificate_names(host, &node_name);
+
     let etcd = etcd_args::read(settings.items("etcd-arg"), &mut check.problems);
     let insecure_http = check.boolean("insecure-http");
     let values = ConfigValues {
@@ -98,18 +101,17 @@ pub fn validate(settings: &MergedSettings, host: &HostFacts) -> (Option<ConfigVa
         insecure_http,
         etcd,
         wal_linger: check.linger(),
-        storage_medium: match check.text("storage-medium") {
-            "sd" => StorageMedium::Sd,
-            "ssd" => StorageMedium::Ssd,
-            _ => StorageMedium::Auto,
-        },
+        storage_medium: check.storage_medium(),
         network,
         backups,
         debug: check.boolean("debug"),
         passthrough: passthrough(settings),
     };
-    let ok = !check.problems.has_errors();
-    (ok.then_some(values), check.problems)
+
+    if check.problems.has_errors() {
+        return (None, check.problems);
+    }
+    (Some(values), check.problems)
 }
 
 pub(super) fn passthrough(settings: &MergedSettings) -> Passthrough {
@@ -128,6 +130,14 @@ pub(super) fn passthrough(settings: &MergedSettings) -> Passthrough {
 }
 
 impl Validator<'_> {
+    fn storage_medium(&self) -> StorageMedium {
+        match self.text("storage-medium") {
+            "sd" => StorageMedium::Sd,
+            "ssd" => StorageMedium::Ssd,
+            _ => StorageMedium::Auto,
+        }
+    }
+
     fn labels_and_taints(&mut self) {
         let labels = node_labels::refused_labels(self.settings, "so K3s does not get it");
         self.problems.extend(labels.into_iter().chain(node_labels::refused_taints(self.settings)));
@@ -156,35 +166,29 @@ impl Validator<'_> {
     fn validate_each_value(&mut self) {
         for (key, items) in self.settings.set() {
             for item in items {
-                let result = if item.text.is_empty() {
-                    empty(key)
-                } else {
-                    kinds::check(key.kind, &item.text)
-                };
-                let problem = match result {
-                    Err(wrong) => Some(problem(key, item, wrong)),
-                    Ok(()) => unseen(key, item),
-                };
-                if problem
-                    .as_ref()
-                    .is_some_and(|problem| problem.severity == ProblemSeverity::Error)
-                {
-                    self.wrong.insert(key.name);
-                }
-                self.problems.extend(problem);
-                if key.is_secret()
-                    && item.origin == ValueOrigin::CommandLine
-                    && !item.text.is_empty()
-                {
-                    self.problems.push(
-                        Problem::warning(
-                            ValueOrigin::CommandLine,
-                            format!("{} is readable by every user of this host (ps)", key.name),
-                        )
-                        .fix(advice_for_secret(key)),
-                    );
-                }
+                self.validate_value(key, item);
             }
+        }
+    }
+
+    fn validate_value(&mut self, key: &'static ConfigKey, item: &ConfigItem) {
+        let parsed =
+            if item.text.is_empty() { empty(key) } else { kinds::check(key.kind, &item.text) };
+        let problem = match parsed {
+            Err(wrong) => Some(problem(key, item, wrong)),
+            Ok(()) => suspicious_text_warning(key, item),
+        };
+        if let Some(problem) = problem {
+            if problem.severity == ProblemSeverity::Error {
+                self.wrong.insert(key.name);
+            }
+            self.problems.push(problem);
+        }
+
+        if key.is_secret() && item.origin == ValueOrigin::CommandLine && !item.text.is_empty() {
+            let what = format!("{} is readable by every user of this host (ps)", key.name);
+            self.problems
+                .push(Problem::warning(ValueOrigin::CommandLine, what).fix(advice_for_secret(key)));
         }
     }
 
@@ -466,7 +470,7 @@ fn meant(key: &ConfigKey, text: &str) -> Option<String> {
 
 /// Warns about unexpanded variables and look-alike characters in an otherwise valid value. Problems
 /// with the token are reported where it is used.
-fn unseen(key: &ConfigKey, item: &ConfigItem) -> Option<Problem> {
+fn suspicious_text_warning(key: &ConfigKey, item: &ConfigItem) -> Option<Problem> {
     if key.name == "token" || key.name == "datastore-endpoint" {
         return None;
     }

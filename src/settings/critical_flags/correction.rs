@@ -55,16 +55,28 @@ pub fn correction(
     stored: StoredData,
     now: SystemTime,
 ) -> Option<Correction> {
-    let (mut record, author) = (ClusterFlags::decode(record).ok()?, own.author.as_deref()?);
-    let edited = |flag: Flag| {
-        let (old, new) = (record.value(flag)?, own.value(flag)?.clone());
+    let mut record = ClusterFlags::decode(record).ok()?;
+    let author = own.author.as_deref()?;
+
+    let mut changes = Vec::new();
+    for flag in Flag::ALL {
+        let Some(old) = record.value(flag) else { continue };
+        let Some(new) = own.value(flag) else { continue };
         let is_author = record.recorded(flag).is_some_and(|recorded| recorded.set_by == author);
-        (old != new && (is_author || !record.had(flag, &new))).then_some((flag, old, new))
-    };
-    let changes: Vec<_> = Flag::ALL.into_iter().filter_map(edited).collect();
-    if changes.is_empty() || changes.iter().any(|(flag, ..)| stored.depends_on(*flag)) {
+        let is_outdated = !is_author && record.had(flag, new);
+        if old == *new || is_outdated {
+            continue;
+        }
+
+        if stored.depends_on(flag) {
+            return None;
+        }
+        changes.push((flag, old, new.clone()));
+    }
+    if changes.is_empty() {
         return None;
     }
+
     for (flag, _, new) in &changes {
         record.change(*flag, new.clone(), now, author);
     }
