@@ -34,7 +34,7 @@ use k3s_server_k3s::handover::own_authority;
 use k3s_server_k3s::install::companions;
 use k3s_server_k3s::{K3sPaths, worker};
 use k3s_server_settings::config::{
-    self, Config, LoadedConfig, Problem, ProblemSeverity, ValueOrigin,
+    self, Config, LoadedConfig, Problem, ProblemKind, ProblemSeverity, ValueOrigin,
 };
 
 /// Validate the configuration and compare it with the cluster's
@@ -126,8 +126,10 @@ fn k3s_warnings(config: &Config, effective: &EffectiveConfig) -> Vec<Problem> {
 
     for path in own_authority::unusable(&config.data_dir) {
         let what = format!("the CA {} {}", path.display(), own_authority::UNUSABLE);
-        warnings
-            .push(Problem::warning(ValueOrigin::Default, what).fix(own_authority::UNUSABLE_FIX));
+        warnings.push(
+            Problem::warning(ProblemKind::Host, ValueOrigin::Default, what)
+                .fix(own_authority::UNUSABLE_FIX),
+        );
     }
 
     warnings

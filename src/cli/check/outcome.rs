@@ -39,7 +39,9 @@ use k3s_server_data::import::bootstrap_guard;
 use k3s_server_data::recovery::configured_server::ServerRelation;
 use k3s_server_data::recovery::reset_flag;
 use k3s_server_k3s::backup_target;
-use k3s_server_settings::config::{Config, Problem, Problems, StartMode, TokenSource, ValueOrigin};
+use k3s_server_settings::config::{
+    Config, Problem, ProblemKind, Problems, StartMode, TokenSource, ValueOrigin,
+};
 use k3s_server_settings::critical_flags::{CriticalFlags, FlagsError, Mismatches, matching};
 
 /// The predicted outcome of starting a server.
@@ -150,7 +152,7 @@ impl CheckOutcome {
                 let what = format!(
                     "{flag} is {here} here, but the cluster's value {value} stays in force"
                 );
-                Problem::warning(one.origin.clone(), what)
+                Problem::warning(ProblemKind::Conflict, one.origin.clone(), what)
                     .fix("run `k3s-server config apply` on this board to change the cluster")
             }));
         }
@@ -311,7 +313,10 @@ fn check_bootstrap(
 fn existing_k3s_warning(config: &Config) -> Option<Problem> {
     let refusal =
         bootstrap_guard::describe_first_start(config, &host::env(), &config.db_dir).err()?;
-    Some(Problem::warning(config.origin("data-dir"), refusal.why).fix(refusal.fix))
+    Some(
+        Problem::warning(ProblemKind::Host, config.origin("data-dir"), refusal.why)
+            .fix(refusal.fix),
+    )
 }
 
 /// Warns if other servers are named but the datastore on disk belongs to another cluster. The
@@ -337,6 +342,7 @@ fn other_cluster_warning(config: &Config, sources: &RecordSources<'_>) -> Option
     };
     Some(
         Problem::warning(
+            ProblemKind::Conflict,
             config.origin(key),
             format!(
                 "this server already has data of the cluster {}, so `{key}` has no effect",
@@ -374,6 +380,7 @@ fn other_token_warning(config: &Config) -> Option<Problem> {
     let kept = token::load(&host::env(), &config.db_dir).ok()??;
     token::Token::parse(text.expose()).ok().filter(|it| !it.password.equals(&kept.password))?;
     let warning = Problem::warning(
+        ProblemKind::Conflict,
         config.origin("token"),
         "token is not the cluster's, which stays in force",
     );
@@ -387,7 +394,7 @@ fn awaited_token(config: &Config) -> Option<Problem> {
     matches!(path.try_exists(), Ok(false)).then(|| {
         let text = format!("token-file names {}, which does not exist", path.display());
         let wait = token::FILE_WAIT.as_secs() / 60;
-        Problem::warning(config.origin("token-file"), text).fix(format!(
+        Problem::warning(ProblemKind::Host, config.origin("token-file"), text).fix(format!(
             "write the token into that file; the server waits {wait} minutes for it at startup \
              and then fails"
         ))
@@ -407,7 +414,7 @@ fn unusable_backup_directory(config: &Config) -> Option<Problem> {
         let text =
             format!("no backup can be created in etcd-snapshot-dir {}: {error}", dir.display());
         Some(
-            Problem::warning(config.origin("etcd-snapshot-dir"), text)
+            Problem::warning(ProblemKind::Host, config.origin("etcd-snapshot-dir"), text)
                 .fix("switch its disk on, and mount it"),
         )
     })
@@ -426,7 +433,7 @@ fn missing_backup_directory(config: &Config) -> Option<Problem> {
         "etcd-snapshot-dir names {}, which is {found}, so no backup can be created",
         dir.display()
     );
-    let problem = Problem::warning(config.origin("etcd-snapshot-dir"), text);
+    let problem = Problem::warning(ProblemKind::Host, config.origin("etcd-snapshot-dir"), text);
     Some(
         problem
             .fix("mount its disk, or create the directory and make the user k3s-server its owner"),

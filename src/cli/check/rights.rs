@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 
 use k3s_server_base::env::account::{Access, Account};
 use k3s_server_base::layout::TOKEN;
-use k3s_server_settings::config::{Config, Problem, Problems, TokenSource, ValueOrigin};
+use k3s_server_settings::config::{
+    Config, Problem, ProblemKind, Problems, TokenSource, ValueOrigin,
+};
 
 /// The service account that the package creates.
 const SERVICE: &str = "k3s-server";
@@ -114,7 +116,7 @@ pub(super) fn unwritable_backup_directory(config: &Config) -> Option<Problem> {
     let fix = format!(
         "choose a directory that {name} owns and can access, or remove `etcd-snapshot-dir`"
     );
-    Some(Problem::warning(config.origin("etcd-snapshot-dir"), text).fix(fix))
+    Some(Problem::warning(ProblemKind::Host, config.origin("etcd-snapshot-dir"), text).fix(fix))
 }
 
 fn files_below(directory: &Path, depth: usize) -> Vec<PathBuf> {

@@ -173,7 +173,7 @@ fn layer(path: &Path, unread: &mut Vec<UnreadableFile>) -> Option<ConfigLayer> {
     let (layer, problems) = config::read_layer(&path.display().to_string(), &bytes);
     // An ambiguous token does not matter, because K3s has stored its reading in the data directory.
     let mut errors = problems.iter().filter(|problem| problem.severity == ProblemSeverity::Error);
-    if let Some(error) = errors.find(|problem| !problem.what.starts_with("token ")) {
+    if let Some(error) = errors.find(|problem| !problem.is_about("token")) {
         let why = match &error.origin {
             ValueOrigin::File(position) => format!("line {}: {}", position.line, error.what),
             ValueOrigin::CommandLine | ValueOrigin::Environment(_) | ValueOrigin::Default => {

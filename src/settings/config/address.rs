@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::check::Validator;
-use super::problem::Problem;
+use super::problem::{Problem, ProblemKind};
 use super::{HostFacts, kinds};
 
 /// The addresses of each interface that is up, by interface name.
@@ -82,6 +82,7 @@ impl Validator<'_> {
                 let usable: Vec<&str> =
                     host.interfaces.keys().filter(has_one).map(String::as_str).collect();
                 Problem::warning(
+                    ProblemKind::Host,
                     origin,
                     "flannel-iface has no address yet; other servers cannot reach this one \
                      until it does",
@@ -94,6 +95,7 @@ impl Validator<'_> {
                 .fix("correct `flannel-iface`, or bring the interface up")
             }
             [first, second @ IpAddr::V4(_), ..] => Problem::warning(
+                ProblemKind::Host,
                 origin,
                 "flannel-iface has several IPv4 addresses; this server uses the first",
             )

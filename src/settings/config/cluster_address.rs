@@ -44,6 +44,7 @@ impl Validator<'_> {
             Err(what) => {
                 self.problems.push(
                     Problem::error(origin, format!("{KEY} {what}"))
+                        .about(KEY)
                         .found(address.to_string())
                         .expected("a free IPv4 address in the servers' network")
                         .fix("write such an address as `cluster-address`"),

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use super::check::Validator;
 use super::kinds;
-use super::problem::Problem;
+use super::problem::{Problem, ProblemKind};
 use super::url::ServerUrl;
 
 impl Validator<'_> {
@@ -21,7 +21,9 @@ impl Validator<'_> {
         }
         if self.boolean("disable-apiserver") {
             let what = "disable-apiserver is ignored, because K3s needs its API server on an external datastore";
-            self.warn("disable-apiserver", what, "remove `disable-apiserver`");
+            let origin = self.settings.origin("disable-apiserver");
+            let warning = Problem::warning(ProblemKind::LineIgnored, origin, what);
+            self.problems.push(warning.fix("remove `disable-apiserver`"));
         }
         if self.boolean("rootless") {
             let what =
@@ -95,7 +97,9 @@ impl Validator<'_> {
     }
 
     fn warn(&mut self, key: &str, what: &str, fix: &str) {
-        self.problems.push(Problem::warning(self.settings.origin(key), what).fix(fix));
+        self.problems.push(
+            Problem::warning(ProblemKind::Conflict, self.settings.origin(key), what).fix(fix),
+        );
     }
 }
 

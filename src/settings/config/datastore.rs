@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::HostFacts;
 use super::check::Validator;
-use super::problem::Problem;
+use super::problem::{Problem, ProblemKind};
 use super::url::{CLIENT_PORT, ServerUrl, split_authority};
 use super::values::DatastoreArgument;
 
@@ -30,7 +30,8 @@ impl Validator<'_> {
             if let Some(item) = self.settings.one(name).filter(|item| item.text != "false") {
                 let text = format!("{name} is ignored: k3s-server is the datastore");
                 self.problems.push(
-                    Problem::warning(item.origin.clone(), text).fix(format!("remove `{name}`")),
+                    Problem::warning(ProblemKind::LineIgnored, item.origin.clone(), text)
+                        .fix(format!("remove `{name}`")),
                 );
                 arguments.push(DatastoreArgument { name, origin: item.origin.clone() });
             }

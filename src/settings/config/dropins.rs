@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use super::keys::find;
 use super::merge::{CommandLineArgument, EnvVariables};
 use super::origin::ValueOrigin;
-use super::problem::{Problem, Problems};
+use super::problem::{Problem, ProblemKind, Problems};
 use super::yaml::FILE_BYTES_MAX;
 use k3s_server_base::env::account;
 
@@ -129,6 +129,7 @@ fn choose(
             if let Some(other) = argument.filter(|other| *other != path) {
                 problems.push(
                     Problem::warning(
+                        ProblemKind::Conflict,
                         ValueOrigin::CommandLine,
                         "config is overridden by K3S_CONFIG_FILE, as in K3s",
                     )
@@ -158,6 +159,7 @@ fn missing(path: &Path, named_by: Option<ValueOrigin>, paths: &ConfigPaths) -> P
         let upstream = paths.upstream_file.display();
         problems.push(
             Problem::warning(
+                ProblemKind::Advice,
                 ValueOrigin::Default,
                 format!("{upstream} is not read: it belongs to K3s"),
             )

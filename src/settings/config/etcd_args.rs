@@ -15,7 +15,7 @@ use k3s_server_base::limits;
 use super::key::ValueKind;
 use super::kinds::{self, ParseProblem};
 use super::layer::ConfigItem;
-use super::problem::{Problem, Problems};
+use super::problem::{Problem, ProblemKind, Problems};
 use super::suggest;
 
 /// The size limit of the datastore.
@@ -209,6 +209,7 @@ fn problem(item: &ConfigItem, name: &str, found: &str, wrong: ParseProblem) -> P
         (None, None) => format!("correct `{name}`, or remove it to get the default"),
     };
     Problem::error(item.origin.clone(), format!("etcd-arg {name} {}", wrong.what))
+        .about("etcd-arg")
         .at(wrong.severity)
         .found(found)
         .expected(wrong.expected)
@@ -216,7 +217,8 @@ fn problem(item: &ConfigItem, name: &str, found: &str, wrong: ParseProblem) -> P
 }
 
 fn without_effect(item: &ConfigItem, name: &str) -> Problem {
-    let problem = |text: String| Problem::warning(item.origin.clone(), text);
+    let problem =
+        |text: String| Problem::warning(ProblemKind::LineIgnored, item.origin.clone(), text);
     let look_up = |table: &[(&str, &'static str)]| {
         table.iter().find(|(known, _)| *known == name).map(|(_, reason)| *reason)
     };
@@ -322,7 +324,7 @@ impl<'a> Reading<'a> {
                      nearest limit is used"
             );
             self.beyond.push(
-                Problem::warning(item.origin.clone(), what)
+                Problem::warning(ProblemKind::Advice, item.origin.clone(), what)
                     .found(value)
                     .expected(format!("{beyond} {holds}"))
                     .fix(format!("write `{name}={holds}`")),

@@ -1,7 +1,7 @@
 //! Recognizes the tokens of the manual's examples, which are public.
 
 use super::merge::MergedSettings;
-use super::problem::Problem;
+use super::problem::{Problem, ProblemKind};
 
 /// The token in today's examples. It is too short to be valid.
 pub const TOKEN_PLACEHOLDER: &str = "CHANGE-ME";
@@ -38,6 +38,6 @@ pub(super) fn problem(settings: &MergedSettings) -> Option<Problem> {
         let fix = format!(
             "in an existing cluster, run `k3s-server token rotate`; for a new one, {NEW_TOKEN_FIX}"
         );
-        Problem::warning(origin, what).fix(fix)
+        Problem::warning(ProblemKind::Exposed, origin, what).fix(fix)
     })
 }

@@ -8,13 +8,13 @@
 //!   another.
 //! - No message contains a secret.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::key::{ConfigKey, KeyRole, RepeatMode, ValueKind};
 use super::keys;
 use super::origin::{TextPosition, ValueOrigin};
-use super::problem::{Problem, ProblemSeverity, Problems};
+use super::problem::{Problem, ProblemKind, ProblemSeverity, Problems};
 use super::scalar;
 use super::unknown::IgnoredLines;
 use super::yaml::{self, Scalar, YamlEntry, YamlValue};
@@ -57,6 +57,23 @@ pub struct ConfigLayer {
 }
 
 impl ConfigLayer {
+    /// Returns whether all values that this file has given a key so far are among `items`.
+    fn has_only(&self, key: &ConfigKey, items: &[ConfigItem]) -> bool {
+        let texts: BTreeSet<_> = items.iter().map(|item| &item.text).collect();
+        let assignments = self.assignments.iter().filter(|it| it.key.name == key.name);
+
+        // Earlier lines were compared when the latest line without `+` replaced them.
+        for assignment in assignments.rev() {
+            if assignment.items.iter().any(|it| !it.text.is_empty() && !texts.contains(&it.text)) {
+                return false;
+            }
+            if !assignment.append {
+                break;
+            }
+        }
+        true
+    }
+
     /// Returns the first assignment that contains a secret in plain text.
     pub fn first_secret(&self) -> Option<&Assignment> {
         self.assignments.iter().find(|assignment| {
@@ -79,24 +96,17 @@ pub fn read(name: &str, bytes: &[u8]) -> (ConfigLayer, Problems) {
         let Some(key) = known(&entry, &mut ignored) else {
             continue;
         };
+
+        let items = items(key, &entry, &mut problems);
         if !entry.append
             && let Some(line) = first_line.insert(key.name, entry.position.line)
         {
-            let origin = ValueOrigin::File(entry.position.clone());
-            let fix = match key.repeat {
-                RepeatMode::Once => "remove one line".to_owned(),
-                RepeatMode::Many | RepeatMode::Split => {
-                    format!("remove one line, or write `{}+:` to add to the list", key.name)
-                }
-            };
-            problems.push(
-                Problem::warning(origin, format!("{} is set twice", key.name))
-                    .found(format!("lines {line} and {}", entry.position.line))
-                    .expected("only one; the later line is used, as in K3s")
-                    .fix(fix),
-            );
+            let is_lossless = items.as_ref().is_some_and(|items| layer.has_only(key, items));
+            let kind = if is_lossless { ProblemKind::Advice } else { ProblemKind::LineIgnored };
+            problems.push(set_twice(kind, key, line, &entry));
         }
-        if let Some(items) = items(key, &entry, &mut problems) {
+
+        if let Some(items) = items {
             if key.kind == ValueKind::ListedServer && items.is_empty() && !entry.append {
                 ignored.empty_list(&entry);
             }
@@ -114,6 +124,29 @@ pub fn read(name: &str, bytes: &[u8]) -> (ConfigLayer, Problems) {
     (layer, problems)
 }
 
+fn set_twice(
+    kind: ProblemKind,
+    key: &ConfigKey,
+    earlier_line: usize,
+    entry: &YamlEntry,
+) -> Problem {
+    let fix = if key.is_list() {
+        format!("remove one line, or write `{}+:` to add to the list", key.name)
+    } else {
+        "remove one line".to_owned()
+    };
+
+    Problem::warning(
+        kind,
+        ValueOrigin::File(entry.position.clone()),
+        format!("{} is set twice", key.name),
+    )
+    .about(key.name)
+    .found(format!("lines {earlier_line} and {}", entry.position.line))
+    .expected("only one; the later line is used, as in K3s")
+    .fix(fix)
+}
+
 /// Returns the key that an entry sets, or reports a warning if it sets none.
 fn known(entry: &YamlEntry, ignored: &mut IgnoredLines) -> Option<&'static ConfigKey> {
     let origin = ValueOrigin::File(entry.position.clone());
@@ -123,16 +156,24 @@ fn known(entry: &YamlEntry, ignored: &mut IgnoredLines) -> Option<&'static Confi
     };
     if key.name == "config" {
         ignored.warnings.push(
-            Problem::warning(origin, "config has no effect inside a configuration file")
-                .fix("use --config or K3S_CONFIG_FILE, or put a file into the drop-in directory"),
+            Problem::warning(
+                ProblemKind::LineIgnored,
+                origin,
+                "config has no effect inside a configuration file",
+            )
+            .fix("use --config or K3S_CONFIG_FILE, or put a file into the drop-in directory"),
         );
         return None;
     }
     let target = keys::resolve(key);
     if let KeyRole::Renamed(new) = key.role {
         ignored.warnings.push(
-            Problem::warning(origin, format!("{} is a deprecated name", key.name))
-                .fix(format!("write `{new}`")),
+            Problem::warning(
+                ProblemKind::Advice,
+                origin,
+                format!("{} is a deprecated name", key.name),
+            )
+            .fix(format!("write `{new}`")),
         );
     }
     Some(target)
@@ -159,10 +200,15 @@ fn items(
     };
     if !key.is_list() && 1 < scalars.len() {
         problems.push(
-            Problem::warning(at_key, format!("{} takes one value", key.name))
-                .found(format!("a list of {}", scalars.len()))
-                .expected("one value; the last one is used, as in K3s")
-                .fix(format!("write one value for `{}`", key.name)),
+            Problem::warning(
+                ProblemKind::LineIgnored,
+                at_key,
+                format!("{} takes one value", key.name),
+            )
+            .about(key.name)
+            .found(format!("a list of {}", scalars.len()))
+            .expected("one value; the last one is used, as in K3s")
+            .fix(format!("write one value for `{}`", key.name)),
         );
     }
     let mut items = Vec::new();
@@ -206,11 +252,16 @@ fn wrong_form(key: &ConfigKey, origin: ValueOrigin, form: &str) -> Problem {
         ),
         (true, _) => ("a value or a list of values", "write each as `- VALUE`".to_owned()),
     };
-    Problem::error(origin, format!("{} has a value of the wrong type", key.name))
-        .at(severity)
-        .found(form)
-        .expected(expected)
-        .fix(fix)
+    Problem::warning(
+        ProblemKind::LineIgnored,
+        origin,
+        format!("{} has a value of the wrong type", key.name),
+    )
+    .about(key.name)
+    .at(severity)
+    .found(form)
+    .expected(expected)
+    .fix(fix)
 }
 
 /// Returns the text that K3s would use for a scalar, and a problem if that differs from what was
@@ -235,7 +286,12 @@ fn text(key: &ConfigKey, scalar: &Scalar) -> (String, Option<Problem>) {
         return (scalar.text.clone(), None);
     };
     let origin = ValueOrigin::File(scalar.position.clone());
-    let problem = Problem::error(origin, format!("{} is ambiguous without quotes", key.name));
+    // For these keys, `yes` and `off` mean the same as the booleans that they are read as.
+    let takes_boolean = matches!(key.kind, ValueKind::Window | ValueKind::VolumeBackups);
+    let kind = if takes_boolean { ProblemKind::Advice } else { ProblemKind::SuspiciousValue };
+    let problem =
+        Problem::warning(kind, origin, format!("{} is ambiguous without quotes", key.name))
+            .about(key.name);
     let problem = if key.is_secret() {
         // A wrong guess would give this server a different secret from the other servers.
         let severity =
@@ -247,7 +303,6 @@ fn text(key: &ConfigKey, scalar: &Scalar) -> (String, Option<Problem>) {
             .fix(format!("put the value of `{}` in double quotes", key.name))
     } else {
         problem
-            .at(ProblemSeverity::Warning)
             .found(format!("{}, which K3s reads as {reading}", scalar.text))
             .expected("text in quotes")
             .fix(format!("write \"{}\", or \"{reading}\" if that is what you mean", scalar.text))

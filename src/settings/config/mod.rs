@@ -80,7 +80,7 @@ pub use layer::{Assignment, ConfigItem, ConfigLayer, read as read_layer};
 pub use merge::{CommandLineArgument, EnvVariables, MergedSettings};
 pub use node_labels::{refused_labels, refused_taints};
 pub use origin::{TextPosition, ValueOrigin};
-pub use problem::{Problem, ProblemSeverity, Problems};
+pub use problem::{Problem, ProblemKind, ProblemSeverity, Problems};
 pub use receivers::{MessageFormat, NotificationReceiver};
 pub use s3::{S3, S3Error, S3Texts};
 pub use scalar::upstream_reading;
@@ -454,6 +454,7 @@ fn readable_secret(source: &SourceFile, layer: &ConfigLayer) -> Option<Problem> 
     let mode = source.mode & PERMISSIONS;
     Some(
         Problem::warning(
+            ProblemKind::Exposed,
             ValueOrigin::File(secret.position.clone()),
             format!("{} is readable by every user of this host", secret.key.name),
         )

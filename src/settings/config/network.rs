@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use super::check::Validator;
 use super::cidr::{Cidr, IpFamily, default_dns};
 use super::origin::ValueOrigin;
-use super::problem::Problem;
+use super::problem::{Problem, ProblemKind};
 use super::values::ClusterNetworks;
 use super::{HostFacts, kinds, usable_networks};
 
@@ -52,6 +52,7 @@ impl Validator<'_> {
         {
             self.problems.push(
                 Problem::warning(
+                    ProblemKind::Host,
                     ValueOrigin::Default,
                     "cluster-cidr and service-cidr default to IPv4, but this host currently has \
                      only an IPv6 address",
@@ -101,6 +102,7 @@ impl Validator<'_> {
             for services in service.iter().filter(|services| services.overlaps(*pods)) {
                 self.problems.push(
                     Problem::warning(
+                        ProblemKind::Conflict,
                         self.written_network(),
                         "service-cidr and cluster-cidr overlap",
                     )
@@ -138,6 +140,7 @@ impl Validator<'_> {
             let is_first =
                 |network: &Cidr| network.nth(1) == Some(address) || network.address() == address;
             let problem = Problem::warning(
+                ProblemKind::Conflict,
                 item.origin.clone(),
                 "CoreDNS cannot use the address in cluster-dns",
             )
@@ -165,6 +168,7 @@ impl Validator<'_> {
             {
                 self.problems.push(
                     Problem::warning(
+                        ProblemKind::Conflict,
                         self.settings.origin("cluster-dns"),
                         format!(
                             "cluster-dns has two {family} addresses, but CoreDNS uses only one"

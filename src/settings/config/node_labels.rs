@@ -7,7 +7,7 @@
 use super::kinds;
 use super::layer::ConfigItem;
 use super::merge::MergedSettings;
-use super::problem::Problem;
+use super::problem::{Problem, ProblemKind};
 
 /// The labels in Kubernetes' own namespaces that a kubelet may set.
 const KUBELET_LABELS: [&str; 10] = [
@@ -92,7 +92,8 @@ fn is_taint(text: &str) -> bool {
 pub fn refused_labels(settings: &MergedSettings, consequence: &str) -> Vec<Problem> {
     let problem = |item: &ConfigItem| {
         let what = format!("node-label has a label that the kubelet refuses, {consequence}");
-        let problem = Problem::warning(item.origin.clone(), what).found(&item.text);
+        let problem = Problem::warning(ProblemKind::SuspiciousValue, item.origin.clone(), what)
+            .found(&item.text);
         Some(match refusal(&item.text)? {
             Refusal::Malformed => problem.expected(SYNTAX).fix("correct the label"),
             Refusal::Reserved => problem.expected("a key outside kubernetes.io and k8s.io").fix(
@@ -108,10 +109,14 @@ pub fn refused_labels(settings: &MergedSettings, consequence: &str) -> Vec<Probl
 /// Returns a warning for each taint with which K3s exits.
 pub fn refused_taints(settings: &MergedSettings) -> Vec<Problem> {
     let problem = |item: &ConfigItem| {
-        Problem::warning(item.origin.clone(), "node-taint is not a taint, so K3s will not start")
-            .found(&item.text)
-            .expected(format!("KEY=VALUE:EFFECT or KEY:EFFECT, with one of {}", EFFECTS.join(", ")))
-            .fix("correct the taint, or remove it")
+        Problem::warning(
+            ProblemKind::SuspiciousValue,
+            item.origin.clone(),
+            "node-taint is not a taint, so K3s will not start",
+        )
+        .found(&item.text)
+        .expected(format!("KEY=VALUE:EFFECT or KEY:EFFECT, with one of {}", EFFECTS.join(", ")))
+        .fix("correct the taint, or remove it")
     };
     // A trailing `-` removes a taint, and K3s ignores that.
     let is_refused = |item: &&ConfigItem| {

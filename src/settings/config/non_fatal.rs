@@ -39,10 +39,7 @@ const S3: &str = "etcd-s3";
 /// Returns the key that an error concerns, if the datastore can run without it. K3s still receives
 /// its own keys as written, and validates them itself.
 fn harmless(problem: &Problem, written: &MergedSettings) -> Option<&'static ConfigKey> {
-    let named = problem.what.split([' ', ':']).next().and_then(keys::find);
-    let placed =
-        || written.set().find(|(_, items)| items.iter().any(|it| it.origin == problem.origin));
-    let key = named.or_else(|| Some(placed()?.0))?;
+    let key = problem.key?;
     let is_unreadable =
         written.items(key.name).iter().any(|it| kinds::check(key.kind, &it.text).is_err());
     let is_theirs = key.role == KeyRole::Upstream && !key.critical && is_unreadable;

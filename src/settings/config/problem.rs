@@ -7,6 +7,8 @@
 use std::collections::HashSet;
 use std::fmt;
 
+use super::key::ConfigKey;
+use super::keys;
 use super::origin::ValueOrigin;
 use super::secret::REDACTED;
 
@@ -32,10 +34,34 @@ impl ProblemSeverity {
     }
 }
 
+/// The nature of a problem. Code decides by this, and never by the wording of the message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProblemKind {
+    /// The file or a value cannot be used.
+    Invalid,
+    /// A line, or a part of it, has no effect.
+    LineIgnored,
+    /// A value is used, but is probably not what its author meant.
+    SuspiciousValue,
+    /// A setting disagrees with another one, or with the cluster.
+    Conflict,
+    /// A setting does not fit this host's addresses or files.
+    Host,
+    /// Others can read a secret or the datastore.
+    Exposed,
+    /// The setting works, and the message only explains it or suggests a better way.
+    Advice,
+}
+
 /// One error, warning or note about the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     pub severity: ProblemSeverity,
+    pub kind: ProblemKind,
+    /// The key whose own value is at fault. A problem between several keys has none.
+    pub key: Option<&'static ConfigKey>,
+    /// The key that an unknown name was probably meant to be.
+    pub suggested_key: Option<&'static ConfigKey>,
     /// The place where the offending value was set.
     pub origin: ValueOrigin,
     /// The description of the problem, which begins with the key if there is one.
@@ -51,21 +77,55 @@ pub struct Problem {
 impl Problem {
     /// Creates an error, which prevents a start.
     pub fn error(origin: ValueOrigin, what: impl Into<String>) -> Self {
-        Self::new(ProblemSeverity::Error, origin, what)
+        Self::new(ProblemSeverity::Error, ProblemKind::Invalid, origin, what)
     }
 
     /// Creates a warning, which does not prevent a start.
-    pub fn warning(origin: ValueOrigin, what: impl Into<String>) -> Self {
-        Self::new(ProblemSeverity::Warning, origin, what)
+    pub fn warning(kind: ProblemKind, origin: ValueOrigin, what: impl Into<String>) -> Self {
+        Self::new(ProblemSeverity::Warning, kind, origin, what)
     }
 
     /// Creates an informational note.
     pub fn note(origin: ValueOrigin, what: impl Into<String>) -> Self {
-        Self::new(ProblemSeverity::Note, origin, what)
+        Self::new(ProblemSeverity::Note, ProblemKind::Advice, origin, what)
     }
 
-    fn new(severity: ProblemSeverity, origin: ValueOrigin, what: impl Into<String>) -> Self {
-        Self { severity, origin, what: what.into(), found: None, expected: None, fix: None }
+    fn new(
+        severity: ProblemSeverity,
+        kind: ProblemKind,
+        origin: ValueOrigin,
+        what: impl Into<String>,
+    ) -> Self {
+        Self {
+            severity,
+            kind,
+            key: None,
+            suggested_key: None,
+            origin,
+            what: what.into(),
+            found: None,
+            expected: None,
+            fix: None,
+        }
+    }
+
+    /// Names the key whose value is at fault.
+    #[must_use]
+    pub fn about(mut self, key: &str) -> Self {
+        self.key = keys::find(key);
+        self
+    }
+
+    /// Returns whether the value of this key is at fault.
+    pub fn is_about(&self, key: &str) -> bool {
+        self.key.is_some_and(|it| it.name == key)
+    }
+
+    /// Names the key that was probably meant.
+    #[must_use]
+    pub fn suggests(mut self, key: &str) -> Self {
+        self.suggested_key = keys::find(key);
+        self
     }
 
     /// Changes the severity.
@@ -262,7 +322,8 @@ mod tests {
     #[test]
     fn an_error_is_not_repeated_as_a_warning() {
         let mut problems = Problems::default();
-        let odd = Problem::warning(ValueOrigin::CommandLine, "x is odd").found("y");
+        let odd =
+            Problem::warning(ProblemKind::Advice, ValueOrigin::CommandLine, "x is odd").found("y");
         problems.push(odd.clone());
         problems.push(odd.clone().at(ProblemSeverity::Error));
         problems.push(odd.clone().found("z"));

@@ -4,7 +4,7 @@
 use http::Uri;
 
 use super::check::Validator;
-use super::problem::Problem;
+use super::problem::{Problem, ProblemKind};
 use super::secret::Secret;
 
 /// The request format of a notification.
@@ -87,6 +87,7 @@ impl Validator<'_> {
                     self.settings.origin(name),
                     format!("{name} is not a valid URL"),
                 )
+                .about(name)
                 .found(found)
                 .expected(format!("a URL such as {example}"))
                 .fix("copy the whole URL from the receiving service, and put it in quotes");
@@ -95,8 +96,11 @@ impl Validator<'_> {
         }
         if self.text("notify-format") != "auto" && self.text("notify-url").is_empty() {
             let origin = self.settings.origin("notify-format");
-            let problem =
-                Problem::warning(origin, "notify-format has no effect without notify-url");
+            let problem = Problem::warning(
+                ProblemKind::Conflict,
+                origin,
+                "notify-format has no effect without notify-url",
+            );
             self.problems.push(problem.fix("add `notify-url`, or remove the line"));
         }
     }

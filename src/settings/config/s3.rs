@@ -14,7 +14,7 @@ use super::check::Validator;
 use super::keys::find;
 use super::kinds;
 use super::origin::ValueOrigin;
-use super::problem::Problem;
+use super::problem::{Problem, ProblemKind};
 use super::secret::Secret;
 
 /// The key that enables S3, which is also the prefix of all other S3 keys.
@@ -292,14 +292,17 @@ impl Validator<'_> {
         if let Err(error) = texts.read() {
             let text = format!("backups are not uploaded to S3: {error}");
             let fix = "add the missing settings, or remove `etcd-s3`";
-            return Some(Problem::warning(origin, text).fix(fix));
+            return Some(Problem::warning(ProblemKind::Conflict, origin, text).fix(fix));
         }
 
         if texts.text(CONFIG_SECRET).is_empty() {
             return None;
         }
         let text = format!("{CONFIG_SECRET} is ignored, because other S3 settings are given");
-        Some(Problem::warning(origin, text).fix("remove either this key or the other S3 settings"))
+        Some(
+            Problem::warning(ProblemKind::LineIgnored, origin, text)
+                .fix("remove either this key or the other S3 settings"),
+        )
     }
 
     fn encrypted_s3_secret_warning(&self) -> Option<Problem> {
@@ -312,7 +315,10 @@ impl Validator<'_> {
              Secret that {CONFIG_SECRET} names"
         );
         let fix = "replace that line with the settings from the Secret";
-        Some(Problem::warning(self.settings.origin(CONFIG_SECRET), text).fix(fix))
+        Some(
+            Problem::warning(ProblemKind::Conflict, self.settings.origin(CONFIG_SECRET), text)
+                .fix(fix),
+        )
     }
 
     /// Warns about S3 settings in a configuration that lacks `etcd-s3`.
@@ -328,7 +334,14 @@ impl Validator<'_> {
             .find(|origin| matches!(origin, ValueOrigin::File(..) | ValueOrigin::CommandLine))?;
 
         let fix = "write `etcd-s3: true`, or remove the S3 settings";
-        Some(Problem::warning(origin, "S3 is off, so this setting has no effect").fix(fix))
+        Some(
+            Problem::warning(
+                ProblemKind::Conflict,
+                origin,
+                "S3 is off, so this setting has no effect",
+            )
+            .fix(fix),
+        )
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use super::HostFacts;
 use super::check::Validator;
 use super::merge::MergedSettings;
-use super::problem::Problem;
+use super::problem::{Problem, ProblemKind};
 use super::url::{PEER_PORT, ServerUrl};
 
 /// The name of the key.
@@ -47,7 +47,7 @@ impl Validator<'_> {
             } else if self.boolean("agent") && server.names_host(node_name, host) {
                 let what = "cluster-servers names this board, which is a worker";
                 let fix = "list only the servers in every file, or remove `agent` here";
-                let warning = Problem::warning(item.origin.clone(), what);
+                let warning = Problem::warning(ProblemKind::Conflict, item.origin.clone(), what);
                 self.problems.push(warning.found(&item.text).fix(fix));
             }
             servers.push(server);

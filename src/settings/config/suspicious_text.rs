@@ -20,6 +20,25 @@ pub fn is_unfilled(text: &str) -> bool {
         || (text.starts_with('<') && text.ends_with('>'))
 }
 
+/// Returns whether the value was probably meant to be replaced, by its author or by a tool such as
+/// `cmd`, SOPS, Ansible Vault or 1Password. This is less certain than [`is_unfilled`].
+pub(super) fn is_placeholder(text: &str) -> bool {
+    const REFERENCES: [&str; 5] = ["ENC[", "$ANSIBLE_VAULT;", "op://", "ref+vault://", "$env:"];
+    const WORDS: [&str; 4] = ["changeme", "replaceme", "redacted", "todo"];
+
+    REFERENCES.iter().any(|start| text.starts_with(start))
+        || WORDS.contains(&&*text.to_lowercase().replace(['-', '_'], ""))
+        || text.split(['=', '/', ':', '@']).any(is_variable_reference)
+}
+
+/// Returns whether a part of a URL or of an argument is `$NAME`, `%NAME%` or `<name>`.
+fn is_variable_reference(part: &str) -> bool {
+    match part.strip_prefix('%').and_then(|rest| rest.strip_suffix('%')) {
+        Some(name) => is_unfilled(&format!("${name}")),
+        None => is_unfilled(part),
+    }
+}
+
 /// Returns the name of the first character that is invisible or looks like another one.
 pub fn first_misleading_character(text: &str) -> Option<&'static str> {
     text.chars().find_map(look_alike).map(|(name, _)| name)

@@ -9,7 +9,7 @@
 use super::keys::{KEYS, RETIRED, find_any};
 use super::misspelled_roles;
 use super::origin::ValueOrigin;
-use super::problem::{Problem, ProblemSeverity, Problems};
+use super::problem::{Problem, ProblemKind, ProblemSeverity, Problems};
 use super::suggest;
 use super::yaml::{Scalar, YamlEntry, YamlValue};
 
@@ -59,7 +59,11 @@ impl IgnoredLines {
     fn inside(&mut self, name: &str, keys: &[Scalar]) {
         for key in keys.iter().filter(|key| decides(&key.text)) {
             let what = format!("`{}` has no effect inside `{}`", shown(&key.text), shown(name));
-            let problem = Problem::warning(ValueOrigin::File(key.position.clone()), what);
+            let problem = Problem::warning(
+                ProblemKind::LineIgnored,
+                ValueOrigin::File(key.position.clone()),
+                what,
+            );
             let fix = format!("write `{}` in the first column", meant(&key.text));
             self.report(problem.fix(fix), true);
         }
@@ -73,7 +77,12 @@ impl IgnoredLines {
             [] => "write out the entries that it refers to".to_owned(),
             _ => format!("write out the entries for {} here", names.join(", ")),
         };
-        let problem = Problem::warning(origin, "the merge key `<<` is ignored, as in K3s").fix(fix);
+        let problem = Problem::warning(
+            ProblemKind::LineIgnored,
+            origin,
+            "the merge key `<<` is ignored, as in K3s",
+        )
+        .fix(fix);
         self.report(problem, keys.iter().any(|key| decides(&key.text)));
     }
 
@@ -81,9 +90,13 @@ impl IgnoredLines {
     pub(super) fn behind(&mut self, entries: &[YamlEntry]) {
         let Some(first) = entries.first() else { return };
         let what = "everything after the line `---` is ignored, as in K3s";
-        let problem = Problem::warning(ValueOrigin::File(first.position.clone()), what)
-            .found(format!("`{}`", shown(&first.name)))
-            .fix("remove the line `---` before it");
+        let problem = Problem::warning(
+            ProblemKind::LineIgnored,
+            ValueOrigin::File(first.position.clone()),
+            what,
+        )
+        .found(format!("`{}`", shown(&first.name)))
+        .fix("remove the line `---` before it");
         self.report(problem, entries.iter().any(|entry| decides(&entry.name)));
     }
 }
@@ -106,21 +119,28 @@ fn of_name(origin: ValueOrigin, name: &str) -> Problem {
     if let Some(key) = misspelled_roles::meant(name) {
         let what = format!("unknown key `{}`", shown(name));
         if key == "agent" {
-            return Problem::warning(origin, what)
+            return Problem::warning(ProblemKind::LineIgnored, origin, what)
                 .expected("`agent`, which decides whether this board is a worker or a server")
                 .fix("write `agent: true` instead for a worker, or remove the line for a server");
         }
-        return Problem::warning(origin, what)
+        return Problem::warning(ProblemKind::LineIgnored, origin, what)
             .expected(format!("`{key}`, which decides whether this server bootstraps a cluster"))
+            .suggests(key)
             .fix(format!("write `{key}`, or remove the line"));
     }
     if let Some((_, advice)) = RETIRED.iter().find(|(retired, _)| *retired == name) {
         let what = format!("{name} is no longer an option of k3s server and is ignored");
-        return Problem::warning(origin, what).fix(*advice);
+        return Problem::warning(ProblemKind::LineIgnored, origin, what).fix(*advice);
     }
-    let problem = Problem::warning(origin, format!("unknown key `{}` is ignored", shown(name)));
+    let problem = Problem::warning(
+        ProblemKind::LineIgnored,
+        origin,
+        format!("unknown key `{}` is ignored", shown(name)),
+    );
     match suggest::nearest(name, KEYS.iter().map(|key| key.name)) {
-        Some(near) => problem.fix(format!("write `{near}` if that is what you mean")),
+        Some(near) => {
+            problem.suggests(near).fix(format!("write `{near}` if that is what you mean"))
+        }
         None => problem.fix(
             "remove the line; `k3s-server server --help` lists the keys, and a key of a newer \
              K3s belongs in /etc/rancher/k3s/config.yaml",

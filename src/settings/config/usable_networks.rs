@@ -19,7 +19,7 @@ use super::address::{global_addresses, is_lan_interface};
 use super::cidr::{Cidr, IpFamily};
 use super::merge::MergedSettings;
 use super::origin::ValueOrigin;
-use super::problem::Problem;
+use super::problem::{Problem, ProblemKind};
 use super::values::ClusterNetworks;
 use super::{HostFacts, kinds};
 
@@ -108,10 +108,14 @@ impl Rules<'_> {
             "service-cidr and cluster-cidr are of different IP families"
         };
         Some(
-            Problem::warning(self.origin_or("service-cidr", "cluster-cidr"), what)
-                .found(format!("{} for services", name(&services)))
-                .expected(format!("{}, as in cluster-cidr", name(&pods)))
-                .fix("write both lists with the same families in the same order"),
+            Problem::warning(
+                ProblemKind::Conflict,
+                self.origin_or("service-cidr", "cluster-cidr"),
+                what,
+            )
+            .found(format!("{} for services", name(&services)))
+            .expected(format!("{}, as in cluster-cidr", name(&pods)))
+            .fix("write both lists with the same families in the same order"),
         )
     }
 
@@ -128,6 +132,7 @@ impl Rules<'_> {
         }
         Some(
             Problem::warning(
+                ProblemKind::Conflict,
                 self.origin_or("cluster-cidr", key),
                 format!("cluster-cidr begins with a different IP family than {key}"),
             )
@@ -147,7 +152,7 @@ impl Rules<'_> {
             let family = families.find(|it| written.iter().all(|ip| IpFamily::of(*ip) != *it))?;
             let what = format!("node-ip has no {family} address, which cluster-cidr needs");
             return Some(
-                Problem::warning(self.settings.origin("node-ip"), what)
+                Problem::warning(ProblemKind::Conflict, self.settings.origin("node-ip"), what)
                     .found(first.to_string())
                     .expected("an address of each family in cluster-cidr")
                     .fix(format!(
@@ -163,7 +168,7 @@ impl Rules<'_> {
         let lacks_ipv6 = !interfaces.is_empty() && !all.any(|address| address.is_ipv6());
         (lacks_ipv6 && families.any(|family| family == IpFamily::V6)).then(|| {
             let what = "cluster-cidr has an IPv6 network, but this host has no IPv6 address";
-            Problem::warning(self.settings.origin("cluster-cidr"), what)
+            Problem::warning(ProblemKind::Host, self.settings.origin("cluster-cidr"), what)
                 .found(format!("only {address}"))
                 .fix(
                     "enable IPv6 in the router, or remove the IPv6 networks from `cluster-cidr` \
@@ -183,10 +188,14 @@ impl Rules<'_> {
             (!(shortest..=longest).contains(&network.prefix())).then(|| {
                 let size = if longest < network.prefix() { "small" } else { "large" };
                 let what = format!("service-cidr is too {size}");
-                Problem::warning(self.settings.origin("service-cidr"), what)
-                    .found(network.to_string())
-                    .expected(format!("a prefix length from {shortest} to {longest}"))
-                    .fix(format!("write a network such as {example}"))
+                Problem::warning(
+                    ProblemKind::SuspiciousValue,
+                    self.settings.origin("service-cidr"),
+                    what,
+                )
+                .found(network.to_string())
+                .expected(format!("a prefix length from {shortest} to {longest}"))
+                .fix(format!("write a network such as {example}"))
             })
         };
         self.networks.service_cidrs.iter().filter_map(problem).collect()
@@ -205,14 +214,18 @@ impl Rules<'_> {
             (!(shortest..=longest).contains(&network.prefix())).then(|| {
                 let what =
                     format!("cluster-cidr cannot be divided into a /{longest} for each node");
-                Problem::warning(self.settings.origin("cluster-cidr"), what)
-                    .found(network.to_string())
-                    .expected(format!("a prefix length from {shortest} to {longest}"))
-                    .fix(format!(
-                        "write a network such as {example}, or set node-cidr-mask-size-{} in \
+                Problem::warning(
+                    ProblemKind::SuspiciousValue,
+                    self.settings.origin("cluster-cidr"),
+                    what,
+                )
+                .found(network.to_string())
+                .expected(format!("a prefix length from {shortest} to {longest}"))
+                .fix(format!(
+                    "write a network such as {example}, or set node-cidr-mask-size-{} in \
                          `kube-controller-manager-arg`",
-                        network.family().to_string().to_lowercase()
-                    ))
+                    network.family().to_string().to_lowercase()
+                ))
             })
         };
         self.networks.cluster_cidrs.iter().filter_map(problem).collect()
@@ -264,7 +277,7 @@ impl Rules<'_> {
              needs other addresses from the router"
         );
         Some(
-            Problem::warning(self.settings.origin(key), what)
+            Problem::warning(ProblemKind::Host, self.settings.origin(key), what)
                 .found(format!("{address} in {network}"))
                 .fix(fix),
         )

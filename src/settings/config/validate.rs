@@ -20,7 +20,7 @@ use super::kinds::{self, ParseProblem};
 use super::layer::ConfigItem;
 use super::merge::MergedSettings;
 use super::origin::ValueOrigin;
-use super::problem::{Problem, ProblemSeverity, Problems};
+use super::problem::{Problem, ProblemKind, ProblemSeverity, Problems};
 use super::secret::Secret;
 use super::server_list::CLUSTER_SERVERS;
 use super::suspicious_text;
@@ -158,7 +158,10 @@ impl Validator<'_> {
         for name in unused {
             let origin = self.settings.origin(name);
             let what = format!("{name} has no effect on a worker, which uses the servers' setting");
-            self.problems.push(Problem::warning(origin, what).fix(format!("remove `{name}` here")));
+            self.problems.push(
+                Problem::warning(ProblemKind::Advice, origin, what)
+                    .fix(format!("remove `{name}` here")),
+            );
         }
     }
 
@@ -187,8 +190,10 @@ impl Validator<'_> {
 
         if key.is_secret() && item.origin == ValueOrigin::CommandLine && !item.text.is_empty() {
             let what = format!("{} is readable by every user of this host (ps)", key.name);
-            self.problems
-                .push(Problem::warning(ValueOrigin::CommandLine, what).fix(advice_for_secret(key)));
+            self.problems.push(
+                Problem::warning(ProblemKind::Exposed, ValueOrigin::CommandLine, what)
+                    .fix(advice_for_secret(key)),
+            );
         }
     }
 
@@ -216,6 +221,7 @@ impl Validator<'_> {
                 };
                 self.problems.push(
                     Problem::warning(
+                        ProblemKind::Host,
                         item.origin.clone(),
                         format!("no interface of this host has the address in {name}"),
                     )
@@ -243,6 +249,7 @@ impl Validator<'_> {
                     self.settings.origin("tls-san"),
                     "tls-san has too many names for a certificate",
                 )
+                .about("tls-san")
                 .found(format!("{} names, including this server's own", names.len()))
                 .expected(format!("at most {CERTIFICATE_NAMES_MAX}"))
                 .fix("use a wildcard such as `*.example.net`"),
@@ -277,6 +284,7 @@ impl Validator<'_> {
         if LINGER_MAX < linger {
             self.problems.push(
                 Problem::error(self.settings.origin("wal-linger"), "wal-linger is too long")
+                    .about("wal-linger")
                     .found(self.text("wal-linger").to_owned())
                     .expected("at most 700ms, because Kubernetes counts a write of 1s as failed")
                     .fix("write `wal-linger: 700ms` or less"),
@@ -285,7 +293,7 @@ impl Validator<'_> {
             let what =
                 "wal-linger is limited to 700ms, because Kubernetes counts a write of 1s as failed";
             self.problems.push(
-                Problem::warning(self.settings.origin("wal-linger"), what)
+                Problem::warning(ProblemKind::Advice, self.settings.origin("wal-linger"), what)
                     .fix("write `wal-linger: 700ms` or less"),
             );
         }
@@ -346,7 +354,7 @@ impl Validator<'_> {
         {
             let text = "server has the port of the etcd client API, which does not accept joins";
             self.problems.push(
-                Problem::warning(origin.clone(), text)
+                Problem::warning(ProblemKind::SuspiciousValue, origin.clone(), text)
                     .found(url.to_string())
                     .fix("write 6443 instead of 2379, or no port"),
             );
@@ -377,6 +385,7 @@ impl Validator<'_> {
         {
             self.problems.push(
                 Problem::warning(
+                    ProblemKind::Conflict,
                     file.origin.clone(),
                     "token-file takes precedence over token, as in K3s",
                 )
@@ -407,7 +416,11 @@ impl Validator<'_> {
         }
         if self.boolean("insecure-http") {
             let text = "insecure-http serves the datastore to every user of this host without a certificate";
-            self.problems.push(Problem::warning(self.settings.origin("insecure-http"), text));
+            self.problems.push(Problem::warning(
+                ProblemKind::Exposed,
+                self.settings.origin("insecure-http"),
+                text,
+            ));
         }
     }
 }
@@ -428,9 +441,16 @@ fn empty(key: &ConfigKey) -> Result<(), ParseProblem> {
 fn problem(key: &ConfigKey, item: &ConfigItem, wrong: ParseProblem) -> Problem {
     let severity =
         if key.is_used() { wrong.severity } else { wrong.severity.max(ProblemSeverity::Warning) };
-    let mut problem = Problem::error(item.origin.clone(), format!("{} {}", key.name, wrong.what))
-        .at(severity)
-        .expected(wrong.expected);
+    let kind = if severity == ProblemSeverity::Error {
+        ProblemKind::Invalid
+    } else {
+        ProblemKind::SuspiciousValue
+    };
+    let mut problem =
+        Problem::warning(kind, item.origin.clone(), format!("{} {}", key.name, wrong.what))
+            .about(key.name)
+            .at(severity)
+            .expected(wrong.expected);
     if !key.is_secret() && !item.text.is_empty() {
         problem = problem.found(&item.text);
     }
@@ -474,10 +494,21 @@ fn suspicious_text_warning(key: &ConfigKey, item: &ConfigItem) -> Option<Problem
     if key.name == "token" || key.name == "datastore-endpoint" {
         return None;
     }
-    let problem = |what| Problem::warning(item.origin.clone(), format!("{} {what}", key.name));
+    let problem = |what| {
+        Problem::warning(
+            ProblemKind::SuspiciousValue,
+            item.origin.clone(),
+            format!("{} {what}", key.name),
+        )
+        .about(key.name)
+    };
     if suspicious_text::is_unfilled(&item.text) {
         return Some(problem("contains a variable that was not expanded").fix(UNFILLED));
     }
+    if suspicious_text::is_placeholder(&item.text) {
+        return Some(problem("looks like a placeholder").fix(UNFILLED));
+    }
+
     let name = suspicious_text::first_misleading_character(&item.text)?;
     let problem = problem("contains a character that looks like another").found(name);
     Some(match suspicious_text::cleaned(&item.text).filter(|_| !key.is_secret()) {

@@ -106,9 +106,8 @@ fn values(record: &ClusterFlags, flag: Flag, text: &str) -> Result<CriticalFlags
     let loaded = resolve(&[], Problems::default(), &request)?;
     // In a file, such a value only causes a warning, as in K3s. Here the operator is present and
     // can correct it, so it is an error.
-    let own = format!("{flag} ");
     let doubtful = loaded.problems.iter().filter(|problem| {
-        problem.severity == ProblemSeverity::Warning && problem.what.starts_with(&own)
+        problem.severity == ProblemSeverity::Warning && problem.is_about(flag.name())
     });
     let mut refused = Problems::default();
     refused.extend(doubtful.map(|problem| problem.clone().at(ProblemSeverity::Error)));
