@@ -14,10 +14,11 @@ use crate::boards::{ReportSection, ReportedBoard};
 use crate::rollout::{Rollout, RolloutView};
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
-use k3s_server_k3s::existing_config::shared::{self, CLUSTER_WIDE, OF_ONE_FILE};
+use k3s_server_k3s::existing_config::shared;
 use k3s_server_k3s::existing_config::shared_values::{self, SettingDigests};
 use k3s_server_k3s::handover::own_authority;
 use k3s_server_settings::config::{CLUSTER_SERVERS, Config};
+use k3s_server_settings::config::{Comparison, keys};
 use k3s_server_settings::critical_flags::Flag;
 
 /// The time after a start in which the handover publishes K3s' own settings, and the server
@@ -179,8 +180,11 @@ fn differences(servers: &BTreeMap<&str, ServerSettings>) -> Option<Finding> {
     // The servers with each value, by key and group.
     let mut compared: BTreeMap<(&str, &str), BTreeMap<_, Vec<&str>>> = BTreeMap::new();
     for (name, ServerSettings { digests, grouped, .. }) in servers {
-        let of_file = OF_ONE_FILE.iter().filter(|_| digests.contains_key(CLUSTER_SERVERS));
-        let of_all = CLUSTER_WIDE.iter().chain(of_file).map(|key| ((*key, ""), digests.get(*key)));
+        let of_file = keys::compared(Comparison::WithOneFile)
+            .filter(|_| digests.contains_key(CLUSTER_SERVERS));
+        let of_all = keys::compared(Comparison::Always)
+            .chain(of_file)
+            .map(|key| ((key, ""), digests.get(key)));
         let of_some =
             grouped.iter().map(|(key, (group, digest))| ((&**key, &**group), digest.as_ref()));
         for (place, digest) in of_all.chain(of_some) {

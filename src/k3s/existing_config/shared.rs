@@ -7,38 +7,16 @@ use std::path::Path;
 use std::{fs, io};
 
 use super::effective::EffectiveConfig;
-use super::shared_values::{self, OF_ONE_BOARD, SettingDigests};
+use super::shared_values::{self, SettingDigests};
 use crate::handover::settings::{self, K3sSetting};
 use k3s_server_base::env::small_file;
 use k3s_server_settings::config::keys::KEYS;
-use k3s_server_settings::config::{CLUSTER_SERVERS, Config, ConfigKey, ServerUrl};
+use k3s_server_settings::config::{
+    CLUSTER_SERVERS, Comparison, Config, ConfigKey, KeyScope, ServerUrl,
+};
 
 /// The file in the handover's runtime directory. Only root can read K3s' own configuration.
 const FILE: &str = "shared-settings";
-
-/// The prefixes of the keys that choose a cluster, or whose value the cluster stores itself.
-const OF_MEMBERSHIP: &[&str] = &["cluster-", "config", "datastore-", "server", "token"];
-
-/// The settings that apply to the whole cluster, with the value of whichever server acts.
-pub const CLUSTER_WIDE: &[&str] = &[
-    "default-local-storage-path",
-    "etcd-disable-snapshots",
-    "etcd-snapshot-schedule-cron",
-    "helm-controller-arg",
-    "helm-job-image",
-    "kube-apiserver-arg",
-    "kube-cloud-controller-manager-arg",
-    "kube-controller-manager-arg",
-    "kube-scheduler-arg",
-];
-
-/// The settings that may be on some servers only, unless the servers are meant to share one file.
-pub const OF_ONE_FILE: &[&str] =
-    &["auto-upgrade", CLUSTER_SERVERS, "etcd-s3-bucket", "heartbeat-url", "notify-url"];
-
-fn is_among(key: &ConfigKey, prefixes: &[&str]) -> bool {
-    prefixes.iter().any(|prefix| key.name.starts_with(prefix))
-}
 
 /// Returns the values that are in force, without those that name this board.
 fn values(key: &ConfigKey, config: &Config, k3s: Option<&EffectiveConfig>) -> Vec<String> {
@@ -57,15 +35,19 @@ fn values(key: &ConfigKey, config: &Config, k3s: Option<&EffectiveConfig>) -> Ve
 
 /// Returns the settings that another server needs in order to do the same jobs as this one.
 pub fn settings(config: &Config, k3s: &EffectiveConfig) -> Vec<K3sSetting> {
-    let shared = KEYS.iter().filter(|key| !key.critical && key.name != "agent");
-    let shared = shared.filter(|key| !is_among(key, OF_ONE_BOARD) && !is_among(key, OF_MEMBERSHIP));
+    // The caller takes the critical flags, the servers and the address from the cluster.
+    let shared = KEYS
+        .iter()
+        .filter(|key| matches!(key.scope, KeyScope::Shared | KeyScope::Inherited))
+        .filter(|key| !key.critical && ![CLUSTER_SERVERS, "cluster-address"].contains(&key.name));
     let settings = shared.map(|key| K3sSetting::new(key.name, values(key, config, Some(k3s))));
     settings.filter(|setting| !setting.values.is_empty()).collect()
 }
 
 /// Returns the keys that this server sets only for itself, except for its name.
 pub fn local_keys(config: &Config) -> Vec<&'static str> {
-    let set = config.settings().set().map(|(key, _)| key).filter(|key| is_among(key, OF_ONE_BOARD));
+    let set =
+        config.settings().set().map(|(key, _)| key).filter(|key| key.scope == KeyScope::Board);
     set.map(|key| key.name).filter(|name| *name != "node-name").collect()
 }
 
@@ -82,7 +64,7 @@ fn digests(config: &Config, k3s: Option<&EffectiveConfig>) -> SettingDigests {
         let digest = shared_values::digest(&[text.to_owned()])?;
         (!text.is_empty() && text != key.default).then(|| (key.name.to_owned(), digest))
     };
-    let is_compared = |key: &&ConfigKey| [CLUSTER_WIDE, OF_ONE_FILE].concat().contains(&key.name);
+    let is_compared = |key: &&ConfigKey| key.comparison != Comparison::Never;
     KEYS.iter().filter(is_compared).filter_map(digest).collect()
 }
 

@@ -15,59 +15,13 @@ use k3s_server_base::env::small_file;
 use k3s_server_settings::config::keys::{KEYS, find};
 use k3s_server_settings::config::{
     self, CommandLineArgument, Config, ConfigItem, ConfigKey, ConfigPaths, ConfigSources,
-    EnvVariables, HostFacts, KeyRole, MergedSettings, RepeatMode, ValueKind, ValueOrigin, kinds,
+    EnvVariables, HostFacts, MergedSettings, RepeatMode, ValueKind, ValueOrigin, kinds,
 };
-use k3s_server_settings::critical_flags::{Changeability, Flag, FlagValue};
+use k3s_server_settings::critical_flags::{Flag, FlagValue};
 
 /// The files in the handover's runtime directory. Only root can read the values.
 const STARTED_VALUES: &str = "k3s-settings";
 const STARTED_DIGESTS: &str = "k3s-settings-digests";
-
-/// The prefixes of the keys that describe one board: its name, addresses, disks and roles.
-pub(super) const OF_ONE_BOARD: &[&str] = &[
-    "advertise-address",
-    "apiserver-bind-address",
-    "bind-address",
-    "client-listen",
-    "container-runtime-endpoint",
-    "data-dir",
-    "db-dir",
-    "disable-agent",
-    "disable-apiserver",
-    "disable-controller-manager",
-    "disable-scheduler",
-    "docker",
-    "flannel-iface",
-    "image-service-endpoint",
-    "metrics-listen",
-    "node-",
-    "peer-listen",
-    "storage-medium",
-    "wal-linger",
-    "with-node-id",
-];
-
-/// The other keys that stay on their board: how it found its cluster, how it reaches its datastore,
-/// and its backup disk. The token has its own rollout.
-const NOT_SPREAD: &[&str] = &[
-    "agent",
-    "cluster-init",
-    "cluster-init-empty",
-    "cluster-reset",
-    "cluster-reset-restore-path",
-    "config",
-    "datastore-cafile",
-    "datastore-certfile",
-    "datastore-endpoint",
-    "datastore-keyfile",
-    "disable-etcd",
-    "etcd-snapshot-dir",
-    "insecure-http",
-    "rootless",
-    "server",
-    "token",
-    "token-file",
-];
 
 /// The arguments of Kubernetes' components that describe one board.
 const ARGUMENTS_OF_ONE_BOARD: &[&str] = &[
@@ -85,13 +39,9 @@ pub type SharedValues = BTreeMap<String, Vec<String>>;
 /// The digests of settings, by key. A key without a value is absent.
 pub type SettingDigests = BTreeMap<String, String>;
 
-/// Returns whether `config apply` gives a key the same value on all boards. A new key is shared
-/// unless it is listed above.
+/// Returns whether `config apply` gives a key the same value on all boards.
 pub fn is_shared(key: &ConfigKey) -> bool {
-    Flag::of_name(key.name).is_none_or(|flag| flag.change() == Changeability::WithRestart)
-        && !matches!(key.role, KeyRole::Renamed(_))
-        && !NOT_SPREAD.contains(&key.name)
-        && !OF_ONE_BOARD.iter().any(|prefix| key.name.starts_with(prefix))
+    key.is_shared()
 }
 
 /// Returns the shared keys that a server or a worker uses.

@@ -2,6 +2,13 @@
 
 use std::ops::RangeInclusive;
 
+use super::change_needs::{ChangeNeeds, ChangeProcedure};
+
+const WITHOUT_FLANNEL: &str = "WARNING: With `flannel-backend: none`, every Node is not ready and no \
+    new pod starts until you install another network plugin. Kubernetes may evict pods after five \
+    minutes. Also set `disable-network-policy: true`, or a worker's K3s waits for the plugin. \
+    Install the plugin, and then run `k3s-server reboot` to remove flannel's interfaces and routes.";
+
 /// The syntax of a key's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueKind {
@@ -112,6 +119,38 @@ pub enum KeyRole {
     Renamed(&'static str),
 }
 
+/// The boards that have the same value of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyScope {
+    /// The value belongs in the cluster's file, and is meant for all boards.
+    Shared,
+    /// The value describes one board: its name, addresses, disks or components.
+    Board,
+    /// Each board keeps its value, but `config new-board` copies it.
+    Inherited,
+    /// The value determines how a board finds its cluster or its datastore.
+    Membership,
+}
+
+/// The clusters in which `status` reports servers whose values of a key differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Comparison {
+    Never,
+    /// All clusters, because whichever server acts uses its value for the whole cluster.
+    Always,
+    /// Clusters with `cluster-servers`, whose servers are meant to share one file.
+    WithOneFile,
+}
+
+/// The way in which a key's values name paths that must exist on the board.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyInput {
+    File,
+    Directory,
+    /// The values are flags of a Kubernetes component, some of which name such a path.
+    InArguments,
+}
+
 /// The sections of the help text, in order. They match the sections of K3s' help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HelpSection {
@@ -193,6 +232,15 @@ pub struct ConfigKey {
     pub default_note: &'static str,
     /// The section of the help that lists the key.
     pub group: HelpSection,
+    pub scope: KeyScope,
+    /// The steps that make a new value take effect in an existing cluster.
+    pub needs: ChangeNeeds,
+    pub comparison: Comparison,
+    pub input: Option<KeyInput>,
+    /// Whether the key has an effect on a worker, in K3s or in k3s-server.
+    pub worker: bool,
+    /// Whether the daemon starts with the default if the value is invalid.
+    pub non_fatal: bool,
     /// Whether the value must be equal on all servers.
     pub critical: bool,
     /// The program that uses the key.
@@ -211,6 +259,8 @@ impl ConfigKey {
         name: &'static str,
         kind: ValueKind,
         group: HelpSection,
+        scope: KeyScope,
+        needs: ChangeNeeds,
         help: &'static str,
     ) -> Self {
         Self {
@@ -222,6 +272,12 @@ impl ConfigKey {
             default: "",
             default_note: "",
             group,
+            scope,
+            needs,
+            comparison: Comparison::Never,
+            input: None,
+            worker: false,
+            non_fatal: false,
             critical: false,
             role: KeyRole::Upstream,
             agent: false,
@@ -276,6 +332,35 @@ impl ConfigKey {
     #[must_use]
     pub const fn agent(mut self) -> Self {
         self.agent = true;
+        self.worker()
+    }
+
+    /// Marks the key as one that has an effect on a worker.
+    #[must_use]
+    pub const fn worker(mut self) -> Self {
+        self.worker = true;
+        self
+    }
+
+    /// Lets the daemon start despite an invalid value. Never use this for a key that determines the
+    /// server's identity, the location of its data, or which backups are deleted.
+    #[must_use]
+    pub const fn non_fatal(mut self) -> Self {
+        self.non_fatal = true;
+        self
+    }
+
+    /// Makes the servers compare their values.
+    #[must_use]
+    pub const fn compared(mut self, comparison: Comparison) -> Self {
+        self.comparison = comparison;
+        self
+    }
+
+    /// Marks the values as naming paths that must exist on the board.
+    #[must_use]
+    pub const fn input(mut self, input: KeyInput) -> Self {
+        self.input = Some(input);
         self
     }
 
@@ -313,6 +398,50 @@ impl ConfigKey {
     pub const fn hidden(mut self) -> Self {
         self.hidden = true;
         self
+    }
+
+    /// Returns whether `config apply` gives the key's value to all boards.
+    pub const fn is_shared(&self) -> bool {
+        matches!(self.scope, KeyScope::Shared)
+            && !matches!(self.needs, ChangeNeeds::NewCluster(_))
+            && !matches!(self.role, KeyRole::Renamed(_))
+    }
+
+    /// Returns a text that identifies what K3s sets up with these values and only a reboot removes.
+    /// Returns `None` if K3s sets up nothing of that kind.
+    pub fn leftover(&self, values: &[String]) -> Option<String> {
+        let ChangeNeeds::Reboot(leftover) = self.needs else { return None };
+        leftover.identify(values, self.default)
+    }
+
+    /// Returns what the operator must know before the key changes to these values, or `None` if the
+    /// rollout does all that is needed.
+    pub fn change_notice(&self, values: &[String]) -> Option<String> {
+        let name = self.name;
+        if name == "flannel-backend" && values == ["none"] {
+            return Some(WITHOUT_FLANNEL.to_owned());
+        }
+
+        match self.needs {
+            ChangeNeeds::Restart
+            | ChangeNeeds::Procedure(ChangeProcedure::Encryption | ChangeProcedure::Cipher) => None,
+            ChangeNeeds::RestartForNew(objects) => {
+                Some(format!("The change of {name} applies only to new {objects}."))
+            }
+            ChangeNeeds::Reboot(leftover) if leftover.is_only_added_by(values) => None,
+            ChangeNeeds::Reboot(leftover) => Some(format!(
+                "WARNING: The change of {name} needs a reboot, because {}. Run `k3s-server reboot` \
+                 when the rollout is done.",
+                leftover.reason()
+            )),
+            ChangeNeeds::Procedure(procedure) => Some(format!(
+                "WARNING: The change of {name} needs more than a restart: {}.",
+                procedure.steps()
+            )),
+            ChangeNeeds::NewCluster(reason) => {
+                Some(format!("A change of {name} needs a new cluster, because {reason}."))
+            }
+        }
     }
 
     /// Returns whether the key can have several values.

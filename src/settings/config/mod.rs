@@ -22,6 +22,7 @@
 
 mod address;
 mod backups;
+mod change_needs;
 mod check;
 mod cidr;
 mod cluster_address;
@@ -70,12 +71,15 @@ pub use address::{
     Interfaces, address_of_interface, global_addresses, is_global, is_lan_interface, needs_scope,
 };
 pub use backups::{BackupSettings, is_file_name};
+pub use change_needs::{ChangeNeeds, ChangeProcedure, Leftover};
 pub use cidr::{Cidr, IpFamily, default_dns};
 pub use cluster_address::usable_as_cluster_address;
 pub use dropins::{ConfigPaths, SourceFile};
 pub use etcd_args::{AutoCompaction, EtcdOptions, LogLevel, Quota};
 pub use example_tokens::{NEW_TOKEN_FIX, TOKEN_PLACEHOLDER, is_published_token};
-pub use key::{ConfigKey, HelpSection, KeyRole, RepeatMode, ValueKind};
+pub use key::{
+    Comparison, ConfigKey, HelpSection, KeyInput, KeyRole, KeyScope, RepeatMode, ValueKind,
+};
 pub use layer::{Assignment, ConfigItem, ConfigLayer, read as read_layer};
 pub use merge::{CommandLineArgument, EnvVariables, MergedSettings};
 pub use node_labels::{refused_labels, refused_taints};

@@ -6,32 +6,6 @@ use super::merge::MergedSettings;
 use super::problem::{Problem, ProblemSeverity, Problems};
 use super::{keys, kinds};
 
-/// The keys of this daemon whose defaults cannot harm data. Keys that determine this server's
-/// identity, the location of its data, or which backups are deleted are deliberately absent.
-const HARMLESS: [&str; 21] = [
-    "auto-upgrade",
-    "backup-copies",
-    "cluster-address",
-    "debug",
-    "drain-timeout",
-    "etcd-expose-metrics",
-    "etcd-snapshot-compress",
-    "heartbeat-url",
-    "k3s-mirror",
-    "memory-reserve",
-    "metrics-listen",
-    "notify-format",
-    "notify-url",
-    "pod-shutdown-timeout",
-    "renew-certificates",
-    "status-page",
-    "storage-medium",
-    "tls-san",
-    "volume-backups",
-    "wal-linger",
-    "warn-end-of-support",
-];
-
 /// The prefix of the S3 keys. They are ignored together, because a partial set would point at a
 /// different location.
 const S3: &str = "etcd-s3";
@@ -43,7 +17,7 @@ fn harmless(problem: &Problem, written: &MergedSettings) -> Option<&'static Conf
     let is_unreadable =
         written.items(key.name).iter().any(|it| kinds::check(key.kind, &it.text).is_err());
     let is_theirs = key.role == KeyRole::Upstream && !key.critical && is_unreadable;
-    (is_theirs || HARMLESS.contains(&key.name) || key.name.starts_with(S3)).then_some(key)
+    (is_theirs || key.non_fatal || key.name.starts_with(S3)).then_some(key)
 }
 
 /// Returns the problems, with errors about harmless keys downgraded to warnings. Those

@@ -36,27 +36,9 @@ const LINGER_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of names in this server's certificates, including its own.
 const CERTIFICATE_NAMES_MAX: usize = 64;
 
-/// The keys that k3s-server uses on a worker, in addition to those of `k3s agent`.
-const WORKER_KEYS: [&str; 14] = [
-    "agent",
-    "cluster-servers",
-    "config",
-    "db-dir",
-    "debug",
-    "default-local-storage-path",
-    "https-listen-port",
-    "k3s-mirror",
-    "memory-reserve",
-    "pod-shutdown-timeout",
-    "renew-certificates",
-    "server",
-    "token",
-    "token-file",
-];
-
 /// Returns whether a key has an effect on a worker.
 pub fn is_used_by_worker(key: &ConfigKey) -> bool {
-    key.agent || WORKER_KEYS.contains(&key.name)
+    key.worker
 }
 
 /// Runs all checks. The values are `None` exactly if one of the problems is an error.

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+use crate::config::ChangeNeeds;
+use crate::config::keys::find;
+
 /// A critical flag. Its number identifies it in the replicated record and must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
@@ -118,38 +121,13 @@ impl Flag {
     }
 
     /// Returns whether the flag can be changed in an existing cluster.
-    pub const fn change(self) -> Changeability {
-        match self {
-            Self::ClusterCidr => Changeability::Never(
-                "every node keeps the pod network it was given when it registered",
-            ),
-            Self::ServiceCidr => {
-                Changeability::Never("existing services keep addresses of the old network")
-            }
-            Self::ClusterDns => Changeability::Never(
-                "running pods keep the old DNS address, and so does the DNS service",
-            ),
-            Self::ClusterDomain => {
-                Changeability::Never("running pods and certificates keep the old domain")
-            }
-            Self::Disable
-            | Self::DisableCloudController
-            | Self::DisableHelmController
-            | Self::DisableKubeProxy
-            | Self::DisableNetworkPolicy
-            | Self::EgressSelectorMode
-            | Self::EmbeddedRegistry
-            | Self::FlannelBackend
-            | Self::FlannelExternalIp
-            | Self::FlannelIpv6Masq
-            | Self::SecretsEncryption
-            | Self::SecretsEncryptionProvider
-            | Self::ServiceNodePortRange
-            | Self::ServicelbNamespace
-            | Self::SupervisorMetrics
-            | Self::SystemDefaultRegistry
-            | Self::CriticalExtraConfig => Changeability::WithRestart,
+    pub fn change(self) -> Changeability {
+        if let Some(key) = find(self.name())
+            && let ChangeNeeds::NewCluster(reason) = key.needs
+        {
+            return Changeability::Never(reason);
         }
+        Changeability::WithRestart
     }
 }
 
