@@ -225,9 +225,8 @@ mod tests {
 
     use super::*;
     use crate::cli::check::outcome::FlagsFetchError;
-    use k3s_server_settings::config::LoadedConfig;
     use k3s_server_settings::config::{
-        self, ConfigPaths, ConfigSources, EnvVariables, HostFacts, SourceFile,
+        self, ConfigPaths, ConfigSources, EnvVariables, HostFacts, LoadedConfig, SourceFile,
     };
     use k3s_server_settings::critical_flags::CriticalFlags;
 

@@ -132,6 +132,17 @@ pub enum KeyScope {
     Membership,
 }
 
+impl KeyScope {
+    /// Returns the name that the manual uses.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Shared => "all boards",
+            Self::Board | Self::Inherited => "one board",
+            Self::Membership => "membership",
+        }
+    }
+}
+
 /// The clusters in which `status` reports servers whose values of a key differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {

@@ -13,6 +13,7 @@ use std::fmt;
 
 use super::key::{ConfigKey, KeyRole, RepeatMode, ValueKind};
 use super::keys;
+use super::misread_lines::{self, FoldedValue};
 use super::origin::{TextPosition, ValueOrigin};
 use super::problem::{Problem, ProblemKind, ProblemSeverity, Problems};
 use super::scalar;
@@ -54,6 +55,8 @@ pub struct ConfigLayer {
     pub assignments: Vec<Assignment>,
     /// Problems about ignored lines that may have been meant to choose between bootstrap and join.
     pub first_start_errors: Problems,
+    /// The values of which messages may show only the first line.
+    pub folded_values: Vec<FoldedValue>,
 }
 
 impl ConfigLayer {
@@ -88,6 +91,9 @@ pub fn read(name: &str, bytes: &[u8]) -> (ConfigLayer, Problems) {
         Ok(content) => content,
         Err(problems) => return (ConfigLayer::default(), problems),
     };
+    let source = super::text::decode(bytes).unwrap_or_default();
+    let lines: Vec<&str> = source.lines().collect();
+
     let mut problems = Problems::default();
     let mut ignored = IgnoredLines::default();
     let mut layer = ConfigLayer::default();
@@ -96,6 +102,16 @@ pub fn read(name: &str, bytes: &[u8]) -> (ConfigLayer, Problems) {
         let Some(key) = known(&entry, &mut ignored) else {
             continue;
         };
+
+        if let Some(problem) = misread_lines::lost_secret(key, &entry, &lines) {
+            ignored.report(problem, true);
+        }
+        if let Some(folded) = FoldedValue::find(key, &entry, &lines) {
+            if let Some(problem) = folded.indented_setting() {
+                ignored.report(problem, true);
+            }
+            layer.folded_values.push(folded);
+        }
 
         let items = items(key, &entry, &mut problems);
         if !entry.append

@@ -31,11 +31,14 @@ mod datastore;
 mod dropins;
 mod etcd_args;
 mod example_tokens;
+mod harmful;
+pub mod input_files;
 mod key;
 pub mod keys;
 pub mod kinds;
 mod layer;
 mod merge;
+mod misread_lines;
 mod misspelled_roles;
 mod network;
 mod node_labels;
@@ -77,6 +80,7 @@ pub use cluster_address::usable_as_cluster_address;
 pub use dropins::{ConfigPaths, SourceFile};
 pub use etcd_args::{AutoCompaction, EtcdOptions, LogLevel, Quota};
 pub use example_tokens::{NEW_TOKEN_FIX, TOKEN_PLACEHOLDER, is_published_token};
+pub use harmful::harmful_problems;
 pub use key::{
     Comparison, ConfigKey, HelpSection, KeyInput, KeyRole, KeyScope, RepeatMode, ValueKind,
 };
@@ -427,6 +431,10 @@ fn resolve_with_non_fatal(
 
     problems.append(value_problems);
     problems.extend(example_tokens::problem(&settings));
+    for folded in layers.iter().flat_map(|layer| &layer.folded_values) {
+        problems = folded.hide_continuation(problems);
+    }
+
     let problems = problems.sorted();
     let values = match values {
         Some(values) if !problems.has_errors() => values,
@@ -467,4 +475,17 @@ fn readable_secret(source: &SourceFile, layer: &ConfigLayer) -> Option<Problem> 
         // With `chmod` alone, the service could no longer read a file that root owns.
         .fix(format!("chgrp k3s-server {0} && chmod 640 {0}", source.name)),
     )
+}
+
+/// Validates one file for a host about which nothing is known.
+#[cfg(test)]
+fn resolve_text(text: &str) -> Result<LoadedConfig, Problems> {
+    let file = SourceFile { name: "config.yaml".to_owned(), bytes: text.into(), mode: 0o600 };
+    let sources = ConfigSources {
+        command_line: Vec::new(),
+        environment: EnvVariables::new(),
+        host: HostFacts::default(),
+        paths: ConfigPaths::default(),
+    };
+    resolve(&[file], Problems::default(), &sources)
 }

@@ -260,6 +260,10 @@ impl Problems {
         self.0.iter()
     }
 
+    pub(super) fn iter_mut(&mut self) -> std::slice::IterMut<'_, Problem> {
+        self.0.iter_mut()
+    }
+
     /// Sorts by severity and then by origin, keeping the order of problems with the same origin. A
     /// problem that was reported as an error is not repeated as a warning.
     #[must_use]

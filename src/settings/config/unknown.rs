@@ -23,7 +23,7 @@ pub(super) struct IgnoredLines {
 }
 
 impl IgnoredLines {
-    fn report(&mut self, problem: Problem, blocks_first_start: bool) {
+    pub(super) fn report(&mut self, problem: Problem, blocks_first_start: bool) {
         if blocks_first_start {
             self.first_start_errors.push(problem.clone().at(ProblemSeverity::Error));
         }
