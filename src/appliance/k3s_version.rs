@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::boards::{K3sHealth, K3sState, ReportSection, ReportedBoard};
-use k3s_server_k3s::install::release::K3sVersion;
+use k3s_server_k3s::release::K3sVersion;
 
 /// The number of minor versions by which Kubernetes lets a kubelet lag behind the API servers.
 const KUBELET_SKEW_MAX: i64 = 3;

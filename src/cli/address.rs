@@ -18,7 +18,8 @@ use k3s_server_base::events::EventId;
 use k3s_server_base::run_dir;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::systemctl;
-use k3s_server_k3s::{K3sPaths, units};
+use k3s_server_k3s::K3sPaths;
+use k3s_server_k3s::service::units;
 use k3s_server_settings::config::{Config, usable_as_cluster_address};
 
 /// The number of times that `set` polls for a server to acquire the address.

@@ -19,8 +19,9 @@ use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::install::arguments::{InstallRefusal, InstallerArguments};
 use k3s_server_k3s::install::plan::{self, InstallPlan};
 use k3s_server_k3s::install::{self, BinaryChange, companions, start};
+use k3s_server_k3s::service::{program, units};
+use k3s_server_k3s::storage::{disks, grant};
 use k3s_server_k3s::worker::{self, link};
-use k3s_server_k3s::{disks, grant, program, units};
 use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
 use k3s_server_settings::config::{self, Config, ConfigSources, EnvVariables, KeyRole};
 

@@ -12,7 +12,7 @@ use super::options::ConfigFlags;
 use k3s_server_appliance::boards::{self, ReportedBoard};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_cluster::client::{ClientTarget, block_on};
-use k3s_server_k3s::kubeconfig::{self, Kubeconfig};
+use k3s_server_k3s::service::kubeconfig::{self, Kubeconfig};
 use k3s_server_settings::config::Config;
 
 /// Print an administrator's kubeconfig for kubectl on another computer

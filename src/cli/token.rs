@@ -147,7 +147,7 @@ const fn remedy(error: &RotateError) -> &'static str {
              `k3s-server status` reports it; later backups then need the token that \
              `k3s-server token --show` prints"
         }
-        RotateError::Take(_)
+        RotateError::Credentials(_)
         | RotateError::K3s(_)
         | RotateError::Io { .. }
         | RotateError::Store(_)

@@ -21,8 +21,8 @@ use k3s_server_appliance::upgrade::files::IncomingFile;
 use k3s_server_appliance::upgrade::{apt, keys};
 use k3s_server_base::env::{Env, host};
 use k3s_server_cluster::client::{ClientTarget, block_on};
-use k3s_server_k3s::install::release::{CHANNELS, Checksum, K3sVersion};
 use k3s_server_k3s::install::{self, InstallError};
+use k3s_server_k3s::release::{CHANNELS, Checksum, K3sVersion};
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::Config;
 

@@ -12,7 +12,7 @@ pub const DATASTORE: &str = "k3s-server.service";
 pub const HANDOVER: &str = "k3s-server-handover.service";
 
 /// K3s' unit on a server. A unit with another name gets this one as an alias; see
-/// `k3s::installation`.
+/// `k3s::service::detect`.
 pub const K3S: &str = "k3s.service";
 
 /// K3s' unit on a worker.

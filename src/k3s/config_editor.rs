@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::existing_config::shared_values::{self, SharedValues};
-use super::grant;
+use crate::existing_config::shared_values::{self, SharedValues};
+use crate::storage::grant;
 use k3s_server_settings::config::{
     self, Assignment, Config, ConfigPaths, ConfigSources, EnvVariables, HostFacts, MergedSettings,
     Problems, SourceFile, keys, parse_text,

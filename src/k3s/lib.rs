@@ -2,11 +2,20 @@
 //!
 //! # Structure
 //!
-//! [`install`] installs K3s, and [`detect`] finds its unit and its binary. [`handover`] writes K3s'
-//! configuration before each of its starts. [`existing_config`] reads the settings in K3s' own unit
-//! and files. [`token`] keeps the tokens of K3s and the datastore equal. [`objects`] reads
-//! Kubernetes objects in the datastore. A board with `agent: true` has no datastore, and runs K3s
-//! as a [`worker`]. The units in `systemd/` determine when K3s starts and stops.
+//! Each group of modules below builds on the earlier ones.
+//!
+//! | job | modules |
+//! |---|---|
+//! | find and control the installed K3s | [`service`], [`release`] |
+//! | prepare the board | [`network`], [`storage`], [`repair`] |
+//! | share the token and the CA with the datastore | [`credentials`], [`token`], [`pki`] |
+//! | look after Nodes and pods | [`objects`], [`node_sync`], [`pod_memory`], [`pod_stop`] |
+//! | run a board that has no datastore | [`worker`] |
+//! | compare and edit the operator's settings | [`existing_config`], [`config_editor`], [`boot_file`] |
+//! | configure K3s before each start | [`generated_config`], [`handover`] |
+//! | install and remove K3s | [`install`] |
+//!
+//! The units in `systemd/` determine when K3s starts and stops.
 //!
 //! # Invariants
 //!
@@ -16,38 +25,33 @@
 //! - After a handover, K3s never creates a datastore of its own, because the file that names ours
 //!   stays in place.
 
-pub mod address_choice;
-pub mod authorities;
-pub mod backup_target;
-pub mod boot_file;
-pub mod certificates;
-pub mod config_editor;
-pub mod detect;
-pub mod disks;
-pub mod empty_keys;
-pub mod existing_config;
-pub mod flannel_subnet;
-pub mod grant;
-pub mod handover;
-pub mod kubeconfig;
-pub mod kubectl;
-pub mod node_sync;
+pub mod credentials;
+pub mod datastore_error;
+pub mod network;
+pub mod release;
+pub mod service;
+
+pub mod generated_config;
 pub mod objects;
-pub mod own_address;
 pub mod pod_memory;
-pub mod pod_stop;
-pub mod program;
-pub mod reported;
-pub mod role;
-pub mod runs;
-pub mod runtime_state;
+pub mod repair;
+pub mod storage;
 pub mod token;
-pub mod units;
-pub mod unpacked;
+
+pub mod node_sync;
+pub mod pki;
+pub mod pod_stop;
+
 pub mod worker;
 
+pub mod existing_config;
+
+pub mod config_editor;
+pub mod handover;
+
+pub mod boot_file;
+
 pub mod install;
-pub mod inventory;
 
 use std::path::{Path, PathBuf};
 
@@ -69,6 +73,9 @@ pub const FILE: &str = "99-k3s-server.yaml";
 
 /// The suffix of a second drop-in, which follows any drop-ins that K3s reads after [`FILE`].
 const LAST_FILE_END: &str = ".k3s-server.yaml";
+
+/// The environment file for K3s' unit, in the handover's runtime directory.
+const VARIABLES_FILE: &str = "k3s-lease.env";
 
 /// The start of the comment in [`FILE`] that names the CA to which K3s' state belongs.
 const AUTHORITY_LINE: &str = "authority ";

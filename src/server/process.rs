@@ -19,8 +19,8 @@ use k3s_server_cluster::listen::Inherited;
 use k3s_server_host::telemetry::logging::{self, LogGuard, LogOptions, LogOutput};
 use k3s_server_host::telemetry::repeat::RepeatFilter;
 use k3s_server_host::undervoltage;
+use k3s_server_k3s::network::own_address;
 use k3s_server_k3s::node_sync::members;
-use k3s_server_k3s::own_address;
 use k3s_server_settings::config::Config;
 use k3s_server_settings::config::LoadedConfig;
 

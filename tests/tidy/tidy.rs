@@ -18,7 +18,7 @@ use text::{blank_comments_and_strings, blank_test_modules, is_test};
 /// Modules that only test code may name.
 const TEST_ONLY: &[&str] = &["testkit"];
 /// Packages that are one component. Their modules have no order, but their files form no circle.
-const UNORDERED: &[&str] = &["raft", "k3s"];
+const UNORDERED: &[&str] = &["raft"];
 /// Blank lines and comments do not count, so that the limit does not reward dense code.
 const FUNCTION_LINES_MAX: usize = 70;
 const FILE_LINES_MAX: usize = 1_000;

@@ -13,8 +13,8 @@ use k3s_server_base::env::threads::blocking;
 use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
-use k3s_server_k3s::detect::K3sInstallation;
-use k3s_server_k3s::runs;
+use k3s_server_k3s::service::detect::K3sInstallation;
+use k3s_server_k3s::service::runs;
 use k3s_server_settings::config::Config;
 
 /// The check interval while K3s is installed.

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use super::poweroff_request::{BoardList, PoweroffRequest};
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
-use k3s_server_k3s::token::take::read_below;
+use k3s_server_k3s::credentials::read_below;
 
 /// The daemon's list of the cluster's boards, from which the command makes its request.
 pub const BOARDS: &str = "boards";

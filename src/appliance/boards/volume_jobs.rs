@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::reports::ReportSection;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
-use k3s_server_k3s::token::take::read_below;
+use k3s_server_k3s::credentials::read_below;
 
 /// The file in the daemon's runtime directory for which `k3s-server-volume-agent.path` waits.
 const FILE: &str = "volume-jobs";

@@ -15,7 +15,7 @@ use crate::k3s_version;
 use crate::rollout::certificates::day;
 use k3s_server_base::fix_steps;
 use k3s_server_base::timings::Timings;
-use k3s_server_k3s::install::release::K3sVersion;
+use k3s_server_k3s::release::K3sVersion;
 use k3s_server_settings::config::Config;
 
 /// One version, and its end according to Kubernetes' release schedule.

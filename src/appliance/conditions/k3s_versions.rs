@@ -9,7 +9,7 @@ use crate::boards::ReportedBoard;
 use crate::k3s_version;
 use crate::rollout::RolloutView;
 use k3s_server_base::timings::Timings;
-use k3s_server_k3s::install::release::K3sVersion;
+use k3s_server_k3s::release::K3sVersion;
 
 /// The time in which a new board normally installs the cluster's release.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);

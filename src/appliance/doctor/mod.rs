@@ -27,7 +27,7 @@ use k3s_server_base::hardware::{self, BoardHardware, Card};
 
 pub use self::finding::{DoctorFinding, TestResult, summary};
 use k3s_server_base::run_dir;
-use k3s_server_k3s::program;
+use k3s_server_k3s::service::program;
 
 /// The longest duration of the card test, and of the load test.
 pub const LENGTH_MAX: Duration = Duration::from_secs(20);

@@ -21,10 +21,10 @@ use crate::rollout::RolloutView;
 use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
 use k3s_server_base::types::NodeId;
-use k3s_server_k3s::handover::lease_policy::{self, ELECTED};
+use k3s_server_k3s::generated_config::lease_policy::{self, ELECTED};
 use k3s_server_k3s::objects::schema::{self, NodeObject};
 use k3s_server_k3s::objects::{Object as _, each_stored};
-use k3s_server_k3s::runs;
+use k3s_server_k3s::service::runs;
 use k3s_server_raft::{self as raft, Role, fence};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 

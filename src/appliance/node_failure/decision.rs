@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::boards::silence;
 use k3s_server_base::types::NodeId;
-use k3s_server_k3s::handover::lease_policy::{LEASE_SECONDS, LeasePolicy};
+use k3s_server_k3s::generated_config::lease_policy::{LEASE_SECONDS, LeasePolicy};
 use k3s_server_raft::majority;
 
 /// The time for which a board must be unreachable, while others respond, to be confirmed down. This

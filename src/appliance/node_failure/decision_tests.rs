@@ -2,7 +2,7 @@
 //! `pi-1`.
 
 use super::*;
-use k3s_server_k3s::handover::lease_policy::{
+use k3s_server_k3s::generated_config::lease_policy::{
     CONTROLLER_MANAGER_LEASE as LEASE, OperatorArguments,
 };
 

@@ -15,7 +15,7 @@ use k3s_server_base::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, Reques
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::{NodeId, unix_seconds};
-use k3s_server_k3s::handover::lease_policy::LEASE_SECONDS;
+use k3s_server_k3s::generated_config::lease_policy::LEASE_SECONDS;
 use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject, Pod, Taint};
 use k3s_server_k3s::objects::{
     Object as _, ObjectChange, each_stored, lease, node, pod, unchanged, unless_changed,

@@ -8,8 +8,8 @@ use k3s_server_base::proto::node::{ChangeFlagRequest, FlagsRequest};
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_cluster::join::flags;
 use k3s_server_k3s::K3sPaths;
-use k3s_server_k3s::token::store::TokenStoreError;
-use k3s_server_k3s::token::take;
+use k3s_server_k3s::credentials;
+use k3s_server_k3s::datastore_error::DatastoreError;
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag, FlagValue};
 
@@ -32,7 +32,7 @@ pub(super) fn fetch_flags(config: &Config) -> Result<(ClusterFlags, ClusterFlags
 }
 
 /// Blocks on a request to the datastore, and converts any error to text.
-pub(super) fn call<T>(call: impl Future<Output = Result<T, TokenStoreError>>) -> Result<T, String> {
+pub(super) fn call<T>(call: impl Future<Output = Result<T, DatastoreError>>) -> Result<T, String> {
     client::block_on(call).map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
@@ -68,7 +68,7 @@ pub(super) fn record(config: &Config, flag: Flag, value: &str) -> Result<(), Str
 /// Waits for the daemon's copy of the record, because K3s' configuration is generated from it.
 pub(super) fn wait_until_saved(config: &Config) -> Result<(), String> {
     until(|| {
-        let bytes = take::read_below(&config.db_dir, &[flags::FILE]).ok();
+        let bytes = credentials::read_below(&config.db_dir, &[flags::FILE]).ok();
         let seen = bytes.and_then(|bytes| ClusterFlags::decode(&flags::parse(&bytes)?.flags).ok());
         let has_it = seen == Some(fetch_flags(config)?.0);
         has_it.then_some(()).ok_or_else(|| "the datastore has not saved the new flags".to_owned())

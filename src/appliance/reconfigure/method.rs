@@ -3,8 +3,9 @@
 use crate::boards::K3sState;
 use crate::rollout::{BoardState, RolloutError, command};
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_k3s::kubectl::Kubectl;
-use k3s_server_k3s::{K3sPaths, program};
+use k3s_server_k3s::K3sPaths;
+use k3s_server_k3s::service::kubectl::Kubectl;
+use k3s_server_k3s::service::program;
 
 /// Returns whether a rollout can apply a configuration change. Call it before changing anything.
 ///

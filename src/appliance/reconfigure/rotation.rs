@@ -11,8 +11,9 @@ use k3s_server_base::env::Env;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::{Password, rotation};
+use k3s_server_k3s::credentials;
+use k3s_server_k3s::token::bootstrap;
 use k3s_server_k3s::token::store::TokenStore as _;
-use k3s_server_k3s::token::{bootstrap, take};
 use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
 
@@ -59,7 +60,7 @@ pub(super) async fn finish(
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let get = |key: &[u8]| blocking(|| node.store().read()?.get(key, None));
     if let Some(announced) = get(rotation::NEXT)? {
-        let taken = blocking(|| take::take(&config.db_dir))?;
+        let taken = blocking(|| credentials::read(&config.db_dir))?;
         let k3s_has = |it: &Password| {
             get(bootstrap::name(&it.text()).as_bytes())
                 .map(|found| found.is_some_and(|it| !it.value.is_empty()))

@@ -17,10 +17,10 @@ use crate::rollout::{ActionHandler, EncryptStep, FollowUp, JobContext};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_host::systemctl;
-use k3s_server_k3s::install::release::Checksum;
-use k3s_server_k3s::kubectl::Kubectl;
-use k3s_server_k3s::program;
-use k3s_server_k3s::token::store::TokenStoreError;
+use k3s_server_k3s::datastore_error::DatastoreError;
+use k3s_server_k3s::release::Checksum;
+use k3s_server_k3s::service::kubectl::Kubectl;
+use k3s_server_k3s::service::program;
 use k3s_server_k3s::{K3sPaths, objects, server_file};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
@@ -173,7 +173,7 @@ impl RemainingSecrets {
     pub async fn of(
         connection: &ClientTarget,
         record: &ClusterFlags,
-    ) -> Result<Self, TokenStoreError> {
+    ) -> Result<Self, DatastoreError> {
         let cipher = record.value(Flag::SecretsEncryptionProvider).map(|value| value.text());
         Self::count_not_using(connection, cipher.as_deref().filter(|_| encrypts(record))).await
     }
@@ -181,7 +181,7 @@ impl RemainingSecrets {
     async fn count_not_using(
         connection: &ClientTarget,
         provider: Option<&str>,
-    ) -> Result<Self, TokenStoreError> {
+    ) -> Result<Self, DatastoreError> {
         let mut left = Self::default();
         let see = &mut |one: &KeyValue| match one {
             _ if is_encrypted_with(&one.value, provider) => {}

@@ -24,7 +24,8 @@ use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::systemctl::{self, DATASTORE, UnitState};
 use k3s_server_k3s::config_editor::ConfigFiles;
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
-use k3s_server_k3s::{server_file, units};
+use k3s_server_k3s::server_file;
+use k3s_server_k3s::service::units;
 use k3s_server_settings::config::keys::find;
 use k3s_server_settings::critical_flags::{CriticalFlags, Flag};
 

@@ -13,7 +13,7 @@ use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_cluster::token::rotation;
 use k3s_server_k3s::config_editor;
-use k3s_server_k3s::token::take;
+use k3s_server_k3s::credentials;
 use k3s_server_settings::config::{Config, TokenSource};
 
 /// The paths from which the units' `LoadCredential=` and `LoadCredentialEncrypted=` load the token.
@@ -38,7 +38,7 @@ impl ActionHandler for ApplyTokenHandler {
 /// Returns the token's password from the daemon's file. Fails until that file reflects the latest
 /// rotation.
 fn of_server(config: &Config) -> Result<String, String> {
-    let taken = take::take(&config.db_dir).map_err(|error| error.to_string())?;
+    let taken = credentials::read(&config.db_dir).map_err(|error| error.to_string())?;
     let sealed = call(async {
         let mut client = KvClient::new(ClientTarget::of(config).open().await?);
         let range = RangeRequest { key: rotation::KEY.into(), ..RangeRequest::default() };

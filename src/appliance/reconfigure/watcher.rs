@@ -20,8 +20,8 @@ use k3s_server_base::{run_dir, task_health};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::Token;
 use k3s_server_cluster::token::rotation::Current;
+use k3s_server_k3s::credentials;
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
-use k3s_server_k3s::token::take;
 use k3s_server_raft::{Node, Role};
 use k3s_server_settings::config::{Config, MergedSettings};
 use k3s_server_settings::critical_flags::ClusterFlags;
@@ -127,8 +127,10 @@ impl ConfigWatcher {
         if hand_edits::due(seen, own, &tried).is_empty() {
             return Ok(());
         }
-        let (connection, key) =
-            (ClientTarget::of(&self.config), blocking(|| take::take(&self.config.db_dir))?.key);
+        let (connection, key) = (
+            ClientTarget::of(&self.config),
+            blocking(|| credentials::read(&self.config.db_dir))?.key,
+        );
         let session = ApplySession::open(&connection, &key).await?;
         let edits = hand_edits::due(&session.cluster, own, &tried);
         // After a refusal the files still differ, and the command in that condition names the

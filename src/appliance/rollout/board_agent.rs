@@ -20,9 +20,9 @@ use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::validity::certificate_time;
 use k3s_server_k3s::existing_config::conflicts;
-use k3s_server_k3s::inventory::BoardInventory;
 use k3s_server_k3s::pod_memory::report::MemoryReport;
-use k3s_server_k3s::runs;
+use k3s_server_k3s::service::inventory::BoardInventory;
+use k3s_server_k3s::service::runs;
 use k3s_server_settings::config::Config;
 
 /// The interval between certificate checks, and between attempts to renew the certificates.

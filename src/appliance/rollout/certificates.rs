@@ -6,8 +6,8 @@
 use super::action::{ActionHandler, FollowUp, JobContext};
 use super::job::RootFacts;
 use k3s_server_cluster::pki::validity::{RELEASED, certificate_time};
-use k3s_server_k3s::authorities::{AUTOMATIC_WINDOW, pinned_hash};
-use k3s_server_k3s::certificates::{CertificateDates, authorities, leaves};
+use k3s_server_k3s::pki::authorities::{AUTOMATIC_WINDOW, pinned_hash};
+use k3s_server_k3s::pki::certificates::{CertificateDates, authorities, leaves};
 use k3s_server_settings::config::Config;
 
 const DAY: i64 = 24 * 60 * 60;

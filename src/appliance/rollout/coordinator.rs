@@ -26,7 +26,7 @@ use k3s_server_base::events::{EventId, trouble};
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::status;
-use k3s_server_k3s::token::take;
+use k3s_server_k3s::credentials;
 use k3s_server_raft::{Node, Role};
 use k3s_server_store::apply;
 
@@ -322,7 +322,7 @@ impl RolloutCoordinator {
             .ok()?
             .value
             .filter(|it| it.rollout == rollout.id)?;
-        sealed.open(&threads::blocking(|| take::take(self.db_dir.as_ref()?).ok())?.key)
+        sealed.open(&threads::blocking(|| credentials::read(self.db_dir.as_ref()?).ok())?.key)
     }
 
     /// Starts a rollout to renew certificates if any node needs it. Does so only while all nodes

@@ -10,7 +10,7 @@ use std::io;
 use serde_json::{Value, json};
 
 use super::action::NodeName;
-use k3s_server_k3s::kubectl::Kubectl;
+use k3s_server_k3s::service::kubectl::Kubectl;
 
 /// The annotation that is set and removed in the same write as the cordon.
 const ANNOTATION: &str = "k3s-server.io/cordoned";

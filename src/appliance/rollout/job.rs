@@ -9,8 +9,8 @@ use super::action::{NodeName, RolloutAction};
 use super::settings::{BoardSettings, SettingsChange};
 use crate::boards::K3sState;
 use crate::boards::probe::ProbeResults;
-use k3s_server_k3s::install::release::K3sVersion;
 use k3s_server_k3s::pod_memory::report::MemoryReport;
+use k3s_server_k3s::release::K3sVersion;
 
 /// The work that the root unit is to perform.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -30,11 +30,12 @@ use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::token::Token;
 use k3s_server_host::root_requests::RootRequest;
 use k3s_server_host::systemctl::{self, UnitState};
+use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
-use k3s_server_k3s::kubectl::Kubectl;
 use k3s_server_k3s::node_sync::drain::Drain;
 use k3s_server_k3s::node_sync::drain::DrainError;
-use k3s_server_k3s::{K3sPaths, program};
+use k3s_server_k3s::service::kubectl::Kubectl;
+use k3s_server_k3s::service::program;
 use k3s_server_settings::config::Config;
 
 /// Root's state directory, which holds the running job and the outcome of the last one.

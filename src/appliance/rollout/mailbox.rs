@@ -18,7 +18,7 @@ use super::job::{JobOrder, JobState, RootState};
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
 use k3s_server_host::root_requests::RootRequest;
-use k3s_server_k3s::token::take::read_below;
+use k3s_server_k3s::credentials::read_below;
 
 /// The files that the daemon writes.
 const ORDER: &str = "order";

@@ -25,11 +25,11 @@ use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::worker_session::{WorkerRequestError, WorkerSession};
 use k3s_server_cluster::peers::names;
 use k3s_server_cluster::token::Token;
+use k3s_server_k3s::network::own_address;
 use k3s_server_k3s::node_sync::password;
-use k3s_server_k3s::own_address;
-use k3s_server_k3s::reported::ReportedK3s;
 use k3s_server_k3s::worker::MEMBERSHIP_FILE;
 use k3s_server_k3s::worker::link::{self, LinkProblem};
+use k3s_server_k3s::worker::reported::ReportedK3s;
 use k3s_server_settings::config::needs_scope;
 use k3s_server_settings::config::{Config, ServerUrl, TokenSource};
 

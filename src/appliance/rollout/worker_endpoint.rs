@@ -33,12 +33,12 @@ use k3s_server_base::types::unix_seconds;
 use k3s_server_cluster::join::worker_session::WorkerHandler;
 use k3s_server_cluster::token::Password;
 use k3s_server_cluster::token::rotation::Current;
-use k3s_server_k3s::install::release::K3sVersion;
 use k3s_server_k3s::node_sync::address;
 use k3s_server_k3s::node_sync::password;
 use k3s_server_k3s::node_sync::volumes;
 use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject};
+use k3s_server_k3s::release::K3sVersion;
 
 /// The maximum number of workers. Every server's report lists all of them, every second.
 const WORKERS_MAX: usize = 64;

@@ -16,7 +16,7 @@ use super::{hold, k3s};
 use crate::boards::{self, ReportedBoard};
 use crate::rollout::upgrade::{PublicKey, Upgrade};
 use crate::rollout::{PassScope, RolloutAction, RolloutError, RolloutPass, RolloutPlan, command};
-use k3s_server_k3s::install::release::K3sVersion;
+use k3s_server_k3s::release::K3sVersion;
 
 /// The name prefix of the backups taken before an upgrade.
 const BACKUP: &str = "pre-upgrade";

@@ -16,12 +16,14 @@ use crate::k3s_version::{InstalledK3s, is_supported, of_servers};
 use k3s_server_base::env::Env;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::systemctl::DATASTORE;
-use k3s_server_k3s::install::release::K3sVersion;
+use k3s_server_k3s::install;
 use k3s_server_k3s::objects::schema::NodeObject;
 use k3s_server_k3s::objects::{self, Object as _};
-use k3s_server_k3s::reported::ReportedK3s;
+use k3s_server_k3s::pki::certificates;
+use k3s_server_k3s::release::K3sVersion;
+use k3s_server_k3s::service::{program, units};
+use k3s_server_k3s::worker::reported::ReportedK3s;
 use k3s_server_k3s::worker::{self, link};
-use k3s_server_k3s::{certificates, install, program, units};
 use k3s_server_settings::config::Config;
 
 /// The longest time by which a request to the local daemon delays the start of K3s.

@@ -7,7 +7,7 @@ use k3s_server_cluster::client::block_on;
 use super::{apt, files, k3s, keys};
 use crate::rollout::upgrade::{K3sSource, SignedStatement, Upgrade, UpgradeFileKind};
 use crate::rollout::{ActionHandler, FollowUp, JobContext};
-use k3s_server_k3s::unpacked;
+use k3s_server_k3s::repair::unpacked;
 
 impl ActionHandler for Upgrade {
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
     use crate::rollout::upgrade::{K3sSource, Upgrade};
     use crate::rollout::{PassScope, RolloutBoard, RolloutPlan, RolloutView, sequencing};
-    use k3s_server_k3s::install::release::PINNED;
+    use k3s_server_k3s::release::PINNED;
 
     #[test]
     fn record_key_matches_the_one_that_the_leader_checks() {

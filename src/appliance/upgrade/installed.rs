@@ -17,8 +17,8 @@ use crate::rollout::upgrade::PublicKey;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
-use k3s_server_k3s::install::release::K3sVersion;
-use k3s_server_k3s::program;
+use k3s_server_k3s::release::K3sVersion;
+use k3s_server_k3s::service::program;
 
 /// The interval at which the K3s binary and the key file are checked for changes.
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);

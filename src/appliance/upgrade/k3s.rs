@@ -17,9 +17,9 @@ use k3s_server_cluster::client::block_on;
 
 use crate::rollout::upgrade::K3sSource;
 use crate::rollout::{FollowUp, JobContext};
-use k3s_server_k3s::install::release::{K3sVersion, RELEASES};
 use k3s_server_k3s::install::{self, InstallError, InstallRequest};
-use k3s_server_k3s::program;
+use k3s_server_k3s::release::{K3sVersion, RELEASES};
+use k3s_server_k3s::service::program;
 use k3s_server_settings::config::Config;
 
 /// The number of download attempts. After a power cut, the step resumes before the network is up.

@@ -27,7 +27,7 @@ use crate::rollout::{Rollout, RolloutCoordinator, sequencing};
 use k3s_server_base::task_health;
 use k3s_server_base::types::unix_seconds;
 use k3s_server_k3s::install::newest_patch;
-use k3s_server_k3s::install::release::CHANNELS;
+use k3s_server_k3s::release::CHANNELS;
 
 /// The configuration key, which is also the name of the rollouts that it starts.
 const NAME: &str = "auto-upgrade";

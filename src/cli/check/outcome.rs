@@ -38,7 +38,7 @@ use k3s_server_cluster::token::{EstablishTokenError, ObtainError, obtain};
 use k3s_server_data::import::bootstrap_guard;
 use k3s_server_data::recovery::configured_server::ServerRelation;
 use k3s_server_data::recovery::reset_flag;
-use k3s_server_k3s::backup_target;
+use k3s_server_k3s::storage::backup_target;
 use k3s_server_settings::config::{
     Config, Problem, ProblemKind, Problems, StartMode, TokenSource, ValueOrigin,
 };

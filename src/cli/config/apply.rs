@@ -18,8 +18,8 @@ use k3s_server_appliance::rollout::{RolloutView, command};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::token::{self, Password, Token};
+use k3s_server_k3s::credentials;
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
-use k3s_server_k3s::token::take;
 use k3s_server_settings::config::{
     self, CLUSTER_SERVERS, Config, LoadedConfig, Problem, Problems, REDACTED, SourceFile,
     ValueKind, ValueOrigin, kinds,
@@ -80,7 +80,7 @@ pub(super) fn run(args: &ApplyArgs, call: &mut CommandContext<'_>) -> Result<(),
         wanted.map_err(|it| CommandFailure::configuration(format!("{it}\nnothing was changed")))?;
     wanted.problems.iter().try_for_each(|problem| writeln!(call.out, "{problem}"))?;
     check_file(&wanted, &own)?;
-    let taken = take::take(&own.config.db_dir).map_err(|error| {
+    let taken = credentials::read(&own.config.db_dir).map_err(|error| {
         failed(error).fix("run this as root, on a server where k3s-server is running")
     })?;
     check_token(&wanted.config, &own.config, &taken.password)?;

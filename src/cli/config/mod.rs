@@ -19,12 +19,12 @@ use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_cluster::pki::renewal;
 use k3s_server_k3s::config_editor::problems_of;
+use k3s_server_k3s::credentials;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::shared;
-use k3s_server_k3s::handover::settings::K3sSetting;
+use k3s_server_k3s::generated_config::settings::K3sSetting;
 use k3s_server_k3s::node_sync::new_board::NewBoard;
 use k3s_server_k3s::server_file;
-use k3s_server_k3s::token::take;
 use k3s_server_settings::config;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{Config, ConfigKey, KeyRole, REDACTED, ServerUrl, ValueKind};
@@ -106,7 +106,7 @@ fn new_board(
         CommandFailure::failed(error.to_string())
             .fix("run this as root, on a server where k3s-server and K3s are running")
     };
-    let taken = take::take(&config.db_dir).map_err(|error| failed(&error))?;
+    let taken = credentials::read(&config.db_dir).map_err(|error| failed(&error))?;
     let connection = ClientTarget::of(config);
     let known =
         client::block_on(async { flags::fetch_known_flags(connection.open().await?).await })?;

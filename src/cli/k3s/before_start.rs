@@ -16,7 +16,8 @@ use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::handover::first_start;
-use k3s_server_k3s::{flannel_subnet, program};
+use k3s_server_k3s::repair::flannel_subnet;
+use k3s_server_k3s::service::program;
 use k3s_server_settings::config;
 
 /// Fails only for a K3s that Kubernetes does not support in this cluster. A K3s that k3s-server

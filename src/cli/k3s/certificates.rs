@@ -11,8 +11,8 @@ use k3s_server_base::env::{Env, host};
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::pki::clock_is_unset;
 use k3s_server_cluster::pki::validity::certificate_time;
-use k3s_server_k3s::authorities::{self, Occasion};
-use k3s_server_k3s::certificates::{self, CertificateDates};
+use k3s_server_k3s::pki::authorities::{self, Occasion};
+use k3s_server_k3s::pki::certificates::{self, CertificateDates};
 use k3s_server_settings::config::Config;
 
 /// The longest time by which a datastore without a quorum delays the start of K3s.

@@ -17,9 +17,9 @@ use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client;
 use k3s_server_host::systemctl;
 use k3s_server_k3s::install::plan::BOOT_PARTITION_FILE;
-use k3s_server_k3s::install::release::{Checksum, K3sVersion, PINNED, RELEASES};
 use k3s_server_k3s::install::start::{self, StartOutcome};
 use k3s_server_k3s::install::{self, BinaryChange, InstallError, InstallRequest};
+use k3s_server_k3s::release::{Checksum, K3sVersion, PINNED, RELEASES};
 use k3s_server_settings::config::{Config, FIRST_STEPS};
 
 /// Install K3s and kubectl, and start K3s

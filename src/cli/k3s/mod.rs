@@ -21,14 +21,15 @@ use super::options::{ConfigFlags, DirectoryArgument};
 use super::rollout::WaitFlag;
 use k3s_server_appliance::boards::probe;
 use k3s_server_cluster::client::{self, ClientTarget};
+use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::existing_config::adopt;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
-use k3s_server_k3s::kubectl::Kubectl;
 use k3s_server_k3s::node_sync::members;
+use k3s_server_k3s::service::kubectl::Kubectl;
+use k3s_server_k3s::service::program;
+use k3s_server_k3s::service::units::wait_for_handover;
 use k3s_server_k3s::token::rotate;
 use k3s_server_k3s::token::store::TokenStore as _;
-use k3s_server_k3s::units::wait_for_handover;
-use k3s_server_k3s::{K3sPaths, program};
 use k3s_server_settings::config::Config;
 
 /// The number of attempts to label the node, and the interval between them.

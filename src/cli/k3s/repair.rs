@@ -12,9 +12,9 @@ use crate::cli::options::ConfigFlags;
 use k3s_server_base::env::host;
 use k3s_server_base::run_dir;
 use k3s_server_host::systemctl;
-use k3s_server_k3s::detect::K3sInstallation;
-use k3s_server_k3s::runs;
-use k3s_server_k3s::runtime_state::{self, DamagedState, StateDirectories, quarantine};
+use k3s_server_k3s::repair::runtime_state::{self, DamagedState, StateDirectories, quarantine};
+use k3s_server_k3s::service::detect::K3sInstallation;
+use k3s_server_k3s::service::runs;
 use k3s_server_k3s::worker::is_worker;
 
 const STOP_PODS: &str = "/usr/libexec/k3s-server-stop-pods";

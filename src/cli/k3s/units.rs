@@ -10,12 +10,15 @@ use crate::cli::server::is_configured;
 use k3s_server_base::env::{host, threads};
 use k3s_server_cluster::identity;
 use k3s_server_host::systemctl::{self, DATASTORE};
-use k3s_server_k3s::detect::{self, K3sInstallation};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{carry, start_refusal};
 use k3s_server_k3s::handover::config_owner;
-use k3s_server_k3s::runtime_state::quarantine;
-use k3s_server_k3s::{K3sPaths, disks, empty_keys, grant, program, units, unpacked, worker};
+use k3s_server_k3s::repair::runtime_state::quarantine;
+use k3s_server_k3s::repair::{empty_keys, unpacked};
+use k3s_server_k3s::service::detect::{self, K3sInstallation};
+use k3s_server_k3s::service::{program, units};
+use k3s_server_k3s::storage::{disks, grant};
+use k3s_server_k3s::{K3sPaths, worker};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 use k3s_server_settings::config::{self, Config, EnvVariables, MergedSettings, read_layer};
 

@@ -9,10 +9,10 @@ use crate::cli::admin::AdminError;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::K3sPaths;
-use k3s_server_k3s::kubectl::Kubectl;
 use k3s_server_k3s::node_sync::departure::{DRAIN_LIMIT, DepartingNode};
 use k3s_server_k3s::node_sync::drain::DrainError;
 use k3s_server_k3s::node_sync::volumes;
+use k3s_server_k3s::service::kubectl::Kubectl;
 use k3s_server_k3s::token::store::TokenStore as _;
 
 /// The member's Kubernetes Node, if it exists and this board can access it.

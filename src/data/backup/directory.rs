@@ -10,7 +10,7 @@ use k3s_server_base::env::{Disk, Env, Open};
 use k3s_server_base::hardware;
 use k3s_server_base::layout::BACKUPS;
 use k3s_server_base::proto::node::BackupFile;
-use k3s_server_k3s::backup_target::{TIMEOUT, check_mounted};
+use k3s_server_k3s::storage::backup_target::{TIMEOUT, check_mounted};
 use k3s_server_settings::config::Config;
 use tokio::sync::watch;
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use k3s_server_base::env::{BoxFuture, Disk, DiskFile, Open};
-use k3s_server_k3s::backup_target::{TIMEOUT, TargetThread};
+use k3s_server_k3s::storage::backup_target::{TIMEOUT, TargetThread};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 

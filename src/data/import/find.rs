@@ -100,7 +100,7 @@ impl ImportPaths {
     /// renamed, so the directory inside it is.
     fn movable_etcd(&self) -> PathBuf {
         let etcd = self.etcd();
-        let resolved = k3s::disks::resolve(&self.db).join("etcd");
+        let resolved = k3s::storage::disks::resolve(&self.db).join("etcd");
         let is_mounted = hardware::host_mounts().iter().any(|mount| mount.point == resolved);
         if is_mounted { etcd.join("member") } else { etcd }
     }

@@ -23,9 +23,10 @@ use k3s_server_base::layout::{LOG, RESTORING, STATE, TLS, TOKEN, log_dir};
 use k3s_server_base::run_dir;
 use k3s_server_cluster::identity::{self, Identity, MembershipPhase};
 use k3s_server_cluster::join::has_others;
-use k3s_server_k3s::disks::{self, DATASTORE_DIRECTORY, DATASTORE_RECORD};
-use k3s_server_k3s::token::take;
-use k3s_server_k3s::{K3sPaths, grant};
+use k3s_server_k3s::K3sPaths;
+use k3s_server_k3s::credentials;
+use k3s_server_k3s::storage::disks::{self, DATASTORE_DIRECTORY, DATASTORE_RECORD};
+use k3s_server_k3s::storage::grant;
 use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
 use k3s_server_settings::config::{Config, StartMode};
 use k3s_server_store::wal::inspect;
@@ -108,7 +109,7 @@ pub(super) fn record_before_start(config: &Config) -> io::Result<()> {
     let Some(mut record) = load(config) else { return Ok(()) };
     record.empty_is_leftover &= config.boolean(EMPTY);
     let runtime_dir = Path::new(run_dir::DAEMON);
-    if let Ok(path) = take::read_below(runtime_dir, &[MOVED_TO]) {
+    if let Ok(path) = credentials::read_below(runtime_dir, &[MOVED_TO]) {
         record.directory = PathBuf::from(&*String::from_utf8_lossy(&path));
     }
     store(Some(&record))?;

@@ -22,7 +22,7 @@ use crate::backup::{self, lost_cluster};
 use crate::conversion::ConversionError;
 use crate::etcd_file::database::EtcdDatabase;
 use crate::etcd_file::snapshot;
-use k3s_server_k3s::backup_target;
+use k3s_server_k3s::storage::backup_target;
 use k3s_server_k3s::token::bootstrap::{self, BootstrapKeys};
 use k3s_server_k3s::token::rotate;
 

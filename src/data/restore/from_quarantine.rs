@@ -10,7 +10,7 @@ use k3s_server_base::proto::node::Credentials;
 use k3s_server_base::types::ClusterId;
 use k3s_server_cluster::start_check;
 use k3s_server_cluster::token::sealed;
-use k3s_server_k3s::token::take;
+use k3s_server_k3s::credentials;
 use k3s_server_raft::storage::stored;
 use k3s_server_store::mvcc::ReadTxn;
 use prost::Message as _;
@@ -56,7 +56,7 @@ fn write(env: &Env, quarantine_dir: &Path, view: ReadTxn, to: &Path) -> Result<(
 
 /// Returns the sealed CA of the directory. Only `former-…` directories have their own CA and token.
 fn authority(env: &Env, quarantine_dir: &Path, cluster: ClusterId) -> Option<Vec<u8>> {
-    let taken = take::take(quarantine_dir).ok()?;
+    let taken = credentials::read(quarantine_dir).ok()?;
     let credentials = Credentials {
         cluster: cluster.get(),
         authority_pem: taken.authority.into(),

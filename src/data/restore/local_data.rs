@@ -17,7 +17,7 @@ use super::error::RestoreError;
 use super::replaced_history::ReplacedHistory;
 use crate::data_dir::{LockedDataDir, medium_of, tuning};
 use crate::recovery::{damaged, last_write};
-use k3s_server_k3s::token::take;
+use k3s_server_k3s::credentials;
 
 /// The contents of this server's data directory before a restore. The default describes a new card.
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ impl LocalData {
         let contacts = join::contacts(env, dir).ok().flatten().unwrap_or_default();
         let (members, mut history) = (start_check::members(&contacts), ReplacedHistory::default());
         history.add_own(&members, known_resets::load(env, dir), Vec::new());
-        let authority = take::take(dir).ok().map(|taken| Credentials {
+        let authority = credentials::read(dir).ok().map(|taken| Credentials {
             cluster: identity.cluster.get(),
             authority_pem: taken.authority.into(),
             authority_key_pem: taken.key.into(),

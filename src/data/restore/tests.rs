@@ -46,7 +46,7 @@ async fn next_start(dir: &Path) -> usize {
         assert!(!dir.join(STATE).exists() && token::load(&env, dir).unwrap().is_none());
         return 0;
     }
-    k3s_server_k3s::token::take::take(dir).unwrap();
+    k3s_server_k3s::credentials::read(dir).unwrap();
     let options = StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
     let store = Store::open(&env, &dir.join(STATE), &options).unwrap();
     store.verify().unwrap();

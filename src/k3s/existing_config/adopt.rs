@@ -17,8 +17,9 @@ use thiserror::Error;
 
 use super::differences::{differences, other_file};
 use super::effective::{EffectiveConfig, is_written_here, texts};
-use crate::handover::settings::{self, K3sSetting};
-use crate::{FILE, K3sPaths, grant};
+use crate::generated_config::settings::{self, K3sSetting};
+use crate::storage::grant;
+use crate::{FILE, K3sPaths};
 use k3s_server_settings::config::{Assignment, Config, read_layer};
 
 /// The suffix of K3s' files while k3s-server configures K3s.
@@ -223,7 +224,7 @@ fn error(path: &Path) -> impl FnOnce(io::Error) -> AdoptK3sError {
 mod tests {
     use super::super::effective::tests::Board;
     use super::*;
-    use crate::handover::settings::tests::config;
+    use crate::generated_config::settings::tests::config;
     use std::collections::BTreeMap;
 
     impl Board {

@@ -24,8 +24,9 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use super::differences::{is_datastore_setting, same};
 use super::effective::{EffectiveConfig, texts};
 use super::membership::{self, MEMBERSHIP_KEYS};
-use crate::handover::settings::{self, K3sSetting};
-use crate::{K3sPaths, disks, grant, server_file, worker};
+use crate::generated_config::settings::{self, K3sSetting};
+use crate::storage::{disks, grant};
+use crate::{K3sPaths, server_file, worker};
 use k3s_server_cluster::identity;
 use k3s_server_settings::config::{
     self, Config, ConfigKey, ConfigSources, KeyRole, LoadedConfig, ProblemSeverity, REDACTED,

@@ -13,7 +13,7 @@ use super::carry::is_own_setting;
 use super::differences::same;
 use super::effective::EffectiveConfig;
 use super::membership::{is_this_host, password};
-use crate::handover::settings;
+use crate::generated_config::settings;
 use crate::{server_file, worker};
 use k3s_server_base::env::{host, small_file};
 use k3s_server_cluster::join::flags;

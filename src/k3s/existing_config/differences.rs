@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::effective::EffectiveConfig;
-use crate::handover::settings;
+use crate::generated_config::settings;
 use k3s_server_settings::config::{Config, ConfigKey, KeyRole, ValueKind, kinds};
 
 /// A setting that has different values in the two configurations. Secrets are never compared.
@@ -169,7 +169,7 @@ mod tests {
 
     use super::super::effective::tests::{Board, unit};
     use super::*;
-    use crate::handover::settings::tests::config;
+    use crate::generated_config::settings::tests::config;
 
     #[test]
     fn import_requires_the_networks_of_the_existing_cluster() {

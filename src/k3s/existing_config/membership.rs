@@ -9,8 +9,8 @@ use std::fs;
 use std::path::Path;
 
 use super::effective::EffectiveConfig;
-use crate::grant;
-use crate::handover::settings::K3sSetting;
+use crate::generated_config::settings::K3sSetting;
+use crate::storage::grant;
 use k3s_server_settings::config::{Config, HostFacts, ServerUrl, kinds};
 
 /// The keys that decide which cluster a board belongs to.

@@ -12,8 +12,9 @@ pub mod adopt;
 pub mod carry;
 pub mod conflicts;
 pub mod differences;
-pub mod effective;
 pub(crate) mod membership;
 pub mod shared;
 pub mod shared_values;
 pub mod start_refusal;
+
+pub use crate::service::effective;

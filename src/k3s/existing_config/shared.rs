@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use super::effective::EffectiveConfig;
 use super::shared_values::{self, SettingDigests};
-use crate::handover::settings::{self, K3sSetting};
+use crate::generated_config::settings::{self, K3sSetting};
 use k3s_server_base::env::small_file;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::K3sPaths;
-use crate::handover::settings;
+use crate::generated_config::settings;
 use k3s_server_base::env::small_file;
 use k3s_server_settings::config::keys::{KEYS, find};
 use k3s_server_settings::config::{

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use super::own_authority;
 use crate::K3sPaths;
-use crate::existing_config::effective::EffectiveConfig;
+use crate::service::effective::EffectiveConfig;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
 use k3s_server_cluster::token::AuthorityHash;
@@ -100,7 +100,7 @@ pub fn was_handed_over_at_start() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::existing_config::effective::tests::Board;
+    use crate::service::effective::tests::Board;
 
     fn with(files: &[(&str, &str)], imported: bool) -> String {
         let board = Board::new(files);

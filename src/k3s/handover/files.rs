@@ -18,13 +18,14 @@ use thiserror::Error;
 
 use super::config_owner::{self, ConfigOwner};
 use super::own_authority;
-use super::settings::{self, DatastoreEndpoint, K3sSetting};
+use crate::credentials::{self, CredentialsError, K3sCredentials};
+use crate::datastore_error::DatastoreError;
 use crate::existing_config::differences;
-use crate::existing_config::effective::{EffectiveConfig, is_written_here};
+use crate::generated_config::settings::{self, DatastoreEndpoint, K3sSetting};
+use crate::service::effective::{EffectiveConfig, is_written_here};
 use crate::token::bootstrap::{self, TokenChoice};
 use crate::token::rotate;
-use crate::token::store::{TokenStore, TokenStoreError};
-use crate::token::take::{self, K3sCredentials, TakeError};
+use crate::token::store::TokenStore;
 use crate::{AUTHORITY_LINE, FILE, K3sPaths, LAST_FILE_END, server_file};
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
@@ -98,7 +99,7 @@ impl fmt::Display for HandoverOutcome {
 pub enum HandoverError {
     /// The daemon's token or CA is missing or invalid.
     #[error(transparent)]
-    Take(#[from] TakeError),
+    Credentials(#[from] CredentialsError),
     /// A file of K3s cannot be accessed.
     #[error("{path}: {source}")]
     Io {
@@ -112,7 +113,7 @@ pub enum HandoverError {
     Stop(#[source] std::io::Error),
     /// The datastore does not respond.
     #[error(transparent)]
-    Store(#[from] TokenStoreError),
+    Store(#[from] DatastoreError),
     /// No known token decrypts K3s' data in the datastore.
     #[error(
         "K3s' data in this datastore is encrypted with another token. Write that token into {0}, \
@@ -239,7 +240,8 @@ impl Handover<'_> {
         } else {
             settings::JOIN_TOKEN_FILE
         });
-        let token = crate::reported::ReportedK3s::stored(&self.config.db_dir).current_token(&token);
+        let token =
+            crate::worker::reported::ReportedK3s::stored(&self.config.db_dir).current_token(&token);
         write(self.env, &file, format!("{}\n", token.trim()).as_bytes()).await?;
         let mut settings = settings::agent(self.config, &file);
         self.add_node_ips(&mut settings);
@@ -266,7 +268,7 @@ impl Handover<'_> {
     async fn server(&self) -> Result<HandoverOutcome, HandoverError> {
         let data_dir = &self.config.data_dir;
         let token_file = server_file(data_dir, "token");
-        let taken = match take::take(&self.config.db_dir) {
+        let taken = match credentials::read(&self.config.db_dir) {
             Ok(taken) => taken,
             Err(error) => {
                 // If K3s is started now, it must not create a datastore of its own.
@@ -334,7 +336,7 @@ impl Handover<'_> {
 
     /// Returns the comment that identifies the datastore's last restore and last resolved split.
     fn last_restore(&self) -> Option<String> {
-        let read = |name| take::read_below(&self.config.db_dir, &[name]).ok();
+        let read = |name| credentials::read_below(&self.config.db_dir, &[name]).ok();
         let restore = read(known_resets::FILE).and_then(|bytes| known_resets::last_restore(&bytes));
         let yielded = read(known_resets::YIELDED)
             .and_then(|bytes| u64::from_str_radix(str::from_utf8(&bytes).ok()?.trim(), 16).ok());
@@ -347,7 +349,7 @@ impl Handover<'_> {
         let (began, mut responded_at) = (self.env.clock.now(), None);
         loop {
             // The daemon may receive another token while this loop waits.
-            let taken = take::take(&self.config.db_dir)?;
+            let taken = credentials::read(&self.config.db_dir)?;
             let seen = match self.store.read_tokens().await {
                 Ok(seen) => seen,
                 // The datastore may be restarting.
@@ -480,7 +482,7 @@ impl Handover<'_> {
     async fn flags(&self) -> Option<ClusterFlags> {
         let began = self.env.clock.now();
         loop {
-            let bytes = take::read_below(&self.config.db_dir, &[flags::FILE]).ok();
+            let bytes = credentials::read_below(&self.config.db_dir, &[flags::FILE]).ok();
             let seen = bytes.and_then(|bytes| flags::parse(&bytes));
             let record = seen.and_then(|seen| ClusterFlags::decode(&seen.flags).ok());
             if record.is_some() {

@@ -6,8 +6,8 @@ use std::sync::Mutex;
 
 use tempfile::TempDir;
 
-use super::super::settings::tests::config;
 use super::*;
+use crate::generated_config::settings::tests::config;
 use crate::token::bootstrap::{BootstrapKeys, name};
 use crate::token::store::StoredTokens;
 use k3s_server_base::env::{BoxFuture, host};
@@ -22,19 +22,19 @@ struct Store {
 }
 
 impl TokenStore for Store {
-    fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>> {
+    fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, DatastoreError>> {
         let written = self.written.lock().unwrap().clone();
         let bootstrap = BootstrapKeys::of(written.into_iter().map(|password| (name(password), 9)));
         let next = self.next.lock().unwrap().clone();
         Box::pin(async move { Ok(StoredTokens { bootstrap, next }) })
     }
 
-    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>> {
+    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), DatastoreError>> {
         *self.next.lock().unwrap() = Some(sealed);
         Box::pin(async { Ok(()) })
     }
 
-    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>> {
+    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), DatastoreError>> {
         *self.settled.lock().unwrap() = Some(sealed);
         Box::pin(async { Ok(()) })
     }
@@ -134,7 +134,7 @@ impl Board {
 
     /// Returns the token that the handover has made the cluster's token.
     fn settled(&self) -> Option<String> {
-        let taken = take::take(&self.path("db")).unwrap();
+        let taken = credentials::read(&self.path("db")).unwrap();
         let sealed = self.store.settled.lock().unwrap().clone()?;
         Some(rotation::open(&taken.key, taken.hash, &sealed).unwrap().text())
     }
@@ -357,7 +357,7 @@ async fn token_that_k3s_is_changing_is_not_changed_back() {
 async fn interrupted_rotation_completes_only_if_k3s_had_the_new_token() {
     let board = Board::new("");
     board.k3s_runs().await;
-    let taken = take::take(&board.path("db")).unwrap();
+    let taken = credentials::read(&board.path("db")).unwrap();
     let next = Token::parse("the-next-password").unwrap().password;
     board.store.announce(rotate::sealed(&host::env(), &taken, &next)).await.unwrap();
 
@@ -393,7 +393,7 @@ async fn links_and_strange_files_in_the_stores_directory_are_refused() {
     board.put("db/token", "a-password-without-a-hash");
     assert!(matches!(
         board.hand_over().await,
-        Err(HandoverError::Take(TakeError::Authority { .. }))
+        Err(HandoverError::Credentials(CredentialsError::Authority { .. }))
     ));
     assert!(!board.path("k3s/server/token").exists(), "nothing was handed over");
 }
@@ -440,7 +440,7 @@ fn read_by_k3s(board: &Board, key: &str) -> Vec<String> {
 async fn lists_of_the_command_line_reach_k3s_once_and_never_two_networks_of_a_family() {
     let board = Board::new("cluster-cidr: 10.52.0.0/16\ndisable: [traefik, coredns]\n");
     let flags = "--cluster-cidr=10.52.0.0/16 --service-cidr=10.53.0.0/16 --disable traefik";
-    board.put("units/k3s.service", &crate::existing_config::effective::tests::unit(flags));
+    board.put("units/k3s.service", &crate::service::effective::tests::unit(flags));
 
     board.hand_over().await.unwrap();
 

@@ -5,9 +5,9 @@
 //! restored K3s snapshot, so every handover checks for them. The removal works directly on the
 //! datastore, because K3s may not be running.
 
+use crate::datastore_error::DatastoreError;
 use crate::objects::schema::NodeObject;
 use crate::objects::{self, Object as _, ObjectChange, finalizer};
-use crate::token::store::TokenStoreError;
 use k3s_server_cluster::client::ClientTarget;
 
 /// The key prefix of each kind of object, with the finalizer that it may have.
@@ -23,7 +23,7 @@ const KINDS: [(&str, &str); 2] = [
 pub async fn remove(
     connection: &ClientTarget,
     report: &mut dyn FnMut(String),
-) -> Result<(), TokenStoreError> {
+) -> Result<(), DatastoreError> {
     for (prefix, finalizer) in KINDS {
         let decide = |value: &[u8]| {
             let change = finalizer::removed(value, finalizer)?;

@@ -9,9 +9,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::own_authority;
+use crate::datastore_error::DatastoreError;
 use crate::objects::unchanged;
 use crate::server_file;
-use crate::token::store::{TokenStore as _, TokenStoreError};
+use crate::token::store::TokenStore as _;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::lease_client::LeaseClient;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
@@ -63,7 +64,7 @@ pub async fn wait_for_turn(config: &Config, node: &str, report: &mut dyn FnMut(S
 }
 
 /// Claims the first start if it is still open. Returns the Node for which this one must wait.
-async fn claim(datastore: &ClientTarget, node: &str) -> Result<Option<String>, TokenStoreError> {
+async fn claim(datastore: &ClientTarget, node: &str) -> Result<Option<String>, DatastoreError> {
     if !datastore.read_tokens().await?.bootstrap.is_empty() {
         return Ok(None);
     }

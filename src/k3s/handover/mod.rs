@@ -1,8 +1,8 @@
 //! The handover, which `k3s-server-handover.service` runs as root in a sandbox before every start
 //! of K3s.
 //!
-//! [`sequence`] runs the steps in order. [`config_owner`] decides who configures K3s. [`settings`],
-//! [`lease_policy`] and [`variables`] determine its configuration, which [`files`] writes.
+//! [`sequence`] runs the steps in order. [`config_owner`] decides who configures K3s. [`files`]
+//! writes the [generated configuration](crate::generated_config), the CA and the token.
 //! [`finalizers`] removes what K3s' own etcd has left in the datastore. [`first_start`] runs in
 //! K3s' own unit, and lets one server of a new cluster start K3s before the others.
 
@@ -10,8 +10,5 @@ pub mod config_owner;
 pub mod files;
 pub mod finalizers;
 pub mod first_start;
-pub mod lease_policy;
 pub mod own_authority;
 pub mod sequence;
-pub mod settings;
-pub mod variables;

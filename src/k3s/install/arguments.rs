@@ -7,7 +7,7 @@
 
 use thiserror::Error;
 
-use super::release::K3sVersion;
+use crate::release::K3sVersion;
 use k3s_server_settings::config::keys::{self, KEYS, RETIRED};
 use k3s_server_settings::config::{
     CommandLineArgument, ConfigItem, ConfigKey, EnvVariables, MergedSettings, ValueKind,

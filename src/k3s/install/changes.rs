@@ -11,8 +11,8 @@ use std::path::Path;
 
 use super::arguments::InstallRefusal;
 use crate::config_editor;
-use crate::existing_config::effective::texts;
-use crate::handover::settings;
+use crate::generated_config::settings;
+use crate::service::effective::texts;
 use k3s_server_settings::config::{
     self, Assignment, CommandLineArgument, ConfigKey, ConfigSources, MergedSettings, ValueOrigin,
 };

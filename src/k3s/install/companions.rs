@@ -7,8 +7,10 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use super::{InstallError, link_commands};
-use crate::handover::variables;
-use crate::{K3sPaths, grant, program, units};
+use crate::K3sPaths;
+use crate::generated_config::variables;
+use crate::service::{program, units};
+use crate::storage::grant;
 use k3s_server_settings::config::EnvVariables;
 
 const SCRIPT_DIRECTORY: &str = "/usr/local/bin";

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ureq::{Agent, Body};
 
 use super::error::InstallError;
-use super::release::{self, Architecture, Checksum, K3sVersion};
+use crate::release::{self, Architecture, Checksum, K3sVersion};
 use k3s_server_host::http_client::{self, TrustedCertificates};
 
 /// The timeout for connecting and for each read. The whole download has no limit, because links may

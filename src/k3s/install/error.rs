@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use super::release::{Checksum, K3sVersion};
+use crate::release::{Checksum, K3sVersion};
 
 /// The reason why K3s was not installed or removed.
 #[derive(Debug, Error)]

@@ -2,7 +2,7 @@
 //!
 //! # Structure
 //!
-//! [`release`] has the versions and checksums, `download` fetches a release, and `place` replaces
+//! `download` fetches a [release](crate::release) and its checksum, and `place` replaces
 //! the binary on disk. This file decides whether the binary may be replaced. [`start`] starts the
 //! units, and [`uninstall`] and [`purge`] remove K3s. For the installer script, [`arguments`]
 //! parses the command line, [`plan`] decides on the configuration, and [`companions`] creates the
@@ -21,7 +21,6 @@ mod error;
 mod place;
 pub mod plan;
 pub mod purge;
-pub mod release;
 pub mod start;
 pub mod uninstall;
 
@@ -36,10 +35,10 @@ use self::download::ReleaseDownload;
 pub use self::download::{newest_in, newest_patch};
 pub use self::error::InstallError;
 use self::place::{BinaryLocation, CopyError};
-use self::release::{Architecture, CHANNELS, Checksum, K3sVersion, PINNED, RELEASES};
-use crate::detect::K3sInstallation;
-use crate::handover::variables;
-use crate::program;
+use crate::generated_config::variables;
+use crate::release::{Architecture, CHANNELS, Checksum, K3sVersion, PINNED, RELEASES};
+use crate::service::detect::K3sInstallation;
+use crate::service::program;
 use k3s_server_base::env::small_file;
 use k3s_server_settings::config::EnvVariables;
 

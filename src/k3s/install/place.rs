@@ -15,7 +15,7 @@ use k3s_server_base::env::{Env, Open, small_file};
 use sha2::{Digest as _, Sha256};
 
 use super::error::InstallError;
-use super::release::{self, Checksum};
+use crate::release::{self, Checksum};
 
 /// The size limit, which protects the card from filling up. K3s has about 80 MB, and a debug build
 /// a few hundred.

@@ -3,7 +3,7 @@
 use expect_test::expect;
 
 use super::*;
-use crate::existing_config::effective::tests::Board;
+use crate::service::effective::tests::Board;
 use k3s_server_settings::config::{ConfigPaths, HostFacts};
 
 type Pairs<'a> = &'a [(&'a str, &'a str)];

@@ -17,8 +17,10 @@ use nix::unistd::User;
 
 use super::uninstall::{self, delete};
 use super::{InstallError, companions};
-use crate::detect::K3sInstallation;
-use crate::{K3sPaths, boot_file, disks, grant, role};
+use crate::service::detect::K3sInstallation;
+use crate::service::role;
+use crate::storage::{disks, grant};
+use crate::{K3sPaths, boot_file};
 use k3s_server_base::env::Env;
 use k3s_server_base::run_dir;
 use k3s_server_host::systemctl::{self, DATASTORE};

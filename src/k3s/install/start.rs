@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use k3s_server_base::env::Clock;
 
-use crate::existing_config::effective::EffectiveConfig;
-use crate::kubectl::Kubectl;
-use crate::{K3sPaths, program, units, worker};
+use crate::service::effective::EffectiveConfig;
+use crate::service::kubectl::Kubectl;
+use crate::service::{program, units};
+use crate::{K3sPaths, worker};
 use k3s_server_base::run_dir;
 use k3s_server_host::systemctl::{self, DATASTORE, HANDOVER, K3S, K3S_AGENT};
 use k3s_server_settings::config::Config;

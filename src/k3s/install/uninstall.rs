@@ -14,7 +14,7 @@ use std::process::Command;
 
 use super::place::BinaryLocation;
 use super::{InstallError, LINKS, RECORD, REQUESTED, lock, was_upgraded_in_place};
-use crate::program;
+use crate::service::program;
 use k3s_server_base::env::Env;
 use k3s_server_host::systemctl;
 

@@ -12,10 +12,10 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use crate::datastore_error::DatastoreError;
+use crate::network::own_address::is_gone;
 use crate::objects::schema::NodeObject;
 use crate::objects::{self, Object as _, ObjectChange, node};
-use crate::own_address::is_gone;
-use crate::token::store::TokenStoreError;
 use k3s_server_base::env::threads;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_raft as raft;
@@ -33,7 +33,7 @@ fn forgetting(value: &[u8], is_gone: impl Fn(IpAddr) -> bool) -> Option<(ObjectC
 pub async fn forget_former(
     connection: &ClientTarget,
     node: &str,
-) -> Result<Option<IpAddr>, TokenStoreError> {
+) -> Result<Option<IpAddr>, DatastoreError> {
     objects::change(connection, NodeObject::key(node), |value| forgetting(value, is_gone)).await
 }
 

@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 use super::drain::Drain;
 use super::drain::DrainError;
 use super::members::LABEL;
-use crate::kubectl::Kubectl;
+use crate::service::kubectl::Kubectl;
 use k3s_server_base::env::host;
 use k3s_server_base::types::NodeId;
 

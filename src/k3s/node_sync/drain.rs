@@ -16,7 +16,7 @@ use serde_json::{Value as Json, json};
 use thiserror::Error;
 
 use super::drain_plan::{self, DrainInputs, Evictor, PlannedPod};
-use crate::kubectl::Kubectl;
+use crate::service::kubectl::Kubectl;
 use k3s_server_base::env::Clock;
 use k3s_server_base::timings::Timings;
 

@@ -12,8 +12,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::kubectl::Kubectl;
-use crate::token::store::TokenStoreError;
+use crate::datastore_error::DatastoreError;
+use crate::service::kubectl::Kubectl;
 use k3s_server_base::env::threads;
 use k3s_server_base::proto::etcdserverpb::MemberListRequest;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -94,7 +94,7 @@ pub fn note_own_removal(reason: Option<&str>) {
 /// Returns this server's id and the ids of the removed members.
 async fn fetch_member_ids(
     connection: &ClientTarget,
-) -> Result<(NodeId, Vec<String>), TokenStoreError> {
+) -> Result<(NodeId, Vec<String>), DatastoreError> {
     let channel = connection.open().await?;
     let request = MemberListRequest { linearizable: true };
     let list = ClusterClient::new(channel.clone()).member_list(request).await?.into_inner();

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::handover::settings::{self, K3sSetting};
+use crate::generated_config::settings::{self, K3sSetting};
 use k3s_server_settings::config::{is_used_by_worker, keys};
 use k3s_server_settings::critical_flags::{ClusterFlags, FlagValue, line};
 

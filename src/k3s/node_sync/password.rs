@@ -9,9 +9,9 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::empty_keys;
+use crate::datastore_error::DatastoreError;
 use crate::objects::{Object as _, schema};
-use crate::token::store::TokenStoreError;
+use crate::repair::empty_keys;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
@@ -108,7 +108,7 @@ pub async fn forget_of_worker(server: &Node, worker: &str) -> Result<(), Propose
     Ok(())
 }
 
-async fn delete(connection: &ClientTarget, node: &str) -> Result<bool, TokenStoreError> {
+async fn delete(connection: &ClientTarget, node: &str) -> Result<bool, DatastoreError> {
     let mut client = KvClient::new(connection.open().await?);
     let range = RangeRequest { key: schema::NodeObject::key(node), ..Default::default() };
     let found = client.range(range).await?.into_inner().kvs.pop();

@@ -4,9 +4,9 @@ use std::fmt;
 
 use serde::Serialize;
 
+use crate::datastore_error::DatastoreError;
 use crate::objects::schema::{NodeObject, PersistentVolume};
 use crate::objects::{self, Object as _};
-use crate::token::store::TokenStoreError;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
@@ -34,7 +34,7 @@ impl fmt::Display for LocalVolume {
 }
 
 /// Returns the volumes that a server knows, in the order of their nodes. Needs no quorum.
-pub async fn fetch(connection: &ClientTarget) -> Result<Vec<LocalVolume>, TokenStoreError> {
+pub async fn fetch(connection: &ClientTarget) -> Result<Vec<LocalVolume>, DatastoreError> {
     let (mut nodes, mut all) = (Vec::new(), Vec::new());
     let mut add_node = |one: &KeyValue| nodes.extend(NodeObject::read(&one.value));
     objects::each(connection, NodeObject::PREFIX, true, &mut add_node).await?;

@@ -33,7 +33,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::token::store::TokenStoreError;
+use crate::datastore_error::DatastoreError;
 use k3s_server_base::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
@@ -121,7 +121,7 @@ pub async fn each(
     prefix: &str,
     local: bool,
     see: &mut (dyn FnMut(&KeyValue) + Send),
-) -> Result<(), TokenStoreError> {
+) -> Result<(), DatastoreError> {
     let mut client =
         KvClient::new(connection.open().await?).max_decoding_message_size(PAGE_BYTES_MAX);
     let (key, range_end) = (prefix.to_owned().into(), end_of(prefix));
@@ -153,7 +153,7 @@ pub async fn change<T>(
     connection: &ClientTarget,
     key: Bytes,
     decide: impl Fn(&[u8]) -> Option<(ObjectChange, T)>,
-) -> Result<Option<T>, TokenStoreError> {
+) -> Result<Option<T>, DatastoreError> {
     let mut client = KvClient::new(connection.open().await?);
     loop {
         let range = RangeRequest { key: key.clone(), ..Default::default() };

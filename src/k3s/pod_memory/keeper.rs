@@ -14,7 +14,7 @@ use super::report::{
     MemoryReport, PodGrowth, PublishedMemory, ReserveState, Shortage, TOO_FULL_FILE,
 };
 use super::settings::ReserveSetting;
-use crate::runs;
+use crate::service::runs;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::{hardware, run_dir};
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::K3sPaths;
-use crate::existing_config::effective::{EffectiveConfig, texts};
+use crate::service::effective::{EffectiveConfig, texts};
 use k3s_server_settings::config::{MergedSettings, keys, kinds};
 
 /// The default reserves, which hold the code that a board runs all the time.
@@ -70,7 +70,7 @@ fn manages_memory(text: &str) -> bool {
 mod tests {
     use super::ReserveSetting::{Bytes, LeftToKubelet, TurnedOff};
     use super::*;
-    use crate::existing_config::effective::tests::Board;
+    use crate::service::effective::tests::Board;
     use k3s_server_settings::config::parse_text;
 
     #[test]

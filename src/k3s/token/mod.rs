@@ -1,10 +1,9 @@
 //! Keeps the tokens of K3s and the datastore equal.
 //!
-//! [`take`] reads the token and the CA from the daemon's directory. [`bootstrap`] determines from
-//! the [`store`] which token decrypts K3s' data, and [`rotate`] changes the token on both sides.
+//! [`bootstrap`] determines from the [`store`] which token decrypts K3s' data, and [`rotate`]
+//! changes the token on both sides.
 
 pub mod bootstrap;
 pub mod rotate;
 pub mod store;
 mod supervisor;
-pub mod take;

@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use super::store::{TokenStore, TokenStoreError};
+use super::store::TokenStore;
 use super::supervisor::Supervisor;
-use super::take::{self, K3sCredentials, TakeError};
+use crate::credentials::{self, CredentialsError, K3sCredentials};
+use crate::datastore_error::DatastoreError;
 use crate::{K3sPaths, server_file};
 use k3s_server_base::env::Env;
 use k3s_server_cluster::client::ClientTarget;
@@ -30,7 +31,7 @@ const POLL: Duration = Duration::from_secs(1);
 pub enum RotateError {
     /// The daemon's token or CA is missing or invalid.
     #[error(transparent)]
-    Take(#[from] TakeError),
+    Credentials(#[from] CredentialsError),
     /// The new token is invalid.
     #[error("the new token: {0}")]
     Token(#[from] TokenError),
@@ -47,7 +48,7 @@ pub enum RotateError {
     },
     /// The datastore is unreachable or rejects the request.
     #[error(transparent)]
-    Store(#[from] TokenStoreError),
+    Store(#[from] DatastoreError),
     /// The new token was sent, and may still become the cluster's.
     #[error("it is not known yet whether the token has changed: {0}")]
     Unconfirmed(String),
@@ -67,7 +68,7 @@ pub async fn rotate(
         Some(text) => Token::parse(text)?.password,
         None => Password::random(env),
     };
-    let taken = take::take(&config.db_dir)?;
+    let taken = credentials::read(&config.db_dir)?;
     let store = ClientTarget::of(config);
     let ca = server_file(&config.data_dir, "tls/server-ca.crt");
     let by_k3s = paths.is_handed_over() && ca.exists();
@@ -150,17 +151,17 @@ mod tests {
     struct SlowK3s(AtomicI32);
 
     impl TokenStore for SlowK3s {
-        fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>> {
+        fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, DatastoreError>> {
             let token = if self.0.fetch_sub(1, Ordering::Relaxed) <= 0 { NEW } else { "old" };
             let bootstrap = BootstrapKeys::of([(bootstrap::name(token), 1)]);
             Box::pin(async { Ok(StoredTokens { bootstrap, next: None }) })
         }
 
-        fn announce(&self, _: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>> {
+        fn announce(&self, _: Vec<u8>) -> BoxFuture<'_, Result<(), DatastoreError>> {
             unreachable!("only reads are expected")
         }
 
-        fn settle(&self, _: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>> {
+        fn settle(&self, _: Vec<u8>) -> BoxFuture<'_, Result<(), DatastoreError>> {
             unreachable!("only reads are expected")
         }
     }

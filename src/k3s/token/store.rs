@@ -1,9 +1,7 @@
 //! Reads and changes the tokens in the datastore.
 
-use thiserror::Error;
-use tonic::Status;
-
 use super::bootstrap::{self, BootstrapKeys};
+use crate::datastore_error::DatastoreError;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
@@ -13,20 +11,9 @@ use k3s_server_base::proto::etcdserverpb::{
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::proto::node::FlagsRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
-use k3s_server_cluster::client::{ClientTarget, ConnectionError};
+use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::rotation;
 use k3s_server_settings::critical_flags::ClusterFlags;
-
-/// The reason why a request to the datastore failed.
-#[derive(Debug, Error)]
-pub enum TokenStoreError {
-    /// The datastore does not respond.
-    #[error(transparent)]
-    Connection(#[from] ConnectionError),
-    /// The datastore rejects the request.
-    #[error("the datastore: {}", .0.message())]
-    Refused(#[from] Status),
-}
 
 /// The token state in the datastore.
 #[derive(Clone, Debug, Default)]
@@ -40,16 +27,16 @@ pub struct StoredTokens {
 /// The datastore's operations on tokens.
 pub trait TokenStore: Send + Sync {
     /// Reads the current state with a linearizable read.
-    fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>>;
+    fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, DatastoreError>>;
     /// Reads the critical flags that belong to the data of the last [`Self::read_tokens`].
     fn read_flags(&self) -> BoxFuture<'_, Option<ClusterFlags>> {
         Box::pin(async { None })
     }
 
     /// Stores an encrypted token until K3s has it too, in case the rotation is interrupted.
-    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>>;
+    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), DatastoreError>>;
     /// Makes an encrypted token the cluster's token.
-    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>>;
+    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), DatastoreError>>;
 }
 
 impl TokenStore for ClientTarget {
@@ -61,7 +48,7 @@ impl TokenStore for ClientTarget {
         })
     }
 
-    fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, TokenStoreError>> {
+    fn read_tokens(&self) -> BoxFuture<'_, Result<StoredTokens, DatastoreError>> {
         Box::pin(async move {
             let mut client = KvClient::new(self.open().await?);
             // '0' is the character after '/'.
@@ -83,14 +70,14 @@ impl TokenStore for ClientTarget {
         })
     }
 
-    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>> {
+    fn announce(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), DatastoreError>> {
         Box::pin(async move {
             KvClient::new(self.open().await?).put(put(rotation::NEXT, sealed)).await?;
             Ok(())
         })
     }
 
-    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), TokenStoreError>> {
+    fn settle(&self, sealed: Vec<u8>) -> BoxFuture<'_, Result<(), DatastoreError>> {
         let delete = DeleteRangeRequest { key: rotation::NEXT.into(), ..Default::default() };
         let both =
             [Request::RequestPut(put(rotation::KEY, sealed)), Request::RequestDeleteRange(delete)];

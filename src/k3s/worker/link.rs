@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::token::take;
+use crate::credentials;
 use k3s_server_base::env::{Clock, small_file};
 use k3s_server_base::run_dir;
 
@@ -43,7 +43,7 @@ pub fn publish(problem: Option<&LinkProblem>) {
 
 /// Returns the result of the daemon's latest report, or `None` before its first attempt has ended.
 pub fn state() -> Option<Result<(), LinkProblem>> {
-    let bytes = take::read_below(Path::new(run_dir::DAEMON), &[FILE]).ok()?;
+    let bytes = credentials::read_below(Path::new(run_dir::DAEMON), &[FILE]).ok()?;
     let Some(LinkProblem { why, fix }) = serde_json::from_slice(&bytes).ok()? else {
         return Some(Ok(()));
     };

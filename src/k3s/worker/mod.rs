@@ -6,6 +6,7 @@
 
 pub mod link;
 pub mod node_id;
+pub mod reported;
 pub mod server_address;
 
 use std::io;
@@ -15,9 +16,9 @@ use futures_util::future::join5;
 use k3s_server_base::env::Clock;
 use k3s_server_base::systemd::{Notifier, Phases, Shutdown, StartupPhase};
 
-use super::handover::settings::JOIN_TOKEN_FILE;
-use super::objects::schema::NodeObject;
-use super::own_address;
+use crate::generated_config::settings::JOIN_TOKEN_FILE;
+use crate::network::own_address;
+use crate::objects::schema::NodeObject;
 use k3s_server_host::telemetry::logging::{self, LogOptions};
 use k3s_server_host::undervoltage;
 use k3s_server_settings::config::{Config, LoadedConfig, Problem};
@@ -110,7 +111,7 @@ pub fn run(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::handover::settings::tests::config;
+    use crate::generated_config::settings::tests::config;
 
     #[test]
     fn a_worker_knows_its_server_and_was_none() {

@@ -6,9 +6,9 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use crate::grant;
 use crate::node_sync::password;
-use crate::program::NODE_ID;
+use crate::service::program::NODE_ID;
+use crate::storage::grant;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::run_dir;
 use k3s_server_settings::config::Config;

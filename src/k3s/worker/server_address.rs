@@ -27,7 +27,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::K3sPaths;
-use crate::handover::settings;
+use crate::generated_config::settings;
 use k3s_server_base::events::fields;
 use k3s_server_base::run_dir;
 use k3s_server_host::root_requests::RootRequest;
@@ -251,7 +251,7 @@ mod tests {
     use k3s_server_base::env::host;
 
     use super::*;
-    use crate::handover::settings::tests::config;
+    use crate::generated_config::settings::tests::config;
 
     fn worker(url: &str, more: &str) -> Config {
         config(&format!("agent: true\nserver: {url}\ntoken: a-long-random-text\n{more}"), &[])

@@ -39,7 +39,7 @@ use k3s_server_base::timings::Timings;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join;
 use k3s_server_data::recovery::instance_end::{AfterInstance, stopped};
-use k3s_server_k3s::address_choice::HostNetwork;
+use k3s_server_k3s::network::address_choice::HostNetwork;
 use k3s_server_settings::config::{Config, Interfaces};
 
 /// The interval at which the host's addresses are checked.

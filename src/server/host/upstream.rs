@@ -8,8 +8,8 @@ use k3s_server_base::env::threads::blocking;
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_host::systemctl::UnitState;
 use k3s_server_k3s::K3sPaths;
-use k3s_server_k3s::detect::K3sInstallation;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
+use k3s_server_k3s::service::detect::K3sInstallation;
 
 /// Converts a listen error into [`RunError::Upstream`] if K3s is the likely cause, which stops
 /// systemd from restarting the service.

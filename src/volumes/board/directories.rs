@@ -16,7 +16,7 @@ use crate::protocol::VolumeJob;
 use crate::records::{DirectoryState, VolumeDirectory};
 use crate::survey::DIRECTORIES_MAX;
 use k3s_server_appliance::conditions::formatting::unix;
-use k3s_server_k3s::disks;
+use k3s_server_k3s::storage::disks;
 
 /// The facts about all files of a directory.
 pub(super) struct Measurement {

@@ -27,7 +27,7 @@ use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
 use k3s_server_base::env::{host, small_file};
 use k3s_server_cluster::client::block_on;
 use k3s_server_data::backup::s3::objects::ObjectFolder;
-use k3s_server_k3s::backup_target;
+use k3s_server_k3s::storage::backup_target;
 use k3s_server_settings::config::{S3, is_file_name};
 
 /// The size of the largest file. restic is told to make packs of 4 MiB.

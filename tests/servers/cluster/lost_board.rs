@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
 
-use k3s_server::k3s::handover::lease_policy::{self, OperatorArguments};
+use k3s_server::k3s::generated_config::lease_policy::{self, OperatorArguments};
 
 use crate::support::cluster::Cluster;
 use crate::support::lan::{Lan, inside};

@@ -17,7 +17,7 @@ use super::lab::Lab;
 use super::scenario::CONFIG;
 use crate::support::events::assert_mentions;
 use crate::support::fixes::expect_fix;
-use k3s_server::k3s::install::release::{Architecture, PINNED};
+use k3s_server::k3s::release::{Architecture, PINNED};
 use k3s_server::systemctl::HANDOVER;
 
 const NEXT: &str = "v1.37.1+k3s1";
@@ -228,7 +228,7 @@ fn program_is_replaced_while_a_handover_is_under_way() {
 fn image_pins_the_release_that_the_command_installs() {
     let root = super::layout::root();
     let script = fs::read_to_string(root.join("image/k3s")).unwrap();
-    let source = fs::read_to_string(root.join("src/k3s/install/release.rs")).unwrap();
+    let source = fs::read_to_string(root.join("src/k3s/release.rs")).unwrap();
     let value = |name: &str| script.lines().find_map(|line| line.strip_prefix(name)).unwrap();
     assert_eq!(value("VERSION="), PINNED.to_string());
     assert!(source.contains(value("SHA256=")));

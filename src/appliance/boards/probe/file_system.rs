@@ -10,8 +10,8 @@ use rustix::io::Errno;
 
 use super::files::WriteFault;
 use super::mounts::UsedMount;
-use k3s_server_k3s::disks;
-use k3s_server_k3s::disks::is_local;
+use k3s_server_k3s::storage::disks;
+use k3s_server_k3s::storage::disks::is_local;
 
 /// The free space below which a file system is nearly full, unless a tenth of it is less.
 const LOW_SPACE_BYTES: u64 = 4 << 30;

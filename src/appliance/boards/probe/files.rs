@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
 use k3s_server_k3s::K3sPaths;
+use k3s_server_k3s::credentials::read_below;
 use k3s_server_k3s::node_sync::volumes::LocalVolume;
-use k3s_server_k3s::runtime_state::{DamagedState, StateDirectories};
-use k3s_server_k3s::token::take::read_below;
+use k3s_server_k3s::repair::runtime_state::{DamagedState, StateDirectories};
 use k3s_server_settings::config::Config;
 
 const REQUEST: &str = "probe.json";

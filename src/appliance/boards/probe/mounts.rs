@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::files::{FileSystemUse, ProbeRequest};
 use k3s_server_base::hardware::Mount;
-use k3s_server_k3s::disks;
+use k3s_server_k3s::storage::disks;
 
 /// The types that are never written, and the placeholder of an automount that is not in use.
 const NOT_CHECKED: [&str; 4] = ["squashfs", "erofs", "iso9660", "autofs"];
@@ -65,7 +65,7 @@ pub(super) fn used(request: &ProbeRequest, mounts: &[Mount], fstab: &str) -> Vec
 mod tests {
     use super::super::files::VolumeDirectories;
     use super::*;
-    use k3s_server_k3s::runtime_state::StateDirectories;
+    use k3s_server_k3s::repair::runtime_state::StateDirectories;
 
     #[test]
     fn links_are_followed_and_backup_disks_and_read_only_disks_are_left_out() {

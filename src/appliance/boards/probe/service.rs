@@ -13,7 +13,7 @@ use super::files::{
 use super::mounts::{self, UsedMount};
 use k3s_server_base::hardware;
 use k3s_server_base::timings::Timings;
-use k3s_server_k3s::runtime_state;
+use k3s_server_k3s::repair::runtime_state;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use self::signed::{
     FileStatement, KeyPair, PublicKey, SignedStatement, UpgradeFileKind, is_file_name,
 };
-use k3s_server_k3s::install::release::K3sVersion;
+use k3s_server_k3s::release::K3sVersion;
 
 /// The file in which the root unit lists the packages that apt kept back during the last upgrade.
 pub(crate) const KEPT_BACK: &str = "/var/lib/k3s-server-turn/kept-back";

@@ -13,7 +13,7 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use k3s_server_k3s::install::release::Checksum;
+use k3s_server_k3s::release::Checksum;
 use k3s_server_k3s::stored_as_text;
 
 /// The domain separator at the start of the signed bytes. Change it whenever [`FileStatement`]

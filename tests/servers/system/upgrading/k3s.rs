@@ -1,7 +1,7 @@
 //! Tests of `upgrade --k3s` from a mirror: refused version steps, and releases that never become
 //! ready. Also tests boards whose K3s differs from the cluster's.
 
-use k3s_server::k3s::install::release::Architecture;
+use k3s_server::k3s::release::Architecture;
 
 use super::repository::Repository;
 use crate::support::events::contains_all;

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
 
-use k3s_server::k3s::install::release::{Architecture, Checksum};
+use k3s_server::k3s::release::{Architecture, Checksum};
 use nix::sched::{CloneFlags, setns};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;

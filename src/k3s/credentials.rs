@@ -45,7 +45,7 @@ impl std::fmt::Debug for K3sCredentials {
 
 /// The reason why the credentials cannot be used.
 #[derive(Debug, Error)]
-pub enum TakeError {
+pub enum CredentialsError {
     /// A file is missing, or is not a regular file.
     #[error("{path}: {source}")]
     Io {
@@ -76,25 +76,30 @@ pub enum TakeError {
 }
 
 /// Reads and validates the credentials in the daemon's data directory.
-pub fn take(db_dir: &Path) -> Result<K3sCredentials, TakeError> {
-    let (ca, key, token) = ([TLS, "ca.crt"], [TLS, "ca.key"], [TOKEN]);
-    let read = |names: &[&str]| {
-        let path = names.iter().fold(db_dir.to_owned(), |path, name| path.join(name));
-        let bytes = read_below(db_dir, names);
-        bytes.map_err(|source| TakeError::Io { path: path.clone(), source }).map(|b| (path, b))
-    };
-    let (authority_path, authority) = read(&ca)?;
-    let (key_path, key) = read(&key)?;
-    let (path, line) = read(&token)?;
+pub fn read(db_dir: &Path) -> Result<K3sCredentials, CredentialsError> {
+    let (authority_path, authority) = read_with_path(db_dir, &[TLS, "ca.crt"])?;
+    let (key_path, key) = read_with_path(db_dir, &[TLS, "ca.key"])?;
+    let (token_path, token) = read_with_path(db_dir, &[TOKEN])?;
+
     check_authority_pair((&authority_path, &authority), (&key_path, &key))?;
-    let line = String::from_utf8_lossy(&line).trim().to_owned();
-    let wrong = |error| TakeError::Token { path: path.clone(), error };
-    let parsed = Token::parse(&line).map_err(wrong)?;
+
+    let token = String::from_utf8_lossy(&token).trim().to_owned();
+    let parsed = Token::parse(&token)
+        .map_err(|error| CredentialsError::Token { path: token_path.clone(), error })?;
     let hash = AuthorityHash::of(&authority);
     if parsed.authority != Some(hash) {
-        return Err(TakeError::Authority { path, authority: authority_path });
+        return Err(CredentialsError::Authority { path: token_path, authority: authority_path });
     }
-    Ok(K3sCredentials { token: line, password: parsed.password, authority, key, hash })
+
+    Ok(K3sCredentials { token, password: parsed.password, authority, key, hash })
+}
+
+fn read_with_path(db_dir: &Path, names: &[&str]) -> Result<(PathBuf, Vec<u8>), CredentialsError> {
+    let path = db_dir.join(names.join("/"));
+    match read_below(db_dir, names) {
+        Ok(bytes) => Ok((path, bytes)),
+        Err(source) => Err(CredentialsError::Io { path, source }),
+    }
 }
 
 /// Reads `names[0]/names[1]/…` below a directory. Links in the path of the directory itself are

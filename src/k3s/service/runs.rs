@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn unit_of_k3s_keeps_these_links() {
-        let dropin = include_str!("../../systemd/k3s.dropin");
+        let dropin = include_str!("../../../systemd/k3s.dropin");
         for name in [RUN, STARTING, RESTARTS, SHUTTING_DOWN] {
             assert!(dropin.contains(&format!("{}/{name}", k3s_server_base::run_dir::HANDOVER)));
         }

@@ -5,8 +5,8 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::detect::{K3sInstallation, USUAL_PROGRAM};
-use super::existing_config::effective::EffectiveConfig;
+use crate::service::detect::{K3sInstallation, USUAL_PROGRAM};
+use crate::service::effective::EffectiveConfig;
 use k3s_server_settings::config::Config;
 
 /// Returns the path of this board's K3s, or the default path if none is installed.
@@ -61,7 +61,7 @@ pub fn is_installed() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::handover::settings::tests::config;
+    use crate::generated_config::settings::tests::config;
 
     #[test]
     fn version_is_the_third_word() {

@@ -5,11 +5,9 @@ use std::io;
 use std::path::Path;
 
 use super::lease_policy::RENEW_DEADLINE;
+use crate::VARIABLES_FILE;
 use k3s_server_base::env::small_file;
 use k3s_server_settings::config::EnvVariables;
-
-/// The environment file in the runtime directory.
-pub(crate) const FILE: &str = "k3s-lease.env";
 
 /// Shorter HTTP/2 timeouts for workers. A worker sends all requests to one server. If that server
 /// loses power, Kubernetes' clients wait 30 s and then 15 s for a ping before they reconnect, and
@@ -64,7 +62,7 @@ pub fn text(variables: &EnvVariables) -> String {
 /// Publishes the variables in the runtime directory. Only root may read them, because a proxy's URL
 /// may contain a password.
 pub fn publish(directory: &Path, variables: &EnvVariables) -> io::Result<()> {
-    small_file::publish(&directory.join(FILE), text(variables).as_bytes(), 0o600)
+    small_file::publish(&directory.join(VARIABLES_FILE), text(variables).as_bytes(), 0o600)
 }
 
 #[cfg(test)]
@@ -93,6 +91,8 @@ mod tests {
     #[test]
     fn unit_of_k3s_names_the_same_file() {
         let dropin = include_str!("../../../systemd/k3s.dropin");
-        assert!(dropin.contains(&format!("{}/{FILE}\n", k3s_server_base::run_dir::HANDOVER)));
+        assert!(
+            dropin.contains(&format!("{}/{VARIABLES_FILE}\n", k3s_server_base::run_dir::HANDOVER))
+        );
     }
 }

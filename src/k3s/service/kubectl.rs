@@ -6,8 +6,8 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::program;
-use super::{K3sPaths, server_file};
+use crate::service::program;
+use crate::{K3sPaths, server_file};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_settings::config::{Config, EnvVariables, MergedSettings, read_layer};
 

@@ -22,8 +22,8 @@ use ring::pbkdf2;
 use serde_json::{Map, Value as Json};
 use sha2::{Digest as _, Sha256};
 
-use crate::certificates::CertificateDates;
 use crate::objects::{self, ObjectChange};
+use crate::pki::certificates::CertificateDates;
 use crate::server_file;
 use crate::token::{bootstrap, rotate};
 use k3s_server_base::env::{Entropy, Env};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::K3sPaths;
-use crate::existing_config::effective::EffectiveConfig;
+use crate::service::effective::EffectiveConfig;
 use k3s_server_settings::config::{Config, keys};
 
 /// The log that K3s writes in containerd's directory.
@@ -65,8 +65,8 @@ impl StateDirectories {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::existing_config::effective::tests::Board;
-    use crate::handover::settings::tests::config;
+    use crate::generated_config::settings::tests::config;
+    use crate::service::effective::tests::Board;
 
     #[test]
     fn directories_that_only_the_file_of_k3s_names_are_found() {

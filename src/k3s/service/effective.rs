@@ -11,9 +11,9 @@ use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::detect;
-pub use crate::detect::service::UnreadableFile;
-use crate::detect::service::{self, K3sService};
+use crate::service::detect;
+pub use crate::service::detect::service::UnreadableFile;
+use crate::service::detect::service::{self, K3sService};
 use crate::{FILE, K3sPaths};
 use k3s_server_settings::config::{
     self, CommandLineArgument, Config, ConfigItem, ConfigLayer, EnvVariables, MergedSettings,

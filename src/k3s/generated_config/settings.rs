@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::lease_policy::OperatorArguments;
-use crate::existing_config::effective::{EffectiveConfig, texts};
+use crate::service::effective::{EffectiveConfig, texts};
 
 use k3s_server_settings::config::keys::find;
 use k3s_server_settings::config::{

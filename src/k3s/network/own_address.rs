@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
-use crate::address_choice::HostNetwork;
+use crate::network::address_choice::HostNetwork;
 use k3s_server_base::env::Clock;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;

@@ -10,7 +10,8 @@ use std::process::Command;
 use serde::{Deserialize, Serialize};
 
 use super::directories::{CONTAINERD_LOG, StateDirectories};
-use crate::{K3sPaths, detect, runs};
+use crate::K3sPaths;
+use crate::service::{detect, runs};
 use k3s_server_base::run_dir;
 
 /// The part of containerd's log that is read. It holds at least two failed starts.

@@ -7,7 +7,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::units;
+use crate::service::units;
 use k3s_server_base::env::small_file;
 use k3s_server_host::systemctl::{K3S, K3S_AGENT};
 

@@ -7,8 +7,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use super::unit_syntax as syntax;
-use crate::K3sPaths;
-use crate::handover::variables;
+use crate::{K3sPaths, VARIABLES_FILE};
 use k3s_server_settings::config::EnvVariables;
 
 /// A file that cannot be read or parsed.
@@ -76,7 +75,7 @@ impl K3sService {
         }
         // Environment files override `Environment=`, regardless of the order. The handover's own
         // file is skipped.
-        environment_files.retain(|path| !path.ends_with(variables::FILE));
+        environment_files.retain(|path| !path.ends_with(VARIABLES_FILE));
         for path in environment_files {
             for (name, value) in syntax::environment_file(&service.text(&path)) {
                 service.variables.insert(name, (value, path.clone()));

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::install::release::K3sVersion;
-use crate::token::take;
+use crate::credentials;
+use crate::release::K3sVersion;
 use crate::worker::MEMBERSHIP_FILE;
 
 /// The number of CA hashes that a worker remembers.
@@ -29,7 +29,7 @@ impl ReportedK3s {
         struct Membership {
             k3s: ReportedK3s,
         }
-        let bytes = take::read_below(db_dir, &[MEMBERSHIP_FILE]).unwrap_or_default();
+        let bytes = credentials::read_below(db_dir, &[MEMBERSHIP_FILE]).unwrap_or_default();
         serde_json::from_slice(&bytes).map(|it: Membership| it.k3s).unwrap_or_default()
     }
 

@@ -15,8 +15,8 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use crate::existing_config::effective::EffectiveConfig;
 use crate::server_file;
+use crate::service::effective::EffectiveConfig;
 use k3s_server_base::env::{Clock, host, small_file};
 use k3s_server_base::hardware::{self, Mount};
 use k3s_server_cluster::client::block_on;
@@ -350,8 +350,8 @@ mod tests {
 
     #[test]
     fn k3s_needs_the_directory_of_its_volumes_wherever_that_is_configured() {
-        use crate::existing_config::effective::tests::Board;
-        use crate::handover::settings::tests::config;
+        use crate::generated_config::settings::tests::config;
+        use crate::service::effective::tests::Board;
         let (ours, theirs) =
             ("default-local-storage-path: /a\n", "default-local-storage-path: /b\n");
         for (our_file, their_file, expected) in [

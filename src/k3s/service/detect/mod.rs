@@ -13,8 +13,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use self::service::{K3sService, matching};
-use super::K3sPaths;
-use super::units::of_k3s;
+use crate::K3sPaths;
+use crate::service::units::of_k3s;
 use k3s_server_base::isolation::k3s_location;
 use k3s_server_host::systemctl::DATASTORE;
 
@@ -152,7 +152,7 @@ pub fn write_aliases(paths: &K3sPaths, directory: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::existing_config::effective::tests::Board;
+    use crate::service::effective::tests::Board;
 
     const SERVER: &str = "[Service]\nExecStart=$D/opt/k3s server --tls-san a\n";
     const AGENT: &str = "[Service]\nExecStart=$D/opt/k3s agent\n";
@@ -160,7 +160,7 @@ mod tests {
     fn board(units: &[(&str, &str)]) -> Board {
         let board = Board::new(&[
             ("opt/k3s", ""),
-            ("vendor/k3s.service", include_str!("../../../systemd/k3s.service")),
+            ("vendor/k3s.service", include_str!("../../../../systemd/k3s.service")),
         ]);
         units.iter().for_each(|(name, text)| board.put(&format!("units/{name}"), text));
         board

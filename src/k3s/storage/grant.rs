@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
-use super::detect::service;
-use super::{K3sPaths, backup_target, disks, server_file};
+use crate::service::detect::service;
+use crate::storage::{backup_target, disks};
+use crate::{K3sPaths, server_file};
 use k3s_server_base::env::account::{Access, Account};
 use k3s_server_base::env::{host, small_file};
 use k3s_server_cluster::client::block_on;

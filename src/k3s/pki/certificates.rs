@@ -118,7 +118,7 @@ pub fn discard_future(config: &Config, now: i64, report: &mut dyn FnMut(String))
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::handover::settings::tests::config;
+    use crate::generated_config::settings::tests::config;
 
     /// 2030-03-04, in Unix seconds.
     const MARCH_2030: i64 = 1_898_812_800;

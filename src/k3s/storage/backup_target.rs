@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::disks;
+use crate::storage::disks;
 use k3s_server_base::env::threads::blocking;
 
 /// The timeout for a lookup or a listing. A sleeping hard disk spins up in less.

@@ -1,0 +1,5 @@
+//! This board's address. [`address_choice`] selects it, and [`own_address`] notices when the
+//! address that K3s uses is gone.
+
+pub mod address_choice;
+pub mod own_address;

@@ -1,0 +1,16 @@
+//! The K3s that is installed on this board.
+//!
+//! [`detect`] finds its unit and its binary ([`program`]), and [`effective`] reads the settings
+//! that the operator has given it. [`units`] and [`role`] start and stop it, [`runs`] follows its
+//! state, and [`inventory`] notices missing units. [`kubectl`] and [`kubeconfig`] give access to
+//! its API.
+
+pub mod detect;
+pub mod effective;
+pub mod inventory;
+pub mod kubeconfig;
+pub mod kubectl;
+pub mod program;
+pub mod role;
+pub mod runs;
+pub mod units;
