@@ -23,26 +23,32 @@ use k3s_server_settings::config;
 /// Fails only for a K3s that Kubernetes does not support in this cluster. A K3s that k3s-server
 /// does not configure is left alone.
 pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    // In K3s' unit, this variable names K3s' file.
-    let (mut sources, paths) = (call.request(), call.paths());
-    sources.environment.remove("K3S_CONFIG_FILE");
-    let is_ours = is_configured(&call.world.paths) && paths.is_handed_over();
-    let Some(loaded) = config::load_to_run(&sources).ok().filter(|_| is_ours) else {
+    let paths = call.paths();
+    if !is_configured(&call.world.paths) || !paths.is_handed_over() {
         return Ok(());
-    };
+    }
+
+    // In K3s' unit, this variable names K3s' file.
+    let mut sources = call.request();
+    sources.environment.remove("K3S_CONFIG_FILE");
+    let Ok(loaded) = config::load_to_run(&sources) else { return Ok(()) };
     let effective = EffectiveConfig::of(&loaded.config, &paths);
     let config = effective.with_data_dir(&loaded.config);
-    let (env, report) = (host::env(), &mut progress(call.out));
+
+    let env = host::env();
+    let report = &mut progress(call.out);
     cluster_version::align(&env, &config, report).map_err(|refusal| {
         let command = k3s_version::install_command(refusal.cluster);
         failed(refusal).fix(format!("run `{command}`; without a network, add --file"))
     })?;
+
     certificates::repair(&env, &config, report);
     if let Err(error) =
         flannel_subnet::invalidate(Path::new(flannel_subnet::FILE), &config.data_dir)
     {
         report(format!("cannot invalidate {}: {error}", flannel_subnet::FILE));
     }
+
     let node = program::own_node(&config, &effective);
     Ok(block_on(first_start::wait_for_turn(&config, &node, report))?)
 }

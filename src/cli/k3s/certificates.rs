@@ -28,31 +28,39 @@ fn describe(names: &[&str]) -> String {
 }
 
 pub(super) fn renew(wait: &WaitFlag, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let (config, env) = (call.config_of_k3s()?, host::env());
+    let config = call.config_of_k3s()?;
+    let env = host::env();
     if clock_is_unset(env.clock.wall()) {
         return Err(failed("the clock is not set").fix("set it with `timedatectl`"));
     }
-    let (connection, now) = (ClientTarget::of(&config), certificate_time(env.clock.wall()));
+
+    let connection = ClientTarget::of(&config);
+    let now = certificate_time(env.clock.wall());
     block_on(command::check_can_start(&connection))??;
     let names = block_on(authorities::renew(&env, &config, Occasion::Requested))?
         .map_err(|why| failed(why).fix("run this as root, on a server on which K3s has run"))?;
+
     // An interrupted run has renewed the CAs in the datastore, but has not restarted K3s.
     let files = certificates::authorities(&config);
     let (due, foreign): (Vec<_>, Vec<_>) = files
         .iter()
         .filter(|file| Occasion::Requested.is_due(file.dates, now))
         .partition(|file| file.is_renewable_authority);
+
     if !names.is_empty() {
         writeln!(call.out, "{}", describe(&names))?;
     }
     if !names.is_empty() || !due.is_empty() {
         let plan = RolloutPlan::one("certificates", RolloutAction::RestartK3s, PassScope::All);
         rollout::begin_and_follow(&connection, plan, wait.waits(), call.out)?;
-    } else if let Some(dates) = CertificateDates::common(&files).filter(|_| foreign.is_empty()) {
+    } else if foreign.is_empty()
+        && let Some(dates) = CertificateDates::common(&files)
+    {
         let end = day(dates.end);
         writeln!(call.out, "nothing to renew: K3s' CAs on this server are valid until {end}")?;
         writeln!(call.out, "if `status` still warns, run `k3s-server restart`")?;
     }
+
     match foreign.iter().map(|file| file.dates.end).min() {
         Some(end) => {
             Err(failed(format!("a CA of your own, valid until {}, was not renewed", day(end)))
@@ -73,13 +81,15 @@ pub(super) fn repair(env: &Env, config: &Config, report: &mut dyn FnMut(String))
     if is_synchronized && let Err(error) = certificates::discard_future(config, now, report) {
         report(format!("cannot discard a certificate that is not valid yet: {error}"));
     }
+
     // A new card or a restored server has no files yet, and the datastore's CAs may have any age.
-    let (occasion, files) =
-        (Occasion::Start { is_synchronized }, certificates::authorities(config));
+    let occasion = Occasion::Start { is_synchronized };
+    let files = certificates::authorities(config);
     let is_due = files.is_empty() || files.iter().any(|file| occasion.is_due(file.dates, now));
     if config.boolean("agent") || !is_due {
         return;
     }
+
     let renewal = authorities::renew(env, config, occasion);
     match block_on(async { tokio::time::timeout(RENEWAL_TIMEOUT, renewal).await }) {
         Ok(Ok(Ok(names))) if names.is_empty() => {}

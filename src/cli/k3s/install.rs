@@ -72,32 +72,40 @@ pub(super) fn run(
     let mirror = mirror.or_else(configured).filter(|mirror| !mirror.is_empty());
     let releases = mirror.unwrap_or_else(|| RELEASES.to_owned());
     let request = InstallRequest { file, version, checksum: sha256, releases, replace };
+
     let installed =
         client::block_on(install::install(&host::env(), &request, &mut progress(call.out)))?;
     let change = installed.map_err(install_failure)?;
     save_proxy(call)?;
+
     if no_start {
         return Ok(());
     }
-    let (is_configured, config) = (is_configured(&call.world.paths), call.config_of_k3s().ok());
+    start_or_advise(change, Duration::from_secs(wait), call)
+}
+
+/// Starts K3s if the board is ready for it, and otherwise prints the operator's next step.
+fn start_or_advise(
+    change: BinaryChange,
+    timeout: Duration,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
+    let is_configured = is_configured(&call.world.paths);
+    let config = call.config_of_k3s().ok();
     let mut report = progress(call.out);
+
     if !is_configured && Path::new(BOOT_PARTITION_FILE).exists() {
         report(format!("next: reboot; the board then adopts {BOOT_PARTITION_FILE}"));
     } else if !is_configured {
         report(hanging("next: ", FIRST_STEPS));
     }
-    let startable = is_startable(&mut |line| {
-        if is_configured {
-            report(line);
-        }
-    });
+
+    let startable = if is_configured { is_startable(&mut report) } else { is_startable(&mut drop) };
     match startable {
         Err(missing) => report(hanging("next: ", &format!("{}: {}", missing.what, missing.fix))),
         Ok(true) if is_configured => {
             begin_start(change == BinaryChange::Replaced)?;
-            if let Some(state) =
-                wait_for_k3s(config.as_ref(), Duration::from_secs(wait), &mut report)?
-            {
+            if let Some(state) = wait_for_k3s(config.as_ref(), timeout, &mut report)? {
                 report(format!("K3s is not ready yet, and goes on starting{state}"));
             }
         }

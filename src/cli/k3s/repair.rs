@@ -42,20 +42,28 @@ pub(super) fn run(args: &RepairArgs, call: &mut CommandContext<'_>) -> Result<()
         return Err(failed("K3s is not installed on this board")
             .fix("run this command on the board that `k3s-server status` names"));
     };
+
     let directories =
         StateDirectories::of(&config).with_settings_of_k3s(&k3s_server_k3s::K3sPaths::default());
-    let damage = args.force.then_some(DamagedState::ContainerdDatabase);
-    let Some(damage) = damage.or_else(|| runtime_state::find_damage(&directories)) else {
+    let damage = if args.force {
+        Some(DamagedState::ContainerdDatabase)
+    } else {
+        runtime_state::find_damage(&directories)
+    };
+    let Some(damage) = damage else {
         writeln!(
             call.out,
             "containerd and the kubelet report no damage on this board, so nothing was changed"
         )?;
         return Ok(writeln!(call.out, "if pods still cannot start here, add --force")?);
     };
+
     systemctl::run(&["stop", &unit]).map_err(failed)?;
     // systemd keeps its count of restarts if the unit was about to restart, and the old errors in
     // the journal would then count again. A unit that is no longer loaded has no count.
     let _not_loaded = systemctl::run(&["reset-failed", &unit]);
+
+    // K3s is started again even if the move fails.
     let moved = move_state(damage, &directories, call.out);
     writeln!(call.out, "starting K3s")?;
     let started = systemctl::run(&["--no-block", "start", &unit]);

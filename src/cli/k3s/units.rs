@@ -20,7 +20,9 @@ use k3s_server_k3s::service::{program, units};
 use k3s_server_k3s::storage::{disks, grant};
 use k3s_server_k3s::{K3sPaths, worker};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
-use k3s_server_settings::config::{self, Config, EnvVariables, MergedSettings, read_layer};
+use k3s_server_settings::config::{
+    self, Config, EnvVariables, LoadedConfig, MergedSettings, read_layer,
+};
 
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -47,6 +49,7 @@ pub(super) fn unpack(call: &mut CommandContext<'_>) -> Result<(), CommandFailure
     let effective = EffectiveConfig::of_role(&paths, handed_over.one("server").is_some());
     let ours = handed_over.one("data-dir").filter(|_| !effective.is_argument("data-dir"));
     let data_dir = ours.map(|item| PathBuf::from(&item.text)).or_else(|| effective.data_dir());
+
     let report = &mut |line| drop(writeln!(call.out, "{line}"));
     let unpacked = unpacked::ensure_unpacked(&program::path(), data_dir.as_deref(), report);
     let data_dir = data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR));
@@ -76,19 +79,12 @@ fn record_refusal(reason: Option<&str>) -> Result<(), CommandFailure> {
 pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     record_refusal(None)?;
     config_owner::publish(&call.paths()).map_err(failed)?;
-    let (Ok(loaded), paths) = (call.load(), call.paths()) else { return Ok(()) };
-    let plan = || carry::plan(&loaded, &paths);
-    let config = plan().map_or_else(|| loaded.config.clone(), |carried| carried.loaded.config);
-    wait_until_mounted(&[&loaded.config.db_dir, &config.db_dir])?;
-    // A new server imports from K3s' data directory, or places its datastore there. A member starts
-    // without that disk, so that the cluster keeps its quorum.
-    if !worker::is_worker(&config) && !config.db_dir.join(identity::FILE).exists() {
-        wait_until_mounted(&[&EffectiveConfig::of(&config, &paths)
-            .with_data_dir(&config)
-            .data_dir])?;
-    }
+    let Ok(loaded) = call.load() else { return Ok(()) };
+    let paths = call.paths();
+    wait_for_datastore_disks(&loaded, &paths)?;
+
     // The plan depends on what is on the disks, which may have been mounted only now.
-    let config = match plan() {
+    let config = match carry::plan(&loaded, &paths) {
         Some(carry::CarriedSettings { refusal: Some(why), .. }) => {
             return record_refusal(Some(&why));
         }
@@ -96,6 +92,7 @@ pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), Com
         None => loaded.config.clone(),
     };
     let config = EffectiveConfig::of(&config, &paths).with_data_dir(&config);
+
     grant::db_dir(&config, &paths, call.out).map_err(|error| {
         failed(format!("cannot prepare db-dir {}: {error}", config.db_dir.display()))
     })?;
@@ -103,6 +100,7 @@ pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), Com
         worker::node_id::publish(&host::env())
             .map_err(|error| failed(format!("cannot prepare the id for with-node-id: {error}")))?;
     }
+
     if let Err(error) = grant::backup_sandbox(&config, &paths, call.out) {
         writeln!(call.out, "cannot open the unit's sandbox for backups: {error}")?;
     }
@@ -110,6 +108,22 @@ pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), Com
         writeln!(call.out, "cannot record the mount points of the data directories: {error}")?;
     }
     Ok(())
+}
+
+fn wait_for_datastore_disks(loaded: &LoadedConfig, paths: &K3sPaths) -> Result<(), CommandFailure> {
+    let config = match carry::plan(loaded, paths) {
+        Some(carried) => carried.loaded.config,
+        None => loaded.config.clone(),
+    };
+    wait_until_mounted(&[&loaded.config.db_dir, &config.db_dir])?;
+
+    // A new server imports from K3s' data directory, or places its datastore there. A member starts
+    // without that disk, so that the cluster keeps its quorum.
+    if worker::is_worker(&config) || config.db_dir.join(identity::FILE).exists() {
+        return Ok(());
+    }
+    let config = EffectiveConfig::of(&config, paths).with_data_dir(&config);
+    wait_until_mounted(&[&config.data_dir])
 }
 
 /// Gives up after [`RECORD_TIMEOUT`], because the datastore does not need the disk of the volumes.

@@ -77,16 +77,18 @@ pub fn server(
     elsewhere: &ExternalSettings,
 ) -> Vec<K3sSetting> {
     let mut settings = Vec::new();
-    let is_theirs = |key: &ConfigKey| !key.critical && is_passed_on(key);
-    let given = config.passthrough.iter().filter(|(key, _)| is_theirs(key));
-    for (key, values) in given {
-        settings.push(K3sSetting::new(key.name, values.to_vec()));
+    for (key, values) in config.passthrough.iter() {
+        if !key.critical && is_passed_on(key) {
+            settings.push(K3sSetting::new(key.name, values.to_vec()));
+        }
     }
     settings.extend(flags(config, cluster, elsewhere));
+
+    // A list in the drop-in replaces that in K3s' own files, so the additions start from that list.
     let added = component_arguments(config, elsewhere).added();
     for key in added.iter().map(|(key, _)| *key).chain(["tls-san"]) {
         let is_set = settings.iter().any(|setting| setting.key == key);
-        if let Some(theirs) = elsewhere.get(key).filter(|_| !is_set) {
+        if !is_set && let Some(theirs) = elsewhere.get(key) {
             settings.push(K3sSetting::new(key, theirs.clone()));
         }
     }
@@ -97,6 +99,7 @@ pub fn server(
     if !config.node_name.contains('.') {
         add_value(&mut settings, "tls-san", format!("{}.local", config.node_name));
     }
+
     settings.push(K3sSetting::new("token-file", vec![datastore.token_file.display().to_string()]));
     settings.push(K3sSetting::new("datastore-endpoint", vec![datastore.endpoint.to_owned()]));
     if let Some(tls) = datastore.tls {

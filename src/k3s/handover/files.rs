@@ -176,16 +176,18 @@ impl Handover<'_> {
     /// Writes K3s' files, unless the operator configures K3s.
     pub async fn run(&self) -> Result<HandoverOutcome, HandoverError> {
         let effective = EffectiveConfig::of(self.config, self.paths);
-        if let Some((why, fix)) =
-            effective.unit_problem.clone().filter(|_| !self.paths.is_handed_over())
+        if !self.paths.is_handed_over()
+            && let Some((why, fix)) = effective.unit_problem.clone()
         {
             return Err(HandoverError::OtherFile(why, fix));
         }
+
         if self.config.boolean("agent") {
             open_data_dir(&self.config.data_dir)?;
             self.worker().await?;
             return Ok(HandoverOutcome::Worker);
         }
+
         let found = config_owner::inspect(
             self.paths,
             &effective,
@@ -268,8 +270,8 @@ impl Handover<'_> {
     async fn server(&self) -> Result<HandoverOutcome, HandoverError> {
         let data_dir = &self.config.data_dir;
         let token_file = server_file(data_dir, "token");
-        let taken = match credentials::read(&self.config.db_dir) {
-            Ok(taken) => taken,
+        let credentials = match credentials::read(&self.config.db_dir) {
+            Ok(credentials) => credentials,
             Err(error) => {
                 // If K3s is started now, it must not create a datastore of its own.
                 if !self.paths.is_handed_over() {
@@ -278,38 +280,52 @@ impl Handover<'_> {
                 return Err(error.into());
             }
         };
+
         self.wait_for_address().await;
         let flags = self.flags().await;
-        let now = taken.hash.to_string();
+        let authority = credentials.hash.to_string();
         let written = fs::read_to_string(self.paths.file()).unwrap_or_default();
-        let other = authority_before(&written).filter(|before| *before != now);
-        // K3s exits if its files are newer than the restored data, and its caches hold the old
-        // data.
         let restore = self.last_restore();
-        let is_restored = restore.as_ref().is_some_and(|line| !written.contains(line));
-        if let Some(before) = other.or(is_restored.then_some(&*now)) {
-            // Joining another cluster restarts only the datastore, so K3s may still be running.
-            (self.stop)().map_err(HandoverError::Stop)?;
-            back_up_credentials(data_dir, before)?;
-            // The other cluster may have the same password, but the CA hash in the token is
-            // outdated.
-            if let Some(password) = rotate::token_of_k3s(data_dir) {
-                self.give(password.expose()).await?;
-            }
+
+        if let Some(previous) = authority_before(&written)
+            && previous != authority
+        {
+            self.retire_credentials(previous).await?;
+        } else if restore.as_ref().is_some_and(|line| !written.contains(line)) {
+            // K3s exits if its files are newer than the restored data, and its caches hold the old
+            // data.
+            self.retire_credentials(&authority).await?;
         }
         if self.waits_for_token(&written) || self.lacks_cluster_address(&written) {
             (self.stop)().map_err(HandoverError::Stop)?;
         }
+
         let settings = self.settings(flags.as_ref(), &token_file);
-        let head: Vec<_> = [format!("{AUTHORITY_LINE}{now}")].into_iter().chain(restore).collect();
+        let mut head = vec![format!("{AUTHORITY_LINE}{authority}")];
+        head.extend(restore);
         self.write_dropins(&head, &settings).await?;
         let outcome = self.give_token().await?;
+
         // The daemon's file lags behind on a server that has just received restored data.
         if let Some(newer) = self.store.read_flags().await.filter(|it| Some(it) != flags.as_ref()) {
             self.write_dropins(&head, &self.settings(Some(&newer), &token_file)).await?;
         }
+
         link_node_token(&token_file)?;
         Ok(outcome)
+    }
+
+    /// Stops K3s, and moves away the credentials that it has from the cluster with this CA.
+    async fn retire_credentials(&self, authority: &str) -> Result<(), HandoverError> {
+        // Joining another cluster restarts only the datastore, so K3s may still be running.
+        (self.stop)().map_err(HandoverError::Stop)?;
+        back_up_credentials(&self.config.data_dir, authority)?;
+
+        // The other cluster may have the same password, but the CA hash in the token is outdated.
+        if let Some(password) = rotate::token_of_k3s(&self.config.data_dir) {
+            self.give(password.expose()).await?;
+        }
+        Ok(())
     }
 
     /// Returns whether K3s was started for the first time before the datastore was ready. It then
@@ -346,10 +362,12 @@ impl Handover<'_> {
 
     /// Writes the token, which is the last file that K3s waits for.
     async fn give_token(&self) -> Result<HandoverOutcome, HandoverError> {
-        let (began, mut responded_at) = (self.env.clock.now(), None);
+        let began = self.env.clock.now();
+        let mut responded_at = None;
+
         loop {
             // The daemon may receive another token while this loop waits.
-            let taken = credentials::read(&self.config.db_dir)?;
+            let credentials = credentials::read(&self.config.db_dir)?;
             let seen = match self.store.read_tokens().await {
                 Ok(seen) => seen,
                 // The datastore may be restarting.
@@ -359,31 +377,42 @@ impl Handover<'_> {
                 }
                 Err(error) => return Err(error.into()),
             };
+
             let theirs = rotate::token_of_k3s(&self.config.data_dir);
-            let next = seen.next.and_then(|next| rotation::open(&taken.key, taken.hash, &next));
-            let (ours, next_text) = (taken.password.text(), next.as_ref().map(Password::text));
+            let next = seen
+                .next
+                .and_then(|next| rotation::open(&credentials.key, credentials.hash, &next));
+            let ours = credentials.password.text();
+            let next_text = next.as_ref().map(Password::text);
             let theirs = theirs.as_ref().map(Secret::expose);
             let choice = bootstrap::choose(&seen.bootstrap, &ours, theirs, next_text.as_deref());
-            let leaves = (self.runs)() && matches!(choice, TokenChoice::Begin | TokenChoice::Take);
-            let waits = leaves || matches!(choice, TokenChoice::Changing | TokenChoice::Unknown);
+
+            // A running K3s writes its token file before the datastore when it rotates the token.
+            let may_be_rotating =
+                (self.runs)() && matches!(choice, TokenChoice::Begin | TokenChoice::Take);
+            let is_unsettled =
+                may_be_rotating || matches!(choice, TokenChoice::Changing | TokenChoice::Unknown);
             // After a restore, the datastore adopts the restored token only once it serves
             // requests.
             let now = self.env.clock.now();
             let passed = now.saturating_duration_since(*responded_at.get_or_insert(now));
-            if waits && passed < TOKEN_TIMEOUT {
+            if is_unsettled && passed < TOKEN_TIMEOUT {
                 self.env.clock.sleep(TOKEN_POLL).await;
                 continue;
             }
+
             return match (choice, next) {
-                (TokenChoice::Begin | TokenChoice::Take, _) if leaves => {
+                (TokenChoice::Begin | TokenChoice::Take, _) if may_be_rotating => {
                     Ok(HandoverOutcome::Server)
                 }
-                (TokenChoice::Begin, _) => self.begin(&taken).await,
-                (TokenChoice::Take, _) => self.give(&taken.token).await,
+                (TokenChoice::Begin, _) => self.begin(&credentials).await,
+                (TokenChoice::Take, _) => self.give(&credentials.token).await,
                 (TokenChoice::Keep | TokenChoice::Changing, _) => Ok(HandoverOutcome::Server),
-                (TokenChoice::Follow, _) => self.follow(&taken, theirs.unwrap_or_default()).await,
+                (TokenChoice::Follow, _) => {
+                    self.follow(&credentials, theirs.unwrap_or_default()).await
+                }
                 (TokenChoice::Finish, Some(next)) => {
-                    self.store.settle(rotate::sealed(self.env, &taken, &next)).await?;
+                    self.store.settle(rotate::sealed(self.env, &credentials, &next)).await?;
                     self.give(&next.text()).await
                 }
                 (TokenChoice::Finish | TokenChoice::Unknown, _) => {
@@ -396,7 +425,7 @@ impl Handover<'_> {
 
     /// Gives a new K3s the datastore's CA, so that one token is valid for both. A CA that the
     /// operator has placed stays.
-    async fn begin(&self, taken: &K3sCredentials) -> Result<HandoverOutcome, HandoverError> {
+    async fn begin(&self, credentials: &K3sCredentials) -> Result<HandoverOutcome, HandoverError> {
         let data_dir = &self.config.data_dir;
         let certificate = server_file(data_dir, own_authority::CERTIFICATE);
         let key = server_file(data_dir, own_authority::KEY);
@@ -404,20 +433,22 @@ impl Handover<'_> {
             fs::read(path).ok().filter(|found| !found.is_empty() && found != own)
         };
         // K3s would hash a renewed file differently from the token.
-        let authority = renewal::original(&taken.authority);
-        if let Some(found) = other(&certificate, authority).or_else(|| other(&key, &taken.key)) {
+        let authority = renewal::original(&credentials.authority);
+        if let Some(found) =
+            other(&certificate, authority).or_else(|| other(&key, &credentials.key))
+        {
             if own_authority::is_placed(data_dir) {
                 if let Some(key) = own_authority::missing_key(data_dir) {
                     return Err(HandoverError::AuthorityKey(key));
                 }
                 write(self.env, &server_file(data_dir, own_authority::MARKER), b"").await?;
                 // The long form of the token has the hash of the datastore's CA.
-                return self.give(&taken.password.text()).await;
+                return self.give(&credentials.password.text()).await;
             }
             // These credentials belong to a K3s whose data is not in this datastore.
             back_up_credentials(data_dir, &AuthorityHash::of(&found).to_string())?;
         }
-        for (path, bytes) in [(&key, &taken.key[..]), (&certificate, authority)] {
+        for (path, bytes) in [(&key, &credentials.key[..]), (&certificate, authority)] {
             write(self.env, path, bytes).await?;
             // Another server may store the operator's CA first. K3s replaces an older file by the
             // datastore's, but exits if the file is newer.
@@ -425,7 +456,7 @@ impl Handover<'_> {
                 fs::File::open(path).and_then(|file| file.set_modified(UNIX_EPOCH + LONG_AGO));
             aged.map_err(io(path))?;
         }
-        self.give(&taken.token).await
+        self.give(&credentials.token).await
     }
 
     async fn give(&self, token: &str) -> Result<HandoverOutcome, HandoverError> {
@@ -446,12 +477,12 @@ impl Handover<'_> {
     /// Makes K3s' token the cluster's token, because no other token decrypts K3s' data.
     async fn follow(
         &self,
-        taken: &K3sCredentials,
+        credentials: &K3sCredentials,
         theirs: &str,
     ) -> Result<HandoverOutcome, HandoverError> {
         match Token::parse(theirs) {
             Ok(token) => {
-                self.store.settle(rotate::sealed(self.env, taken, &token.password)).await?;
+                self.store.settle(rotate::sealed(self.env, credentials, &token.password)).await?;
                 Ok(HandoverOutcome::Server)
             }
             Err(error) => Ok(HandoverOutcome::OwnToken(error)),

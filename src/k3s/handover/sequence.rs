@@ -103,8 +103,9 @@ impl HandoverSequence<'_> {
         if starts_k3s {
             self.prepare_password(runtime_dir, out).map_err(at(Path::new(password::DIRECTORY)))?;
         }
-        let (outcome, effective) =
-            (self.write_files(runtime_dir)?, EffectiveConfig::of(config, paths));
+
+        let outcome = self.write_files(runtime_dir)?;
+        let effective = EffectiveConfig::of(config, paths);
         writeln!(out, "{outcome}")?;
         let unit = match outcome {
             HandoverOutcome::Server | HandoverOutcome::OwnToken(_) => Some(K3S),
@@ -117,17 +118,19 @@ impl HandoverSequence<'_> {
                 writeln!(out, "{}", differences::overruled(difference))?;
             }
         }
+
         if runtime_dir.is_dir() {
             self.publish(&effective, unit, runtime_dir).map_err(at(runtime_dir))?;
         }
         if unit != Some(K3S_AGENT) {
             remove_finalizers(&ClientTarget::of(config), out)?;
         }
-        if starts_k3s {
-            role::restrict_to(unit, runtime_dir)?;
+        if !starts_k3s {
+            return Ok(());
         }
+
+        role::restrict_to(unit, runtime_dir)?;
         match unit {
-            _ if !starts_k3s => Ok(()),
             None => Ok(units::cancel_start(runtime_dir).map_err(at(runtime_dir))?),
             Some(unit) => Ok(self.start(&effective, unit, runtime_dir, out)?),
         }
@@ -158,8 +161,10 @@ impl HandoverSequence<'_> {
                 config::load_to_run(&sources).map_err(|it| io::Error::other(it.to_string()))?;
             config = loaded.config.with_data_dir(config.data_dir.clone());
         }
+
         let families: Vec<_> = config.network.cluster_cidrs.iter().map(|it| it.family()).collect();
         let (interface, in_use) = (config.text("flannel-iface"), own_address::noted(runtime_dir));
+
         let handover = Handover {
             config: &config,
             paths: self.paths,
@@ -181,20 +186,25 @@ impl HandoverSequence<'_> {
         unit: Option<&str>,
         directory: &Path,
     ) -> io::Result<()> {
-        let (config, hostname) = (self.config, nix::unistd::gethostname()?);
-        let policy = (unit == Some(K3S)).then(|| {
+        let config = self.config;
+
+        let mut policy = None;
+        if unit == Some(K3S) {
+            let hostname = nix::unistd::gethostname()?;
+            let node = program::own_node(config, effective);
             let arguments = settings::component_arguments(config, &settings::elsewhere(effective));
-            arguments.terms(&hostname.to_string_lossy(), &program::own_node(config, effective))
-        });
+            policy = Some(arguments.terms(&hostname.to_string_lossy(), &node));
+        }
         lease_policy::publish(directory, policy.as_ref())?;
-        let (given, conflicts) = match unit {
-            None => (EnvVariables::new(), Vec::new()),
-            Some(unit) => {
-                let (theirs, ours) = (effective.variable_names(), &self.sources.environment);
-                let given = variables::for_k3s(unit == K3S_AGENT, &theirs, ours);
-                (given, conflicts::find(config, effective, &self.sources.host))
-            }
-        };
+
+        let mut given = EnvVariables::new();
+        let mut conflicts = Vec::new();
+        if let Some(unit) = unit {
+            let already_set = effective.variable_names();
+            given = variables::for_k3s(unit == K3S_AGENT, &already_set, &self.sources.environment);
+            conflicts = conflicts::find(config, effective, &self.sources.host);
+        }
+
         shared::publish(directory, config, effective)?;
         own_authority::publish(directory, &config.data_dir)?;
         conflicts::publish(directory, &conflicts)?;
@@ -230,9 +240,10 @@ impl HandoverSequence<'_> {
     ) -> io::Result<()> {
         let is_fixed = !self.config.settings().items("node-ip").is_empty()
             || effective.all.one("node-ip").is_some();
-        let (interface, in_use) =
-            (self.config.text("flannel-iface"), own_address::noted(runtime_dir));
-        let current = HostNetwork::read().choose(interface, in_use).filter(|_| !is_fixed);
+        let interface = self.config.text("flannel-iface");
+        let in_use = own_address::noted(runtime_dir);
+        let current = if is_fixed { None } else { HostNetwork::read().choose(interface, in_use) };
+
         if units::runs(unit) {
             let lost = own_address::has_lost(runtime_dir).filter(|lost| Some(*lost) != current);
             let Some((lost, current)) = lost.zip(current) else {

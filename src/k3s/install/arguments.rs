@@ -106,44 +106,32 @@ impl InstallerArguments {
         variables.retain(|name, value| !value.is_empty() && !name.starts_with("AWS_"));
         variables.remove("STATE_DIRECTORY");
         refuse_unsupported(&variables)?;
-        let invalid = |name: &str, expected: &str| {
-            InstallRefusal::plain(format!(
-                "{name} is invalid: found {:?}, {expected}",
-                variables[name]
-            ))
-        };
-        let is_on = |name: &str| match variables.get(name).map(String::as_str) {
-            Some("binary") if name == SKIP_DOWNLOAD => Ok(true),
-            Some("selinux") if name == SKIP_DOWNLOAD => Ok(false),
-            Some(text) => kinds::boolean(text).map_err(|_| invalid(name, "expected true or false")),
-            None => Ok(false),
-        };
-        let version = variables.get(VERSION).map(|text| text.parse());
-        let version = version.transpose().map_err(|expected| invalid(VERSION, expected))?;
+
+        let version = variables.get(VERSION).map(|text| text.parse()).transpose();
+        let version = version.map_err(|expected| invalid(&variables, VERSION, expected))?;
         let channel = variables.get(CHANNEL).cloned();
-        let is_plain = |one: char| one.is_ascii_alphanumeric() || ".-".contains(one);
-        if channel.as_ref().is_some_and(|name| !name.chars().all(is_plain)) {
-            return Err(invalid(CHANNEL, "expected a channel such as stable or v1.36"));
+        if channel.as_deref().is_some_and(|name| !is_channel_name(name)) {
+            return Err(invalid(&variables, CHANNEL, "expected a channel such as stable or v1.36"));
         }
+
         let exec = split_words(variables.get(EXEC).map_or("", String::as_str))?;
         let (settings, mut ignored) = settings(&[&exec, arguments].concat(), &variables)?;
+        let skips_download = is_on(&variables, SKIP_DOWNLOAD)?;
+        let skips_enable = is_on(&variables, SKIP_ENABLE)?;
 
-        let (skips_download, skips_enable) = (is_on(SKIP_DOWNLOAD)?, is_on(SKIP_ENABLE)?);
         // The first of these variables that is set wins, as in K3s' installer.
-        let sources = [
-            (SKIP_DOWNLOAD, skips_download),
-            (VERSION, version.is_some()),
-            (CHANNEL, channel.is_some()),
-        ];
-        let mut set = sources.into_iter().filter_map(|(name, is_set)| is_set.then_some(name));
-        let first = set.next().unwrap_or_default();
-        ignored.extend(set.map(|name| format!("{name}, because {first} is set")));
+        let mut sources = vec![VERSION, CHANNEL];
+        sources.retain(|name| variables.contains_key(*name));
+        if skips_download {
+            sources.insert(0, SKIP_DOWNLOAD);
+        }
+        if let [first, others @ ..] = &sources[..] {
+            ignored.extend(others.iter().map(|name| format!("{name}, because {first} is set")));
+        }
 
         let mut k3s_variables = variables.clone();
-        k3s_variables.retain(|name, _| {
-            (name.starts_with("K3S_") || name.starts_with("CONTAINERD_"))
-                && !KEYS.iter().any(|key| key.environment.contains(&name.as_str()))
-        });
+        k3s_variables.retain(|name, _| is_only_for_k3s(name));
+
         Ok(Self {
             settings,
             k3s_variables,
@@ -152,11 +140,37 @@ impl InstallerArguments {
             channel,
             artifact_url: variables.get(ARTIFACT_URL).cloned(),
             skips_download,
-            skips_start: is_on(SKIP_START)? || skips_enable,
+            skips_start: is_on(&variables, SKIP_START)? || skips_enable,
             skips_enable,
-            forces_restart: is_on(FORCE_RESTART)?,
+            forces_restart: is_on(&variables, FORCE_RESTART)?,
         })
     }
+}
+
+fn invalid(variables: &EnvVariables, name: &str, expected: &str) -> InstallRefusal {
+    InstallRefusal::plain(format!("{name} is invalid: found {:?}, {expected}", variables[name]))
+}
+
+/// Returns the value of a variable that is a switch.
+fn is_on(variables: &EnvVariables, name: &str) -> Result<bool, InstallRefusal> {
+    match variables.get(name).map(String::as_str) {
+        Some("binary") if name == SKIP_DOWNLOAD => Ok(true),
+        Some("selinux") if name == SKIP_DOWNLOAD => Ok(false),
+        Some(text) => {
+            kinds::boolean(text).map_err(|_| invalid(variables, name, "expected true or false"))
+        }
+        None => Ok(false),
+    }
+}
+
+fn is_channel_name(name: &str) -> bool {
+    name.chars().all(|character| character.is_ascii_alphanumeric() || ".-".contains(character))
+}
+
+/// Returns whether K3s or containerd reads a variable that corresponds to no key.
+fn is_only_for_k3s(name: &str) -> bool {
+    let is_setting = KEYS.iter().any(|key| key.environment.contains(&name));
+    (name.starts_with("K3S_") || name.starts_with("CONTAINERD_")) && !is_setting
 }
 
 fn refuse_unsupported(variables: &EnvVariables) -> Result<(), InstallRefusal> {
@@ -205,33 +219,45 @@ fn split_words(text: &str) -> Result<Vec<String>, InstallRefusal> {
 fn parse_flags(
     words: &[String],
 ) -> Result<(Option<&str>, Vec<CommandLineArgument>), InstallRefusal> {
-    let (mut role, mut flags) = (None, Vec::<CommandLineArgument>::new());
+    let mut role = None;
+    let mut flags: Vec<CommandLineArgument> = Vec::new();
+
     let mut words = words.iter().map(String::as_str).filter(|word| *word != "--");
     while let Some(word) = words.next() {
         if matches!(word, "server" | "agent") {
-            if role.replace(word).is_some_and(|earlier| earlier != word) {
+            if role.is_some_and(|earlier| earlier != word) {
                 let text = "the arguments contain both `server` and `agent`";
                 return Err(InstallRefusal::new(
                     text,
                     format!("check {EXEC}, and keep one of them"),
                 ));
             }
-            continue;
-        }
-        let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
-            if word.is_empty() {
-                continue;
-            }
+            role = Some(word);
+        } else if let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) {
+            flags.push(parse_flag(flag, &mut words)?);
+        } else if !word.is_empty() {
             return Err(stray_word(flags.last().map(|flag| flag.key)));
-        };
-        let (name, value) = flag.split_once('=').map_or((flag, None), |(a, b)| (a, Some(b)));
-        let key = keys::find_any(name).map(keys::resolve).ok_or_else(|| unknown_flag(name))?;
-        let value =
-            value.or_else(|| if key.kind == ValueKind::Bool { Some("true") } else { words.next() });
-        let missing = || InstallRefusal::plain(format!("--{name} needs a value"));
-        flags.push(CommandLineArgument::new(key, value.ok_or_else(missing)?));
+        }
     }
+
     Ok((role, flags))
+}
+
+/// Parses a flag without its dashes. Its value may be the next of the `following` words.
+fn parse_flag<'a>(
+    flag: &'a str,
+    following: &mut impl Iterator<Item = &'a str>,
+) -> Result<CommandLineArgument, InstallRefusal> {
+    let name = flag.split('=').next().unwrap_or(flag);
+    let key = keys::find_any(name).map(keys::resolve).ok_or_else(|| unknown_flag(name))?;
+
+    let value = match flag.split_once('=') {
+        Some((_, value)) => Some(value),
+        None if key.kind == ValueKind::Bool => Some("true"),
+        None => following.next(),
+    };
+    let value = value.ok_or_else(|| InstallRefusal::plain(format!("--{name} needs a value")))?;
+    Ok(CommandLineArgument::new(key, value))
 }
 
 fn stray_word(previous: Option<&ConfigKey>) -> InstallRefusal {
@@ -270,30 +296,33 @@ fn settings(
         flags.extend(keys::find("agent").map(|key| CommandLineArgument::new(key, "true")));
     }
     let merged = MergedSettings::merge(&[], &flags, variables);
-    let is_on = |key: &str| merged.one(key).is_some_and(|it| kinds::boolean(&it.text) == Ok(true));
-    let (mut settings, mut ignored) = (Vec::new(), Vec::new());
+    let is_worker = merged.one("agent").is_some_and(|it| kinds::boolean(&it.text) == Ok(true));
+
+    let mut settings = Vec::new();
+    let mut ignored = Vec::new();
     for (key, items) in merged.set() {
-        let (name, origin) = (key.name, merged.origin(key.name));
+        let name = key.name;
         if let Some((_, fix)) = UNSUPPORTED.iter().find(|(unsupported, _)| *unsupported == name) {
-            let is_default = merged.one(name).is_some_and(|item| {
-                item.text == keys::UPSTREAM_FILE || kinds::boolean(&item.text) == Ok(false)
-            });
-            if !is_default {
-                return Err(InstallRefusal::new(
-                    format!("{origin}: {name} is not supported"),
-                    *fix,
-                ));
+            if !merged.one(name).is_some_and(is_default_of_unsupported) {
+                let text = format!("{}: {name} is not supported", merged.origin(name));
+                return Err(InstallRefusal::new(text, *fix));
             }
-        } else if is_on("agent") && !is_used_by_worker(key) {
+        } else if is_worker && !is_used_by_worker(key) {
             ignored.push(format!("{name}, because it has no effect on a worker"));
         } else {
-            // The parser of the configuration file trims values too.
-            let trimmed = |item: &ConfigItem| ConfigItem {
-                text: item.text.trim().to_owned(),
-                ..item.clone()
-            };
             settings.push(CommandLineArgument { key, items: items.iter().map(trimmed).collect() });
         }
     }
+
     Ok((settings, ignored))
+}
+
+/// Returns whether the value of a flag in [`UNSUPPORTED`] only repeats K3s' default.
+fn is_default_of_unsupported(item: &ConfigItem) -> bool {
+    item.text == keys::UPSTREAM_FILE || kinds::boolean(&item.text) == Ok(false)
+}
+
+/// Trims a value, as the parser of the configuration file does.
+fn trimmed(item: &ConfigItem) -> ConfigItem {
+    ConfigItem { text: item.text.trim().to_owned(), ..item.clone() }
 }

@@ -44,24 +44,16 @@ pub(super) fn check(
     written: &MergedSettings,
     sources: &ConfigSources,
 ) -> Result<(), InstallRefusal> {
-    let (path, carried) = (&sources.paths.default_file, config::carried_file(sources));
-    let is_overriding = |origin: &ValueOrigin| {
-        let ValueOrigin::File(position) = origin else { return false };
-        let file = Path::new(&*position.file);
-        file != path && Some(file) != carried.as_deref()
-    };
-    let is_refused = |key: &&ConfigKey| {
-        let items = written.items(key.name);
-        // A board without `server` has bootstrapped a cluster of its own.
-        is_fixed(key)
-            || (key.name == "server" && items.is_empty())
-            || items.iter().any(|item| is_overriding(&item.origin))
-    };
-    let keys = changes.iter().map(|setting| setting.key);
-    let refused: Vec<&str> = keys.filter(is_refused).map(|key| key.name).collect();
+    let refused: Vec<&str> = changes
+        .iter()
+        .filter(|setting| !can_change(setting.key, written, sources))
+        .map(|setting| setting.key.name)
+        .collect();
     if refused.is_empty() {
         return Ok(());
     }
+
+    let path = &sources.paths.default_file;
     let mut fix = format!(
         "edit {} or its drop-ins; if the board has not joined a cluster, remove them and run the \
          installer again",
@@ -72,9 +64,25 @@ pub(super) fn check(
             ". In a running cluster, `k3s-server flags set` changes {flag} on all servers"
         );
     }
+
     let list = refused.join(", ");
     let text = format!("this board is already configured, with other values for: {list}");
     Err(InstallRefusal::new(text, fix))
+}
+
+fn can_change(key: &ConfigKey, written: &MergedSettings, sources: &ConfigSources) -> bool {
+    let items = written.items(key.name);
+    // A board without `server` has bootstrapped a cluster of its own.
+    let joins_other_cluster = key.name == "server" && items.is_empty();
+    let is_overridden = items.iter().any(|item| is_operators_dropin(&item.origin, sources));
+
+    !is_fixed(key) && !joins_other_cluster && !is_overridden
+}
+
+fn is_operators_dropin(origin: &ValueOrigin, sources: &ConfigSources) -> bool {
+    let ValueOrigin::File(position) = origin else { return false };
+    let file = Path::new(&*position.file);
+    file != sources.paths.default_file && Some(file) != config::carried_file(sources).as_deref()
 }
 
 fn assignments(text: &str) -> Vec<Assignment> {
@@ -83,39 +91,53 @@ fn assignments(text: &str) -> Vec<Assignment> {
 
 /// Returns the text of the file with one setting changed, or `None` if its lines cannot be edited.
 pub(super) fn apply(text: &str, setting: &CommandLineArgument) -> Option<String> {
-    let (name, given) = (setting.key.name, texts(&setting.items));
+    let name = setting.key.name;
+    let given = texts(&setting.items);
     if !settings::is_additive(setting.key) {
         return config_editor::with_key(text, name, &given);
     }
+
     let mut lines = assignments(text);
     lines.retain(|line| line.key.name == name);
     let mut values: Vec<String> = lines.iter().flat_map(|line| texts(&line.items)).collect();
     // The entry `zone=b` replaces the entry `zone=a`.
     values.retain(|old| given.iter().all(|new| new.split('=').next() != old.split('=').next()));
     values.extend(given);
+
     let edited = config_editor::with_key(text, name, &values)?;
     if !lines.iter().all(|line| line.append) {
         return Some(edited);
     }
+
     // K3s adds a list on its command line to the list in its own file.
-    let appended = |line: &str| match line.trim_start().starts_with(&format!("{name}: [")) {
-        true => line.replacen(": [", "+: [", 1),
-        false => line.to_owned(),
-    };
-    Some(edited.split_inclusive('\n').map(appended).collect())
+    let mut appending = String::new();
+    for line in edited.split_inclusive('\n') {
+        if line.trim_start().starts_with(&format!("{name}: [")) {
+            appending += &line.replacen(": [", "+: [", 1);
+        } else {
+            appending += line;
+        }
+    }
+    Some(appending)
 }
 
 /// Returns the keys of this file with a value that the arguments lack. K3s' installer would have
 /// removed such a value.
 pub(super) fn kept(text: &str, given: &[CommandLineArgument]) -> Vec<&'static str> {
-    let is_kept = |line: &Assignment| {
-        let given = given.iter().find(|setting| setting.key.name == line.key.name);
-        given.is_none_or(|given| {
-            let values = texts(&given.items);
-            settings::is_additive(line.key)
-                && texts(&line.items).iter().any(|value| !values.contains(value))
-        })
+    assignments(text)
+        .iter()
+        .filter(|line| has_value_beyond(line, given))
+        .map(|line| line.key)
+        .filter(|key| !is_fixed(key) && key.name != "server")
+        .map(|key| key.name)
+        .collect()
+}
+
+fn has_value_beyond(line: &Assignment, given: &[CommandLineArgument]) -> bool {
+    let Some(argument) = given.iter().find(|setting| setting.key.name == line.key.name) else {
+        return true;
     };
-    let lines = assignments(text).into_iter().filter(is_kept).map(|line| line.key);
-    lines.filter(|key| !is_fixed(key) && key.name != "server").map(|key| key.name).collect()
+    let values = texts(&argument.items);
+    settings::is_additive(line.key)
+        && texts(&line.items).iter().any(|value| !values.contains(value))
 }

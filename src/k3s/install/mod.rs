@@ -127,12 +127,15 @@ pub async fn install(
     let _lock = lock(env)?;
     let program = program::path();
     let location = BinaryLocation { env, program: &program, record: Path::new(RECORD) };
+
     let programs = location.program.parent().unwrap_or(Path::new("/"));
     for directory in [programs, Path::new(DIRECTORY)] {
         let made = DirBuilder::new().recursive(true).mode(0o755).create(directory);
         let synced = made.and_then(|()| env.disk.sync_dir(&directory.join("..")));
         synced.map_err(InstallError::at(directory))?;
     }
+
+    // The staged file of an interrupted run is discarded first, and that of a failure afterwards.
     location.discard()?;
     let change = match install_newest_patch(&location, request, report).await {
         Some(change) => Ok(change),
@@ -141,10 +144,13 @@ pub async fn install(
     let discarded = location.discard();
     let change = change?;
     discarded?;
+
     if let Some(version) = request.version.filter(|version| !was_requested(*version)) {
-        let (path, line) = (Path::new(REQUESTED), format!("{version}\n"));
+        let path = Path::new(REQUESTED);
+        let line = format!("{version}\n");
         small_file::replace(env, path, line.as_bytes()).await.map_err(InstallError::at(path))?;
     }
+
     link_commands(location.program, report).map_err(InstallError::at(programs))?;
     env.disk.sync_dir(programs).map_err(InstallError::at(programs))?;
     Ok(change)
@@ -221,33 +227,19 @@ async fn replace(
     report: &mut dyn FnMut(String),
 ) -> Result<BinaryChange, InstallError> {
     let present = present(location)?;
-    let wanted = request.version.unwrap_or(PINNED);
-    let known = request.checksum.clone().or_else(|| Architecture::own()?.pinned(wanted));
-    let suffices = |known: Option<&Checksum>| {
-        present.as_ref().filter(|present| present.suffices(request, known))?.version
+    let staged = match &request.file {
+        Some(file) => Some(copy(location, file, request.checksum.as_ref()).await?),
+        None => fetch_if_needed(location, request, present.as_ref(), report).await?,
     };
-    let mut kept = suffices(known.as_ref());
-    let mut staged = None;
-    if let Some(file) = &request.file {
-        staged = Some(copy(location, file, request.checksum.as_ref()).await?);
-    } else if kept.is_none() {
-        let architecture = Architecture::own().ok_or(InstallError::NoRelease)?;
-        let download = ReleaseDownload::new(&request.releases, wanted, architecture);
-        let expected = known.map_or_else(|| download.checksum(), Ok)?;
-        kept = suffices(Some(&expected));
-        if kept.is_none() {
-            present
-                .iter()
-                .try_for_each(|present| present.check_replacement(Some(wanted), request))?;
-            report(format!("downloading {}", download.origin()));
-            staged = Some(fetch(location, &download, &expected).await?);
-        }
-    }
     let Some((origin, checksum)) = staged else {
-        kept.inspect(|version| report(format!("K3s {version} is installed already")));
+        if let Some(version) = present.and_then(|present| present.version) {
+            report(format!("K3s {version} is installed already"));
+        }
         return Ok(BinaryChange::Kept);
     };
-    let named = request.version.or(request.file.is_none().then_some(PINNED));
+
+    let named =
+        if request.file.is_some() { request.version } else { request.version.or(Some(PINNED)) };
     let version = examine(&location.staged(), origin, named)?;
     if let Some(present) = &present {
         // If an identical binary does not run, it has lost its execute permission and is replaced.
@@ -258,16 +250,48 @@ async fn replace(
         }
         present.check_replacement(version.parse().ok(), request)?;
     }
+
     let ours = present.as_ref().filter(|present| present.is_ours);
     location.commit(&checksum, ours.and_then(|ours| ours.checksum.as_ref())).await?;
     report(format!(
         "installed K3s {version} as {}\n  SHA-256 {checksum}",
         location.program.display()
     ));
+
     let Some(present) = present else { return Ok(BinaryChange::New) };
     let before = present.version.map_or("another file".to_owned(), |it| format!("K3s {it}"));
     report(format!("it replaces {before}"));
     Ok(BinaryChange::Replaced)
+}
+
+/// Stages the requested release like [`fetch`], or returns `None` if the installed binary suffices.
+async fn fetch_if_needed(
+    location: &BinaryLocation<'_>,
+    request: &InstallRequest,
+    present: Option<&InstalledBinary>,
+    report: &mut dyn FnMut(String),
+) -> Result<Option<(String, Checksum)>, InstallError> {
+    let wanted = request.version.unwrap_or(PINNED);
+    let known = request.checksum.clone().or_else(|| Architecture::own()?.pinned(wanted));
+    if present.is_some_and(|present| present.suffices(request, known.as_ref())) {
+        return Ok(None);
+    }
+
+    let architecture = Architecture::own().ok_or(InstallError::NoRelease)?;
+    let download = ReleaseDownload::new(&request.releases, wanted, architecture);
+    let expected = match known {
+        Some(checksum) => checksum,
+        None => download.checksum()?,
+    };
+    if let Some(present) = present {
+        if present.suffices(request, Some(&expected)) {
+            return Ok(None);
+        }
+        present.check_replacement(Some(wanted), request)?;
+    }
+
+    report(format!("downloading {}", download.origin()));
+    fetch(location, &download, &expected).await.map(Some)
 }
 
 fn present(location: &BinaryLocation<'_>) -> Result<Option<InstalledBinary>, InstallError> {

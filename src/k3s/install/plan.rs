@@ -60,19 +60,24 @@ pub fn plan(
 ) -> Result<InstallPlan, InstallRefusal> {
     let mut notes: Vec<String> =
         arguments.ignored.iter().map(|it| format!("ignored {it}")).collect();
+    let written = config::written(&sources);
+    let path = sources.paths.default_file.clone();
+    let before = fs::read_to_string(&path).ok();
+
     let mut wanted = arguments.settings.clone();
     choose_bootstrap_or_join(&mut wanted, &sources, paths, &mut notes);
-    let (written, path) = (config::written(&sources), sources.paths.default_file.clone());
     wanted.retain(|setting| !is_written(setting, &written));
 
-    // Tools for offline installations run the installer once without flags, and then again.
-    let before = fs::read_to_string(&path).ok();
-    let is_open = |text: &String| text.starts_with(HEADER) && !paths.is_handed_over();
-    let is_closed = path.exists() && !before.as_ref().is_some_and(is_open);
-    let is_set = |setting: &&CommandLineArgument| !written.items(setting.key.name).is_empty();
-    let is_change = |setting: &CommandLineArgument| is_closed || is_set(&setting);
-    let changed: Vec<_> = wanted.iter().filter(|it| is_change(it)).cloned().collect();
+    // Tools for offline installations run the installer once without flags, and then again. Until
+    // the first handover, an addition to the installer's own file therefore is no change.
+    let is_from_installer = before.as_ref().is_some_and(|text| text.starts_with(HEADER));
+    let accepts_additions = !path.exists() || (is_from_installer && !paths.is_handed_over());
+    let mut changed = wanted.clone();
+    if accepts_additions {
+        changed.retain(|setting| !written.items(setting.key.name).is_empty());
+    }
     changes::check(&changed, &written, &sources)?;
+
     sources.command_line.clone_from(&wanted);
     if copy_unreadable_token(&mut wanted, &load(&sources)?.config) {
         notes.push("copied the token from token-file, which only root can read".to_owned());
@@ -80,24 +85,29 @@ pub fn plan(
     }
     let loaded = load(&sources)?;
     refuse_other_setup(&loaded.config, paths)?;
+
     let carried = carry::plan(&loaded, paths);
-    if let Some(why) = carried.as_ref().and_then(|carried| carried.refusal.as_ref()) {
-        return Err(InstallRefusal::new(
-            why,
-            "correct K3s' configuration, and run the installer again",
-        ));
-    }
-    let config = carried.as_ref().map_or(loaded.config, |it| it.loaded.config.clone());
+    let config = match &carried {
+        Some(CarriedSettings { refusal: Some(why), .. }) => {
+            let fix = "correct K3s' configuration, and run the installer again";
+            return Err(InstallRefusal::new(why, fix));
+        }
+        Some(carried) => carried.loaded.config.clone(),
+        None => loaded.config,
+    };
     check_first_start(&config, arguments.skips_start)?;
+
     let text = edited(before.as_deref().unwrap_or(HEADER), &wanted, &changed, &path)?;
     let changed: Vec<_> = changed.iter().map(|setting| setting.key).collect();
     notes.extend(changed.iter().map(|key| format!("changed {}", key.name)));
+
     let kept = changes::kept(&text, &arguments.settings).join(", ");
     if text.starts_with(HEADER) && paths.is_handed_over() && !kept.is_empty() {
         let path = path.display();
         notes.push(format!("kept values that the arguments lack; remove them in {path}: {kept}"));
     }
-    let file = (!path.exists() || !wanted.is_empty()).then_some(text);
+
+    let file = if path.exists() && wanted.is_empty() { None } else { Some(text) };
     Ok(InstallPlan { config, file, changed, carried, notes })
 }
 
@@ -146,7 +156,11 @@ fn choose_bootstrap_or_join(
     let effective = EffectiveConfig::read(paths);
     let value = |name: &str| value_of(wanted, name).or_else(|| effective.values(name).pop());
     let bootstraps = value("cluster-init").is_some_and(|text| kinds::boolean(&text) == Ok(true));
-    let Some(url) = value("server").filter(|_| bootstraps) else { return };
+    let Some(url) = value("server") else { return };
+    if !bootstraps {
+        return;
+    }
+
     let (dropped, reason) =
         if membership::is_this_host(&url, &value("node-name").unwrap_or_default(), &sources.host) {
             ("server", "it names this board, which bootstraps the cluster")
@@ -189,6 +203,7 @@ fn refuse_other_setup(config: &Config, paths: &K3sPaths) -> Result<(), InstallRe
     if paths.is_handed_over() {
         return Ok(());
     }
+
     let effective = EffectiveConfig::of(config, paths);
     let data_dir = &effective.with_data_dir(config).data_dir;
     let state = config_owner::inspect(paths, &effective, data_dir, &config.db_dir).state;
@@ -201,12 +216,14 @@ fn refuse_other_setup(config: &Config, paths: &K3sPaths) -> Result<(), InstallRe
              `k3s-server import --dry-run`, and follow /usr/share/doc/k3s-server/docs/import.md",
         ));
     }
+
     if let Some(file) = effective.names_datastore() {
         return Err(InstallRefusal::new(
             format!("{} sets datastore-endpoint, but k3s-server is the datastore", file.display()),
             "remove `datastore-endpoint` there, and run the installer again",
         ));
     }
+
     let on_card = fs::read(BOOT_PARTITION_FILE).unwrap_or_default();
     let is_adopted = config.files().iter().any(|file| file == keys::DEFAULT_FILE);
     if !is_adopted && !config::read_layer("", &on_card).0.assignments.is_empty() {
@@ -226,6 +243,7 @@ fn check_first_start(config: &Config, skips_start: bool) -> Result<(), InstallRe
             "mount the disk below /mnt or /srv, in a directory that every user may enter",
         ));
     }
+
     let identity = Identity::load(&host::env(), &config.db_dir).ok().flatten();
     let token = match &config.token {
         Some(TokenSource::Inline(secret)) => Some(secret.expose().to_owned()),
@@ -238,6 +256,7 @@ fn check_first_start(config: &Config, skips_start: bool) -> Result<(), InstallRe
         Some(error) => return Err(InstallRefusal::new(error.to_string(), error.remedy())),
         None => {}
     }
+
     if !worker::is_worker(config) {
         return match start_plan(identity.as_ref(), config).map_err(InstallRefusal::plain)? {
             StartPlan::Bootstrap => {
@@ -249,9 +268,12 @@ fn check_first_start(config: &Config, skips_start: bool) -> Result<(), InstallRe
             | StartPlan::Reset { .. } => Ok(()),
         };
     }
+
     let may_be_incomplete = skips_start && identity.is_none();
-    let obstacle = worker::obstacle(config, identity.is_some()).filter(|_| !may_be_incomplete);
-    obstacle.map_or(Ok(()), |problem| Err(InstallRefusal::plain(problem)))
+    match worker::obstacle(config, identity.is_some()) {
+        Some(problem) if !may_be_incomplete => Err(InstallRefusal::plain(problem)),
+        Some(_) | None => Ok(()),
+    }
 }
 
 /// Returns the lines for these settings, if every value reads back as it was given.
@@ -289,6 +311,7 @@ pub fn download(
             InstallRefusal::new(text, "run the installer again without that variable")
         });
     }
+
     // The pinned release must not replace the one that this board has received from its cluster.
     let is_named = arguments.version.is_some() || arguments.channel.is_some();
     let has_joined =
@@ -296,10 +319,12 @@ pub fn download(
     if has_joined && !is_named && program::version().is_some() {
         return Ok(None);
     }
+
     let mirror = Some(config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
-    let channel = arguments.channel.as_ref().filter(|_| arguments.version.is_none());
-    let newest = channel.map(|name| newest_in(mirror.unwrap_or(CHANNELS), name));
-    let version = newest.transpose()?.or(arguments.version);
+    let version = match (arguments.version, &arguments.channel) {
+        (None, Some(channel)) => Some(newest_in(mirror.unwrap_or(CHANNELS), channel)?),
+        (version, _) => version,
+    };
     let releases = arguments.artifact_url.as_deref().or(mirror).unwrap_or(RELEASES).to_owned();
     Ok(Some(InstallRequest { file: None, version, checksum: None, releases, replace: false }))
 }

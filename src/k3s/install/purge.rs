@@ -65,6 +65,7 @@ pub fn purge(
     if let Some(missing) = disks::find_missing(&[&config.db_dir, &config.data_dir]) {
         return Err(InstallError::at(&config.data_dir)(io::Error::other(missing.to_string())));
     }
+
     if systemctl::is_booted() {
         let units = ["stop", "k3s-server-turn.path", "k3s-server-handover.path", DATASTORE];
         systemctl::run(&units).map_err(InstallError::at(Path::new(DATASTORE)))?;
@@ -72,18 +73,11 @@ pub fn purge(
     uninstall::uninstall(env, &config.data_dir, &[], report)?;
     let runtime_dir = Path::new(run_dir::HANDOVER);
     role::restrict_to(None, runtime_dir).map_err(InstallError::at(runtime_dir))?;
+
     let mut paths = datastore_files(&config.db_dir, report);
     paths.extend(K3S_DIRECTORIES.map(|name| config.data_dir.join(name)));
-    paths.extend(FIXED_PATHS.map(PathBuf::from));
-    let dropins = [grant::BACKUP_DROPIN, grant::DB_DIR_DROPIN];
-    paths.extend(k3s_paths.units.iter().take(1).flat_map(|units| dropins.map(|it| units.join(it))));
-    paths.extend([false, true].map(|role| companions::environment_file(k3s_paths, role)));
-    paths.extend(boot_file::RECORDS.map(|name| Path::new(keys::DEFAULT_FILE).with_file_name(name)));
-    paths.extend(config.files().iter().map(PathBuf::from));
-    let scripts = [false, true].into_iter().flat_map(companions::scripts);
-    let is_ours =
-        |(link, script): &(PathBuf, &Path)| fs::read_link(link).is_ok_and(|to| to == *script);
-    paths.extend(scripts.filter(is_ours).map(|(link, _)| link));
+    paths.extend(configuration_files(config, k3s_paths));
+    paths.extend(script_links());
     for path in paths {
         let deleted = match path.symlink_metadata() {
             Ok(found) if found.is_dir() => delete(&path),
@@ -92,6 +86,7 @@ pub fn purge(
         };
         deleted.map_err(InstallError::at(&path))?;
     }
+
     report(format!(
         "deleted the data in {} and {}",
         config.data_dir.display(),
@@ -103,6 +98,7 @@ pub fn purge(
              delete it before you give this board away"
         ));
     }
+
     // Each of these fails, and keeps the directory, if the operator has other files there.
     for directory in [&config.db_dir, &config.data_dir] {
         drop(fs::remove_dir(directory));
@@ -113,6 +109,33 @@ pub fn purge(
     Ok(())
 }
 
+/// Returns both configurations, with the records and drop-ins that were derived from them.
+fn configuration_files(config: &Config, k3s_paths: &K3sPaths) -> Vec<PathBuf> {
+    let mut paths = Vec::from(FIXED_PATHS.map(PathBuf::from));
+    if let Some(units) = k3s_paths.units.first() {
+        paths.push(units.join(grant::BACKUP_DROPIN));
+        paths.push(units.join(grant::DB_DIR_DROPIN));
+    }
+    for is_worker in [false, true] {
+        paths.push(companions::environment_file(k3s_paths, is_worker));
+    }
+
+    paths.extend(boot_file::RECORDS.map(|name| Path::new(keys::DEFAULT_FILE).with_file_name(name)));
+    paths.extend(config.files().iter().map(PathBuf::from));
+    paths
+}
+
+/// Returns the links, such as `k3s-uninstall.sh`, that still point to the package's scripts.
+fn script_links() -> Vec<PathBuf> {
+    let mut links = Vec::new();
+    for (link, script) in [false, true].into_iter().flat_map(companions::scripts) {
+        if fs::read_link(&link).is_ok_and(|target| target == script) {
+            links.push(link);
+        }
+    }
+    links
+}
+
 /// Returns the entries of `db-dir` that the daemon's user owns. A disk or share that is mounted
 /// there may hold the only backups, so it stays.
 fn datastore_files(db_dir: &Path, report: &mut dyn FnMut(String)) -> Vec<PathBuf> {
@@ -120,10 +143,16 @@ fn datastore_files(db_dir: &Path, report: &mut dyn FnMut(String)) -> Vec<PathBuf
         User::from_name(grant::SERVICE_ACCOUNT).ok().flatten().map(|user| user.uid.as_raw());
     let mounts = k3s_server_base::hardware::host_mounts();
     let entries = fs::read_dir(disks::resolve(db_dir)).into_iter().flatten().flatten();
-    let (own, others): (Vec<_>, Vec<_>) = entries.map(|entry| entry.path()).partition(|path| {
-        path.symlink_metadata().is_ok_and(|found| Some(found.uid()) == daemon)
-            && mounts.iter().all(|mount| !mount.point.starts_with(path))
-    });
-    others.iter().for_each(|path| report(format!("kept {}", path.display())));
-    own
+
+    let mut deletable = Vec::new();
+    for path in entries.map(|entry| entry.path()) {
+        let is_daemons = path.symlink_metadata().is_ok_and(|found| Some(found.uid()) == daemon);
+        let has_mount = mounts.iter().any(|mount| mount.point.starts_with(&path));
+        if is_daemons && !has_mount {
+            deletable.push(path);
+        } else {
+            report(format!("kept {}", path.display()));
+        }
+    }
+    deletable
 }

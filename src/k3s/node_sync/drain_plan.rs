@@ -95,18 +95,22 @@ pub(super) fn plan(node: &str, state: &DrainInputs) -> Vec<PlannedPod> {
         .filter(|pod| !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")))
         .map(|pod| (pod, budget_of(pod, &state.budgets)))
         .collect();
-    let has_operator_budget = running.iter().flat_map(|(_, it)| it).any(|it| it.is_of_operator);
+    let has_operator_budget =
+        running.iter().flat_map(|(_, budget)| budget).any(|budget| budget.is_of_operator);
     let nodes: Vec<_> = items(&state.nodes["items"]).iter().map(json::node).collect();
-    let planned = |(pod, budget): (&Json, Option<DisruptionBudget>)| {
+
+    let mut pods = Vec::new();
+    for (pod, budget) in running {
         let volumes = volumes_of(pod, &state.volumes);
         // A storage operator keeps its budget until every CSI volume on the node is detached.
         let must_detach =
             has_operator_budget && volumes.iter().any(|volume| volume["spec"]["csi"].is_object());
         let must_leave = must_detach || (budget.is_none() && is_released(pod, &state.budgets));
         let is_replaced = controller_kind(pod).is_some_and(|kind| !PER_NODE_KINDS.contains(&kind));
-        let (metadata, mut conditions) =
-            (&pod["metadata"], items(&pod["status"]["conditions"]).iter());
-        PlannedPod {
+
+        let metadata = &pod["metadata"];
+        let conditions = items(&pod["status"]["conditions"]);
+        pods.push(PlannedPod {
             uid: text(&metadata["uid"]),
             namespace: text(&metadata["namespace"]),
             name: text(&metadata["name"]),
@@ -114,15 +118,17 @@ pub(super) fn plan(node: &str, state: &DrainInputs) -> Vec<PlannedPod> {
             stays: !is_replaced || (!must_leave && is_pinned(pod, &volumes, node, &nodes)),
             is_replaced,
             is_terminating: metadata["deletionTimestamp"].is_string(),
-            is_ready: conditions.any(|it| it["type"] == "Ready" && it["status"] == "True"),
-        }
-    };
-    let mut pods: Vec<_> = running.into_iter().map(planned).collect();
+            is_ready: conditions.iter().any(|it| it["type"] == "Ready" && it["status"] == "True"),
+        });
+    }
+
     // Pods that exceed their budget together can only go down one at a time. Rook, for example,
     // lifts the budget of a node's other OSDs once the first one is down.
     let exceeding: Vec<_> = pods.iter().map(|pod| exceeds_budget_together(pod, &pods)).collect();
     for (pod, exceeds) in pods.iter_mut().zip(exceeding) {
-        pod.stays &= !(exceeds && pod.is_replaced);
+        if exceeds && pod.is_replaced {
+            pod.stays = false;
+        }
     }
     pods
 }
@@ -151,15 +157,19 @@ pub(super) fn evict_allowed<'a, E: Evictor>(
     ignores_budgets: bool,
     api: &mut E,
 ) -> Result<EvictionPass<'a>, E::Error> {
-    let live = || pods.iter().filter(|pod| !pod.is_terminating);
-    let checked = || live().filter(|pod| pod.budget.is_some() && !ignores_budgets);
-    let blocked = first_blocked(checked().filter(|pod| !pod.has_operator_budget()), pods, api)?;
+    let live = pods.iter().filter(|pod| !pod.is_terminating);
+    let guarded = live.clone().filter(|pod| pod.budget.is_some() && !ignores_budgets);
+
+    // Nothing is evicted while the budget of an app would block the drain anyway.
+    let apps = guarded.clone().filter(|pod| !pod.has_operator_budget());
+    let blocked = first_blocked(apps, pods, api)?;
     let mut pass = EvictionPass { evicted: None, blocked };
     if pass.blocked.is_some() {
         return Ok(pass);
     }
+
     // Apps with a budget go first, because a budget that allows one eviction may refuse the second.
-    let mut leaving: Vec<_> = live().filter(|pod| !pod.stays).collect();
+    let mut leaving: Vec<_> = live.filter(|pod| !pod.stays).collect();
     leaving.sort_by_key(|pod| (pod.has_operator_budget(), pod.budget.is_none()));
     for pod in leaving {
         if api.evict(pod, false)? {
@@ -172,11 +182,11 @@ pub(super) fn evict_allowed<'a, E: Evictor>(
             }
         }
     }
+
     if pass.blocked.is_none() {
         // The evictions may have used up a budget that a staying pod shares.
         let has_evicted = pass.evicted.is_some();
-        let staying =
-            checked().filter(|pod| pod.stays && (has_evicted || pod.has_operator_budget()));
+        let staying = guarded.filter(|pod| pod.stays && (has_evicted || pod.has_operator_budget()));
         pass.blocked = first_blocked(staying, pods, api)?;
     }
     Ok(pass)

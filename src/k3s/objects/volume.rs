@@ -92,34 +92,43 @@ impl PersistentVolume {
     }
 }
 
+fn set_selected_node(metadata: &mut EncodedFields, name: &str) {
+    metadata.each(ANNOTATIONS, |annotation| {
+        if annotation.read::<Pair>().key == SELECTED_NODE {
+            annotation.set(PAIR_VALUE, name);
+        }
+    });
+}
+
+/// Changes the `In` requirements of an affinity term to the values that this Node has.
+fn select_node(term: &mut EncodedFields, node: &NodeObject) {
+    for list in [MATCH_EXPRESSIONS, MATCH_FIELDS] {
+        term.each(list, |requirement| {
+            let NodeSelectorRequirement { key, operator, .. } = requirement.read();
+            let value = match node.metadata.labels.get(&key) {
+                Some(label) => label,
+                None if key == NAME_FIELD => &node.metadata.name,
+                None => return,
+            };
+            if operator == "In" {
+                requirement.set(VALUES, value.as_str());
+            }
+        });
+    }
+}
+
 /// Returns the stored volume with its affinity changed to the labels of the Node `to`, or `None` if
 /// nothing changes. Fails with the reason if no such affinity would select that Node.
 pub fn moved(volume: &[u8], to: &str, nodes: &[NodeObject]) -> Result<Option<Vec<u8>>, String> {
     let mut node = nodes.iter().find(|node| node.metadata.name == to).cloned().unwrap_or_default();
     to.clone_into(&mut node.metadata.name);
     node.metadata.labels.entry(HOSTNAME_LABEL.to_owned()).or_insert_with(|| to.to_owned());
-    let requirement = |requirement: &mut EncodedFields| {
-        let NodeSelectorRequirement { key, operator, .. } = requirement.read();
-        let label = node.metadata.labels.get(&key).map(String::as_str);
-        if let Some(value) = label.or((key == NAME_FIELD).then_some(to))
-            && operator == "In"
-        {
-            requirement.set(VALUES, value);
-        }
-    };
-    let term = |term: &mut EncodedFields| {
-        term.each(MATCH_EXPRESSIONS, requirement);
-        term.each(MATCH_FIELDS, requirement);
-    };
-    let annotation = |annotation: &mut EncodedFields| {
-        if annotation.read::<Pair>().key == SELECTED_NODE {
-            annotation.set(PAIR_VALUE, to);
-        }
-    };
+
     let edited = wire::edited(volume, |volume| {
-        volume.each(METADATA, |metadata| metadata.each(ANNOTATIONS, annotation));
-        each_term(volume, &term);
+        volume.each(METADATA, |metadata| set_selected_node(metadata, to));
+        each_term(volume, &|term| select_node(term, &node));
     });
+
     let Some(result) = PersistentVolume::read(edited.as_deref().unwrap_or(volume)) else {
         return Ok(None);
     };

@@ -108,7 +108,9 @@ impl RunningPods {
     }
 
     async fn stop_container(&self, container: &ContainerStop, time_left: TimeLeft<'_>) {
-        let (ContainerStop { id, name, grace, .. }, began) = (container, Instant::now());
+        let ContainerStop { id, name, grace, .. } = container;
+        let began = Instant::now();
+
         if let Some(hook) = &container.hook {
             let limit = container.hook_timeout(time_left());
             let ended = tokio::select! {
@@ -120,23 +122,41 @@ impl RunningPods {
                 tracing::warn!("the preStop hook of {name} failed: {error}");
             }
         }
-        let (rest, signalled) = (grace.saturating_sub(began.elapsed()), Instant::now());
-        let allowed = || {
-            let own = |time: Duration| time.saturating_sub(signalled.elapsed());
-            own(rest).min(time_left()).max(own(GRACE_MIN))
-        };
-        // The kill is a separate call, so that the log can tell it from an exit.
-        let stopped = tokio::select! {
-            stopped = self.cri.stop(id, rest + GRACE_MIN + KILL_TIMEOUT) => stopped,
-            () = expired(&allowed) => Err(io::Error::other("it has not exited in time")),
-        };
-        let (seconds, grace) = (began.elapsed().as_secs_f32(), grace.as_secs());
+
+        let stopped =
+            self.signal_and_wait(id, grace.saturating_sub(began.elapsed()), time_left).await;
+        let seconds = began.elapsed().as_secs_f32();
         let Err(why) = stopped else {
-            return tracing::info!("{name} stopped after {seconds:.1} s");
+            tracing::info!("{name} stopped after {seconds:.1} s");
+            return;
         };
+
+        let grace = grace.as_secs();
         tracing::warn!("killing {name} after {seconds:.0} s of a grace period of {grace} s: {why}");
-        if !matches!(timeout(KILL_TIMEOUT, self.cri.stop(id, Duration::ZERO)).await, Ok(Ok(()))) {
+        let killed = timeout(KILL_TIMEOUT, self.cri.stop(id, Duration::ZERO)).await;
+        if !matches!(killed, Ok(Ok(()))) {
             tracing::warn!("{name} is still running");
+        }
+    }
+
+    /// Sends the stop signal, and waits for the exit until `grace` or `time_left` is over. Every
+    /// container gets at least [`GRACE_MIN`].
+    async fn signal_and_wait(
+        &self,
+        id: &str,
+        grace: Duration,
+        time_left: TimeLeft<'_>,
+    ) -> io::Result<()> {
+        let signalled = Instant::now();
+        let allowed = || {
+            let waited = signalled.elapsed();
+            grace.saturating_sub(waited).min(time_left()).max(GRACE_MIN.saturating_sub(waited))
+        };
+
+        // The kill is a separate call, so that the log can tell it from an exit.
+        tokio::select! {
+            stopped = self.cri.stop(id, grace + GRACE_MIN + KILL_TIMEOUT) => stopped,
+            () = expired(&allowed) => Err(io::Error::other("it has not exited in time")),
         }
     }
 

@@ -99,27 +99,30 @@ impl ContainerStop {
 }
 
 fn hook(annotations: &BTreeMap<String, String>) -> Option<Hook> {
-    let parsed = |key: &str| serde_json::from_str::<Json>(annotations.get(key)?).ok();
-    let handler = parsed(HOOK)?;
+    let handler: Json = serde_json::from_str(annotations.get(HOOK)?).ok()?;
     if let Some(seconds) = handler["sleep"]["seconds"].as_u64() {
         return Some(Hook::Sleep(Duration::from_secs(seconds)));
     }
     if let Some(command) = handler["exec"]["command"].as_array() {
         return Some(Hook::Exec(command.iter().map(text).collect()));
     }
+
     let get = handler.get("httpGet")?;
-    let named_port = || {
-        let ports = parsed(PORTS)?;
-        items(&ports).iter().find(|port| port["name"] == get["port"])?["containerPort"].as_u64()
-    };
     let header = |header: &Json| (text(&header["name"]), text(&header["value"]));
     Some(Hook::Http(HttpHook {
         scheme: get["scheme"].as_str().unwrap_or("http").to_lowercase(),
         host: text(&get["host"]),
-        port: get["port"].as_u64().or_else(named_port)?,
+        port: get["port"].as_u64().or_else(|| named_port(annotations, &get["port"]))?,
         path: text(&get["path"]),
         headers: items(&get["httpHeaders"]).iter().map(header).collect(),
     }))
+}
+
+/// Returns the number of the container's port with this name.
+fn named_port(annotations: &BTreeMap<String, String>, name: &Json) -> Option<u64> {
+    let ports: Json = serde_json::from_str(annotations.get(PORTS)?).ok()?;
+    let port = items(&ports).iter().find(|port| port["name"] == *name)?;
+    port["containerPort"].as_u64()
 }
 
 #[cfg(test)]

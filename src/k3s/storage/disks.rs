@@ -233,22 +233,28 @@ pub fn directories_of_k3s(config: &Config, effective: &EffectiveConfig) -> [Path
 pub fn record_mounts(config: &Config, effective: &EffectiveConfig) -> io::Result<()> {
     let MountPoints { recorded, mounted, .. } = MountPoints::of_host();
     let of_k3s = directories_of_k3s(config, effective);
-    let directories: Vec<_> = of_k3s.iter().chain([&config.db_dir]).map(|it| resolve(it)).collect();
+    let mut directories: Vec<_> =
+        of_k3s.iter().chain([&config.db_dir]).map(|it| resolve(it)).collect();
+
     // A recorded disk stays in the record while it is absent and the directory is still unused.
-    let absent = of_k3s.iter().filter_map(|it| Some(find_missing(&[it])?.mount_point));
+    let mut points = mounted;
+    points.extend(of_k3s.iter().filter_map(|dir| Some(find_missing(&[dir])?.mount_point)));
+
     // The backup directory is not accessed, because its disk may hang.
-    let holds_backups =
-        |point: &Path| config.backups.dir.iter().any(|dir| is_separate_mount_of(point, dir));
-    let mut points: BTreeSet<PathBuf> = mounted.into_iter().chain(absent).collect();
-    points.extend(recorded.iter().filter(|point| holds_backups(point)).cloned());
-    points.retain(|point| {
-        holds_backups(point) || directories.iter().any(|path| is_separate_mount_of(point, path))
-    });
+    if let Some(backups) = &config.backups.dir {
+        points
+            .extend(recorded.iter().filter(|point| is_separate_mount_of(point, backups)).cloned());
+        directories.push(backups.clone());
+    }
+
+    points.retain(|point| directories.iter().any(|dir| is_separate_mount_of(point, dir)));
     if points == recorded {
         return Ok(());
     }
+
     let text: String = points.iter().map(|point| format!("{}\n", point.display())).collect();
-    let (disk, record) = (host::env().disk, Path::new(MOUNT_RECORD));
+    let disk = host::env().disk;
+    let record = Path::new(MOUNT_RECORD);
     let make_readable = |new: &Path| fs::set_permissions(new, fs::Permissions::from_mode(0o644));
     block_on(small_file::replace_with(&*disk, record, text.as_bytes(), make_readable))?
 }

@@ -124,11 +124,32 @@ pub fn replace(path: &Path, text: &str, group: Option<u32>, mode: u32) -> io::Re
 /// Creates a `db-dir` that lies outside the unit's state directory, and opens the sandbox for it.
 /// A directory that already has content keeps its owner and its mode.
 pub fn db_dir(config: &Config, paths: &K3sPaths, out: &mut dyn Write) -> io::Result<()> {
-    let user = User::from_name(SERVICE_ACCOUNT).ok().flatten().filter(|_| is_service(config));
-    let (Some(user), dir) = (user, disks::resolve(&config.db_dir)) else { return Ok(()) };
-    if dir.starts_with(disks::resolve(Path::new(DEFAULT_DB_DIR))) || is_hidden_by_sandbox(&dir) {
+    let Ok(Some(user)) = User::from_name(SERVICE_ACCOUNT) else { return Ok(()) };
+    let dir = disks::resolve(&config.db_dir);
+    let is_in_state_directory = dir.starts_with(disks::resolve(Path::new(DEFAULT_DB_DIR)));
+    if !is_service(config) || is_in_state_directory || is_hidden_by_sandbox(&dir) {
         return Ok(());
     }
+
+    create_public_directories(&dir)?;
+    for parent in dir.ancestors().skip(1) {
+        if is_above_k3s_datastore(parent, &config.data_dir) {
+            allow_passing(parent, &user, out)?;
+        }
+    }
+
+    let is_unused = fs::read_dir(&dir)?.flatten().all(|entry| entry.file_name() == "lost+found");
+    if is_unused && fs::metadata(&dir)?.uid() != user.uid.as_raw() {
+        fs::set_permissions(&dir, Permissions::from_mode(0o700))?;
+        chown(&dir, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
+        writeln!(out, "{} now belongs to the user {}", dir.display(), user.name)?;
+    }
+
+    open_sandbox(paths, DB_DIR_DROPIN, "db-dir", Some(writable(&dir)), out)
+}
+
+/// Durably creates a directory and its missing parents.
+fn create_public_directories(dir: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = dir.ancestors().take_while(|path| !path.exists()).collect();
     for path in missing.into_iter().rev() {
         fs::create_dir(path)?;
@@ -136,23 +157,20 @@ pub fn db_dir(config: &Config, paths: &K3sPaths, out: &mut dyn Write) -> io::Res
         fs::set_permissions(path, Permissions::from_mode(0o755))?;
         host::env().disk.sync_dir(&path.join(".."))?;
     }
-    for parent in dir.ancestors().skip(1).filter(|it| is_above_k3s_datastore(it, &config.data_dir))
-    {
-        let found = fs::metadata(parent)?;
-        let may_pass = if found.gid() == user.gid.as_raw() { 0o010 } else { 0o001 };
-        if found.mode() & may_pass == 0 {
-            fs::set_permissions(parent, Permissions::from_mode(found.mode() & !0o070 | 0o010))?;
-            chown(parent, None, Some(user.gid.as_raw()))?;
-            writeln!(out, "the group {} may now pass through {}", user.name, parent.display())?;
-        }
+    Ok(())
+}
+
+/// Lets the user's group pass through a directory, without the right to list it.
+fn allow_passing(dir: &Path, user: &User, out: &mut dyn Write) -> io::Result<()> {
+    let found = fs::metadata(dir)?;
+    let search_bit = if found.gid() == user.gid.as_raw() { 0o010 } else { 0o001 };
+    if found.mode() & search_bit != 0 {
+        return Ok(());
     }
-    let is_unused = fs::read_dir(&dir)?.flatten().all(|entry| entry.file_name() == "lost+found");
-    if is_unused && fs::metadata(&dir)?.uid() != user.uid.as_raw() {
-        fs::set_permissions(&dir, Permissions::from_mode(0o700))?;
-        chown(&dir, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
-        writeln!(out, "{} now belongs to the user {}", dir.display(), user.name)?;
-    }
-    open_sandbox(paths, DB_DIR_DROPIN, "db-dir", Some(writable(&dir)), out)
+
+    fs::set_permissions(dir, Permissions::from_mode(found.mode() & !0o070 | 0o010))?;
+    chown(dir, None, Some(user.gid.as_raw()))?;
+    writeln!(out, "the group {} may now pass through {}", user.name, dir.display())
 }
 
 /// Lets the daemon write to the backup directory, and reports the change that this needed.

@@ -112,8 +112,9 @@ pub fn unit_problem(paths: &K3sPaths, is_worker: bool) -> Option<(String, String
     let units = foreign_units(paths);
     if let Some(ForeignUnit { path, is_worker, .. }) = units.iter().find(|it| it.name == DATASTORE)
     {
-        let (path, new) = (path.display(), path.with_file_name(of_k3s(*is_worker)));
-        let (new, unit) = (new.display(), of_k3s(*is_worker));
+        let unit = of_k3s(*is_worker);
+        let new = path.with_file_name(unit).display().to_string();
+        let path = path.display();
         return Some((
             format!("{path} runs K3s, and hides the unit of k3s-server, which has the same name"),
             format!(
@@ -122,20 +123,22 @@ pub fn unit_problem(paths: &K3sPaths, is_worker: bool) -> Option<(String, String
             ),
         ));
     }
+
     let chosen = unit_of(paths, is_worker);
-    let is_enabled = |unit: &ForeignUnit| {
-        let wants = paths.units.iter().take(1).flat_map(|dir| matching(&dir.join("*.wants")));
-        wants.into_iter().any(|dir| dir.join(&unit.name).is_symlink())
-    };
     // The package's unit would start a second K3s, without the flags of the first.
     let is_passed_over =
         |unit: &ForeignUnit| unit.is_worker == is_worker && !has_own_file(paths, &chosen);
     let mut others = units.iter().filter(|unit| unit.name != chosen);
-    let other = others.find(|unit| is_enabled(unit) || is_passed_over(unit))?;
+    let other = others.find(|unit| is_enabled(paths, unit) || is_passed_over(unit))?;
     Some((
         format!("{} runs K3s, and k3s-server would start {chosen} beside it", other.path.display()),
         "keep one unit of K3s: run `systemctl disable --now` for each other one, and move its file away".to_owned(),
     ))
+}
+
+fn is_enabled(paths: &K3sPaths, unit: &ForeignUnit) -> bool {
+    let Some(units) = paths.units.first() else { return false };
+    matching(&units.join("*.wants")).into_iter().any(|dir| dir.join(&unit.name).is_symlink())
 }
 
 /// Writes aliases with the usual unit names to the output directory of a systemd generator.

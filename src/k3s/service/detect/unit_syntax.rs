@@ -119,28 +119,40 @@ pub(crate) fn with_specifiers(text: &str, unit: &str, host: &str) -> String {
 /// Expands variables. `$NAME` as a whole word becomes any number of words, and `${NAME}` becomes
 /// part of one word.
 pub(crate) fn with_variables(command: &[String], variables: &EnvVariables) -> Vec<String> {
-    let value = |name: &str| variables.get(name).map_or("", String::as_str);
     let mut expanded = Vec::new();
     for word in command {
-        if let Some(name) = word.strip_prefix('$').filter(|name| is_name(name)) {
-            let plain = || value(name).split_whitespace().map(str::to_owned).collect();
-            expanded.extend(words(value(name)).unwrap_or_else(plain));
+        let Some(name) = word.strip_prefix('$').filter(|name| is_name(name)) else {
+            expanded.push(with_braced_variables(word, variables));
             continue;
+        };
+
+        let value = variables.get(name).map_or("", String::as_str);
+        match words(value) {
+            Some(words) => expanded.extend(words),
+            None => expanded.extend(value.split_whitespace().map(str::to_owned)),
         }
-        let (mut filled, mut rest) = (String::new(), word.as_str());
-        while let Some((before, after)) = rest.split_once('$') {
-            filled.push_str(before);
-            let braced = after.strip_prefix('{').and_then(|inner| inner.split_once('}'));
-            let (text, next) = match braced {
-                Some((name, next)) => (value(name), next),
-                None => ("$", after.strip_prefix('$').unwrap_or(after)),
-            };
-            filled.push_str(text);
-            rest = next;
-        }
-        expanded.push(filled + rest);
     }
     expanded
+}
+
+/// Expands each `${NAME}` in one word, and turns `$$` into `$`.
+fn with_braced_variables(word: &str, variables: &EnvVariables) -> String {
+    let mut expanded = String::new();
+    let mut rest = word;
+
+    while let Some((before, after)) = rest.split_once('$') {
+        expanded.push_str(before);
+        let braced = after.strip_prefix('{').and_then(|inner| inner.split_once('}'));
+        if let Some((name, next)) = braced {
+            expanded.push_str(variables.get(name).map_or("", String::as_str));
+            rest = next;
+        } else {
+            expanded.push('$');
+            rest = after.strip_prefix('$').unwrap_or(after);
+        }
+    }
+
+    expanded + rest
 }
 
 fn is_name(text: &str) -> bool {
@@ -172,21 +184,21 @@ pub(crate) fn environment_file(text: &str) -> Vec<(String, String)> {
 /// Parses one value. Quoted parts may span lines. After the first unquoted character, quotes are
 /// ordinary characters.
 fn environment_value(chars: &mut Peekable<Chars<'_>>) -> String {
-    let (mut value, mut kept, mut is_bare) = (String::new(), 0, false);
+    let mut value = String::new();
+    let mut trimmed_length = 0;
+    let mut is_bare = false;
+
     while let Some(c) = chars.next() {
         match c {
             '\n' | '\r' => break,
             ' ' | '\t' => {
-                value.extend(is_bare.then_some(c));
+                if is_bare {
+                    value.push(c);
+                }
                 continue;
             }
             '\'' if !is_bare => value.extend(chars.by_ref().take_while(|c| *c != '\'')),
-            '"' if !is_bare => {
-                while let Some(c) = chars.next().filter(|c| *c != '"') {
-                    let escaped = chars.next_if(|next| c == '\\' && "\"\\`$\n".contains(*next));
-                    value.extend(escaped.map_or(Some(c), |next| (next != '\n').then_some(next)));
-                }
-            }
+            '"' if !is_bare => value.push_str(&double_quoted(chars)),
             '\\' => {
                 is_bare = true;
                 value.extend(chars.next().filter(|c| !matches!(c, '\n' | '\r')));
@@ -196,10 +208,28 @@ fn environment_value(chars: &mut Peekable<Chars<'_>>) -> String {
                 value.push(c);
             }
         }
-        kept = value.len();
+        trimmed_length = value.len();
     }
-    value.truncate(kept);
+
+    value.truncate(trimmed_length);
     value
+}
+
+/// Reads up to the closing double quote, and resolves a shell's escapes.
+fn double_quoted(chars: &mut Peekable<Chars<'_>>) -> String {
+    let mut text = String::new();
+    while let Some(c) = chars.next() {
+        match c {
+            '"' => break,
+            '\\' => match chars.next_if(|next| "\"\\`$\n".contains(*next)) {
+                Some('\n') => {}
+                Some(escaped) => text.push(escaped),
+                None => text.push(c),
+            },
+            _ => text.push(c),
+        }
+    }
+    text
 }
 
 #[cfg(test)]
