@@ -49,7 +49,7 @@ pub(super) fn until<T>(mut attempt: impl FnMut() -> Result<T, String>) -> Result
 
 /// Returns the follow-up of a configuration change. K3s is restarted only if k3s-server manages its
 /// configuration; otherwise a restart would change nothing.
-pub(super) fn then() -> FollowUp {
+pub(super) fn follow_up() -> FollowUp {
     if K3sPaths::default().is_handed_over() { FollowUp::RestartK3s } else { FollowUp::Nothing }
 }
 

@@ -32,7 +32,7 @@ impl ClusterRecord for HandEdits {
 }
 
 /// Returns the flags that are to take effect now. `own` holds the values in the leader's files.
-pub(super) fn due(
+pub(super) fn edits_to_apply(
     cluster: &ClusterSettings,
     own: &SharedValues,
     tried: &SharedValues,

@@ -88,7 +88,7 @@ fn older_release_and_k3s_with_its_own_configuration_are_refused() {
 fn edit_is_due_once_and_only_after_every_server_has_restarted_with_it() {
     const EDIT: &str = "disable: traefik";
     let due = |cluster: &ClusterSettings, tried: &SharedValues| {
-        hand_edits::due(cluster, &values(EDIT), tried)
+        hand_edits::edits_to_apply(cluster, &values(EDIT), tried)
     };
     let (mut all, none) = (cluster(&[EDIT, EDIT]), SharedValues::new());
     let edits = due(&all, &none);
@@ -107,10 +107,10 @@ fn earlier_value_is_an_edit_only_after_an_edit_and_never_for_encryption() {
     let mut cluster = cluster(&["", ""]);
     set(&mut cluster, "disable", "traefik");
     set(&mut cluster, "secrets-encryption", "true");
-    assert!(hand_edits::due(&cluster, &values(""), &SharedValues::new()).is_empty());
+    assert!(hand_edits::edits_to_apply(&cluster, &values(""), &SharedValues::new()).is_empty());
     let by_hand = values("disable: traefik\nsecrets-encryption: true");
     assert_eq!(
-        Vec::from_iter(hand_edits::due(&cluster, &values(""), &by_hand).keys()),
+        Vec::from_iter(hand_edits::edits_to_apply(&cluster, &values(""), &by_hand).keys()),
         ["disable"]
     );
 }

@@ -101,7 +101,7 @@ impl UndoRecord {
         let record = Self {
             job: context.job,
             files,
-            then: if restarts { flags::then() } else { FollowUp::Nothing },
+            then: if restarts { flags::follow_up() } else { FollowUp::Nothing },
         };
         block_on(small_file::replace(
             context.env,
@@ -193,7 +193,7 @@ fn apply_recorded_flags(context: &JobContext<'_>, files: &ConfigFiles) -> Result
     if record.agrees_with(&running).is_err() {
         restart_daemon(context)?;
     }
-    Ok(flags::then())
+    Ok(flags::follow_up())
 }
 
 fn write(

@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::flags::{call, then, until};
+use super::flags::{call, follow_up, until};
 use crate::rollout::{ActionHandler, FollowUp, JobContext};
 use k3s_server_base::env::small_file;
 use k3s_server_base::proto::etcdserverpb::RangeRequest;
@@ -31,7 +31,7 @@ impl ActionHandler for ApplyTokenHandler {
         };
         let written = write(context, &password);
         written.map_err(|error| format!("cannot write the token: {error}"))?;
-        Ok(then())
+        Ok(follow_up())
     }
 }
 

@@ -124,7 +124,7 @@ impl ConfigWatcher {
     async fn apply_hand_edits(&self, seen: &ClusterSettings, own: &SharedValues) -> Fallible<()> {
         let (found, history) = (record::get::<HandEdits>(&self.node)?, seen.view.history);
         let mut tried = found.value.filter(|it| it.history == history).unwrap_or_default().values;
-        if hand_edits::due(seen, own, &tried).is_empty() {
+        if hand_edits::edits_to_apply(seen, own, &tried).is_empty() {
             return Ok(());
         }
         let (connection, key) = (
@@ -132,7 +132,7 @@ impl ConfigWatcher {
             blocking(|| credentials::read(&self.config.db_dir))?.key,
         );
         let session = ApplySession::open(&connection, &key).await?;
-        let edits = hand_edits::due(&session.cluster, own, &tried);
+        let edits = hand_edits::edits_to_apply(&session.cluster, own, &tried);
         // After a refusal the files still differ, and the command in that condition names the
         // cause.
         let Ok(preview) = session.cluster.preview(edits.clone()) else { return Ok(()) };
