@@ -225,6 +225,7 @@ async fn set(
     if by_rollout {
         return roll_out(connection, channel, flag, value, waits, out).await;
     }
+
     let line = record(channel, flag, value, out).await?;
     if flag == Flag::SecretsEncryption.name() {
         writeln!(
@@ -271,8 +272,10 @@ async fn roll_out(
     waits: bool,
     out: &mut dyn Write,
 ) -> Result<(), AdminError> {
-    let (env, known) = (host::env(), fetch_known_flags(channel.clone()).await?);
+    let env = host::env();
+    let known = fetch_known_flags(channel.clone()).await?;
     let view = command::view(connection).await?;
+
     let (flag, wanted) = match change(&known.record, name, value, env.clock.wall(), &known.name) {
         Ok(FlagChange { flag, record: wanted, .. }) => (flag, wanted),
         Err(ChangeRefused::Same { flag, value })
@@ -287,10 +290,14 @@ async fn roll_out(
         }
         Err(refused) => return Err(AdminError::Refused(refused.to_string())),
     };
+
     let plan = plans::of_flag(flag, &wanted, &view);
-    if plans::may_replace_a_key(&plan, &view) && 0 < left(connection, &wanted).await?.encrypted {
+    if plans::may_replace_a_key(&plan, &view)
+        && remaining_secrets(connection, &wanted).await?.encrypted > 0
+    {
         return Err(AdminError::Refused(plans::LOSES_SECRETS.to_owned()));
     }
+
     if wanted != known.record && !plans::records_itself(flag) {
         record(channel, name, value, out).await?;
     }
@@ -303,7 +310,7 @@ async fn roll_out(
     Ok(command::follow(connection, &env, rollout.id, out).await?)
 }
 
-async fn left(
+async fn remaining_secrets(
     connection: &ClientTarget,
     record: &ClusterFlags,
 ) -> Result<RemainingSecrets, AdminError> {
@@ -323,7 +330,7 @@ async fn is_unfinished(
     if last.is_some_and(|last| last.name == plans::name(flag) && last.state != RolloutState::Done) {
         return Ok(true);
     }
-    if plans::records_itself(flag) && 0 < left(connection, record).await?.plain {
+    if plans::records_itself(flag) && remaining_secrets(connection, record).await?.plain > 0 {
         return Ok(true);
     }
     for board in boards::fetch_reports(connection).await.map_err(RolloutError::from)? {

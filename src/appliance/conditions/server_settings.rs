@@ -92,44 +92,60 @@ impl ServerSettings {
 
 /// Compares the servers that report their settings, which those of earlier releases do not.
 pub(super) fn evaluate(reports: &[ReportedBoard]) -> Vec<Finding> {
-    let servers = reports.iter().filter_map(|it| Some((&*it.member.name, it.section()?)));
-    let servers: BTreeMap<&str, ServerSettings> = servers.collect();
-    let authority = servers.values().find_map(|it| it.unusable_authorities.first()).map(|path| {
-        let sentence = format!("The CA {} {}", one_line(path), own_authority::UNUSABLE);
-        Finding::new(Kind::AuthorityUnusable, sentence, own_authority::UNUSABLE_FIX)
-    });
-    let mut found = Vec::from_iter(authority);
-    let files: Vec<(_, FileReport)> =
+    let servers: BTreeMap<&str, ServerSettings> =
+        reports.iter().filter_map(|it| Some((&*it.member.name, it.section()?))).collect();
+    let files: Vec<(String, FileReport)> =
         reports.iter().filter_map(|it| Some((one_line(&it.member.name), it.section()?))).collect();
+    let mut found = Vec::from_iter(unusable_authority(&servers));
+
     let mut differing = Vec::from_iter(differences(&servers));
     differing.extend(files.iter().filter_map(|(name, file)| unapplied(name, &file.unapplied)));
     differing.extend(outdated_token(&files));
-    // A rollout may wait for months for a worker that is off.
-    let changes_servers = |it: Rollout| {
-        it.is_reconfiguring()
-            && it.steps.iter().skip(it.done).any(|step| it.servers.contains(&step.board))
-    };
-    if !differing.is_empty() && !RolloutView::of(reports).rollout.is_some_and(changes_servers) {
+    if !differing.is_empty()
+        && !RolloutView::of(reports).rollout.as_ref().is_some_and(changes_servers)
+    {
         found.extend(differing);
     }
-    found.extend(files.iter().any(|(_, file)| file.token_changed.is_some()).then(changed_token));
-    let refused = reports.iter().filter_map(ReportedBoard::section::<RefusedServers>);
-    found.extend(refused.flat_map(|it| it.0.into_values()).map(refused_server));
+
+    if files.iter().any(|(_, file)| file.token_changed.is_some()) {
+        found.push(changed_token());
+    }
+    for RefusedServers(refused) in reports.iter().filter_map(ReportedBoard::section) {
+        found.extend(refused.into_values().map(refused_server));
+    }
     found
 }
 
+/// Returns whether a rollout has yet to change a server's files. It may wait for months for a
+/// worker that is off.
+fn changes_servers(rollout: &Rollout) -> bool {
+    let mut remaining = rollout.steps.iter().skip(rollout.done);
+    rollout.is_reconfiguring() && remaining.any(|step| rollout.servers.contains(&step.board))
+}
+
+fn unusable_authority(servers: &BTreeMap<&str, ServerSettings>) -> Option<Finding> {
+    let path = servers.values().find_map(|server| server.unusable_authorities.first())?;
+    let sentence = format!("The CA {} {}", one_line(path), own_authority::UNUSABLE);
+    Some(Finding::new(Kind::AuthorityUnusable, sentence, own_authority::UNUSABLE_FIX))
+}
+
+fn describe_unapplied(setting: &UnappliedSetting) -> String {
+    let [file, cluster] = [&setting.in_file, &setting.in_cluster]
+        .map(|value| if value.is_empty() { "not set" } else { value });
+    format!("{} is {file} there, and {cluster} in the cluster", setting.key)
+}
+
 fn unapplied(name: &str, settings: &[UnappliedSetting]) -> Option<Finding> {
-    settings.first()?;
-    let describe = |it: &UnappliedSetting| {
-        let [file, cluster] =
-            [&it.in_file, &it.in_cluster].map(|it| if it.is_empty() { "not set" } else { it });
-        format!("{} is {file} there, and {cluster} in the cluster", it.key)
-    };
+    if settings.is_empty() {
+        return None;
+    }
+
     let is_old = settings.iter().all(|it| it.is_old);
     let state = if is_old { "an earlier value" } else { "an edit" };
-    let list = settings.iter().map(describe).collect::<Vec<_>>().join("; ");
+    let list = settings.iter().map(describe_unapplied).collect::<Vec<_>>().join("; ");
     let sentence =
         one_line(&format!("The file on {name} has {state} that is not in force: {list}"));
+
     let decrypts =
         settings.iter().any(|it| it.key == Flag::SecretsEncryption.name() && it.in_file.is_empty());
     let command = if decrypts { "flags set secrets-encryption false" } else { "config apply" };
@@ -142,6 +158,7 @@ fn unapplied(name: &str, settings: &[UnappliedSetting]) -> Option<Finding> {
     } else {
         format!("{take}; or, {keep}")
     };
+
     let warning_after = Timings::of_process().pause(EDIT_WARNING_AFTER);
     Some(Finding { warning_after, ..Finding::new(Kind::EditNotApplied, sentence, &fix) }.on(name))
 }
@@ -176,39 +193,71 @@ fn refused_server(Refusal { name, address, reason, fix, .. }: Refusal) -> Findin
     Finding::new(Kind::ServerRefused, sentence, &one_line(&fix)).on(&one_line(&name))
 }
 
+/// A key, and the group of servers that must agree on it. The empty group holds all servers.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ComparedKey<'a> {
+    key: &'a str,
+    group: &'a str,
+}
+
+/// The names of the servers with each digest of one key. `None` stands for the default.
+type ServersByValue<'a> = BTreeMap<Option<&'a String>, Vec<&'a str>>;
+
+/// Returns the keys on which a server must agree with others, each with its digest.
+fn compared_digests(server: &ServerSettings) -> Vec<(ComparedKey<'_>, Option<&String>)> {
+    let mut names: Vec<_> = keys::compared(Comparison::Always).collect();
+    if server.digests.contains_key(CLUSTER_SERVERS) {
+        names.extend(keys::compared(Comparison::WithOneFile));
+    }
+
+    let mut digests = Vec::new();
+    for key in names {
+        digests.push((ComparedKey { key, group: "" }, server.digests.get(key)));
+    }
+    for (key, (group, digest)) in &server.grouped {
+        digests.push((ComparedKey { key, group }, digest.as_ref()));
+    }
+    digests
+}
+
+/// Describes which servers have which value of a key.
+fn describe_values(
+    key: &str,
+    values: &ServersByValue<'_>,
+    servers: &BTreeMap<&str, ServerSettings>,
+) -> String {
+    let mut parts = Vec::new();
+    for (digest, names) in values {
+        let shown = names.iter().find_map(|name| servers[name].shown.get(key));
+        let value = match digest {
+            Some(_) => shown.map_or("one value", String::as_str),
+            None => "the default",
+        };
+        parts.push(format!("{value} on {}", names.join(" and ")));
+    }
+    format!("{key} has {}", parts.join(", and "))
+}
+
 fn differences(servers: &BTreeMap<&str, ServerSettings>) -> Option<Finding> {
-    // The servers with each value, by key and group.
-    let mut compared: BTreeMap<(&str, &str), BTreeMap<_, Vec<&str>>> = BTreeMap::new();
-    for (name, ServerSettings { digests, grouped, .. }) in servers {
-        let of_file = keys::compared(Comparison::WithOneFile)
-            .filter(|_| digests.contains_key(CLUSTER_SERVERS));
-        let of_all = keys::compared(Comparison::Always)
-            .chain(of_file)
-            .map(|key| ((key, ""), digests.get(key)));
-        let of_some =
-            grouped.iter().map(|(key, (group, digest))| ((&**key, &**group), digest.as_ref()));
-        for (place, digest) in of_all.chain(of_some) {
-            compared.entry(place).or_default().entry(digest).or_default().push(name);
+    let mut compared: BTreeMap<ComparedKey<'_>, ServersByValue<'_>> = BTreeMap::new();
+    for (name, server) in servers {
+        for (key, digest) in compared_digests(server) {
+            compared.entry(key).or_default().entry(digest).or_default().push(name);
         }
     }
-    let mut found = Vec::new();
-    for ((key, _), values) in compared.iter().filter(|(_, values)| 1 < values.len()) {
-        let describe = |(digest, names): (&Option<_>, &Vec<&str>)| {
-            let shown = names.iter().find_map(|name| servers[name].shown.get(*key));
-            let value = digest.map_or("the default", |_| shown.map_or("one value", |it| it));
-            format!("{value} on {}", names.join(" and "))
-        };
-        found.push(format!(
-            "{key} has {}",
-            values.iter().map(describe).collect::<Vec<_>>().join(", and ")
-        ));
+
+    compared.retain(|_, values| values.len() > 1);
+    if compared.is_empty() {
+        return None;
     }
-    let sentence = one_line(&format!("The servers' settings differ: {}", found.join("; ")));
+
+    let described: Vec<_> =
+        compared.iter().map(|(it, values)| describe_values(it.key, values, servers)).collect();
+    let sentence = one_line(&format!("The servers' settings differ: {}", described.join("; ")));
     let fix = "run `k3s-server config apply` on the server whose /etc/k3s/config.yaml has the right \
                values";
     let grace_period = Timings::of_process().pause(GRACE_PERIOD);
-    (!found.is_empty())
-        .then(|| Finding { grace_period, ..Finding::new(Kind::SettingsDiffer, sentence, fix) })
+    Some(Finding { grace_period, ..Finding::new(Kind::SettingsDiffer, sentence, fix) })
 }
 
 #[cfg(test)]

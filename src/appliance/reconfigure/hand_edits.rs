@@ -13,7 +13,7 @@ use super::plans::encrypts;
 use super::preview::ClusterSettings;
 use crate::boards::record::ClusterRecord;
 use crate::rollout::RolloutBoard;
-use k3s_server_k3s::existing_config::shared_values::{SharedValues, digest};
+use k3s_server_k3s::existing_config::shared_values::{SettingDigests, SharedValues, digest};
 use k3s_server_settings::critical_flags::Flag;
 
 /// The record of the edits for which the leader has started a rollout. Critical flags are not
@@ -31,32 +31,64 @@ impl ClusterRecord for HandEdits {
     const NAME: &'static str = "hand-edits";
 }
 
-/// Returns the flags that are to take effect now. `own` holds the values in the leader's files.
+/// Returns the flags that were edited by hand on every server, and should now take effect.
+/// `in_files` holds the values in the leader's files.
 pub(super) fn edits_to_apply(
     cluster: &ClusterSettings,
-    own: &SharedValues,
-    tried: &SharedValues,
+    in_files: &SharedValues,
+    last_edits: &SharedValues,
 ) -> SharedValues {
-    let edited = |flag: Flag| {
-        let name = flag.name();
-        let (values, stored) = (own.get(name)?, cluster.stored(name)?);
-        let wanted = digest(values);
-        let has_restarted_with_it = |board: &RolloutBoard| {
-            board.state.as_ref().and_then(|it| it.settings.as_ref()).is_some_and(|it| {
-                let mut started = it.k3s.iter().map(|k3s| &k3s.written).chain([&it.daemon]);
-                it.configures_k3s
-                    && it.files.get(name) == wanted.as_ref()
-                    && started.any(|it| it.get(name) == wanted.as_ref())
-            })
-        };
-        // An owner who has made the last change by hand can also take it back by hand.
-        let is_old = cluster.had(name, values) && tried.get(name) != Some(&stored);
-        let needs_command = encrypts(&cluster.flags)
-            && matches!(flag, Flag::SecretsEncryption | Flag::SecretsEncryptionProvider);
-        let is_new =
-            *values != stored && !is_old && !needs_command && tried.get(name) != Some(values);
+    let mut edits = SharedValues::new();
+
+    for flag in Flag::ALL {
+        let Some(values) = in_files.get(flag.name()) else { continue };
+        if needs_command(cluster, flag) || !is_new_edit(cluster, flag, values, last_edits) {
+            continue;
+        }
+
         let mut servers = cluster.view.boards.iter().filter(|board| !board.is_worker);
-        (is_new && servers.all(has_restarted_with_it)).then(|| (name.to_owned(), values.clone()))
+        if servers.all(|server| has_restarted_with(server, flag, values)) {
+            edits.insert(flag.name().to_owned(), values.clone());
+        }
+    }
+
+    edits
+}
+
+/// Returns whether a change of the flag could make encrypted Secrets unreadable.
+fn needs_command(cluster: &ClusterSettings, flag: Flag) -> bool {
+    encrypts(&cluster.flags)
+        && matches!(flag, Flag::SecretsEncryption | Flag::SecretsEncryptionProvider)
+}
+
+fn is_new_edit(
+    cluster: &ClusterSettings,
+    flag: Flag,
+    values: &[String],
+    last_edits: &SharedValues,
+) -> bool {
+    let Some(current) = cluster.stored(flag.name()) else { return false };
+    let last_edit = last_edits.get(flag.name());
+
+    if values == current || last_edit.is_some_and(|edit| edit == values) {
+        return false;
+    }
+
+    // An earlier value usually means an outdated file. But an operator who has made the last change
+    // by hand can also take it back by hand.
+    let current_was_edited = last_edit == Some(&current);
+    current_was_edited || !cluster.had(flag.name(), values)
+}
+
+/// Returns whether a server's files have these values, and k3s-server or K3s has started since.
+fn has_restarted_with(server: &RolloutBoard, flag: Flag, values: &[String]) -> bool {
+    let Some(settings) = server.state.as_ref().and_then(|state| state.settings.as_ref()) else {
+        return false;
     };
-    Flag::ALL.into_iter().filter_map(edited).collect()
+    let wanted = digest(values);
+    let has_values = |digests: &SettingDigests| digests.get(flag.name()) == wanted.as_ref();
+
+    let k3s_has_restarted = settings.k3s.as_ref().is_some_and(|start| has_values(&start.written));
+    let has_restarted = k3s_has_restarted || has_values(&settings.daemon);
+    settings.configures_k3s && has_values(&settings.files) && has_restarted
 }

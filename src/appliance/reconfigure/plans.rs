@@ -38,35 +38,52 @@ pub fn may_replace_a_key(plan: &RolloutPlan, view: &RolloutView) -> bool {
     let rotates =
         |pass: &RolloutPass| pass.action == RolloutAction::SecretsEncrypt(EncryptStep::RotateKeys);
     let servers = view.boards.iter().filter(|board| !board.is_worker);
-    1 < servers.count() && plan.passes.iter().any(rotates)
+    servers.count() > 1 && plan.passes.iter().any(rotates)
 }
 
 /// Returns the plan that applies the value of `flag` in `wanted`.
 pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &RolloutView) -> RolloutPlan {
-    use EncryptStep::{Decrypt, Disable, Enable, Encrypt, RotateKeys};
-    let once = |step| RolloutPass {
-        action: RolloutAction::SecretsEncrypt(step),
-        on: PassScope::OneServer,
-    };
-    let restart = |on| RolloutPass { action: RolloutAction::RestartK3s, on };
     let apply = RolloutPass { action: RolloutAction::ApplyFlags, on: PassScope::Servers };
-    // The other servers load a new key only when they start, and cannot read Secrets until then. So
-    // the key is created on the server that restarts last, which in every pass is the leader.
-    let servers = view.boards.iter().filter(|board| !board.is_worker);
-    let last = servers.max_by_key(|board| board.leads);
-    let on = last.map_or(PassScope::OneServer, |board| PassScope::Boards(vec![board.name.clone()]));
-    let new_key =
-        [RolloutPass { on, ..once(RotateKeys) }, restart(PassScope::Servers), once(Encrypt)];
-    let is_provider = flag == Flag::SecretsEncryptionProvider;
-    let passes = match (records_itself(flag), is_provider, encrypts(wanted)) {
-        (true, _, true) => [once(Enable), apply].into_iter().chain(new_key).collect(),
-        (true, _, false) => vec![once(Disable), restart(PassScope::Servers), once(Decrypt), apply],
-        (false, true, true) => [apply].into_iter().chain(new_key).collect(),
-        (false, true, false) => vec![apply],
+
+    let passes = if flag == Flag::SecretsEncryption && encrypts(wanted) {
+        [vec![on_one_server(EncryptStep::Enable), apply], new_key(view)].concat()
+    } else if flag == Flag::SecretsEncryption {
+        vec![
+            on_one_server(EncryptStep::Disable),
+            restart(PassScope::Servers),
+            on_one_server(EncryptStep::Decrypt),
+            apply,
+        ]
+    } else if flag == Flag::SecretsEncryptionProvider && encrypts(wanted) {
+        [vec![apply], new_key(view)].concat()
+    } else if flag == Flag::SecretsEncryptionProvider {
+        vec![apply]
+    } else {
         // A worker fetches these flags from a server when it starts.
-        (false, false, _) => vec![apply, restart(PassScope::Workers)],
+        vec![apply, restart(PassScope::Workers)]
     };
     RolloutPlan::of(&name(flag), passes)
+}
+
+/// Returns the passes that encrypt all Secrets with a new key.
+fn new_key(view: &RolloutView) -> Vec<RolloutPass> {
+    // The other servers load a new key only when they start, and cannot read Secrets until then. So
+    // the key is created on the server that restarts last, which in every pass is the leader.
+    let mut create_key = on_one_server(EncryptStep::RotateKeys);
+    let servers = view.boards.iter().filter(|board| !board.is_worker);
+    if let Some(last) = servers.max_by_key(|board| board.leads) {
+        create_key.on = PassScope::Boards(vec![last.name.clone()]);
+    }
+
+    vec![create_key, restart(PassScope::Servers), on_one_server(EncryptStep::Encrypt)]
+}
+
+const fn on_one_server(step: EncryptStep) -> RolloutPass {
+    RolloutPass { action: RolloutAction::SecretsEncrypt(step), on: PassScope::OneServer }
+}
+
+const fn restart(on: PassScope) -> RolloutPass {
+    RolloutPass { action: RolloutAction::RestartK3s, on }
 }
 
 /// Returns the plan that distributes a token that the cluster has already rotated.

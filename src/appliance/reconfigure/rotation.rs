@@ -9,6 +9,7 @@ use crate::boards::record::{self, ClusterRecord, RecordError};
 use crate::rollout::{Rollout, RolloutCoordinator, RolloutError, command};
 use k3s_server_base::env::Env;
 use k3s_server_base::env::threads::blocking;
+use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::{Password, rotation};
 use k3s_server_k3s::credentials;
@@ -16,6 +17,7 @@ use k3s_server_k3s::token::bootstrap;
 use k3s_server_k3s::token::store::TokenStore as _;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
+use k3s_server_store::mvcc::StoreError;
 
 /// The record that asks for a rollout as soon as the cluster's token is newer than the record.
 #[derive(Serialize, Deserialize)]
@@ -58,31 +60,50 @@ pub(super) async fn finish(
     config: &Config,
     rollouts: &RolloutCoordinator,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let get = |key: &[u8]| blocking(|| node.store().read()?.get(key, None));
-    if let Some(announced) = get(rotation::NEXT)? {
-        let taken = blocking(|| credentials::read(&config.db_dir))?;
-        let k3s_has = |it: &Password| {
-            get(bootstrap::name(&it.text()).as_bytes())
-                .map(|found| found.is_some_and(|it| !it.value.is_empty()))
-        };
-        if let Some(next) = rotation::open(&taken.key, taken.hash, &announced.value)
-            && k3s_has(&next)?
-            && !k3s_has(&taken.password)?
-        {
-            ClientTarget::of(config).settle(announced.value.to_vec()).await?;
-            tracing::info!("K3s has taken the announced token, which is now the cluster's");
-        }
-    }
+    adopt_announced_token(node, config).await?;
+
     let request = record::get::<RolloutRequest>(node)?;
-    if request.value.is_none()
-        || get(rotation::KEY)?.is_none_or(|it| it.mod_revision < request.revision)
-    {
+    if request.value.is_none() {
         return Ok(());
     }
+    let token = read_key(node, rotation::KEY)?;
+    let has_rotated = token.is_some_and(|token| token.mod_revision >= request.revision);
+    if !has_rotated {
+        return Ok(());
+    }
+
     match record::get::<Rollout>(node)?.value.filter(|it| !it.has_ended()) {
         Some(other) if other.name != plans::of_token().name => return Ok(()),
         Some(_) => {}
         None => drop(rollouts.begin(plans::of_token()).await?),
     }
-    Ok(record::swap::<RolloutRequest>(node, request.revision, None).await.map(drop)?)
+    record::swap::<RolloutRequest>(node, request.revision, None).await?;
+    Ok(())
+}
+
+/// Makes the announced token the cluster's, once K3s has moved its bootstrap data to that token.
+async fn adopt_announced_token(
+    node: &Node,
+    config: &Config,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let Some(announced) = read_key(node, rotation::NEXT)? else { return Ok(()) };
+    let current = blocking(|| credentials::read(&config.db_dir))?;
+    let Some(next) = rotation::open(&current.key, current.hash, &announced.value) else {
+        return Ok(());
+    };
+
+    if has_bootstrap_data(node, &next)? && !has_bootstrap_data(node, &current.password)? {
+        ClientTarget::of(config).settle(announced.value.to_vec()).await?;
+        tracing::info!("K3s has taken the announced token, which is now the cluster's");
+    }
+    Ok(())
+}
+
+fn has_bootstrap_data(node: &Node, password: &Password) -> Result<bool, StoreError> {
+    let stored = read_key(node, bootstrap::name(&password.text()).as_bytes())?;
+    Ok(stored.is_some_and(|data| !data.value.is_empty()))
+}
+
+fn read_key(node: &Node, key: &[u8]) -> Result<Option<KeyValue>, StoreError> {
+    blocking(|| node.store().read()?.get(key, None))
 }

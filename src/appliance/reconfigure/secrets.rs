@@ -48,52 +48,17 @@ impl ActionHandler for SecretsEncryptHandler {
                 "the configuration of K3s on this node is not managed by k3s-server".to_owned()
             );
         }
+
         let config = context.config;
         let (record, _) = until(|| fetch_flags(config))?;
-        let wanted = record.value(Flag::SecretsEncryptionProvider).map(|value| value.text());
-        let (is_on, before) = (encrypts(&record), providers(config));
-        let writes = before.first();
-        // The command may time out while K3s continues to rewrite the Secrets.
-        let has_begun = |error| if providers(config) == before { Err(error) } else { Ok(()) };
+        let cipher = record.value(Flag::SecretsEncryptionProvider).map(|value| value.text());
+        let is_on = encrypts(&record);
+
         match self.0 {
-            // K3s rejects `rotate-keys` after `disable`, and rejects `enable` until it has a key.
-            EncryptStep::Enable if is_on && before.last().is_some_and(|last| last == IDENTITY) => {}
-            EncryptStep::Enable => {
-                enable(config)?;
-                if !is_on {
-                    flags::record(config, Flag::SecretsEncryption, "true")?;
-                }
-            }
-            EncryptStep::RotateKeys if writes == wanted.as_ref() => {}
-            EncryptStep::RotateKeys => {
-                if let Err(error) = k3s(config, "rotate-keys") {
-                    has_begun(error.clone())?;
-                    // The other servers need the new key soon. A later step rewrites the remaining
-                    // Secrets.
-                    let is_timeout = error.to_lowercase().contains("timeout");
-                    if !(is_timeout && has_rotated(context)) {
-                        tracing::warn!(
-                            "key rotation reported an error, but the new key exists, so the \
-                             rollout continues: {error}"
-                        );
-                    }
-                }
-            }
-            EncryptStep::Encrypt => rewrite(context, wanted.as_deref())?,
-            EncryptStep::Disable => match writes.filter(|name| *name != IDENTITY) {
-                None => {}
-                Some(name) if Some(name) == wanted.as_ref() => {
-                    k3s(config, "disable").or_else(has_begun)?;
-                }
-                // K3s would keep the keys for the cipher in its flag, and delete the keys that are
-                // in use.
-                Some(name) => {
-                    return Err(format!(
-                        "Secrets are encrypted with {name}, so secrets-encryption-provider must \
-                         be set to {name} first"
-                    ));
-                }
-            },
+            EncryptStep::Enable => turn_on(config, is_on)?,
+            EncryptStep::RotateKeys => create_key(context, cipher.as_deref())?,
+            EncryptStep::Encrypt => rewrite(context, cipher.as_deref())?,
+            EncryptStep::Disable => stop_encrypting(config, cipher.as_deref())?,
             EncryptStep::Decrypt => {
                 rewrite(context, None)?;
                 if is_on {
@@ -103,6 +68,62 @@ impl ActionHandler for SecretsEncryptHandler {
         }
         Ok(FollowUp::Nothing)
     }
+}
+
+/// Gives K3s a shared key file, and then sets the cluster's flag unless it `is_on`.
+fn turn_on(config: &Config, is_on: bool) -> Result<(), String> {
+    // K3s rejects `rotate-keys` after `disable`, and rejects `enable` until it has a key.
+    if is_on && providers(config).last().is_some_and(|last| last == IDENTITY) {
+        return Ok(());
+    }
+
+    enable(config)?;
+    if !is_on {
+        flags::record(config, Flag::SecretsEncryption, "true")?;
+    }
+    Ok(())
+}
+
+/// Makes K3s create a key for `cipher`, unless it already writes Secrets with that cipher.
+fn create_key(context: &JobContext<'_>, cipher: Option<&str>) -> Result<(), String> {
+    let before = providers(context.config);
+    if before.first().map(String::as_str) == cipher {
+        return Ok(());
+    }
+
+    let Err(error) = k3s(context.config, "rotate-keys") else { return Ok(()) };
+    if providers(context.config) == before {
+        return Err(error);
+    }
+
+    // The command may time out while K3s continues to rewrite the Secrets.
+    if error.to_lowercase().contains("timeout") && has_rotated(context) {
+        return Ok(());
+    }
+
+    // The other servers need the new key soon. A later step rewrites the remaining Secrets.
+    tracing::warn!(
+        "key rotation reported an error, but the new key exists, so the rollout continues: {error}"
+    );
+    Ok(())
+}
+
+/// Makes K3s write Secrets unencrypted. It keeps its keys for reading.
+fn stop_encrypting(config: &Config, cipher: Option<&str>) -> Result<(), String> {
+    let before = providers(config);
+    let Some(in_use) = before.first().filter(|name| *name != IDENTITY) else { return Ok(()) };
+
+    // K3s would keep the keys for the cipher in its flag, and delete the keys that are in use.
+    if Some(in_use.as_str()) != cipher {
+        return Err(format!(
+            "Secrets are encrypted with {in_use}, so secrets-encryption-provider must be set to \
+             {in_use} first"
+        ));
+    }
+
+    // The command may time out while K3s continues to rewrite the Secrets.
+    let result = k3s(config, "disable");
+    if providers(config) == before { result } else { Ok(()) }
 }
 
 /// Returns the providers in the local K3s' key file. K3s writes Secrets with the first one.
@@ -143,11 +164,13 @@ fn k3s(config: &Config, subcommand: &str) -> Result<(), String> {
 /// Runs `k3s secrets-encrypt enable`. A K3s process accepts it only once, so if this step was
 /// interrupted after it, K3s is restarted first.
 fn enable(config: &Config) -> Result<(), String> {
-    k3s(config, "enable").or_else(|error| {
-        providers(config).first().ok_or(error)?;
-        systemctl::run(&["restart", systemctl::K3S]).map_err(|error| error.to_string())?;
-        until(|| k3s(config, "enable"))
-    })
+    let Err(error) = k3s(config, "enable") else { return Ok(()) };
+    if providers(config).is_empty() {
+        return Err(error);
+    }
+
+    systemctl::run(&["restart", systemctl::K3S]).map_err(|error| error.to_string())?;
+    until(|| k3s(config, "enable"))
 }
 
 /// Returns whether a stored Secret is encrypted with `provider`, or is unencrypted if `provider` is
@@ -175,7 +198,8 @@ impl RemainingSecrets {
         record: &ClusterFlags,
     ) -> Result<Self, DatastoreError> {
         let cipher = record.value(Flag::SecretsEncryptionProvider).map(|value| value.text());
-        Self::count_not_using(connection, cipher.as_deref().filter(|_| encrypts(record))).await
+        let provider = if encrypts(record) { cipher.as_deref() } else { None };
+        Self::count_not_using(connection, provider).await
     }
 
     async fn count_not_using(
@@ -183,23 +207,31 @@ impl RemainingSecrets {
         provider: Option<&str>,
     ) -> Result<Self, DatastoreError> {
         let mut left = Self::default();
-        let see = &mut |one: &KeyValue| match one {
-            _ if is_encrypted_with(&one.value, provider) => {}
-            _ if is_encrypted_with(&one.value, None) => left.plain += 1,
-            _ => left.encrypted += 1,
+        let count = &mut |secret: &KeyValue| {
+            if is_encrypted_with(&secret.value, provider) {
+                return;
+            }
+            if is_encrypted_with(&secret.value, None) {
+                left.plain += 1;
+            } else {
+                left.encrypted += 1;
+            }
         };
-        objects::each(connection, "/registry/secrets/", false, see).await?;
+
+        objects::each(connection, "/registry/secrets/", false, count).await?;
         Ok(left)
     }
 }
 
 /// Rewrites all Secrets through the API server, until the datastore holds each in the wanted form.
 fn rewrite(context: &JobContext<'_>, provider: Option<&str>) -> Result<(), String> {
-    let (connection, kubectl) = (ClientTarget::of(context.config), Kubectl::of(context.config));
+    let connection = ClientTarget::of(context.config);
+    let kubectl = Kubectl::of(context.config);
     let count = || {
         call(RemainingSecrets::count_not_using(&connection, provider))
             .map(|left| left.plain + left.encrypted)
     };
+
     let mut detail = String::new();
     for _ in 0..ROUNDS {
         let left = until(count)?;
@@ -211,6 +243,7 @@ fn rewrite(context: &JobContext<'_>, provider: Option<&str>) -> Result<(), Strin
         let done = all.and_then(|all| kubectl.run_with(&["replace", "--filename=-"], &all));
         detail = done.err().map(|error| format!(": {error}")).unwrap_or_default();
     }
+
     match until(count)? {
         0 => Ok(()),
         left => Err(format!("{left} Secrets could not be rewritten{detail}")),

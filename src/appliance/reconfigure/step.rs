@@ -174,6 +174,7 @@ impl ActionHandler for ApplySettingsHandler {
 fn apply_recorded_flags(context: &JobContext<'_>, files: &ConfigFiles) -> Result<FollowUp, String> {
     let config = context.config;
     let (record, running) = until(|| fetch_flags(config))?;
+
     // After an edit by hand, the daemon already runs with the flag, and K3s does not.
     let started = shared_values::started_with(Path::new(run_dir::HANDOVER)).unwrap_or_default();
     let is_off_in_k3s = started.get(Flag::SecretsEncryption.name()).is_some_and(Vec::is_empty);
@@ -182,6 +183,7 @@ fn apply_recorded_flags(context: &JobContext<'_>, files: &ConfigFiles) -> Result
         // keys.
         drop(fs::remove_file(server_file(&config.data_dir, STATE)));
     }
+
     let differing = CriticalFlags::of(config).matches(&record).err();
     let values: SharedValues = differing
         .iter()
@@ -189,6 +191,7 @@ fn apply_recorded_flags(context: &JobContext<'_>, files: &ConfigFiles) -> Result
         .map(|one| (one.flag.name().to_owned(), flags::written_out(one.cluster.value())))
         .collect();
     write(context, files, &files.with_shared(&values, &[])?, PREVIOUS)?;
+
     flags::wait_until_saved(config)?;
     if record.agrees_with(&running).is_err() {
         restart_daemon(context)?;
@@ -250,8 +253,10 @@ fn restart_daemon(context: &JobContext<'_>) -> Result<(), String> {
 
 /// Waits until the daemon is ready, which after a power cut depends on the other servers.
 fn wait_for_daemon(context: &JobContext<'_>) -> Result<(), String> {
-    let (timings, clock) = (Timings::of_process(), &context.env.clock);
+    let timings = Timings::of_process();
+    let clock = &context.env.clock;
     let deadline = clock.now() + timings.rollout_step_timeout;
+
     while clock.now() < deadline {
         match UnitState::of(DATASTORE) {
             Some(unit) if unit.stays("active") => return Ok(()),

@@ -70,11 +70,14 @@ impl ConfigWatcher {
 
     fn forget_refusals(&self) {
         let Some(RefusedServers(mut refused)) = self.boards.own() else { return };
-        let (servers, view) = (self.boards.all(), self.rollouts.view());
+        let servers = self.boards.all();
+        let view = self.rollouts.view();
         let now = unix_seconds(self.node.env().clock.wall()).cast_signed();
-        refused.retain(|name, it| {
-            it.is_current(&servers, now)
-                && view.board(name).is_none_or(|it| !it.is_worker || it.state.is_none())
+
+        refused.retain(|name, refusal| {
+            let is_worker_now =
+                view.board(name).is_some_and(|board| board.is_worker && board.state.is_some());
+            refusal.is_current(&servers, now) && !is_worker_now
         });
         self.boards.publish(&RefusedServers(refused));
     }
@@ -114,44 +117,67 @@ impl ConfigWatcher {
     /// Returns the time of a recent rotation. A join or a restore also writes the token file, but
     /// leaves no other token as the latest previous one.
     fn token_changed(&self) -> Option<i64> {
-        let at = fs::metadata(self.config.db_dir.join(TOKEN)).ok()?.modified().ok()?;
-        self.node.env().clock.wall().duration_since(at).ok().filter(|age| *age < TOKEN_NOTICE)?;
-        let former = k3s_server_cluster::token::former(self.node.env(), &self.config.db_dir);
-        let is_new = !former.first()?.equals(&self.password.password());
-        is_new.then(|| unix_seconds(at).cast_signed())
+        let written_at = fs::metadata(self.config.db_dir.join(TOKEN)).ok()?.modified().ok()?;
+        let age = self.node.env().clock.wall().duration_since(written_at).ok()?;
+        if age >= TOKEN_NOTICE {
+            return None;
+        }
+
+        let previous = k3s_server_cluster::token::former(self.node.env(), &self.config.db_dir);
+        if previous.first()?.equals(&self.password.password()) {
+            return None;
+        }
+        Some(unix_seconds(written_at).cast_signed())
     }
 
-    async fn apply_hand_edits(&self, seen: &ClusterSettings, own: &SharedValues) -> Fallible<()> {
-        let (found, history) = (record::get::<HandEdits>(&self.node)?, seen.view.history);
-        let mut tried = found.value.filter(|it| it.history == history).unwrap_or_default().values;
-        if hand_edits::edits_to_apply(seen, own, &tried).is_empty() {
+    /// Starts a rollout for the critical flags that were edited in every server's file.
+    async fn apply_hand_edits(
+        &self,
+        local: &ClusterSettings,
+        in_files: &SharedValues,
+    ) -> Fallible<()> {
+        let history = local.view.history;
+        let stored = record::get::<HandEdits>(&self.node)?;
+        let mut last_edits =
+            stored.value.filter(|it| it.history == history).unwrap_or_default().values;
+        if hand_edits::edits_to_apply(local, in_files, &last_edits).is_empty() {
             return Ok(());
         }
-        let (connection, key) = (
-            ClientTarget::of(&self.config),
-            blocking(|| credentials::read(&self.config.db_dir))?.key,
-        );
+
+        // The local store may lag, so the decision is repeated with records from a quorum.
+        let connection = ClientTarget::of(&self.config);
+        let key = blocking(|| credentials::read(&self.config.db_dir))?.key;
         let session = ApplySession::open(&connection, &key).await?;
-        let edits = hand_edits::edits_to_apply(&session.cluster, own, &tried);
+        let edits = hand_edits::edits_to_apply(&session.cluster, in_files, &last_edits);
+        if edits.is_empty() {
+            return Ok(());
+        }
+
         // After a refusal the files still differ, and the command in that condition names the
         // cause.
         let Ok(preview) = session.cluster.preview(edits.clone()) else { return Ok(()) };
-        let Some(plan) = preview.plan.filter(|_| !edits.is_empty()) else { return Ok(()) };
+        let Some(plan) = preview.plan else { return Ok(()) };
         session.begin(self.node.env(), &plan, &preview.change).await?;
         let names = edits.keys().cloned().collect::<Vec<_>>().join(", ");
         tracing::info!("started a rollout, because every server's file has a new value of {names}");
-        tried.extend(edits);
-        Ok(record::swap(&self.node, found.revision, Some(&HandEdits { history, values: tried }))
-            .await
-            .map(drop)?)
+
+        last_edits.extend(edits);
+        let updated = HandEdits { history, values: last_edits };
+        record::swap(&self.node, stored.revision, Some(&updated)).await?;
+        Ok(())
     }
 }
 
+/// Returns how a file's values of a key differ from those that the cluster stores, if they do.
 fn unapplied(cluster: &ClusterSettings, key: &str, values: &[String]) -> Option<UnappliedSetting> {
     // A cluster that has never had an address is about to store the file's.
     let is_optional =
         key == CLUSTER_ADDRESS && (values.is_empty() || cluster.address == Default::default());
-    let stored = cluster.stored(key).filter(|stored| stored != values && !is_optional)?;
+    let stored = cluster.stored(key)?;
+    if is_optional || stored == values {
+        return None;
+    }
+
     Some(UnappliedSetting {
         key: key.to_owned(),
         in_file: values.join(","),
