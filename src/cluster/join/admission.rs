@@ -141,6 +141,11 @@ pub async fn handle_request(
     Ok(admit(node, from, request).await?.encode_to_vec().into())
 }
 
+fn not_ready(error: impl ToString) -> Refused {
+    Refused::NotReady(error.to_string())
+}
+
+/// Adds the caller as a learner, if it is not retired and its release, flags and name fit.
 async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<AdmitReply, Refused> {
     let candidate = raft::member_from_wire(request.member.clone().unwrap_or_default());
     if candidate.id != from {
@@ -153,21 +158,23 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
     if status.role != Role::Leader {
         return Err(Refused::NotLeader(status.leader));
     }
+
     let deadline = node.env().clock.now() + ADMISSION_TIMEOUT;
-    let not_ready = |error: String| Refused::NotReady(error);
-    let _fresh = node.read_barrier(deadline).await.map_err(|error| not_ready(error.to_string()))?;
-    let view = node.store().read().map_err(|error| not_ready(error.to_string()))?;
-    let known = apply::node(&view, from).map_err(|error| not_ready(error.to_string()))?;
+    let _fresh = node.read_barrier(deadline).await.map_err(not_ready)?;
+    let view = node.store().read().map_err(not_ready)?;
+    let known = apply::node(&view, from).map_err(not_ready)?;
     if let Some(known) = known
         && known.retired
     {
         return Ok(reply(AdmitResult::Retired, known.retired_reason));
     }
-    let (cluster, reads) = (node.format(), versions::announced(request.format));
-    if reads < cluster {
+
+    let cluster_format = node.format();
+    let readable_format = versions::announced(request.format);
+    if readable_format < cluster_format {
         let detail = format!(
-            "the cluster's data is in format {cluster}, but release {} reads only up to format \
-             {reads}",
+            "the cluster's data is in format {cluster_format}, but release {} reads only up to \
+             format {readable_format}",
             request.release
         );
         announce!(
@@ -177,13 +184,15 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
         );
         return Ok(reply(AdmitResult::Incompatible, detail));
     }
-    let record = apply::flags(&view).map_err(|error| not_ready(error.to_string()))?;
+
+    let record = apply::flags(&view).map_err(not_ready)?;
     let _matched = match matching::admission(&record.unwrap_or_default(), &request.flags) {
         Ok(matched) => matched,
         Err(NotAdmitted::Rejected(reply)) => return Ok(reply),
         Err(NotAdmitted::Malformed(error)) => return Err(Refused::Malformed(error.to_string())),
-        Err(NotAdmitted::Damaged(error)) => return Err(not_ready(error.to_string())),
+        Err(NotAdmitted::Damaged(error)) => return Err(not_ready(error)),
     };
+
     let replaces = (request.replaces != 0).then(|| NodeId::new(request.replaces));
     let alive = node.alive().await;
     match decide(&status.members, |id| alive.contains(&id), candidate, replaces) {
@@ -198,7 +207,7 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
                 Ok(reply(AdmitResult::Later, error.to_string()))
             }
             Err(ChangeError::NoLeader) => Err(Refused::NotLeader(None)),
-            Err(error) => Err(not_ready(error.to_string())),
+            Err(error) => Err(not_ready(error)),
         },
     }
 }

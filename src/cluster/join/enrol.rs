@@ -511,13 +511,14 @@ impl Enrolment {
             accepts_waiting: self.token.authority.is_none(),
         };
         let reply = self.call(connection.calls.introduce(request)).await?;
+
         let hash = AuthorityHash::of(&reply.authority_pem);
-        match self.token.authority {
-            Some(token) if token != hash => {
-                return Err(JoinError::HashMismatch { token, found: hash });
-            }
-            Some(_) | None => {}
+        if let Some(token) = self.token.authority
+            && token != hash
+        {
+            return Err(JoinError::HashMismatch { token, found: hash });
         }
+
         let clock = CertificateClock::new(Arc::clone(&self.env.clock));
         let impostor = |found: String| JoinError::Impostor { server: self.server(), found };
         let identity = pki::introduced(&connection.chain, &reply.authority_pem, &clock)
@@ -529,16 +530,19 @@ impl Enrolment {
             );
             return Err(impostor(found));
         }
+
         let theirs = reply.wire_version_min..=reply.wire_version_max;
         let ours = &versions::own().wire;
         if versions::common(ours, &theirs).is_none() {
-            let (theirs, ours) = (versions::format_range(&theirs), versions::format_range(ours));
+            let theirs = versions::format_range(&theirs);
+            let ours = versions::format_range(ours);
             let found = format!(
                 "release {} supports {theirs}, but this release supports {ours}",
                 quoted(&reply.release)
             );
             return Err(JoinError::Incompatible { server: self.server(), found });
         }
+
         Ok(ServerIntroduction {
             hash,
             cluster: identity.cluster,
@@ -554,18 +558,21 @@ impl Enrolment {
         context: ExchangeContext,
     ) -> Result<T, JoinError> {
         let invalid = |found: String| JoinError::InvalidResponse { server: self.server(), found };
+
         let entropy = &*self.env.entropy;
         let (joiner, exchange) = Joiner::begin(entropy, &self.token.password, context);
         let begun = self.call(connection.calls.begin(BeginRequest { exchange })).await?;
         let (expecting, confirmation) =
             joiner.finish(&begun.exchange).map_err(|error| invalid(error.to_string()))?;
-        let (member_of, member_urls) = match &self.discovery {
-            Some(discovery) => (discovery.cluster.get(), discovery.urls.clone()),
-            None => (0, Vec::new()),
-        };
-        let session = begun.session;
-        let request = FinishRequest { session, confirmation, member_of, member_urls };
+
+        let mut request =
+            FinishRequest { session: begun.session, confirmation, ..FinishRequest::default() };
+        if let Some(discovery) = &self.discovery {
+            request.member_of = discovery.cluster.get();
+            request.member_urls.clone_from(&discovery.urls);
+        }
         let finished = self.call(connection.calls.finish(request)).await?;
+
         let failed = |error: PakeError| match error {
             PakeError::NotConfirmed => JoinError::NotConfirmed { server: self.server() },
             PakeError::Malformed | PakeError::NotOpened => invalid(error.to_string()),

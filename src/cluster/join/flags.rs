@@ -183,24 +183,18 @@ pub async fn keep(env: &Env, dir: &Path, cluster: &SeenCluster) -> io::Result<()
 /// Watches the record until the node stops. Logs any flags in which this server differs, and caches
 /// the record in `dir`.
 pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
-    let (status, clock) = (node.watch_status(), Arc::clone(&node.env().clock));
-    let (mut last, mut checked_index) = (SeenCluster::default(), None);
+    let status = node.watch_status();
+    let mut last = SeenCluster::default();
+    let mut checked_index = None;
+
     // The status channel closes when the node stops.
     while status.has_changed().is_ok() {
         let applied = status.borrow().applied;
-        if checked_index.replace(applied) != Some(applied) {
+        if checked_index != Some(applied) {
+            checked_index = Some(applied);
             match read_cluster(&node) {
                 Ok(cluster) if cluster != last => {
-                    let is_corrected = || {
-                        node.store()
-                            .read()
-                            .and_then(|view| would_correct(&own, &view))
-                            .unwrap_or(false)
-                    };
-                    // A difference that this start is about to correct needs no warning.
-                    if cluster.flags != last.flags && !(last.flags.is_empty() && is_corrected()) {
-                        report(&own, &last.flags, &cluster.flags);
-                    }
+                    report_change(&node, &own, &last, &cluster);
                     if let Err(error) = keep(node.env(), &dir, &cluster).await {
                         // The only consequence is that the next start detects a mismatch later.
                         tracing::debug!(%error, "cannot write the cache file `{FILE}`");
@@ -216,12 +210,27 @@ pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
                 }
             }
         }
-        let interval = Timings::of_process().pause(POLL_INTERVAL);
-        task_health::rest(
-            &*clock,
-            if last.flags.is_empty() { POLL_INTERVAL_INITIAL } else { interval },
-        )
-        .await;
+
+        let interval = if last.flags.is_empty() {
+            POLL_INTERVAL_INITIAL
+        } else {
+            Timings::of_process().pause(POLL_INTERVAL)
+        };
+        task_health::rest(&*node.env().clock, interval).await;
+    }
+}
+
+/// Logs how this server differs from changed flags, unless this start is about to correct them.
+fn report_change(node: &Node, own: &CriticalFlags, before: &SeenCluster, after: &SeenCluster) {
+    if after.flags == before.flags {
+        return;
+    }
+
+    let is_first_reading = before.flags.is_empty();
+    let will_be_corrected = is_first_reading
+        && node.store().read().and_then(|view| would_correct(own, &view)).unwrap_or(false);
+    if !will_be_corrected {
+        report(own, &before.flags, &after.flags);
     }
 }
 

@@ -172,28 +172,34 @@ impl ConnectionSlots {
         let address = self.caps.counted(address.to_canonical());
         let mut counts = self.lock();
         counts.capacity(self.caps, address, now)?;
+
+        // At a limit, an older handshake is aborted in favour of the new one.
         let mut aborted = None;
         if !address.is_loopback() {
-            let own = || counts.handshakes.iter().filter(|(_, one)| one.address == address);
-            if self.caps.handshakes_per_address <= own().count() {
-                aborted = Some(*own().find(|(_, one)| one.has_lasted(HANDSHAKE_GRACE, now))?.0);
+            let mut of_address = counts.handshakes.iter().filter(|(_, it)| it.address == address);
+            if of_address.clone().count() >= self.caps.handshakes_per_address {
+                let (stalled, _) =
+                    of_address.find(|(_, it)| it.has_lasted(HANDSHAKE_GRACE, now))?;
+                aborted = Some(*stalled);
             }
             if !counts.failures.may_try(address, now) {
                 return None;
             }
         }
-        if self.caps.handshakes <= counts.handshakes.len() {
+        if counts.handshakes.len() >= self.caps.handshakes {
             aborted = aborted.or(counts.handshakes.keys().next().copied());
         }
         if let Some(oldest) = aborted.and_then(|number| counts.handshakes.remove(&number)) {
             // The send only fails if that handshake has already ended.
             oldest.end.send(()).ok();
         }
+
         let (end, evicted) = oneshot::channel();
         let number = counts.next_handshake;
         counts.next_handshake += 1;
         counts.handshakes.insert(number, EvictableConnection { address, since: now, end });
         drop(counts);
+
         let slots = self.clone();
         let evicted = Some(evicted);
         Some(ConnectionSlot { slots, address, number, stage: Stage::Handshake, evicted })

@@ -37,6 +37,14 @@ pub struct CallMetadata {
     pub epoch: u64,
 }
 
+fn malformed(header: &str) -> Refused {
+    Refused::Malformed(format!("the header `{header}` is missing or invalid"))
+}
+
+fn parse_number(header: &str, text: &str, radix: u32) -> Result<u64, Refused> {
+    u64::from_str_radix(text, radix).map_err(|_| malformed(header))
+}
+
 impl CallMetadata {
     /// Creates the metadata of this process, with a new incarnation.
     pub fn new(cluster: ClusterId, epoch: u64, entropy: &dyn Entropy) -> Self {
@@ -117,21 +125,20 @@ impl CallMetadata {
     }
 
     fn of_fields<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Result<Self, Refused> {
-        let malformed =
-            |name: &str| Refused::Malformed(format!("the header `{name}` is missing or invalid"));
         let text = |name| field(name).ok_or_else(|| malformed(name));
-        let number =
-            |name, radix| u64::from_str_radix(text(name)?, radix).map_err(|_| malformed(name));
-        let version = |text: &str| text.parse::<u32>().map_err(|_| malformed(WIRE));
+        let number = |name, radix| parse_number(name, text(name)?, radix);
+
         let (first, last) = text(WIRE)?.split_once('-').ok_or_else(|| malformed(WIRE))?;
-        let (first, last) = (version(first)?, version(last)?);
+        let first: u32 = first.parse().map_err(|_| malformed(WIRE))?;
+        let last: u32 = last.parse().map_err(|_| malformed(WIRE))?;
         let release = text(RELEASE)?;
         if last < first {
             return Err(malformed(WIRE));
         }
-        if RELEASE_BYTES_MAX < release.len() {
+        if release.len() > RELEASE_BYTES_MAX {
             return Err(malformed(RELEASE));
         }
+
         Ok(Self {
             cluster: ClusterId::new(number(CLUSTER, 16)?),
             wire: first..=last,

@@ -322,10 +322,13 @@ impl Peer {
         if let Some(address) = lock(&self.dialer.sightings).remove(&self.node) {
             lock(&self.address_book).learn([Location::Address(address)]);
         }
+
         let mut waiting: VecDeque<Location> = lock(&self.address_book).candidates().into();
-        let (mut racing, mut tried) = (FuturesUnordered::new(), HashSet::new());
+        let mut racing = FuturesUnordered::new();
+        let mut tried = HashSet::new();
         let mut failed_attempts = Vec::new();
         let mut next_start = Instant::now();
+
         loop {
             tokio::select! {
                 () = sleep_until(next_start), if !waiting.is_empty() => {
@@ -334,8 +337,7 @@ impl Peer {
                         continue;
                     }
                     next_start = Instant::now() + HEAD_START;
-                    let (config, own) = (Arc::clone(&config), Arc::clone(&own));
-                    racing.push(self.try_one(location, config, own));
+                    racing.push(self.try_one(location, Arc::clone(&config), Arc::clone(&own)));
                 }
                 Some(outcome) = racing.next(), if !racing.is_empty() => match outcome {
                     DialOutcome::Reached(link) => {
@@ -360,6 +362,7 @@ impl Peer {
                 else => break,
             }
         }
+
         if failed_attempts.is_empty() {
             failed_attempts.push("no address is known".to_owned());
         }

@@ -96,27 +96,34 @@ pub(super) fn write(
     if nodes.is_empty() {
         return Ok(());
     }
+
     let rows = |label: &'static str, value: fn(&Traffic) -> &AtomicU64| {
         nodes
             .iter()
             .map(|(node, traffic)| (vec![(label, node.to_string())], value(traffic).load(Relaxed)))
             .collect::<Vec<_>>()
     };
+
     let name = "etcd_network_peer_sent_bytes";
     let help = "The total number of bytes sent to peers";
     page.counters_by(name, help, &rows("To", |traffic| &traffic.sent_bytes))?;
+
     let name = "etcd_network_peer_received_bytes";
     let help = "The total number of bytes received from peers";
     page.counters_by(name, help, &rows("From", |traffic| &traffic.received_bytes))?;
+
     let name = "etcd_network_peer_sent_failures";
     let help = "The total number of send failures from peers";
     page.counters_by(name, help, &rows("To", |traffic| &traffic.sent_failures))?;
+
     let name = "etcd_network_peer_received_failures";
     let help = "The total number of receive failures from peers";
     page.counters_by(name, help, &rows("From", |traffic| &traffic.received_failures))?;
+
     let name = "k3s_server_peer_connects";
     let help = "The number of connections opened to each peer, including the first one";
     page.counters_by(name, help, &rows("To", |traffic| &traffic.connects))?;
+
     let name = "k3s_server_peer_strangers";
     let help = "The number of times that a different server responded at a peer's address";
     page.counters_by(name, help, &rows("To", |traffic| &traffic.wrong_servers))?;
@@ -125,7 +132,7 @@ pub(super) fn write(
         .iter()
         .map(|(node, traffic)| {
             let labels = vec![("Local", own.to_string()), ("Remote", node.to_string())];
-            (labels, u64::from(0 < traffic.connections.load(Relaxed)))
+            (labels, u64::from(traffic.connections.load(Relaxed) > 0))
         })
         .collect();
     let name = "etcd_network_active_peers";

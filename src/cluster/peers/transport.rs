@@ -430,6 +430,7 @@ async fn lasting_stream(
     stream(peer, method, requests).await
 }
 
+/// Opens a gRPC stream. The requests are only sent once the peer has accepted it.
 async fn stream(
     peer: &Arc<Peer>,
     method: StreamMethod,
@@ -440,6 +441,7 @@ async fn stream(
         StreamMethod::Snapshot => LanePurpose::Bulk,
     };
     let link = peer.link(purpose).await?;
+
     let (accept, accepted) = oneshot::channel();
     let (guard, unwanted) = oneshot::channel();
     let outgoing = Outgoing {
@@ -450,6 +452,7 @@ async fn stream(
         peer: Arc::clone(peer),
     };
     let request = dial::request(&peer.own(), outgoing);
+
     // Until the callee has accepted, no message has left, so every failure is `Unreachable`.
     let unreachable = |why: String| CallError::Unreachable(format!("node {}: {why}", peer.node));
     let opening = async {
@@ -470,9 +473,11 @@ async fn stream(
         };
         Ok(replies.into_inner())
     };
-    let late =
-        || Err(unreachable("timed out waiting for the peer to accept the stream".to_owned()));
-    let replies = timeout(STREAM_TIMEOUT, opening).await.unwrap_or_else(|_| late())?;
+    let Ok(opened) = timeout(STREAM_TIMEOUT, opening).await else {
+        return Err(unreachable("timed out waiting for the peer to accept the stream".to_owned()));
+    };
+    let replies = opened?;
+
     // The receiver is only gone if the connection closed, which the replies then report.
     accept.send(()).ok();
     Ok(Box::pin(Replies { replies: Some((replies, guard)), peer: Arc::clone(peer), _link: link }))

@@ -77,8 +77,11 @@ pub fn renewed(
     now: i64,
 ) -> Result<String, &'static str> {
     const UNSUPPORTED: &str = "the certificate is not a self-signed CA with an ECDSA P-256 key";
-    let der = CertificateDer::from_pem_slice(file).ok().filter(|_| is_renewable(file));
-    let der = der.ok_or(UNSUPPORTED)?;
+    if !is_renewable(file) {
+        return Err(UNSUPPORTED);
+    }
+
+    let der = CertificateDer::from_pem_slice(file).map_err(|_| UNSUPPORTED)?;
     let old = parse(&der).ok_or(UNSUPPORTED)?;
     let key = signing_key(key_file, &old.public_key().subject_public_key.data)
         .ok_or("the private key does not belong to the certificate")?;
@@ -87,14 +90,17 @@ pub fn renewed(
     let [version, _serial, algorithm, issuer, _validity, rest @ ..] = fields.as_slice() else {
         return Err(UNSUPPORTED);
     };
+
     let serial = encode(INTEGER, Serial::random(entropy).number().as_ref());
     let validity = [time(NOT_BEFORE), time(now.saturating_add(AUTHORITY_LIFE))].concat();
     let validity = encode(SEQUENCE, &validity);
     let signed = [version, &serial[..], algorithm, issuer, &validity, &rest.concat()].concat();
     let signed = encode(SEQUENCE, &signed);
+
     let signature = key.sign(&SystemRandom::new(), &signed).map_err(|_| "signing has failed")?;
     // A bit string begins with the number of its unused bits.
     let signature = encode(BIT_STRING, &[&[0], signature.as_ref()].concat());
+
     let text = BASE64.encode(encode(SEQUENCE, &[&signed[..], algorithm, &signature].concat()));
     let lines = text.as_bytes().chunks(64).map(|line| String::from_utf8_lossy(line) + "\n");
     Ok(format!("{BEGIN}{}{END}", lines.collect::<String>()))

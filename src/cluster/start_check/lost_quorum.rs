@@ -25,46 +25,53 @@ pub fn lost_quorum_message(
 ) -> Option<String> {
     let voters: Vec<&Member> = members.iter().filter(|member| !member.learner).collect();
     let needed = majority(voters.len());
-    let intact =
-        |voter: &&&Member| responding.contains(&voter.id) && !lost_data.contains(&voter.id);
-    let gone = |voter: &&&Member| lost_data.contains(&voter.id);
-    let missing =
-        |voter: &&&Member| !responding.contains(&voter.id) && !lost_data.contains(&voter.id);
-    if !voters.iter().any(|voter| gone(&voter)) || needed <= voters.iter().filter(intact).count() {
+
+    let mut intact = Vec::new();
+    let mut without_data = Vec::new();
+    let mut missing = Vec::new();
+    for voter in &voters {
+        let name = voter.name.as_str();
+        if lost_data.contains(&voter.id) {
+            without_data.push(name);
+        } else if responding.contains(&voter.id) {
+            intact.push(name);
+        } else {
+            missing.push(name);
+        }
+    }
+    if without_data.is_empty() || intact.len() >= needed {
         return None;
     }
-    let (intact, gone) = (names(voters.iter().filter(intact)), names(voters.iter().filter(gone)));
-    let missing = names(voters.iter().filter(missing));
+
     let mut text = format!(
         "no quorum: {needed} of {} voting servers are needed; servers that have lost data: {}",
         voters.len(),
-        gone.join(", ")
+        without_data.join(", ")
     );
     if !missing.is_empty() {
         text.push_str(&format!("; servers that do not respond: {}", missing.join(", ")));
     }
-    let whose = if intact.is_empty() {
+    if !intact.is_empty() {
+        text.push_str(&format!("; intact servers: {}", intact.join(", ")));
+    }
+    text.push_str(". ");
+
+    let survivor = if intact.is_empty() {
         "the server with the newest data".to_owned()
     } else {
-        text.push_str(&format!("; intact servers: {}", intact.join(", ")));
         intact.join(" or ")
     };
-    text.push_str(". ");
     if !missing.is_empty() {
         text.push_str(&format!("Start {}. If that is not possible: ", missing.join(", ")));
     }
     text.push_str(&format!(
-        "Put the newest card of {} back in, if it still exists. Otherwise, on {whose}: stop \
+        "Put the newest card of {} back in, if it still exists. Otherwise, on {survivor}: stop \
          k3s-server, remove `server` from its configuration file, run `runuser -u \
          k3s-server -- k3s-server server --cluster-reset`, and start it again. The servers \
          that have lost data then resync from it",
-        gone.join(" or ")
+        without_data.join(" or ")
     ));
     Some(text)
-}
-
-fn names<'a>(voters: impl Iterator<Item = &'a &'a Member>) -> Vec<String> {
-    voters.map(|voter| voter.name.clone()).collect()
 }
 
 #[cfg(test)]

@@ -129,76 +129,80 @@ fn request(
     }
 }
 
+/// Reads this node's state and newest membership, including the entries that are not applied yet.
+fn read_local_state(
+    parts: &StartupCheckParts<'_>,
+) -> Result<(LocalState, StoredMembership), String> {
+    let view = parts.store.read().map_err(|error| error.to_string())?;
+    let tail = stored::tail(&view, parts.wal)?;
+    let nodes = apply::nodes(&view).map_err(|error| error.to_string())?;
+    let membership = match &parts.contacts {
+        Some(contacts) if tail.membership.log_id.is_none() => contacts.clone(),
+        Some(_) | None => tail.membership,
+    };
+
+    // A new reset is only in the log until this start applies it.
+    let mut reset_history = ResetHistory::new(tail.resets, &nodes);
+    let left = tail.retired.iter().filter(|(_, reason)| RetirementReason::was_reset(reason));
+    reset_history.left_behind.extend(left.map(|(node, _)| *node));
+
+    let mut epochs = tail.epochs;
+    for (node, record) in nodes {
+        let epoch = epochs.entry(node).or_default();
+        *epoch = record.epoch.max(*epoch);
+    }
+
+    let state = LocalState {
+        node: parts.identity.node,
+        epoch: parts.identity.epoch,
+        vote: parts.wal.hard_state().vote,
+        last: stored::end(&view, parts.wal),
+        voters: wire::voters(&membership),
+        known: epochs,
+        reset_history,
+        joining: parts.identity.phase.joins(),
+        wire_versions: versions::own().wire.clone(),
+        format: versions::own().format,
+    };
+    Ok((state, membership))
+}
+
 impl StartupCheck {
     /// Reads the local state. The error describes what could not be read.
     pub fn new(parts: StartupCheckParts<'_>) -> Result<Self, String> {
-        let StartupCheckParts {
-            env,
-            transport,
-            peer_records,
-            identity,
-            incarnation,
-            member,
-            store,
-            wal,
-            ..
-        } = parts;
-        let view = store.read().map_err(|error| error.to_string())?;
-        let tail = stored::tail(&view, wal)?;
-        let membership = match (tail.membership.log_id, parts.contacts) {
-            (None, Some(contacts)) => contacts,
-            (_, _) => tail.membership,
-        };
-        let mut known = tail.epochs;
-        let nodes = apply::nodes(&view).map_err(|error| error.to_string())?;
-        let mut reset_history = ResetHistory::new(tail.resets, &nodes);
-        // A new reset is only in the log until this start applies it.
-        let left = tail.retired.iter().filter(|(_, reason)| RetirementReason::was_reset(reason));
-        reset_history.left_behind.extend(left.map(|(node, _)| *node));
-        for (node, record) in nodes {
-            let epoch = known.entry(node).or_default();
-            *epoch = record.epoch.max(*epoch);
-        }
-        let own = LocalState {
-            node: identity.node,
-            epoch: identity.epoch,
-            vote: wal.hard_state().vote,
-            last: stored::end(&view, wal),
-            voters: wire::voters(&membership),
-            known,
-            reset_history,
-            joining: identity.phase.joins(),
-            wire_versions: versions::own().wire.clone(),
-            format: versions::own().format,
-        };
-        let request = request(identity, incarnation, member, &own);
+        let (own, membership) = read_local_state(&parts)?;
+        let StartupCheckParts { transport, peer_records, identity, incarnation, member, .. } =
+            parts;
+
         if !own.joining {
-            let known =
-                own.known.keys().filter(|node| !own.reset_history.left_behind.contains(node));
+            let left_behind = &own.reset_history.left_behind;
+            let known = own.known.keys().filter(|node| !left_behind.contains(node));
             peer_records.meet(own.voters.members.iter().chain(known).copied());
         }
         peer_records.note_own(member);
-        let others = wire::others(&membership, identity.node);
-        let (env, request) = (env.clone(), request.encode_to_vec().into());
-        let (compare, responses, successors) = (parts.compare, BTreeMap::new(), BTreeMap::new());
+
+        let request = request(identity, incarnation, member, &own);
         let is_voter = own.voters.all().contains(&identity.node);
-        let member = Member { learner: !is_voter, ..member.clone() };
-        let (cluster, node) = (identity.cluster, identity.node);
-        let finder = ProbeClient { cluster, node, incarnation, transport: Arc::clone(&transport) };
+        let finder = ProbeClient {
+            cluster: identity.cluster,
+            node: identity.node,
+            incarnation,
+            transport: Arc::clone(&transport),
+        };
         Ok(Self {
-            env,
+            env: parts.env.clone(),
             transport,
             peer_records,
             own,
-            member,
-            request,
-            others,
-            compare,
-            responses,
+            member: Member { learner: !is_voter, ..member.clone() },
+            request: request.encode_to_vec().into(),
+            others: wire::others(&membership, identity.node),
+            compare: parts.compare,
+            responses: BTreeMap::new(),
             finder,
-            successors,
+            successors: BTreeMap::new(),
             lacking_bytes: 0,
-            store: store.clone(),
+            store: parts.store.clone(),
         })
     }
 
@@ -209,8 +213,11 @@ impl StartupCheck {
 
     /// Repeats the check until there is a decision other than [`StartupDecision::Wait`].
     pub async fn run(mut self) -> StartupDecision {
-        let mut pause = BACKOFF_MIN;
-        let (mut rounds, mut grace_end, mut last_logged) = (0u32, None, None);
+        let mut backoff = BACKOFF_MIN;
+        let mut rounds = 0u32;
+        let mut grace_end = None;
+        let mut last_logged = None;
+
         loop {
             if let Some(order) = self.peer_records.order() {
                 if let Some(restored) = self.find_target(&order).await {
@@ -219,6 +226,7 @@ impl StartupCheck {
                 self.env.clock.sleep(TARGET_POLL_INTERVAL).await;
                 continue;
             }
+
             let decision = self.round().await;
             if decision == StartupDecision::Proceed && self.lacks_space() {
                 self.env.clock.sleep(BACKOFF_MAX).await;
@@ -228,28 +236,31 @@ impl StartupCheck {
                 // After a power cut all servers start at once, and the one that remembers most may
                 // be the last to open its port.
                 let now = self.env.clock.now();
-                if now < *grace_end.get_or_insert(now + GRACE) {
+                let deadline = *grace_end.get_or_insert(now + GRACE);
+                if now < deadline {
                     self.env.clock.sleep(BACKOFF_MIN).await;
                     continue;
                 }
             }
+
             let StartupDecision::Wait { missing } = &decision else {
                 return self.check_successor(decision).await;
             };
             if rounds.is_multiple_of(LOG_EVERY_ROUNDS) {
                 self.log_missing(missing);
                 // In the first round, the peers may still be starting.
-                let text = self
-                    .lost_quorum_message()
-                    .filter(|text| 0 < rounds && last_logged.as_ref() != Some(text));
-                if let Some(text) = text {
+                if rounds > 0
+                    && let Some(text) = self.lost_quorum_message()
+                    && last_logged.as_ref() != Some(&text)
+                {
                     announce!(EventId::MajorityForgot, "{text}");
                     last_logged = Some(text);
                 }
             }
+
             rounds = rounds.saturating_add(1);
-            self.env.clock.sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF_MAX);
+            self.env.clock.sleep(backoff).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
@@ -323,22 +334,31 @@ impl StartupCheck {
         if self.own.joining {
             return None;
         }
-        let has_responded =
-            |id: NodeId| self.responses.get(&id).is_some_and(|response| !response.earlier);
+
         let mut members = self.others.clone();
         members.push(self.member.clone());
-        let is_member = |id: NodeId| members.iter().any(|member| member.id == id);
-        let mut seen = self.peer_records.seen();
-        seen.retain(|seen| has_responded(seen.id) && !is_member(seen.id));
-        let (mut lost_data, mut responding) = (BTreeSet::new(), BTreeSet::from([self.own.node]));
+
+        // A server that has lost its data responds with its old name and a new id.
+        let member_ids: BTreeSet<NodeId> = members.iter().map(|member| member.id).collect();
+        let mut newcomers = self.peer_records.seen();
+        newcomers.retain(|seen| self.has_responded(seen.id) && !member_ids.contains(&seen.id));
+
+        let mut responding = BTreeSet::from([self.own.node]);
+        let mut lost_data = BTreeSet::new();
         for other in &self.others {
-            if has_responded(other.id) {
+            if self.has_responded(other.id) {
                 responding.insert(other.id);
-            } else if seen.iter().any(|seen| seen.name == other.name) {
+            } else if newcomers.iter().any(|newcomer| newcomer.name == other.name) {
                 lost_data.insert(other.id);
             }
         }
+
         lost_quorum_message(&members, &lost_data, &responding)
+    }
+
+    /// Returns whether a peer has responded in the latest round.
+    fn has_responded(&self, peer: NodeId) -> bool {
+        self.responses.get(&peer).is_some_and(|response| !response.earlier)
     }
 
     /// Queries every known node once, and returns the decision. The responses from earlier rounds
@@ -420,19 +440,18 @@ impl StartupCheck {
 
     /// Interprets a peer's reply. If a reset or restore separates the peer from this node, only a
     /// report of this node's removal counts.
-    fn read(&mut self, other: &Member, reply: &HelloReply) -> Option<PeerResponse> {
-        let is_known = self.others.iter().any(|known| known.id == other.id);
-        let has_called = || self.peer_records.seen().iter().any(|seen| seen.id == other.id);
+    fn interpret(&mut self, other: &Member, reply: &HelloReply) -> Option<PeerResponse> {
         let side = sides::compare(self.own.side(self.own.joining), other.id, reply);
-        let (resets, now) = (&self.own.reset_history.resets, self.env.clock.now());
-        self.peer_records.note_side(other, reply, &side, resets, now);
+        let resets = &self.own.reset_history.resets;
+        self.peer_records.note_side(other, reply, &side, resets, self.env.clock.now());
+
         match side {
-            Side::Same if is_known || has_called() => Some(self.take(other, reply)),
-            Side::Retired(reason) => {
-                let (retired, wire_versions) =
-                    (Some(reason), wire::response(reply, None).wire_versions);
-                Some(PeerResponse { retired, wire_versions, ..PeerResponse::default() })
-            }
+            Side::Same if self.is_member_or_caller(other.id) => Some(self.accept(other, reply)),
+            Side::Retired(reason) => Some(PeerResponse {
+                retired: Some(reason),
+                wire_versions: wire::response(reply, None).wire_versions,
+                ..PeerResponse::default()
+            }),
             Side::Other(_) if is_planted(Mutant::RestoreAlwaysFollowed) => {
                 let target = sides::resets(reply).last()?.id;
                 self.peer_records.order.send_replace(Some(Order { target, ..Order::default() }));
@@ -442,7 +461,12 @@ impl StartupCheck {
         }
     }
 
-    fn take(&mut self, other: &Member, reply: &HelloReply) -> PeerResponse {
+    fn is_member_or_caller(&self, peer: NodeId) -> bool {
+        self.others.iter().chain(&self.peer_records.seen()).any(|known| known.id == peer)
+    }
+
+    /// Records the reply of a peer on the same side, and converts it for the decision.
+    fn accept(&mut self, other: &Member, reply: &HelloReply) -> PeerResponse {
         // A peer that was called by its id alone may have sent its name meanwhile, and must keep
         // it.
         let named = reply.self_.as_ref().filter(|own| other.name.is_empty() && own.id != 0);
@@ -450,14 +474,17 @@ impl StartupCheck {
         let incarnation = Incarnation { number: reply.incarnation, member };
         self.peer_records.note_incarnation(other.id, 0, incarnation);
         self.learn(reply);
-        let here = self.store.size().map_or(0, |size| size.total);
-        self.lacking_bytes = reply.state_bytes.saturating_sub(here);
+
+        let local_bytes = self.store.size().map_or(0, |size| size.total);
+        self.lacking_bytes = reply.state_bytes.saturating_sub(local_bytes);
+
         let successor = Successor::of(self.own.node, &self.member.name, reply);
         self.successors.extend(successor.map(|successor| (other.id, successor)));
         let last = reply.last.as_ref().map(wire::log_id);
         if let Some(last) = last.filter(|last| last.leader == self.own.node) {
             self.peer_records.note_led_to(last);
         }
+
         let recorded = Some(&reply.flags).filter(|flags| !flags.is_empty());
         wire::response(reply, recorded.and_then(|flags| (self.compare)(flags)))
     }
@@ -465,7 +492,7 @@ impl StartupCheck {
     fn note(&mut self, other: &Member, result: Result<Bytes, CallError>) {
         let response = match result {
             Ok(reply) => match HelloReply::decode(reply) {
-                Ok(reply) => self.read(other, &reply),
+                Ok(reply) => self.interpret(other, &reply),
                 Err(error) => {
                     Some(PeerResponse { release: error.to_string(), ..PeerResponse::default() })
                 }

@@ -107,6 +107,30 @@ struct CallSchedule {
     prompted: BTreeSet<NodeId>,
 }
 
+impl CallSchedule {
+    fn new(began: Instant) -> Self {
+        Self { began, next_call: began, unknown_nodes: BTreeMap::new(), prompted: BTreeSet::new() }
+    }
+}
+
+/// A round in which every other member is checked for a reset.
+struct MemberRound {
+    /// The leader when the round began.
+    leader: Option<NodeId>,
+    /// The members that have not responded in this round.
+    unchecked: BTreeSet<NodeId>,
+    next_attempt: Instant,
+    ends: Instant,
+}
+
+impl MemberRound {
+    /// Returns whether the round's time is up, or another server has become the leader.
+    fn is_over(&self, status: &Status, now: Instant) -> bool {
+        let has_new_leader = status.leader.is_some() && status.leader != self.leader;
+        has_new_leader || now >= self.ends
+    }
+}
+
 impl RunningCheck {
     /// Completes when the node must stop serving its data.
     pub async fn run(self, node: &Node) -> DataProblem {
@@ -119,57 +143,70 @@ impl RunningCheck {
         }
     }
 
+    /// Queries callers, unknown nodes and members until one of them shows that this node's data is
+    /// outdated.
     async fn poll_peers(mut self, node: &Node) -> OutdatedData {
         let clock: Arc<dyn Clock> = Arc::clone(&node.env().clock);
-        let (mut callers, mut status) = (self.peer_records.callers(), node.watch_status());
-        let (mut leader, mut unchecked, began) = (None, BTreeSet::new(), clock.now());
-        let (mut next, mut all_again) = (began, began);
-        let (unknown_nodes, prompted) = Default::default();
-        let mut schedule = CallSchedule { began, next_call: began, unknown_nodes, prompted };
-        let timings = Timings::of_process();
+        let retry_interval = Timings::of_process().pause(RETRY_INTERVAL);
+        let mut callers = self.peer_records.callers();
+        let mut statuses = node.watch_status();
+        let mut schedule = CallSchedule::new(clock.now());
+        let mut round = self.begin_round(node, &node.status());
+
         loop {
-            let now = status.borrow_and_update().clone();
-            let members: Vec<NodeId> = now.members.iter().map(|member| member.id).collect();
-            if now.leader.is_some() && leader != now.leader || all_again <= clock.now() {
-                leader = now.leader;
-                self.refresh_reset_history(node);
-                unchecked = members.iter().copied().filter(|id| *id != self.own.node).collect();
-                next = clock.now();
-                // Without a quorum, the operator needs to know soon whether members hold orders.
-                let serves = self.peer_records.serves();
-                let interval = if serves { MEMBER_POLL_INTERVAL } else { RETRY_INTERVAL };
-                all_again = next + timings.pause(interval);
+            let status = statuses.borrow_and_update().clone();
+            if round.is_over(&status, clock.now()) {
+                round = self.begin_round(node, &status);
             }
+
             // A new server replays memberships from before it joined. It accepts every node until
             // it finds its own id, because its leader may have joined later than those memberships.
-            if members.contains(&self.own.node) {
-                self.peer_records.meet(members);
+            if status.member(self.own.node).is_some() {
+                self.peer_records.meet(status.members.iter().map(|member| member.id));
             }
-            let unknown_nodes = self.due_unknown_nodes(&now, &mut schedule, clock.now());
-            let callers_now = self.peer_records.take_callers();
-            for who in callers_now.union(&unknown_nodes) {
-                let has_called = callers_now.contains(who);
-                if let Some(finding) = self.query(node, *who, has_called, &mut schedule).await {
-                    return finding;
+
+            let unknown_nodes = self.due_unknown_nodes(&status, &mut schedule, clock.now());
+            let new_callers = self.peer_records.take_callers();
+            for peer in new_callers.union(&unknown_nodes) {
+                let has_called = new_callers.contains(peer);
+                if let Some(outdated) = self.query(node, *peer, has_called, &mut schedule).await {
+                    return outdated;
                 }
             }
+
             // The status changes with every write, so the retries need their own timer.
-            if !unchecked.is_empty() && next <= clock.now() {
-                self.find_splits(node, &mut unchecked).await;
-                next = clock.now() + timings.pause(RETRY_INTERVAL);
+            if !round.unchecked.is_empty() && clock.now() >= round.next_attempt {
+                self.find_splits(node, &mut round.unchecked).await;
+                round.next_attempt = clock.now() + retry_interval;
             }
-            let calls_again = self.call_left_behind(node, &now, &mut schedule).await;
-            let idle = timings.pause(RETRY_INTERVAL);
+
+            let until_next_call = self.call_left_behind(node, &status, &mut schedule).await;
+            let idle_time = until_next_call.unwrap_or(retry_interval).min(retry_interval);
             clock.sleep(PAUSE).await;
-            let is_open = tokio::select! {
+            let is_running = tokio::select! {
                 called = callers.wait_for(|callers| !callers.is_empty()) => called.is_ok(),
-                changed = status.changed() => changed.is_ok(),
-                () = clock.sleep(calls_again.map_or(idle, |again| again.min(idle))) => true,
+                changed = statuses.changed() => changed.is_ok(),
+                () = clock.sleep(idle_time) => true,
             };
-            if !is_open {
+            if !is_running {
                 // This task ends with the node.
                 return std::future::pending().await;
             }
+        }
+    }
+
+    fn begin_round(&mut self, node: &Node, status: &Status) -> MemberRound {
+        self.refresh_reset_history(node);
+
+        // Without a quorum, the operator needs to know soon whether members hold orders.
+        let length = if self.peer_records.serves() { MEMBER_POLL_INTERVAL } else { RETRY_INTERVAL };
+        let now = node.env().clock.now();
+        let members = status.members.iter().map(|member| member.id);
+        MemberRound {
+            leader: status.leader,
+            unchecked: members.filter(|id| *id != self.own.node).collect(),
+            next_attempt: now,
+            ends: now + Timings::of_process().pause(length),
         }
     }
 
@@ -204,15 +241,20 @@ impl RunningCheck {
         status: &Status,
         schedule: &mut CallSchedule,
     ) -> Option<Duration> {
-        let clock = &node.env().clock;
-        let left =
-            self.own.reset_history.resets.last().filter(|_| status.leader == Some(status.node))?;
-        let mut left: Vec<Member> = left.left.iter().cloned().map(raft::member_from_wire).collect();
+        if status.leader != Some(status.node) {
+            return None;
+        }
+
+        let last_reset = self.own.reset_history.resets.last()?;
+        let mut left: Vec<Member> =
+            last_reset.left.iter().cloned().map(raft::member_from_wire).collect();
         left.retain(|one| status.members.iter().all(|member| member.name != one.name));
         if left.is_empty() {
             return None;
         }
-        if schedule.next_call <= clock.now() {
+
+        let clock = &node.env().clock;
+        if clock.now() >= schedule.next_call {
             let replies =
                 left.iter().map(|one| async move { Some((one, self.prompt(one).await?)) });
             for (one, reply) in join_all(replies).await.into_iter().flatten() {
@@ -263,6 +305,19 @@ impl RunningCheck {
         HelloReply::decode(result.ok()?).ok()
     }
 
+    /// Returns the name and addresses that are known of a peer, or else only its id.
+    fn last_known_member(&self, peer: NodeId, now: Instant) -> Member {
+        let record = self.peer_records.known(peer);
+        let split = self.peer_records.splits.all(now).into_iter().find(|it| it.server.id == peer);
+
+        record
+            .announced
+            .or(record.incarnation.map(|incarnation| incarnation.member))
+            .or(split.map(|split| split.server))
+            .unwrap_or_else(|| Member { id: peer, ..Member::default() })
+    }
+
+    /// Queries one peer, and prompts it to query this node if only the peer can be outdated.
     async fn query(
         &mut self,
         node: &Node,
@@ -270,16 +325,11 @@ impl RunningCheck {
         has_called: bool,
         schedule: &mut CallSchedule,
     ) -> Option<OutdatedData> {
-        let known = self.peer_records.known(who);
-        let announced =
-            known.announced.or_else(|| known.incarnation.map(|incarnation| incarnation.member));
-        let mut splits = self.peer_records.splits.all(node.env().clock.now()).into_iter();
-        let announced =
-            announced.or_else(|| Some(splits.find(|split| split.server.id == who)?.server));
-        let announced = announced.unwrap_or_else(|| Member { id: who, ..Member::default() });
+        let announced = self.last_known_member(who, node.env().clock.now());
         let reply = self.hello(&announced).await?;
         self.refresh(node);
         self.refresh_reset_history(node);
+
         match self.side(node, &announced, &reply) {
             Side::Same if has_called => return self.compare(node, who, reply).await,
             // The peer may be an old image with a retired id, which no member calls.
@@ -296,6 +346,7 @@ impl RunningCheck {
             }
             Side::Other(_) | Side::Retired(_) => {}
         }
+
         // Prompt only once, or the two nodes would query each other for ever.
         if self.peer_records.serves() && reply.serves && schedule.prompted.insert(who) {
             self.prompt(&announced).await;
@@ -323,6 +374,7 @@ impl RunningCheck {
             let membership = reply.membership.unwrap_or_default();
             return Some(OutdatedData { what, who: caller, membership });
         }
+
         let name = node.status().name_of(self.own.node);
         if let Some(Successor { member, membership }) = Successor::of(self.own.node, &name, &reply)
             && self.hello(&member).await.is_none()
@@ -333,6 +385,7 @@ impl RunningCheck {
                 membership,
             });
         }
+
         let met = |node| self.own.has_met(node);
         match history::read(self.own.node, &self.own.voters, &response.voters, &met) {
             MembershipEvidence::Continues => {

@@ -203,19 +203,22 @@ pub struct Follower {
 impl Follower {
     /// Checks for a rotation after new entries are applied, until the node stops.
     pub async fn follow(self, node: Node) {
-        let (status, clock) = (node.watch_status(), Arc::clone(&node.env().clock));
-        // The last checkpoint may hold an older token than the log, so wait for the replay.
-        let end = status.borrow().last_index;
+        let status = node.watch_status();
+        let end_at_start = status.borrow().last_index;
+        let mut checked_index = None;
+        let mut seen = Vec::new();
+
         // The log's progress does not wake a receiver of the status, so the loop polls it.
-        let has_replayed = |now: &Status| end.min(now.last_index) <= now.applied;
-        let (mut checked_index, mut seen) = (None, Vec::new());
         while status.has_changed().is_ok() {
-            let applied = status.borrow().applied;
-            let is_due = has_replayed(&status.borrow());
-            if is_due && checked_index.replace(applied) != Some(applied) {
+            let Status { applied, last_index, .. } = *status.borrow();
+            // The last checkpoint may hold an older token than the log, so wait for the replay.
+            let has_replayed = applied >= end_at_start.min(last_index);
+
+            if has_replayed && checked_index != Some(applied) {
+                checked_index = Some(applied);
                 match node.store().read().and_then(|view| values(&view)) {
                     Ok(found) if found != seen => {
-                        self.take(node.env(), &found).await;
+                        self.adopt(node.env(), &found).await;
                         seen = found;
                     }
                     Ok(_) => {}
@@ -227,14 +230,17 @@ impl Follower {
                     }
                 }
             }
-            task_health::rest(&*clock, Timings::of_process().pause(POLL_INTERVAL)).await;
+
+            task_health::rest(&*node.env().clock, Timings::of_process().pause(POLL_INTERVAL)).await;
         }
     }
 
-    async fn take(&self, env: &Env, values: &[Bytes]) {
+    /// Makes the newest of the encrypted passwords this server's token.
+    async fn adopt(&self, env: &Env, values: &[Bytes]) {
         if values.is_empty() || !matches!(self.pki.authority_key_pem(), Ok(Some(_))) {
             return;
         }
+
         let authority = AuthorityHash::of(self.pki.authority_pem().as_bytes());
         let Some(password) = first_decryptable(values, &self.pki) else {
             tracing::warn!(
@@ -247,6 +253,7 @@ impl Follower {
         if before.equals(&password) {
             return;
         }
+
         match replace(env, &self.dir, &before, Token::full(authority, password.clone())).await {
             Ok(()) => {
                 self.current.set(password);

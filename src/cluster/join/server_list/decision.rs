@@ -215,6 +215,20 @@ fn unavailable(server: &str, error: &JoinError) -> String {
     }
 }
 
+/// Lists the addresses of the waiting boards with this name. avahi renames one of two such boards,
+/// so only an address identifies it.
+fn describe_addresses(seen: &[Observation], name: &str) -> String {
+    let mut text = String::new();
+    for observation in seen {
+        if let ServerState::Waiting(address, board) = &observation.state
+            && board.name == name
+        {
+            text += &format!("; {} is at {}", observation.server, address.ip());
+        }
+    }
+    text
+}
+
 /// Checks that the entries are different boards with different names, and that this is one of them.
 fn check_boards(local: &WaitingServer, seen: &[Observation]) -> Result<(), Wait> {
     let own = seen.iter().filter(|one| matches!(one.state, ServerState::Local));
@@ -222,31 +236,25 @@ fn check_boards(local: &WaitingServer, seen: &[Observation]) -> Result<(), Wait>
     let listed = boards.filter(|(one, _)| one.source == Source::Listed);
     let mut boards: Vec<_> = listed.map(|(one, state)| (one.server.as_str(), state)).collect();
     let is_listed = boards.iter().any(|(_, state)| state.process == local.process);
-    boards.extend((!is_listed).then_some(("this board", local)));
-    for (at, (server, state)) in boards.iter().enumerate() {
-        match boards[..at].iter().find(|(_, earlier)| earlier.name == state.name) {
-            Some((other, earlier)) if earlier.process == state.process => {
-                let why = format!("{other} and {server} are the same board");
-                return wait(why, "list each server once in cluster-servers, on every card");
-            }
-            Some((other, _)) => {
-                // avahi renames one of two such boards, so only an address identifies it.
-                let addresses = seen.iter().filter_map(|one| match &one.state {
-                    ServerState::Waiting(address, it) if it.name == state.name => {
-                        Some(format!("; {} is at {}", one.server, address.ip()))
-                    }
-                    ServerState::Waiting(..)
-                    | ServerState::Local
-                    | ServerState::Member(_)
-                    | ServerState::Unknown(_) => None,
-                });
-                let (name, addresses) = (&state.name, String::from_iter(addresses));
-                let why = format!("{other} and {server} both have the name {name}{addresses}");
-                return wait(why, "give one of them another `node-name`, and restart it");
-            }
-            None => {}
-        }
+    if !is_listed {
+        boards.push(("this board", local));
     }
+
+    for (index, (server, state)) in boards.iter().enumerate() {
+        let name = &state.name;
+        let Some((other, earlier)) = boards[..index].iter().find(|(_, it)| it.name == *name) else {
+            continue;
+        };
+        if earlier.process == state.process {
+            let why = format!("{other} and {server} are the same board");
+            return wait(why, "list each server once in cluster-servers, on every card");
+        }
+
+        let addresses = describe_addresses(seen, name);
+        let why = format!("{other} and {server} both have the name {name}{addresses}");
+        return wait(why, "give one of them another `node-name`, and restart it");
+    }
+
     if is_listed {
         return Ok(());
     }
