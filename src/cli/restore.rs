@@ -117,7 +117,10 @@ pub(super) fn run(
     arguments: &RestoreArgs,
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
-    let (config, environment, out) = (&call.config()?, call.world, &mut *call.out);
+    let config = &call.config()?;
+    let environment = call.world;
+    let out = &mut *call.out;
+
     if let Some(step) = arguments.step {
         let result = as_owner(config, arguments, step, out).unwrap_or_else(|failure| {
             let CommandFailure { exit, text, fix } = failure;
@@ -131,11 +134,14 @@ pub(super) fn run(
             "this board is a worker (`agent`) and has no datastore",
         ));
     }
-    let (is_new, of_unit) = (!config.db_dir.exists(), is_service_directory(config, environment));
-    if is_new && of_unit {
+
+    let is_new = !config.db_dir.exists();
+    let is_service = is_service_directory(config, environment);
+    if is_new && is_service {
         create_service_directory(&config.db_dir)?;
     }
-    let done = confirm_and_replace(arguments, of_unit, environment, out);
+
+    let done = confirm_and_replace(arguments, is_service, environment, out);
     if done.is_err() && is_new {
         // This removes the directory only if it is empty.
         drop(fs::remove_dir(&config.db_dir));
@@ -145,7 +151,7 @@ pub(super) fn run(
 
 fn confirm_and_replace(
     arguments: &RestoreArgs,
-    of_unit: bool,
+    is_service: bool,
     environment: &CommandEnvironment,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
@@ -157,32 +163,42 @@ fn confirm_and_replace(
     if !arguments.yes && !confirm("Continue?") {
         return Err(not_confirmed());
     }
-    let mut flags = vec!["--step=replace".to_owned()];
-    flags.extend(preview.named_servers.iter().map(|one| format!("--confirmed={one}")));
-    let replace = |out: &mut dyn Write| {
-        if let ChildMessage::Replaced(report) = child(environment, &flags, out)? {
-            // The restore has succeeded even if the terminal is gone.
-            drop(writeln!(out, "{report}"));
-        }
-        Ok::<(), CommandFailure>(())
-    };
-    if !of_unit {
-        replace(out)?;
+
+    if !is_service {
+        replace(&preview, environment, out)?;
         return Ok(writeln!(out, "Start k3s-server on this board to serve the restored data.")?);
     }
+
     // A closed terminal must not leave the service stopped.
     SigSet::from_iter([Signal::SIGHUP, Signal::SIGINT]).thread_block().map_err(failed)?;
     let was_wanted = unit::is_wanted();
     unit::stop().map_err(failed)?;
-    if let Err(failure) = replace(out) {
+    if let Err(failure) = replace(&preview, environment, out) {
         if was_wanted {
             unit::resume().map_err(failed)?;
         }
         return Err(failure);
     }
+
     unit::start().map_err(|error| failed(format!("the backup is restored, but {error}")))?;
     writeln!(out, "This server now serves the restored data.")?;
     Ok(writeln!(out, "`k3s-server status` shows when K3s and any other servers are ready.")?)
+}
+
+/// Runs the child process that replaces the data, for the servers that the prompt has named.
+fn replace(
+    preview: &RestorePreview,
+    environment: &CommandEnvironment,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
+    let mut flags = vec!["--step=replace".to_owned()];
+    flags.extend(preview.named_servers.iter().map(|server| format!("--confirmed={server}")));
+
+    if let ChildMessage::Replaced(report) = child(environment, &flags, out)? {
+        // The restore has succeeded even if the terminal is gone.
+        drop(writeln!(out, "{report}"));
+    }
+    Ok(())
 }
 
 /// Creates the data directory as the unit's `StateDirectory=` would.
@@ -204,6 +220,7 @@ fn child(
     let mut command = Command::new(std::env::current_exe().map_err(failed)?);
     command.arg("restore").args(flags).args(environment.arguments.iter().skip(2));
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(failed)?;
+
     let lines = child.stdout.take().into_iter().flat_map(|pipe| BufReader::new(pipe).lines());
     let mut result = None;
     for line in lines.map_while(Result::ok) {
@@ -213,6 +230,7 @@ fn child(
             Err(_) => drop(writeln!(out, "{line}")),
         }
     }
+
     let status = child.wait().map_err(failed)?;
     match result {
         Some(ChildMessage::Failed { is_configuration, text, fix }) => {

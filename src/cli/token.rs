@@ -84,13 +84,10 @@ fn rotate(
     waits: bool,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
-    let read = |path: &Path| {
-        let text = fs::read_to_string(path);
-        text.map_err(|error| CommandFailure::failed(format!("{}: {error}", path.display())))
-    };
-    let wanted = file.map(read).transpose()?;
+    let wanted = file.map(read_token_file).transpose()?;
     let env = host::env();
     let connection = ClientTarget::of(config);
+
     let by_rollout = match client::block_on(reconfigure::is_by_rollout(&connection, paths))? {
         // The rotation itself reports any problem with the datastore.
         Err(RolloutError::Older(_) | RolloutError::Record(_)) => false,
@@ -99,34 +96,25 @@ fn rotate(
     if by_rollout {
         client::block_on(reconfigure::rotation::request_rollout(&connection))??;
     }
+
     let rotated = client::block_on(rotate::rotate(&env, config, paths, wanted.as_deref()))?;
-    let k3s_too =
+    let has_changed_k3s =
         rotated.map_err(|error| CommandFailure::failed(error.to_string()).fix(remedy(&error)))?;
     writeln!(
         out,
         "the cluster has a new token; `k3s-server token --show` will print it in a few seconds"
     )?;
     writeln!(out, "{KEPT_FILE_NOTICE}")?;
+
     if by_rollout {
         writeln!(
             out,
             "workers that do not run k3s-server need the new token in their configuration \
              before their next start"
         )?;
-        return client::block_on(async {
-            let begun = reconfigure::rotation::begin_rollout(&connection, &env).await?;
-            rollout::follow(&connection, &begun, waits, out).await
-        })?
-        .map_err(|error| {
-            let failure = CommandFailure::from(error);
-            let text = format!(
-                "the token has changed, but not yet in every board's file: {}",
-                failure.text
-            );
-            CommandFailure { text, ..failure }
-        });
+        return roll_out(&connection, waits, out);
     }
-    if k3s_too {
+    if has_changed_k3s {
         writeln!(
             out,
             "now run this on each of the other servers, one at a time: systemctl restart k3s"
@@ -134,6 +122,30 @@ fn rotate(
         writeln!(out, "workers need the new token in their configuration before their next start")?;
     }
     Ok(())
+}
+
+fn read_token_file(path: &Path) -> Result<String, CommandFailure> {
+    fs::read_to_string(path)
+        .map_err(|error| CommandFailure::failed(format!("{}: {error}", path.display())))
+}
+
+/// Starts the rollout that writes the new token into the boards' files.
+fn roll_out(
+    connection: &ClientTarget,
+    waits: bool,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
+    let result = client::block_on(async {
+        let begun = reconfigure::rotation::begin_rollout(connection, &host::env()).await?;
+        rollout::follow(connection, &begun, waits, out).await
+    })?;
+
+    result.map_err(|error| {
+        let failure = CommandFailure::from(error);
+        let text =
+            format!("the token has changed, but not yet in every board's file: {}", failure.text);
+        CommandFailure { text, ..failure }
+    })
 }
 
 const fn remedy(error: &RotateError) -> &'static str {

@@ -79,21 +79,21 @@ pub enum CredentialsError {
 pub fn read(db_dir: &Path) -> Result<K3sCredentials, CredentialsError> {
     let (authority_path, authority) = read_with_path(db_dir, &[TLS, "ca.crt"])?;
     let (key_path, key) = read_with_path(db_dir, &[TLS, "ca.key"])?;
-    let (token_path, token) = read_with_path(db_dir, &[TOKEN])?;
-
+    let (token_path, token_file) = read_with_path(db_dir, &[TOKEN])?;
     check_authority_pair((&authority_path, &authority), (&key_path, &key))?;
 
-    let token = String::from_utf8_lossy(&token).trim().to_owned();
-    let parsed = Token::parse(&token)
+    let line = String::from_utf8_lossy(&token_file).trim().to_owned();
+    let token = Token::parse(&line)
         .map_err(|error| CredentialsError::Token { path: token_path.clone(), error })?;
     let hash = AuthorityHash::of(&authority);
-    if parsed.authority != Some(hash) {
+    if token.authority != Some(hash) {
         return Err(CredentialsError::Authority { path: token_path, authority: authority_path });
     }
 
-    Ok(K3sCredentials { token, password: parsed.password, authority, key, hash })
+    Ok(K3sCredentials { token: line, password: token.password, authority, key, hash })
 }
 
+/// Returns the path and the contents of a file below `db_dir`.
 fn read_with_path(db_dir: &Path, names: &[&str]) -> Result<(PathBuf, Vec<u8>), CredentialsError> {
     let path = db_dir.join(names.join("/"));
     match read_below(db_dir, names) {

@@ -98,40 +98,57 @@ struct Worker<'a> {
     volumes_after: Instant,
 }
 
+/// The publisher of the reports' results, for `status` and the journal.
+#[derive(Default)]
+struct LinkPublisher {
+    has_published: bool,
+    problem: Option<LinkProblem>,
+}
+
+impl LinkPublisher {
+    fn publish(&mut self, problem: Option<LinkProblem>) {
+        if self.has_published && self.problem == problem {
+            return;
+        }
+        link::publish(problem.as_ref());
+
+        // The text of a network error varies, so only another kind of problem is logged.
+        let previous_fix = self.problem.as_ref().map(|it| &it.fix);
+        if !self.has_published || previous_fix != problem.as_ref().map(|it| &it.fix) {
+            match &problem {
+                Some(LinkProblem { why, .. }) => {
+                    tracing::info!("this worker takes no part in rollouts for now: {why}");
+                }
+                None => tracing::info!("this worker takes part in rollouts"),
+            }
+        }
+
+        *self = Self { has_published: true, problem };
+    }
+}
+
 /// Reports to the servers until the future is dropped.
 pub async fn run(config: &Config, env: &Env) {
     let mut local = BoardAgent::of_host(env, config);
     let mut worker = Worker::new(config, env);
-    let (mut k3s, mut last_error) = (K3sWatch::new(config), None::<Option<LinkProblem>>);
+    let mut k3s = K3sWatch::new(config);
+    let mut link = LinkPublisher::default();
     probe::request(config, Vec::new());
+
     loop {
         let state = local.state(k3s.probe_health(env.clock.now()).await.state);
         let before = worker.known.k3s.clone();
         let had_key = !worker.known.key.is_empty();
         let response = worker.report(&state).await;
+
         // The cluster has lost this worker's key in a restore, and with it the Node or K3s' CA.
         let is_registered_again = had_key && response.as_ref().is_ok_and(|it| !it.key.is_empty());
         // K3s' agent reads its token once, and retries forever if the hash in it is outdated.
         if is_registered_again || (state.k3s != K3sState::Ready && worker.has_new_token(&before)) {
             local.restart_k3s();
         }
-        let problem = |why: &String| {
-            worker.name_problem.clone().unwrap_or_else(|| LinkProblem::unreachable(why))
-        };
-        let error = response.as_ref().err().map(problem);
-        if last_error.as_ref() != Some(&error) {
-            link::publish(error.as_ref());
-        }
-        // The text of a network error varies, so only another kind of problem is logged.
-        let fix = |problem: Option<LinkProblem>| problem.map(|it| it.fix);
-        if last_error.replace(error.clone()).map(fix) != Some(fix(error.clone())) {
-            match error {
-                Some(LinkProblem { why, .. }) => {
-                    tracing::info!("this worker takes no part in rollouts for now: {why}")
-                }
-                None => tracing::info!("this worker takes part in rollouts"),
-            }
-        }
+        link.publish(response.as_ref().err().map(|why| worker.problem(why)));
+
         let response = response.unwrap_or_default();
         if let Some(volumes) = response.volumes {
             worker.volumes_after = env.clock.now() + Timings::of_process().pause(VOLUMES_INTERVAL);
@@ -144,6 +161,7 @@ pub async fn run(config: &Config, env: &Env) {
             env.clock.sleep(POWEROFF_INTERVAL).await;
             continue;
         }
+
         match &response.order {
             Some(order) => local.order(order),
             None => local.renew_if_urgent(&config.node_name, &state),
@@ -151,6 +169,7 @@ pub async fn run(config: &Config, env: &Env) {
         if response.has_volume_jobs {
             worker.start_volume_agent();
         }
+
         let pause = if response.is_busy { BUSY_INTERVAL } else { INTERVAL };
         env.clock.sleep(Timings::of_process().pause(pause)).await;
     }
@@ -189,7 +208,7 @@ impl<'a> Worker<'a> {
         if known.configured != config.named_servers_text() {
             known.servers.clear();
         }
-        let (proof_after, proof_backoff) = (env.clock.now(), PROOF_BACKOFF_MIN);
+
         let refused = fs::read_to_string(config.db_dir.join(REFUSED_NAME_FILE));
         let was_refused = refused.is_ok_and(|name| name == config.node_name);
         let claim = NameClaim { id: env.entropy.next_u64(), was_refused };
@@ -198,34 +217,49 @@ impl<'a> Worker<'a> {
             env,
             known,
             last: None,
-            proof_after,
-            proof_backoff,
+            proof_after: env.clock.now(),
+            proof_backoff: PROOF_BACKOFF_MIN,
             claim,
             name_problem: None,
-            volumes_after: proof_after,
+            volumes_after: env.clock.now(),
         }
+    }
+
+    /// Returns the problem to show for a report that has failed.
+    fn problem(&self, why: &str) -> LinkProblem {
+        self.name_problem.clone().unwrap_or_else(|| LinkProblem::unreachable(why))
+    }
+
+    /// Returns the hosts and ports of the configured servers, and then those of the known ones.
+    fn server_endpoints(&self) -> Vec<(String, u16)> {
+        let mut urls = self.config.named_servers();
+        urls.extend(self.known.servers.iter().filter_map(|url| ServerUrl::parse(url).ok()));
+
+        let mut endpoints = Vec::new();
+        for url in urls {
+            endpoints.push((url.host().to_owned(), url.join_port()));
+            if let Some(port) = url.fallback_port() {
+                endpoints.push((url.host().to_owned(), port));
+            }
+        }
+        endpoints
     }
 
     /// Sends a report to the server that responded last, else to the configured one, else to any
     /// other.
     async fn report(&mut self, state: &BoardState) -> Result<WorkerResponse, String> {
         if let Some(address) = self.last.take()
-            && let Ok(response) = self.visit(address, state).await
+            && let Ok(response) = self.report_to(address, state).await
         {
             return Ok(response);
         }
-        let mut urls = self.config.named_servers();
-        urls.extend(self.known.servers.iter().filter_map(|url| ServerUrl::parse(url).ok()));
-        let ports = |url: &ServerUrl| [Some(url.join_port()), url.fallback_port()];
-        let targets = urls
-            .iter()
-            .flat_map(|url| ports(url).into_iter().flatten().map(move |port| (url, port)));
+
         let mut failures = Vec::new();
-        for (url, port) in targets.collect::<Vec<_>>() {
-            let found = names::addresses(url.host(), port);
+        for (host, port) in self.server_endpoints() {
+            let found = names::addresses(&host, port);
             let found = tokio::time::timeout(CONNECT_TIMEOUT, found).await;
             for address in found.into_iter().flatten().flatten() {
-                match self.visit(address, state).await {
+                match self.report_to(address, state).await {
                     Ok(response) => return Ok(response),
                     // Another server has not seen both boards, and would accept a clone.
                     Err(why) if self.name_problem.as_ref().is_some_and(|it| it.why == why) => {
@@ -235,6 +269,7 @@ impl<'a> Worker<'a> {
                 }
             }
         }
+
         failures.truncate(FAILURES_SHOWN);
         Err(if failures.is_empty() {
             "the server's name cannot be resolved".to_owned()
@@ -243,66 +278,77 @@ impl<'a> Worker<'a> {
         })
     }
 
-    async fn visit(
+    async fn report_to(
         &mut self,
         address: SocketAddr,
         state: &BoardState,
     ) -> Result<WorkerResponse, String> {
-        let visit =
-            tokio::time::timeout(CONNECT_TIMEOUT, WorkerSession::open(self.env, address)).await;
-        let visit = visit.map_err(|_| "the connection timed out")?.map_err(text)?;
-        let response = tokio::time::timeout(REPORT_TIMEOUT, self.send_report(&visit, state)).await;
-        let response: WorkerResponse =
-            serde_json::from_slice(&response.map_err(text)??).map_err(text)?;
-        let key = if response.key.is_empty() { &self.known.key } else { &response.key };
-        let (authority, servers) = (visit.authority().to_string(), response.servers.clone());
-        let configured = self.config.named_servers_text();
-        let mut k3s = self.known.k3s.clone();
-        if authority != self.known.authority || k3s.authorities.is_empty() {
-            k3s.authorities = vec![authority.clone()];
-        }
-        k3s.version = response.k3s_version;
-        response.k3s_authority.iter().for_each(|hash| k3s.set_authority(hash));
-        let known = Membership { authority, key: key.clone(), servers, configured, k3s };
-        if known != self.known {
-            self.known = known;
-            if let Err(error) = self.keep().await {
-                tracing::warn!(%error, "cannot write {}", self.file().display());
-            }
-        }
+        let opened = tokio::time::timeout(CONNECT_TIMEOUT, WorkerSession::open(self.env, address));
+        let session = opened.await.map_err(|_| "the connection timed out")?.map_err(text)?;
+
+        let sent = tokio::time::timeout(REPORT_TIMEOUT, self.send_report(&session, state));
+        let bytes = sent.await.map_err(text)??;
+        let response: WorkerResponse = serde_json::from_slice(&bytes).map_err(text)?;
+
+        self.update_membership(session.authority().to_string(), &response).await;
         self.last = Some(address);
         self.name_problem = None;
         self.set_refused(false).await;
         Ok(response)
     }
 
+    /// Stores the facts about the cluster that a server with the CA `authority` has sent.
+    async fn update_membership(&mut self, authority: String, response: &WorkerResponse) {
+        let mut known = self.known.clone();
+        if !response.key.is_empty() {
+            known.key.clone_from(&response.key);
+        }
+        known.servers.clone_from(&response.servers);
+        known.configured = self.config.named_servers_text();
+
+        if authority != known.authority || known.k3s.authorities.is_empty() {
+            known.k3s.authorities = vec![authority.clone()];
+        }
+        known.authority = authority;
+        known.k3s.version = response.k3s_version;
+        if let Some(hash) = &response.k3s_authority {
+            known.k3s.set_authority(hash);
+        }
+
+        if known != self.known {
+            self.known = known;
+            if let Err(error) = self.keep().await {
+                tracing::warn!(%error, "cannot write {}", self.file().display());
+            }
+        }
+    }
+
     /// Authenticates with the worker's key if the server belongs to the known cluster and still
     /// accepts the key, and otherwise with the token.
     async fn send_report(
         &mut self,
-        visit: &WorkerSession,
+        session: &WorkerSession,
         state: &BoardState,
     ) -> Result<Vec<u8>, String> {
-        let name = self.config.node_name.clone();
-        // A server of another cluster must not get the key. Its refusal shows that it supports
-        // workers.
-        let is_known = self.known.authority == visit.authority().to_string();
-        let own = || (self.known.key.clone(), state.clone(), addresses());
-        let (key, state, addresses): (_, BoardState, _) =
-            if is_known { own() } else { Default::default() };
-        let poweroff = poweroff_files::relay(state.facts.boot.as_deref(), None);
-        let request = WorkerRequest {
-            name: name.clone(),
-            key,
-            state,
-            addresses,
-            poweroff,
+        let mut request = WorkerRequest {
+            name: self.config.node_name.clone(),
             claim: self.claim,
             password_id: password::replacement_id(),
-            refusal: None,
-            wants_volumes: self.volumes_after <= self.env.clock.now(),
+            wants_volumes: self.env.clock.now() >= self.volumes_after,
+            ..WorkerRequest::default()
         };
-        match visit.send(encode(&request)).await {
+
+        // A server of another cluster must not get the key. Its refusal shows that it supports
+        // workers.
+        let is_known = self.known.authority == session.authority().to_string();
+        if is_known {
+            request.key.clone_from(&self.known.key);
+            request.state = state.clone();
+            request.addresses = addresses();
+        }
+        request.poweroff = poweroff_files::relay(request.state.facts.boot.as_deref(), None);
+
+        match session.send(encode(&request)).await {
             Ok(response) if is_known => return Ok(response.to_vec()),
             Ok(_) => return Err("the server responded without requiring authentication".to_owned()),
             Err(WorkerRequestError::Refused(status)) if status.code() == Code::Unauthenticated => {}
@@ -311,19 +357,25 @@ impl<'a> Worker<'a> {
             }
             Err(error) => return Err(self.note_failure(error).await),
         }
+        self.register(session).await
+    }
+
+    /// Proves the token, and returns the response with this worker's new key.
+    async fn register(&mut self, session: &WorkerSession) -> Result<Vec<u8>, String> {
         let now = self.env.clock.now();
         if now < self.proof_after {
             return Err("the server has not accepted this worker's token".to_owned());
         }
         self.proof_after = now + self.proof_backoff;
         self.proof_backoff = (self.proof_backoff * 2).min(PROOF_BACKOFF_MAX);
+
         let request = WorkerRequest {
-            name,
-            addresses: self::addresses(),
+            name: self.config.node_name.clone(),
+            addresses: addresses(),
             claim: self.claim,
             ..WorkerRequest::default()
         };
-        match visit.prove(self.env, &self.token()?.password, encode(&request)).await {
+        match session.prove(self.env, &self.token()?.password, encode(&request)).await {
             Ok(response) => Ok(response),
             Err(error) => Err(self.note_failure(error).await),
         }
@@ -357,9 +409,10 @@ impl<'a> Worker<'a> {
             return;
         }
         let path = self.config.db_dir.join(REFUSED_NAME_FILE);
-        let stored = match is_refused {
-            true => small_file::replace(self.env, &path, self.config.node_name.as_bytes()).await,
-            false => small_file::remove(&*self.env.disk, &path),
+        let stored = if is_refused {
+            small_file::replace(self.env, &path, self.config.node_name.as_bytes()).await
+        } else {
+            small_file::remove(&*self.env.disk, &path)
         };
         if let Err(error) = stored {
             tracing::warn!(%error, "cannot update {}", path.display());

@@ -193,6 +193,7 @@ impl WorkerEndpoint {
         if node.status().members.iter().any(|member| member.name == name) {
             return Err(self.refuse(request, HOLDER_IS_SERVER));
         }
+
         let RevisedRecord { value, revision } =
             record::get::<RegisteredWorkers>(node).map_err(unavailable)?;
         let mut workers = value.unwrap_or_default();
@@ -205,6 +206,7 @@ impl WorkerEndpoint {
             // K3s would reject the node password of the new card.
             password::forget_of_worker(node, name).await.map_err(|it| unavailable(it.into()))?;
         }
+
         if WORKERS_MAX < workers.keys.len() {
             return Err(Status::out_of_range(format!(
                 "rollouts support at most {WORKERS_MAX} workers"
@@ -213,6 +215,7 @@ impl WorkerEndpoint {
         if !record::swap(node, revision, Some(&workers)).await.map_err(unavailable)? {
             return Err(Status::unavailable("another worker registered at the same time"));
         }
+
         tracing::info!(
             "the worker {name} has authenticated with the token and now takes part in rollouts"
         );
@@ -244,25 +247,41 @@ impl WorkerEndpoint {
         if workers.value.unwrap_or_default().keys.get(name) != Some(&digest(key)) {
             return Err(Status::unauthenticated("no worker is registered with this name and key"));
         }
+
         // Until root has published its facts, the boot and the name of the Node are unknown.
         if let Some(boot) = &state.facts.boot {
             if self.names().is_clone(name, boot, self.server.view().state(name).is_some()) {
                 return Err(self.refuse(&request, "a worker with a clone of this SD card"));
             }
             // A `poweroff` must not wait for a quorum. The next report repeats the id.
-            if let Some(id) = request.password_id.filter(|_| node.status().leader.is_some())
+            if let Some(id) = request.password_id
+                && node.status().leader.is_some()
                 && let Err(error) = self.forget_lost_password(&request, id).await
             {
                 tracing::info!("cannot delete the previous node password of {name} yet: {error}");
             }
         }
-        let stored = || blocking(|| volumes::stored(&node.store().read().ok()?).ok());
+
         let own_node = state.facts.node.as_ref().map_or(&**name, NodeName::as_str);
-        let volumes = request.wants_volumes.then(stored).flatten();
-        let volumes = volumes.map(|all| VolumeDirectories::of_node(&all, own_node));
+        let volumes = if request.wants_volumes { self.volumes_of(own_node) } else { None };
         Ok(WorkerResponse { volumes, ..self.assign_jobs(request).await })
     }
 
+    /// Returns the directories of a Node's volumes, or `None` if the store cannot be read.
+    fn volumes_of(&self, node: &str) -> Option<Vec<VolumeDirectories>> {
+        let all = blocking(|| volumes::stored(&self.server.node.store().read().ok()?).ok())?;
+        Some(VolumeDirectories::of_node(&all, node))
+    }
+
+    /// Adds the cluster's token to a job that writes it into the worker's configuration.
+    fn with_token(&self, mut order: JobOrder) -> JobOrder {
+        if matches!(&order.task, JobTask::Act(action) if action.needs_token()) {
+            order.token = Some(self.password.password().text());
+        }
+        order
+    }
+
+    /// Records a worker's state, and returns what the worker has to do.
     async fn assign_jobs(
         &self,
         WorkerRequest { name, state, addresses, poweroff, .. }: WorkerRequest,
@@ -273,9 +292,13 @@ impl WorkerEndpoint {
             self.server.visited(&name, state);
             return WorkerResponse { poweroff: Some(poweroff), ..WorkerResponse::default() };
         }
-        if let Some(node) = state.facts.node.as_ref().filter(|_| !addresses.is_empty()) {
+
+        if let Some(node) = &state.facts.node
+            && !addresses.is_empty()
+        {
             address::forget_of_worker(&self.server.node, node.as_str(), &addresses).await;
         }
+
         let view = self.server.view();
         let is_due =
             view.rollout.as_ref().and_then(|one| sequencing::due(one, &view, &name)).is_some();
@@ -283,11 +306,8 @@ impl WorkerEndpoint {
         let job = if is_due { self.server.due_now(&name).await } else { None };
         let job = job.filter(|job| state.busy_reason().is_none() && !state.has_begun(job.id));
         self.server.visited(&name, state);
-        let order = job.map(|job| {
-            let needs_token = matches!(&job.task, JobTask::Act(action) if action.needs_token());
-            let token = needs_token.then(|| self.password.password().text());
-            JobOrder { token, ..job }
-        });
+        let order = job.map(|job| self.with_token(job));
+
         let volume_jobs = self.server.boards.own::<VolumeJobs>().unwrap_or_default();
         let has_volume_jobs = volume_jobs.boards.contains(&name);
         WorkerResponse {
@@ -310,14 +330,19 @@ impl WorkerHandler for WorkerEndpoint {
             let request: WorkerRequest = serde_json::from_slice(&message).map_err(|_| {
                 Status::invalid_argument("the request is not a valid worker report")
             })?;
-            if let Some(refusal) = request.refusal.clone().filter(|_| knows_token) {
+            if let Some(refusal) = request.refusal.clone()
+                && knows_token
+            {
                 self.record_refusal(refusal);
                 return Ok(Bytes::new());
             }
-            let mut response = match knows_token {
-                true => self.enrol(&request).await?,
-                false => self.handle_report(request).await?,
+
+            let mut response = if knows_token {
+                self.enrol(&request).await?
+            } else {
+                self.handle_report(request).await?
             };
+
             let members = self.server.node.status().members;
             response.servers = members.iter().flat_map(|one| one.peer_urls.clone()).collect();
             let boards = &self.server.boards;

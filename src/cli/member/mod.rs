@@ -443,6 +443,7 @@ async fn remove(
     let channel = connection.open().await?;
     majority(&channel).await?;
     let roll = ClusterMembers::gather(connection, channel).await?;
+
     if roll.find(wanted).is_err()
         && missing_servers::give_up(connection, wanted)
             .await
@@ -453,10 +454,13 @@ async fn remove(
             "{wanted} was dropped by a cluster reset, and is no longer reported as missing"
         )?);
     }
+
     let row = roll.find(wanted)?;
-    let name = roll.find(row.name()).is_ok().then(|| row.name());
-    let node = NodeOfMember::find(connection, row.id(), name, out).await?;
+    // While a replacement joins, two members have the same name.
+    let unique_name = if roll.find(row.name()).is_ok() { Some(row.name()) } else { None };
+    let node = NodeOfMember::find(connection, row.id(), unique_name, out).await?;
     let volumes = volumes::VolumesOfMember::find(connection, row.id(), out).await?;
+
     let numbers = consequence(&roll, row);
     let question = format!(
         "{numbers}\n{} cannot return with its current data; it can only join again as a new \
@@ -466,11 +470,13 @@ async fn remove(
     if !is_certain && !confirm_while_connected(&question).await {
         return Err(AdminError::NotConfirmed);
     }
+
     let after = roll.without(row.id());
     // Skip the drain if the cluster will reject the removal, or if the board is down and cannot
     // stop its pods.
     let is_orderly = row.live_status.is_some() && after.needed() <= after.reachable;
     node.prepare(is_orderly, ignores_budgets, out)?;
+
     let removal = async {
         if is_orderly && !without_last_copy {
             volumes.make_last_copies(connection, out).await?;
@@ -480,15 +486,16 @@ async fn remove(
         let removed = client.member_remove(pb::MemberRemoveRequest { id: row.member.id }).await;
         removed.map_err(|status| refused(&status, &numbers))
     };
-    let through = match removal.await {
+    let responding_member = match removal.await {
         Ok(reply) => reply.into_inner().header.map(|header| header.member_id),
         Err(error) => {
             node.undo_cordon(out)?;
             return Err(error);
         }
     };
+
     writeln!(out, "{} ({}) was removed from the cluster", row.name(), row.id())?;
-    node.finish(through == Some(row.member.id), out)?;
+    node.finish(responding_member == Some(row.member.id), out)?;
     volumes.print_moves(out)?;
     writeln!(out, "{after}")?;
     Ok(())

@@ -33,35 +33,27 @@ impl VolumesOfMember {
                 return Ok(Self::default());
             }
         };
-        let index = state.boards.iter().position(|board| board.member == member.get());
-        let Some(index) = index.filter(|_| state.policy.is_some()) else {
+        if state.policy.is_none() {
+            return Ok(Self::default());
+        }
+        let Some(index) = state.boards.iter().position(|board| board.member == member.get()) else {
             return Ok(Self::default());
         };
+
+        // From here on, the state describes the cluster after the removal.
         let board = state.boards.remove(index);
-        let mut found = Self { server: board.name.clone(), ..Self::default() };
+
+        let mut volumes = Vec::new();
         for volume in state.volumes.values().filter(|it| schedule::is_scheduled(&state, it)) {
-            let (record, name) = (state.record(&volume.name), volume.label());
-            let copies = || record.repositories.iter().filter(|it| it.newest().is_some());
             if volume.node == board.node {
-                found.volumes.push(volume.clone());
-                if !volume.options.excludes.is_empty() {
-                    let paths = volume.options.excludes.join(", ");
-                    let line = format!(
-                        "no copy of {name} has {paths}; these paths stay in {}",
-                        volume.path.display()
-                    );
-                    writeln!(out, "{}", one_line(&line))?;
-                }
-            } else if copies().any(|it| it.target.server() == Some(&board.name)) {
-                let has_another = copies().any(|it| state.has_target(&it.target));
-                let which = if has_another { "a copy" } else { "the only copy" };
-                let line = format!(
-                    "that board holds {which} of {name}; its older generations leave with it"
-                );
-                writeln!(out, "{}", one_line(&line))?;
+                volumes.push(volume.clone());
+                print_excluded_paths(volume, out)?;
+            } else {
+                print_lost_copy(&state, volume, &board.name, out)?;
             }
         }
-        Ok(found)
+
+        Ok(Self { server: board.name, volumes })
     }
 
     /// Backs up each volume, after the drain has stopped its app.
@@ -98,4 +90,39 @@ impl VolumesOfMember {
         let Some(volume) = self.volumes.first() else { return Ok(()) };
         writeln!(out, "to move its apps, run `{}`", one_line(&advice::move_command(&volume.node)))
     }
+}
+
+/// Prints the paths of a volume that no backup contains, if there are any.
+fn print_excluded_paths(volume: &Volume, out: &mut dyn Write) -> io::Result<()> {
+    if volume.options.excludes.is_empty() {
+        return Ok(());
+    }
+
+    let line = format!(
+        "no copy of {} has {}; these paths stay in {}",
+        volume.label(),
+        volume.options.excludes.join(", "),
+        volume.path.display()
+    );
+    writeln!(out, "{}", one_line(&line))
+}
+
+/// Prints a warning if the server that leaves holds a copy of another board's volume.
+fn print_lost_copy(
+    remaining: &VolumeClusterState,
+    volume: &Volume,
+    server: &str,
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let record = remaining.record(&volume.name);
+    let copies: Vec<_> = record.repositories.iter().filter(|it| it.newest().is_some()).collect();
+    if !copies.iter().any(|copy| copy.target.server() == Some(server)) {
+        return Ok(());
+    }
+
+    let has_another = copies.iter().any(|copy| remaining.has_target(&copy.target));
+    let which = if has_another { "a copy" } else { "the only copy" };
+    let name = volume.label();
+    let line = format!("that board holds {which} of {name}; its older generations leave with it");
+    writeln!(out, "{}", one_line(&line))
 }

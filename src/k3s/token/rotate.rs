@@ -26,6 +26,8 @@ use k3s_server_settings::config::{Config, Secret};
 const OUTCOME_TIMEOUT: Duration = Duration::from_mins(3);
 const POLL: Duration = Duration::from_secs(1);
 
+const SERVER_CA: &str = "tls/server-ca.crt";
+
 /// The reason why a rotation has failed, or is not known to have succeeded.
 #[derive(Debug, Error)]
 pub enum RotateError {
@@ -68,31 +70,50 @@ pub async fn rotate(
         Some(text) => Token::parse(text)?.password,
         None => Password::random(env),
     };
-    let taken = credentials::read(&config.db_dir)?;
+    let credentials = credentials::read(&config.db_dir)?;
     let store = ClientTarget::of(config);
-    let ca = server_file(&config.data_dir, "tls/server-ca.crt");
-    let by_k3s = paths.is_handed_over() && ca.exists();
-    if !by_k3s && store.read_tokens().await?.bootstrap.opens_with(&taken.password.text()) {
+
+    let has_local_k3s = paths.is_handed_over() && server_file(&config.data_dir, SERVER_CA).exists();
+    if !has_local_k3s
+        && store.read_tokens().await?.bootstrap.opens_with(&credentials.password.text())
+    {
         return Err(RotateError::Elsewhere);
     }
-    store.announce(sealed(env, &taken, &new)).await?;
-    if by_k3s {
-        let read =
-            |path: PathBuf| fs::read(&path).map_err(|source| RotateError::Io { path, source });
-        let authority = read(ca)?;
-        let line = read(server_file(&config.data_dir, "token"))?;
-        let now = password_of(&String::from_utf8_lossy(&line));
-        let port = config.text("https-listen-port").parse().unwrap_or(6443);
-        let supervisor = Supervisor { port, authority: &authority, password: &now };
-        // Repeating the command with the same token completes a rotation whose rollout did not
-        // begin.
-        if !store.read_tokens().await?.bootstrap.opens_with(&new.text()) {
-            let answer = supervisor.rotate(&Secret::new(new.text())).await;
-            confirm(&store, &new, answer).await?;
-        }
+
+    store.announce(sealed(env, &credentials, &new)).await?;
+    if has_local_k3s {
+        rotate_in_k3s(config, &store, &new).await?;
     }
-    let settled = store.settle(sealed(env, &taken, &new)).await;
-    settled.map(|()| by_k3s).map_err(|error| RotateError::Unconfirmed(error.to_string()))
+
+    let settled = store.settle(sealed(env, &credentials, &new)).await;
+    settled.map_err(|error| RotateError::Unconfirmed(error.to_string()))?;
+    Ok(has_local_k3s)
+}
+
+/// Makes this board's K3s encrypt its bootstrap data with the new password.
+async fn rotate_in_k3s(
+    config: &Config,
+    store: &dyn TokenStore,
+    new: &Password,
+) -> Result<(), RotateError> {
+    let authority = read_server_file(config, SERVER_CA)?;
+    let token_file = read_server_file(config, "token")?;
+    let password = password_of(&String::from_utf8_lossy(&token_file));
+    let port = config.text("https-listen-port").parse().unwrap_or(6443);
+    let supervisor = Supervisor { port, authority: &authority, password: &password };
+
+    // Repeating the command with the same token completes a rotation whose rollout did not begin.
+    if store.read_tokens().await?.bootstrap.opens_with(&new.text()) {
+        return Ok(());
+    }
+
+    let response = supervisor.rotate(&Secret::new(new.text())).await;
+    confirm(store, new, response).await
+}
+
+fn read_server_file(config: &Config, name: &str) -> Result<Vec<u8>, RotateError> {
+    let path = server_file(&config.data_dir, name);
+    fs::read(&path).map_err(|source| RotateError::Io { path, source })
 }
 
 /// Finds out from the datastore whether K3s has taken the token. K3s continues after a timeout, and

@@ -69,12 +69,15 @@ pub fn run(
     on_shutdown: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let config = &loaded.config;
-    let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());
+    let notifier = Notifier::from_environment();
+    let phases = Phases::from_environment();
     let text = format!("worker of {}, no datastore here", config.named_servers_text());
+
     let filter = std::env::var("K3S_SERVER_LOG").ok();
     let _logs =
         logging::init(&LogOptions { debug: config.debug, filter }).map_err(io::Error::other)?;
     logging::announce_warnings(&loaded.problems);
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let ended = runtime.block_on(async {
         let shutdown = Shutdown::new();
@@ -82,30 +85,42 @@ pub fn run(
         phases.set(StartupPhase::Ready, text.as_str());
         notifier.status(&text);
         notifier.ready();
-        let alive = async {
-            loop {
-                notifier.watchdog();
-                // The status file on the boot partition repeats this text.
-                match link::state() {
-                    Some(Err(problem)) => notifier.status(&format!("{text}; {}", problem.why)),
-                    Some(Ok(())) | None => notifier.status(&text),
-                }
-                clock.sleep(ALIVE_INTERVAL).await;
-            }
-        };
+
+        let all_tasks = join5(
+            notify_systemd(&notifier, &text, clock),
+            server_address::follow(config, clock),
+            own_address::follow(clock),
+            undervoltage::count(clock),
+            tasks,
+        );
         tokio::select! {
             _ = shutdown.begun() => {}
-            _ = join5(alive, server_address::follow(config, clock), own_address::follow(clock), undervoltage::count(clock), tasks) => {}
+            _ = all_tasks => {}
         }
+
         notifier.stopping();
         on_shutdown.await;
         phases.set(StartupPhase::Stopping, "stopped");
         signals.abort();
         Ok(())
     });
+
     // A lookup cannot be cancelled, and takes long if the DNS server is down.
     runtime.shutdown_background();
     ended
+}
+
+/// Resets systemd's watchdog and updates the unit's status text, until the future is dropped. The
+/// status file on the boot partition repeats that text.
+async fn notify_systemd(notifier: &Notifier, text: &str, clock: &dyn Clock) {
+    loop {
+        notifier.watchdog();
+        match link::state() {
+            Some(Err(problem)) => notifier.status(&format!("{text}; {}", problem.why)),
+            Some(Ok(())) | None => notifier.status(text),
+        }
+        clock.sleep(ALIVE_INTERVAL).await;
+    }
 }
 
 #[cfg(test)]
