@@ -49,31 +49,25 @@ impl RestoreRequest {
     /// Opens `named`: a file, the name of a backup on this server or in S3, or a quarantine
     /// directory.
     pub async fn open(config: &Config, env: &Env, named: &Path) -> Result<Self, RestoreError> {
-        let directory = backup::directory(config);
-        let paths = [named.to_owned(), directory.join(named), config.db_dir.join(named)];
-        let found = paths.iter().find(|path| match path.starts_with(&directory) {
-            true => exists_in_time(&directory, path),
-            false => env.disk.exists(path).unwrap_or(false),
-        });
-        // An inaccessible file is reported as such, not as missing.
-        let is_hidden = |path: &&PathBuf| path.is_absolute() && env.disk.exists(path).is_err();
-        let found = found.or(paths.first().filter(is_hidden));
-        let quarantine_dir = found
-            .filter(|path| path.is_dir() && crate::recovery::quarantined::is_quarantine_name(path));
-        let file = match found.filter(|_| quarantine_dir.is_none()) {
-            Some(path) => Some((path.clone(), open(env, path)?)),
-            None => None,
-        };
-        let quarantine_dir =
-            quarantine_dir.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
-        let has_own = matches!(token::load(env, &config.db_dir), Ok(Some(_)));
+        let mut file = None;
+        let mut quarantine_dir = None;
+        if let Some(path) = Self::find_on_disk(config, env, named) {
+            if path.is_dir() && crate::recovery::quarantined::is_quarantine_name(&path) {
+                quarantine_dir = Some(std::path::absolute(&path).unwrap_or(path));
+            } else {
+                file = Some((path.clone(), open(env, &path)?));
+            }
+        }
+
+        let has_stored_token = matches!(token::load(env, &config.db_dir), Ok(Some(_)));
         let given = match &config.token {
             // A server that has its own token does not wait for the file.
-            Some(TokenSource::File(path)) if has_own && !path.exists() => None,
+            Some(TokenSource::File(path)) if has_stored_token && !path.exists() => None,
             Some(source) => Some(token::obtain(env, source).await?.password),
             None => None,
         };
         let of_k3s = rotate::token_of_k3s(&config.data_dir);
+
         Ok(Self {
             named: named.to_owned(),
             file,
@@ -83,6 +77,27 @@ impl RestoreRequest {
             confirmed: Vec::new(),
             allows_older: false,
         })
+    }
+
+    /// Searches for `named` as a path, then among the backups, and then in the data directory.
+    fn find_on_disk(config: &Config, env: &Env, named: &Path) -> Option<PathBuf> {
+        let backups = backup::directory(config);
+        for path in [named.to_owned(), backups.join(named), config.db_dir.join(named)] {
+            let exists = if path.starts_with(&backups) {
+                exists_in_time(&backups, &path)
+            } else {
+                env.disk.exists(&path).unwrap_or(false)
+            };
+            if exists {
+                return Some(path);
+            }
+        }
+
+        // An inaccessible file is reported as such, not as missing.
+        if named.is_absolute() && env.disk.exists(named).is_err() {
+            return Some(named.to_owned());
+        }
+        None
     }
 
     async fn file(
@@ -100,7 +115,8 @@ impl RestoreRequest {
             return Ok((path.clone(), open(env, &made)?));
         }
         let name = self.named.to_str().filter(|name| !name.contains('/'));
-        if let Some(name) = name.filter(|_| config.backups.s3.is_on())
+        if let Some(name) = name
+            && config.backups.s3.is_on()
             && let Some(path) = backup::fetch(config, env, name, &scratch.join("s3")).await?
         {
             return Ok((self.named.clone(), open(env, &path)?));
@@ -298,7 +314,9 @@ fn scan(
     database: &mut EtcdDatabase,
     objects: &mut BoardObjects,
 ) -> Result<(u64, BootstrapKeys), RestoreError> {
-    let (mut changes, mut last, mut of_k3s) = (0, (0, 0), BTreeMap::new());
+    let mut changes = 0;
+    let mut last = (0, 0);
+    let mut of_k3s = BTreeMap::new();
     loop {
         let page = database.page()?;
         if page.is_empty() {

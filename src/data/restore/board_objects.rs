@@ -99,7 +99,8 @@ impl BoardObjects {
     /// Returns the prompt's line about a backup that a newer K3s has written, as after the loss of
     /// all cards.
     pub(super) fn release_warning(&self, replaced: &Self) -> Option<String> {
-        let (then, now) = (self.releases.values().max()?, replaced.releases.values().max()?);
+        let then = self.releases.values().max()?;
+        let now = replaced.releases.values().max()?;
         (now < then).then(|| {
             format!(
                 "The backup is from K3s {then}, but the servers run the older {now}. Run \

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use k3s_server_base::env::Env;
-use k3s_server_base::proto::node::{HelloReply, Inventory, InventoryRequest, QuarantinedData};
+use k3s_server_base::proto::node::{Inventory, InventoryRequest, QuarantinedData};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::split_brain::inventory::{Recency, recency};
 use k3s_server_cluster::split_brain::sides;
@@ -65,13 +65,21 @@ impl Copies {
         others: &[Member],
         responses: &PeerResponses,
     ) {
-        let differs = |reply: &&HelloReply| reply.yields && reply.revision != data.revision;
         for server in others {
-            let Some(reply) = responses.get(&server.id).filter(differs) else { continue };
-            let (side, last, revision) = (sides::id(reply), reply.last, reply.revision);
-            let (cluster, digest) = (data.cluster, !data.digest);
-            let waiting =
-                QuarantinedData { cluster, side, last, revision, digest, ..Default::default() };
+            let Some(reply) = responses.get(&server.id) else { continue };
+            if !reply.yields || reply.revision == data.revision {
+                continue;
+            }
+
+            let waiting = QuarantinedData {
+                cluster: data.cluster,
+                side: sides::id(reply),
+                last: reply.last,
+                revision: reply.revision,
+                // Any value serves that differs from the digest of `data`.
+                digest: !data.digest,
+                ..Default::default()
+            };
             self.all.push((server.name.clone(), waiting));
         }
     }
@@ -85,7 +93,8 @@ impl Copies {
     /// Fails if a server has data that continues `data`.
     pub(super) fn refuse_if_older(&self, data: &QuarantinedData) -> Result<(), RestoreError> {
         let Some((server, newer)) = self.newer_than(data).cloned() else { return Ok(()) };
-        let (name, revision) = (data.name.clone(), data.revision);
+        let name = data.name.clone();
+        let revision = data.revision;
         Err(RestoreError::NewerData { name, revision, server, newer: Box::new(newer) })
     }
 
@@ -95,7 +104,8 @@ impl Copies {
         let same = self.all.iter().find(|(_, other)| recency(data, other) == Recency::Same);
         // Data that left the present side without a restore is an old image, whose last writes no
         // other server has had.
-        let newer = self.newer_than(data).filter(|_| present != Some(data.side));
+        let newer = if present == Some(data.side) { None } else { self.newer_than(data) };
+
         match same.or(newer) {
             Some((server, other)) => {
                 OtherCopy::Quarantined { server: server.clone(), name: other.name.clone() }
@@ -136,38 +146,54 @@ pub async fn other_copies(
     names: &[&str],
 ) -> Result<Vec<OtherCopy>, RestoreError> {
     let dir = &config.db_dir;
-    let LocalData { identity, authority, mut history, .. } = LocalData::from_small_files(env, dir)?;
+    let here = LocalData::from_small_files(env, dir)?;
     let side = sides::id_of(&known_resets::load(env, dir));
-    let present = identity.map(|identity| Reference { cluster: identity.cluster, side });
-    let is_in_cluster = |name: &&str| {
-        present.is_some_and(|one| diverged_writes::has_no_own_writes(env, &dir.join(name), one))
-    };
-    if names.iter().all(is_in_cluster) {
+    let present = here.identity.map(|identity| Reference { cluster: identity.cluster, side });
+    if names.iter().all(|name| cluster_has_all_writes(env, &dir.join(name), present)) {
         return Ok(vec![OtherCopy::InCluster; names.len()]);
     }
+
     with_scratch_dir(env, async |scratch| {
-        let this = Member { name: config.node_name.clone(), ..Member::default() };
-        let mut inventories = BTreeMap::new();
-        if let Some(authority) = &authority {
-            let client =
-                PeerClient::new(env, scratch, identity::random_node(env), authority).await?;
-            let responses = client.query(&mut history).await;
-            let wanted =
-                InventoryRequest { former_members: true, quarantined: true, last_write: false };
-            inventories = client.add_inventories(&mut history, &responses, wanted).await;
-        }
-        let mut copies =
-            Copies::collect(config, env, scratch, &history.left(&this), inventories).await;
-        copies.all.retain(|(server, one)| *server != this.name || !names.contains(&&*one.name));
-        let mut found = Vec::new();
+        let mut remaining = copies_on_all_servers(config, env, scratch, here).await?;
+        remaining
+            .all
+            .retain(|(server, data)| *server != config.node_name || !names.contains(&&*data.name));
+
+        let mut copies = Vec::new();
         for name in names {
-            found.push(match inventory::describe(env, &dir.join(name), scratch).await {
-                _ if is_in_cluster(name) => OtherCopy::InCluster,
-                Ok(data) => copies.other_copy(&data, present.map(|present| present.side)),
+            let path = dir.join(name);
+            copies.push(match inventory::describe(env, &path, scratch).await {
+                _ if cluster_has_all_writes(env, &path, present) => OtherCopy::InCluster,
+                Ok(data) => remaining.other_copy(&data, present.map(|present| present.side)),
                 Err(why) => OtherCopy::Unknown(why),
             });
         }
-        Ok(found)
+        Ok(copies)
     })
     .await
+}
+
+fn cluster_has_all_writes(env: &Env, quarantine_dir: &Path, cluster: Option<Reference>) -> bool {
+    cluster.is_some_and(|cluster| diverged_writes::has_no_own_writes(env, quarantine_dir, cluster))
+}
+
+/// Lists the quarantine directories of this server and of the servers that respond.
+async fn copies_on_all_servers(
+    config: &Config,
+    env: &Env,
+    scratch: &Path,
+    here: LocalData,
+) -> Result<Copies, RestoreError> {
+    let mut history = here.history;
+    let mut inventories = BTreeMap::new();
+    if let Some(authority) = &here.authority {
+        let client = PeerClient::new(env, scratch, identity::random_node(env), authority).await?;
+        let responses = client.query(&mut history).await;
+        let wanted =
+            InventoryRequest { former_members: true, quarantined: true, last_write: false };
+        inventories = client.add_inventories(&mut history, &responses, wanted).await;
+    }
+
+    let local = Member { name: config.node_name.clone(), ..Member::default() };
+    Ok(Copies::collect(config, env, scratch, &history.left(&local), inventories).await)
 }

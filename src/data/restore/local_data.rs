@@ -35,7 +35,8 @@ impl LocalData {
     pub(super) fn from_small_files(env: &Env, dir: &Path) -> Result<Self, RestoreError> {
         let Some(identity) = Identity::load(env, dir)? else { return Ok(Self::default()) };
         let contacts = join::contacts(env, dir).ok().flatten().unwrap_or_default();
-        let (members, mut history) = (start_check::members(&contacts), ReplacedHistory::default());
+        let members = start_check::members(&contacts);
+        let mut history = ReplacedHistory::default();
         history.add_own(&members, known_resets::load(env, dir), Vec::new());
         let authority = credentials::read(dir).ok().map(|taken| Credentials {
             cluster: identity.cluster.get(),

@@ -86,7 +86,8 @@ impl PeerClient {
             Pki::establish(env, &tls, CertificateOwner { cluster, node }, &Names::loopback())
                 .await?;
         let metadata = CallMetadata::new(cluster, 0, &*env.entropy);
-        let (incarnation, own) = (metadata.incarnation, Member { id: node, ..Member::default() });
+        let incarnation = metadata.incarnation;
+        let own = Member { id: node, ..Member::default() };
         let peers = Peers::new(pki, metadata, &own, Arc::clone(&env.entropy));
         let finder = ProbeClient { cluster, node, incarnation, transport: Arc::new(peers.clone()) };
         Ok(Self { finder, peers })
@@ -101,7 +102,8 @@ impl PeerClient {
     /// to `history`.
     pub(super) async fn query(&self, history: &mut ReplacedHistory) -> PeerResponses {
         let Self { finder, .. } = self;
-        let (mut queried, mut responses) = (vec![finder.node], PeerResponses::new());
+        let mut queried = vec![finder.node];
+        let mut responses = PeerResponses::new();
         loop {
             let mut next: Vec<Member> = history.members().cloned().collect();
             // A board whose card was replaced responds at the old address under a new id.

@@ -90,16 +90,19 @@ impl Restore<'_> {
     ) -> Result<RestorePlan, RestoreError> {
         let Self { config, env, request, scope } = *self;
         let backup = LoadedBackup::read(config, env, request, scratch).await?;
-        let is_new = here.identity.is_none() && request.given.is_some();
-        backup.check(scope != RestoreScope::Alone || is_new)?;
+        let is_new_card = here.identity.is_none();
+        let is_new_card_with_token = is_new_card && request.given.is_some();
+        backup.check(scope != RestoreScope::Alone || is_new_card_with_token)?;
         check_space(env, &config.db_dir, &backup)?;
-        let node = here.identity.map_or_else(|| identity::random_node(env), |one| one.node);
-        let (authority, mut history) =
-            choose_authority(config, here, &backup, &server(config, node), scope)?;
-        let authority = match authority {
+
+        let node = here.identity.map_or_else(|| identity::random_node(env), |local| local.node);
+        let (kept_authority, mut history) =
+            choose_authority(config, here, &backup, &local_member(config, node), scope)?;
+        let authority = match kept_authority {
             Some(authority) => authority,
             None => new_authority(env, scratch).await?,
         };
+
         // The preview calls under a random id, because this server is running and is queried too.
         let caller = if step == Step::Preview { identity::random_node(env) } else { node };
         let others = PeerClient::new(env, scratch, caller, &authority).await?;
@@ -107,38 +110,41 @@ impl Restore<'_> {
         if scope == RestoreScope::Alone {
             self.refuse_if_others_have_quorum(here, scratch, node, &authority, &responses).await?;
         }
+
         // Always a new id: a copy of this card from before the restore has the old one.
-        let server = server(config, identity::random_node(env));
-        // The prompt runs the comparison of quarantined data, while this server still serves.
-        let compared = request.quarantine_dir.as_deref();
-        let compared = compared.filter(|_| step == Step::Preview && !request.allows_older);
-        let quarantined = compared.is_some();
+        let server = local_member(config, identity::random_node(env));
+
+        let quarantine_dir = self.quarantine_dir_to_compare(step);
+        let quarantined = quarantine_dir.is_some();
         let wanted = InventoryRequest { former_members: true, quarantined, last_write: false };
         let mut inventories = others.add_inventories(&mut history, &responses, wanted).await;
         let keeps_cluster = here.identity.is_some_and(|own| own.cluster.get() == authority.cluster);
         if keeps_cluster && !responses.contains_key(&node) {
             self.add_local_former_members(&mut history, scratch).await;
         }
+
         let mut not_asked = Vec::new();
-        if let Some(path) = compared {
+        if let Some(path) = quarantine_dir {
             let data = inventory::describe(env, path, scratch).await;
             let data = data.map_err(|why| RestoreError::Quarantine { path: path.into(), why })?;
             let found = (&mut responses, &mut inventories);
             others.wait_for_restarts(&mut history, &server, found, wanted).await;
+
             let left = history.left(&server);
             let mut copies = Copies::collect(config, env, scratch, &left, inventories).await;
             copies.add_waiting(&data, &left, &responses);
             copies.refuse_if_older(&data)?;
             not_asked = copies.not_asked;
         }
+
         let mut recipients = find_recipients(&history, &server, responses);
-        recipients.retain(|(one, reply)| match step {
+        recipients.retain(|(member, reply)| match step {
             // A server on another side may be the real cluster, and this one a spare board.
-            Step::Preview => history.is_on_same_side(one.id),
+            Step::Preview => history.is_on_same_side(member.id),
             Step::Replace => request.confirmed.contains(&reply.incarnation),
         });
         others.reserve(&server.name, &recipients).await?;
-        let is_new_card = here.identity.is_none();
+
         Ok(RestorePlan {
             backup,
             authority,
@@ -149,6 +155,15 @@ impl Restore<'_> {
             not_asked,
             is_new_card,
         })
+    }
+
+    /// Returns the quarantine directory to restore, if `step` must check that no server has newer
+    /// data. The prompt runs that check, while this server still serves.
+    fn quarantine_dir_to_compare(&self, step: Step) -> Option<&Path> {
+        if step != Step::Preview || self.request.allows_older {
+            return None;
+        }
+        self.request.quarantine_dir.as_deref()
     }
 
     /// Adds the former members that this server's data knows, for a server that does not respond.
@@ -204,7 +219,7 @@ fn find_recipients(
     responders.filter(|(_, reply)| reply.self_.is_some()).collect()
 }
 
-fn server(config: &Config, id: NodeId) -> Member {
+fn local_member(config: &Config, id: NodeId) -> Member {
     Member { id, name: config.node_name.clone(), ..Member::default() }
 }
 
@@ -236,46 +251,63 @@ fn choose_authority(
         }
         return Ok((None, here.history.revision_only()));
     }
-    let origin = backup.database.origin();
+
     let of_backup = match &backup.secrets {
         BackupSecrets::Authority(opened) => opened.as_ref().map(|(_, authority)| authority.clone()),
         BackupSecrets::None | BackupSecrets::OfK3s(_) => None,
     };
-    let id = |authority: &Option<Credentials>| Some(ClusterId::new(authority.as_ref()?.cluster));
+    let backup_cluster = of_backup.as_ref().map(cluster_of);
     // A damaged card may have lost the CA that the backup contains.
-    let own = here.identity.map(|identity| identity.cluster);
-    let own = own.filter(|own| here.authority.is_some() || Some(*own) == id(&of_backup));
+    let local_cluster = here
+        .identity
+        .map(|identity| identity.cluster)
+        .filter(|cluster| here.authority.is_some() || Some(*cluster) == backup_cluster);
     let has_followers = scope == RestoreScope::All && !here.history.left(server).is_empty();
-    let (authority, mut history) = match cluster::choose(own, id(&of_backup), has_followers) {
+
+    let source = cluster::choose(local_cluster, backup_cluster, has_followers);
+    let (authority, mut history) = match source {
         ClusterIdentitySource::Both => (of_backup, here.history.clone()),
         ClusterIdentitySource::Own => (here.authority.clone(), here.history.clone()),
         ClusterIdentitySource::OfBackup => (of_backup, here.history.revision_only()),
         ClusterIdentitySource::New => (None, here.history.revision_only()),
     };
-    if let Some(origin) = origin.filter(|origin| Some(origin.cluster) == id(&authority)) {
+
+    if let Some(origin) = backup.database.origin()
+        && Some(origin.cluster) == authority.as_ref().map(cluster_of)
+    {
         history.add_backup(backup.database.members(), &origin.records)?;
     }
     history.own = here.identity.map(|identity| identity.node);
     Ok((authority, history))
 }
 
+fn cluster_of(authority: &Credentials) -> ClusterId {
+    ClusterId::new(authority.cluster)
+}
+
+/// Refuses a trial on a server that belongs to a cluster, or is configured for one.
 fn check_spare(config: &Config, here: &LocalData, server: &Member) -> Result<(), RestoreError> {
-    let peers = here.members.iter().filter(|one| one.id != server.id);
-    let found = match (names(peers), &config.start) {
-        (peers, _) if !peers.is_empty() => format!("this server is in a cluster with {peers}"),
-        (_, StartMode::Join(_)) => "this server's configuration has `server`".to_owned(),
-        (_, StartMode::Listed) => "this server's configuration has `cluster-servers`".to_owned(),
-        _ if config.cluster_address.is_some() => {
-            "this server's configuration has `cluster-address`".to_owned()
-        }
-        _ => return Ok(()),
+    let peers = names(here.members.iter().filter(|member| member.id != server.id));
+    if !peers.is_empty() {
+        return Err(RestoreError::NoSpare(format!("this server is in a cluster with {peers}")));
+    }
+
+    let key = if matches!(config.start, StartMode::Join(_)) {
+        "server"
+    } else if matches!(config.start, StartMode::Listed) {
+        "cluster-servers"
+    } else if config.cluster_address.is_some() {
+        "cluster-address"
+    } else {
+        return Ok(());
     };
-    Err(RestoreError::NoSpare(found))
+    Err(RestoreError::NoSpare(format!("this server's configuration has `{key}`")))
 }
 
 async fn new_authority(env: &Env, scratch: &Path) -> Result<Credentials, RestoreError> {
     let Identity { cluster, node, .. } = Identity::random(env);
-    let (tls, names) = (scratch.join(TLS), Names::loopback());
+    let tls = scratch.join(TLS);
+    let names = Names::loopback();
     let (pki, _issued) =
         Pki::establish(env, &tls, CertificateOwner { cluster, node }, &names).await?;
     Ok(Credentials {

@@ -51,7 +51,8 @@ pub async fn prepare(
     credentials: RestoredCredentials,
     progress: &mut dyn FnMut(ConversionProgress),
 ) -> Result<ConversionSummary, ConversionError> {
-    let (made, staged) = (dir.join(RESTORING).join(STATE), stage::new_state(dir));
+    let made = dir.join(RESTORING).join(STATE);
+    let staged = stage::new_state(dir);
     let (applied, summary) =
         convert::convert(env, &made, DrainOn::Thread, source, node, progress).await?;
     // A pending import that was never started is discarded.

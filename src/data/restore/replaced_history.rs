@@ -46,7 +46,8 @@ impl ReplacedHistory {
     /// Reads the history from a stopped server's state and log. Also returns the server's members.
     pub fn of_data(view: &ReadTxn, wal: &Wal) -> Result<(Self, Vec<Member>), String> {
         let tail = stored::tail(view, wal)?;
-        let (state, members) = (wal.hard_state(), start_check::members(&tail.membership));
+        let state = wal.hard_state();
+        let members = start_check::members(&tail.membership);
         let term = state.vote.map(|vote| vote.term).max(state.last.map(|last| last.term));
         let mut history =
             Self { term: term.unwrap_or_default(), revision: view.revision(), ..Self::default() };
@@ -121,25 +122,43 @@ impl ReplacedHistory {
         self.add(&[], Vec::new(), removed.collect());
     }
 
-    /// Adds the response of the server `who` to the node `own`.
-    pub fn add_response(&mut self, own: NodeId, who: NodeId, reply: &HelloReply) {
-        let mut members = reply.membership.as_ref().map(start_check::members).unwrap_or_default();
-        let resets = sides::resets(reply).to_vec();
-        self.responding.insert(who);
-        // If the peer lacks one of this server's resets, this server may be a rehearsal and the
-        // peer the real cluster.
-        let knows = |id: &u64| resets.iter().any(|one| one.id == *id);
-        let is_ordered = self.own_resets.contains(&reply.ordered_to);
-        if reply.last.is_none() || is_ordered || self.own_resets.iter().all(knows) {
-            self.same_side.insert(who);
+    /// Adds the response that the server `peer` has sent to the node `caller`.
+    pub fn add_response(&mut self, caller: NodeId, peer: NodeId, reply: &HelloReply) {
+        self.responding.insert(peer);
+        if self.is_from_same_side(reply) {
+            self.same_side.insert(peer);
         }
+
+        let mut members = reply.membership.as_ref().map(start_check::members).unwrap_or_default();
         // A server that waits for admission is in no membership.
-        members.extend(reply.self_.clone().filter(|one| one.id != 0).map(raft::member_from_wire));
-        let (retired, retired_reason) = (reply.retired, reply.retired_reason.clone());
-        let of_own = (own, NodeRecord { retired, retired_reason, ..NodeRecord::default() });
-        self.add(&members, resets, Vec::from_iter(retired.then_some(of_own)));
+        if let Some(responder) = &reply.self_
+            && responder.id != 0
+        {
+            members.push(raft::member_from_wire(responder.clone()));
+        }
+
+        let mut nodes = Vec::new();
+        if reply.retired {
+            let retired_reason = reply.retired_reason.clone();
+            let record = NodeRecord { retired: true, retired_reason, ..NodeRecord::default() };
+            nodes.push((caller, record));
+        }
+
+        self.add(&members, sides::resets(reply).to_vec(), nodes);
         self.term = self.term.max(Term::new(reply.vote.as_ref().map_or(0, |vote| vote.term)));
         self.revision = self.revision.max(Revision::new(reply.revision));
+    }
+
+    /// Returns whether the responder has no data, is on this server's side, or is ordered to join it.
+    fn is_from_same_side(&self, reply: &HelloReply) -> bool {
+        if reply.last.is_none() || self.own_resets.contains(&reply.ordered_to) {
+            return true;
+        }
+
+        // If the peer lacks one of this server's resets, this server may be a rehearsal and the
+        // peer the real cluster.
+        let peer_resets = sides::resets(reply).iter().map(|reset| reset.id).collect();
+        self.own_resets.is_subset(&peer_resets)
     }
 
     /// Returns a history with only the revision. Clients of the replaced cluster have seen its

@@ -52,7 +52,9 @@ pub(super) fn warning(plan: &RestorePlan, here: &LocalData, scope: RestoreScope)
 pub(super) fn flags_warning(backup: &LoadedBackup) -> String {
     let differing = backup.differing_flags.iter().flat_map(|all| all.iter());
     let lines = differing.map(|one| {
-        let (flag, here, restored) = (one.flag, &one.here, one.cluster.value());
+        let flag = one.flag;
+        let here = &one.here;
+        let restored = one.cluster.value();
         format!(
             "{flag} is {restored} in the backup, and {here} in this server's file. The cluster \
              gets the backup's value; put that into the file that you keep.\n"
@@ -69,7 +71,8 @@ pub(super) fn restored(
 ) -> String {
     let previous =
         quarantine_dir.map(|path| format!("; the previous data is in {}", path.display()));
-    let (path, previous) = (backup.path.display(), previous.unwrap_or_default());
+    let path = backup.path.display();
+    let previous = previous.unwrap_or_default();
     format!("Restored {keys} keys from {path} at revision {revision}{previous}")
 }
 

@@ -16,6 +16,7 @@ use super::backup::with_scratch_dir;
 use super::error::RestoreError;
 use super::local_data::LocalData;
 use super::peer_client::{OrderTarget, PeerClient, PeerResponses, RespondingPeer, SideId, names};
+use super::replaced_history::ReplacedHistory;
 
 /// The operator's choice of the data to keep.
 #[derive(Clone, Copy, Debug)]
@@ -57,31 +58,26 @@ pub async fn resolve(
     let LocalData { identity, authority, mut history, .. } =
         LocalData::from_small_files(env, &config.db_dir)?;
     let (own, authority) = identity.zip(authority).ok_or(RestoreError::NotRunning)?;
+
     with_scratch_dir(env, async |scratch| {
         let others = PeerClient::new(env, scratch, identity::random_node(env), &authority).await?;
         // The contacts file of a newly restored server may lack that server's own addresses.
         others.add_addresses(own.node, config.peer_listen.addresses(&config.node_ips));
         let this = Member { id: own.node, name: config.node_name.clone(), ..Member::default() };
         history.add_own(&[this], Vec::new(), Vec::new());
-        let responses = others.query(&mut history).await;
-        let reported = responses.into_values().flat_map(|reply| reply.other_sides);
-        let reported = reported.flat_map(|side| side.servers).map(raft::member_from_wire);
-        history.add_own(&reported.collect::<Vec<_>>(), Vec::new(), Vec::new());
-        let responses = others.query(&mut history).await;
+        let responses = query_all_sides(&others, &mut history).await;
+
         // A copy of this card may respond under the same id.
         let local = responses.get(&own.node).filter(|reply| reply.epoch == own.epoch);
         let local = local.ok_or(RestoreError::NotRunning)?;
-        let (local, lists_split) = (sides::id(local), !local.other_sides.is_empty());
-        let all = history.members().filter_map(|one| {
-            let reply = responses.get(&one.id)?.clone();
-            let current = reply.self_.clone().filter(|current| !current.peer_urls.is_empty());
-            Some((current.map_or_else(|| one.clone(), raft::member_from_wire), reply))
-        });
-        let (kept, replaced) = match divide(all.collect(), local, choice) {
+        let lists_split = !local.other_sides.is_empty();
+        let responders = responding_members(&history, &responses);
+        let (kept, replaced) = match divide(responders, sides::id(local), choice) {
             // This server lists the other side for a while after its last response.
             Err(RestoreError::SplitSeenElsewhere(_)) if lists_split => Err(RestoreError::NoSplit),
             divided => divided,
         }?;
+
         let servers = [members(&kept), members(&replaced)].concat();
         let wanted = InventoryRequest { last_write: true, ..InventoryRequest::default() };
         let inventories = others.inventories(&servers, wanted).await;
@@ -92,16 +88,48 @@ pub async fn resolve(
         if !confirm(&resolution).await {
             return Ok(None);
         }
+
         let sent = send_orders(&others, &servers, &kept, &replaced).await;
         // A server that is still storing its order must not count as serving for another command.
         if !matches!(sent, Err(RestoreError::OrderUnconfirmed(_))) {
             others.release(&servers).await;
         }
         sent?;
+
         let replaced = names(&members(&replaced));
         Ok(Some(format!("Now resyncing: {replaced}. `k3s-server status` shows the progress.")))
     })
     .await
+}
+
+/// Queries the known servers, and then also the servers that they report on other sides.
+async fn query_all_sides(client: &PeerClient, history: &mut ReplacedHistory) -> PeerResponses {
+    let responses = client.query(history).await;
+    let on_other_sides: Vec<Member> = responses
+        .into_values()
+        .flat_map(|reply| reply.other_sides)
+        .flat_map(|side| side.servers)
+        .map(raft::member_from_wire)
+        .collect();
+
+    history.add_own(&on_other_sides, Vec::new(), Vec::new());
+    client.query(history).await
+}
+
+/// Pairs each response with its member. The addresses in a response replace the recorded ones.
+fn responding_members(history: &ReplacedHistory, responses: &PeerResponses) -> Vec<RespondingPeer> {
+    let mut responders = Vec::new();
+    for recorded in history.members() {
+        let Some(reply) = responses.get(&recorded.id) else { continue };
+        let member = match &reply.self_ {
+            Some(current) if !current.peer_urls.is_empty() => {
+                raft::member_from_wire(current.clone())
+            }
+            _ => recorded.clone(),
+        };
+        responders.push((member, reply.clone()));
+    }
+    responders
 }
 
 /// Sends the orders, unless another command is doing so or has done so since the question. Two
@@ -128,10 +156,16 @@ async fn send_orders(
 }
 
 /// Returns whether a server of the kept side still serves, and none has received a new order.
-fn still_serves(kept: &[RespondingPeer], now: &PeerResponses) -> bool {
-    let both = || kept.iter().filter_map(|(one, before)| Some((before, now.get(&one.id)?)));
-    both().any(|(_, now)| sides::serves(now))
-        && both().all(|(before, now)| before.ordered_to == now.ordered_to || !now.yields)
+fn still_serves(kept: &[RespondingPeer], responses: &PeerResponses) -> bool {
+    let mut serves = false;
+    for (member, before) in kept {
+        let Some(now) = responses.get(&member.id) else { continue };
+        if now.yields && now.ordered_to != before.ordered_to {
+            return false;
+        }
+        serves |= sides::serves(now);
+    }
+    serves
 }
 
 /// Describes each side among these servers.
@@ -140,16 +174,22 @@ fn summaries(
     inventories: &BTreeMap<NodeId, Inventory>,
 ) -> Vec<SideSummary> {
     let ids: BTreeSet<u64> = servers.iter().map(|(_, reply)| sides::id(reply)).collect();
-    let summary = |id: u64| {
-        let side = || servers.iter().filter(move |(_, reply)| sides::id(reply) == id);
-        let times = side().filter_map(|(one, _)| Some(inventories.get(&one.id)?.last_write));
-        SideSummary {
-            servers: names(side().map(|(one, _)| one)),
-            last_write: times.max().filter(|time| 0 < *time),
-            bytes: side().map(|(_, reply)| reply.state_bytes).max().unwrap_or_default(),
-        }
-    };
-    ids.into_iter().map(summary).collect()
+
+    let mut summaries = Vec::new();
+    for id in ids {
+        let side: Vec<_> = servers.iter().filter(|(_, reply)| sides::id(reply) == id).collect();
+        let last_write = side
+            .iter()
+            .filter_map(|(member, _)| inventories.get(&member.id))
+            .map(|inventory| inventory.last_write)
+            .max();
+        summaries.push(SideSummary {
+            servers: names(side.iter().map(|(member, _)| member)),
+            last_write: last_write.filter(|time| *time > 0),
+            bytes: side.iter().map(|(_, reply)| reply.state_bytes).max().unwrap_or_default(),
+        });
+    }
+    summaries
 }
 
 fn members(responders: &[RespondingPeer]) -> Vec<Member> {
@@ -165,8 +205,6 @@ fn divide(
     all.retain(|(_, reply)| sides::has_side(reply));
     let (here, mut there): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|(_, reply)| sides::id(reply) == local);
-    let named = there.iter().filter(|(one, _)| other.is_none_or(|name| one.name == name));
-    let chosen: BTreeSet<u64> = named.map(|(_, reply)| sides::id(reply)).collect();
     if there.is_empty() {
         let in_contact = here.iter().filter(|(_, reply)| !reply.other_sides.is_empty());
         let in_contact: Vec<&str> = in_contact.map(|(one, _)| &*one.name).collect();
@@ -174,15 +212,22 @@ fn divide(
             names if names.is_empty() => RestoreError::NoSplit,
             names => RestoreError::SplitSeenElsewhere(names),
         });
-    } else if chosen.is_empty() || 1 < chosen.len() && !keep_local {
+    }
+
+    let named = there.iter().filter(|(one, _)| other.is_none_or(|name| one.name == name));
+    let chosen: BTreeSet<u64> = named.map(|(_, reply)| sides::id(reply)).collect();
+    let is_ambiguous = chosen.len() > 1 && !keep_local;
+    if chosen.is_empty() || is_ambiguous {
         return Err(RestoreError::WhichSide(names(&members(&there))));
     }
     there.retain(|(_, reply)| chosen.contains(&sides::id(reply)));
+
     let (kept, mut replaced) = if keep_local { (here, there) } else { (there, here) };
     // Otherwise the orders would leave no side that serves.
     if !kept.iter().any(|(_, reply)| sides::serves(reply)) {
         return Err(RestoreError::NoQuorum(names(&members(&kept))));
     }
+
     // The cluster would not admit a second server under the name of a running one.
     let duplicates = names(&members(&replaced));
     replaced.retain(|(one, _)| kept.iter().all(|(member, _)| member.name != one.name));

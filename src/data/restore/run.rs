@@ -6,7 +6,7 @@ use std::path::Path;
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::LOCK;
 use k3s_server_base::proto::etcdserverpb::DeleteRangeRequest;
-use k3s_server_base::proto::node::Reset;
+use k3s_server_base::proto::node::{Credentials, Reset};
 use k3s_server_base::types::{ClusterId, unix_millis};
 use k3s_server_cluster::identity::{Identity, MembershipPhase};
 use k3s_server_cluster::join;
@@ -16,14 +16,14 @@ use k3s_server_settings::config::Config;
 use k3s_server_store::command::Command;
 use serde::{Deserialize, Serialize};
 
-use super::backup::{self, RestoreRequest};
+use super::backup::{self, LoadedBackup, RestoreRequest};
 use super::board_objects::BoardObjects;
 use super::error::RestoreError;
 use super::local_data::LocalData;
 use super::peer_client::{OrderTarget, SideId};
 use super::plan::{Restore, RestorePlan, RestoreScope, Step};
 use super::{replace_files, report};
-use crate::conversion::convert::{ConversionSummary, TargetNode};
+use crate::conversion::convert::{ConversionSummary, RestoreAdjustments, TargetNode};
 use crate::conversion::stage::RestoredCredentials;
 use crate::conversion::{ConversionError, ConversionProgress};
 use crate::data_dir::LockedDataDir;
@@ -97,39 +97,47 @@ impl Restore<'_> {
         &self,
         progress: &mut dyn FnMut(ConversionProgress),
     ) -> Result<Outcome, RestoreError> {
-        let (env, dir) = (self.env, &self.config.db_dir);
-        let (was_there, was_empty) =
-            (dir.exists(), env.disk.list(dir).unwrap_or_default().is_empty());
+        let env = self.env;
+        let dir = &self.config.db_dir;
+        let dir_existed = dir.exists();
+        let dir_was_empty = env.disk.list(dir).unwrap_or_default().is_empty();
+
         let locked = LockedDataDir::take(env, dir)?;
         finish_interrupted(env, dir).await?;
         let here = LocalData::read(self.config, env, locked).await?;
+
+        // Reading the data has released the lock.
         let _locked = LockedDataDir::take(env, dir)?;
         let prepared = self.prepare(&here, progress).await;
         if prepared.is_err() {
             // Cleanup errors are ignored, so that the original error is reported.
             drop(replace_files::remove_scratch(dir));
-            if was_empty {
+            if dir_was_empty {
                 drop(env.disk.remove(&dir.join(LOCK)));
             }
-            if !was_there {
+            if !dir_existed {
                 drop(fs::remove_dir(dir));
             }
         }
         let Prepared { plan, summary, password, target } = prepared?;
+
         for password in here.password.iter().chain(&self.request.given) {
             // The configuration or a later backup may still use this token.
             token::remember(env, dir, password).await.map_err(RestoreError::io(dir))?;
         }
         let quarantine_dir = replace_files::replace(env, dir).await?;
+
         if self.scope == RestoreScope::Alone {
             // A restore with K3s' flags has no prompt.
             for line in report::flags_warning(&plan.backup).lines() {
                 tracing::warn!("{line}");
             }
         }
+
         // Last, so that a restore which fails or is interrupted leaves no order behind.
         let sources = std::slice::from_ref(&plan.server);
         let failed = plan.others.order(&plan.recipients, target, sources).await;
+
         Ok(Outcome {
             restored: report::restored(&plan.backup, &summary, quarantine_dir.as_deref())
                 + report::token_note(&here, &plan.backup, &password),
@@ -144,41 +152,78 @@ impl Restore<'_> {
         here: &LocalData,
         progress: &mut dyn FnMut(ConversionProgress),
     ) -> Result<Prepared, RestoreError> {
-        let (env, dir) = (self.env, &self.config.db_dir);
+        let env = self.env;
+        let dir = &self.config.db_dir;
         let mut plan = self.plan(Step::Replace, here, &replace_files::scratch(env, dir)?).await?;
-        let RestorePlan { backup, authority, history, server, .. } = &mut plan;
-        let password = backup.password().or(here.password.as_ref()).or(self.request.given.as_ref());
-        let password = password.cloned().unwrap_or_else(|| Password::random(env));
-        let hash = AuthorityHash::of(&authority.authority_pem);
-        let token = rotation::seal(&*env.entropy, &authority.authority_key_pem, hash, &password);
-        let (id, token) = (env.entropy.next_u64(), token.into());
-        let at_millis = unix_millis(env.clock.wall());
-        let record = Reset { id, restored: true, at_millis, token, ..Reset::default() };
-        let mut succession = history.succession(server, record);
-        succession.left.extend(backup.restored_flags().map(|it| join::flags::record_command(&it)));
+
+        let known_password =
+            plan.backup.password().or(here.password.as_ref()).or(self.request.given.as_ref());
+        let password = known_password.cloned().unwrap_or_else(|| Password::random(env));
+        let record = restore_record(env, &plan.authority, &password);
+        let id = record.id;
+        let adjustments = self.adjustments(&plan, here, record);
+
+        let identity = Identity {
+            cluster: ClusterId::new(plan.authority.cluster),
+            node: plan.server.id,
+            epoch: 0,
+            phase: MembershipPhase::Bootstrapping,
+        };
+        let node = TargetNode { identity, name: &plan.server.name, succession: Some(&adjustments) };
+        let credentials = RestoredCredentials::new(&plan.authority, &password);
+        let LoadedBackup { path, database, .. } = &mut plan.backup;
+        let summary =
+            replace_files::prepare(env, dir, path, database, &node, credentials, progress).await?;
+
+        let target = OrderTarget::Restore { id, side: SideId(plan.history.side_after(id)) };
+        Ok(Prepared { plan, summary, password, target })
+    }
+
+    /// Returns the changes that the restore makes on top of the backup's keys.
+    fn adjustments(
+        &self,
+        plan: &RestorePlan,
+        here: &LocalData,
+        record: Reset,
+    ) -> RestoreAdjustments {
+        let mut adjustments = plan.history.succession(&plan.server, record);
+        let commands = &mut adjustments.left;
+
+        if let Some(flags) = plan.backup.restored_flags() {
+            commands.push(join::flags::record_command(&flags));
+        }
         if matches!(self.scope, RestoreScope::Trial { .. }) {
-            succession.left.push(delete_shared_records());
+            commands.push(delete_shared_records());
         }
         // On a new card, the handover deletes that card's previous password.
         if here.identity.is_some() {
-            succession.left.extend(backup.objects.delete_outdated_passwords(&here.objects));
+            commands.extend(plan.backup.objects.delete_outdated_passwords(&here.objects));
         }
-        let (cluster, node) = (ClusterId::new(authority.cluster), server.id);
-        let identity = Identity { cluster, node, epoch: 0, phase: MembershipPhase::Bootstrapping };
-        let node = TargetNode { identity, name: &server.name, succession: Some(&succession) };
-        let credentials = RestoredCredentials::new(authority, &password);
-        let (origin, source) = (&backup.path, &mut backup.database);
-        let summary =
-            replace_files::prepare(env, dir, origin, source, &node, credentials, progress).await?;
-        let target = OrderTarget::Restore { id, side: SideId(history.side_after(id)) };
-        Ok(Prepared { plan, summary, password, target })
+
+        adjustments
+    }
+}
+
+/// Returns the record of a restore that happens now. It has a random id, and carries `password`,
+/// encrypted with the CA's key.
+fn restore_record(env: &Env, authority: &Credentials, password: &Password) -> Reset {
+    let hash = AuthorityHash::of(&authority.authority_pem);
+    let token = rotation::seal(&*env.entropy, &authority.authority_key_pem, hash, password);
+
+    Reset {
+        id: env.entropy.next_u64(),
+        restored: true,
+        at_millis: unix_millis(env.clock.wall()),
+        token: token.into(),
+        ..Reset::default()
     }
 }
 
 /// Returns the command that deletes the shared records of the backup's cluster, such as its
 /// address.
 fn delete_shared_records() -> Command {
-    let (key, range_end) = ("/k3s-server/".into(), "/k3s-server0".into());
+    let key = "/k3s-server/".into();
+    let range_end = "/k3s-server0".into();
     Command::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
 }
 
