@@ -8,8 +8,8 @@ use crate::generations::{self, BASE_TAG, ResticSnapshot, StoredGeneration};
 use crate::pods::ClaimUser;
 use crate::protocol::{JobResult, Retention, SessionRequest, VolumeTask};
 use crate::records::{
-    BackupPolicy, BackupTarget, BoardSurvey, Generation, RestoreOrder, VolumeAction, VolumeRecord,
-    VolumeRequest,
+    BackupPolicy, BackupTarget, BoardSurvey, Generation, Repository, RestoreOrder, VolumeAction,
+    VolumeRecord, VolumeRequest,
 };
 use crate::restore::advice::VolumeRestore;
 use crate::restore::command::{self, GenerationChoice, RestoreCommand};
@@ -235,6 +235,88 @@ fn a_previous_receiver_keeps_its_repository_for_a_day_after_a_restore() {
         let (volume, previous) = (&state.volumes["pv"], &state.record("pv").repositories[0]);
         assert_eq!(retention::is_superseded(&state, volume, previous, &server("pi-2")), can_go);
     }
+}
+
+/// A named change of the cluster's state.
+type Case = (&'static str, fn(&mut VolumeClusterState));
+
+fn repository<'a>(state: &'a mut VolumeClusterState, name: &str) -> &'a mut Repository {
+    record(state).repository_mut(&server(name))
+}
+
+#[test]
+fn a_previous_receiver_keeps_its_repository_while_anything_about_the_new_one_is_in_doubt() {
+    fn is_superseded(state: &VolumeClusterState) -> bool {
+        let previous = &state.record("pv").repositories[0];
+        retention::is_superseded(state, &state.volumes["pv"], previous, &server("pi-2"))
+    }
+
+    let mut state = surveyed();
+    state.policy.as_mut().unwrap().is_keep_explicit = true;
+    repository(&mut state, "pi-3").generations = vec![generation(1, NOW)];
+    repository(&mut state, "pi-2").generations = vec![generation(2, NOW), generation(3, NOW)];
+    assert!(is_superseded(&state));
+
+    let doubts: [Case; 7] = [
+        ("receiver is off", |it| it.boards[1].is_up = false),
+        ("receiver has restarted", |it| it.surveys.get_mut("pi-2").unwrap().time = 0),
+        ("receiver has a new card", |it| it.boards[1].member = 9),
+        ("new copy is unreadable", |it| repository(it, "pi-2").unreadable = Some("EIO".into())),
+        ("old copy is unreadable", |it| repository(it, "pi-3").unreadable = Some("EIO".into())),
+        ("unrelated data", |it| repository(it, "pi-2").generations[1].past = Some(Vec::new())),
+        ("pending restore", |it| request_move(it, "pi-4")),
+    ];
+    for (doubt, change) in doubts {
+        let mut state = state.clone();
+        change(&mut state);
+        assert!(!is_superseded(&state), "{doubt}");
+    }
+}
+
+/// Returns a cluster with two generations of the deleted volume `pv`, which are 31 days old.
+fn with_long_deleted_volume() -> VolumeClusterState {
+    let mut state = surveyed();
+    state.volumes.clear();
+
+    let time = NOW - 31 * 24 * HOUR;
+    let copies = repository(&mut state, "pi-2");
+    copies.generations = vec![generation(1, time - HOUR), generation(2, time)];
+    copies.successes = 2;
+    state
+}
+
+#[test]
+fn only_continued_generations_of_a_long_unused_volume_are_surplus() {
+    let state = with_long_deleted_volume();
+    assert_eq!(retention::surplus(&state, &server("pi-2"))["pv"], [generation(1, 0).id].into());
+
+    let reasons_to_keep: [Case; 8] = [
+        ("in use", |it| it.volumes = cluster().volumes),
+        ("recent", |it| it.now -= 24 * HOUR),
+        ("of another cluster", |it| repository(it, "pi-2").successes = 0),
+        ("unreadable", |it| repository(it, "pi-2").unreadable = Some("EIO".into())),
+        ("damaged", |state| {
+            repository(state, "pi-2").failure = Some(VolumeFailureKind::Damaged.because(""));
+        }),
+        ("before a shrink", |it| repository(it, "pi-2").generations[0].bytes = 1 << 20),
+        ("not continued", |it| repository(it, "pi-2").generations[1].past = Some(Vec::new())),
+        ("being restored", |it| request_move(it, "pi-4")),
+    ];
+    for (reason, change) in reasons_to_keep {
+        let mut state = state.clone();
+        change(&mut state);
+        assert!(retention::surplus(&state, &server("pi-2")).is_empty(), "{reason}");
+    }
+}
+
+#[test]
+fn one_survey_thins_a_limited_number_of_repositories() {
+    let mut state = with_long_deleted_volume();
+    for number in 0..20 {
+        state.records.insert(format!("pv-{number}"), state.records["pv"].clone());
+    }
+
+    assert_eq!(retention::surplus(&state, &server("pi-2")).len(), 16);
 }
 
 #[test]
