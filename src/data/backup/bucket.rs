@@ -129,24 +129,31 @@ impl Folder {
         &self,
         entries: impl Iterator<Item = &'a ListedFile>,
     ) -> Result<Vec<BackupFile>, BucketError> {
-        let describe = |entry: &ListedFile| {
-            // Stop at a transient error, because every further object would time out as well.
-            let transient_error = Cell::new(None);
-            let open = |range| -> io::Result<Box<dyn io::Read>> {
-                let download = self.bucket.get(&entry.name, range).map_err(|error| {
+        entries.map(|entry| self.describe_entry(entry)).collect()
+    }
+
+    /// Describes one object. It fails only on a transient error, after which every further object
+    /// would time out as well.
+    fn describe_entry(&self, entry: &ListedFile) -> Result<BackupFile, BucketError> {
+        // The label's reader passes on only I/O errors, so the bucket's error is kept here.
+        let last_error = Cell::new(None);
+        let open_range = |range| -> io::Result<Box<dyn io::Read>> {
+            match self.bucket.get(&entry.name, range) {
+                Ok(download) => Ok(Box::new(download)),
+                Err(error) => {
                     let text = error.to_string();
-                    transient_error.set(Some(error).filter(BucketError::is_transient));
-                    io::Error::other(text)
-                });
-                Ok(Box::new(download?))
-            };
-            let read = || label::read(entry.bytes, &open);
-            let file = self.catalog.describe(&self.location, entry, read);
-            transient_error
-                .take()
-                .map_or_else(|| Ok(file.unwrap_or_else(|| self.location.file(entry))), Err)
+                    last_error.set(Some(error));
+                    Err(io::Error::other(text))
+                }
+            }
         };
-        entries.map(describe).collect()
+        let file =
+            self.catalog.describe(&self.location, entry, || label::read(entry.bytes, &open_range));
+
+        if let Some(error) = last_error.take().filter(BucketError::is_transient) {
+            return Err(error);
+        }
+        Ok(file.unwrap_or_else(|| self.location.file(entry)))
     }
 
     /// Returns this cluster's backups in `series`.
@@ -220,8 +227,11 @@ pub async fn fetch(
     into: &Path,
 ) -> Result<Option<PathBuf>, BucketError> {
     let s3 = config.backups.s3.read()?;
-    let (path, unfinished) = (into.join(name), into.join(format!("{name}{}", name::UNFINISHED)));
-    let (disk, name, out) = (Arc::clone(&env.disk), name.to_owned(), unfinished.clone());
+    let path = into.join(name);
+    let unfinished = into.join(format!("{name}{}", name::UNFINISHED));
+    let disk = Arc::clone(&env.disk);
+    let name = name.to_owned();
+    let out = unfinished.clone();
     let fetched = async {
         let file = run_on_thread(move || download(&BucketClient::open(&s3)?, &name, &*disk, &out));
         let Some(file) = file.await? else { return Ok(None) };
@@ -234,32 +244,41 @@ pub async fn fetch(
     fetched.await.inspect_err(|_: &BucketError| drop(env.disk.remove(&unfinished)))
 }
 
+/// Downloads an object to `path`, and returns the unsynced file; `None` if there is no such object.
 fn download(
     bucket: &BucketClient,
     name: &str,
     disk: &dyn Disk,
-    out: &Path,
+    path: &Path,
 ) -> Result<Option<Arc<dyn DiskFile>>, BucketError> {
-    let found = bucket.list()?.into_iter().find(|entry| entry.name == name);
-    let (Some(entry), Some(into)) = (found, out.parent()) else { return Ok(None) };
-    disk.create_dir_all(into)?;
-    if disk.exists(out)? {
-        disk.remove(out)?;
+    let Some(entry) = bucket.list()?.into_iter().find(|entry| entry.name == name) else {
+        return Ok(None);
+    };
+    let Some(directory) = path.parent() else { return Ok(None) };
+
+    disk.create_dir_all(directory)?;
+    if disk.exists(path)? {
+        disk.remove(path)?;
     }
-    let free = disk.free_bytes(into)?;
-    if free < entry.bytes {
-        let (needed, free) = ((entry.bytes >> 20) + 1, free >> 20);
+
+    let free_bytes = disk.free_bytes(directory)?;
+    if free_bytes < entry.bytes {
+        let needed = (entry.bytes >> 20) + 1;
+        let free = free_bytes >> 20;
         let text = format!("{name} needs {needed} MiB on this card, but only {free} MiB are free");
         return Err(io::Error::new(io::ErrorKind::StorageFull, text).into());
     }
-    let (mut from, file) = (bucket.get(name, 0..entry.bytes)?, disk.open(out, Open::Create)?);
-    let (mut piece, mut at) = (vec![0; 256 << 10], 0);
+
+    let mut object = bucket.get(name, 0..entry.bytes)?;
+    let file = disk.open(path, Open::Create)?;
+    let mut piece = vec![0; 256 << 10];
+    let mut offset = 0;
     loop {
-        let length = from.read(&mut piece)?;
+        let length = object.read(&mut piece)?;
         if length == 0 {
             return Ok(Some(file));
         }
-        file.write_at(&piece[..length], at)?;
-        at += length as u64;
+        file.write_at(&piece[..length], offset)?;
+        offset += length as u64;
     }
 }

@@ -147,7 +147,9 @@ impl BackupCatalog {
             return Some(label);
         }
         let label = read();
-        if let (Err(error), None) = (&label, before) {
+        if before.is_none()
+            && let Err(error) = &label
+        {
             let (url, name) = &key;
             tracing::warn!(
                 "cannot read {url}{name}, so it is not counted as a backup and will not be \
@@ -164,7 +166,8 @@ impl BackupCatalog {
 /// file and returns whether it still existed. Every deletion of a backup goes through this
 /// function.
 fn delete(backup: &Deletable<'_>, delete: impl FnOnce() -> io::Result<bool>) -> io::Result<()> {
-    let (file, reason) = (backup.file(), backup.reason());
+    let file = backup.file();
+    let reason = backup.reason();
     let path = file.location.strip_prefix("file://").unwrap_or(&file.location);
     if !file.ours() && !file.copy {
         return Err(io::Error::other(format!(

@@ -12,7 +12,7 @@ const SHRINK_MIN: u64 = 4096;
 /// Returns whether a copy has lost more than half of the bytes of an earlier one.
 pub const fn is_shrink(before: u64, after: u64) -> bool {
     let lost = before.saturating_sub(after);
-    after < lost && SHRINK_MIN <= lost
+    after < lost && lost >= SHRINK_MIN
 }
 
 /// Returns the positions of the copies before a sharp shrink, given the sizes from the oldest on.

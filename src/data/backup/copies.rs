@@ -66,32 +66,41 @@ pub(super) fn plan(
     quota_bytes: u64,
     missed: impl Fn(&str) -> usize,
 ) -> CopyPlan<'_> {
-    let of = |here: bool| all.iter().filter(move |one| (one.server == own) == here);
-    let has_original = |copy: &BackupFile| {
-        let mut files = of(false).flat_map(|one| &one.files);
-        files.any(|file| file.original && file.name == copy.name && file.bytes == copy.bytes)
+    let Some(local) = all.iter().find(|backups| backups.server == own) else {
+        return CopyPlan::default();
     };
-    let kept = of(true).flat_map(|one| &one.files).filter(|file| file.copy && has_original(file));
+
+    let existing = local.files.iter().filter(|file| file.copy && has_original(own, file, all));
     let wanted = lone(all).filter(|(holder, file)| {
         position(own, *holder, file, all).is_some_and(|position| position <= missed(&file.name))
     });
-    let mut copies: Vec<_> = kept.map(|file| (own, file)).chain(wanted).collect();
-    copies.sort_by_key(|(_, file)| std::cmp::Reverse(retention::order(file)));
-    let (mut plan, mut left, mut count) = (CopyPlan::default(), quota_bytes, 0);
-    for (holder, file) in copies {
-        let fits = file.bytes <= left && count < COPIES_MAX;
+    let mut newest_first: Vec<_> = existing.map(|file| (own, file)).chain(wanted).collect();
+    newest_first.sort_by_key(|(_, file)| std::cmp::Reverse(retention::order(file)));
+
+    let mut plan = CopyPlan::default();
+    let mut free_bytes = quota_bytes;
+    let mut count = 0;
+    for (holder, file) in newest_first {
+        let fits = file.bytes <= free_bytes && count < COPIES_MAX;
         if fits {
-            (left, count) = (left - file.bytes, count + 1);
-        }
-        match (fits, holder == own) {
-            (true, false) => plan.fetch.push((holder, file)),
-            (false, true) => plan
-                .delete
-                .extend(Deletable::over_quota(file, of(true).flat_map(|one| one.place(all)))),
-            (true, true) | (false, false) => {}
+            free_bytes -= file.bytes;
+            count += 1;
+            if holder != own {
+                plan.fetch.push((holder, file));
+            }
+        } else if holder == own {
+            plan.delete.extend(Deletable::over_quota(file, local.place(all)));
         }
     }
     plan
+}
+
+/// Returns whether a server other than `own` lists the original of a copy.
+fn has_original(own: NodeId, copy: &BackupFile, all: &[ServerBackups]) -> bool {
+    all.iter()
+        .filter(|backups| backups.server != own)
+        .flat_map(|backups| &backups.files)
+        .any(|file| file.original && file.name == copy.name && file.bytes == copy.bytes)
 }
 
 #[cfg(test)]

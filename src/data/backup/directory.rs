@@ -53,7 +53,8 @@ impl BackupDirectory {
         catalog: Arc<BackupCatalog>,
         stopping: watch::Receiver<bool>,
     ) -> Self {
-        let (server, db_dir) = (config.node_name.clone(), config.db_dir.clone());
+        let server = config.node_name.clone();
+        let db_dir = config.db_dir.clone();
         let disk =
             TargetDisk { inner: Arc::clone(&env.disk), directory: directory(config), stopping };
         Self { env: env.clone(), disk, catalog, server, db_dir }
@@ -155,7 +156,8 @@ impl BackupDirectory {
     /// Lists the backups, including those of K3s and of other clusters, oldest first.
     pub(super) fn list(&self) -> io::Result<Vec<BackupFile>> {
         blocking(|| {
-            let (location, entries) = (self.location(), self.entries()?);
+            let location = self.location();
+            let entries = self.entries()?;
             let copy_list = CopyList::load(&self.env, &self.db_dir);
             self.catalog.keep(&location, &entries);
             let describe = |entry: &ListedFile| {
@@ -180,7 +182,8 @@ impl BackupDirectory {
             ));
         }
         let file = self.disk.open(&path, Open::Read)?;
-        let (end, mut piece) = (file.len()?.min(from.saturating_add(bytes)), Vec::new());
+        let end = file.len()?.min(from.saturating_add(bytes));
+        let mut piece = Vec::new();
         blocking(|| RangeReader::new(file, from..end).read_to_end(&mut piece))?;
         Ok(piece)
     }

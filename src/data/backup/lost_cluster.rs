@@ -62,6 +62,7 @@ pub async fn run(service: BackupService) {
     let clock = &*node.env().clock;
     let mut in_bucket = Vec::new();
     let mut interval = CHECK_INTERVAL / 4;
+
     loop {
         task_health::allow(super::ITERATION_MAX);
         let resets = blocking(|| apply::resets(&node.store().read()?)).unwrap_or_default();
@@ -70,27 +71,31 @@ pub async fn run(service: BackupService) {
             backups::note(|seen| seen.lost = None);
             return task_health::idle(std::future::pending()).await;
         }
+
         // The schedule reports a target that cannot be listed.
         let in_directory = service.directory().list().unwrap_or_default();
-        let publish = |in_bucket: &[BackupFile]| {
-            let members = node.status().members;
-            let names: Vec<&str> = members.iter().map(|member| &*member.name).collect();
-            let lost = choose(&[&in_directory, in_bucket].concat(), &names);
-            backups::note(|seen| seen.lost = lost);
-        };
-        publish(&in_bucket);
+        // The bucket may be slow, so the directory's offer does not wait for it.
+        publish_offer(&service, &in_directory, &in_bucket);
         if let Ok(listed) = in_folder(&service, &S3Texts::default(), Folder::list).await {
             in_bucket = listed.unwrap_or_default();
-            publish(&in_bucket);
+            publish_offer(&service, &in_directory, &in_bucket);
             // A directory with this cluster's backups is not merely an empty mount point.
             if in_directory.iter().any(BackupFile::ours) && backups::seen().lost.is_none() {
                 return task_health::idle(std::future::pending()).await;
             }
         }
+
         // Soon after a start, a NAS may still be booting, and a joining server has no data yet.
         task_health::rest(clock, interval).await;
         interval = (interval * 2).min(compare_every(&service));
     }
+}
+
+fn publish_offer(service: &BackupService, in_directory: &[BackupFile], in_bucket: &[BackupFile]) {
+    let members = service.node().status().members;
+    let names: Vec<&str> = members.iter().map(|member| &*member.name).collect();
+    let lost = choose(&[in_directory, in_bucket].concat(), &names);
+    backups::note(|seen| seen.lost = lost);
 }
 
 /// The backups in this board's directory and bucket.

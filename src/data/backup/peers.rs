@@ -121,7 +121,8 @@ pub(super) async fn fetch(
     };
     let urls = service.node().status().member(from).ok_or_else(gone)?.client_urls.clone();
     let channel = service.connection().to(&urls).open().await.map_err(io::Error::other)?;
-    let (service, file) = (service.clone(), file.clone());
+    let service = service.clone();
+    let file = file.clone();
     let handle = tokio::runtime::Handle::current();
     let work = tokio::task::spawn_blocking(move || {
         handle.block_on(service.source().unless_stopping(copy(&service, channel, &file)))
@@ -131,7 +132,8 @@ pub(super) async fn fetch(
 
 async fn copy(service: &BackupService, channel: Channel, file: &BackupFile) -> io::Result<()> {
     let fill = async |out: &mut PacedWriter<'_>| {
-        let (mut server, mut offset) = (AdminClient::new(channel), 0);
+        let mut server = AdminClient::new(channel);
+        let mut offset = 0;
         loop {
             let read = request(Operation::Read(ReadBackup { name: file.name.clone(), offset }));
             let piece = server.backups(read).await.map_err(io::Error::other)?.into_inner().piece;

@@ -167,7 +167,8 @@ fn reply(
     service: &BackupService,
     OperationResult { files, errors }: OperationResult,
 ) -> BackupsReply {
-    let (trouble, room) = (errors.join("\n"), Some(service.space_for_a_copy()));
+    let trouble = errors.join("\n");
+    let room = Some(service.space_for_a_copy());
     let retention = service.retention().into_iter().collect();
     BackupsReply { files, trouble, room, retention, ..BackupsReply::default() }
 }

@@ -68,9 +68,13 @@ impl<'a> Deletable<'a> {
         let is_original = |it: &BackupFile| it.original && it.name == file.name;
         let later = place.filter(|it| is_original(it) || (it.ours() && order(file) < order(it)));
         let next = later.min_by_key(|it| order(it))?;
-        let reason = "newer copies need the space allowed by `backup-copies`, and another server has the original";
-        (!continuity::is_shrink(file.bytes, next.bytes))
-            .then(|| Self { file, reason: reason.to_owned() })
+        if continuity::is_shrink(file.bytes, next.bytes) {
+            return None;
+        }
+
+        let reason = "newer copies need the space allowed by `backup-copies`, and another server \
+                      has the original";
+        Some(Self { file, reason: reason.to_owned() })
     }
 
     /// Returns the files that the operator has named.

@@ -118,7 +118,8 @@ fn files(all: &[ServerBackups]) -> impl Iterator<Item = &BackupFile> {
 impl Scheduler {
     async fn check(&mut self) {
         let clock = Arc::clone(&self.service.node().env().clock);
-        let (now, role) = (clock.now(), self.service.node().status().role);
+        let now = clock.now();
+        let role = self.service.node().status().role;
         if clock_is_unset(clock.wall()) || role == Role::Learner {
             return;
         }
@@ -127,18 +128,22 @@ impl Scheduler {
         let is_due = may_make && self.overdue(clock.wall()).is_some();
         if is_due || !is_within(self.compared, compare_every(&self.service), now) {
             self.compared = Some(now);
-            self.compare(now).await;
+            self.prune_and_copy(now).await;
         }
         let wall = clock.wall();
         if may_make && self.overdue(wall).is_some() {
             match self.make().await {
-                Ok(()) => (self.made, self.compared) = (Some(wall), None),
+                Ok(()) => {
+                    self.made = Some(wall);
+                    self.compared = None;
+                }
                 Err(_logged) => self.failed = Some(clock.now()),
             }
         }
+
         // Without any backup, only the time since the start shows how late it is.
-        let waited =
-            self.cluster_age.late_for(&self.schedule, wall, now).filter(|_| self.newest.is_none());
+        let late_for = self.cluster_age.late_for(&self.schedule, wall, now);
+        let waited = if self.newest.is_none() { late_for } else { None };
         self.report_overdue(self.overdue(wall).max(waited).unwrap_or_default(), now);
     }
 
@@ -149,7 +154,8 @@ impl Scheduler {
     }
 
     async fn make(&self) -> io::Result<()> {
-        let (service, name) = (&self.service, self.service.options().name.clone());
+        let service = &self.service;
+        let name = self.service.options().name.clone();
         let has_fallback = !peers::fallbacks(service).is_empty();
         let job = BackupJob { has_fallback, ..service.job(FileNaming::Series(name.clone())) };
         match service.make(job).await {
@@ -187,8 +193,8 @@ impl Scheduler {
         }
         let own = listed.unwrap_or_default();
         let mut all = peers::inventories(&service).await;
-        let (server, available_bytes) =
-            (service.node().status().node, Some(service.space_for_a_copy()));
+        let server = service.node().status().node;
+        let available_bytes = Some(service.space_for_a_copy());
         all.push(ServerBackups {
             server,
             files: own,
@@ -213,26 +219,29 @@ impl Scheduler {
     }
 
     /// Deletes local backups that exceed the retention of their place, and fetches copies.
-    async fn compare(&mut self, now: Instant) {
+    async fn prune_and_copy(&mut self, now: Instant) {
         let mut all = self.list_all().await;
-        let (options, directory) = (self.service.options(), self.service.directory());
-        let (series, count) =
-            (&options.name, self.larger_retention.of(directory.place(), options.retention));
-        if let Some(own) = all.last() {
-            directory
-                .delete(&Deletable::continued(&own.files, own.place(&all), series, count))
-                .warn();
+        let options = self.service.options();
+        let directory = self.service.directory();
+        let series = &options.name;
+        let count = self.larger_retention.of(directory.place(), options.retention);
+
+        if let Some(local) = all.last() {
+            let surplus = Deletable::continued(&local.files, local.place(&all), series, count);
+            directory.delete(&surplus).warn();
         }
-        let oldest = retention::oldest_kept(files(&all), series, count).unwrap_or(0);
-        let is_too_old = |file: &BackupFile| file.series == *series && file.serial < oldest;
-        for one in &mut all {
-            one.files.retain(|file| !is_too_old(file));
+
+        // A copy of a backup beyond the retention would be deleted at once.
+        let oldest_serial = retention::oldest_kept(files(&all), series, count).unwrap_or(0);
+        for server in &mut all {
+            server.files.retain(|file| file.series != *series || file.serial >= oldest_serial);
         }
+
         if !self.service.directory().is_private() {
             self.fill_directory(&all, now).await;
         }
         if self.listing_error.is_none() {
-            self.copy(&all, now).await;
+            self.update_copies(&all, now).await;
         }
     }
 
@@ -260,7 +269,7 @@ impl Scheduler {
         let late = self.directory_age.late_for(&self.schedule, wall, now);
         backups::note(|seen| seen.directory_late = late);
         let is_news = late.is_some() && !service.has_failed(BackupStage::Make);
-        service.record_failure(BackupStage::Copy, failure.filter(|_| is_news));
+        service.record_failure(BackupStage::Copy, if is_news { failure } else { None });
     }
 
     /// Copies a backup from another server, and logs the result.
@@ -281,19 +290,26 @@ impl Scheduler {
         fetched
     }
 
-    async fn copy(&mut self, all: &[ServerBackups], now: Instant) {
+    /// Returns the number of servers that have had their time to copy a backup without a copy.
+    fn missed_chances(&self, name: &str, now: Instant) -> usize {
+        let period = (compare_every(&self.service) * COMPARISONS_PER_SERVER).as_secs().max(1);
+        let waited = self.lone.get(name).map_or(0, |since| (now - *since).as_secs());
+        usize::try_from(waited / period).unwrap_or(usize::MAX)
+    }
+
+    /// Fetches the backups that this server has to copy, and deletes the copies beyond its quota.
+    async fn update_copies(&mut self, all: &[ServerBackups], now: Instant) {
+        let lone_before = std::mem::take(&mut self.lone);
+        for (_, file) in copies::lone(all) {
+            let since = lone_before.get(&file.name).copied().unwrap_or(now);
+            self.lone.insert(file.name.clone(), since);
+        }
+
         let service = self.service.clone();
-        let since = |name: &String| self.lone.get(name).copied().unwrap_or(now);
-        self.lone =
-            copies::lone(all).map(|(_, one)| (one.name.clone(), since(&one.name))).collect();
-        let period = (compare_every(&service) * COMPARISONS_PER_SERVER).as_secs().max(1);
-        let missed = |name: &str| {
-            let waited = self.lone.get(name).map_or(0, |since| (now - *since).as_secs());
-            usize::try_from(waited / period).unwrap_or(usize::MAX)
-        };
-        let (own, quota_bytes) =
-            (service.node().status().node, service.options().copies_quota_bytes);
-        let plan = copies::plan(own, all, quota_bytes, missed);
+        let local = service.node().status().node;
+        let quota_bytes = service.options().copies_quota_bytes;
+        let plan = copies::plan(local, all, quota_bytes, |name| self.missed_chances(name, now));
+
         service.directory().delete(&plan.delete).warn();
         for (holder, file) in plan.fetch {
             if self.fetch(holder, file).await.is_ok()

@@ -191,7 +191,8 @@ impl BackupService {
 
     /// Returns a job with the configured directory and compression.
     pub(super) fn job(&self, named: FileNaming) -> BackupJob {
-        let (directory, compress) = (self.directory().clone(), self.options().compress);
+        let directory = self.directory().clone();
+        let compress = self.options().compress;
         BackupJob { directory, named, compress, has_fallback: false }
     }
 
@@ -250,7 +251,8 @@ impl BackupService {
             let text = "another backup is in progress; try again when it has finished";
             io::Error::new(io::ErrorKind::ResourceBusy, text)
         })?;
-        let (service, handle) = (self.clone(), tokio::runtime::Handle::current());
+        let service = self.clone();
+        let handle = tokio::runtime::Handle::current();
         let work = tokio::task::spawn_blocking(move || {
             let _busy = busy;
             let made = handle.block_on(service.source().unless_stopping(service.write(&job)));
@@ -281,14 +283,17 @@ impl BackupService {
     }
 
     async fn write(&self, job: &BackupJob) -> io::Result<BackupFile> {
-        let (directory, catalog) = (&job.directory, self.catalog());
+        let directory = &job.directory;
+        let catalog = self.catalog();
         directory.prepare().map_err(|error| directory.error("", &error))?;
+
         // List the existing backups, so that the new serial number exceeds theirs.
         directory.list()?;
         let (name, made) = self.free_name(job).map_err(|error| directory.error("", &error))?;
         let serial = catalog.next_serial(made);
         let stamp =
             BackupStamp { cluster: catalog.cluster(), serial, server: self.server().to_owned() };
+
         let backup = self.source().stream(Some(&stamp))?;
         let path = directory.path().join(&name);
         let target = write::BackupDestination {
@@ -299,13 +304,15 @@ impl BackupService {
         let written = write::write(self.node(), backup, target, job.compress.then_some(&stamp));
         let bytes = written.await.map_err(|error| directory.error(&name, &error))?;
         catalog.record_serial(serial);
+
         let file = directory.location().file(&ListedFile { name, bytes, changed: made });
         let series = name::series(&file.name, &[self.server()]).unwrap_or_default().to_owned();
         Ok(BackupFile { ours: Some(true), serial, series, ..file })
     }
 
     fn written(&self, directory: &BackupDirectory, file: &BackupFile) {
-        let (path, bytes) = (directory.path().join(&file.name), file.bytes);
+        let path = directory.path().join(&file.name);
+        let bytes = file.bytes;
         announce!(
             EventId::BackupWritten,
             { fields::PATH } = %path.display(),
@@ -351,7 +358,8 @@ impl BackupService {
     /// Records a failure of `step` for the status and metrics, or clears it if `text` is `None`.
     pub(super) fn record_failure(&self, step: BackupStage, text: Option<String>) {
         let mut errors = self.0.errors.lock().unwrap_or_else(PoisonError::into_inner);
-        let (failed, had_some) = (u64::from(text.is_some()), !errors.is_empty());
+        let failed = u64::from(text.is_some());
+        let had_some = !errors.is_empty();
         match text {
             Some(text) => errors.insert(step, text),
             None => errors.remove(&step),

@@ -55,25 +55,27 @@ impl RevisionSource for StoreSnapshot {
         &self,
         visit: &mut dyn FnMut(RevisionRow<'_>) -> Result<(), WriteError>,
     ) -> Result<(), WriteError> {
-        let check_running = || match *self.stopping.borrow() {
-            true => Err(WriteError::Io(stopping_error())),
-            false => Ok(()),
-        };
-        check_running()?;
-        let (mut last, mut result) = ((0, 0), Ok(()));
+        self.check_running()?;
+
+        let mut last_revision = 0;
+        let mut sub = 0;
+        let mut result = Ok(());
         // One revision may have more changes than fit into memory.
         let walked = self.view.changes(RevisionPosition::default(), &mut |change| {
-            let sub = if change.at.main == last.0 { last.1 + 1 } else { 0 };
-            last = (change.at.main, sub);
+            // etcd numbers the changes within one revision from 0.
+            sub = if change.at.main == last_revision { sub + 1 } else { 0 };
+            last_revision = change.at.main;
+
             let tombstone = change.kind() == EventType::Delete;
             let mut kv = change.event().kv.unwrap_or_default();
             if tombstone {
                 // etcd stores only the key for a deletion.
                 kv = KeyValue { key: kv.key, ..KeyValue::default() };
             }
-            let (main, key_value) = (Revision::new(change.at.main), kv.encode_to_vec());
-            let row = RevisionRow { main, sub, tombstone, key_value: &key_value };
-            result = check_running().and_then(|()| visit(row));
+
+            let main = Revision::new(change.at.main);
+            let row = RevisionRow { main, sub, tombstone, key_value: &kv.encode_to_vec() };
+            result = self.check_running().and_then(|()| visit(row));
             Ok(if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         });
         walked.map_err(io_error).and(result)
@@ -101,9 +103,14 @@ impl StoreSnapshot {
             authority: source.authority(cluster, password),
             records: view.records("")?,
         };
-        let (members, stopping) = (node.status().members, source.stopping.clone());
+        let members = node.status().members;
+        let stopping = source.stopping.clone();
         let origin = origin.rows().into_iter().chain(stamp.into_iter().flat_map(BackupStamp::rows));
         Ok(Self { view, applied, members, origin: origin.collect(), stopping })
+    }
+
+    fn check_running(&self) -> Result<(), WriteError> {
+        if *self.stopping.borrow() { Err(WriteError::Io(stopping_error())) } else { Ok(()) }
     }
 
     fn with_file<T>(
@@ -150,7 +157,8 @@ pub(crate) fn write_stopped(
     origin: &BackupOrigin,
     out: &mut dyn io::Write,
 ) -> Result<(), WriteError> {
-    let (applied, stopping) = (view.applied().unwrap_or_default(), watch::channel(false).1);
+    let applied = view.applied().unwrap_or_default();
+    let stopping = watch::channel(false).1;
     let snapshot =
         StoreSnapshot { view, applied, members: members.into(), origin: origin.rows(), stopping };
     snapshot.with_file(|file| file.write(&file.plan()?, out).map(drop))
@@ -186,7 +194,8 @@ impl Inner {
             authority_key_pem,
             ..Credentials::default()
         };
-        let (env, about) = (self.node.env(), cluster.get().to_be_bytes());
+        let env = self.node.env();
+        let about = cluster.get().to_be_bytes();
         Some(sealed::seal(env, password, &about, &credentials.encode_to_vec()))
     }
 }

@@ -53,7 +53,8 @@ impl TargetDisk {
 impl Disk for TargetDisk {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
         let thread = TargetThread::start(&self.directory)?;
-        let (disk, path) = (Arc::clone(&self.inner), path.to_owned());
+        let disk = Arc::clone(&self.inner);
+        let path = path.to_owned();
         let file = thread.call(&|| self.is_stopping(), TIMEOUT, move || disk.open(&path, how))?;
         Ok(Arc::new(TargetFile {
             disk: self.clone(),

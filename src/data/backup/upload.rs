@@ -7,7 +7,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
@@ -33,8 +33,10 @@ pub async fn run(service: BackupService) {
     for leftover in env.disk.list(service.directory().staging().path()).unwrap_or_default() {
         drop(env.disk.remove(&leftover));
     }
+
     let options = service.options();
-    let Some(schedule) = options.schedule.clone().filter(|_| options.s3.is_on()) else {
+    let schedule = if options.s3.is_on() { options.schedule.clone() } else { None };
+    let Some(schedule) = schedule else {
         return task_health::idle(std::future::pending()).await;
     };
     let settle = Timings::of_process().backup_settle;
@@ -48,23 +50,27 @@ pub async fn run(service: BackupService) {
         staged: None,
         logged: None,
     };
-    let mut checked = None;
+
+    let mut checked_at = None;
     let mut attempts_before = None;
     loop {
         task_health::rest(&*env.clock, CHECK_INTERVAL.min(settle)).await;
         task_health::allow(super::ITERATION_MAX);
+
+        // An attempt to make a backup causes a check at once, whether it has succeeded or failed.
         let attempts = Some((backups::seen().made, service.has_failed(BackupStage::Make)));
-        if attempts == attempts_before
-            && is_within(checked, compare_every(&service), env.clock.now())
-        {
+        let is_check_recent = is_within(checked_at, compare_every(&service), env.clock.now());
+        if is_check_recent && attempts == attempts_before {
             continue;
         }
         attempts_before = attempts;
+
         let result = uploader.check().await;
-        // After a power cut, the router or the NAS may still be starting.
-        let is_early = result.is_err() && env.clock.now() < uploader.settled;
-        checked = (!is_early).then(|| env.clock.now());
-        if !is_early {
+        if result.is_err() && env.clock.now() < uploader.settled {
+            // After a power cut, the router or the NAS may still be starting.
+            checked_at = None;
+        } else {
+            checked_at = Some(env.clock.now());
             uploader.report(result);
         }
     }
@@ -150,7 +156,9 @@ impl Uploader {
             }
         };
         let result = self.sync(Some((staged.directory.clone(), staged.file.clone()))).await;
-        self.staged = result.is_err().then_some(staged);
+        if result.is_err() {
+            self.staged = Some(staged);
+        }
         result
     }
 
@@ -167,38 +175,38 @@ impl Uploader {
         let reports =
             if offered.is_some() { peers::inventories(&self.service).await } else { Vec::new() };
         let larger = self.service.larger_retention(&reports).await;
-        let there = in_folder(&self.service, &no_flags, move |folder| {
+
+        let listing = in_folder(&self.service, &no_flags, move |folder| {
             let entries = folder.entries()?;
-            let mut there = folder.series(&entries, &series)?;
-            let Some((directory, file)) = offered else { return Ok(there) };
-            // After a restore on a new card, a backup made with a wrong clock may have the higher
-            // serial.
-            let is_later = |one: &BackupFile| {
-                file.serial < one.serial && retention::made_before(one, wall).is_some()
-            };
-            let mut put = Ok(());
-            if !there.iter().any(|one| one.name == file.name || is_later(one)) {
-                put = folder.put(&node, &directory, file.name.clone(), &entries).map(|_| {
+            let mut in_bucket = folder.series(&entries, &series)?;
+            let Some((directory, file)) = offered else { return Ok(in_bucket) };
+
+            let mut uploaded = Ok(());
+            if needs_upload(&file, &in_bucket, wall) {
+                uploaded = folder.put(&node, &directory, file.name.clone(), &entries).map(drop);
+                if uploaded.is_ok() {
                     tracing::info!(
                         { fields::CODE } = "backup-uploaded",
                         "uploaded the backup {} to S3",
                         file.name
                     );
-                    there.push(file.clone());
-                });
+                    in_bucket.push(file.clone());
+                }
             }
+
             // Prune in any case: the bucket may be full, or a power cut may have followed an
             // upload.
             let count = larger.of(&folder.place, folder.retention);
-            let mut surplus = Deletable::continued(&there, there.iter(), &series, count);
+            let mut surplus = Deletable::continued(&in_bucket, in_bucket.iter(), &series, count);
             surplus.retain(|it| it.file().name != file.name);
             folder.delete(&surplus).warn();
-            put.map(|()| there)
+            uploaded.map(|()| in_bucket)
         });
-        let there = there.await?.unwrap_or_default();
-        self.age.record(there.iter(), wall);
+        let in_bucket = listing.await?.unwrap_or_default();
+
+        self.age.record(in_bucket.iter(), wall);
         let newest = retention::newest(
-            there.iter().filter(|one| retention::made_before(one, wall).is_some()),
+            in_bucket.iter().filter(|file| retention::made_before(file, wall).is_some()),
         );
         backups::note(|seen| seen.in_s3 = newest.map(|file| file.name.clone()));
         Ok(())
@@ -216,4 +224,14 @@ impl Uploader {
         });
         self.service.record_failure(BackupStage::Upload, self.logged.clone());
     }
+}
+
+/// Returns whether a bucket has neither this backup nor a later one.
+fn needs_upload(file: &BackupFile, in_bucket: &[BackupFile], now: SystemTime) -> bool {
+    !in_bucket.iter().any(|other| {
+        // After a restore on a new card, a backup made with a wrong clock may have the higher
+        // serial.
+        let is_later = other.serial > file.serial && retention::made_before(other, now).is_some();
+        other.name == file.name || is_later
+    })
 }

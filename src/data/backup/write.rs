@@ -56,7 +56,8 @@ struct TemporaryPath<'a> {
 
 impl<'a> TemporaryPath<'a> {
     fn of(node: &Node, env: &'a Env, path: &Path) -> Self {
-        let (status, mut name) = (node.status(), path.as_os_str().to_owned());
+        let status = node.status();
+        let mut name = path.as_os_str().to_owned();
         name.push(format!(".{}.{}{UNFINISHED}", status.cluster, status.node));
         Self { env, path: PathBuf::from(name) }
     }
@@ -94,7 +95,7 @@ fn remove_abandoned(node: &Node, env: &Env, directory: &Path, is_private: bool) 
         }
         let Some(changed) = env.disk.changed(&path)? else { continue };
         let age = env.clock.wall().duration_since(changed).unwrap_or_else(|ahead| ahead.duration());
-        if ABANDONED < age {
+        if age > ABANDONED {
             env.disk.remove(&path)?;
             tracing::info!("deleted the unfinished backup {}", path.display());
         }
@@ -181,7 +182,9 @@ async fn fill(
     backup: &mut BackupStream,
     mut zip: Option<ArchiveWriter>,
 ) -> io::Result<()> {
-    let (mut piece, mut sum, mut left) = (vec![0; PIECE_BYTES], Sha256::new(), backup.bytes);
+    let mut piece = vec![0; PIECE_BYTES];
+    let mut sum = Sha256::new();
+    let mut left = backup.bytes;
     loop {
         let length = backup.reader.read(&mut piece)?;
         if length == 0 {
@@ -231,7 +234,7 @@ pub(super) struct PacedWriter<'a> {
 impl PacedWriter<'_> {
     pub(super) async fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.pending.extend_from_slice(bytes);
-        while PIECE_BYTES <= self.pending.len() {
+        while self.pending.len() >= PIECE_BYTES {
             self.write_piece(PIECE_BYTES).await?;
         }
         Ok(())
@@ -261,7 +264,9 @@ impl PacedWriter<'_> {
     /// Reads the file back and compares its checksum, so that a card that corrupts data is detected
     /// now rather than when the backup is needed.
     async fn read_back(&mut self) -> io::Result<()> {
-        let (mut found, mut piece, mut from) = (0, vec![0; PIECE_BYTES], 0);
+        let mut found = 0;
+        let mut piece = vec![0; PIECE_BYTES];
+        let mut from = 0;
         while from < self.at {
             let length = usize::try_from(self.at - from).unwrap_or(usize::MAX).min(PIECE_BYTES);
             let begin = self.yield_to_wal().await;

@@ -145,6 +145,7 @@ pub(crate) async fn shrink(
     Ok(ConversionSummary { loss_warning: before.loss_warning, shrunk_for: Some(quota), ..shrunk })
 }
 
+/// Fills an empty store from `source`, makes it the state of a single server, and verifies it.
 async fn fill(
     env: &Env,
     store: &Store,
@@ -154,28 +155,18 @@ async fn fill(
 ) -> Result<(LogId, ConversionSummary), ConversionError> {
     let TargetNode { identity, name, succession } = *target;
     let facts = source.facts().clone();
-    let mut last_report = env.clock.now();
-    let mut report = |progress_of: fn(u8) -> ConversionProgress, revision: i64| {
+
+    let mut reported_at = env.clock.now();
+    copy_history(store, source, &facts, &mut |step| {
         let now = env.clock.now();
-        if last_report + PROGRESS_INTERVAL <= now {
-            last_report = now;
-            progress(progress_of(percent(revision, facts.last)));
+        if now >= reported_at + PROGRESS_INTERVAL {
+            reported_at = now;
+            progress(step);
         }
-    };
-    let mut takeover = HistoryImporter::default();
-    loop {
-        let page = source.page()?;
-        let Some(last) = page.last().map(|change| change.revision) else { break };
-        store.write_ready().await?;
-        take_over(store, &mut takeover, &page)?;
-        report(ConversionProgress::Converting, last);
-    }
-    store.write(|txn| takeover.settle(txn))?;
-    compact(store, &facts)?;
-    compare::compare(store, source, &mut |revision| {
-        report(ConversionProgress::Comparing, revision)
-    })?;
+    })
+    .await?;
     keep_leases(store, &facts)?;
+
     let (mut applied, from_log) = replay(store, source, &facts, identity.node).await?;
     if let Some(succession) = succession {
         applied.term = applied.term.max(succession.term);
@@ -185,19 +176,45 @@ async fn fill(
         loss_warning: source.loss_warning(),
         ..summary(store, from_log, facts.members)?
     };
+
     store.write(|txn| {
         for (member, kind) in txn.alarms().to_vec() {
             txn.clear_alarm(member, kind)?;
         }
         txn.set_cluster_id(identity.cluster);
-        txn.set_membership(&alone(applied, identity.node, name))?;
+        txn.set_membership(&single_membership(applied, identity.node, name))?;
         txn.set_applied(applied);
         Ok(())
     })?;
     store.checkpoint()?.durable().await?;
+
     progress(ConversionProgress::Checking);
     store.verify()?;
     Ok((applied, summary))
+}
+
+/// Copies all changes, compacts as the source did, and compares the result with the source.
+async fn copy_history(
+    store: &Store,
+    source: &mut dyn ConversionSource,
+    facts: &DatabaseFacts,
+    progress: &mut dyn FnMut(ConversionProgress),
+) -> Result<(), ConversionError> {
+    let mut importer = HistoryImporter::default();
+    loop {
+        let page = source.page()?;
+        let Some(revision) = page.last().map(|change| change.revision) else { break };
+        store.write_ready().await?;
+        import_page(store, &mut importer, &page)?;
+        progress(ConversionProgress::Converting(percent(revision, facts.last)));
+    }
+    store.write(|txn| importer.settle(txn))?;
+
+    compact(store, facts)?;
+    compare::compare(store, source, &mut |revision| {
+        progress(ConversionProgress::Comparing(percent(revision, facts.last)));
+    })?;
+    Ok(())
 }
 
 fn percent(done: i64, all: i64) -> u8 {
@@ -205,19 +222,19 @@ fn percent(done: i64, all: i64) -> u8 {
     u8::try_from(percent.clamp(0, 100)).unwrap_or(100)
 }
 
-fn take_over(
+fn import_page(
     store: &Store,
-    takeover: &mut HistoryImporter,
+    importer: &mut HistoryImporter,
     page: &[KeyChange],
 ) -> Result<(), ConversionError> {
     let refused = store.write(|txn| {
         for change in page {
-            if !takeover.take(txn, change)? {
+            if !importer.take(txn, change)? {
                 return Ok(Some(change.clone()));
             }
         }
-        if takeover.is_full() {
-            takeover.settle(txn)?;
+        if importer.is_full() {
+            importer.settle(txn)?;
         }
         Ok(None)
     })?;
@@ -345,7 +362,7 @@ fn summary(
         keys,
         changes: view.counts()?.changes,
         revision: view.revision().get(),
-        compacted: (0 < compacted).then_some(compacted),
+        compacted: (compacted > 0).then_some(compacted),
         leases: used.len() as u64,
         orphans: orphans.sum(),
         from_log,
@@ -356,7 +373,7 @@ fn summary(
 }
 
 /// Encodes a membership with this server as the only member, in the state machine's format.
-fn alone(at: LogId, node: NodeId, name: &str) -> Vec<u8> {
+fn single_membership(at: LogId, node: NodeId, name: &str) -> Vec<u8> {
     let id = node.get();
     let member = wire::Member { id, name: name.to_owned(), ..wire::Member::default() };
     let membership =

@@ -103,7 +103,8 @@ impl RestoredCredentials {
 
     /// Writes the CA and the token to the server's data directory.
     async fn keep(&self, env: &Env, dir: &Path, cluster: ClusterId) -> Result<(), ConversionError> {
-        let (authority, key) = (self.authority.as_bytes(), self.key.as_bytes());
+        let authority = self.authority.as_bytes();
+        let key = self.key.as_bytes();
         Pki::adopt(env, &dir.join("tls"), cluster, authority, key).await?;
         let known = Token::parse(&self.password);
         let origin = dir.join(MANIFEST).display().to_string();
@@ -121,8 +122,10 @@ impl ConvertedState {
         applied: LogId,
         summary: ConversionSummary,
     ) -> Self {
-        let (cluster, node) = (identity.cluster.get(), identity.node.get());
-        let (term, index) = (applied.term.get(), applied.index.get());
+        let cluster = identity.cluster.get();
+        let node = identity.node.get();
+        let term = applied.term.get();
+        let index = applied.index.get();
         Self { offer, cluster, node, term, index, summary, epoch: 0, credentials: None }
     }
 
@@ -137,12 +140,14 @@ impl ConvertedState {
     }
 
     const fn identity(&self) -> Identity {
-        let (cluster, node) = (ClusterId::new(self.cluster), NodeId::new(self.node));
+        let cluster = ClusterId::new(self.cluster);
+        let node = NodeId::new(self.node);
         Identity { cluster, node, epoch: self.epoch, phase: MembershipPhase::Bootstrapping }
     }
 
     const fn applied(&self) -> LogId {
-        let (term, leader) = (Term::new(self.term), NodeId::new(self.node));
+        let term = Term::new(self.term);
+        let leader = NodeId::new(self.node);
         LogId { term, leader, index: LogIndex::new(self.index) }
     }
 }
@@ -272,26 +277,42 @@ pub async fn install(env: &Env, dir: &Path) -> Result<Option<ConvertedState>, Co
             return Ok(None);
         }
     };
-    let (from, to) = (dir.join(STATE), dir.join(layout::STATE));
+
+    let from = dir.join(STATE);
+    let to = dir.join(layout::STATE);
     // The file is absent if an earlier attempt already renamed it.
     if env.disk.exists(&from).map_err(ConversionError::io(&from))? {
         env.disk.rename(&from, &to).map_err(ConversionError::io(&to))?;
         env.disk.sync_dir(dir).map_err(ConversionError::io(dir))?;
     }
-    let (identity, applied) = (converted.identity(), converted.applied());
-    let owner = wal::LogIdentity { cluster: identity.cluster, node: identity.node };
-    let term = Term::new(applied.term.get() + 1);
-    let vote = Some(Vote { term, node: identity.node, committed: false });
-    let beginning = Beginning { after: Some(applied), vote, entries: Vec::new() };
-    let options = wal::WalOptions::default();
-    let log = dir.join(layout::LOG);
-    wal::start_over(env, &log, owner, &options, &beginning, Old::Remove).await?;
+
+    let identity = converted.identity();
+    start_log(env, dir, identity, converted.applied()).await?;
     if let Some(credentials) = &converted.credentials {
         credentials.keep(env, dir, identity.cluster).await?;
     }
+
+    // The identity comes last, because it marks the installation as complete.
     identity.store(env, dir).await?;
     clear(env, dir)?;
     Ok(Some(*converted))
+}
+
+/// Creates an empty log that begins after `applied`, with this node's vote in the next term.
+async fn start_log(
+    env: &Env,
+    dir: &Path,
+    identity: Identity,
+    applied: LogId,
+) -> Result<(), ConversionError> {
+    let term = Term::new(applied.term.get() + 1);
+    let vote = Some(Vote { term, node: identity.node, committed: false });
+    let beginning = Beginning { after: Some(applied), vote, entries: Vec::new() };
+
+    let owner = wal::LogIdentity { cluster: identity.cluster, node: identity.node };
+    let options = wal::WalOptions::default();
+    wal::start_over(env, &dir.join(layout::LOG), owner, &options, &beginning, Old::Remove).await?;
+    Ok(())
 }
 
 /// Discards an import, because the directory is becoming a node in some other way. The source

@@ -112,7 +112,8 @@ pub(super) fn check(
     identity: Identity,
 ) -> Result<(), CheckError> {
     let view = store.read()?;
-    let (found, expected) = (view.cluster_id(), identity.cluster);
+    let found = view.cluster_id();
+    let expected = identity.cluster;
     if let Some(found) = found.filter(|found| *found != expected) {
         return Err(Inconsistency::Cluster { found, expected }.into());
     }
@@ -206,7 +207,8 @@ mod tests {
 
     #[test]
     fn log_that_ends_before_the_state_is_rejected_for_a_single_voter() {
-        let (applied, last) = (id(6), Some(id(5)));
+        let applied = id(6);
+        let last = Some(id(5));
         let found = contradiction(Some(applied), &log(None, Some(5)), true);
         assert_eq!(found, Some(Inconsistency::LogTooShort { last, applied }));
         let after_snapshot = contradiction(Some(applied), &log(None, Some(5)), false);

@@ -122,7 +122,8 @@ fn verify_text(report: &inspect::LogReport, out: &mut dyn Write) -> io::Result<(
     }
     let show = |id: Option<LogId>| id.map_or_else(|| "none".to_owned(), |id| id.to_string());
     for segment in &report.segments {
-        let (number, path) = (segment.number, segment.path.display());
+        let number = segment.number;
+        let path = segment.path.display();
         writeln!(out, "segment {number}: {path}, {} bytes", segment.bytes)?;
     }
     writeln!(out, "spare slots: {}", report.spare_slots)?;
@@ -365,7 +366,9 @@ mod tests {
     #[test]
     fn dump_shows_every_revision_even_after_the_log_was_purged() {
         let dir = tempfile::tempdir().unwrap();
-        let (purged, applied, last) = (10, 300, 320);
+        let purged = 10;
+        let applied = 300;
+        let last = 320;
         let mut revisions = wait(write_state(&dir.path().join(STATE), applied));
         wait(write_log(&log_dir(dir.path()), purged, last));
         for index in applied + 1..=last {

@@ -211,7 +211,8 @@ pub struct DataDir {
 impl DataDir {
     /// Logs whether the datastore was created or found, and whether a torn write was truncated.
     pub fn announce(&self) {
-        let (cluster, node) = (self.identity.cluster, self.identity.node);
+        let cluster = self.identity.cluster;
+        let node = self.identity.node;
         if self.created {
             announce!(
                 EventId::DatastoreCreated,
@@ -340,7 +341,8 @@ async fn open_log(
     identity: Identity,
     options: wal::WalOptions,
 ) -> Result<(Wal, Recovery, wal::Writer), DataDirError> {
-    let (dir, owner) = (log_dir(path), start_over::owner(identity));
+    let dir = log_dir(path);
+    let owner = start_over::owner(identity);
     let damage = match Wal::open(env, &dir, owner, options).await {
         Err(wal::WalOpenError::Corrupt(damage)) => damage,
         other => return Ok(other?),

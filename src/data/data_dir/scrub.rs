@@ -385,7 +385,8 @@ mod tests {
         let owner = wal::LogIdentity::default();
         let (wal, _, writer) = Wal::open(&env, &path.join("wal"), owner, options).await.unwrap();
         tokio::spawn(writer.run());
-        let (timings, damaged) = (Timings::usual(), watch::Sender::default());
+        let timings = Timings::usual();
+        let damaged = watch::Sender::default();
         Scrubber { env, store, wal, path, progress: Arc::default(), timings, damaged }
     }
 
@@ -469,7 +470,8 @@ mod tests {
         let seconds = bytes as f64 / limits::SCRUB_BYTES_PER_SECOND as f64;
         assert!(seconds * 0.9 < took.as_secs_f64(), "{bytes} bytes in {took:?}");
 
-        let (progress, store) = (Arc::clone(&first.progress), first.store.clone());
+        let progress = Arc::clone(&first.progress);
+        let store = first.store.clone();
         let env = first.env.clone();
         let completed = || progress.completed.load(Ordering::Relaxed);
         let running = tokio::spawn(run(first));

@@ -148,7 +148,8 @@ pub enum CarryOutError {
 
 /// Logs that the log was replaced.
 pub(crate) fn announce_started_over(path: &Path, plan: &StartOverPlan) {
-    let (covered, kept) = (plan.covered.index, plan.salvage.entries.len());
+    let covered = plan.covered.index;
+    let kept = plan.salvage.entries.len();
     for damage in &plan.salvage.damage {
         announce!(
             EventId::LogStartedOver,

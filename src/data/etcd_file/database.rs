@@ -95,37 +95,11 @@ impl EtcdDatabase {
     pub fn open(path: &Path, file: Arc<dyn DiskFile>) -> Result<Self, DatabaseReadError> {
         let bolt = |source| DatabaseReadError::Bolt { path: path.to_owned(), source };
         let reader = BoltReader::open(file).map_err(bolt)?;
-        let bucket = |name: &str| reader.bucket(name).map_err(bolt);
-        let needed = |name: &str| {
-            bucket(name)?.ok_or_else(|| DatabaseReadError::Foreign {
-                path: path.to_owned(),
-                found: format!("no bucket `{name}`"),
-                expected: EXPECTED,
-            })
-        };
-        let (keys, meta) = (needed("key")?, needed("meta")?);
-        let number = |name: &str| -> Result<Option<u64>, DatabaseReadError> {
-            let value = meta.find(name.as_bytes()).map_err(bolt)?;
-            Ok(value.and_then(|value| Some(u64::from_be_bytes(*value.first_chunk()?))))
-        };
-        let compacted = number("scheduledCompactRev")?.max(number("finishedCompactRev")?);
-        let compacted = compacted.map(signed).filter(|revision| 0 < *revision);
-        let last = keys.last_key().map_err(bolt)?;
-        let last = last.and_then(|key| position(&key)).map_or(1, |(main, ..)| main);
-        let applied = LogIndex::new(number("consistent_index")?.unwrap_or(0));
+        let keys = reader.bucket("key").map_err(bolt)?.ok_or_else(|| no_bucket(path, "key"))?;
+        let meta = reader.bucket("meta").map_err(bolt)?.ok_or_else(|| no_bucket(path, "meta"))?;
+
         let members = members(&reader).map_err(bolt)?;
-        let facts = DatabaseFacts {
-            revision: last.max(compacted.unwrap_or(1)),
-            compacted,
-            last,
-            leases: Some(rows(bucket("lease")?, |_, value| lease(&value)).map_err(bolt)?),
-            applied: Some((Term::new(number("term")?.unwrap_or(0)), applied)),
-            alarms: rows(bucket("alarm")?, |key, _| {
-                AlarmMember::decode(key).ok().map(|alarm| (alarm.member_id, alarm.alarm))
-            })
-            .map_err(bolt)?,
-            members: members.iter().map(|member| member.name.clone()).collect(),
-        };
+        let facts = read_facts(&reader, &keys, &meta, &members).map_err(bolt)?;
         let cursor = keys.cursor();
         let origin = BackupOrigin::read(&reader).map_err(bolt)?;
         Ok(Self { path: path.to_owned(), keys, cursor, facts, origin, members })
@@ -148,7 +122,8 @@ impl EtcdDatabase {
 
     /// Returns the next page of changes, which is empty at the end.
     pub fn page(&mut self) -> Result<Vec<KeyChange>, DatabaseReadError> {
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         while bytes < PAGE_BYTES && page.len() < PAGE_CHANGES {
             let next = self.cursor.next();
             let next =
@@ -186,11 +161,50 @@ impl EtcdDatabase {
     }
 }
 
+fn no_bucket(path: &Path, name: &str) -> DatabaseReadError {
+    let found = format!("no bucket `{name}`");
+    DatabaseReadError::Foreign { path: path.to_owned(), found, expected: EXPECTED }
+}
+
+fn read_facts(
+    reader: &BoltReader,
+    keys: &BoltBucket,
+    meta: &BoltBucket,
+    members: &[Member],
+) -> Result<DatabaseFacts, bolt::BoltReadError> {
+    let scheduled = number(meta, "scheduledCompactRev")?;
+    let finished = number(meta, "finishedCompactRev")?;
+    let compacted = scheduled.max(finished).map(signed).filter(|revision| *revision > 0);
+    let last = keys.last_key()?.and_then(|key| position(&key)).map_or(1, |(main, ..)| main);
+
+    let index = LogIndex::new(number(meta, "consistent_index")?.unwrap_or(0));
+    let term = Term::new(number(meta, "term")?.unwrap_or(0));
+
+    let leases = rows(reader.bucket("lease")?, |_, value| lease(&value))?;
+    let alarms = rows(reader.bucket("alarm")?, |key, _| AlarmMember::decode(key).ok())?;
+    Ok(DatabaseFacts {
+        revision: last.max(compacted.unwrap_or(1)),
+        compacted,
+        last,
+        leases: Some(leases),
+        applied: Some((term, index)),
+        alarms: alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm)).collect(),
+        members: members.iter().map(|member| member.name.clone()).collect(),
+    })
+}
+
+/// Reads the big-endian number at the start of a value.
+fn number(bucket: &BoltBucket, key: &str) -> Result<Option<u64>, bolt::BoltReadError> {
+    let value = bucket.find(key.as_bytes())?;
+    Ok(value.and_then(|value| Some(u64::from_be_bytes(*value.first_chunk()?))))
+}
+
 /// Parses a key into its main revision, its sub revision, and whether it marks a deletion.
 fn position(key: &[u8]) -> Option<(i64, u32, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
-    let (main, sub) = (i64::from_be_bytes(*main), u32::try_from(i64::from_be_bytes(*sub)).ok()?);
+    let main = i64::from_be_bytes(*main);
+    let sub = u32::try_from(i64::from_be_bytes(*sub)).ok()?;
     match mark {
         [] => Some((main, sub, false)),
         b"t" => Some((main, sub, true)),

@@ -56,7 +56,8 @@ impl BackupOrigin {
     /// later format.
     pub fn read(file: &BoltReader) -> Result<Option<Self>, BoltReadError> {
         let Some(bucket) = file.bucket(BUCKET)? else { return Ok(None) };
-        let (mut origin, mut known) = (Self::default(), false);
+        let mut origin = Self::default();
+        let mut known = false;
         let mut cursor = bucket.cursor();
         while let Some((key, value)) = cursor.next()? {
             match &key[..] {
@@ -72,6 +73,6 @@ impl BackupOrigin {
                 }
             }
         }
-        Ok(Some(origin).filter(|_| known))
+        Ok(if known { Some(origin) } else { None })
     }
 }

@@ -60,12 +60,13 @@ fn check_sum(path: &Path, file: &Arc<dyn DiskFile>) -> Result<(), DatabaseReadEr
     let length = file.len().map_err(DatabaseReadError::io(path))?;
     match length % PAGE_BYTES {
         // A plain database file has no checksum. Its pages are validated as they are read.
-        0 if 0 < length => return Ok(()),
-        SUM if SUM < length => {}
+        0 if length > 0 => return Ok(()),
+        SUM if length > SUM => {}
         _ => return Err(foreign(path, format!("a truncated or invalid file of {length} bytes"))),
     }
     let mut from = RangeReader::new(Arc::clone(file), 0..length - SUM);
-    let (mut sum, mut chunk) = (Sha256::new(), vec![0; CHUNK_BYTES]);
+    let mut sum = Sha256::new();
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let count = from.read(&mut chunk).map_err(DatabaseReadError::io(path))?;
         if count == 0 {
@@ -81,56 +82,78 @@ fn check_sum(path: &Path, file: &Arc<dyn DiskFile>) -> Result<(), DatabaseReadEr
     Ok(())
 }
 
+/// Extracts the only file of the archive `file` to `unpacked`.
 fn unpack(
     env: &Env,
     path: &Path,
     file: Arc<dyn DiskFile>,
     unpacked: &Path,
 ) -> Result<Arc<dyn DiskFile>, DatabaseReadError> {
-    let to_io = DatabaseReadError::io(unpacked);
-    let damaged = |error: ZipError| {
-        let found = format!("a damaged zip archive ({error})");
-        if let ZipError::Io(error) = error
-            && !DAMAGE.contains(&error.kind())
-        {
-            return DatabaseReadError::io(path)(error);
-        }
-        foreign(path, found)
-    };
     let length = file.len().map_err(DatabaseReadError::io(path))?;
-    let mut archive = ZipArchive::new(RangeReader::new(file, 0..length)).map_err(damaged)?;
+    let mut archive =
+        ZipArchive::new(RangeReader::new(file, 0..length)).map_err(|it| zip_error(path, it))?;
     if archive.len() != 1 {
         return Err(foreign(path, format!("a zip archive with {} files", archive.len())));
     }
-    let mut from = archive.by_index(0).map_err(damaged)?;
-    let size = from.size();
-    if env.disk.exists(unpacked).map_err(&to_io)? {
-        env.disk.remove(unpacked).map_err(&to_io)?;
-    }
-    let to = env.disk.open(unpacked, Open::Create).map_err(&to_io)?;
-    let free = env.disk.free_bytes(unpacked).map_err(&to_io)?;
-    if free < size {
-        let (free, size) = (free >> 20, size.div_ceil(1 << 20));
-        let message =
-            format!("extracting {} needs {size} MiB, but only {free} MiB are free", path.display());
-        return Err(to_io(io::Error::new(ErrorKind::StorageFull, message)));
-    }
-    let (mut chunk, mut written) = (vec![0; CHUNK_BYTES], 0);
+
+    let mut content = archive.by_index(0).map_err(|error| zip_error(path, error))?;
+    let size = content.size();
+    let output =
+        create_output(env, path, unpacked, size).map_err(DatabaseReadError::io(unpacked))?;
+
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut written = 0;
     loop {
-        let count = from.read(&mut chunk).map_err(|error| damaged(error.into()))?;
+        let count = content.read(&mut chunk).map_err(|error| zip_error(path, error.into()))?;
         if count == 0 {
-            break;
+            return Ok(output);
         }
-        if size < written + count as u64 {
+        if written + count as u64 > size {
             return Err(foreign(
                 path,
                 "a damaged zip archive (its content is longer than declared)",
             ));
         }
-        to.write_at(&chunk[..count], written).map_err(&to_io)?;
+
+        output.write_at(&chunk[..count], written).map_err(DatabaseReadError::io(unpacked))?;
         written += count as u64;
     }
-    Ok(to)
+}
+
+/// Converts an error of the zip reader, which may come from the archive or from the card.
+fn zip_error(path: &Path, error: ZipError) -> DatabaseReadError {
+    let found = format!("a damaged zip archive ({error})");
+    if let ZipError::Io(error) = error
+        && !DAMAGE.contains(&error.kind())
+    {
+        return DatabaseReadError::io(path)(error);
+    }
+    foreign(path, found)
+}
+
+/// Creates an empty file at `path`, and checks that the `size` bytes from `archive` fit there.
+fn create_output(
+    env: &Env,
+    archive: &Path,
+    path: &Path,
+    size: u64,
+) -> io::Result<Arc<dyn DiskFile>> {
+    if env.disk.exists(path)? {
+        env.disk.remove(path)?;
+    }
+    let output = env.disk.open(path, Open::Create)?;
+
+    let free = env.disk.free_bytes(path)?;
+    if free < size {
+        let message = format!(
+            "extracting {} needs {} MiB, but only {} MiB are free",
+            archive.display(),
+            size.div_ceil(1 << 20),
+            free >> 20
+        );
+        return Err(io::Error::new(ErrorKind::StorageFull, message));
+    }
+    Ok(output)
 }
 
 /// A reader for a byte range of a file. Seek positions are relative to the whole file.
@@ -240,7 +263,8 @@ pub(crate) mod tests {
     }
 
     fn opened(bytes: &[u8]) -> Result<Vec<KeyChange>, DatabaseReadError> {
-        let (dir, env) = (tempfile::tempdir().unwrap(), host::env());
+        let dir = tempfile::tempdir().unwrap();
+        let env = host::env();
         let path = dir.path().join("snapshot");
         std::fs::write(&path, bytes).unwrap();
         let file = env.disk.open(&path, Open::Read).unwrap();

@@ -55,7 +55,9 @@ pub fn describe_first_start(
     dir: &Path,
 ) -> Result<Option<String>, ImportRefusal> {
     let is_staged = matches!(stage::load(env, dir), Ok(Some(ImportStage::Converted(_))));
-    if let Some(missing) = last_datastore::missing(config, env).filter(|_| !is_staged) {
+    if let Some(missing) = last_datastore::missing(config, env)
+        && !is_staged
+    {
         return Err(missing.refusal(config));
     }
     if config.boolean(EMPTY) {

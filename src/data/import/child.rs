@@ -20,28 +20,19 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs the unprivileged part of an import into `dir`.
 pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
-    let (input, env) = (io::stdin(), host::env());
-    let (mut words, mut quota) = (input.lock(), String::new());
-    words.read_line(&mut quota)?;
-    let quota = serde_json::from_str(&quota).map_err(io::Error::from)?;
-    let (phases, mut last_report) = (Phases::from_environment(), None::<Instant>);
-    let mut progress = |progress: ConversionProgress| {
-        let now = env.clock.now();
-        if last_report.is_none_or(|before| before + PROGRESS_INTERVAL <= now) {
-            let text = progress.to_string();
-            phases.set(StartupPhase::Opening, format!("importing K3s' data: {text}"));
-            // The parent reports copy progress itself. Ignore write errors: if the parent is gone,
-            // the next request fails.
-            if !matches!(progress, ConversionProgress::Copying { .. }) {
-                protocol::send_progress(&mut io::stdout(), &text).ok();
-            }
-            last_report = Some(now);
-        }
-    };
+    let env = host::env();
+    let mut from_parent = io::stdin().lock();
+    let mut to_parent = io::stdout();
+
+    let mut first_line = String::new();
+    from_parent.read_line(&mut first_line)?;
+    let quota = serde_json::from_str(&first_line).map_err(io::Error::from)?;
+
+    let mut reporter = ProgressReporter { phases: Phases::from_environment(), reported_at: None };
+    let mut progress = |progress| reporter.report(progress, env.clock.now());
     let mut importer =
         Importer { env: &env, dir, drain: DrainOn::Thread, quota, progress: &mut progress };
-    let mut requests = io::stdout();
-    let mut root_side = RootSide { words: &mut words, request_pipe: &mut requests };
+    let mut root_side = RootSide { words: &mut from_parent, request_pipe: &mut to_parent };
     let response = match block_on(importer.take(&mut root_side))? {
         Ok(taken) => ChildResult::Done(taken),
         Err(error) => ChildResult::Failed(ImportRefusal {
@@ -50,7 +41,31 @@ pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
             again: error.is_transient(),
         }),
     };
-    let mut last = serde_json::to_vec(&response).map_err(io::Error::from)?;
-    last.push(b'\n');
-    Ok(io::stdout().write_all(&last)?)
+
+    let mut last_line = serde_json::to_vec(&response).map_err(io::Error::from)?;
+    last_line.push(b'\n');
+    Ok(to_parent.write_all(&last_line)?)
+}
+
+/// The sender of progress reports to systemd and to the parent.
+struct ProgressReporter {
+    phases: Phases,
+    reported_at: Option<Instant>,
+}
+
+impl ProgressReporter {
+    fn report(&mut self, progress: ConversionProgress, now: Instant) {
+        if self.reported_at.is_some_and(|time| now < time + PROGRESS_INTERVAL) {
+            return;
+        }
+        self.reported_at = Some(now);
+
+        let text = progress.to_string();
+        self.phases.set(StartupPhase::Opening, format!("importing K3s' data: {text}"));
+        // The parent reports copy progress itself. Ignore write errors: if the parent is gone, the
+        // next request fails.
+        if !matches!(progress, ConversionProgress::Copying { .. }) {
+            protocol::send_progress(&mut io::stdout(), &text).ok();
+        }
+    }
 }

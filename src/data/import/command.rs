@@ -146,7 +146,8 @@ fn measure(
 
 /// Returns the old datastore to K3s.
 pub(super) fn back(config: &Config, out: &mut dyn Write) -> Result<(), ImportCommandError> {
-    let (paths, env) = (ImportPaths::of(&config.data_dir), host::env());
+    let paths = ImportPaths::of(&config.data_dir);
+    let env = host::env();
     let lock = config.db_dir.join("lock");
     if lock.exists() && env.disk.lock(&lock).is_err() {
         let fix = "stop it first: `systemctl disable --now k3s-server`";

@@ -101,8 +101,10 @@ impl ConversionSource for EtcdSource {
             return Ok(None);
         };
         // Any other request changes no keys; it concerns members, users or versions.
-        let request =
-            data.filter(|_| kind == KIND_REQUEST).and_then(|data| Request::decode(data).ok());
+        let request = match data {
+            Some(data) if kind == KIND_REQUEST => Request::decode(data).ok(),
+            _ => None,
+        };
         let command = request.and_then(Request::command);
         Ok(Some(LoggedEntry { term: Term::new(term), index: LogIndex::new(index), command }))
     }

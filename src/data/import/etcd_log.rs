@@ -121,36 +121,51 @@ impl EtcdLogTail {
         let reached = first.unwrap_or(0).saturating_sub(1);
         let mut tail =
             Self { files, positions: Vec::new(), next: 0, reached, committed: 0, is_torn: false };
-        let (mut sum, mut end) = (0, FilePosition { file: 0, offset: 0 });
+
+        let mut chained_crc = 0;
+        let mut end = FilePosition { file: 0, offset: 0 };
         for file in 0..tail.files.len() {
-            end = FilePosition { file, offset: 0 };
-            while let Some(RawRecord { record, next, torn }) = tail.record(end)? {
-                let Record { kind, crc, data } = record.unwrap_or_default();
-                let data = data.unwrap_or_default();
-                let expected = match (kind, sum) {
-                    (KIND_CRC, 0) => crc,
-                    _ => crc32c::crc32c_append(sum, &data),
-                };
-                if crc != expected || !(1..=KIND_SNAPSHOT).contains(&kind) {
-                    if !torn || !tail.is_empty_from(FilePosition { file, offset: next })? {
-                        return Err(tail.damaged(end, "a wrong checksum"));
-                    }
-                    (tail.is_torn, end.offset) = (true, next);
-                    break;
-                }
-                sum = crc;
-                tail.take(kind, data, after, end)?;
-                end.offset = next;
-            }
+            end = tail.scan_file(file, &mut chained_crc, after)?;
             if end.offset == 0 || !tail.is_empty_from(end)? {
                 return Err(tail.damaged(end, "a gap where a record should begin"));
             }
         }
+
         tail.check_end(end, after)?;
         Ok(tail)
     }
 
-    fn take(
+    /// Verifies and applies the records of one file, and returns the position after the last one.
+    fn scan_file(
+        &mut self,
+        file: usize,
+        chained_crc: &mut u32,
+        after: u64,
+    ) -> Result<FilePosition, SourceReadError> {
+        let mut position = FilePosition { file, offset: 0 };
+        while let Some(RawRecord { record, next, torn }) = self.record(position)? {
+            let Record { kind, crc, data } = record.unwrap_or_default();
+            let data = data.unwrap_or_default();
+            let next = FilePosition { file, offset: next };
+
+            let starts_chain = kind == KIND_CRC && *chained_crc == 0;
+            let is_crc_valid = starts_chain || crc == crc32c::crc32c_append(*chained_crc, &data);
+            if !is_crc_valid || !(1..=KIND_SNAPSHOT).contains(&kind) {
+                if torn && self.is_empty_from(next)? {
+                    self.is_torn = true;
+                    return Ok(next);
+                }
+                return Err(self.damaged(position, "a wrong checksum"));
+            }
+
+            *chained_crc = crc;
+            self.apply_record(kind, data, after, position)?;
+            position = next;
+        }
+        Ok(position)
+    }
+
+    fn apply_record(
         &mut self,
         kind: i64,
         data: Bytes,
@@ -170,7 +185,8 @@ impl EtcdLogTail {
     }
 
     fn check_end(&mut self, end: FilePosition, after: u64) -> Result<(), SourceReadError> {
-        let (reached, known) = (self.reached, after.max(self.committed));
+        let reached = self.reached;
+        let known = after.max(self.committed);
         if reached < known {
             return Err(self.damaged(
                 end,
@@ -178,7 +194,7 @@ impl EtcdLogTail {
             ));
         }
         if self.length(end.file)? <= end.offset {
-            if FILE_BYTES <= end.offset {
+            if end.offset >= FILE_BYTES {
                 return Err(self.damaged(end, "a full log file without a successor"));
             }
             // etcd's own repair of a torn tail also truncates the preallocated zeros.
@@ -189,7 +205,7 @@ impl EtcdLogTail {
 
     /// Returns a warning if the last writes may be missing.
     pub(super) fn loss_warning(&self) -> Option<String> {
-        self.files.last().filter(|_| self.is_torn).map(|last| unfinished(&last.path))
+        if self.is_torn { Some(unfinished(&self.files.last()?.path)) } else { None }
     }
 
     /// Records an entry's position. A later entry with the same index replaces the earlier one and
@@ -232,7 +248,8 @@ impl EtcdLogTail {
 
     /// Reads the record at `at`, or returns `None` at the end of the file's used part.
     fn record(&self, at: FilePosition) -> Result<Option<RawRecord>, SourceReadError> {
-        let (length, start) = (self.length(at.file)?, at.offset + 8);
+        let length = self.length(at.file)?;
+        let start = at.offset + 8;
         if length < start {
             return Ok(None);
         }
@@ -258,7 +275,8 @@ impl EtcdLogTail {
     /// Returns whether the file contains only zeros from `at` on.
     fn is_empty_from(&self, mut at: FilePosition) -> Result<bool, SourceReadError> {
         let length = self.length(at.file)?;
-        let (mut chunk, zeros) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let zeros = vec![0; CHUNK_BYTES];
         while at.offset < length {
             let count = usize::try_from(length - at.offset).unwrap_or(usize::MAX).min(CHUNK_BYTES);
             self.read(at, &mut chunk[..count])?;

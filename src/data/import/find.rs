@@ -185,7 +185,8 @@ impl ImportPaths {
             return Ok(ImportCandidates::Refused(refusal));
         }
         let etcd = self.has_etcd()?;
-        let (sqlite, dqlite) = (newest(&self.sqlite())?, newest(&self.dqlite())?);
+        let sqlite = newest(&self.sqlite())?;
+        let dqlite = newest(&self.dqlite())?;
         if !etcd && let Some(last_moved_etcd) = self.last_moved_etcd()? {
             return Ok(ImportCandidates::EtcdMoved(last_moved_etcd));
         }
@@ -219,7 +220,7 @@ impl ImportPaths {
         }
         let stray = with_suffix(&self.sqlite(), "-wal");
         if self.sqlite().is_symlink()
-            && fs::symlink_metadata(&stray).is_ok_and(|log| log.is_file() && 0 < log.len())
+            && fs::symlink_metadata(&stray).is_ok_and(|log| log.is_file() && log.len() > 0)
         {
             warnings.push(format!(
                 "{} is next to a symbolic link, where neither SQLite nor the import reads it; \
@@ -236,7 +237,8 @@ impl ImportPaths {
     /// Detects a broken symbolic link, because a datastore on an unmounted disk would otherwise
     /// look like no datastore.
     fn dangling_link(&self) -> Option<ImportRefusal> {
-        let (sqlite, log) = (self.sqlite(), self.etcd().join("member/wal"));
+        let sqlite = self.sqlite();
+        let log = self.etcd().join("member/wal");
         let mut paths = log.ancestors().chain([&*sqlite]);
         let link = paths.find(|path| path.is_symlink() && matches!(fs::exists(path), Ok(false)))?;
         let target = fs::read_link(link).ok()?;
@@ -284,8 +286,11 @@ pub fn search(data_dir: &Path) -> io::Result<ImportCandidates> {
     let effective = EffectiveConfig::read(&paths);
     let found = search_directories(data_dir, others.into_iter().chain(effective.data_dir()))?;
     // Only root can read K3s' files, so for other users the result would always be uncertain.
-    let is_open = found == ImportCandidates::Nothing && nix::unistd::geteuid().is_root();
-    let Some(reason) = unseen(&effective, &paths, data_dir).filter(|_| is_open) else {
+    if found != ImportCandidates::Nothing || !nix::unistd::geteuid().is_root() {
+        return Ok(found);
+    }
+
+    let Some(reason) = unseen(&effective, &paths, data_dir) else {
         return Ok(found);
     };
     Ok(ImportCandidates::Refused(ImportRefusal {
@@ -503,7 +508,8 @@ mod tests {
                 std::fs::create_dir_all(at(name).parent().unwrap()).unwrap();
                 std::fs::write(at(name), text.replace("$D", dir.path().to_str().unwrap())).unwrap();
             }
-            let (k3s_file, variables) = (at("k3s/config.yaml"), at("variables"));
+            let k3s_file = at("k3s/config.yaml");
+            let variables = at("variables");
             let paths = k3s_server_k3s::K3sPaths { k3s_file, units: vec![at("units")], variables };
             let reason =
                 unseen(&EffectiveConfig::read(&paths), &paths, Path::new(DEFAULT_DATA_DIR));

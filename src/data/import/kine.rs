@@ -63,30 +63,14 @@ impl KineSource {
         connection
             .set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
             .map_err(failed)?;
-        let has_table: bool = connection
-            .query_row(
-                "SELECT COUNT(*) FROM sqlite_master WHERE type = 'table' AND name = 'kine'",
-                [],
-                |row| row.get(0),
-            )
-            .map_err(failed)?;
-        if !has_table {
+
+        let count_tables =
+            "SELECT COUNT(*) FROM sqlite_master WHERE type = 'table' AND name = 'kine'";
+        if query_number(&connection, count_tables).map_err(failed)? == 0 {
             return Err(SourceReadError::NotKine { path: origin.to_owned() });
         }
-        let number = |sql: &str| -> Result<i64, SourceReadError> {
-            let number: Option<i64> =
-                connection.query_row(sql, [], |row| row.get(0)).map_err(failed)?;
-            Ok(number.unwrap_or(0))
-        };
-        let last = number("SELECT MAX(id) FROM kine")?;
-        let compacted =
-            number("SELECT MAX(prev_revision) FROM kine WHERE name = 'compact_rev_key'")?;
-        let facts = DatabaseFacts {
-            revision: last.max(compacted),
-            compacted: (0 < compacted).then_some(compacted),
-            last,
-            ..DatabaseFacts::default()
-        };
+
+        let facts = read_facts(&connection).map_err(failed)?;
         Ok(Self { path: origin.to_owned(), connection, facts, after: i64::MIN, loss_warning })
     }
 
@@ -96,13 +80,14 @@ impl KineSource {
              FROM kine WHERE id > ?1 ORDER BY id",
         )?;
         let mut rows = statement.query([self.after])?;
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         while let Some(row) = rows.next()? {
             self.after = row.get(0)?;
             let Some(change) = change(row)? else { continue };
             bytes += change.bytes();
             page.push(change);
-            if PAGE_BYTES <= bytes || PAGE_CHANGES <= page.len() {
+            if bytes >= PAGE_BYTES || page.len() >= PAGE_CHANGES {
                 break;
             }
         }
@@ -129,28 +114,55 @@ impl ConversionSource for KineSource {
     }
 }
 
+fn read_facts(connection: &Connection) -> rusqlite::Result<DatabaseFacts> {
+    let last = query_number(connection, "SELECT MAX(id) FROM kine")?;
+    let compacted = query_number(
+        connection,
+        "SELECT MAX(prev_revision) FROM kine WHERE name = 'compact_rev_key'",
+    )?;
+
+    Ok(DatabaseFacts {
+        revision: last.max(compacted),
+        compacted: if compacted > 0 { Some(compacted) } else { None },
+        last,
+        ..DatabaseFacts::default()
+    })
+}
+
+fn query_number(connection: &Connection, sql: &str) -> rusqlite::Result<i64> {
+    connection.query_row(sql, [], |row| number(row, 0))
+}
+
+/// Returns the integer in a column, or 0 for NULL.
+fn number(row: &Row<'_>, column: usize) -> rusqlite::Result<i64> {
+    Ok(row.get::<_, Option<i64>>(column)?.unwrap_or_default())
+}
+
 /// Converts a row to a change, or returns `None` for a bookkeeping row.
 fn change(row: &Row<'_>) -> rusqlite::Result<Option<KeyChange>> {
     let id: i64 = row.get(0)?;
-    let number = |column| -> rusqlite::Result<i64> {
-        Ok(row.get::<_, Option<i64>>(column)?.unwrap_or_default())
-    };
-    let (created, deleted) = (number(2)? != 0, number(3)? != 0);
-    let (create, previous, lease) = (number(4)?, number(5)?, number(6)?);
     let key = bytes_of(row.get_ref(1)?);
-    if key == COMPACT_KEY || (deleted && previous == 0) {
+    let created = number(row, 2)? != 0;
+    let deleted = number(row, 3)? != 0;
+    let create_revision = number(row, 4)?;
+    let previous_revision = number(row, 5)?;
+    let lease = number(row, 6)?;
+
+    let is_gap = deleted && previous_revision == 0;
+    if key == COMPACT_KEY || is_gap {
         return Ok(None);
     }
     if deleted {
         return Ok(Some(KeyChange { revision: id, sub: 0, key: of_clients(key), written: None }));
     }
+
     let value = bytes_of(row.get_ref(7)?);
     let (version, value) = if key == COMPACT_KEY_OF_CLIENTS {
         with_version(value)
     } else {
         (VERSION_UNKNOWN, Bytes::copy_from_slice(value))
     };
-    let create = if created || create <= 0 { id } else { create };
+    let create = if created || create_revision <= 0 { id } else { create_revision };
     let written = WrittenValue { create, version, lease: lease.max(0), value };
     Ok(Some(KeyChange { revision: id, sub: 0, key: of_clients(key), written: Some(written) }))
 }

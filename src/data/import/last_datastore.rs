@@ -21,6 +21,7 @@ use crate::recovery::last_write;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::layout::{LOG, RESTORING, STATE, TLS, TOKEN, log_dir};
 use k3s_server_base::run_dir;
+use k3s_server_base::types::{LogIndex, NodeId};
 use k3s_server_cluster::identity::{self, Identity, MembershipPhase};
 use k3s_server_cluster::join::has_others;
 use k3s_server_k3s::K3sPaths;
@@ -74,7 +75,11 @@ fn load(config: &Config) -> Option<DatastoreRecord> {
 /// Returns the `db-dir` on which K3s last ran. Only root can read that.
 fn handed_to_k3s(config: &Config) -> Option<PathBuf> {
     let paths = K3sPaths::default();
-    let text = fs::read_to_string(paths.file()).ok().filter(|_| paths.has_served())?;
+    if !paths.has_served() {
+        return None;
+    }
+
+    let text = fs::read_to_string(paths.file()).ok()?;
     let quoted = text.lines().find_map(|line| line.strip_prefix("datastore-cafile: "));
     let authority: Option<PathBuf> = quoted.and_then(|quoted| serde_json::from_str(quoted).ok());
     let directory = authority.as_deref().and_then(|file| file.ancestors().nth(2));
@@ -236,16 +241,23 @@ fn delete_temporary_datastore(env: &Env, dir: &Path) -> io::Result<()> {
     env.disk.sync_dir(dir)
 }
 
+fn node_in(env: &Env, dir: &Path) -> Option<NodeId> {
+    Some(Identity::load(env, dir).ok()??.node)
+}
+
+fn last_log_index(env: &Env, dir: &Path) -> Option<LogIndex> {
+    Some(inspect::verify(&*env.disk, &log_dir(dir)).ok()?.state.last?.index)
+}
+
 /// Fails if `db-dir` is a copy that lacks writes of the directory in which a single server last
 /// ran. A server with peers gets such writes from them.
 pub fn refuse_outdated_copy(config: &Config, env: &Env) -> Result<(), ImportRefusal> {
     let Some(DatastoreRecord { directory: original, .. }) = load(config) else { return Ok(()) };
     let copy = disks::resolve(&config.db_dir);
-    let node = |dir: &Path| Some(Identity::load(env, dir).ok()??.node);
-    let last_entry =
-        |dir: &Path| Some(inspect::verify(&*env.disk, &log_dir(dir)).ok()?.state.last?.index);
+    let Some(node) = node_in(env, &copy) else { return Ok(()) };
+
     let beside_k3s = disks::resolve(&config.data_dir.join(DATASTORE_DIRECTORY));
-    if beside_k3s != copy && node(&copy).is_some_and(|id| node(&beside_k3s) == Some(id)) {
+    if beside_k3s != copy && node_in(env, &beside_k3s) == Some(node) {
         tracing::warn!(
             "{} is an unused copy of the datastore, which still runs in db-dir {}\n  fix: delete \
              that copy; to move the datastore, follow move-to-ssd.md in the manual",
@@ -253,13 +265,15 @@ pub fn refuse_outdated_copy(config: &Config, env: &Env) -> Result<(), ImportRefu
             copy.display()
         );
     }
-    let is_outdated = disks::resolve(&original) != copy
-        && node(&copy)
-            .is_some_and(|id| node(&original) == Some(id) && !has_others(env, &original, id))
-        && last_entry(&copy) < last_entry(&original);
-    if !is_outdated {
+
+    let is_copy = disks::resolve(&original) != copy && node_in(env, &original) == Some(node);
+    if !is_copy
+        || has_others(env, &original, node)
+        || last_log_index(env, &copy) >= last_log_index(env, &original)
+    {
         return Ok(());
     }
+
     let quoted = |path: &Path| k3s_server_base::fix_steps::quoted(&path.to_string_lossy());
     Err(ImportRefusal {
         why: format!(

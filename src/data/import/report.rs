@@ -102,14 +102,15 @@ pub(super) fn dry_run(
         writeln!(out, "  keys      {}, {} leases", summary.keys, summary.leases)?;
         writeln!(out, "  revision  {}, {compacted}", summary.revision)?;
         writeln!(out, "  changes   {}", summary.changes)?;
-        if 0 < summary.from_log {
+        if summary.from_log > 0 {
             writeln!(out, "  log       {} entries that the database file lacks", summary.from_log)?;
         }
-        let (copy, state) = (mib(*copied), mib(summary.bytes));
+        let copy = mib(*copied);
+        let state = mib(summary.bytes);
         writeln!(out, "  space     {copy} MiB for a temporary copy, {state} MiB permanently")?;
         writeln!(out, "  time      {} s, as measured by this dry run", took.as_secs() + 1)?;
         print_data_warnings(summary, out)?;
-        if 0 < summary.orphans {
+        if summary.orphans > 0 {
             let orphans = summary.orphans;
             writeln!(
                 out,

@@ -175,11 +175,14 @@ pub(super) fn run_child(
 
 /// Returns a callback that shows progress in `systemctl status`, and in the journal or terminal.
 fn progress_reporter() -> impl FnMut(&str) {
-    let (notifier, clock, mut written) = (Notifier::from_environment(), host::env().clock, None);
+    let notifier = Notifier::from_environment();
+    let clock = host::env().clock;
+    let mut written = None;
     move |text| {
         notifier.status(&format!("importing K3s' data: {text}"));
         notifier.extend_timeout(MORE_TIME);
-        let (now, mut to) = (clock.now(), io::stderr());
+        let now = clock.now();
+        let mut to = io::stderr();
         if to.is_terminal() || written.is_none_or(|before| before + JOURNAL_INTERVAL <= now) {
             // Ignore errors, because there is nowhere else to report them.
             drop(writeln!(to, "import: {text}"));

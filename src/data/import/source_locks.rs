@@ -91,7 +91,8 @@ pub fn hold(datastore: &SourceDatastore, name: &str, locked: bool) -> io::Result
         DatastoreKind::Etcd => etcd_files(path)?,
         DatastoreKind::Snapshot => vec![("snapshot".to_owned(), path.clone())],
     };
-    let (mut offered, mut files) = (Vec::new(), Vec::new());
+    let mut offered = Vec::new();
+    let mut files = Vec::new();
     for (name, path) in paths {
         let file = open(&path, false)?;
         let data = file.metadata()?;

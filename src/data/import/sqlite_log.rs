@@ -53,7 +53,7 @@ pub(super) fn check(
     index: Option<&dyn DiskFile>,
 ) -> Result<Option<String>, SourceReadError> {
     let io = database::DatabaseReadError::io(path);
-    let frames = log.map(frames).transpose().map_err(&io)?.unwrap_or_default();
+    let frames = log.map(scan_frames).transpose().map_err(&io)?.unwrap_or_default();
     let index = index.map(read_index).transpose().map_err(&io)?.flatten();
     // After a power cut, the index may belong to an earlier log.
     let index = index.filter(|index| frames.salts.is_none_or(|salts| salts == index.salts));
@@ -69,14 +69,15 @@ pub(super) fn check(
         (Some(index), None) if lacks(index, frames.committed) => {
             lost(format!("only {} of {} committed frames", frames.committed, index.committed))
         }
-        (_, None) => Ok(frames.has_rest.then(|| unfinished(path))),
+        (_, None) if frames.has_rest => Ok(Some(unfinished(path))),
+        (_, None) => Ok(None),
     }
 }
 
 /// Returns whether the log lacks committed frames. An empty log is fine if everything was
 /// checkpointed, but a partial log would overwrite new pages with old ones.
 const fn lacks(index: Index, committed: u64) -> bool {
-    committed < index.committed && (0 < committed || index.checkpointed < index.committed)
+    committed < index.committed && (committed > 0 || index.checkpointed < index.committed)
 }
 
 /// Returns the warning for a log with an incomplete last write. A power cut causes that, but so
@@ -89,44 +90,75 @@ pub(super) fn unfinished(path: &Path) -> String {
     )
 }
 
-fn frames(log: &dyn DiskFile) -> io::Result<Frames> {
+/// The fields of a valid log header.
+struct Header {
+    page_bytes: u32,
+    is_big_endian: bool,
+    salts: [u32; 2],
+    /// The checksum with which the chain begins.
+    sum: [u32; 2],
+}
+
+fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Option<Header> {
+    let magic = number(bytes, 0);
+    let page_bytes = number(bytes, 2);
+    let is_big_endian = magic & 1 == 1;
+    let sum = checksum([0, 0], &bytes[..24], is_big_endian);
+
+    let is_page_size = page_bytes.is_power_of_two() && (512..=65_536).contains(&page_bytes);
+    if magic & !1 != MAGIC || !is_page_size || sum != pair(bytes, 6) {
+        return None;
+    }
+    Some(Header { page_bytes, is_big_endian, salts: pair(bytes, 4), sum })
+}
+
+/// Follows the chain of checksums as SQLite does, and then searches the rest of the log for commits
+/// that SQLite would drop.
+fn scan_frames(log: &dyn DiskFile) -> io::Result<Frames> {
     let length = log.len()?;
+    let Some(body_bytes) = length.checked_sub(HEADER_BYTES as u64) else {
+        return Ok(Frames { has_rest: length > 0, ..Frames::default() });
+    };
+
     let mut header = [0; HEADER_BYTES];
-    if length < HEADER_BYTES as u64 {
-        return Ok(Frames { has_rest: 0 < length, ..Frames::default() });
-    }
     log.read_at(&mut header, 0)?;
-    let (magic, page_bytes) = (number(&header, 0), number(&header, 2));
-    let is_big = magic & 1 == 1;
-    let mut sum = checksum([0, 0], &header[..24], is_big);
-    let is_page = page_bytes.is_power_of_two() && (512..=65_536).contains(&page_bytes);
-    if magic & !1 != MAGIC || !is_page || sum != pair(&header, 6) {
+    let Some(Header { page_bytes, is_big_endian, salts, mut sum }) = parse_header(&header) else {
         return Ok(Frames { damaged: Some(0), ..Frames::default() });
-    }
-    let salts = pair(&header, 4);
-    let mut found = Frames { salts: Some(salts), ..Frames::default() };
+    };
+
+    let mut frames = Frames { salts: Some(salts), ..Frames::default() };
     let mut frame = vec![0; FRAME_HEADER_BYTES + page_bytes as usize];
-    let (size, body) = (frame.len() as u64, length - HEADER_BYTES as u64);
-    let mut wrong = None;
-    for at in 1..=body / size {
-        log.read_at(&mut frame, HEADER_BYTES as u64 + (at - 1) * size)?;
-        let (is_commit, own) = (number(&frame, 1) != 0, pair(&frame, 2));
+    let frame_bytes = frame.len() as u64;
+    let mut first_invalid = None;
+
+    for position in 1..=body_bytes / frame_bytes {
+        log.read_at(&mut frame, HEADER_BYTES as u64 + (position - 1) * frame_bytes)?;
+        let is_commit = number(&frame, 1) != 0;
+        let frame_salts = pair(&frame, 2);
         // One matching salt is enough, because the other may be the damaged part.
-        let is_current = own[0] == salts[0] || own[1] == salts[1];
-        if wrong.is_some() {
-            found.damaged = found.damaged.or(wrong.filter(|_| is_current && is_commit));
+        let is_current = frame_salts[0] == salts[0] || frame_salts[1] == salts[1];
+
+        if first_invalid.is_some() {
+            if is_current && is_commit {
+                frames.damaged = first_invalid;
+            }
             continue;
         }
-        sum = checksum(checksum(sum, &frame[..8], is_big), &frame[FRAME_HEADER_BYTES..], is_big);
-        found.has_rest |= is_current;
-        if own != salts || sum != pair(&frame, 4) {
-            wrong = Some(at);
+
+        sum = checksum(sum, &frame[..8], is_big_endian);
+        sum = checksum(sum, &frame[FRAME_HEADER_BYTES..], is_big_endian);
+        frames.has_rest |= is_current;
+        if frame_salts != salts || sum != pair(&frame, 4) {
+            first_invalid = Some(position);
         } else if is_commit {
-            (found.committed, found.has_rest) = (at, false);
+            frames.committed = position;
+            frames.has_rest = false;
         }
     }
-    found.has_rest |= wrong.is_none() && body % size != 0;
-    Ok(found)
+
+    let ends_in_partial_frame = body_bytes % frame_bytes != 0;
+    frames.has_rest |= first_invalid.is_none() && ends_in_partial_frame;
+    Ok(frames)
 }
 
 /// Parses the index, whose numbers are in host byte order. Returns `None` if it is not trustworthy.
@@ -136,13 +168,20 @@ fn read_index(index: &dyn DiskFile) -> io::Result<Option<Index>> {
         return Ok(None);
     }
     index.read_at(&mut bytes, 0)?;
-    let is_big = cfg!(target_endian = "big");
+    let is_big_endian = cfg!(target_endian = "big");
     let native = |at| u32::from_ne_bytes(number(&bytes, at).to_be_bytes());
     let is_whole = bytes[..INDEX_HEADER_BYTES] == bytes[INDEX_HEADER_BYTES..2 * INDEX_HEADER_BYTES]
         && native(0) != 0
-        && checksum([0, 0], &bytes[..40], is_big) == [native(10), native(11)];
-    let (committed, checkpointed) = (native(4).into(), native(24).into());
-    Ok(is_whole.then(|| Index { salts: pair(&bytes, 8), committed, checkpointed }))
+        && checksum([0, 0], &bytes[..40], is_big_endian) == [native(10), native(11)];
+    if !is_whole {
+        return Ok(None);
+    }
+
+    Ok(Some(Index {
+        salts: pair(&bytes, 8),
+        committed: native(4).into(),
+        checkpointed: native(24).into(),
+    }))
 }
 
 /// Reads the big-endian 32-bit word at index `at`.
@@ -154,8 +193,8 @@ fn pair(bytes: &[u8], at: usize) -> [u32; 2] {
     [number(bytes, at), number(bytes, at + 1)]
 }
 
-fn checksum([mut first, mut second]: [u32; 2], bytes: &[u8], is_big: bool) -> [u32; 2] {
-    let read = if is_big { u32::from_be_bytes } else { u32::from_le_bytes };
+fn checksum([mut first, mut second]: [u32; 2], bytes: &[u8], is_big_endian: bool) -> [u32; 2] {
+    let read = if is_big_endian { u32::from_be_bytes } else { u32::from_le_bytes };
     for [one, other] in bytes.as_chunks::<4>().0.as_chunks().0 {
         first = first.wrapping_add(read(*one)).wrapping_add(second);
         second = second.wrapping_add(read(*other)).wrapping_add(first);

@@ -121,7 +121,8 @@ pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCo
     if let Err(error) = last_datastore::record_after_start(config) {
         writeln!(out, "{error}")?;
     }
-    let (paths, env) = (ImportPaths::of(&config.data_dir), host::env());
+    let paths = ImportPaths::of(&config.data_dir);
+    let env = host::env();
     if !paths.is_join_noted()? {
         return Ok(());
     }

@@ -92,7 +92,8 @@ impl Importer<'_> {
         &mut self,
         root_side: &mut RootSide<'_>,
     ) -> Result<ImportOutcome, ImportError> {
-        let (env, dir) = (self.env, self.dir);
+        let env = self.env;
+        let dir = self.dir;
         let _lock = env.disk.lock(&dir.join("lock")).map_err(|error| {
             if error.kind() == ErrorKind::WouldBlock {
                 return ImportError::Running { path: dir.to_owned() };
@@ -167,7 +168,8 @@ impl Importer<'_> {
         offer: SourceDescription,
         before: Option<ImportStage>,
     ) -> Result<ImportOutcome, ImportError> {
-        let (env, dir) = (self.env, self.dir);
+        let env = self.env;
+        let dir = self.dir;
         match before {
             Some(ImportStage::Converted(converted))
                 if converted.offer == offer
@@ -302,9 +304,10 @@ impl Importer<'_> {
             let piece = &mut piece[..left.min(PIECE_BYTES)];
             from.read_exact(piece).map_err(ImportError::Pipe)?;
             // etcd preallocates its log with zeros.
-            let appended = match piece.iter().any(|byte| *byte != 0) {
-                true => file.append(piece).await,
-                false => file.append_hole(piece.len() as u64),
+            let appended = if piece.iter().any(|byte| *byte != 0) {
+                file.append(piece).await
+            } else {
+                file.append_hole(piece.len() as u64)
             };
             appended.map_err(ConversionError::io(&path))?;
             (self.progress)(ConversionProgress::Copying {
@@ -321,15 +324,18 @@ impl Importer<'_> {
         offer: &SourceDescription,
         identity: Identity,
     ) -> Result<(k3s_server_base::types::LogId, ConversionSummary), ImportError> {
-        let (env, dir) = (self.env, self.dir);
+        let env = self.env;
+        let dir = self.dir;
         stage::remove_new_state(env, dir)?;
-        let mut source = self.source(offer).await?;
+        let mut source = self.open_source(offer)?;
         let to = stage::new_state(dir);
         let name = &offer.name;
         let target = TargetNode { identity, name, succession: None };
         let (applied, mut summary) =
             convert::convert(env, &to, self.drain, &mut *source, &target, self.progress).await?;
-        if let Some(quota) = self.quota.filter(|_| !convert::fits(summary.bytes, self.quota)) {
+        if let Some(quota) = self.quota
+            && !convert::fits(summary.bytes, self.quota)
+        {
             summary = convert::shrink(env, &to, self.drain, quota, summary).await?;
         }
         env.disk.sync_dir(dir).map_err(ConversionError::io(dir))?;
@@ -337,42 +343,13 @@ impl Importer<'_> {
     }
 
     /// Opens the copied datastore for reading.
-    async fn source(
-        &mut self,
+    fn open_source(
+        &self,
         offer: &SourceDescription,
     ) -> Result<Box<dyn ConversionSource>, ImportError> {
         Ok(match offer.kind {
-            DatastoreKind::Sqlite => {
-                let main = offer.files.first().ok_or(ImportError::NoDatabase)?;
-                let copied = |name: &str| {
-                    offer
-                        .files
-                        .iter()
-                        .any(|file| file.name == name)
-                        .then(|| self.open(name))
-                        .transpose()
-                };
-                let (log, index) = (copied(SQLITE_LOG)?, copied(SQLITE_INDEX)?);
-                let path = with_suffix(&offer.origin, "-wal");
-                let loss_warning = sqlite_log::check(&path, log.as_deref(), index.as_deref())?;
-                Box::new(KineSource::open(
-                    &stage::copy_of(self.dir, &main.name),
-                    &offer.origin,
-                    loss_warning,
-                )?)
-            }
-            DatastoreKind::Etcd => {
-                let mut log = Vec::new();
-                for name in self.log_files(offer)? {
-                    let file = self.open(&name)?;
-                    log.push(LogFile { path: offer.origin.join(LOG).join(name), file });
-                }
-                if log.is_empty() {
-                    let found = "no log files".to_owned();
-                    return Err(SourceReadError::Log { path: offer.origin.join(LOG), found }.into());
-                }
-                Box::new(EtcdSource::new(self.database(offer)?, log)?)
-            }
+            DatastoreKind::Sqlite => Box::new(self.open_sqlite(offer)?),
+            DatastoreKind::Etcd => Box::new(self.open_etcd(offer)?),
             DatastoreKind::Snapshot => {
                 let main = offer.files.first().ok_or(ImportError::NoDatabase)?;
                 let unpacked = stage::copy_of(self.dir, "unpacked.db");
@@ -381,6 +358,32 @@ impl Importer<'_> {
                 Box::new(opened.map_err(SourceReadError::from)?)
             }
         })
+    }
+
+    fn open_sqlite(&self, offer: &SourceDescription) -> Result<KineSource, ImportError> {
+        let main = offer.files.first().ok_or(ImportError::NoDatabase)?;
+        let names: Vec<&str> = offer.files.iter().map(|file| &*file.name).collect();
+        let log = if names.contains(&SQLITE_LOG) { Some(self.open(SQLITE_LOG)?) } else { None };
+        let index =
+            if names.contains(&SQLITE_INDEX) { Some(self.open(SQLITE_INDEX)?) } else { None };
+
+        let log_path = with_suffix(&offer.origin, "-wal");
+        let loss_warning = sqlite_log::check(&log_path, log.as_deref(), index.as_deref())?;
+        Ok(KineSource::open(&stage::copy_of(self.dir, &main.name), &offer.origin, loss_warning)?)
+    }
+
+    fn open_etcd(&self, offer: &SourceDescription) -> Result<EtcdSource, ImportError> {
+        let mut log = Vec::new();
+        for name in self.log_files(offer)? {
+            let file = self.open(&name)?;
+            log.push(LogFile { path: offer.origin.join(LOG).join(name), file });
+        }
+        if log.is_empty() {
+            let found = "no log files".to_owned();
+            return Err(SourceReadError::Log { path: offer.origin.join(LOG), found }.into());
+        }
+
+        Ok(EtcdSource::new(self.database(offer)?, log)?)
     }
 }
 

@@ -51,7 +51,8 @@ impl RelationQuery {
 
     /// Returns the relation, or `None` if no other server responds at that address.
     pub async fn send(&self, dial: &dyn Dial) -> Option<ServerRelation> {
-        let (host, port) = (self.server.host(), self.server.join_port());
+        let host = self.server.host();
+        let port = self.server.join_port();
         let addresses = tokio::time::timeout(RESPONSE_TIMEOUT, dial.resolve(host, port)).await;
         for address in addresses.ok()?.ok()? {
             if is_own(address, &self.listens, &self.local) {

@@ -29,7 +29,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// card, this server would otherwise bootstrap a second cluster unless the others call it in time.
 pub async fn advise_first_server(node: Node) {
     let mut status = node.watch_status();
-    let has_others = |status: &Status| 1 < status.voters();
+    let has_others = |status: &Status| status.voters() > 1;
     let Ok(others) = status.wait_for(has_others).await.map(|status| status.clone()) else { return };
     let urls = others.members.iter().filter_map(|member| member.peer_urls.first());
     let listed: Vec<_> =
@@ -80,18 +80,25 @@ impl CopiedCardCheck {
     /// server.
     pub fn of(config: &Config, env: &Env, dir: &DataDir, alone: bool) -> Option<Self> {
         let Identity { cluster, node, phase, .. } = dir.identity;
-        let query = RelationQuery::of(config, CertificateOwner { cluster, node })
-            .filter(|_| !phase.joins())?;
+        let query = RelationQuery::of(config, CertificateOwner { cluster, node })?;
+        if phase.joins() {
+            return None;
+        }
+
         // After a restore, the configured server is expected to rejoin this one.
         let resets = dir.store.read().and_then(|view| apply::resets(&view)).unwrap_or_default();
         let alone =
             alone && resets.last().is_none_or(|last| !last.restored || last.left.is_empty());
-        let (env, path, has_token) = (env.clone(), dir.path.clone(), config.token.is_some());
+        let env = env.clone();
+        let path = dir.path.clone();
+        let has_token = config.token.is_some();
         Some(Self { env, path, query, alone, has_token })
     }
 
     async fn compare(&self) -> Result<AfterInstance, RecoveryError> {
-        let (clock, mut pause, mut has_warned) = (Arc::clone(&self.env.clock), BACKOFF_MIN, false);
+        let clock = Arc::clone(&self.env.clock);
+        let mut pause = BACKOFF_MIN;
+        let mut has_warned = false;
         loop {
             match self.query.send(&NetworkDialer).await {
                 Some(ServerRelation::Copy) if self.alone => return self.leave().await,
@@ -115,7 +122,8 @@ impl CopiedCardCheck {
     }
 
     fn warn(&self, what: &str) {
-        let (server, own) = (&self.query.server, self.query.own.cluster);
+        let server = &self.query.server;
+        let own = self.query.own.cluster;
         trouble::notice(Some(format!(
             "not in the cluster of {server}, which the configuration names: run `k3s-server \
              join`, or remove `server`"

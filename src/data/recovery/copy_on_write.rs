@@ -125,7 +125,8 @@ impl CopyOnWriteFile {
 
     /// Writes a range that lies within one block.
     fn write_part(&self, layout: &mut Layout, part: &[u8], offset: u64) -> io::Result<()> {
-        let ((block, within), mut content) = (locate(offset), [0; BLOCK]);
+        let (block, within) = locate(offset);
+        let mut content = [0; BLOCK];
         if part.len() < BLOCK {
             self.read_part(layout, &mut content, block)?;
         }
@@ -148,7 +149,8 @@ impl DiskFile for CopyOnWriteFile {
         while !buffer.is_empty() {
             let (part, rest) = buffer.split_at_mut(buffer.len().min(BLOCK - locate(offset).1));
             self.read_part(&layout, part, offset)?;
-            (offset, buffer) = (offset + part.len() as u64, rest);
+            offset = offset + part.len() as u64;
+            buffer = rest;
         }
         Ok(())
     }
@@ -158,7 +160,8 @@ impl DiskFile for CopyOnWriteFile {
         while !bytes.is_empty() {
             let (part, rest) = bytes.split_at(bytes.len().min(BLOCK - locate(offset).1));
             self.write_part(&mut layout, part, offset)?;
-            (offset, bytes) = (offset + part.len() as u64, rest);
+            offset = offset + part.len() as u64;
+            bytes = rest;
             layout.len = layout.len.max(offset);
         }
         Ok(())

@@ -113,10 +113,10 @@ pub(super) async fn compare(
     let scratch = quarantine_dir.parent().unwrap_or(quarantine_dir);
     let earlier = read_report(env, quarantine_dir).and_then(|report| of_state_alone(&report));
     replayed::read(env, quarantine_dir, scratch, |old| {
-        let found = match earlier.filter(|_| old.checkpoint == old.view.revision()) {
+        let found = match earlier {
             // It is more exact than a new comparison, because the cluster has compacted since.
-            Some(earlier) => Ok(earlier),
-            None => cluster.read().and_then(|cluster| only_in(&old.view, &cluster)),
+            Some(earlier) if old.checkpoint == old.view.revision() => Ok(earlier),
+            _ => cluster.read().and_then(|cluster| only_in(&old.view, &cluster)),
         };
         Ok(OnlyHere { log_error: old.log_error, ..found.map_err(|error| error.to_string())? })
     })
@@ -186,7 +186,8 @@ pub(super) async fn report(
     }
     // The directory's modification time is shown as the time of the quarantine.
     let directory = File::open(quarantine_dir)?;
-    let (since, path) = (directory.metadata()?.modified()?, quarantine_dir.join(REPORT));
+    let since = directory.metadata()?.modified()?;
+    let path = quarantine_dir.join(REPORT);
     small_file::replace(env, &path, text.as_bytes()).await?;
     directory.set_modified(since)?;
     Ok(path)
@@ -217,7 +218,8 @@ mod tests {
     }
 
     fn put(key: &str, value: &str) -> Command {
-        let (key, value) = (key.to_owned().into(), value.to_owned().into());
+        let key = key.to_owned().into();
+        let value = value.to_owned().into();
         Command::Put(PutRequest { key, value, ..PutRequest::default() })
     }
 
@@ -229,7 +231,8 @@ mod tests {
     /// Both states begin with `a` and `b`. Then an old image of one serves alone.
     #[tokio::test]
     async fn writes_after_the_last_common_one_are_counted_and_named() {
-        let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let old = tempfile::tempdir().unwrap();
+        let new = tempfile::tempdir().unwrap();
         let past = [put("a", "1"), put("b", "1")];
         let alone = [put("alone", "1"), put("a", "2"), delete("b")];
         let quarantine_dir = old.path().join("quarantine-a-7");
@@ -261,7 +264,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_complete_comparison_with_the_present_data_shows_that_no_write_is_missing() {
-        let (env, dir) = (host::env(), tempfile::tempdir().unwrap());
+        let env = host::env();
+        let dir = tempfile::tempdir().unwrap();
         let is_clear = |reference| has_no_own_writes(&env, dir.path(), reference);
         std::fs::write(dir.path().join(REPORT), format!("0{HEADING}\n")).unwrap();
         assert!(!is_clear(REFERENCE));

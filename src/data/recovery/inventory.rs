@@ -75,7 +75,9 @@ impl Inspector {
     }
 
     async fn describe_on_thread(&self, name: &str) -> Option<QuarantinedData> {
-        let (env, dir, path) = (self.env.clone(), self.dir.clone(), self.dir.join(name));
+        let env = self.env.clone();
+        let dir = self.dir.clone();
+        let path = self.dir.join(name);
         let work = move || block_on(describe(&env, &path, &dir));
         threads::apart("inventory", work).await.ok()?.ok()?.ok()
     }
@@ -88,7 +90,8 @@ impl DataInspector for Inspector {
 
     fn quarantined(&self) -> BoxFuture<'_, Vec<QuarantinedData>> {
         Box::pin(async {
-            let (mut known, mut all) = (self.known.lock().await, Vec::new());
+            let mut known = self.known.lock().await;
+            let mut all = Vec::new();
             for one in threads::blocking(|| quarantined::list(&self.dir)).unwrap_or_default() {
                 let key = (one.name, one.since);
                 if !known.contains_key(&key)

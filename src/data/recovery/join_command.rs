@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn request_is_left_only_where_there_is_something_to_leave_and_to_join() {
-        let (env, dir) = (host::env(), tempfile::tempdir().unwrap());
+        let env = host::env();
+        let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let joining = config("server: https://pi-1:6443\ntoken: abcdefgh12345678\n", dir);
         let run = |config: &Config, yes, confirmed| {

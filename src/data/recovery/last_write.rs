@@ -59,7 +59,8 @@ pub async fn save_after_open(env: &Env, dir: &DataDir, modified: Option<u64>) {
 
 /// Saves the time before a running node closes its log, unless the last write is recent.
 pub(super) async fn save_before_close(node: &Node, dir: &Path) {
-    let (env, now) = (node.env(), unix_seconds(node.env().clock.wall()));
+    let env = node.env();
+    let now = unix_seconds(node.env().clock.wall());
     let modified = log_modified(env, dir).filter(|modified| modified + RECENT_SECONDS < now);
     save(env, dir, node.wal().hard_state().last, modified).await;
 }

@@ -97,38 +97,45 @@ pub async fn leave(
     dir: &Path,
     successor: ReplacementSource,
 ) -> Result<PathBuf, AdoptError> {
-    let (disk, request) = (&*env.disk, dir.join(REQUEST));
-    let begun = small_file::read(disk, &request).map_err(failed(&request))?.unwrap_or_default();
-    let name = if begun.is_empty() {
-        // Data with an unreadable identity can still be quarantined.
-        let previous = Identity::load(env, dir).ok().flatten();
-        let name = previous.map_or_else(
-            || format!("{FORMER}unknown"),
-            |previous| format!("{FORMER}{}-{}", previous.node, previous.epoch),
-        );
-        let name = unused(env, dir, &name)?;
-        small_file::replace(env, &request, name.as_bytes()).await.map_err(failed(&request))?;
-        name
-    } else {
-        String::from_utf8_lossy(&begun).into_owned()
-    };
-    let quarantine_dir = dir.join(&name);
+    let disk = &*env.disk;
+    let quarantine_dir = dir.join(commit_to_directory(env, dir).await?);
     disk.create_dir_all(&quarantine_dir).map_err(failed(&quarantine_dir))?;
     disk.sync_dir(dir).map_err(failed(dir))?;
+
     for part in [LOG, TLS] {
         move_files(env, &dir.join(part), &quarantine_dir.join(part), &|_| true)?;
     }
-    // The identity moves last, so that a directory with data always has an identity.
-    let is_identity = |name: &OsStr| name == OsStr::new(identity::FILE);
-    let stays =
-        |name: &OsStr| successor == ReplacementSource::Backup && name == OsStr::new(FORMER_TOKENS);
     move_files(env, dir, &quarantine_dir, &|name| {
-        belongs(name) && !is_identity(name) && !stays(name)
+        let stays = successor == ReplacementSource::Backup && name == FORMER_TOKENS;
+        belongs(name) && name != identity::FILE && !stays
     })?;
-    move_files(env, dir, &quarantine_dir, &is_identity)?;
+    // The identity moves last, so that a directory with data always has an identity.
+    move_files(env, dir, &quarantine_dir, &|name| name == identity::FILE)?;
+
+    let request = dir.join(REQUEST);
     disk.remove(&request).map_err(failed(&request))?;
     disk.sync_dir(dir).map_err(failed(dir))?;
     Ok(quarantine_dir)
+}
+
+/// Writes the name of the quarantine directory into the request, unless an interrupted attempt has
+/// done so. Returns that name.
+async fn commit_to_directory(env: &Env, dir: &Path) -> Result<String, AdoptError> {
+    let request = dir.join(REQUEST);
+    let stored =
+        small_file::read(&*env.disk, &request).map_err(failed(&request))?.unwrap_or_default();
+    if !stored.is_empty() {
+        return Ok(String::from_utf8_lossy(&stored).into_owned());
+    }
+
+    let name = match Identity::load(env, dir) {
+        Ok(Some(previous)) => format!("{FORMER}{}-{}", previous.node, previous.epoch),
+        // Data with an unreadable identity can still be quarantined.
+        Ok(None) | Err(_) => format!("{FORMER}unknown"),
+    };
+    let name = unused(env, dir, &name)?;
+    small_file::replace(env, &request, name.as_bytes()).await.map_err(failed(&request))?;
+    Ok(name)
 }
 
 /// Returns a name that no directory has yet. The same card image may leave twice.
@@ -168,7 +175,8 @@ mod tests {
     const STAYING: [&str; 3] = ["ballast", "token-and-backup.tar", "quarantine-b-3/state.redb"];
 
     fn fixture(seed: u64) -> (FaultDisk, Env) {
-        let (disk, dir) = (FaultDisk::with_dir(Path::new(DIR)), Path::new(DIR));
+        let disk = FaultDisk::with_dir(Path::new(DIR));
+        let dir = Path::new(DIR);
         let env = testkit::env(&disk, &ManualClock::new(), seed);
         for sub in ["wal", "tls", "quarantine-b-3"] {
             env.disk.create_dir_all(&dir.join(sub)).unwrap();
@@ -181,7 +189,8 @@ mod tests {
             env.disk.sync_dir(path.parent().unwrap()).unwrap();
         }
         env.disk.sync_dir(dir).unwrap();
-        let (cluster, node) = (ClusterId::new(1), NodeId::new(0xa));
+        let cluster = ClusterId::new(1);
+        let node = NodeId::new(0xa);
         let identity = Identity { cluster, node, epoch: 7, phase: MembershipPhase::Member };
         testkit::wait(identity.store(&env, dir)).unwrap();
         testkit::wait(request(&env, dir)).unwrap();

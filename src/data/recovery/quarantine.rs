@@ -193,7 +193,8 @@ mod tests {
             env.disk.sync_dir(path.parent().unwrap()).unwrap();
         }
         env.disk.sync_dir(Path::new(DIR)).unwrap();
-        let (cluster, node) = (ClusterId::new(1), NodeId::new(0xa));
+        let cluster = ClusterId::new(1);
+        let node = NodeId::new(0xa);
         let identity = Identity { cluster, node, epoch: 7, phase: MembershipPhase::Member };
         testkit::wait(identity.store(&env, Path::new(DIR))).unwrap();
         (disk, env, identity)
@@ -258,7 +259,8 @@ mod tests {
     #[test]
     fn only_the_latest_data_of_a_given_up_learner_is_kept() {
         let (disk, env, identity) = fixture(2);
-        let (dir, none) = (Path::new(DIR), StoredMembership::default());
+        let dir = Path::new(DIR);
+        let none = StoredMembership::default();
         let first = testkit::wait(begin_for_abandoned_learner(&env, dir, identity, &none)).unwrap();
         let (first, quarantine_dir) = testkit::wait(finish(&env, dir, first)).unwrap();
         assert_eq!(quarantine_dir, Some(dir.join("given-up")));
@@ -280,7 +282,8 @@ mod tests {
     #[test]
     fn quarantine_interrupted_at_every_disk_operation_is_finished_or_not_begun() {
         let dir = Path::new(DIR);
-        let (mut begun, mut nth) = (0, 0);
+        let mut begun = 0;
+        let mut nth = 0;
         loop {
             nth += 1;
             for seed in 0..4 {

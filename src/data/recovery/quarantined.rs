@@ -64,7 +64,8 @@ pub fn list(dir: &Path) -> io::Result<Vec<QuarantineDirectory>> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if let Some(holds) = holds(&name).filter(|_| entry.file_type().is_ok_and(|it| it.is_dir()))
+        if let Some(holds) = holds(&name)
+            && entry.file_type().is_ok_and(|it| it.is_dir())
         {
             let since = entry.metadata()?.modified()?;
             all.push(QuarantineDirectory { name, holds, bytes: bytes_in(&entry.path()), since });

@@ -32,8 +32,10 @@ pub struct Rejoin {
 impl Rejoin {
     /// Returns the handle for the node in this data directory.
     pub fn of(env: &Env, dir: &DataDir) -> Self {
-        let (store, wal) = (dir.store.clone(), dir.wal.clone());
-        let (path, written) = (dir.path.clone(), Arc::clone(&dir.rejoining));
+        let store = dir.store.clone();
+        let wal = dir.wal.clone();
+        let path = dir.path.clone();
+        let written = Arc::clone(&dir.rejoining);
         Self { env: env.clone(), path, identity: dir.identity, store, wal, written }
     }
 

@@ -97,7 +97,8 @@ pub fn check(env: &Env, dir: &Path) -> Result<(), ResetRefused> {
 /// Marks the reset as done. A crash before this call repeats the reset, which is harmless.
 pub async fn done(env: &Env, dir: &Path) -> Result<(), ResetRefused> {
     // The operator has chosen this server's data, which cancels an earlier order to replace it.
-    let (path, order) = (dir.join(FILE), dir.join(orders::FILE));
+    let path = dir.join(FILE);
+    let order = dir.join(orders::FILE);
     small_file::remove(&*env.disk, &order).map_err(failed(&order))?;
     small_file::replace(env, &path, b"").await.map_err(failed(&path))
 }

@@ -28,7 +28,8 @@ pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<AfterInstance
         { fields::PEER } = %who,
         "node {who} serves the data that this server was ordered to take; this server quarantines its own data and resyncs"
     );
-    let (env, dir) = (&rejoin.env, &rejoin.path);
+    let env = &rejoin.env;
+    let dir = &rejoin.path;
     let noted = known_resets::record_data_replaced(env, dir).await;
     noted.map_err(|error| RecoveryError::Failed(format!("{}: {error}", dir.display())))?;
     rejoin.begin_with_members(membership).await?;

@@ -109,7 +109,8 @@ pub async fn run(
     mut resync: ResyncTask,
     stopping: watch::Receiver<bool>,
 ) -> Result<AfterInstance, RecoveryError> {
-    let (node, rejoin) = (resync.node.clone(), resync.rejoin.clone());
+    let node = resync.node.clone();
+    let rejoin = resync.rejoin.clone();
     tokio::select! {
         ended = resync.watch() => ended,
         ended = replace_lost_state(&node, &rejoin) => ended,
@@ -122,7 +123,7 @@ pub async fn run(
 pub fn is_recoverable_from_peers(node: &Node, failure: &BackendFailure) -> bool {
     let status = node.status();
     let others = status.members.iter().filter(|one| !one.learner && one.id != status.node);
-    failure.fault() == FailureKind::Damaged && 0 < others.count()
+    failure.fault() == FailureKind::Damaged && others.count() > 0
 }
 
 /// Waits until a read hits a damaged block, after which the node cannot continue. The node resyncs
@@ -156,12 +157,12 @@ fn record(path: &Path) -> PathBuf {
 impl ResyncTask {
     async fn watch(&mut self) -> Result<AfterInstance, RecoveryError> {
         loop {
-            if self.damaged.wait_for(|damaged| 0 < *damaged).await.is_err() {
+            if self.damaged.wait_for(|damaged| *damaged > 0).await.is_err() {
                 return std::future::pending().await;
             }
             let mut last_logged = None;
             // Retry until a scrub finds no damage, or this server starts over.
-            while 0 < *self.damaged.borrow_and_update() {
+            while *self.damaged.borrow_and_update() > 0 {
                 let (why, again) = match self.situation().map(|now| decide(&now)) {
                     Ok(Decision::Resync) => match self.resync().await {
                         Ok(ended) => return ended,

@@ -14,7 +14,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Logs a split brain whenever the set of servers on the other side changes.
 pub async fn log_changes(node: Node, records: Arc<PeerRecords>) {
-    let (clock, mut logged) = (&node.env().clock, None);
+    let clock = &node.env().clock;
+    let mut logged = None;
     trouble::end(EventId::SplitCluster);
     loop {
         let current = splits::describe(&records.splits.all(clock.now()));

@@ -72,7 +72,9 @@ pub async fn log_diverged_writes(env: Env, path: PathBuf, store: Store) {
         let quarantine_dir = path.join(&one.name);
         // The operator who has restored a backup expects to lose writes, and has been warned.
         let is_news = one.is_quarantine() && !diverged_writes::has_report(&env, &quarantine_dir);
-        let (env, from, store) = (env.clone(), quarantine_dir.clone(), store.clone());
+        let env = env.clone();
+        let from = quarantine_dir.clone();
+        let store = store.clone();
         let work = async move {
             let found = diverged_writes::compare(&env, &from, &store).await?;
             let report = diverged_writes::report(&env, &from, reference, &found).await;
@@ -105,7 +107,8 @@ fn log_result(quarantine_dir: &Path, report: &Path, found: &OnlyHere, is_news: b
     if found.writes == 0 {
         return;
     } else if !is_news {
-        let (writes, report) = (found.writes, report.display());
+        let writes = found.writes;
+        let report = report.display();
         return tracing::info!("{report} lists {writes} writes that the cluster does not have");
     }
     let keys: Vec<&str> = found.lines.iter().take(KEYS_NAMED).map(|(_, key)| &**key).collect();

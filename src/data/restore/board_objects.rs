@@ -117,7 +117,7 @@ impl BoardObjects {
                 .then(|| format!("{} (gets an earlier volume)", claim.escape_debug())),
         };
         let mut changed: Vec<String> = replaced.claims.iter().filter_map(change).collect();
-        if CLAIMS_SHOWN < changed.len() {
+        if changed.len() > CLAIMS_SHOWN {
             let more = changed.split_off(CLAIMS_SHOWN).len();
             changed.push(format!("and {more} more"));
         }

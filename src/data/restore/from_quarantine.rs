@@ -43,7 +43,7 @@ pub(super) async fn export(
 }
 
 fn write(env: &Env, quarantine_dir: &Path, view: ReadTxn, to: &Path) -> Result<(), String> {
-    let cluster = view.cluster_id().filter(|_| view.applied().is_some());
+    let cluster = if view.applied().is_some() { view.cluster_id() } else { None };
     let cluster = cluster.ok_or("the state is empty")?;
     let records = view.records("").map_err(text)?;
     let origin =

@@ -150,7 +150,9 @@ impl PeerClient {
         let mut inventories = self.inventories(responding, wanted).await;
         for (server, inventory) in &mut inventories {
             let former = inventory.former_members.take();
-            if let Some(former) = former.filter(|_| history.is_on_same_side(*server)) {
+            if let Some(former) = former
+                && history.is_on_same_side(*server)
+            {
                 history.add_former_members(former);
             }
         }

@@ -311,7 +311,8 @@ impl BucketClient {
         };
         let endpoint = s3.endpoint.parse().map_err(|error| wrong(format!("{error}")))?;
         let endpoint_bucket = Place::new(endpoint, style, s3.bucket.clone(), s3.region.clone());
-        let (key, secret) = (s3.access_key.expose(), s3.secret_key.expose());
+        let key = s3.access_key.expose();
+        let secret = s3.secret_key.expose();
         let credentials = match &s3.session_token {
             Some(token) => Credentials::new_with_token(key, secret, token.expose()),
             None => Credentials::new(key, secret),
@@ -392,7 +393,8 @@ impl BucketClient {
     /// Lists the objects in the folder.
     pub(super) fn list(&self) -> Result<Vec<ListedFile>, BucketError> {
         let prefix = self.key("");
-        let (mut objects, mut next): (Vec<ListedFile>, Option<String>) = (Vec::new(), None);
+        let mut objects: Vec<ListedFile> = Vec::new();
+        let mut next: Option<String> = None;
         for _ in 0..LIST_PAGES_MAX {
             let mut action = self.endpoint_bucket.list_objects_v2(Some(&self.credentials));
             action.with_prefix(prefix.as_str());
@@ -466,26 +468,41 @@ impl BucketClient {
         source: &mut ReadAtOffset<'_>,
     ) -> Result<(), BucketError> {
         let credentials = Some(&self.credentials);
-        let (mut tags, mut part, mut at) = (Vec::new(), Vec::new(), 0);
+        let mut tags = Vec::new();
+        let mut part = Vec::new();
+        let mut offset = 0;
+
         for number in 1..=u16::MAX {
-            let length = (bytes - at).min(PART_BYTES);
+            let length = (bytes - offset).min(PART_BYTES);
             part.resize(usize::try_from(length).unwrap_or(usize::MAX), 0);
-            source(at, &mut part)?;
+            source(offset, &mut part)?;
+
             let action = self.endpoint_bucket.upload_part(credentials, key, number, upload);
             let response = self.send(with_checksum(action, &part), Payload::Body(&part))?;
             let tag = response.headers().get("etag").and_then(|tag| tag.to_str().ok());
             tags.push(tag.ok_or_else(|| self.invalid_response())?.to_owned());
-            at += length;
-            if at == bytes {
+
+            offset += length;
+            if offset == bytes {
                 break;
             }
         }
-        let tags = || tags.iter().map(String::as_str);
-        let action =
-            self.endpoint_bucket.complete_multipart_upload(credentials, key, upload, tags());
-        let body =
-            self.endpoint_bucket.complete_multipart_upload(credentials, key, upload, tags()).body();
+
+        self.complete_upload(key, upload, &tags)
+    }
+
+    /// Joins the parts with these ETags into one object.
+    fn complete_upload(&self, key: &str, upload: &str, tags: &[String]) -> Result<(), BucketError> {
+        let tags = tags.iter().map(String::as_str);
+        let action = self.endpoint_bucket.complete_multipart_upload(
+            Some(&self.credentials),
+            key,
+            upload,
+            tags,
+        );
+        let body = action.clone().body();
         let mut response = self.send(action, Payload::Body(body.as_bytes()))?;
+
         // The body may contain an error despite the success status.
         let xml = text(&mut response, ERROR_BYTES_MAX).map_err(|error| self.unreachable(error))?;
         let completed = CompleteMultipartUploadResponse::parse(&in_namespace(&xml));

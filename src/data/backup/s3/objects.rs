@@ -46,23 +46,30 @@ impl ObjectFolder {
     /// Returns the name and size of every object whose name starts with a prefix.
     pub fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>, BucketError> {
         let Self(bucket) = self;
-        let (folder, prefix) = (bucket.key(""), bucket.key(prefix));
-        let (mut objects, mut next) = (Vec::new(), None::<String>);
+        let folder = bucket.key("");
+        let prefix = bucket.key(prefix);
+
+        let mut objects = Vec::new();
+        let mut continuation = None::<String>;
         for _ in 0..LIST_PAGES_MAX {
             let mut action = bucket.endpoint_bucket.list_objects_v2(Some(&bucket.credentials));
             action.with_prefix(prefix.as_str());
-            if let Some(token) = next.take() {
+            if let Some(token) = continuation.take() {
                 action.with_continuation_token(token);
             }
+
             let xml = text(&mut bucket.send(action, Payload::None)?, LIST_BYTES_MAX);
             let xml = in_namespace(&xml.map_err(|error| bucket.unreachable(error))?);
             let page =
                 ListObjectsV2::parse_response(&xml).map_err(|_error| bucket.invalid_response())?;
-            objects.extend(page.contents.into_iter().filter_map(|object| {
-                Some((object.key.strip_prefix(&folder)?.to_owned(), object.size.unwrap_or(0)))
-            }));
-            next = page.next_continuation_token;
-            if next.is_none() {
+            for object in page.contents {
+                if let Some(name) = object.key.strip_prefix(&folder) {
+                    objects.push((name.to_owned(), object.size.unwrap_or(0)));
+                }
+            }
+
+            continuation = page.next_continuation_token;
+            if continuation.is_none() {
                 return Ok(objects);
             }
         }

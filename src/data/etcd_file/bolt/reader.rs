@@ -176,7 +176,7 @@ fn meta_at(file: &dyn DiskFile, len: u64, offset: u64) -> Result<Option<MetaPage
         let page_bytes = meta.page_bytes as usize;
         page_bytes.is_power_of_two() && (PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&page_bytes)
     });
-    Ok(meta.filter(|_| is_meta))
+    Ok(if is_meta { meta } else { None })
 }
 
 fn damaged(page: PageId, what: &'static str) -> BoltReadError {
@@ -298,7 +298,7 @@ impl BucketCursor {
         self.visits_left -= 1;
         match page.header.kind {
             PageKind::Leaf => {}
-            PageKind::Branch if 0 < page.header.count => {}
+            PageKind::Branch if page.header.count > 0 => {}
             PageKind::Branch => return Err(damaged(page.id, "a branch page has no children")),
             PageKind::Meta | PageKind::FreeList => {
                 return Err(damaged(page.id, "expected a branch or leaf page"));

@@ -286,7 +286,7 @@ impl OpenPage {
     /// with fewer than `elements_min` elements is never full, and continues in overflow pages
     /// instead.
     fn is_full_for(&self, more: usize, elements_min: usize) -> bool {
-        elements_min <= self.elements.len() && PAGE_BYTES < self.bytes_with(more)
+        elements_min <= self.elements.len() && self.bytes_with(more) > PAGE_BYTES
     }
 
     fn first_key(&self) -> Vec<u8> {
@@ -296,7 +296,8 @@ impl OpenPage {
 
     /// Writes the page and leaves it empty.
     fn write(&mut self, kind: PageKind, pages: &mut PageSink<'_>) -> Result<PageId, WriteError> {
-        let (elements, data) = (&self.elements, &self.data);
+        let elements = &self.elements;
+        let data = &self.data;
         let id = pages.write(kind, elements.len(), |out| {
             let mut used = 0;
             for (index, element) in elements.iter().enumerate() {
