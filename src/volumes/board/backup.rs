@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::path::Path;
 
 use super::client::JobLink;
 use super::copy::{self, Copied, VolumeCopy};
@@ -30,7 +31,9 @@ struct Planned {
 /// Backs up volumes at one instant, and returns the result of each. A volume that cannot be backed
 /// up does not keep the others from it.
 pub(super) fn run(volumes: &[(JobLink<'_>, &BackupTask)]) -> Vec<JobResult> {
-    let (mut results, mut copies, mut plans) = (Vec::new(), Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut copies = Vec::new();
+    let mut plans = Vec::new();
     for (link, task) in volumes {
         match VolumeCopy::open(link, task) {
             // The check comes first. A generation in a damaged repository may refer to the damaged
@@ -64,30 +67,28 @@ fn result(copy: &VolumeCopy<'_>, outcome: Result<String>) -> JobResult {
         copy.restic.discard_cache();
     }
     let content = survey::content(&copy.snapshots);
-    let (generations, listing) = (Some(content.generations), content.listing);
+    let generations = Some(content.generations);
+    let listing = content.listing;
     JobResult { generations, listing, ..JobResult::new(copy.link.job.clone(), outcome) }
 }
 
 /// Checks that the directory may be backed up, and returns its next generation.
 fn plan(copy: &mut VolumeCopy<'_>) -> Result<Planned> {
-    let (job, force) = (copy.link.job, copy.task.force);
+    let job = copy.link.job;
+    let force = copy.task.force;
     let lineage = Lineage::read(job, &job.path);
-    let is_absent =
-        fs::symlink_metadata(&job.path).is_err_and(|it| it.kind() == ErrorKind::NotFound);
-    if is_absent || lineage.exchange.is_some() {
-        let state = if is_absent { "missing" } else { "only partly restored" };
-        let message = format!("{} is {state}", job.path.display());
-        return Err(VolumeFailureKind::Missing.because(message));
-    }
-    instant::check_file_system(&job.path)?;
+    check_directory(&job.path, &lineage)?;
+
     let listed = generations::complete(&copy.snapshots).into_iter().map(|it| it.generation);
     let known: Vec<_> = job.known.iter().cloned().chain(listed).collect();
     let past = Some(history::before_backup(job, &lineage.ancestors, &known, force)?);
     let newest = known.iter().max_by_key(|generation| generation.number);
+
     let fingerprint = directories::measure(&job.path).fingerprint;
     // A directory that is as it was restored may be empty, because the operator chose that.
     let is_unchanged = lineage.fingerprint.as_ref() == Some(&fingerprint);
-    copy.had_data = newest.is_some_and(|newest| 0 < newest.bytes) && !force && !is_unchanged;
+    copy.had_data = newest.is_some_and(|newest| newest.bytes > 0) && !force && !is_unchanged;
+
     let number = newest.map_or(1, |newest| newest.number + 1);
     let generation = Generation {
         number,
@@ -100,17 +101,30 @@ fn plan(copy: &mut VolumeCopy<'_>) -> Result<Planned> {
     Ok(Planned { generation, fingerprint })
 }
 
+/// Fails unless a volume's directory is complete, and on a supported file system.
+fn check_directory(path: &Path, lineage: &Lineage) -> Result<()> {
+    let is_absent = fs::symlink_metadata(path).is_err_and(|it| it.kind() == ErrorKind::NotFound);
+    if is_absent || lineage.exchange.is_some() {
+        let state = if is_absent { "missing" } else { "only partly restored" };
+        return Err(VolumeFailureKind::Missing.because(format!("{} is {state}", path.display())));
+    }
+    instant::check_file_system(path)
+}
+
 /// Returns the tags of a generation. The lineage is written first, so that the directory descends
 /// from the generation whenever the power fails.
 fn describe(link: &JobLink<'_>, planned: &mut Planned, copied: &Copied) -> Result<Vec<String>> {
-    let (job, generation) = (link.job, &mut planned.generation);
-    (generation.id, generation.bytes) = (copied.id.clone(), copied.bytes);
+    let job = link.job;
+    let generation = &mut planned.generation;
+    generation.id = copied.id.clone();
+    generation.bytes = copied.bytes;
     generation.is_unverified = copied.is_unverified;
     let past = generation.past.iter().flatten().chain([&generation.id]).cloned().collect();
     let restored_by = Lineage::read(job, &job.path).restored_by;
     let lineage = Lineage { restored_by, ..Lineage::new(job, past, String::new()) };
     lineage::write(job, vec![(&job.path, lineage)])?;
-    let (generation, unverified) = (generation.clone(), copied.unverified_ctimes);
+    let generation = generation.clone();
+    let unverified = copied.unverified_ctimes;
     let mut tags = StoredGeneration { generation, changes: String::new(), unverified }.tags();
     tags.extend([format!("claim={}", job.claim), format!("volume={}", job.volume)]);
     Ok(tags)
@@ -127,8 +141,9 @@ fn finish(copy: &mut VolumeCopy<'_>, planned: Planned, outcome: Result<()>) -> R
         Some(_) => Ok(()),
     };
     outcome?;
-    let (job, Generation { number, bytes, is_unverified, .. }) =
-        (copy.link.job, planned.generation);
+
+    let job = copy.link.job;
+    let Generation { number, bytes, is_unverified, .. } = planned.generation;
     let stored = format!("generation {number} ({}) is on {}", size(bytes), copy.task.target);
     let stored = [vec![stored], copy.notes.clone()].concat().join("; ");
     if is_unverified {

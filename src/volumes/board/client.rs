@@ -69,23 +69,31 @@ fn any_store<T>(stores: &[SocketAddr], call: impl Fn(SocketAddr) -> Result<T>) -
     Err(failure)
 }
 
+/// Downloads a store's CA certificate over an unverified connection, and checks its hash.
+fn download_authority(store: SocketAddr, hash: &str) -> Result<Vec<u8>> {
+    let response = agent(TrustedCertificates::Any).get(format!("https://{store}/authority")).call();
+    let pem = response.and_then(|mut response| response.body_mut().read_to_vec());
+    let pem = pem.cannot(format!("reach the volume store at {store}"))?;
+
+    if AuthorityHash::of(&pem).to_string() != hash {
+        return Err(VolumeFailure::other(format!("{store} belongs to another cluster")));
+    }
+    Ok(pem)
+}
+
 impl StoreClient {
     /// Downloads the CA certificate, and verifies it by its hash before any secret is sent.
     pub(super) fn connect(request: AgentRequest, scratch: &Path) -> Result<Self> {
         let AgentRequest { board, key, authority: hash, servers } = request;
         let mut stores: Vec<_> = servers.iter().filter_map(|url| store_address(url)).collect();
-        let (first, pem) = any_store(&stores, |store| {
-            let response =
-                agent(TrustedCertificates::Any).get(format!("https://{store}/authority")).call();
-            let pem = response.and_then(|mut response| response.body_mut().read_to_vec());
-            let pem = pem.cannot(format!("reach the volume store at {store}"))?;
-            let is_ours = AuthorityHash::of(&pem).to_string() == hash;
-            let foreign = || VolumeFailure::other(format!("{store} belongs to another cluster"));
-            is_ours.then_some((store, pem)).ok_or_else(foreign)
-        })?;
-        stores.sort_by_key(|store| *store != first);
+        let (responding, pem) =
+            any_store(&stores, |store| Ok((store, download_authority(store, &hash)?)))?;
+        // Later calls begin with the store that is known to run.
+        stores.sort_by_key(|store| *store != responding);
+
         let authority = scratch.join("stores.crt");
         fs::write(&authority, "").cannot(format!("write {}", authority.display()))?;
+
         let tls = pki::call_with_authority(&pem, CertificateClock::new(host::env().clock));
         let authorization = format!("Basic {}", BASE64.encode(format!("{board}:{key}")));
         Ok(Self { tls: tls.cannot("use the CA certificate")?, stores, authorization, authority })

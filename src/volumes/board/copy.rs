@@ -1,6 +1,7 @@
 //! Copies the files of volumes into their repositories, as they were at one instant.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::Deserialize;
 
@@ -101,7 +102,8 @@ pub(super) fn run(
 ) -> Vec<Result<()>> {
     let mut results = vec![Ok(()); volumes.len()];
     for pass in 1..=PASSES {
-        let (mut bases, mut captures) = (Vec::new(), Vec::new());
+        let mut bases = Vec::new();
+        let mut captures = Vec::new();
         for (index, volume) in volumes.iter_mut().enumerate() {
             match results[index].clone().and_then(|()| volume.read_base(pass)) {
                 Ok((base, capture)) => {
@@ -137,23 +139,22 @@ fn stage(
     pass: u32,
 ) -> Result<Option<Staged>> {
     let Some(first) = volumes.first() else { return Ok(None) };
-    let options = || volumes.iter().map(|volume| &volume.task.options);
     let pods = Pods {
-        uids: options().flat_map(|it| it.pod_uids.clone()).collect(),
-        is_pause_forbidden: options().any(|it| it.is_pause_forbidden),
+        uids: volumes.iter().flat_map(|volume| volume.task.options.pod_uids.clone()).collect(),
+        is_pause_forbidden: volumes.iter().any(|volume| volume.task.options.is_pause_forbidden),
         scratch: first.link.scratch,
     };
-    let is_inconsistent = |it: &VolumeFailure| it.kind == VolumeFailureKind::Inconsistent;
+
     let cause = match instant::find_instant(captures, &pods) {
         Ok(pauses) => {
-            let times: Vec<_> = pauses.iter().map(|it| format!("{} ms", it.as_millis())).collect();
-            let note = (!times.is_empty())
-                .then(|| format!("the app was paused for {}", times.join(" and ")));
+            let note = describe_pauses(&pauses);
             return Ok(Some(Staged { is_unverified: false, note }));
         }
         Err(failure) if is_inconsistent(&failure) => failure,
         Err(failure) => return Err(failure),
     };
+
+    // No instant was found, so the files are staged as they are, for an unverified generation.
     for capture in captures {
         match capture.check_names().and_then(|()| capture.read_unverified()) {
             Err(failure) if is_inconsistent(&failure) && pass < PASSES => {
@@ -167,11 +168,24 @@ fn stage(
     Ok(Some(Staged { is_unverified: true, note: Some(cause.message) }))
 }
 
+fn is_inconsistent(failure: &VolumeFailure) -> bool {
+    failure.kind == VolumeFailureKind::Inconsistent
+}
+
+fn describe_pauses(pauses: &[Duration]) -> Option<String> {
+    if pauses.is_empty() {
+        return None;
+    }
+    let durations: Vec<_> = pauses.iter().map(|it| format!("{} ms", it.as_millis())).collect();
+    Some(format!("the app was paused for {}", durations.join(" and ")))
+}
+
 impl<'a> VolumeCopy<'a> {
     /// Opens the repository of a job for writing.
     pub(super) fn open(link: &'a JobLink<'a>, task: &'a BackupTask) -> Result<Self> {
         instant::remove_abandoned_stages(&lineage::state_directory(link.job))?;
-        let (volume, target) = (link.job.volume.clone(), task.target.clone());
+        let volume = link.job.volume.clone();
+        let target = task.target.clone();
         let restic = Restic::open(link, &SessionRequest { volume, target, writes: true })?;
         let snapshots = restic.snapshots().inspect_err(|_| restic.discard_cache())?;
         let parent = Parent::newest(&snapshots);
@@ -192,36 +206,58 @@ impl<'a> VolumeCopy<'a> {
 
     /// Stores the live directory as a base snapshot, and compares that with the directory.
     fn read_base(&mut self, pass: u32) -> Result<(Parent, Capture)> {
-        let (link, job, stage) = (self.link, self.link.job, self.stage_directory());
-        let (mount, excludes) =
-            (instant::mount_identity(&job.path)?, Excludes::new(&self.task.options.excludes));
-        let mut patterns: Vec<_> = excludes.for_restic().collect();
+        let job = self.link.job;
+        let stage = self.stage_directory();
+        let mount = instant::mount_identity(&job.path)?;
+
+        let excludes = Excludes::new(&self.task.options.excludes);
+        let mut left_out: Vec<_> = excludes.for_restic().collect();
         let mut scan = TreeScan::take(&job.path, excludes)?;
         self.refuse_empty(scan.bytes())?;
         scan.settle()?;
-        patterns.extend(scan.staged_anyway(&stage));
-        let parent = self.parent.as_ref().filter(|it| it.is_trusted(&mount, job.time));
-        let (reuse, read) = match parent.map(|it| (it, scan.reuse(it.unverified))) {
-            // The last pass leaves no file out, because it may have to serve without any changes.
-            Some((parent, BaseReuse::Except(suspects))) if suspects.is_empty() || pass < PASSES => {
-                patterns.extend(suspects);
-                (format!("--parent={}", parent.id), parent.read)
-            }
-            Some(_) | None => ("--force".to_owned(), job.time),
-        };
-        let top = format!("/{VOLUME}");
-        let options = patterns.iter().map(|pattern| format!("--exclude={pattern}"));
-        let options: Vec<_> = options.chain([reuse, top.clone()]).collect();
-        let access = SandboxAccess::Read(&job.path, &top);
-        let summary = self.snapshot(access, &[BASE_TAG.to_owned()], &options, &mut |message| {
-            let (done, total) = (size(message.bytes_done), size(message.total_bytes));
-            link.step(format!("pass {pass}: {done} of {total}")).map(drop)
-        })?;
-        let id: String = summary.snapshot_id.chars().take(8).collect();
+        left_out.extend(scan.staged_anyway(&stage));
+
+        let mut reuse_option = "--force".to_owned();
+        let mut fully_read_at = job.time;
+        // The last pass leaves no file out, because it may have to serve without any changes.
+        if let Some(parent) = &self.parent
+            && parent.is_trusted(&mount, job.time)
+            && let BaseReuse::Except(suspects) = scan.reuse(parent.unverified)
+            && (suspects.is_empty() || pass < PASSES)
+        {
+            left_out.extend(suspects);
+            reuse_option = format!("--parent={}", parent.id);
+            fully_read_at = parent.read;
+        }
+
+        let id = self.store_base(pass, &left_out, reuse_option)?;
         self.restic.list(&id, &mut |node| scan.compare(&node))?;
-        let base = Parent { id, unverified: scan.unverified, mount, read };
+
+        let base = Parent { id, unverified: scan.unverified, mount, read: fully_read_at };
         self.parent = Some(base.clone());
         Ok((base, Capture::new(scan, &stage)?))
+    }
+
+    /// Runs restic on the live directory, without the paths that match the patterns `left_out`.
+    /// Returns the short id of the snapshot.
+    fn store_base(
+        &mut self,
+        pass: u32,
+        left_out: &[String],
+        reuse_option: String,
+    ) -> Result<String> {
+        let link = self.link;
+        let top = format!("/{VOLUME}");
+        let excludes = left_out.iter().map(|pattern| format!("--exclude={pattern}"));
+        let options: Vec<_> = excludes.chain([reuse_option, top.clone()]).collect();
+
+        let access = SandboxAccess::Read(&link.job.path, &top);
+        let summary = self.snapshot(access, &[BASE_TAG.to_owned()], &options, &mut |message| {
+            let done = size(message.bytes_done);
+            let total = size(message.total_bytes);
+            link.step(format!("pass {pass}: {done} of {total}")).map(drop)
+        })?;
+        Ok(summary.snapshot_id.chars().take(8).collect())
     }
 
     /// Stores the changes with the tags that make them a generation.
@@ -235,8 +271,13 @@ impl<'a> VolumeCopy<'a> {
         let changes = capture.write()?;
         let StagedChanges { directory, names, files, inventory, .. } = &changes;
         self.refuse_empty(inventory.bytes)?;
-        let (id, bytes, unverified_ctimes) = (base.id, inventory.bytes, base.unverified);
-        let mut tags = describe(&Copied { id, bytes, is_unverified, unverified_ctimes })?;
+
+        let mut tags = describe(&Copied {
+            id: base.id,
+            bytes: inventory.bytes,
+            is_unverified,
+            unverified_ctimes: base.unverified,
+        })?;
         tags.extend([
             format!("mount={}", base.mount),
             format!("read={}", base.read),
@@ -244,6 +285,7 @@ impl<'a> VolumeCopy<'a> {
             format!("inodes={}", inventory.inodes),
             format!("sparse={}", inventory.sparse.len()),
         ]);
+
         self.link.step("storing the files that changed meanwhile")?;
         let options = names.iter().map(|name| format!("/{name}"));
         let options: Vec<_> = options.chain(["--force".to_owned()]).collect();
@@ -254,13 +296,15 @@ impl<'a> VolumeCopy<'a> {
             self.restic.run(SandboxAccess::Nothing, &["forget", &summary.snapshot_id])?;
             return Err(VolumeFailure::other("restic did not store all of the changed files"));
         }
+
         self.notes.extend(inventory.losses(self.restic.minor_version()));
         let capacity = FreeSpace::of(&self.link.job.path).map_or(u64::MAX, |it| it.capacity);
-        if capacity / 100 * (100 - RESERVE_PERCENT) < inventory.space {
+        if inventory.space > capacity / 100 * (100 - RESERVE_PERCENT) {
             let note =
                 format!("a restore leaves {RESERVE_PERCENT} % free, and needs a larger disk");
             self.notes.push(note);
         }
+
         tracing::info!("{}: staging wrote {}", self.link.job.claim, size(changes.written()));
         changes.finish()
     }
@@ -279,7 +323,7 @@ impl<'a> VolumeCopy<'a> {
         self.restic.stream(access, &arguments, &mut |line| {
             match serde_json::from_str::<BackupMessage>(line).unwrap_or_default() {
                 message if !message.snapshot_id.is_empty() => summary = Some(message),
-                message if 0 < message.bytes_done => progress(&message)?,
+                message if message.bytes_done > 0 => progress(&message)?,
                 _ => {}
             }
             Ok(())

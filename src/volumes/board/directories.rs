@@ -1,10 +1,11 @@
 //! Finds and describes the directories of a volume on this board. It changes nothing.
 
 use std::ffi::OsStr;
-use std::fs::{self, DirEntry};
+use std::fs::{self, DirEntry, Metadata};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::SystemTime;
 
 use sha2::{Digest as _, Sha256};
 
@@ -40,30 +41,49 @@ fn top_entries(directory: &Path) -> impl Iterator<Item = DirEntry> {
 
 /// Reads the metadata of all files below a directory. It follows no symbolic link.
 pub(super) fn measure(top: &Path) -> Measurement {
-    let (mut sum, mut changed_at, mut bytes) = (0_u64, 0, 0);
-    let mut directories = vec![top.to_owned()];
-    let own = fs::metadata(top).ok();
-    let born = own.as_ref().and_then(|it| it.created().ok());
-    let inherited = |it: &fs::Metadata| (it.modified().ok() < born).then(|| it.mtime());
-    let mut inherited_at = own.as_ref().and_then(inherited);
-    while let Some(directory) = directories.pop() {
+    let top_metadata = fs::metadata(top).ok();
+    let born = top_metadata.as_ref().and_then(|metadata| metadata.created().ok());
+
+    // A sum does not depend on the order of the entries.
+    let mut digest_sum = 0_u64;
+    let mut changed_at = 0;
+    let mut inherited_at = top_metadata.and_then(|metadata| mtime_before(&metadata, born));
+    let mut bytes = 0;
+
+    let mut unread = vec![top.to_owned()];
+    while let Some(directory) = unread.pop() {
         let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
-        for entry in entries.filter(|it| directory != top || is_data(&it.file_name())) {
-            let (path, Ok(found)) = (entry.path(), entry.metadata()) else { continue };
-            let length = if found.is_file() { found.len() } else { 0 };
-            let facts = [length.cast_signed(), found.mtime(), found.mtime_nsec()];
-            let name = path.strip_prefix(top).unwrap_or(&path).as_os_str().as_bytes();
-            let digest =
-                Sha256::new_with_prefix(facts.map(i64::to_le_bytes).concat()).chain_update(name);
-            // A sum does not depend on the order of the entries.
-            let digest = digest.finalize().first_chunk().copied().unwrap_or_default();
-            sum = sum.wrapping_add(u64::from_le_bytes(digest));
-            (changed_at, bytes) = (changed_at.max(found.ctime()), bytes + length);
-            inherited_at = inherited_at.max(inherited(&found));
-            directories.extend(found.is_dir().then_some(path));
+        for entry in entries.filter(|entry| directory != top || is_data(&entry.file_name())) {
+            let Ok(metadata) = entry.metadata() else { continue };
+            let path = entry.path();
+            let length = if metadata.is_file() { metadata.len() } else { 0 };
+
+            let digest = entry_digest(path.strip_prefix(top).unwrap_or(&path), length, &metadata);
+            digest_sum = digest_sum.wrapping_add(digest);
+            changed_at = changed_at.max(metadata.ctime());
+            inherited_at = inherited_at.max(mtime_before(&metadata, born));
+            bytes += length;
+
+            if metadata.is_dir() {
+                unread.push(path);
+            }
         }
     }
-    Measurement { fingerprint: format!("{sum:016x}"), changed_at, inherited_at, bytes }
+
+    Measurement { fingerprint: format!("{digest_sum:016x}"), changed_at, inherited_at, bytes }
+}
+
+/// Returns an entry's modification time if that is earlier than `limit`.
+fn mtime_before(metadata: &Metadata, limit: Option<SystemTime>) -> Option<i64> {
+    if metadata.modified().ok() < limit { Some(metadata.mtime()) } else { None }
+}
+
+fn entry_digest(name: &Path, length: u64, metadata: &Metadata) -> u64 {
+    let numbers = [length.cast_signed(), metadata.mtime(), metadata.mtime_nsec()];
+    let digest = Sha256::new_with_prefix(numbers.map(i64::to_le_bytes).concat())
+        .chain_update(name.as_os_str().as_bytes())
+        .finalize();
+    u64::from_le_bytes(digest.first_chunk().copied().unwrap_or_default())
 }
 
 /// Fails if a job's path cannot be that of a volume, or if its disk is not mounted, because the
@@ -86,29 +106,39 @@ pub(super) fn state_of(path: &Path, lineage: &Lineage) -> DirectoryState {
 
 /// Describes the directory at a path. Without `examines`, its files are assumed to have changed.
 pub(super) fn describe(job: &VolumeJob, path: &Path, examines: bool) -> VolumeDirectory {
-    let (lineage, identity) = (Lineage::read(job, path), lineage::identity(path));
+    let lineage = Lineage::read(job, path);
+    let identity = lineage::identity(path);
     let state = state_of(path, &lineage);
-    let measured = (examines && state == DirectoryState::Present).then(|| measure(path));
+    let has_files = state == DirectoryState::Present;
+    let measured = if examines && has_files { Some(measure(path)) } else { None };
+
+    // The last ancestor is the directory's last backup or restore.
     let tip = lineage.ancestors.last();
     let copied_at = job.known.iter().find(|it| Some(&it.id) == tip).map(|it| it.time);
     let is_unchanged = measured.as_ref().is_some_and(|measured| match &lineage.fingerprint {
         Some(fingerprint) => *fingerprint == measured.fingerprint,
         None => tip.is_some() && copied_at.is_none_or(|time| measured.changed_at < time),
     });
-    let files = measured.as_ref().map_or(&identity, |measured| &measured.fingerprint);
-    let changes = history::id_of(&format!("{} {files}", tip.unwrap_or(&identity)));
+
+    let mut changes = None;
+    if has_files && !is_unchanged {
+        let files = measured.as_ref().map_or(&identity, |measured| &measured.fingerprint);
+        changes = Some(history::id_of(&format!("{} {files}", tip.unwrap_or(&identity))));
+    }
+
+    let inherited_at = measured.as_ref().and_then(|measured| measured.inherited_at);
     let changed_at = measured.as_ref().map(|it| it.changed_at).or(copied_at).unwrap_or(0);
     VolumeDirectory {
         node: job.node.clone(),
         path: path.to_owned(),
-        changes: (state == DirectoryState::Present && !is_unchanged).then_some(changes),
+        changes,
         state,
         identity,
         changed_at: changed_at.max(lineage.time),
         born_at: fs::metadata(path).and_then(|it| it.created()).ok().map(unix),
         synced_at: tip.map(|_| lineage.time),
         restored_from: lineage.restored_from,
-        inherited_at: measured.as_ref().and_then(|it| it.inherited_at).filter(|_| tip.is_none()),
+        inherited_at: if tip.is_none() { inherited_at } else { None },
         bytes: measured.map(|measured| measured.bytes),
         is_rejected: lineage.is_rejected && path != job.path,
         past: lineage.ancestors,
@@ -118,38 +148,62 @@ pub(super) fn describe(job: &VolumeJob, path: &Path, examines: bool) -> VolumeDi
 /// Returns all directories of a volume on this board. With `examines`, the files of each are read
 /// again. Otherwise only those are read whose earlier description is missing or of no use.
 pub(super) fn find(job: &VolumeJob, examines: bool) -> Vec<VolumeDirectory> {
-    let recorded = || job.directories.iter().filter(|it| it.node == job.node);
     if let Some(missing) = disks::find_missing(&[&job.path]) {
-        let state = DirectoryState::Unmounted(missing.mount_point().to_owned());
-        let unknown = VolumeDirectory {
-            node: job.node.clone(),
-            path: job.path.clone(),
-            ..Default::default()
-        };
-        let live = recorded().find(|it| it.path == job.path).cloned().unwrap_or(unknown);
-        let all = [live].into_iter().chain(recorded().filter(|it| it.path != job.path).cloned());
-        return all.map(|it| VolumeDirectory { state: state.clone(), ..it }).collect();
+        return recorded_as_unmounted(job, missing.mount_point());
     }
-    let paths = [job.path.clone()].into_iter().chain(lineage::renamed(job));
-    let described = paths.take(DIRECTORIES_MAX).map(|path| {
-        let quick = describe(job, &path, false);
+
+    let mut directories = Vec::new();
+    for path in [job.path.clone()].into_iter().chain(lineage::renamed(job)).take(DIRECTORIES_MAX) {
+        let mut directory =
+            if examines { describe(job, &path, true) } else { describe_cheaply(job, &path) };
+        if directory.is_rejected {
+            // A rejected directory supersedes nothing, so its past would only enlarge the record.
+            directory.past = Vec::from_iter(directory.past.pop());
+        }
+        directories.push(directory);
+    }
+    directories
+}
+
+fn recorded(job: &VolumeJob) -> impl Iterator<Item = &VolumeDirectory> {
+    job.directories.iter().filter(|directory| directory.node == job.node)
+}
+
+/// Returns the recorded directories of a volume whose disk is missing, the live one first.
+fn recorded_as_unmounted(job: &VolumeJob, mount_point: &Path) -> Vec<VolumeDirectory> {
+    let unknown =
+        VolumeDirectory { node: job.node.clone(), path: job.path.clone(), ..Default::default() };
+    let live = recorded(job).find(|it| it.path == job.path).cloned().unwrap_or(unknown);
+    let renamed = recorded(job).filter(|it| it.path != job.path).cloned();
+
+    let state = DirectoryState::Unmounted(mount_point.to_owned());
+    let directories = [live].into_iter().chain(renamed);
+    directories.map(|directory| VolumeDirectory { state: state.clone(), ..directory }).collect()
+}
+
+/// Describes a directory, and examines its files only if neither its history nor its record shows
+/// how new they are.
+fn describe_cheaply(job: &VolumeJob, path: &Path) -> VolumeDirectory {
+    let unexamined = describe(job, path, false);
+
+    let is_in_use = path == job.path && !job.is_unused;
+    if is_in_use {
         // The directory that an app normally uses changes all the time, and is the newest data.
-        let is_used = path == job.path && !job.is_unused;
-        let is_current = is_used && history::lacks(&quick.past, &job.known).is_none();
-        let is_same = |it: &&VolumeDirectory| {
-            (&it.path, &it.identity, &it.state) == (&path, &quick.identity, &quick.state)
-                && it.bytes.is_some()
-                && (it.is_rejected || it.past == quick.past)
-        };
-        let mut found = match recorded().find(is_same) {
-            _ if examines => describe(job, &path, true),
-            _ if is_current => quick,
-            Some(earlier) if !is_used => earlier.clone(),
-            Some(_) | None => describe(job, &path, true),
-        };
-        // A rejected directory supersedes nothing, so its past would only enlarge the record.
-        found.past.drain(..if found.is_rejected { found.past.len().saturating_sub(1) } else { 0 });
-        found
-    });
-    described.collect()
+        if history::lacks(&unexamined.past, &job.known).is_none() {
+            return unexamined;
+        }
+    } else if let Some(earlier) = recorded(job).find(|it| is_examination_of(it, &unexamined)) {
+        return earlier.clone();
+    }
+
+    describe(job, path, true)
+}
+
+/// Returns whether a recorded directory was examined, and is the one that is there now.
+fn is_examination_of(recorded: &VolumeDirectory, present: &VolumeDirectory) -> bool {
+    recorded.bytes.is_some()
+        && recorded.path == present.path
+        && recorded.identity == present.identity
+        && recorded.state == present.state
+        && (recorded.is_rejected || recorded.past == present.past)
 }

@@ -9,7 +9,7 @@ use super::client::JobLink;
 use super::restic::Restic;
 use super::sandbox;
 use crate::failure::{Context as _, Result, VolumeFailure};
-use crate::generations::StoredGeneration;
+use crate::generations::{ResticSnapshot, StoredGeneration};
 use crate::instant::{self, FreeSpace, REMOVED, SPARSE, SparseFile, VOLUME};
 use crate::records::Generation;
 use k3s_server_appliance::conditions::formatting::size;
@@ -35,13 +35,13 @@ pub(super) fn fetch(
     instant::remove_tree(staging)?;
     fs::create_dir(staging).cannot(format!("create {}", staging.display()))?;
     instant::check_file_system(staging)?;
+
     // A volume that is a file system of its own may fill it, as it could before.
     let reserve = if staging.starts_with(&link.job.path) { 0 } else { RESERVE_PERCENT };
     let snapshots = restic.snapshots()?;
     let changes = snapshots.iter().find(|snapshot| snapshot.id == stored.changes);
-    let tag = |name| changes?.value(name)?.parse::<u64>().ok();
     let (listed, devices) = inspect_base(restic, base, staging)?;
-    let needs = match tag("space").zip(tag("inodes")) {
+    let needs = match numeric_tag(changes, "space").zip(numeric_tag(changes, "inodes")) {
         Some((bytes, inodes)) => Needs { bytes, inodes },
         // The listing does not show holes, so only the attempt can tell whether the files fit.
         None if restic.restores_holes() => Needs { bytes: 0, ..listed },
@@ -51,17 +51,14 @@ pub(super) fn fetch(
 
     link.step(format!("restoring generation {number} ({})", size(*bytes)))?;
     let mut sparse: Vec<SparseFile> = Vec::new();
-    if tag("sparse").is_some_and(|count| 0 < count) {
+    if numeric_tag(changes, "sparse").is_some_and(|count| count > 0) {
         let list = restic.dump(&stored.changes, &format!("/{SPARSE}"))?;
         sparse = serde_json::from_slice(&list).cannot("read the list of sparse files")?;
     }
     let paths = sparse.iter().flat_map(|file| &file.paths);
     let skipped: Vec<_> = paths.map(|path| instant::exclude_pattern(path)).collect();
-    // The estimate may be too low, and other apps write too.
-    let watch = || match FreeSpace::of(staging).cannot("read the free space")? {
-        free if 0 < free.bytes_above(reserve / 2) || reserve == 0 => Ok(()),
-        _ => Err(VolumeFailure::other("the restore was stopped before it filled the card")),
-    };
+
+    let watch = || check_not_filling(staging, reserve);
     restic.restore(base, staging, &[devices, skipped.clone()].concat(), &watch)?;
     sandbox::remove_listed(staging, &restic.dump(&stored.changes, &format!("/{REMOVED}"))?)?;
     for file in &sparse {
@@ -69,12 +66,27 @@ pub(super) fn fetch(
         restic.restore_sparse(snapshot, staging, file, &watch)?;
     }
     restic.restore(&stored.changes, staging, &skipped, &watch)?;
+
     if !fs::symlink_metadata(staging.join(VOLUME)).is_ok_and(|top| top.is_dir()) {
         return Err(VolumeFailure::other(format!(
             "generation {number} does not contain a directory"
         )));
     }
     sync(staging)
+}
+
+fn numeric_tag(snapshot: Option<&ResticSnapshot>, name: &str) -> Option<u64> {
+    snapshot?.value(name)?.parse().ok()
+}
+
+/// Fails once a running restore has used half of the reserve. The estimate of its size may be too
+/// low, and other apps write too.
+fn check_not_filling(staging: &Path, reserve: u64) -> Result<()> {
+    let free = FreeSpace::of(staging).cannot("read the free space")?;
+    if reserve > 0 && free.bytes_above(reserve / 2) == 0 {
+        return Err(VolumeFailure::other("the restore was stopped before it filled the card"));
+    }
+    Ok(())
 }
 
 /// Copies a directory that cannot be renamed into a new one, as [`fetch`] would write it.
@@ -85,7 +97,9 @@ pub(super) fn copy_directory(source: &Path, bytes: u64, staging: &Path) -> Resul
     check_space(staging, Needs { bytes, inodes: 0 }, RESERVE_PERCENT)?;
     let copied = Command::new("cp").arg("-axT").arg(source).arg(staging.join(VOLUME)).output();
     let Output { status, stderr, .. } = copied.cannot(&action)?;
-    status.success().then_some(()).ok_or(String::from_utf8_lossy(&stderr)).cannot(action)?;
+    if !status.success() {
+        return Err(String::from_utf8_lossy(&stderr)).cannot(action);
+    }
     sync(staging)
 }
 
@@ -93,9 +107,13 @@ pub(super) fn copy_directory(source: &Path, bytes: u64, staging: &Path) -> Resul
 /// cannot create those, and restic would count each one as an error.
 fn inspect_base(restic: &Restic, base: &str, staging: &Path) -> Result<(Needs, Vec<String>)> {
     let block = FreeSpace::of(staging).cannot("read the free space")?.block;
-    let (mut needs, mut devices, mut large) = (Needs::default(), Vec::new(), BTreeSet::new());
+    let mut needs = Needs::default();
+    let mut devices = Vec::new();
+    let mut large = BTreeSet::new();
     restic.list(base, &mut |node| {
-        devices.extend(node.is_special().then(|| instant::exclude_pattern(&node.path)));
+        if node.is_special() {
+            devices.push(instant::exclude_pattern(&node.path));
+        }
         if node.size <= block || large.insert(node.link_key()) {
             let blocks = node.size.div_ceil(block).saturating_mul(block);
             needs = Needs { bytes: needs.bytes.saturating_add(blocks), inodes: needs.inodes + 1 };

@@ -84,7 +84,7 @@ impl LineageFile {
         // Only a copy that has kept its modification time is younger than that time.
         let is_copy =
             fs::metadata(file(job)).is_ok_and(|it| it.modified().ok() < it.created().ok());
-        if let Some(stored) = stored.as_mut().filter(|_| is_copy) {
+        if is_copy && let Some(stored) = &mut stored {
             stored.latest.directory = id_of(&job.path).unwrap_or_default();
         }
         stored.into_iter().flat_map(|it| [it.latest].into_iter().chain(it.others))
@@ -98,11 +98,11 @@ pub(super) fn volumes_in(storage: &Path) -> BTreeMap<String, VolumeJob> {
     let files: Vec<_> =
         entries(&storage.join(OWN_PREFIX)).filter_map(|it| LineageFile::read(&it.path())).collect();
     let found = entries(storage).filter_map(|entry| {
-        let name = entry
-            .file_name()
-            .into_string()
-            .ok()
-            .filter(|_| entry.file_type().is_ok_and(|it| it.is_dir()))?;
+        let name = entry.file_name().into_string().ok()?;
+        if !entry.file_type().ok()?.is_dir() {
+            return None;
+        }
+
         let name = name.split(REPLACED).next()?;
         // The inode number comes first, because it needs no access to a mount that may hang.
         let has_it = |file: &&LineageFile| {
@@ -190,7 +190,8 @@ impl Lineage {
 /// that still exist. The first is the one that is, or is about to be, at the volume's path.
 pub(super) fn write(job: &VolumeJob, changed: Vec<(&Path, Lineage)>) -> Result<()> {
     create_state_directory(job)?;
-    let (path, mut entries) = (file(job), Vec::new());
+    let path = file(job);
+    let mut entries = Vec::new();
     let action = format!("write {}", path.display());
     for (directory, lineage) in changed {
         entries.push(Lineage { directory: id_of(directory).cannot(&action)?, ..lineage });

@@ -55,7 +55,8 @@ pub(super) fn check(path: &Path) -> Result<()> {
         Ok(found) if found.is_symlink() => {
             let target = path.canonicalize().or_else(|_| path.read_link()).unwrap_or_default();
             let quoted = |it: &Path| fix_steps::quoted(&it.to_string_lossy());
-            let (path, target) = (quoted(path), quoted(&target));
+            let path = quoted(path);
+            let target = quoted(&target);
             Err(VolumeFailure::other(format!(
                 "its directory is a symbolic link; replace that by a bind mount with `V={path}; \
                  sudo rm \"$V\" && sudo mkdir \"$V\" && sudo mount --bind {target} \"$V\"`, and \

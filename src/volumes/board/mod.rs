@@ -57,7 +57,8 @@ fn work(link: &JobLink<'_>) -> Vec<JobResult> {
     let job = link.job;
     let outcome = match &job.task {
         VolumeTask::Backup(task) => {
-            let (mut results, mut volumes) = (Vec::new(), Vec::new());
+            let mut results = Vec::new();
+            let mut volumes = Vec::new();
             for job in [job].into_iter().chain(&task.companions) {
                 match (directories::check(job), &job.task) {
                     (Ok(()), VolumeTask::Backup(task)) => {

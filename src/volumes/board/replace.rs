@@ -31,21 +31,27 @@ pub(super) fn is_mount_point(job: &VolumeJob) -> bool {
 
 /// Returns the directory in which a restore is prepared. It is on the volume's file system.
 pub(super) fn staging(job: &VolumeJob) -> PathBuf {
-    match is_mount_point(job) {
-        true => job.path.join(format!("{OWN_PREFIX}.restoring")),
-        false => lineage::state_directory(job).join(format!("{}.restoring", job.volume)),
+    if is_mount_point(job) {
+        job.path.join(format!("{OWN_PREFIX}.restoring"))
+    } else {
+        lineage::state_directory(job).join(format!("{}.restoring", job.volume))
     }
 }
 
 /// Returns an unused path for the present content, or `None` if there is no directory.
 pub(super) fn kept_path(job: &VolumeJob) -> Option<PathBuf> {
-    let name = job.path.file_name().filter(|_| job.path.exists())?.display();
+    if !job.path.exists() {
+        return None;
+    }
+
+    let name = job.path.file_name()?.display();
     let is_inside = is_mount_point(job);
     let path_at = |second| {
         let time = Timestamp::from_second(second).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
-        match is_inside {
-            true => job.path.join(format!("{OWN_PREFIX}{REPLACED}{time}")),
-            false => job.path.with_file_name(format!("{name}{REPLACED}{time}")),
+        if is_inside {
+            job.path.join(format!("{OWN_PREFIX}{REPLACED}{time}"))
+        } else {
+            job.path.with_file_name(format!("{name}{REPLACED}{time}"))
         }
     };
     (job.time..).map(path_at).find(|path| !path.exists())

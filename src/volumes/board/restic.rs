@@ -69,7 +69,10 @@ impl MetadataCache {
         if request.target != BackupTarget::S3 {
             return Self::None;
         }
-        request.writes.then(|| Self::directory(job)).flatten().map_or(Self::Memory, Self::Directory)
+        if !request.writes {
+            return Self::Memory;
+        }
+        Self::directory(job).map_or(Self::Memory, Self::Directory)
     }
 
     /// Returns the directory for this mount. restic does not sync its cache, so the one from before
@@ -79,12 +82,16 @@ impl MetadataCache {
         let of_mount = top.join(instant::mount_identity(job.path.parent()?).ok()?);
         let own = of_mount.join(&job.volume);
         let has_space =
-            0 < FreeSpace::of(job.path.parent()?).ok()?.bytes_above(CACHE_RESERVE_PERCENT);
+            FreeSpace::of(job.path.parent()?).ok()?.bytes_above(CACHE_RESERVE_PERCENT) > 0;
         if !has_space || !of_mount.exists() {
             instant::remove_tree(&top).ok()?;
         }
-        (has_space && DirBuilder::new().recursive(true).mode(0o700).create(&own).is_ok())
-            .then_some(own)
+        if !has_space {
+            return None;
+        }
+
+        DirBuilder::new().recursive(true).mode(0o700).create(&own).ok()?;
+        Some(own)
     }
 }
 
@@ -163,7 +170,7 @@ impl Restic {
 
     /// Returns whether `restic restore` can leave the large holes of a file unwritten.
     pub(super) fn restores_holes(&self) -> bool {
-        15 <= self.minor_version()
+        self.minor_version() >= 15
     }
 
     /// Returns a command that runs restic, or passes restic's command line to `wrapper`.
@@ -194,31 +201,54 @@ impl Restic {
         each: &mut dyn FnMut(Option<&Line>) -> Result<()>,
     ) -> Result<(ExitStatus, String)> {
         let mut child = command.spawn().cannot("start restic")?;
-        let (output, errors) = (child.stdout.take(), child.stderr.take());
-        let (mut messages, mut retries) = (Vec::new(), 0);
-        let consumed = thread::scope(|scope| {
-            let (sender, lines) = mpsc::sync_channel(64);
-            let second = sender.clone();
-            scope.spawn(move || forward(output, &sender, Line::Output));
-            scope.spawn(move || forward(errors, &second, Line::Error));
-            let mut lines = std::iter::from_fn(move || match lines.recv_timeout(WATCH_EVERY) {
-                Err(RecvTimeoutError::Disconnected) => None,
-                received => Some(received.ok()),
-            });
-            let consumed = lines.try_for_each(|line| {
-                each(line.as_ref())?;
-                let Some(Line::Error(text)) = line else { return Ok(()) };
-                let text = text.replace(&self.token, "***");
-                retries += usize::from(text.contains("retrying after"));
-                let failure = fatal_message(&text, retries);
-                messages.drain(..messages.len().saturating_sub(2));
-                messages.extend(Some(text).filter(|text| !text.trim().is_empty()));
-                failure.map_or(Ok(()), Err)
-            });
-            consumed.inspect_err(|_| drop(child.kill()))
+        let output = child.stdout.take();
+        let errors = child.stderr.take();
+
+        let messages = thread::scope(|scope| {
+            let (output_sender, lines) = mpsc::sync_channel(64);
+            let error_sender = output_sender.clone();
+            scope.spawn(move || forward(output, &output_sender, Line::Output));
+            scope.spawn(move || forward(errors, &error_sender, Line::Error));
+
+            // The two threads end only when restic closes its pipes.
+            self.consume(lines, each).inspect_err(|_| drop(child.kill()))
         });
+
         let status = child.wait().cannot("wait for restic")?;
-        consumed.map(|()| (status, messages.join("; ")))
+        Ok((status, messages?.join("; ")))
+    }
+
+    /// Passes restic's lines to `each` until restic ends or has no chance of success. Returns the
+    /// last three error messages.
+    fn consume(
+        &self,
+        lines: mpsc::Receiver<Line>,
+        each: &mut dyn FnMut(Option<&Line>) -> Result<()>,
+    ) -> Result<Vec<String>> {
+        let mut messages = Vec::new();
+        let mut retries = 0;
+        loop {
+            let line = match lines.recv_timeout(WATCH_EVERY) {
+                Ok(line) => Some(line),
+                Err(RecvTimeoutError::Timeout) => None,
+                Err(RecvTimeoutError::Disconnected) => return Ok(messages),
+            };
+            each(line.as_ref())?;
+
+            let Some(Line::Error(text)) = line else { continue };
+            let text = text.replace(&self.token, "***");
+            if text.contains("retrying after") {
+                retries += 1;
+            }
+            if let Some(failure) = fatal_message(&text, retries) {
+                return Err(failure);
+            }
+
+            messages.drain(..messages.len().saturating_sub(2));
+            if !text.trim().is_empty() {
+                messages.push(text);
+            }
+        }
     }
 
     /// Runs a command and passes each line of its output to `each`, which can stop it by failing.
@@ -250,19 +280,25 @@ impl Restic {
         watch: &dyn Fn() -> Result<()>,
     ) -> Result<()> {
         let mut options: Vec<_> = excludes.iter().map(|it| format!("--exclude={it}")).collect();
-        options.extend(self.restores_holes().then(|| "--sparse".to_owned()));
-        if 18 <= self.minor_version() {
+        if self.restores_holes() {
+            options.push("--sparse".to_owned());
+        }
+        if self.minor_version() >= 18 {
             options.extend(RESTORED_ATTRIBUTES.map(|name| format!("--include-xattr={name}")));
         }
         let mut arguments = vec!["restore", "--no-lock", "--target=/target", snapshot];
         arguments.extend(options.iter().map(String::as_str));
         let command = self.command(SandboxAccess::Write(target), &[], &arguments)?;
+
         // restic 0.17 cannot skip an attribute, and counts each one that it may not set as an
         // error.
-        let (mut refused, mut has_only_those) = (0, false);
+        let mut refused = 0;
+        let mut has_only_those = false;
         let ended = self.supervise(command, &mut |line| {
             if let Some(Line::Error(text)) = line {
-                refused += usize::from(is_refused_attribute(text));
+                if is_refused_attribute(text) {
+                    refused += 1;
+                }
                 has_only_those |= *text == format!("Fatal: There were {refused} errors");
             }
             watch()
@@ -326,19 +362,20 @@ impl Restic {
         let mut command =
             self.command(SandboxAccess::Nothing, &[], &["dump", "--no-lock", snapshot, path])?;
         let output = command.output().cannot("start restic")?;
+        if output.status.success() {
+            return Ok(output.stdout);
+        }
+
         let message = String::from_utf8_lossy(&output.stderr).replace(&self.token, "***");
-        output
-            .status
-            .success()
-            .then_some(output.stdout)
-            .ok_or(message)
-            .cannot(format!("read {path}"))
+        Err(message).cannot(format!("read {path}"))
     }
 }
 
 fn check_status(name: &str, (status, messages): (ExitStatus, String)) -> Result<()> {
-    let failure = || VolumeFailure::other(format!("restic {name} failed ({status}): {messages}"));
-    status.success().then_some(()).ok_or_else(failure)
+    if status.success() {
+        return Ok(());
+    }
+    Err(VolumeFailure::other(format!("restic {name} failed ({status}): {messages}")))
 }
 
 /// Returns whether a line reports that the sandbox may not set a `security.` attribute.
@@ -357,6 +394,8 @@ fn fatal_message(text: &str, retries: usize) -> Option<VolumeFailure> {
         return Some(VolumeFailureKind::Full.because(message));
     }
     let is_refused = ["401 Unauthorized", "403 Forbidden"].iter().any(|it| text.contains(it));
-    (is_refused || RETRIES_MAX <= retries)
-        .then(|| VolumeFailure::other(format!("restic failed: {text}")))
+    if is_refused || retries >= RETRIES_MAX {
+        return Some(VolumeFailure::other(format!("restic failed: {text}")));
+    }
+    None
 }

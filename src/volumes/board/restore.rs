@@ -17,7 +17,7 @@ use super::{directories, location, replace};
 use crate::failure::{Result, VolumeFailureKind};
 use crate::instant::{self, VOLUME, remove_tree};
 use crate::protocol::{JobResult, PRESENT, SessionRequest, VolumeJob, VolumeTask};
-use crate::records::{DirectoryState, RestoreOrder};
+use crate::records::{DirectoryState, Generation, RestoreOrder};
 use crate::{generations, history};
 use k3s_server_appliance::conditions::formatting::to_the_minute;
 
@@ -31,49 +31,63 @@ enum Prepared {
 
 /// Runs the restores of a job. The results end with the first failure.
 pub(super) fn run(link: &JobLink<'_>) -> Vec<JobResult> {
-    let jobs = [link.job].into_iter().chain(&link.job.restored_with);
-    let all = Vec::from_iter(jobs.filter_map(|job| {
-        let VolumeTask::Restore(order) = &job.task else { return None };
-        Some((JobLink { job, ..*link }, order))
-    }));
-    let is_present =
-        || directories::describe(link.job, &link.job.path, false).state == DirectoryState::Present;
-    if all.iter().any(|(_, order)| order.only_if_missing) && is_present() {
-        return vec![JobResult {
-            is_skipped: true,
-            ..JobResult::new(link.job.clone(), Ok(PRESENT.to_owned()))
-        }];
+    let mut restores = Vec::new();
+    for job in [link.job].into_iter().chain(&link.job.restored_with) {
+        if let VolumeTask::Restore(order) = &job.task {
+            restores.push((JobLink { job, ..*link }, order));
+        }
     }
+
+    if restores.iter().any(|(_, order)| order.only_if_missing)
+        && directories::describe(link.job, &link.job.path, false).state == DirectoryState::Present
+    {
+        let result = JobResult::new(link.job.clone(), Ok(PRESENT.to_owned()));
+        return vec![JobResult { is_skipped: true, ..result }];
+    }
+
+    let results = restore_together(&restores);
+    for (link, _) in &restores {
+        remove_staging(link.job);
+    }
+    results
+}
+
+/// Prepares all volumes, then checks the premises of all, and only then installs them.
+fn restore_together(restores: &[(JobLink<'_>, &RestoreOrder)]) -> Vec<JobResult> {
+    let mut all_prepared = Vec::new();
+    for (link, order) in restores {
+        match prepare(link, order) {
+            Ok(prepared) => all_prepared.push(prepared),
+            Err(failure) => return vec![JobResult::new(link.job.clone(), Err(failure))],
+        }
+    }
+
+    for ((link, order), prepared) in restores.iter().zip(&all_prepared) {
+        if let Err(failure) = check_premises(link, order, prepared) {
+            return vec![JobResult::new(link.job.clone(), Err(failure))];
+        }
+    }
+
     let mut results = Vec::new();
-    let mut current = link.job;
-    let mut restore_all = || {
-        let mut prepared = Vec::new();
-        for (link, order) in &all {
-            current = link.job;
-            prepared.push(prepare(link, order)?);
-        }
-        for ((link, order), prepared) in all.iter().zip(&prepared) {
-            current = link.job;
-            check_premises(link, order, prepared)?;
-        }
-        for ((link, _), prepared) in all.iter().zip(prepared) {
-            current = link.job;
-            results.push(JobResult::new(current.clone(), Ok(install(current, prepared)?)));
-        }
-        Ok(())
-    };
-    if let Err(failure) = restore_all() {
-        results.push(JobResult::new(current.clone(), Err(failure)));
-    }
-    for job in all.iter().map(|(link, _)| link.job).filter(|job| directories::check(job).is_ok()) {
-        // An exchange that has begun needs the rest of the restored entries.
-        if Lineage::read(job, &job.path).exchange.is_none()
-            && let Err(failure) = remove_tree(&replace::staging(job))
-        {
-            tracing::warn!("{failure}");
+    for ((link, _), prepared) in restores.iter().zip(all_prepared) {
+        let outcome = install(link.job, prepared);
+        let has_failed = outcome.is_err();
+        results.push(JobResult::new(link.job.clone(), outcome));
+        if has_failed {
+            break;
         }
     }
     results
+}
+
+fn remove_staging(job: &VolumeJob) {
+    // An exchange that has begun needs the rest of the restored entries.
+    if directories::check(job).is_err() || Lineage::read(job, &job.path).exchange.is_some() {
+        return;
+    }
+    if let Err(failure) = remove_tree(&replace::staging(job)) {
+        tracing::warn!("{failure}");
+    }
 }
 
 fn prepare(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> {
@@ -85,34 +99,40 @@ fn prepare(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> {
         remove_tree(&replace::staging(job))?;
         // The volume now has the data that the operator chose last.
         let is_explicit = order.basis.as_ref().is_none_or(|basis| basis.is_explicit);
-        if let Some((_, summary)) = exchange.result.restored_by.filter(|_| !is_explicit) {
+        if !is_explicit && let Some((_, summary)) = exchange.result.restored_by {
             return Ok(Prepared::Done(summary));
         }
     }
-    let restored_by = Lineage::read(job, &job.path).restored_by;
-    if let Some((_, summary)) = restored_by.filter(|it| Some(it.0) == job.request) {
-        return sync(&job.path).map(|()| Prepared::Done(summary));
+
+    // The result of this request may have been lost, and the app may have written since.
+    if let Some((request, summary)) = Lineage::read(job, &job.path).restored_by
+        && Some(request) == job.request
+    {
+        sync(&job.path)?;
+        return Ok(Prepared::Done(summary));
     }
+
     match order.basis.as_ref().and_then(|basis| basis.directory.as_ref()) {
         Some(directory) => use_directory(link, order, directory),
         None => use_generation(link, order),
     }
 }
 
+/// Prepares a restore from a directory of this board, which may be that of another volume.
 fn use_directory(link: &JobLink<'_>, order: &RestoreOrder, path: &Path) -> Result<Prepared> {
     let job = link.job;
     location::check(path)?;
     let is_own = order.source == job.volume;
-    let former =
-        VolumeJob { volume: order.source.clone(), path: path.to_owned(), ..VolumeJob::default() };
-    if !path.is_dir()
-        || (is_own && path != job.path && !lineage::renamed(job).iter().any(|it| it == path))
-    {
-        return Err(
-            VolumeFailureKind::Outdated.because(format!("{} is no longer there", path.display()))
-        );
+    let is_unrelated =
+        is_own && path != job.path && !lineage::renamed(job).iter().any(|renamed| renamed == path);
+    if !path.is_dir() || is_unrelated {
+        let message = format!("{} is no longer there", path.display());
+        return Err(VolumeFailureKind::Outdated.because(message));
     }
-    let found = Lineage::read(if is_own { job } else { &former }, path);
+
+    let source_volume =
+        VolumeJob { volume: order.source.clone(), path: path.to_owned(), ..VolumeJob::default() };
+    let found = Lineage::read(if is_own { job } else { &source_volume }, path);
     // The directory still has changes that no generation has, so it gets no fingerprint.
     let past = history::after_restore(job, order, &found.ancestors, &job.known);
     let lineage = Lineage::new(job, past, String::new()).into();
@@ -120,11 +140,13 @@ fn use_directory(link: &JobLink<'_>, order: &RestoreOrder, path: &Path) -> Resul
         let summary = format!("kept the directory on {} as it is", order.node);
         return Ok(Prepared::Ready { source: path.to_owned(), lineage, summary });
     }
+
     lineage::create_state_directory(job)?;
     let staging = replace::staging(job);
-    let device = |path: &Path| Some(fs::metadata(path.parent()?).ok()?.dev());
+    let can_be_renamed =
+        parent_device(path) == parent_device(&staging) && !replace::is_mount_point(&source_volume);
     let mut source = path.to_owned();
-    if device(path) != device(&staging) || replace::is_mount_point(&former) {
+    if !can_be_renamed {
         link.step(format!("copying {}", path.display()))?;
         copy_directory(path, directories::measure(path).bytes, &staging)?;
         source = staging.join(VOLUME);
@@ -132,11 +154,21 @@ fn use_directory(link: &JobLink<'_>, order: &RestoreOrder, path: &Path) -> Resul
     Ok(Prepared::Ready { source, lineage, summary: format!("restored {}", path.display()) })
 }
 
+fn parent_device(path: &Path) -> Option<u64> {
+    Some(fs::metadata(path.parent()?).ok()?.dev())
+}
+
+/// Prepares a restore by fetching the ordered generation into the staging directory.
 fn use_generation(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> {
     let job = link.job;
     check_unused(link, "reading the repository")?;
-    let (volume, target) = (order.source.clone(), order.target.clone());
-    let restic = Restic::open(link, &SessionRequest { volume, target, writes: false })?;
+    let session = SessionRequest {
+        volume: order.source.clone(),
+        target: order.target.clone(),
+        writes: false,
+    };
+    let restic = Restic::open(link, &session)?;
+
     let stored = generations::complete(&restic.snapshots()?);
     let all: Vec<_> = stored.iter().map(|it| it.generation.clone()).collect();
     let chosen = history::ordered(order, &all);
@@ -145,18 +177,13 @@ fn use_generation(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> 
             .because(format!("{} does not have that generation", order.target))
     })?;
     let generation = &chosen.generation;
-    let mark = if generation.is_unverified { "the unverified " } else { "" };
-    let (number, time) = (generation.number, to_the_minute(generation.time));
-    let mut summary = format!("restored {mark}generation {number} of {time}");
-    if let Some(storage) = job.path.parent().filter(|storage| !storage.exists()) {
-        let existing = storage.ancestors().find(|it| it.exists()).unwrap_or(storage).display();
-        summary += &format!("; created {} on the file system of {existing}", storage.display());
-    }
+    let summary = restore_summary(job, generation);
 
     lineage::create_state_directory(job)?;
     let staging = replace::staging(job);
     fetch(link, &restic, chosen, &staging)?;
     let source = staging.join(VOLUME);
+
     let origin = generation.past.as_deref().unwrap_or_default();
     let past = history::after_restore(job, order, origin, &[&all[..], &job.known].concat());
     let lineage = Lineage::new(job, past, directories::measure(&source).fingerprint);
@@ -164,9 +191,23 @@ fn use_generation(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> 
     Ok(Prepared::Ready { source, lineage, summary })
 }
 
+/// Describes the restore of a generation. It must be called before the storage path is created.
+fn restore_summary(job: &VolumeJob, generation: &Generation) -> String {
+    let mark = if generation.is_unverified { "the unverified " } else { "" };
+    let time = to_the_minute(generation.time);
+    let mut summary = format!("restored {mark}generation {} of {time}", generation.number);
+
+    if let Some(storage) = job.path.parent().filter(|storage| !storage.exists()) {
+        let existing = storage.ancestors().find(|it| it.exists()).unwrap_or(storage).display();
+        summary += &format!("; created {} on the file system of {existing}", storage.display());
+    }
+    summary
+}
+
 /// Fails if the request was replaced, or if a pod may be using the existing directory.
 fn check_unused(link: &JobLink<'_>, step: &str) -> Result<()> {
-    let (pods, path) = (link.step(step)?, &link.job.path);
+    let pods = link.step(step)?;
+    let path = &link.job.path;
     if pods.is_empty() || !path.exists() {
         return Ok(());
     }
@@ -197,12 +238,17 @@ fn install(job: &VolumeJob, prepared: Prepared) -> Result<String> {
         Prepared::Done(summary) => return Ok(summary),
         Prepared::Ready { source, lineage, summary } => (source, *lineage, summary),
     };
-    let kept = replace::kept_path(job).filter(|_| source != job.path);
-    summary.extend(kept.iter().map(|kept| format!("; the previous data is in {}", kept.display())));
+
+    let kept = if source == job.path { None } else { replace::kept_path(job) };
+    if let Some(kept) = &kept {
+        summary += &format!("; the previous data is in {}", kept.display());
+    }
+
     lineage.restored_by = job.request.map(|request| (request, summary.clone()));
-    match source == job.path {
-        true => lineage::write(job, vec![(&source, lineage)])?,
-        false => replace::run(job, kept.as_deref(), Some((&source, lineage)))?,
+    if source == job.path {
+        lineage::write(job, vec![(&source, lineage)])?
+    } else {
+        replace::run(job, kept.as_deref(), Some((&source, lineage)))?
     }
     Ok(summary)
 }

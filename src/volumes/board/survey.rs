@@ -69,7 +69,8 @@ fn delete_directories(job: &VolumeJob) {
         return;
     }
     for directory in ForgottenDirectory::among(job, &directories::find(job, false)) {
-        let (claim, path) = (&job.claim, directory.path().display());
+        let claim = &job.claim;
+        let path = directory.path().display();
         match replace::delete(job, &directory) {
             Ok(()) => announce!(EventId::VolumeCopiesDeleted, "{claim}: deleted {path}"),
             Err(failure) => tracing::warn!("{claim}: {failure}"),
@@ -81,27 +82,11 @@ fn delete_directories(job: &VolumeJob) {
 fn prune(client: &StoreClient, scratch: &Path, surveyed: &SurveyedTarget) -> bool {
     let SurveyedTarget { target, store, surplus, .. } = surveyed;
     let job = VolumeJob { store: Some(*store), ..VolumeJob::default() };
-    let prune_one = |volume: &String| -> Result<()> {
-        let session =
-            SessionRequest { volume: volume.clone(), target: target.clone(), writes: true };
-        let restic = Restic::open(&JobLink { client, job: &job, scratch }, &session)?;
-        if let Some(snapshots) =
-            DeletableSnapshots::in_survey(&restic.snapshots()?, surveyed, volume)
-        {
-            // The generations that stay must be complete.
-            restic.run(SandboxAccess::Nothing, &["check", "--with-cache"])?;
-            restic.delete(&snapshots, "--max-unused=5%")?;
-            announce!(
-                EventId::VolumeCopiesDeleted,
-                "{volume}: deleted {} of its generations on {target}",
-                surplus[volume].len()
-            );
-        }
-        Ok(())
-    };
+    let link = JobLink { client, job: &job, scratch };
+
     let mut is_done = true;
     for volume in surplus.keys() {
-        if let Err(failure) = prune_one(volume) {
+        if let Err(failure) = prune_repository(&link, surveyed, volume) {
             tracing::warn!("{volume}: cannot delete old generations on {target}: {failure}");
             is_done = false;
         }
@@ -109,24 +94,54 @@ fn prune(client: &StoreClient, scratch: &Path, surveyed: &SurveyedTarget) -> boo
     is_done
 }
 
+fn prune_repository(link: &JobLink<'_>, surveyed: &SurveyedTarget, volume: &str) -> Result<()> {
+    let SurveyedTarget { target, surplus, .. } = surveyed;
+    let session =
+        SessionRequest { volume: volume.to_owned(), target: target.clone(), writes: true };
+    let restic = Restic::open(link, &session)?;
+    let Some(deletable) = DeletableSnapshots::in_survey(&restic.snapshots()?, surveyed, volume)
+    else {
+        return Ok(());
+    };
+
+    // The generations that stay must be complete.
+    restic.run(SandboxAccess::Nothing, &["check", "--with-cache"])?;
+    restic.delete(&deletable, "--max-unused=5%")?;
+    announce!(
+        EventId::VolumeCopiesDeleted,
+        "{volume}: deleted {} of its generations on {target}",
+        surplus[volume].len()
+    );
+    Ok(())
+}
+
 /// Reports each repository of a target whose snapshots are not those of its record.
 fn list(client: &StoreClient, scratch: &Path, surveyed: &SurveyedTarget) -> Result<()> {
     let SurveyedTarget { target, store, listings, .. } = surveyed;
     let found: BTreeMap<String, String> = client.ask(Some(*store), "repositories", target)??;
+    let job = VolumeJob { store: Some(*store), ..VolumeJob::default() };
+    let link = JobLink { client, job: &job, scratch };
+
     for volume in found.keys().chain(listings.keys()).collect::<BTreeSet<_>>() {
-        let [recorded, listing] =
-            [listings, &found].map(|it| it.get(volume).cloned().unwrap_or_default());
+        let recorded = listings.get(volume).cloned().unwrap_or_default();
+        let listing = found.get(volume).cloned().unwrap_or_default();
         if recorded == listing {
             continue;
         }
-        let job = VolumeJob { store: Some(*store), ..VolumeJob::default() };
-        let (volume, target) = (volume.clone(), target.clone());
-        let session =
-            SessionRequest { volume: volume.clone(), target: target.clone(), writes: false };
-        let read = || Restic::open(&JobLink { client, job: &job, scratch }, &session)?.snapshots();
-        let snapshots = if listing.is_empty() { Ok(Vec::new()) } else { read() };
-        let content = snapshots.map(|snapshots| content(&snapshots));
-        let finding = SurveyFinding::Repository { volume, target, recorded, content };
+
+        let snapshots = if listing.is_empty() {
+            Ok(Vec::new())
+        } else {
+            let session =
+                SessionRequest { volume: volume.clone(), target: target.clone(), writes: false };
+            Restic::open(&link, &session).and_then(|restic| restic.snapshots())
+        };
+        let finding = SurveyFinding::Repository {
+            volume: volume.clone(),
+            target: target.clone(),
+            recorded,
+            content: snapshots.map(|snapshots| content(&snapshots)),
+        };
         client.ask::<()>(None, "survey-finding", &finding)??;
     }
     Ok(())

@@ -58,7 +58,8 @@ mod tests {
     #[test]
     fn hash_changes_with_any_byte_and_with_the_length_for_both_ciphers() {
         for algorithm in [&aead::AES_128_GCM, &aead::CHACHA20_POLY1305] {
-            let (mut hasher, mut block) = (BlockHasher::with(algorithm).unwrap(), vec![0; 1_000]);
+            let mut hasher = BlockHasher::with(algorithm).unwrap();
+            let mut block = vec![0; 1_000];
             let original = hasher.hash(&block).unwrap();
             for at in 0..block.len() {
                 block[at] = 1;

@@ -94,6 +94,10 @@ impl Entry {
         Stamp::of(&self.metadata)
     }
 
+    fn has_metadata_of(&self, other: &Self) -> bool {
+        self.stamp() == other.stamp() && self.attributes == other.attributes
+    }
+
     fn peculiarities(&self, path: &Path) -> Option<Peculiarities> {
         let names = self.attributes.iter().map(|(name, _)| &name[..]);
         Peculiarities::of(path, &self.metadata, names, self.target.as_deref())
@@ -179,9 +183,13 @@ impl Capture {
         outdated.extend(heated);
     }
 
-    /// Returns the number of entries that a scan looks at, and how many of them are hot.
-    pub(super) fn entries(&self) -> (usize, usize) {
-        (self.tree.len(), self.tree.len() - self.cold.len())
+    /// Returns the number of entries that a scan looks at.
+    pub(super) fn entry_count(&self) -> usize {
+        self.tree.len()
+    }
+
+    pub(super) fn hot_count(&self) -> usize {
+        self.tree.len() - self.cold.len()
     }
 
     /// Makes scans skip all but `watched` cold directories and files, until [`Self::check_idle`].
@@ -207,7 +215,8 @@ impl Capture {
 
     /// Scans the volume again.
     pub(super) fn scan(&mut self, how: Reading) -> Result<()> {
-        (self.tree, self.is_settled) = (self.stamps(how)?, false);
+        self.tree = self.stamps(how)?;
+        self.is_settled = false;
         self.update_cold();
         self.hot.retain(|path, entry| {
             self.tree.get(path).is_some_and(|stamp| stamp.kind == entry.stamp().kind)
@@ -248,7 +257,8 @@ impl Capture {
         // A pause does not rely on the stamps of the files that have just changed, because one of
         // their asynchronous writes may have been delayed where no counter shows it.
         let paths = self.unproven(matches!(how, Reading::Frozen(_)));
-        let (began, writing) = (Instant::now(), self.stage.writing);
+        let began = Instant::now();
+        let writing = self.stage.writing;
         self.hot.values_mut().for_each(|entry| entry.is_fresh = false);
         for path in paths {
             self.read_entry(&path, how)?;
@@ -261,29 +271,37 @@ impl Capture {
 
     /// Reads one entry, and returns whether it is as it was read the last time.
     fn read_entry(&mut self, path: &Path, how: Reading) -> Result<bool> {
-        let (before, scanned) = (self.hot.remove(path), self.tree[path]);
-        let failure = |error| self.root.failure(path, &error);
-        how.check_deadline().map_err(failure)?;
-        let (file, metadata) = if scanned.kind == EntryKind::File {
-            let file = unless_gone(self.root.open(path)).map_err(failure)?;
-            let metadata = file.as_ref().map(fs::File::metadata).transpose().map_err(failure)?;
-            (file, metadata)
+        self.stage_entry(path, how).map_err(|error| self.root.failure(path, &error))
+    }
+
+    fn stage_entry(&mut self, path: &Path, how: Reading) -> io::Result<bool> {
+        let previous = self.hot.remove(path);
+        let scanned = self.tree[path];
+        how.check_deadline()?;
+
+        let mut file = None;
+        let metadata = if scanned.kind == EntryKind::File {
+            file = unless_gone(self.root.open(path))?;
+            file.as_ref().map(fs::File::metadata).transpose()?
         } else {
-            (None, self.root.metadata(path).map_err(failure)?)
+            self.root.metadata(path)?
         };
+
+        // The app may have removed or replaced the entry since the scan.
         let Some(metadata) = metadata.filter(|it| Stamp::of(it).kind == scanned.kind) else {
             return Ok(false);
         };
-        let entry = unless_gone(Entry::read(&self.root.path.join(path), metadata));
-        let Some(mut entry) = entry.map_err(failure)? else { return Ok(false) };
-        let differs = match file {
-            Some(file) => self.stage.read(&file, &entry.metadata, how).map_err(failure)?,
-            None => false,
+        let Some(mut entry) = unless_gone(Entry::read(&self.root.path.join(path), metadata))?
+        else {
+            return Ok(false);
         };
         entry.is_settled = self.is_settled && entry.stamp() == scanned;
-        let is_same =
-            |it: Entry| (it.stamp(), &it.attributes) == (entry.stamp(), &entry.attributes);
-        let is_same = !differs && before.is_some_and(is_same);
+
+        let content_differs = match file {
+            Some(file) => self.stage.read(&file, &entry.metadata, how)?,
+            None => false,
+        };
+        let is_same = !content_differs && previous.is_some_and(|it| it.has_metadata_of(&entry));
         self.hot.insert(path.to_owned(), entry);
         Ok(is_same)
     }
@@ -304,8 +322,11 @@ impl Capture {
     pub(super) fn confirm(&mut self, how: Reading) -> Result<Option<PathBuf>> {
         let now = self.stamps(how)?;
         let is_compared = |path: &Path| {
-            let entry = self.hot.get(path).filter(|_| how == Reading::Compared);
-            entry.is_some_and(|entry| !entry.is_settled && entry.metadata.is_file())
+            how == Reading::Compared
+                && self
+                    .hot
+                    .get(path)
+                    .is_some_and(|entry| !entry.is_settled && entry.metadata.is_file())
         };
         let changed = now.iter().filter(|(path, stamp)| self.tree.get(*path) != Some(stamp));
         let changed = changed.map(|(path, _)| path).filter(|path| !is_compared(path));
@@ -383,7 +404,8 @@ impl Capture {
         fs::write(directory.join(REMOVED), removed)?;
         // In reverse order a directory gets its times after its entries were created.
         for (path, entry) in self.hot.iter().rev() {
-            let (path, stamp) = (top.join(path), entry.stamp());
+            let path = top.join(path);
+            let stamp = entry.stamp();
             fs::create_dir_all(path.parent().unwrap_or(directory))?;
             match (stamp.kind, &entry.target) {
                 (EntryKind::File, _) => {

@@ -51,7 +51,8 @@ fn is_match(pattern: &str, name: &str) -> bool {
     if !name.starts_with(literal) {
         return false;
     }
-    let (pattern, name): (Vec<_>, Vec<_>) = (pattern.chars().collect(), name.chars().collect());
+    let pattern: Vec<_> = pattern.chars().collect();
+    let name: Vec<_> = name.chars().collect();
     wildcard(&pattern, &name, &|c| *c == '*', &|c, found| *c == '?' || c == found)
 }
 
@@ -62,13 +63,17 @@ fn wildcard<P, T>(
     is_star: &dyn Fn(&P) -> bool,
     is_same: &dyn Fn(&P, &T) -> bool,
 ) -> bool {
-    let (mut at, mut read, mut last_star) = (0, 0, None);
+    let mut at = 0;
+    let mut read = 0;
+    let mut last_star = None;
     while let Some(element) = text.get(read) {
         match (pattern.get(at), last_star) {
             (Some(part), _) if is_star(part) => (at, last_star) = (at + 1, Some((at + 1, read))),
             (Some(part), _) if is_same(part, element) => (at, read) = (at + 1, read + 1),
             (_, Some((after, from))) => {
-                (at, read, last_star) = (after, from + 1, Some((after, from + 1)));
+                at = after;
+                read = from + 1;
+                last_star = Some((after, from + 1));
             }
             (_, None) => return false,
         }

@@ -65,7 +65,8 @@ pub fn mount_identity(path: &Path) -> Result<String> {
 /// An asynchronous `O_DIRECT` write sets the ctime when it is submitted, holds no lock afterwards,
 /// and continues while its process is frozen.
 pub(super) fn wait_for_writes(device: u64, limit: Duration) {
-    let (counters, deadline) = (in_sysfs(device).join("inflight"), Instant::now() + limit);
+    let counters = in_sysfs(device).join("inflight");
+    let deadline = Instant::now() + limit;
     let is_writing = || {
         let text = fs::read_to_string(&counters).unwrap_or_default();
         text.split_whitespace().nth(1).is_some_and(|writes| writes != "0")
@@ -96,7 +97,7 @@ impl FreeSpace {
             // ZFS reports its largest record size.
             block: found.f_frsize.clamp(1, 4096),
             bytes: found.f_bavail * found.f_frsize,
-            inodes: (0 < found.f_files).then_some((found.f_files, found.f_favail)),
+            inodes: (found.f_files > 0).then_some((found.f_files, found.f_favail)),
         })
     }
 

@@ -45,16 +45,7 @@ impl IdleEntries {
         count: usize,
         is_proven: impl Fn(&Path, &Stamp) -> bool,
     ) -> Self {
-        let mut by_age: Vec<_> = cold.iter().collect();
-        by_age.sort_by_key(|(_, stamp)| Reverse(stamp.ctime));
-        let newest = |is_directory| {
-            by_age
-                .iter()
-                .filter(move |it| (it.1.kind == EntryKind::Dir) == is_directory)
-                .take(count)
-        };
-        let watched = newest(true).chain(newest(false)).flat_map(|(path, _)| path.ancestors());
-        let watched: BTreeSet<_> = watched.map(Path::to_owned).collect();
+        let watched = last_changed(cold, count);
         let stamps: Stamps = cold.extract_if(.., |path, _| !watched.contains(path)).collect();
         tree.retain(|path, _| !stamps.contains_key(path));
 
@@ -62,12 +53,13 @@ impl IdleEntries {
         for (path, name) in stamps.keys().filter_map(|it| it.parent().zip(it.file_name())) {
             let Some(stamp) = tree.get(path) else { continue };
             let parent = parents.entry(path.to_owned()).or_insert_with(|| {
-                let listed = (cold.contains_key(path) || is_proven(path, stamp))
-                    .then(|| (*stamp, Vec::new()));
+                let are_names_proven = cold.contains_key(path) || is_proven(path, stamp);
+                let listed = if are_names_proven { Some((*stamp, Vec::new())) } else { None };
                 Parent { id: stamp.id, idle: HashSet::new(), listed }
             });
             parent.idle.insert(name.to_owned());
         }
+
         for (path, name) in tree.keys().filter_map(|it| it.parent().zip(it.file_name())) {
             if let Some((_, names)) = parents.get_mut(path).and_then(|it| it.listed.as_mut()) {
                 names.push(name.to_owned());
@@ -112,4 +104,16 @@ impl IdleEntries {
         }
         Ok(None)
     }
+}
+
+/// Returns the `count` directories and the `count` other entries that changed last, with the
+/// directories above them.
+fn last_changed(stamps: &Stamps, count: usize) -> BTreeSet<PathBuf> {
+    let mut newest_first: Vec<_> = stamps.iter().collect();
+    newest_first.sort_by_key(|(_, stamp)| Reverse(stamp.ctime));
+
+    let directories = newest_first.iter().filter(|(_, stamp)| stamp.kind == EntryKind::Dir);
+    let others = newest_first.iter().filter(|(_, stamp)| stamp.kind != EntryKind::Dir);
+    let newest = directories.take(count).chain(others.take(count));
+    newest.flat_map(|(path, _)| path.ancestors()).map(Path::to_owned).collect()
 }

@@ -39,6 +39,20 @@ pub struct SparseFile {
     pub modified: String,
 }
 
+impl SparseFile {
+    /// Describes one hard link of a file. Returns `None` if its path or its time has no text form.
+    fn of(path: &Path, metadata: &Metadata) -> Option<Self> {
+        let nanos = i32::try_from(metadata.mtime_nsec()).ok()?;
+        Some(Self {
+            paths: vec![format!("/{VOLUME}/{}", path.to_str()?)],
+            is_changed: false,
+            owner: (metadata.uid(), metadata.gid()),
+            mode: metadata.mode() & 0o7777,
+            modified: jiff::Timestamp::new(metadata.mtime(), nanos).ok()?.to_string(),
+        })
+    }
+}
+
 /// The properties of an entry that restic does not restore as they are.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Peculiarities {
@@ -60,36 +74,28 @@ impl Peculiarities {
     /// Returns `None` for an ordinary entry.
     pub(super) fn of<'a>(
         path: &Path,
-        found: &Metadata,
+        metadata: &Metadata,
         attributes: impl Iterator<Item = &'a [u8]> + Clone,
         target: Option<&Path>,
     ) -> Option<Self> {
-        let allocated = found.blocks() * 512;
-        let is_sparse = found.is_file() && allocated + HOLES_MIN <= found.len();
-        let is_long = target.is_some_and(|it| INLINE_TARGET_MAX < it.as_os_str().len());
-        let describe = || {
-            let nanos = i32::try_from(found.mtime_nsec()).ok()?;
-            Some(SparseFile {
-                paths: vec![format!("/{VOLUME}/{}", path.to_str()?)],
-                is_changed: false,
-                owner: (found.uid(), found.gid()),
-                mode: found.mode() & 0o7777,
-                modified: jiff::Timestamp::new(found.mtime(), nanos).ok()?.to_string(),
-            })
-        };
+        let allocated = metadata.blocks() * 512;
+        let is_sparse = metadata.is_file() && allocated + HOLES_MIN <= metadata.len();
+        let is_long_link = target.is_some_and(|it| it.as_os_str().len() > INLINE_TARGET_MAX);
+
         // The system labels new files by itself.
-        let mut lost =
-            attributes.clone().filter(|it| !is_restored(it) && *it != b"security.selinux");
-        let own = Self {
-            allocated: (is_sparse || is_long).then_some(allocated),
-            sparse: (is_sparse && !attributes.into_iter().any(is_restored))
-                .then(describe)
-                .flatten(),
-            lost_attribute: lost.next().map(|name| String::from_utf8_lossy(name).into_owned()),
-            is_device: found.file_type().is_block_device() || found.file_type().is_char_device(),
+        let lost =
+            attributes.clone().find(|name| !is_restored(name) && *name != b"security.selinux");
+        let needs_restic = attributes.into_iter().any(is_restored);
+
+        let peculiarities = Self {
+            allocated: if is_sparse || is_long_link { Some(allocated) } else { None },
+            sparse: if is_sparse && !needs_restic { SparseFile::of(path, metadata) } else { None },
+            lost_attribute: lost.map(|name| String::from_utf8_lossy(name).into_owned()),
+            is_device: metadata.file_type().is_block_device()
+                || metadata.file_type().is_char_device(),
             has_binary_target: target.is_some_and(|target| target.to_str().is_none()),
         };
-        (own != Self::default()).then_some(own)
+        if peculiarities == Self::default() { None } else { Some(peculiarities) }
     }
 }
 
@@ -117,62 +123,85 @@ impl Inventory {
         is_changed: &dyn Fn(&Path) -> bool,
         block: u64,
     ) -> Self {
-        let (mut all, mut seen, mut sparse) = (Self::default(), BTreeSet::new(), BTreeMap::new());
+        let mut inventory = Self { peculiar, ..Self::default() };
+        let mut inodes = BTreeSet::new();
+        let mut links_by_hole_size = BTreeMap::<_, Vec<_>>::new();
+
         for (path, stamp) in tree {
-            let own = peculiar.get(path);
-            let allocated = own.and_then(|it| it.allocated);
-            all.bytes += stamp.size;
-            if seen.insert(stamp.id) {
+            let allocated = inventory.peculiar.get(path).and_then(|it| it.allocated);
+            inventory.bytes += stamp.size;
+
+            let is_first_link = inodes.insert(stamp.id);
+            if is_first_link {
                 let size = if stamp.kind == EntryKind::Dir { block } else { stamp.size };
-                all.space += allocated.unwrap_or(size).next_multiple_of(block);
+                inventory.space += allocated.unwrap_or(size).next_multiple_of(block);
             }
-            if let Some(allocated) = allocated.filter(|_| stamp.kind == EntryKind::File) {
-                let holes = stamp.size.saturating_sub(allocated);
-                let names: &mut Vec<_> = sparse.entry((holes, stamp.id)).or_default();
-                names.push((path, own.and_then(|it| it.sparse.as_ref())));
-            }
-        }
-        for names in sparse.into_values().rev() {
-            let links: Option<Vec<_>> = names.iter().map(|(_, file)| *file).collect();
-            match links.filter(|_| all.sparse.len() < SPARSE_FILES_MAX) {
-                Some(links) => all.sparse.push(SparseFile {
-                    paths: links.iter().flat_map(|link| link.paths.clone()).collect(),
-                    is_changed: is_changed(names[0].0),
-                    ..links[0].clone()
-                }),
-                None => all.unlisted.push(names[0].0.clone()),
+
+            if stamp.kind == EntryKind::File
+                && let Some(allocated) = allocated
+            {
+                let hole_size = stamp.size.saturating_sub(allocated);
+                links_by_hole_size.entry((hole_size, stamp.id)).or_default().push(path);
             }
         }
-        Self { inodes: seen.len() as u64, peculiar, ..all }
+
+        // The list is limited, so the files with the largest holes come first.
+        for links in links_by_hole_size.into_values().rev() {
+            inventory.add_sparse(&links, is_changed(links[0]));
+        }
+        Self { inodes: inodes.len() as u64, ..inventory }
+    }
+
+    /// Adds the sparse file with these hard links to `sparse` if possible, or else to `unlisted`.
+    fn add_sparse(&mut self, links: &[&PathBuf], is_changed: bool) {
+        let descriptions: Option<Vec<_>> =
+            links.iter().map(|link| self.peculiar.get(*link)?.sparse.as_ref()).collect();
+
+        if let Some(descriptions) = descriptions
+            && self.sparse.len() < SPARSE_FILES_MAX
+        {
+            let paths = descriptions.iter().flat_map(|link| link.paths.clone()).collect();
+            self.sparse.push(SparseFile { paths, is_changed, ..descriptions[0].clone() });
+        } else {
+            self.unlisted.push(links[0].clone());
+        }
     }
 
     /// Returns one sentence for each kind of thing that a restore with restic 0.`minor` will lack.
     pub fn losses(&self, minor: u32) -> Vec<String> {
-        let having = |has: &dyn Fn(&Peculiarities) -> bool| -> Vec<&PathBuf> {
-            self.peculiar.iter().filter(|(_, it)| has(it)).map(|(path, _)| path).collect()
-        };
-        let attribute = self.peculiar.values().find_map(|it| it.lost_attribute.as_deref());
-        let kinds = [
-            (
-                format!("a restore omits the attribute {} of", attribute.unwrap_or_default()),
-                having(&|it| it.lost_attribute.is_some()),
-            ),
-            ("a restore omits the device".to_owned(), having(&|it| it.is_device)),
-            (
-                "restic before 0.16 changes the target, which is not UTF-8, of the symlink"
-                    .to_owned(),
-                having(&|it| it.has_binary_target && minor < 16),
-            ),
-            (
-                "restic before 0.15 fills the holes of".to_owned(),
-                self.unlisted.iter().filter(|_| minor < 15).collect(),
-            ),
-        ];
-        let describe = |(text, paths): (String, Vec<&PathBuf>)| {
-            let (first, others) = paths.split_first()?;
-            let more = (!others.is_empty()).then(|| format!(" and {} more", others.len()));
-            Some(format!("{text} ./{}{}", first.display(), more.unwrap_or_default()))
-        };
-        kinds.into_iter().filter_map(describe).collect()
+        let mut losses = Vec::new();
+        if let Some(name) = self.peculiar.values().find_map(|it| it.lost_attribute.as_deref()) {
+            let text = format!("a restore omits the attribute {name} of");
+            losses.extend(describe_loss(&text, self.paths_with(|it| it.lost_attribute.is_some())));
+        }
+        losses.extend(describe_loss(
+            "a restore omits the device",
+            self.paths_with(|it| it.is_device),
+        ));
+
+        if minor < 16 {
+            let text = "restic before 0.16 changes the target, which is not UTF-8, of the symlink";
+            losses.extend(describe_loss(text, self.paths_with(|it| it.has_binary_target)));
+        }
+        if minor < 15 {
+            losses.extend(describe_loss(
+                "restic before 0.15 fills the holes of",
+                self.unlisted.iter(),
+            ));
+        }
+        losses
+    }
+
+    fn paths_with(&self, property: fn(&Peculiarities) -> bool) -> impl Iterator<Item = &PathBuf> {
+        self.peculiar.iter().filter(move |(_, entry)| property(entry)).map(|(path, _)| path)
+    }
+}
+
+/// Completes a sentence with the first path and the number of the others; `None` without any path.
+fn describe_loss<'a>(text: &str, mut paths: impl Iterator<Item = &'a PathBuf>) -> Option<String> {
+    let sentence = format!("{text} ./{}", paths.next()?.display());
+    match paths.count() {
+        0 => Some(sentence),
+        others => Some(format!("{sentence} and {others} more")),
     }
 }

@@ -12,7 +12,7 @@ use std::process::{ChildStdin, ChildStdout, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::failure::{Context as _, Result, VolumeFailureKind};
+use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 
 /// The time after which the agent gives up a pause.
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(4);
@@ -55,10 +55,30 @@ fn is_frozen(cgroup: &Path) -> bool {
         || read(cgroup, "freezer.state") == "FROZEN\n"
 }
 
+fn is_freeze_requested(cgroup: &Path) -> bool {
+    read(cgroup, "cgroup.freeze") == "1\n" || read(cgroup, "freezer.self_freezing") == "1\n"
+}
+
+/// Returns the cgroup hierarchies that can freeze: that of v2, or those of a v1 or hybrid system.
+fn freezer_hierarchies() -> Vec<PathBuf> {
+    let root = Path::new(CGROUPS);
+    if root.join("cgroup.controllers").exists() {
+        vec![root.to_owned()]
+    } else {
+        vec![root.join("freezer"), root.join("unified")]
+    }
+}
+
+/// Returns the failure of a pause, after which the copy is attempted without one.
+fn refusal(message: &str) -> VolumeFailure {
+    VolumeFailureKind::Inconsistent.because(message)
+}
+
 /// Returns the cgroup of a pod in one hierarchy, as the kubelet's cgroupfs or systemd driver names
 /// it.
 fn find_pod(hierarchy: &Path, uid: &str) -> Option<PathBuf> {
-    let (plain, slice) = (format!("pod{uid}"), format!("-pod{}.slice", uid.replace('-', "_")));
+    let plain = format!("pod{uid}");
+    let slice = format!("-pod{}.slice", uid.replace('-', "_"));
     let is_pod = |path: &&PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         (name == plain || name.ends_with(&slice)) && path.to_string_lossy().contains("/kubepods")
@@ -85,28 +105,25 @@ fn own_unit() -> Option<String> {
 impl Pods<'_> {
     /// Freezes the pods, and waits until all their processes have stopped.
     pub(super) fn freeze(&self) -> Result<Frozen> {
-        let refusal = |message: &str| VolumeFailureKind::Inconsistent.because(message);
         if self.is_pause_forbidden {
             return Err(refusal("an annotation forbids pausing the app"));
         }
-        let root = Path::new(CGROUPS);
-        let hierarchies = match root.join("cgroup.controllers").exists() {
-            true => vec![root.to_owned()],
-            false => vec![root.join("freezer"), root.join("unified")],
-        };
-        let find = |uid: &String| hierarchies.iter().find_map(|it| find_pod(it, uid));
-        let mut cgroups: Vec<_> = self.uids.iter().filter_map(find).collect();
+
+        let hierarchies = freezer_hierarchies();
+        let mut cgroups: Vec<_> = self
+            .uids
+            .iter()
+            .filter_map(|uid| hierarchies.iter().find_map(|hierarchy| find_pod(hierarchy, uid)))
+            .collect();
         if cgroups.is_empty() {
             return Err(refusal("no running pod of the claim was found that could be paused"));
         }
         // A pod that another program has frozen must stay frozen.
-        let is_taken = |it: &PathBuf| {
-            read(it, "cgroup.freeze") == "1\n" || read(it, "freezer.self_freezing") == "1\n"
-        };
-        cgroups.retain(|cgroup| !is_taken(cgroup));
+        cgroups.retain(|cgroup| !is_freeze_requested(cgroup));
+
         let frozen = Frozen::start(cgroups, self.scratch).map_err(|it| refusal(&it.message))?;
         while !frozen.holds() {
-            if PAUSE_MAX / 2 < frozen.since.elapsed() {
+            if frozen.since.elapsed() > PAUSE_MAX / 2 {
                 return Err(refusal("the app's processes did not stop within two seconds"));
             }
             thread::sleep(Duration::from_millis(1));
@@ -115,30 +132,43 @@ impl Pods<'_> {
     }
 }
 
+fn guard_command(script: &Path, record: &Path, cgroups: &[PathBuf]) -> Command {
+    let mut command = Command::new("env");
+    if own_unit().is_some() {
+        // The scope is outside of the agent's limits, and is not killed with the agent.
+        command.args(["systemd-run", "--scope", "--quiet", "--collect"]);
+        command.args(["--description=Pause of an app for a volume backup"]);
+        command.args(["--property=CPUWeight=10000", "--property=RuntimeMaxSec=30"]);
+    }
+
+    command.args(["setsid", "--fork", "bash"]).args([script, record]);
+    command.arg(GUARD_SECONDS).args(cgroups).stdin(Stdio::piped()).stdout(Stdio::piped());
+    command
+}
+
 impl Frozen {
+    /// Starts the guard, and waits until it has ordered the cgroups to freeze.
     fn start(cgroups: Vec<PathBuf>, scratch: &Path) -> Result<Self> {
-        let (script, record) = (scratch.join("guard.sh"), scratch.join("frozen"));
+        let script = scratch.join("guard.sh");
+        let record = scratch.join("frozen");
         let action = "start the process that pauses the app";
         fs::write(&script, include_str!("guard.sh")).cannot(action)?;
-        let mut command = Command::new("env");
-        if own_unit().is_some() {
-            // The scope is outside of the agent's limits, and is not killed with the agent.
-            command.args(["systemd-run", "--scope", "--quiet", "--collect"]);
-            command.args(["--description=Pause of an app for a volume backup"]);
-            command.args(["--property=CPUWeight=10000", "--property=RuntimeMaxSec=30"]);
-        }
-        command.args(["setsid", "--fork", "bash"]).args([&script, &record]);
-        command.arg(GUARD_SECONDS).args(&cgroups).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().cannot(action)?;
-        let (input, output) = (child.stdin.take(), child.stdout.take().map(BufReader::new));
+
+        let mut child = guard_command(&script, &record, &cgroups).spawn().cannot(action)?;
+        let input = child.stdin.take();
+        let output = child.stdout.take().map(BufReader::new);
+        // From here on, an error drops this value, which thaws the pods.
         let mut frozen = Self { cgroups, input, output, record, since: Instant::now() };
+
+        // The child is `setsid`, which exits as soon as it has started the guard.
         let status = child.wait().cannot(action)?;
         frozen.since = Instant::now();
+
         let mut line = String::new();
         if let Some(output) = &mut frozen.output {
             output.read_line(&mut line).cannot(action)?;
         }
-        (line == "frozen\n").then_some(frozen).ok_or(status).cannot(action)
+        if line == "frozen\n" { Ok(frozen) } else { Err(status).cannot(action) }
     }
 
     /// Returns whether the pods are frozen now. They are never frozen again after a thaw, so they

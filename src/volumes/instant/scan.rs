@@ -84,7 +84,7 @@ impl Stamp {
     /// Returns a test for the files with content that have changed within so many seconds.
     pub(super) fn changed_within(seconds: i64) -> impl Fn(&Self) -> bool {
         let since = (unix(host::env().clock.wall()) - seconds).saturating_mul(NANOS);
-        move |stamp| 0 < stamp.size && since < stamp.ctime
+        move |stamp| stamp.size > 0 && since < stamp.ctime
     }
 }
 
@@ -159,7 +159,8 @@ impl VolumeRoot {
         how: Reading,
         mut names: impl FnMut(&Path, Stamp) -> io::Result<Vec<OsString>>,
     ) -> Result<Stamps> {
-        let (mut found, mut queue) = (Vec::new(), vec![PathBuf::new()]);
+        let mut found = Vec::new();
+        let mut queue = vec![PathBuf::new()];
         while let Some(path) = queue.pop() {
             let failure = |error| self.failure(&path, &error);
             how.check_deadline().map_err(failure)?;
@@ -218,6 +219,14 @@ pub struct ListedNode {
 }
 
 impl ListedNode {
+    fn path_in_volume(&self) -> Option<&Path> {
+        Path::new(&self.path).strip_prefix(Path::new("/").join(VOLUME)).ok()
+    }
+
+    fn ctime_nanos(&self) -> Option<i64> {
+        self.ctime.parse::<Timestamp>().ok()?.as_nanosecond().try_into().ok()
+    }
+
     /// Returns whether the node is a device or a socket.
     pub fn is_special(&self) -> bool {
         self.kind == EntryKind::Special
@@ -319,23 +328,25 @@ impl TreeScan {
     /// Two scans alone would miss a file that existed only while restic passed by, such as a
     /// rollback journal, and a directory that was renamed and renamed back.
     pub fn compare(&mut self, node: &ListedNode) -> Result<()> {
-        let unexpected =
-            || VolumeFailure::other(format!("restic listed an unexpected node: {node:?}"));
-        let path = Path::new(&node.path).strip_prefix(Path::new("/").join(VOLUME));
-        let path = path.map_err(|_| unexpected())?;
-        let ctime = node.ctime.parse::<Timestamp>().map_err(|_| unexpected())?;
-        let ctime = i64::try_from(ctime.as_nanosecond()).map_err(|_| unexpected())?;
-        let is_same = |path: &&Path| {
-            self.unmatched.get(*path).is_some_and(|stamp| {
-                (stamp.kind, stamp.size, stamp.ctime) == (node.kind, node.size, ctime)
-                    && node.inode.is_none_or(|inode| inode == stamp.id.1)
-            })
+        let Some((path, ctime)) = node.path_in_volume().zip(node.ctime_nanos()) else {
+            let message = format!("restic listed an unexpected node: {node:?}");
+            return Err(VolumeFailure::other(message));
         };
+
         let aliases = self.lossy.get(path).into_iter().flatten().map(PathBuf::as_path);
-        if let Some(same) = aliases.chain([path]).find(is_same).map(Path::to_owned) {
-            self.matched.extend(self.unmatched.remove_entry(&same));
-            return Ok(());
+        for real_path in aliases.chain([path]) {
+            let Some(stamp) = self.unmatched.get(real_path) else { continue };
+            let is_same_inode = node.inode.is_none_or(|inode| inode == stamp.id.1);
+            if is_same_inode
+                && stamp.kind == node.kind
+                && stamp.size == node.size
+                && stamp.ctime == ctime
+            {
+                self.matched.extend(self.unmatched.remove_entry(real_path));
+                return Ok(());
+            }
         }
+
         if node.path.contains(char::REPLACEMENT_CHARACTER) {
             *self.lossy_outdated.entry(path.to_owned()).or_default() += 1;
         } else {

@@ -31,7 +31,8 @@ const COMPARING_MAX: Duration = Duration::from_secs(30);
 /// Brings all captures to one instant, and returns the durations of the pauses that this took.
 pub fn find_instant(captures: &mut [Capture], pods: &Pods<'_>) -> Result<Vec<Duration>> {
     captures.iter().try_for_each(Capture::check_names)?;
-    let (_limits, mut pauses) = (LiftedLimits::new(), Vec::new());
+    let _limits = LiftedLimits::new();
+    let mut pauses = Vec::new();
     if let Some(obstacle) = run_rounds(captures, pods, &mut pauses)? {
         compare_without_pause(captures, &obstacle)?;
     }
@@ -45,45 +46,71 @@ fn run_rounds(
     pods: &Pods<'_>,
     pauses: &mut Vec<Duration>,
 ) -> Result<Option<VolumeFailure>> {
-    let (mut obstacle, mut tries) = (None, 0);
+    let mut obstacle = VolumeFailureKind::Inconsistent.because("no pause was possible");
+    let mut failed_pauses = 0;
+
     for round in 1..=ROUNDS {
-        let reading = captures.iter_mut().map(|it| it.read(Reading::Live));
-        let reading = reading.sum::<Result<Duration>>()?;
-        let began = Instant::now();
-        captures.iter_mut().try_for_each(|it| it.scan(Reading::Live))?;
-        let scanning = began.elapsed();
+        let estimate = read_and_scan(captures)?;
         if captures.iter().all(|capture| capture.changed().is_none()) {
             return Ok(None);
         }
-        // A pause repeats the reading and scans twice. One that would run out of time only harms.
-        let all: usize = captures.iter().map(|it| it.entries().0).sum();
-        let few: usize = captures.iter().map(|it| it.entries().1 + 2 * WATCHED).sum();
-        let expected =
-            |entries: usize| reading + scanning.mul_f64(2.0 * entries.min(all) as f64 / all as f64);
-        if PAUSE_MAX < expected(few) {
-            let seconds = expected(few).as_secs_f32();
-            let message = format!(
+
+        // A pause that would run out of time only harms.
+        let fewest_entries = captures.iter().map(|it| it.hot_count() + 2 * WATCHED).sum();
+        let shortest_pause = estimate.for_entries(fewest_entries);
+        if shortest_pause > PAUSE_MAX {
+            let seconds = shortest_pause.as_secs_f32();
+            obstacle = VolumeFailureKind::Inconsistent.because(format!(
                 "the app would have to be paused for {seconds:.1} s to read its changing files"
-            );
-            obstacle = Some(VolumeFailureKind::Inconsistent.because(message));
-        } else if ROUNDS_BEFORE_PAUSE <= round {
+            ));
+        } else if round >= ROUNDS_BEFORE_PAUSE {
             // The last pause looks at every entry if it can, so that no idle one can spoil it.
-            let watched =
-                if tries + 1 == PAUSES && expected(all) <= PAUSE_MAX { all } else { WATCHED };
-            match pause_without_idle(captures, watched, |it| read_in_pause(it, pods, pauses)) {
-                Ok(()) => return Ok(None),
-                Err(failure) if failure.kind != VolumeFailureKind::Inconsistent => {
-                    return Err(failure);
-                }
-                Err(failure) => (obstacle, tries) = (Some(failure), tries + 1),
-            }
-            if tries == PAUSES {
+            let is_last_pause = failed_pauses + 1 == PAUSES;
+            let can_watch_all = estimate.for_entries(estimate.entries) <= PAUSE_MAX;
+            let watched = if is_last_pause && can_watch_all { estimate.entries } else { WATCHED };
+
+            obstacle =
+                match pause_without_idle(captures, watched, |it| read_in_pause(it, pods, pauses)) {
+                    Ok(()) => return Ok(None),
+                    Err(failure) if failure.kind == VolumeFailureKind::Inconsistent => failure,
+                    Err(failure) => return Err(failure),
+                };
+            if is_last_pause {
                 break;
             }
+            failed_pauses += 1;
         }
+
         captures.iter_mut().try_for_each(Capture::settle)?;
     }
-    Ok(obstacle.or_else(|| Some(VolumeFailureKind::Inconsistent.because("no pause was possible"))))
+
+    Ok(Some(obstacle))
+}
+
+/// The durations of a round while the app runs, which predict that of a pause.
+struct PauseEstimate {
+    reading: Duration,
+    scanning: Duration,
+    /// The number of entries that were scanned.
+    entries: usize,
+}
+
+impl PauseEstimate {
+    /// Returns the duration of a pause, which repeats the reading and scans `count` entries twice.
+    fn for_entries(&self, count: usize) -> Duration {
+        let share = count.min(self.entries) as f64 / self.entries as f64;
+        self.reading + self.scanning.mul_f64(2.0 * share)
+    }
+}
+
+/// Reads the changed entries while the app runs, and then scans for further changes.
+fn read_and_scan(captures: &mut [Capture]) -> Result<PauseEstimate> {
+    let reading = captures.iter_mut().map(|it| it.read(Reading::Live)).sum::<Result<Duration>>()?;
+
+    let began = Instant::now();
+    captures.iter_mut().try_for_each(|capture| capture.scan(Reading::Live))?;
+    let entries = captures.iter().map(Capture::entry_count).sum();
+    Ok(PauseEstimate { reading, scanning: began.elapsed(), entries })
 }
 
 /// Runs a pause that looks at only `watched` cold directories and files, and checks the rest after
@@ -99,7 +126,7 @@ pub(super) fn pause_without_idle(
         if let Some(path) = capture.check_idle()? {
             result = result.and(Err(VolumeFailureKind::Inconsistent.because(format!(
                 "the old file ./{} changed too, and a pause cannot look at all {} files; exclude those that need no copy",
-                path.display(), capture.entries().0
+                path.display(), capture.entry_count()
             ))));
         }
     }
@@ -135,7 +162,9 @@ fn read_in_pause(
 /// Reads the changed files twice, until both readings agree and no other entry has changed. All
 /// files then had that content at the instant between the two readings.
 fn compare_without_pause(captures: &mut [Capture], obstacle: &VolumeFailure) -> Result<()> {
-    let (began, how, mut last) = (Instant::now(), Reading::Compared, PathBuf::new());
+    let began = Instant::now();
+    let how = Reading::Compared;
+    let mut last = PathBuf::new();
     for _ in (0..COMPARISONS).take_while(|_| began.elapsed() < COMPARING_MAX) {
         captures.iter_mut().try_for_each(|it| it.scan(how))?;
         captures.iter_mut().try_for_each(|it| it.read(how).map(drop))?;

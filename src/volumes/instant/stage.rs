@@ -129,7 +129,8 @@ pub(super) fn copy_path(stage: &Path, (device, inode): FileId) -> PathBuf {
 pub fn remove_abandoned_stages(state_directory: &Path) -> Result<()> {
     let now = unix(host::env().clock.wall());
     for entry in fs::read_dir(state_directory).into_iter().flatten().flatten() {
-        let (stage, marker) = (entry.path(), entry.path().join("kept"));
+        let stage = entry.path();
+        let marker = entry.path().join("kept");
         if stage.extension() != Some(OsStr::new(EXTENSION)) {
             continue;
         }
@@ -142,6 +143,15 @@ pub fn remove_abandoned_stages(state_directory: &Path) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the start of the first block with data from `offset` on, or `length` if there is none.
+fn next_data_block(file: &File, offset: u64, length: u64) -> u64 {
+    match rustix::fs::seek(file, SeekFrom::Data(offset)) {
+        Ok(data) => (data - data % BLOCK as u64).min(length),
+        Err(Errno::NXIO) => length,
+        Err(_) => offset,
+    }
 }
 
 /// Fills a buffer as far as the file reaches, and returns the number of bytes.
@@ -202,7 +212,7 @@ impl Stage {
     /// Brings the copy of a file up to date. Returns whether any block may have differed.
     pub(super) fn read(&mut self, file: &File, found: &Metadata, how: Reading) -> io::Result<bool> {
         let id = (found.dev(), found.ino());
-        if LARGE <= found.len() {
+        if found.len() >= LARGE {
             if self.can_clone && how != Reading::Compared && self.clone_file(file, id)? {
                 return Ok(true);
             }
@@ -218,6 +228,8 @@ impl Stage {
         differs
     }
 
+    /// Queues an edit for each block and hole of a file that `content` lacks. Returns whether there
+    /// was any difference.
     fn read_blocks(
         &mut self,
         file: &File,
@@ -225,31 +237,38 @@ impl Stage {
         content: &mut Content,
         how: Reading,
     ) -> io::Result<bool> {
-        let (id, mut length) = ((found.dev(), found.ino()), found.len());
-        let (has_holes, mut offset, mut differs) = (found.blocks() * 512 < length, 0, false);
+        let id = (found.dev(), found.ino());
+        let mut length = found.len();
+        let has_holes = found.blocks() * 512 < length;
+
+        let mut offset = 0;
+        let mut differs = false;
         while offset < length {
             how.check_deadline()?;
-            let data = match has_holes.then(|| rustix::fs::seek(file, SeekFrom::Data(offset))) {
-                Some(Ok(data)) => (data - data % BLOCK as u64).min(length),
-                Some(Err(Errno::NXIO)) => length,
-                Some(Err(_)) | None => offset,
-            };
-            if offset < data {
-                let had_data = 0 < content.hashes.extract_if(offset..data, |_, _| true).count();
+
+            let hole_end = if has_holes { next_data_block(file, offset, length) } else { offset };
+            if hole_end > offset {
+                let had_data = content.hashes.extract_if(offset..hole_end, |_, _| true).count() > 0;
                 if had_data || !content.is_complete {
-                    self.pending.push((id, Edit::Hole(offset, data - offset)));
+                    self.pending.push((id, Edit::Hole(offset, hole_end - offset)));
                 }
-                (offset, differs) = (data, differs || had_data);
+                differs |= had_data;
+                offset = hole_end;
                 continue;
             }
+
             let wanted = usize::try_from(length - offset).unwrap_or(BLOCK).min(BLOCK);
             let count = read_at(file, &mut self.buffer[..wanted], offset)?;
             if count < wanted {
-                (length, differs) = (offset + count as u64, true);
+                // The app has truncated the file meanwhile.
+                length = offset + count as u64;
+                differs = true;
             }
+
             let block = &self.buffer[..count];
             let hash = self.hasher.hash(block)?;
-            if content.hashes.insert(offset, hash) != Some(hash) {
+            let previous_hash = content.hashes.insert(offset, hash);
+            if previous_hash != Some(hash) {
                 self.pending.push((id, Edit::Write(offset, block.to_vec())));
                 self.pending_bytes += count.next_multiple_of(PAGE) as u64;
                 differs = true;
@@ -257,6 +276,7 @@ impl Stage {
             }
             offset += count as u64;
         }
+
         content.hashes.split_off(&length);
         content.is_complete = true;
         self.pending.push((id, Edit::Length(length)));
@@ -304,18 +324,20 @@ impl Stage {
             for (_, edit) in edits {
                 how.check_deadline()?;
                 let written = apply(&copy, edit, &mut self.buffer)?;
-                (self.written, unsynced) = (self.written + written, unsynced + written);
-                if SYNC_EVERY <= unsynced && !matches!(how, Reading::Frozen(_)) {
+                self.written += written;
+                unsynced += written;
+                if unsynced >= SYNC_EVERY && !matches!(how, Reading::Frozen(_)) {
                     rustix::fs::fdatasync(&copy)?;
                     unsynced = 0;
                 }
             }
             // The page cache is needed for the live file, which the pause reads again.
-            if KEPT_ABOVE < copy.metadata()?.len() {
+            if copy.metadata()?.len() > KEPT_ABOVE {
                 rustix::fs::fadvise(&copy, 0, None, Advice::DontNeed)?;
             }
         }
-        (self.pending, self.pending_bytes) = (Vec::new(), 0);
+        self.pending = Vec::new();
+        self.pending_bytes = 0;
         self.writing += began.elapsed();
         Ok(())
     }
@@ -323,7 +345,8 @@ impl Stage {
     /// Removes all copies.
     pub(super) fn clear(&mut self) -> Result<()> {
         (self.contents, self.pending) = Default::default();
-        (self.pending_bytes, self.written) = (0, 0);
+        self.pending_bytes = 0;
+        self.written = 0;
         remove_tree(&self.directory.join("tree"))?;
         self.retain(&BTreeSet::new()).map(drop).cannot("remove the staged files")
     }

@@ -74,9 +74,11 @@ fn authenticate(
         Some(_) => state.workers.keys.get(name).cloned(),
         None => None,
     };
-    let board = board.filter(|_| expected == Some(digest(key)));
-    let unknown = || Rejection::new(StatusCode::UNAUTHORIZED, "no board has this name and key");
-    board.map(|board| board.node.clone()).ok_or_else(unknown)
+
+    match board {
+        Some(board) if expected == Some(digest(key)) => Ok(board.node.clone()),
+        _ => Err(Rejection::unknown_board()),
+    }
 }
 
 async fn parse<T: DeserializeOwned>(body: Body) -> std::result::Result<T, Rejection> {
@@ -85,11 +87,16 @@ async fn parse<T: DeserializeOwned>(body: Body) -> std::result::Result<T, Reject
     parsed.ok_or_else(|| Rejection::new(StatusCode::BAD_REQUEST, "the request is malformed"))
 }
 
+/// Rejects a request whose target cannot be used. The agent does not repeat such a request.
+const fn unusable(failure: VolumeFailure) -> Rejection {
+    Rejection(StatusCode::FAILED_DEPENDENCY, failure)
+}
+
 impl Call<'_> {
     /// Commits a transaction. After a conflict the agent repeats its request.
     async fn commit(&self, transaction: TxnRequest) -> Result<()> {
         let is_done = state::commit(&self.service.datastore, transaction).await?;
-        is_done.then_some(()).ok_or_else(|| VolumeFailure::other("the volume changed concurrently"))
+        if is_done { Ok(()) } else { Err(VolumeFailure::other("the volume changed concurrently")) }
     }
 
     async fn repositories(&self, target: BackupTarget) -> HandlerResult {
@@ -97,7 +104,7 @@ impl Call<'_> {
             let message = format!("{} has no access to {target}", self.node);
             return Err(Rejection::new(StatusCode::FORBIDDEN, message));
         }
-        let unusable = |failure| Rejection(StatusCode::FAILED_DEPENDENCY, failure);
+
         // After a restore of the datastore, the agent retries until the leader has the passwords.
         self.state.keyring(&ClusterKey::beside(&self.service.datastore)?)?;
         let storage = self.service.open(&self.state, &target).await.map_err(unusable)?;
@@ -119,7 +126,7 @@ impl Call<'_> {
 
     async fn next_job(mut self, makes_surveys: bool) -> HandlerResult {
         // The daemon would otherwise start an agent of an earlier release again and again.
-        if let Some(job) = survey::next(&self.state, &self.node).filter(|_| !makes_surveys) {
+        if !makes_surveys && let Some(job) = survey::next(&self.state, &self.node) {
             self.survey_result(BoardSurvey { is_unsupported: true, ..job.survey }).await?;
         }
         if schedule::next_job(&self.state, &self.node).is_some() {
@@ -174,32 +181,37 @@ impl Call<'_> {
         Ok(json(&()))
     }
 
+    /// Opens a session on a repository, and ends the one that it replaces.
     async fn session(&self, request: SessionRequest) -> HandlerResult {
-        let (service, node) = (self.service, self.node.clone());
+        let service = self.service;
+        let node = self.node.clone();
         let is_exclusive = schedule::may_open(&self.state, &node, &request)
             || survey::may_prune(&self.state, &node, &request);
-        if !is_exclusive
-            && (request.writes || !survey::may_list(&self.state, &node, &request.target))
-        {
+        let is_allowed = is_exclusive
+            || (!request.writes && survey::may_list(&self.state, &node, &request.target));
+        if !is_allowed {
             let message = format!("{node} has no access to the repository of {}", request.volume);
             return Err(Rejection::new(StatusCode::FORBIDDEN, message));
         }
-        let unusable = |failure| Rejection(StatusCode::FAILED_DEPENDENCY, failure);
+
         let target = service.open(&self.state, &request.target).await.map_err(unusable)?;
         let storage = target.repository(&request.volume).map_err(unusable)?;
         if request.writes {
             blocking(move || target.check_writable()).await.map_err(unusable)?;
         }
+
         let _writing = service.queue(&storage).writing.lock().await;
         let probed = storage.clone();
         let is_initialized = blocking(move || probed.is_initialized()).await.map_err(unusable)?;
         let token = Password::random(&host::env());
         let password = service.password_of(&self.state, &storage).await.map_err(unusable)?;
         let session = RepositorySession { token: token.text(), password, is_initialized };
-        match is_exclusive {
-            true => service.end_session(&request.volume, &request.target),
+
+        if is_exclusive {
+            service.end_session(&request.volume, &request.target);
+        } else {
             // A survey only lists the snapshots, and must not end a backup.
-            false => service.sessions().retain(|it| it.node != node || it.request != request),
+            service.sessions().retain(|open| open.node != node || open.request != request);
         }
         service.sessions().push(OpenSession { token, node, request, storage });
         Ok(json(&session))

@@ -82,25 +82,33 @@ async fn connection(
     tls: PathBuf,
     service: Arc<StoreService>,
 ) -> Result<()> {
-    let evicted = || VolumeFailure::other("too many connections are open");
     stream.set_nodelay(true).cannot("configure the socket")?;
     let stream = tokio::select! {
         handshake = timeout(IDLE_TIMEOUT, acceptor(&tls)?.accept(stream)) => handshake,
         () = slot.evicted() => return Err(evicted()),
     };
     let stream = stream.cannot("complete TLS")?.cannot("complete TLS")?;
-    slot.established(Instant::now()).then_some(()).ok_or_else(evicted)?;
-    let (eviction, slot) = (slot.evicted(), Mutex::new(slot));
+    if !slot.established(Instant::now()) {
+        return Err(evicted());
+    }
+
+    let eviction = slot.evicted();
+    let slot = Mutex::new(slot);
     let respond = service_fn(|request: Request<hyper::body::Incoming>| async {
         let reply = admit(&service, &slot, request.map(Body::new)).await;
         Ok::<_, Infallible>(reply.unwrap_or_else(rejected))
     });
+
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
     tokio::select! {
         served = builder.serve_connection(TokioIo::new(stream), respond) => served.cannot("serve HTTP"),
         () = eviction => Err(evicted()),
     }
+}
+
+fn evicted() -> VolumeFailure {
+    VolumeFailure::other("too many connections are open")
 }
 
 fn rejected(Rejection(status, failure): Rejection) -> Response<Body> {
@@ -125,11 +133,13 @@ async fn admit(
     }
     let missing = || Rejection::new(StatusCode::UNAUTHORIZED, "the request has no credentials");
     let (user, password) = credentials(&request).ok_or_else(missing)?;
-    match path.starts_with(REPOSITORY) {
-        true => drop(rest::session(service, &password)?),
-        false => service.check_key(&user, &password).await?,
+    if path.starts_with(REPOSITORY) {
+        rest::session(service, &password)?;
+    } else {
+        service.check_key(&user, &password).await?;
     }
     slot.lock().unwrap_or_else(PoisonError::into_inner).authenticated();
+
     let service = Arc::clone(service);
     // A task of its own finishes a write, and keeps its lock, even if the client disconnects.
     let reply = tokio::spawn(async move {

@@ -61,7 +61,8 @@ impl KeyringBackup {
         }
         let mut listed = Ok(());
         for report in boards::fetch_reports(datastore).await.cannot("read the servers' reports")? {
-            let (name, server) = (&report.member.name, datastore.to(&report.member.client_urls));
+            let name = &report.member.name;
+            let server = datastore.to(&report.member.client_urls);
             let action = format!("back up the datastore with the new password on {name}");
             match call(&server, Operation::List(Nothing {}), false).await {
                 Ok(reply) => {

@@ -29,7 +29,8 @@ fn key_file(name: &str) -> Result<RepositoryFile> {
 impl KeyCopy {
     fn of(storage: &RepositoryStorage, key: &str) -> Result<Self> {
         let name = format!("k3s-server-key-{}", &secrets::random()[..16]);
-        let (path, action) = (std::env::temp_dir().join(name), "copy a key of the repository");
+        let path = std::env::temp_dir().join(name);
+        let action = "copy a key of the repository";
         DirBuilder::new().mode(0o700).create(&path).cannot(action)?;
         let copy = Self(path);
         for directory in ["keys", "locks", "data"] {
@@ -128,10 +129,11 @@ impl<'a> KnownKeys<'a> {
     /// Adds a key for the current password, unless there is one or the repository is foreign.
     pub(super) fn add_current(&mut self) -> Result<()> {
         let current = &*self.keyring.current;
-        let Some((key, password)) = self.keys.first().filter(|_| self.password() != Some(current))
-        else {
+        if self.password() == Some(current) {
             return Ok(());
-        };
+        }
+        let Some((key, password)) = self.keys.first() else { return Ok(()) };
+
         let (added, bytes) = KeyCopy::of(self.storage, key)?.add((key, password), current)?;
         self.storage.write(key_file(&added)?, bytes.into())?;
         if !opens(self.storage, &added, current)? {

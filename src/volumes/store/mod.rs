@@ -78,7 +78,8 @@ async fn serve(settings_file: &Path, directory: &Path) -> Result<ControlFlow<()>
     let [authority, certificate, key] =
         ["ca.crt", "client.crt", "client.key"].map(|it| tls.join(it));
     let datastore = ClientTarget { endpoints, files: ClientPaths { authority, certificate, key } };
-    let (directory, s3) = (directory.to_owned(), S3Texts::new(s3).read().ok());
+    let directory = directory.to_owned();
+    let s3 = S3Texts::new(s3).read().ok();
     let service = Arc::new(StoreService::new(name, directory, datastore, s3));
 
     for address in addresses {

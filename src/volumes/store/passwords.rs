@@ -30,84 +30,145 @@ const KEYRING_FILE: &str = "KEYRING";
 
 /// Runs for as long as the store does.
 pub(super) async fn run(service: Arc<StoreService>) {
-    let pause = |usual| Timings::of_process().pause(usual);
-    let (mut seen, mut retry_at, mut last_failure) = (None, Some(Instant::now()), None);
+    let timings = Timings::of_process();
+    let mut seen_revision = None;
+    let mut retry_at = Some(Instant::now());
+    let mut last_failure = None;
     let mut backup = KeyringBackup::default();
+
     loop {
         let record = record::get_local_through::<SealedKeyring>(&service.datastore).await;
-        let has_changed = record.is_ok_and(|it| seen.replace(it.revision) != Some(it.revision));
-        let is_due = retry_at.map_or(!service.outdated().is_empty(), |at| at <= Instant::now());
-        if has_changed || is_due {
-            let result = round(&service, &mut backup).await;
-            let failure = result.as_ref().err().cloned();
-            if let Some(failure) = failure.as_ref().filter(|_| failure != last_failure) {
+        let revision = record.ok().map(|record| record.revision).or(seen_revision);
+        let is_due = match retry_at {
+            Some(time) => Instant::now() >= time,
+            None => !service.outdated().is_empty(),
+        };
+
+        if revision != seen_revision || is_due {
+            seen_revision = revision;
+            let result = update_passwords(&service, &mut backup).await;
+            if let Err(failure) = &result
+                && Some(failure) != last_failure.as_ref()
+            {
                 tracing::info!("the update of the passwords is postponed: {failure}");
             }
-            // The first round must not wait long for a quorum, because it writes the files.
-            let has_files = service.directory.join(PASSWORD_FILE).exists();
-            let delay = result.unwrap_or(Some(if has_files { RETRY_INTERVAL } else { INTERVAL }));
-            (retry_at, last_failure) = (delay.map(|it| Instant::now() + pause(it)), failure);
+
+            let delay = match &result {
+                Ok(delay) => *delay,
+                Err(_) if service.directory.join(PASSWORD_FILE).exists() => Some(RETRY_INTERVAL),
+                // The first update must not wait long for a quorum, because it writes the files.
+                Err(_) => Some(INTERVAL),
+            };
+            retry_at = delay.map(|delay| Instant::now() + timings.pause(delay));
+            last_failure = result.err();
         }
-        tokio::time::sleep(pause(INTERVAL)).await;
+
+        tokio::time::sleep(timings.pause(INTERVAL)).await;
     }
 }
 
 /// Does the next step. Returns the time until another is due even if the keyring is unchanged.
-async fn round(service: &StoreService, backup: &mut KeyringBackup) -> Result<Option<Duration>> {
+async fn update_passwords(
+    service: &StoreService,
+    backup: &mut KeyringBackup,
+) -> Result<Option<Duration>> {
     let state = VolumeClusterState::read(&service.datastore, false).await?;
-    let (key, local) = (ClusterKey::beside(&service.datastore)?, read_files(&service.directory));
+    let key = ClusterKey::beside(&service.datastore)?;
     let is_encrypted = state.policy()?.password.is_empty();
-    let stored = match state.keyring(&key) {
-        Err(_) if state.sealed.is_none() && !local.current.is_empty() => Keyring::default(),
+
+    let in_files = read_files(&service.directory);
+    let in_datastore = match state.keyring(&key) {
+        Err(_) if state.sealed.is_none() && !in_files.current.is_empty() => Keyring::default(),
         stored => stored?,
     };
-    let (keyring, mut pending) = (stored.merged(&local), state.pending_password_changes());
+    let keyring = in_datastore.merged(&in_files);
     write_files(&service.directory, &keyring).await?;
+
     if !is_encrypted {
         return Ok(Some(RETRY_INTERVAL));
-    } else if keyring != stored {
-        if keyring.current != stored.current && !keyring.retired.is_empty() {
-            pending = state.change_on_all_targets();
-        }
-        let record = key.seal(&keyring, pending);
-        state::commit(&service.datastore, state.replacing_secrets(&record, None)).await?;
-        return Ok(Some(INTERVAL));
     }
+    if keyring == in_datastore {
+        return convert_repositories(service, &state, &keyring, backup).await;
+    }
+
+    // The files have passwords that the datastore lacks, as after a restore.
+    let was_change_undone = keyring.current != in_datastore.current && !keyring.retired.is_empty();
+    let pending = if was_change_undone {
+        state.change_on_all_targets()
+    } else {
+        state.pending_password_changes()
+    };
+    let record = key.seal(&keyring, pending);
+    state::commit(&service.datastore, state.replacing_secrets(&record, None)).await?;
+    Ok(Some(INTERVAL))
+}
+
+/// Gives this store's repositories the current password, and removes the retired ones once that is
+/// safe. Returns the time until the next attempt, if one is needed.
+async fn convert_repositories(
+    service: &StoreService,
+    state: &VolumeClusterState,
+    keyring: &Keyring,
+    backup: &mut KeyringBackup,
+) -> Result<Option<Duration>> {
     // A job that has started with the previous password runs restic several times.
     let is_idle = !state.has_running_job();
     // New cards can decrypt only the copy of the keyring that the leader adds for the token.
     let may_remove = is_idle && state.sealed.as_ref().is_some_and(|it| !it.for_token.is_empty());
-    let before = pending.clone();
-    for change in before.iter().filter(|it| state.is_served_by(&it.target, &service.name)) {
+
+    let mut pending = Vec::new();
+    for mut change in state.pending_password_changes() {
         let target = &change.target;
-        let converted = async {
-            if may_remove && !target.is_card() {
-                convert_target(service, &state, target, &keyring, false).await?;
-                backup.ensure(&service.datastore, &keyring).await?;
+        if state.is_served_by(target, &service.name) {
+            match change_password(service, state, target, keyring, backup, may_remove).await {
+                Ok(()) if may_remove => continue,
+                Ok(()) => change.failure = None,
+                Err(failure) => change.failure = Some(one_line(&failure.message)),
             }
-            convert_target(service, &state, target, &keyring, may_remove).await
-        };
-        let converted = converted.await;
-        pending.retain(|it| it != change || converted.is_err() || !may_remove);
-        for it in pending.iter_mut().filter(|it| it.target == change.target) {
-            it.failure = converted.as_ref().err().map(|failure| one_line(&failure.message));
         }
+        pending.push(change);
     }
-    // Another server's target may become this one's, and a disk may be mounted again.
-    let delay = (!pending.is_empty()).then_some(if may_remove { RETRY_INTERVAL } else { INTERVAL });
-    if let Some(record) = state.sealed.clone().filter(|_| pending != before) {
+
+    if pending != state.pending_password_changes()
+        && let Some(record) = state.sealed.clone()
+    {
         let record = SealedKeyring { pending, ..record };
         state::commit(&service.datastore, state.replacing_secrets(&record, None)).await?;
         return Ok(Some(INTERVAL));
     }
-    let outdated = if may_remove { std::mem::take(&mut *service.outdated()) } else { Vec::new() };
-    for storage in outdated {
-        if !storage.is_on_card() {
-            backup.ensure(&service.datastore, &keyring).await?;
+
+    if may_remove {
+        let outdated = std::mem::take(&mut *service.outdated());
+        for storage in outdated {
+            if !storage.is_on_card() {
+                backup.ensure(&service.datastore, keyring).await?;
+            }
+            convert(service, storage, keyring, true, true).await?;
         }
-        convert(service, storage, &keyring, true, true).await?;
     }
-    Ok(delay)
+
+    if pending.is_empty() {
+        return Ok(None);
+    }
+    // Another server's target may become this one's, and a disk may be mounted again.
+    Ok(Some(if may_remove { RETRY_INTERVAL } else { INTERVAL }))
+}
+
+/// Changes the password on one target. A disk or a bucket outlives the cards, so it keeps the
+/// retired passwords until a backup of the datastore has the new one.
+async fn change_password(
+    service: &StoreService,
+    state: &VolumeClusterState,
+    target: &BackupTarget,
+    keyring: &Keyring,
+    backup: &mut KeyringBackup,
+    may_remove: bool,
+) -> Result<()> {
+    if may_remove && !target.is_card() {
+        convert_target(service, state, target, keyring, false).await?;
+        backup.ensure(&service.datastore, keyring).await?;
+    }
+    convert_target(service, state, target, keyring, may_remove).await
 }
 
 /// Converts every repository on a target, also those of deleted volumes. One that fails does not
@@ -139,7 +200,8 @@ async fn convert(
     is_own: bool,
     may_remove: bool,
 ) -> Result<()> {
-    let (_writing, keyring) = (service.queue(&storage).writing.lock().await, keyring.clone());
+    let _writing = service.queue(&storage).writing.lock().await;
+    let keyring = keyring.clone();
     blocking(move || {
         if !storage.is_initialized()? {
             return Ok(());

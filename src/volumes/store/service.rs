@@ -71,13 +71,18 @@ impl Rejection {
     pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self(status, VolumeFailure::other(message))
     }
+
+    pub(super) fn unknown_board() -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, "no board has this name and key")
+    }
 }
 
 impl From<VolumeFailure> for Rejection {
     fn from(failure: VolumeFailure) -> Self {
-        match failure.kind == VolumeFailureKind::Full {
-            true => Self(StatusCode::INSUFFICIENT_STORAGE, failure),
-            false => Self(StatusCode::SERVICE_UNAVAILABLE, failure),
+        if failure.kind == VolumeFailureKind::Full {
+            Self(StatusCode::INSUFFICIENT_STORAGE, failure)
+        } else {
+            Self(StatusCode::SERVICE_UNAVAILABLE, failure)
         }
     }
 }
@@ -129,17 +134,23 @@ impl StoreService {
         board: &str,
         key: &str,
     ) -> std::result::Result<(), Rejection> {
-        let (_permit, found) = (self.unauthenticated.lock().await, secrets::digest(key));
+        let _permit = self.unauthenticated.lock().await;
+        let digest = secrets::digest(key);
+
         let policy = record::get_local_through::<BackupPolicy>(&self.datastore).await;
-        let of_server = policy.cannot("read the policy")?.value;
-        let of_server = of_server.map(|it| secrets::key_of_server(&it, &self.datastore, board));
-        if of_server.transpose()?.is_some_and(|key| secrets::digest(&key) == found) {
-            return Ok(());
+        if let Some(policy) = policy.cannot("read the policy")?.value {
+            let server_key = secrets::key_of_server(&policy, &self.datastore, board)?;
+            if secrets::digest(&server_key) == digest {
+                return Ok(());
+            }
         }
+
         let workers = record::get_local_through::<RegisteredWorkers>(&self.datastore).await;
         let workers = workers.cannot("read the workers")?.value.unwrap_or_default();
-        let unknown = || Rejection::new(StatusCode::UNAUTHORIZED, "no board has this name and key");
-        (workers.keys.get(board) == Some(&found)).then_some(()).ok_or_else(unknown)
+        if workers.keys.get(board) == Some(&digest) {
+            return Ok(());
+        }
+        Err(Rejection::unknown_board())
     }
 
     pub(super) fn outdated(&self) -> MutexGuard<'_, Vec<RepositoryStorage>> {
@@ -152,8 +163,8 @@ impl StoreService {
         state: &VolumeClusterState,
         storage: &RepositoryStorage,
     ) -> Result<String> {
-        let (keyring, probed) =
-            (state.keyring(&ClusterKey::beside(&self.datastore)?)?, storage.clone());
+        let keyring = state.keyring(&ClusterKey::beside(&self.datastore)?)?;
+        let probed = storage.clone();
         let (password, is_outdated) = blocking(move || {
             if keyring.all().count() == 1 || !probed.is_initialized()? {
                 return Ok((keyring.current, false));
@@ -163,7 +174,10 @@ impl StoreService {
             Ok((password.cannot("open the repository")?.to_owned(), keys.retired().count() != 0))
         })
         .await?;
-        self.outdated().extend(is_outdated.then(|| storage.clone()));
+
+        if is_outdated {
+            self.outdated().push(storage.clone());
+        }
         Ok(password)
     }
 

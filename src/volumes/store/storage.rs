@@ -96,7 +96,10 @@ impl RepositoryFile {
         let Some((directory, hash)) = path.split_once('/') else {
             return (path == RepositoryFileKind::Config.name()).then_some(CONFIG);
         };
-        let kind = RepositoryFileKind::of_directory(directory).filter(|_| is_hash(hash))?;
+        let kind = RepositoryFileKind::of_directory(directory)?;
+        if !is_hash(hash) {
+            return None;
+        }
         Some(Self { kind, hash: hash.to_owned() })
     }
 
@@ -451,8 +454,9 @@ fn check_space(directory: &Path, bytes: u64, reserve_percent: u64) -> Result<()>
 
 /// Writes a file in pieces, and leaves the card idle after each for as long as it took.
 async fn write_paced(repository: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let (disk, path, incoming) =
-        (host::env().disk, repository.join(name), repository.join(INCOMING));
+    let disk = host::env().disk;
+    let path = repository.join(name);
+    let incoming = repository.join(INCOMING);
     let directory = path.parent().unwrap_or(repository);
     if !directory.exists() {
         disk.create_dir_all(directory)?;

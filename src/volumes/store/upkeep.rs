@@ -25,7 +25,9 @@ pub(super) async fn run(service: Arc<StoreService>) {
     let mut last_failure = None;
     loop {
         let failure = round(&service).await.err();
-        if let Some(failure) = failure.as_ref().filter(|_| failure != last_failure) {
+        if let Some(failure) = &failure
+            && Some(failure) != last_failure.as_ref()
+        {
             tracing::info!("the upkeep of the repositories is postponed: {failure}");
         }
         last_failure = failure;
@@ -68,12 +70,16 @@ impl Round<'_> {
     /// Maintains this store's repositories of one volume, and writes the record if it changed.
     async fn update(&self, name: &str) -> Result<()> {
         let Self { service, state, .. } = self;
-        let (mut record, mut result) = (state.record(name).clone(), Ok(()));
+        let mut record = state.record(name).clone();
+        let mut result = Ok(());
         for mut repository in std::mem::take(&mut record.repositories) {
             let exists = self.maintain(name, &mut repository).await;
-            record.repositories.extend((exists != Ok(false)).then_some(repository));
+            if exists != Ok(false) {
+                record.repositories.push(repository);
+            }
             result = result.and(exists.map(drop));
         }
+
         let record = old_copies::tidied(state, name, &record);
         if record.as_ref() != Some(state.record(name))
             && !state::commit(&service.datastore, state.replacing(name, record.as_ref())).await?
@@ -127,23 +133,30 @@ impl Round<'_> {
     /// Records which of this store's targets are about to be filled by old copies.
     async fn watch_space(&self) -> Result<()> {
         let Self { service, state, .. } = self;
-        let (old, mut crowded) = (old_copies::freeable(state), state.crowded.clone());
+        let old = old_copies::freeable(state);
+        let mut crowded = state.crowded.clone();
+
         let disk = state.second_target().filter(|it| *it != BackupTarget::S3 && self.serves(it));
         for target in disk.into_iter().chain([BackupTarget::Server(service.name.clone())]) {
-            let bytes: u64 =
-                old.iter().filter(|it| it.is_on(state, &target)).map(|it| it.bytes).sum();
-            let mut space = None;
-            if 0 < bytes {
+            let on_target = old.iter().filter(|copy| copy.is_on(state, &target));
+            let old_bytes: u64 = on_target.map(|copy| copy.bytes).sum();
+
+            let mut is_crowded = false;
+            if old_bytes > 0 {
                 // The backups report a target that fails.
                 let Ok(storage) = self.open(&target).await else { continue };
-                space = blocking(move || storage.space()).await?;
+                if let Some(space) = blocking(move || storage.space()).await? {
+                    is_crowded = old_copies::is_crowded(state, &target, old_bytes, space);
+                }
             }
-            if !space.is_some_and(|it| old_copies::is_crowded(state, &target, bytes, it)) {
-                crowded.targets.retain(|it| it.0 != target);
-            } else if crowded.targets.iter().all(|it| it.0 != target) {
+
+            if !is_crowded {
+                crowded.targets.retain(|(known, _)| *known != target);
+            } else if crowded.targets.iter().all(|(known, _)| *known != target) {
                 crowded.targets.push((target, state.now));
             }
         }
+
         if crowded != state.crowded {
             state::commit(&service.datastore, swapping(state.crowded_revision, Some(&crowded)))
                 .await?;
