@@ -46,7 +46,8 @@ impl BackupAnnotations {
     pub fn apply(&mut self, object: &str, annotations: &BTreeMap<String, String>) {
         for (key, value) in annotations.iter().filter(|(key, _)| key.starts_with(BACKUP)) {
             if let Err(reason) = self.set(key, value) {
-                let (object, key) = (object.to_owned(), key.clone());
+                let object = object.to_owned();
+                let key = key.clone();
                 self.invalid.push(InvalidAnnotation { object, key, reason });
             }
         }
@@ -67,7 +68,7 @@ impl BackupAnnotations {
                 self.is_pause_forbidden = true;
                 self.is_pause_forbidden = !boolean(value)?;
             }
-            EXCLUDE if EXCLUDE_BYTES_MAX < value.len() => {
+            EXCLUDE if value.len() > EXCLUDE_BYTES_MAX => {
                 return Err(format!("found {} bytes, expected at most 16 KiB", value.len()));
             }
             EXCLUDE => {

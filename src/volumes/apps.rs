@@ -51,7 +51,11 @@ fn connected<'a>(
     volume: &'a Volume,
     is_related: impl Fn(&Volume, &Volume) -> bool,
 ) -> Vec<&'a Volume> {
-    let mut rest: Vec<_> = state.bound_volumes().filter(|_| !volume.is_released).collect();
+    if volume.is_released {
+        return vec![volume];
+    }
+
+    let mut rest: Vec<_> = state.bound_volumes().collect();
     rest.retain(|it| it.name != volume.name && it.namespace() == volume.namespace());
     let mut found = vec![volume];
     let mut index = 0;

@@ -58,7 +58,8 @@ impl RememberedVolumes {
 
     /// Writes the file durably.
     pub async fn write(&self, env: &Env, directory: &Path) -> Result<()> {
-        let (path, bytes) = (directory.join(FILE), serde_json::to_vec(self).unwrap_or_default());
+        let path = directory.join(FILE);
+        let bytes = serde_json::to_vec(self).unwrap_or_default();
         small_file::replace(env, &path, &bytes).await.cannot(format!("write {}", path.display()))
     }
 
@@ -70,13 +71,16 @@ impl RememberedVolumes {
     /// Takes over every value that is newer than the remembered one.
     pub fn observe(&mut self, state: &VolumeClusterState, policy_revision: i64) {
         if state.policy.is_some() && self.policy_revision < policy_revision {
-            (self.policy, self.policy_revision) = (state.policy.clone(), policy_revision);
+            self.policy = state.policy.clone();
+            self.policy_revision = policy_revision;
         }
         self.placements.retain(|name, it| it.has_moved || state.volumes.contains_key(name));
         for (name, volume) in &state.volumes {
-            let (known, revision) = (self.placements.get(name), volume.object.mod_revision);
+            let known = self.placements.get(name);
+            let revision = volume.object.mod_revision;
             if known.is_none_or(|known| known.node != volume.node && known.revision < revision) {
-                let (node, has_moved) = (volume.node.clone(), known.is_some());
+                let node = volume.node.clone();
+                let has_moved = known.is_some();
                 self.placements.insert(name.clone(), Placement { node, revision, has_moved });
             }
         }
@@ -99,7 +103,11 @@ impl RememberedVolumes {
         stored: Option<&BackupPolicy>,
         revision: i64,
     ) -> Option<BackupPolicy> {
-        let later = self.policy.as_ref().filter(|_| revision < self.policy_revision)?;
+        if revision >= self.policy_revision {
+            return None;
+        }
+
+        let later = self.policy.as_ref()?;
         let Some(stored) = stored else { return Some(later.clone()) };
         let merged = if stored.server_secret == later.server_secret {
             BackupPolicy { password: stored.password.clone(), ..later.clone() }
@@ -145,7 +153,8 @@ pub fn repeated_move(state: &VolumeClusterState, volume: &Volume, to: &str) -> R
     changes.place(volume, to)?;
     // The request and the directories are from before the move.
     let record = changes.record(&volume.name);
-    (record.request, record.choice) = (None, None);
+    record.request = None;
+    record.choice = None;
     record.directories.clear();
     Ok(changes.into_transaction())
 }
@@ -160,7 +169,8 @@ async fn move_again(
     let mut state = state.clone();
     state.read_pods(datastore).await?;
     if state::commit(datastore, repeated_move(&state, volume, node)?).await? {
-        let (claim, restored) = (&volume.claim, &volume.node);
+        let claim = &volume.claim;
+        let restored = &volume.node;
         announce!(
             EventId::VolumeDirectoryChanged,
             "{claim}: the volume stays on {node}, although the restored datastore had it on {restored}"

@@ -97,7 +97,7 @@ impl<'a> VolumeChanges<'a> {
     /// Keeps new pods from starting on a volume, or renews that hold. No workload is changed, so a
     /// tool such as Flux has nothing to reset.
     pub fn hold(&mut self, volume: &Volume) {
-        let held = objects::volume::held(&volume.object.value).filter(|_| !volume.is_held);
+        let held = if volume.is_held { None } else { objects::volume::held(&volume.object.value) };
         self.write(&volume.object, held.map(ObjectChange::Write));
         self.write_hold(volume, ObjectChange::Write(self.state.now.to_string().into()));
     }
@@ -141,6 +141,6 @@ pub fn is_hold_abandoned(state: &VolumeClusterState, volume: &Volume) -> bool {
 pub fn is_hold_unattended(state: &VolumeClusterState, volume: &Volume) -> bool {
     let order = state.record(&volume.name).pending_restore(state.now);
     volume.is_held
-        && state.holds.get(&volume.name).is_none_or(|time| HOLD_TIMEOUT < state.now.abs_diff(*time))
+        && state.holds.get(&volume.name).is_none_or(|time| state.now.abs_diff(*time) > HOLD_TIMEOUT)
         && !order.is_some_and(|order| order.node == volume.node || state.is_up(&order.node))
 }

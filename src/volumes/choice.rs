@@ -139,14 +139,16 @@ impl fmt::Display for Candidate {
         match &self.source {
             Source::Generation { target, generation, .. } => {
                 let mark = if generation.is_unverified { "the unverified " } else { "" };
-                let (number, time) = (generation.number, to_the_minute(generation.time));
+                let number = generation.number;
+                let time = to_the_minute(generation.time);
                 write!(f, "{mark}generation {number} on {target} ({time}{bytes})")
             }
             Source::Directory(VolumeDirectory { node, path, .. }) if self.time == 0 => {
                 write!(f, "the directory {node}:{} (time of the last copy unknown)", path.display())
             }
             Source::Directory(VolumeDirectory { node, path, bytes: measured, .. }) => {
-                let (path, time) = (path.display(), to_the_minute(self.time));
+                let path = path.display();
+                let time = to_the_minute(self.time);
                 let when = if measured.is_some() { "changed" } else { "last copied or restored" };
                 write!(f, "the directory {node}:{path} ({when} {time}{bytes})")
             }
@@ -180,72 +182,87 @@ pub fn sort_by_size(all: &mut [Candidate]) {
 fn generations_of(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
     let record = state.record(name);
     let known = record.generations();
-    let of_repository = |repository: &Repository| {
-        let obstacle = state.obstacle(&repository.target).or(repository.unreadable.clone());
-        let candidate = |generation: &Generation| Candidate {
-            volume: name.to_owned(),
-            source: Source::Generation {
-                target: repository.target.clone(),
-                generation: generation.clone(),
-            },
-            id: generation.id.clone(),
-            tip: Some(generation.id.clone()),
-            past: history::ancestors(generation, &known),
-            time: generation.time,
-            bytes: Some(generation.bytes),
-            obstacle: obstacle.clone(),
-        };
-        repository.generations.iter().map(candidate).collect::<Vec<_>>()
-    };
-    let is_forgotten =
-        |it: &Repository, id: &String| it.forgotten.as_ref().is_some_and(|ids| ids.contains(id));
-    let all = record.repositories.iter();
-    all.flat_map(|it| of_repository(it).into_iter().filter(move |one| !is_forgotten(it, &one.id)))
-        .collect()
+
+    let mut candidates = Vec::new();
+    for Repository { target, generations, unreadable, forgotten, .. } in &record.repositories {
+        let obstacle = state.obstacle(target).or(unreadable.clone());
+        for generation in generations {
+            if forgotten.as_ref().is_some_and(|ids| ids.contains(&generation.id)) {
+                continue;
+            }
+            candidates.push(Candidate {
+                volume: name.to_owned(),
+                source: Source::Generation {
+                    target: target.clone(),
+                    generation: generation.clone(),
+                },
+                id: generation.id.clone(),
+                tip: Some(generation.id.clone()),
+                past: history::ancestors(generation, &known),
+                time: generation.time,
+                bytes: Some(generation.bytes),
+                obstacle: obstacle.clone(),
+            });
+        }
+    }
+    candidates
 }
 
 fn directories_of(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
     let record = state.record(name);
-    let volume = state.volumes.get(name);
     let known = record.generations();
-    let candidate = |directory: &VolumeDirectory| {
+
+    let mut candidates = Vec::new();
+    for directory in record.directories.iter().filter(|it| still_belongs_to(state, name, it)) {
         let VolumeDirectory { node, path, past, changes, .. } = directory;
         let obstacle = match &directory.state {
-            DirectoryState::Present => {
-                (!state.is_up(node)).then(|| format!("{node} is unreachable"))
-            }
+            DirectoryState::Present if state.is_up(node) => None,
+            DirectoryState::Present => Some(format!("{node} is unreachable")),
             DirectoryState::Unmounted(point) if !past.is_empty() => {
                 Some(format!("{} is not mounted on {node}", point.display()))
             }
             DirectoryState::Unmounted(_) | DirectoryState::Empty | DirectoryState::Missing => {
-                return None;
+                continue;
             }
         };
-        let is_at = |it: &Volume| (&it.node, &it.path) == (node, path);
-        let is_live = volume.is_some_and(is_at);
-        let is_taken = volume.is_none_or(|it| it.is_released) && state.bound_volumes().any(is_at);
-        // A deleted volume's directory is gone, unless a survey has examined it since.
-        let is_deleted = volume
-            .map_or(directory.bytes.is_none(), |it| is_live && it.exclusion == Some(BEING_DELETED));
+
         // What a cancelled move has left is only another instance of its generation.
-        let origin = directory.restored_from.as_ref().filter(|_| !is_live && changes.is_none());
-        let copy = known.iter().filter(|it| past.contains(&it.id)).max_by_key(|it| it.number);
-        (!is_taken && !is_deleted).then(|| Candidate {
+        let is_live = state.volumes.get(name).is_some_and(|volume| volume.is_at(node, path));
+        let equal_generation =
+            if is_live || changes.is_some() { None } else { directory.restored_from.as_ref() };
+        let last_copy = known.iter().filter(|it| past.contains(&it.id)).max_by_key(|it| it.number);
+
+        candidates.push(Candidate {
             volume: name.to_owned(),
             source: Source::Directory(directory.clone()),
-            id: origin.map_or(directory.id(), String::as_str).to_owned(),
-            tip: origin.or(past.last()).cloned(),
+            id: equal_generation.map_or(directory.id(), String::as_str).to_owned(),
+            tip: equal_generation.or(past.last()).cloned(),
             past: history::completed(past, &known),
             time: directory.changed_at,
-            bytes: directory.bytes.or(copy.map(|copy| copy.bytes)),
+            bytes: directory.bytes.or(last_copy.map(|copy| copy.bytes)),
             obstacle,
-        })
-    };
+        });
+    }
+    candidates
+}
+
+/// Returns whether a recorded directory of the volume `name` has been neither deleted nor given to
+/// another volume.
+fn still_belongs_to(state: &VolumeClusterState, name: &str, directory: &VolumeDirectory) -> bool {
+    let VolumeDirectory { node, path, .. } = directory;
+    let volume = state.volumes.get(name);
+
     // A forgotten directory may have lost some of its files already.
-    let all = record.directories.iter();
-    all.filter(|it| !record.forgotten_directories.contains(&it.key()))
-        .filter_map(candidate)
-        .collect()
+    let is_forgotten = state.record(name).forgotten_directories.contains(&directory.key());
+    let is_reused = volume.is_none_or(|volume| volume.is_released)
+        && state.bound_volumes().any(|other| other.is_at(node, path));
+    let is_deleted = match volume {
+        Some(volume) => volume.is_at(node, path) && volume.exclusion == Some(BEING_DELETED),
+        // A deleted volume's directory is gone, unless a survey has examined it since.
+        None => directory.bytes.is_none(),
+    };
+
+    !is_forgotten && !is_reused && !is_deleted
 }
 
 /// Returns every generation and every directory with files that the record of a volume has. Of
@@ -271,25 +288,32 @@ pub fn of_volume(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
     let path = volume.map(|volume| &*volume.path).or(record.path());
     // Only the path ties a directory without a past to a volume whose node was renamed or removed.
     let node = volume.map(|volume| &volume.node).filter(|node| state.board_of(node).is_some());
-    let mut all = everything(state, name);
-    all.retain(|it| match &it.source {
+
+    let mut candidates = everything(state, name);
+    candidates.retain(|candidate| match &candidate.source {
         Source::Generation { generation, .. } => !generation.is_unverified,
-        Source::Directory(found) if Some(&*found.path) == path => {
-            node.is_none_or(|node| *node == found.node) || !found.past.is_empty()
+        Source::Directory(directory) if Some(&*directory.path) == path => {
+            node.is_none_or(|node| *node == directory.node) || !directory.past.is_empty()
         }
-        Source::Directory(found) => !found.is_rejected && !found.past.is_empty(),
+        Source::Directory(renamed) => !renamed.is_rejected && !renamed.past.is_empty(),
     });
-    // The generation that the operator went back to is the newest state, until that is copied.
-    let restored = record.choice.as_ref().and_then(|choice| {
-        let mut all = everything(state, &choice.source).into_iter();
-        let original =
-            all.find(|it| it.id == choice.id && matches!(it.source, Source::Generation { .. }))?;
-        let (id, past) = (choice.past.last()?.clone(), choice.past.iter().cloned().collect());
-        Some(Candidate { tip: Some(id.clone()), id, past, time: choice.time, ..original })
-    });
-    all.extend(restored);
-    all.sort_by_key(|it| it.obstacle.is_some());
-    all
+
+    candidates.extend(restored_generation(state, name));
+    candidates.sort_by_key(|it| it.obstacle.is_some());
+    candidates
+}
+
+/// Returns the generation that the operator went back to, with the ancestry of the restored
+/// directory. It is the newest state until that directory is copied.
+fn restored_generation(state: &VolumeClusterState, name: &str) -> Option<Candidate> {
+    let choice = state.record(name).choice.as_ref()?;
+    let original = everything(state, &choice.source)
+        .into_iter()
+        .find(|it| it.id == choice.id && it.generation().is_some())?;
+
+    let id = choice.past.last()?.clone();
+    let past = choice.past.iter().cloned().collect();
+    Some(Candidate { tip: Some(id.clone()), id, past, time: choice.time, ..original })
 }
 
 /// Returns whether the data of another volume of the claim is later than a volume's `own`.
@@ -297,14 +321,19 @@ fn is_later(
     state: &VolumeClusterState,
     volume: &Volume,
     own: &[Candidate],
-    name: &str,
-    its: &[Candidate],
+    other_name: &str,
+    other_data: &[Candidate],
 ) -> bool {
-    let is_unknown = state.record(name).expires_at == Some(FOUND_WITHOUT_VOLUME);
-    let id = history::id_of_volume(&volume.name);
-    let own = || own.iter().filter(|own| own.volume == volume.name);
-    (is_unknown && its.iter().all(|it| volume.created_at < it.time))
-        || its.iter().any(|it| it.past.contains(&id) || own().any(|own| it.follows(own)))
+    let is_unknown = state.record(other_name).expires_at == Some(FOUND_WITHOUT_VOLUME);
+    if is_unknown && other_data.iter().all(|other| other.time > volume.created_at) {
+        return true;
+    }
+
+    let volume_id = history::id_of_volume(&volume.name);
+    other_data.iter().any(|other| {
+        other.descends_from(&volume_id)
+            || own.iter().any(|own| own.volume == volume.name && other.follows(own))
+    })
 }
 
 /// Returns the data that a restore may give a volume by itself: its own, and that of the later
@@ -390,35 +419,60 @@ pub fn newest(all: &[Candidate]) -> Vec<Candidate> {
 
 /// Returns the targets that may hold generations which the records lack, each with the cause.
 fn unknown_places(state: &VolumeClusterState, volume: &Volume) -> Vec<(BackupTarget, String)> {
-    let record = state.record(&volume.name);
-
     let servers = state.boards.iter().filter(|board| board.is_server && board.node != volume.node);
-    let targets =
-        servers.map(|board| BackupTarget::Server(board.name.clone())).chain(state.second_target());
-    let unknown = |target: BackupTarget| {
-        let repository = record.repository(&target);
-        if let Some(cause) = repository.and_then(|it| it.unreadable.as_ref()) {
-            return Some((target, cause.clone()));
+    let cards = servers.map(|board| BackupTarget::Server(board.name.clone()));
+
+    let mut unknown = Vec::new();
+    for target in cards.chain(state.second_target()) {
+        if let Some(cause) = why_unknown(state, volume, &target) {
+            unknown.push((target, cause));
         }
-        let is_late =
-            state.surveyor_of(&target).is_some_and(|it| state.survey_of(&it.node).is_none());
-        let cause = state
-            .obstacle(&target)
-            .or_else(|| is_late.then(|| "its server has not listed it yet".to_owned()))?;
-        let serves = |name: &str| target.server().is_none_or(|server| server == name);
-        let servers = state.boards.iter().filter(|board| board.is_server && serves(&board.name));
-        let surveys = servers.filter_map(|board| Some((board, state.surveys.get(&board.node)?)));
-        let surveys: Vec<_> = surveys.filter(|(_, survey)| !survey.is_unsupported).collect();
-        // The record is complete if the target was listed since the datastore was last restored,
-        // and every backup since then has reported its result.
-        let was_listed = surveys
-            .iter()
-            .any(|(board, it)| it.member == board.member && it.listed.contains(&target));
-        let is_complete =
-            (was_listed || surveys.is_empty()) && !repository.is_some_and(|it| it.is_running);
-        (!is_complete).then_some((target, cause))
-    };
-    targets.filter_map(unknown).collect()
+    }
+    unknown
+}
+
+/// Returns the reason why a volume's record may lack generations that are on a target.
+fn why_unknown(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    target: &BackupTarget,
+) -> Option<String> {
+    let repository = state.record(&volume.name).repository(target);
+    if let Some(cause) = repository.and_then(|it| it.unreadable.clone()) {
+        return Some(cause);
+    }
+
+    // The record is complete if the target was listed, and every backup since then has reported
+    // its result.
+    if !lacks_listing(state, target) && !repository.is_some_and(|it| it.is_running) {
+        return None;
+    }
+
+    if let Some(obstacle) = state.obstacle(target) {
+        return Some(obstacle);
+    }
+    match state.survey_of(&state.surveyor_of(target)?.node) {
+        Some(_) => None,
+        None => Some("its server has not listed it yet".to_owned()),
+    }
+}
+
+/// Returns whether a target's servers make surveys, but none of them has listed the target since
+/// the datastore was last restored.
+fn lacks_listing(state: &VolumeClusterState, target: &BackupTarget) -> bool {
+    let mut has_surveyor = false;
+    for server in state.boards.iter().filter(|board| board.is_server) {
+        let Some(survey) = state.surveys.get(&server.node) else { continue };
+        if survey.is_unsupported || target.server().is_some_and(|name| name != server.name) {
+            continue;
+        }
+
+        if survey.member == server.member && survey.listed.contains(target) {
+            return false;
+        }
+        has_surveyor = true;
+    }
+    has_surveyor
 }
 
 /// Chooses the data for a volume among its [`candidates`]. With `gives_up_own`, the directory that
@@ -430,26 +484,26 @@ pub fn choose(
     gives_up_own: bool,
 ) -> Choice {
     let mut all = all.to_vec();
-    let own = all.iter().position(|it| it.is_live_directory_of(volume)).filter(|_| gives_up_own);
-    if let Some(own) = own.map(|index| all.remove(index)) {
+    if gives_up_own && let Some(index) = all.iter().position(|it| it.is_live_directory_of(volume)) {
+        let own = all.remove(index);
         // The directories that the operator gave up for it stay given up.
-        all.retain(|it| {
-            matches!(it.source, Source::Generation { .. }) || it.covers(&own) || !own.covers(it)
-        });
+        all.retain(|it| it.generation().is_some() || it.covers(&own) || !own.covers(it));
     }
+
     let mut unknown = unknown_places(state, volume);
     if gives_up_own && !state.is_up(&volume.node) {
         let board = state.board_of(&volume.node).map_or(&volume.node, |board| &board.name);
         unknown.retain(|(target, _)| target.server() != Some(board));
-        all.retain(|it| match &it.source {
+        all.retain(|candidate| match &candidate.source {
             Source::Generation { target, .. } => {
-                target.server() != Some(board) || it.obstacle.is_none()
+                target.server() != Some(board) || candidate.obstacle.is_none()
             }
             Source::Directory(directory) => directory.node != volume.node,
         });
     }
-    let found = newest(&all);
-    match &found[..] {
+
+    let newest_states = newest(&all);
+    match &newest_states[..] {
         [] if all.is_empty() && unknown.is_empty() => Choice::Nothing,
         // Keeping the present directory changes nothing, so it needs no certainty.
         [one]
@@ -459,6 +513,6 @@ pub fn choose(
             Choice::Newest(Box::new(one.clone()))
         }
         [] => Choice::among(all.clone(), &all, unknown),
-        [..] => Choice::among(found, &all, unknown),
+        [..] => Choice::among(newest_states, &all, unknown),
     }
 }

@@ -94,7 +94,9 @@ impl StoredGeneration {
             format!("time={time}"),
             format!("bytes={bytes}"),
         ];
-        tags.extend((!node.is_empty()).then(|| format!("board={node}")));
+        if !node.is_empty() {
+            tags.push(format!("board={node}"));
+        }
         tags.extend(past.as_ref().map(|past| format!("past={}", past.join("."))));
         tags.extend(app.as_ref().map(|app| format!("app={app}")));
         tags.extend(self.unverified.map(|(first, last)| format!("unverified={first}..{last}")));

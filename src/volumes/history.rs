@@ -81,7 +81,7 @@ pub fn before_backup(
     known: &[Generation],
     force: bool,
 ) -> Result<Vec<String>> {
-    if let Some(newest) = lacks(past, known).filter(|_| !force) {
+    if !force && let Some(newest) = lacks(past, known) {
         return Err(VolumeFailureKind::Diverged.because(format!(
             "{} does not descend from generation {}, so it may hold older data",
             job.path.display(),

@@ -36,18 +36,23 @@ pub fn start(state: &VolumeClusterState, job: VolumeJob) -> (TxnRequest, Option<
             repository.failures += 1;
             repository.failure = Some(VolumeFailure::other("the last attempt was interrupted"));
         }
-        (repository.attempted_at, repository.is_running) = (job.time, true);
+        repository.attempted_at = job.time;
+        repository.is_running = true;
     }
+
     let request =
         state.record(&job.volume).request.as_ref().filter(|it| Some(it.id) == job.request);
-    let is_given_up = request.is_some_and(|request| STARTS_MAX <= request.starts);
+    let is_given_up = request.is_some_and(|request| request.starts >= STARTS_MAX);
     for name in job.request.iter().flat_map(|id| requested(state, *id)) {
         let Some(request) = &mut changes.record(name).request else { continue };
         request.starts += 1;
-        let message = format!("the board was interrupted {STARTS_MAX} times");
-        request.outcome = is_given_up.then(|| Err(VolumeFailure::other(message)));
+        if is_given_up {
+            let message = format!("the board was interrupted {STARTS_MAX} times");
+            request.outcome = Some(Err(VolumeFailure::other(message)));
+        }
     }
-    (changes.into_transaction(), (!is_given_up).then_some(job))
+
+    (changes.into_transaction(), if is_given_up { None } else { Some(job) })
 }
 
 /// Returns the names of the volumes that have a pending request with this id.
@@ -83,9 +88,8 @@ pub fn note_directory_change(
     volume: &Volume,
     record: &mut VolumeRecord,
 ) {
-    let [before, now] =
-        [state.live_directory(volume), record.directory(&volume.node, &volume.path)]
-            .map(|it| it.map(|it| (&it.state, &it.identity)));
+    let before = state.live_directory(volume).map(|it| (&it.state, &it.identity));
+    let now = record.directory(&volume.node, &volume.path).map(|it| (&it.state, &it.identity));
     if before != now {
         record.directory_changed_at = state.now;
     }
@@ -93,22 +97,30 @@ pub fn note_directory_change(
 
 fn finish_backup(record: &mut VolumeRecord, task: &BackupTask, result: &JobResult) {
     let JobResult { job, generations, outcome, .. } = result;
-    record.choice.take_if(|_| outcome.is_ok());
     let repository = record.repository_mut(&task.target);
     if let Some(generations) = generations {
         repository.generations.clone_from(generations);
-        (repository.listing, repository.unreadable) = (result.listing.clone(), None);
+        repository.listing.clone_from(&result.listing);
+        repository.unreadable = None;
     }
-    (repository.is_running, repository.failure) = (false, outcome.clone().err());
+
+    repository.is_running = false;
     repository.attempted_at = job.time;
-    repository.failures = if outcome.is_ok() { 0 } else { repository.failures + 1 };
-    repository.successes += u32::from(outcome.is_ok());
+    repository.failure = outcome.clone().err();
     // An unverified generation is a failure, but must not suspend the retention for ever.
-    repository.is_outdated &=
-        outcome.is_err() && repository.generations.iter().all(|it| it.time != job.time);
-    if let Ok(summary) = outcome {
-        complete_backup_after_restore(record, summary);
+    if outcome.is_ok() || repository.generations.iter().any(|it| it.time == job.time) {
+        repository.is_outdated = false;
     }
+
+    if let Ok(summary) = outcome {
+        repository.failures = 0;
+        repository.successes += 1;
+        record.choice = None;
+        complete_backup_after_restore(record, summary);
+    } else {
+        repository.failures += 1;
+    }
+
     if let Some(request) = record.request.as_mut().filter(|it| Some(it.id) == job.request) {
         request.outcome = Some(outcome.clone());
     }
@@ -122,13 +134,19 @@ fn next_stage(
     result: &JobResult,
 ) -> Option<Result<RestoreStage>> {
     let PendingRestore { volume, request, order } = restore;
-    if result.job.task != VolumeTask::Verify {
-        return (order.node == node).then(|| result.outcome.clone().map(RestoreStage::Installed));
+    let is_verification = result.job.task == VolumeTask::Verify;
+    let responsible_node = if is_verification { &volume.node } else { &order.node };
+    if responsible_node != node {
+        return None;
     }
+    if !is_verification {
+        return Some(result.outcome.clone().map(RestoreStage::Installed));
+    }
+
     let RestoreStage::Installed(summary) = &request.stage else { return None };
-    let own = result.directories.iter().flatten().find(|it| it.path == volume.path).cloned();
-    let checked = history::check_superseded(order, own.as_slice());
-    (volume.node == node).then(|| checked.map(|()| RestoreStage::Verified(summary.clone())))
+    let directory = result.directories.iter().flatten().find(|it| it.path == volume.path).cloned();
+    let checked = history::check_superseded(order, directory.as_slice());
+    Some(checked.map(|()| RestoreStage::Verified(summary.clone())))
 }
 
 /// Records a board's part of a restore, and ends the restore if that was the last part or failed.
@@ -139,51 +157,76 @@ fn advance_restore(
     result: &JobResult,
 ) -> Result<()> {
     // Only the operator's own pending order may move a volume.
-    let all =
-        result.job.request.map(|id| schedule::pending_restores(state, id)).unwrap_or_default();
-    let own = all.iter().find(|it| it.volume.name == result.job.volume);
-    let Some(reached) = own.and_then(|own| next_stage(own, node, result)) else { return Ok(()) };
-    let stage_of = |it: &PendingRestore<'_>| match &reached {
-        Ok(stage) if it.volume.name == result.job.volume => stage.clone(),
-        Ok(_) | Err(_) => it.request.stage.clone(),
+    let Some(request_id) = result.job.request else { return Ok(()) };
+    let parts = schedule::pending_restores(state, request_id);
+    let Some(reported) = parts.iter().position(|part| part.volume.name == result.job.volume) else {
+        return Ok(());
     };
-    let is_done =
-        |it| stage_of(it) != RestoreStage::Ordered && !it.awaits_verification(state, &stage_of(it));
-    let end = match &reached {
-        Ok(_) => {
-            all.iter().all(is_done).then(|| all.iter().try_for_each(|it| check_premises(state, it)))
+
+    let mut stages: Vec<_> = parts.iter().map(|part| part.request.stage.clone()).collect();
+    let outcome = match next_stage(&parts[reported], node, result) {
+        None => return Ok(()),
+        Some(Err(failure)) => Some(Err(failure)),
+        Some(Ok(stage)) => {
+            stages[reported] = stage;
+            restore_outcome(state, &parts, &stages)
         }
-        Err(failure) => Some(Err(failure.clone())),
     };
-    for restore @ PendingRestore { volume, order, .. } in &all {
-        let stage = stage_of(restore);
-        let summary = match &stage {
-            RestoreStage::Installed(summary) | RestoreStage::Verified(summary) => {
-                Some(summary.clone())
-            }
-            RestoreStage::Ordered => None,
-        };
-        if let Some(end) = end.as_ref().filter(|_| summary.is_some() && !result.is_skipped) {
-            if end.is_ok() || order.node == volume.node {
-                changes.place(volume, &order.node)?;
-                clear_directory_failures(changes.record(&volume.name));
-                record_choice(changes.record(&volume.name), restore, state.now);
-                if order.source != volume.name && order.generation.is_none() {
-                    // The directory has left its former volume, whose next survey describes what
-                    // remains.
-                    let path = order.basis.as_ref().and_then(|basis| basis.directory.as_ref());
-                    let all = changes.record(&order.source).directories.iter_mut();
-                    all.filter(|it| it.node == order.node && Some(&it.path) == path)
-                        .for_each(|it| it.state = DirectoryState::Missing);
-                }
+
+    for (part, stage) in parts.iter().zip(stages) {
+        let PendingRestore { volume, order, .. } = part;
+        let has_installed_data = stage != RestoreStage::Ordered && !result.is_skipped;
+        if has_installed_data && let Some(outcome) = &outcome {
+            if outcome.is_ok() || order.node == volume.node {
+                use_restored_data(changes, part, state.now)?;
             } else {
+                // The move has failed, so its destination has to rename the directory.
                 changes.record(&volume.name).former_nodes.insert(order.node.clone());
             }
         }
+
         if let Some(request) = &mut changes.record(&volume.name).request {
-            request.outcome = end.clone().map(|end| end.map(|()| summary.unwrap_or_default()));
+            let summary = stage.summary().unwrap_or_default().to_owned();
+            request.outcome = outcome.clone().map(|outcome| outcome.and(Ok(summary)));
             request.stage = stage;
             request.starts = 1;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the result of a restore whose parts are at these stages; `None` while a board has work.
+fn restore_outcome(
+    state: &VolumeClusterState,
+    parts: &[PendingRestore<'_>],
+    stages: &[RestoreStage],
+) -> Option<Result<()>> {
+    for (part, stage) in parts.iter().zip(stages) {
+        if *stage == RestoreStage::Ordered || part.awaits_verification(state, stage) {
+            return None;
+        }
+    }
+    Some(parts.iter().try_for_each(|part| check_premises(state, part)))
+}
+
+/// Ties a volume to the node that has its restored data, and records where that data came from.
+fn use_restored_data(
+    changes: &mut VolumeChanges<'_>,
+    restore: &PendingRestore<'_>,
+    now: i64,
+) -> Result<()> {
+    let PendingRestore { volume, order, .. } = restore;
+    changes.place(volume, &order.node)?;
+    clear_directory_failures(changes.record(&volume.name));
+    record_choice(changes.record(&volume.name), restore, now);
+
+    if order.source != volume.name && order.generation.is_none() {
+        // The directory has left its former volume, whose next survey describes what remains.
+        let path = order.basis.as_ref().and_then(|basis| basis.directory.as_ref());
+        for directory in &mut changes.record(&order.source).directories {
+            if directory.node == order.node && Some(&directory.path) == path {
+                directory.state = DirectoryState::Missing;
+            }
         }
     }
     Ok(())
@@ -195,8 +238,11 @@ pub fn check_premises(state: &VolumeClusterState, restore: &PendingRestore<'_>) 
     if order.node == volume.node {
         return Ok(());
     }
-    let last = state.record(&volume.name).last_generation().filter(|_| restore.moves_newest());
-    if last.zip(order.basis.as_ref()).is_some_and(|(it, basis)| !basis.supersedes.contains(&it.id))
+
+    if restore.moves_newest()
+        && let Some(basis) = &order.basis
+        && let Some(last) = state.record(&volume.name).last_generation()
+        && !basis.supersedes.contains(&last.id)
     {
         return Err(
             VolumeFailureKind::Outdated.because("a newer copy was made since the move began")
@@ -218,8 +264,8 @@ pub fn check_premises(state: &VolumeClusterState, restore: &PendingRestore<'_>) 
 /// Returns whether the pods of a volume cannot start, because its running board lacks its
 /// directory.
 pub fn is_unmountable(state: &VolumeClusterState, volume: &Volume) -> bool {
-    let own = state.live_directory(volume).filter(|_| state.is_up(&volume.node));
-    own.is_some_and(|own| own.state == DirectoryState::Missing)
+    state.is_up(&volume.node)
+        && state.live_directory(volume).is_some_and(|it| it.state == DirectoryState::Missing)
 }
 
 /// Checks that no pod can be writing to a volume's directory.
@@ -273,7 +319,7 @@ fn record_choice(record: &mut VolumeRecord, restore: &PendingRestore<'_>, time: 
     let Some(basis) = order.basis.as_ref().filter(|basis| basis.needs_backup) else { return };
     record.repositories.iter_mut().for_each(|repository| repository.is_outdated = true);
     let restored =
-        record.directory(&order.node, &volume.path).filter(|_| basis.directory.is_none());
+        if basis.directory.is_none() { record.directory(&order.node, &volume.path) } else { None };
     record.choice = restored.map(|restored| RestoredChoice {
         source: order.source.clone(),
         id: basis.id.clone(),
@@ -286,11 +332,8 @@ fn record_choice(record: &mut VolumeRecord, restore: &PendingRestore<'_>, time: 
 pub fn clear_directory_failures(record: &mut VolumeRecord) {
     use VolumeFailureKind::{Diverged, Missing, Unmounted};
     for repository in &mut record.repositories {
-        if repository
-            .failure
-            .take_if(|it| matches!(it.kind, Missing | Diverged | Unmounted))
-            .is_some()
-        {
+        if [Missing, Diverged, Unmounted].into_iter().any(|kind| repository.has_failed_with(kind)) {
+            repository.failure = None;
             repository.failures = 0;
         }
     }

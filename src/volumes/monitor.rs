@@ -73,7 +73,7 @@ pub async fn run(node: Node, boards: ReportRegistry, config: Config) {
     loop {
         // This comes first, because a server that reports jobs and no facts counts as an old one.
         let Monitor { node, boards, config, .. } = &monitor;
-        sealer.round(node, boards, config).await.unwrap_or_else(task_health::failed);
+        sealer.iterate(node, boards, config).await.unwrap_or_else(task_health::failed);
         if let Err(failure) = monitor.iterate().await {
             task_health::failed(failure);
         }
@@ -85,73 +85,137 @@ pub async fn run(node: Node, boards: ReportRegistry, config: Config) {
 
 impl Monitor {
     async fn iterate(&mut self) -> Result<()> {
-        let Self { node, boards, config, remembered, reachable, cache } = self;
-        let policy = blocking(|| record::get::<BackupPolicy>(node)).cannot("read the policy")?;
-        if remembered.is_none() {
-            *remembered = blocking(|| {
-                let cluster = node.store().read().ok()?.cluster_id()?.to_string();
-                Some(RememberedVolumes::read(node.env(), &config.db_dir, cluster))
-            });
+        let policy =
+            blocking(|| record::get::<BackupPolicy>(&self.node)).cannot("read the policy")?;
+        if self.remembered.is_none() {
+            self.remembered = blocking(|| self.read_remembered());
         }
-        match &policy.value {
-            Some(policy) => blocking(|| update(node, boards, config, policy, cache))?,
-            None => {
-                // A restore of the datastore can remove the policy.
-                if boards.own::<VolumeJobs>().is_some() {
-                    boards.publish(&VolumeJobs::default());
-                }
-                let servers = VolumeClusterState::new(&[], &boards.all(), 0)?.boards;
-                let is_wanted = remembered.as_ref().is_some_and(RememberedVolumes::has_policy)
-                    || servers
-                        .iter()
-                        .filter_map(policy::PolicyChange::configured_on)
-                        .any(|it| it.is_enabled);
-                let mut conditions = Vec::new();
-                if is_wanted {
-                    blocking(|| cache.refresh(node, &boards.all()))?;
-                    conditions.clone_from(&cache.report.conditions);
-                }
-                conditions.extend(blocking(|| unmounted_storage(boards, config)));
-                if !conditions.is_empty() || boards.own::<VolumeReport>().is_some() {
-                    boards.publish(&VolumeReport { conditions, ..VolumeReport::default() });
-                }
-                blocking(|| keep_store_running(None))?;
-                if !is_wanted {
-                    return Ok(());
-                }
+
+        if let Some(policy) = &policy.value {
+            blocking(|| self.publish_and_start_units(policy))?;
+        } else {
+            let is_wanted = self.are_backups_wanted()?;
+            blocking(|| self.publish_without_policy(is_wanted))?;
+            if !is_wanted {
+                return Ok(());
             }
         }
-        let state = &cache.state;
-        let Some(remembered) = remembered else { return Ok(()) };
+
+        let state = &self.cache.state;
+        let Some(remembered) = &mut self.remembered else { return Ok(()) };
         let mut updated = remembered.clone();
         updated.observe(state, policy.revision);
         if updated != *remembered {
-            updated.write(node.env(), &config.db_dir).await?;
+            updated.write(self.node.env(), &self.config.db_dir).await?;
             *remembered = updated;
         }
+
         // Without a leader these writes would only wait, and other conditions report that.
-        if node.status().leader.is_none() {
+        if self.node.status().leader.is_none() {
             return Ok(());
         }
-        // The leader may run an earlier release, which reports no storage path.
-        let mut able = state
-            .boards
-            .iter()
-            .filter(|it| it.facts.as_ref().is_some_and(|it| it.storage_path.is_some()));
-        let own =
-            boards.all().into_iter().find(|report| report.is_own).map(|it| it.member.id.get());
-        let is_first = able.find(|board| board.is_up).map(|board| board.member) == own;
-        let datastore = ClientTarget::of(config);
+
+        let is_maintainer = is_maintainer(state, &self.boards);
+        let datastore = ClientTarget::of(&self.config);
         let writes = async {
             let reapplied = remembered.reapply(&datastore, state, &policy).await;
-            survey_after_start(&datastore, state, reachable).await;
-            if is_first {
+            survey_after_start(&datastore, state, &mut self.reachable).await;
+            if is_maintainer {
                 maintain(&datastore, state).await?;
             }
             reapplied
         };
         tokio::time::timeout(WRITE_TIMEOUT, writes).await.unwrap_or(Ok(()))
     }
+
+    fn read_remembered(&self) -> Option<RememberedVolumes> {
+        let cluster = self.node.store().read().ok()?.cluster_id()?.to_string();
+        Some(RememberedVolumes::read(self.node.env(), &self.config.db_dir, cluster))
+    }
+
+    /// Returns whether this server remembers a policy, or a server's configuration turns backups on.
+    fn are_backups_wanted(&self) -> Result<bool> {
+        let servers = VolumeClusterState::new(&[], &self.boards.all(), 0)?.boards;
+        let is_configured =
+            servers.iter().filter_map(policy::PolicyChange::configured_on).any(|it| it.is_enabled);
+        Ok(is_configured || self.remembered.as_ref().is_some_and(RememberedVolumes::has_policy))
+    }
+
+    /// Publishes the conditions of a cluster whose datastore has no policy, and stops the store.
+    fn publish_without_policy(&mut self, are_backups_wanted: bool) -> Result<()> {
+        let Self { node, boards, config, cache, .. } = self;
+        // A restore of the datastore can remove the policy.
+        if boards.own::<VolumeJobs>().is_some() {
+            boards.publish(&VolumeJobs::default());
+        }
+
+        let mut conditions = Vec::new();
+        if are_backups_wanted {
+            cache.refresh(node, &boards.all())?;
+            conditions.clone_from(&cache.report.conditions);
+        }
+        conditions.extend(unmounted_storage(boards, config));
+        if !conditions.is_empty() || boards.own::<VolumeReport>().is_some() {
+            boards.publish(&VolumeReport { conditions, ..VolumeReport::default() });
+        }
+
+        keep_store_running(None)
+    }
+
+    /// Publishes the state of the backups, and starts the store and the agent if they have work.
+    fn publish_and_start_units(&mut self, policy: &BackupPolicy) -> Result<()> {
+        let Self { node, boards, config, cache, .. } = self;
+        let s3 = s3_settings(node, config)?;
+        let bucket = match s3.read() {
+            Ok(settings) if s3.is_on() => Some(format!("{}/{}", settings.bucket, settings.folder)),
+            Ok(_) | Err(_) => None,
+        };
+        let has_s3 = bucket.is_some();
+
+        let reports = boards.all();
+        cache.refresh(node, &reports)?;
+        let state = &cache.state;
+        let busy = state
+            .boards
+            .iter()
+            .filter(|it| survey::is_due(state, it) || schedule::next_job(state, &it.node).is_some())
+            .map(|board| board.name.clone());
+        let jobs = VolumeJobs { boards: busy.collect(), has_s3, bucket, makes_surveys: true };
+        boards.publish(&jobs);
+
+        let mut report = cache.report.clone();
+        if let Some(unmounted) = unmounted_storage(boards, config)
+            && report.conditions.iter().all(|known| known.key() != unmounted.key())
+        {
+            report.conditions.push(unmounted);
+        }
+        boards.publish(&report);
+
+        let Some(local) = reports.iter().find(|report| report.is_own) else { return Ok(()) };
+        let name = &local.member.name;
+        let datastore = ClientTarget::of(config);
+        if policy.is_enabled || !jobs.boards.is_empty() || store_has_upkeep(state, name) {
+            let s3 = if has_s3 { Some(&s3) } else { None };
+            keep_store_running(Some(&store_settings(local, &datastore, s3)))?;
+        } else {
+            keep_store_running(None)?;
+        }
+
+        if jobs.boards.contains(name) {
+            start_agent(local, &reports, policy, &datastore)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether this server is the first running one that can [`maintain`] the records. The
+/// leader may run an earlier release, which reports no storage path.
+fn is_maintainer(state: &VolumeClusterState, boards: &ReportRegistry) -> bool {
+    let first = state.boards.iter().find(|board| {
+        board.is_up && board.facts.as_ref().is_some_and(|facts| facts.storage_path.is_some())
+    });
+    let local = boards.all().into_iter().find(|report| report.is_own);
+    first.map(|board| board.member) == local.map(|report| report.member.id.get())
 }
 
 /// Makes the writes that only one server has to make.
@@ -226,37 +290,46 @@ fn unmounted_storage(boards: &ReportRegistry, config: &Config) -> Option<Conditi
 #[derive(Default)]
 struct StateCache {
     state: VolumeClusterState,
-    /// The number of the keys behind `state`, and their latest revision.
-    version: Option<(usize, i64)>,
+    /// The version of the keys from which `state` was built.
+    version: Option<KeysVersion>,
     report: VolumeReport,
     reported_at: i64,
 }
 
+/// A summary of a set of keys that changes with every write and every deletion.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct KeysVersion {
+    count: usize,
+    latest_revision: i64,
+}
+
 impl StateCache {
+    /// Returns the boards without the time since their last report, which changes constantly.
+    fn comparable_boards(&self) -> Vec<VolumeHost> {
+        let boards = self.state.boards.iter();
+        boards.map(|board| VolumeHost { silent_for: Duration::ZERO, ..board.clone() }).collect()
+    }
+
     fn refresh(&mut self, node: &Node, reports: &[ReportedBoard]) -> Result<()> {
-        let (view, now) =
-            (node.store().read().cannot("read the datastore")?, unix(node.env().clock.wall()));
-        let mut version = (0, 0);
+        let view = node.store().read().cannot("read the datastore")?;
+        let now = unix(node.env().clock.wall());
+
+        let mut version = KeysVersion::default();
         for prefix in PREFIXES {
             let counted =
                 view.visit(&objects::range_of(prefix), view.revision(), &mut |_, entry| {
-                    version = (version.0 + 1, entry.at.main.max(version.1));
+                    version.count += 1;
+                    version.latest_revision = version.latest_revision.max(entry.at.main);
                     Ok(ControlFlow::Continue(()))
                 });
             counted.cannot("read the datastore")?;
         }
-        let boards = |state: &VolumeClusterState| {
-            Vec::from_iter(
-                state
-                    .boards
-                    .iter()
-                    .map(|it| VolumeHost { silent_for: Duration::ZERO, ..it.clone() }),
-            )
-        };
+
         if self.version == Some(version) {
-            let before = boards(&self.state);
+            let boards_before = self.comparable_boards();
             self.state.refresh(reports, now);
-            if before == boards(&self.state) && now.abs_diff(self.reported_at) < REPORT_AGE_MAX {
+            let is_recent = now.abs_diff(self.reported_at) < REPORT_AGE_MAX;
+            if is_recent && self.comparable_boards() == boards_before {
                 return Ok(());
             }
         } else {
@@ -265,76 +338,65 @@ impl StateCache {
                 objects::each_stored(&view, prefix, 0, &mut |stored| keys.push(stored))
                     .cannot("read the datastore")?;
             }
-            (self.state, self.version) =
-                (VolumeClusterState::new(&keys, reports, now)?, Some(version));
+            self.state = VolumeClusterState::new(&keys, reports, now)?;
+            self.version = Some(version);
         }
-        (self.report, self.reported_at) = (report::summary(&self.state), now);
+
+        self.report = report::summary(&self.state);
+        self.reported_at = now;
         Ok(())
     }
 }
 
-/// Publishes the state of the backups, and starts the store and the agent.
-fn update(
-    node: &Node,
-    boards: &ReportRegistry,
-    config: &Config,
-    policy: &BackupPolicy,
-    cache: &mut StateCache,
-) -> Result<()> {
+/// Returns this server's settings for S3, together with those in the Secret that they name.
+fn s3_settings(node: &Node, config: &Config) -> Result<S3Texts> {
     let view = node.store().read().cannot("read the datastore")?;
-    let mut s3 = config.backups.s3.clone();
-    if let Some(found) = s3.secret().and_then(|name| secret::s3(&view, name).ok()) {
-        s3 = s3.under(&S3Texts::new(found));
+    let configured = config.backups.s3.clone();
+    match configured.secret().and_then(|name| secret::s3(&view, name).ok()) {
+        Some(in_secret) => Ok(configured.under(&S3Texts::new(in_secret))),
+        None => Ok(configured),
     }
-    let bucket =
-        s3.read().ok().filter(|_| s3.is_on()).map(|it| format!("{}/{}", it.bucket, it.folder));
-    let has_s3 = bucket.is_some();
-    drop(view);
+}
 
-    let reports = boards.all();
-    cache.refresh(node, &reports)?;
-    let state = &cache.state;
-    let busy = state
-        .boards
-        .iter()
-        .filter(|it| survey::is_due(state, it) || schedule::next_job(state, &it.node).is_some());
-    let busy = busy.map(|board| board.name.clone()).collect();
-    let jobs = VolumeJobs { boards: busy, has_s3, bucket, makes_surveys: true };
-    boards.publish(&jobs);
-    let mut report = cache.report.clone();
-    let is_new = |new: &Condition| report.conditions.iter().all(|it| it.key() != new.key());
-    let unmounted = unmounted_storage(boards, config).filter(is_new);
-    report.conditions.extend(unmounted);
-    boards.publish(&report);
+/// Returns whether a server's store may have to delete copies or to change their password.
+fn store_has_upkeep(state: &VolumeClusterState, server: &str) -> bool {
+    let mut repositories = state.records.values().flat_map(|(record, _)| &record.repositories);
+    repositories.any(|repository| repository.forgotten.is_some())
+        || state.pending_password_changes().iter().any(|it| state.is_served_by(&it.target, server))
+}
 
-    let Some(own) = reports.iter().find(|report| report.is_own) else { return Ok(()) };
-    let (name, datastore) = (&own.member.name, ClientTarget::of(config));
-    let mut repositories = state.records.values().flat_map(|it| &it.0.repositories);
-    let deletes = repositories.any(|it| it.forgotten.is_some());
-    let mut changes = state.pending_password_changes().into_iter();
-    let changes_password = changes.any(|change| state.is_served_by(&change.target, name));
-    let is_needed = policy.is_enabled || !jobs.boards.is_empty() || changes_password || deletes;
-    let settings = is_needed.then(|| StoreSettings {
-        name: name.clone(),
-        addresses: own.member.peer_urls.iter().filter_map(|url| store_address(url)).collect(),
+fn store_settings(
+    local: &ReportedBoard,
+    datastore: &ClientTarget,
+    s3: Option<&S3Texts>,
+) -> StoreSettings {
+    let s3_pairs = s3.into_iter().flat_map(S3Texts::pairs);
+    StoreSettings {
+        name: local.member.name.clone(),
+        addresses: local.member.peer_urls.iter().filter_map(|url| store_address(url)).collect(),
         endpoints: datastore.endpoints.clone(),
         tls: datastore.files.authority.parent().map(Path::to_owned).unwrap_or_default(),
-        s3: s3.pairs().filter(|_| has_s3).map(|(key, text)| (key.into(), text.into())).collect(),
-    });
-    keep_store_running(settings.as_ref())?;
-    if jobs.boards.contains(name) {
-        let authority = fs::read(&datastore.files.authority).cannot("read the CA certificate")?;
-        let others = reports.iter().filter(|report| !report.is_own);
-        let servers = [own].into_iter().chain(others).flat_map(|it| it.member.peer_urls.clone());
-        let request = AgentRequest {
-            board: name.clone(),
-            key: secrets::key_of_server(policy, &datastore, name)?,
-            authority: AuthorityHash::of(&authority).to_string(),
-            servers: servers.collect(),
-        };
-        request.submit().cannot("start the volume agent")?;
+        s3: s3_pairs.map(|(key, text)| (key.into(), text.into())).collect(),
     }
-    Ok(())
+}
+
+fn start_agent(
+    local: &ReportedBoard,
+    reports: &[ReportedBoard],
+    policy: &BackupPolicy,
+    datastore: &ClientTarget,
+) -> Result<()> {
+    let name = &local.member.name;
+    let authority = fs::read(&datastore.files.authority).cannot("read the CA certificate")?;
+    let local_first = [local].into_iter().chain(reports.iter().filter(|report| !report.is_own));
+
+    let request = AgentRequest {
+        board: name.clone(),
+        key: secrets::key_of_server(policy, datastore, name)?,
+        authority: AuthorityHash::of(&authority).to_string(),
+        servers: local_first.flat_map(|server| server.member.peer_urls.clone()).collect(),
+    };
+    request.submit().cannot("start the volume agent")
 }
 
 /// Writes or removes the store's settings. The store runs for as long as they exist.

@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use crate::choice::{self, Candidate};
 use crate::failure::{Result, VolumeFailure};
 use crate::records::{
     BackupTarget, DirectoryState, FOUND_WITHOUT_VOLUME, Generation, NEVER, REPLACED, Repository,
     VolumeDirectory, VolumeRecord,
 };
+use crate::retention;
 use crate::state::VolumeClusterState;
-use crate::{choice, retention};
 use k3s_server_appliance::conditions::formatting::size;
 
 /// The content of an [`OldCopy`].
@@ -43,8 +44,12 @@ impl OldCopy {
         is_old: impl Fn(&Generation) -> bool,
     ) -> Self {
         let old: Vec<_> = repository.generations.iter().filter(|it| is_old(it)).collect();
-        let measured =
-            repository.stored_bytes().filter(|_| old.len() == repository.generations.len());
+        let measured = if old.len() == repository.generations.len() {
+            repository.stored_bytes()
+        } else {
+            None
+        };
+
         Self {
             volume: name.to_owned(),
             data: OldData::Generations(
@@ -73,12 +78,25 @@ impl OldCopy {
     /// Returns the reason why it cannot be deleted now, if there is one.
     pub fn obstacle(&self, state: &VolumeClusterState) -> Option<String> {
         match &self.data {
-            OldData::Generations(target, _) => {
-                state.obstacle(target).filter(|_| state.has_target(target))
+            OldData::Generations(target, _) if state.has_target(target) => state.obstacle(target),
+            OldData::Directory(directory) if !state.is_up(&directory.node) => {
+                Some(format!("{} is unreachable", directory.node))
             }
-            OldData::Directory(it) => {
-                (!state.is_up(&it.node)).then(|| format!("{} is unreachable", it.node))
+            OldData::Generations(..) | OldData::Directory(_) => None,
+        }
+    }
+
+    /// Returns whether deleting this copy would take the data `needed` from a restore.
+    fn holds(&self, state: &VolumeClusterState, needed: &Candidate) -> bool {
+        if self.volume != needed.volume {
+            return false;
+        }
+        match &self.data {
+            OldData::Generations(..) if !state.is_protected(&self.volume) => true,
+            OldData::Generations(_, ids) => {
+                needed.generation().is_some_and(|it| ids.contains(&it.id))
             }
+            OldData::Directory(directory) => needed.directory() == Some(directory),
         }
     }
 
@@ -93,9 +111,11 @@ impl OldCopy {
     pub fn exists(&self, state: &VolumeClusterState) -> bool {
         let record = state.record(&self.volume);
         match &self.data {
-            OldData::Generations(target, ids) => record.repository(target).is_some_and(|it| {
-                it.forgotten.is_some() || it.generations.iter().any(|it| ids.contains(&it.id))
-            }),
+            OldData::Generations(target, ids) => {
+                let Some(repository) = record.repository(target) else { return false };
+                repository.forgotten.is_some()
+                    || repository.generations.iter().any(|it| ids.contains(&it.id))
+            }
             OldData::Directory(own) => record.directories.iter().any(|it| it.key() == own.key()),
         }
     }
@@ -117,7 +137,8 @@ impl OldCopy {
 
 impl fmt::Display for OldCopy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (volume, bytes) = (&self.volume, size(self.bytes));
+        let volume = &self.volume;
+        let bytes = size(self.bytes);
         match &self.data {
             OldData::Generations(target, ids) => match ids.len() {
                 0 => write!(f, "the repository of {volume} on {target}"),
@@ -139,29 +160,39 @@ fn is_only_listed(state: &VolumeClusterState, repository: &Repository) -> bool {
 /// Returns the old copies of one volume.
 pub fn of_volume(state: &VolumeClusterState, name: &str) -> Vec<OldCopy> {
     let record = state.record(name);
-    let protected = state.volumes.get(name).filter(|_| state.is_protected(name));
-    let generations = record.repositories.iter().filter_map(|repository| {
-        let Some(volume) = protected else {
-            return Some(OldCopy::in_repository(name, repository, |_| true));
-        };
-        let Repository { target, generations, .. } = repository;
-        let ids = retention::kept_for_shrinks(generations, &retention::of(state, volume, target));
-        Some(OldCopy::in_repository(name, repository, |it| ids.contains(&it.id)))
-            .filter(|it| !it.is_empty() && state.has_target(target))
-    });
-    let renamed = record.directories.iter().filter(|it| {
-        it.state != DirectoryState::Missing
-            && it.path.file_name().is_some_and(|name| name.to_string_lossy().contains(REPLACED))
-            && state.board_of(&it.node).is_some()
-            && state.volumes.values().all(|volume| !volume.path.starts_with(&it.path))
-    });
-    let directories = renamed.map(|it| OldCopy {
-        volume: name.to_owned(),
-        data: OldData::Directory(it.clone().into()),
-        bytes: it.bytes.unwrap_or(0),
-        is_adopted: false,
-    });
-    generations.chain(directories).collect()
+    let mut copies = Vec::new();
+
+    for repository in &record.repositories {
+        if !state.is_protected(name) {
+            copies.push(OldCopy::in_repository(name, repository, |_| true));
+        } else if state.has_target(&repository.target) {
+            let rule = retention::for_repository(state, &state.volumes[name], &repository.target);
+            let ids = retention::kept_for_shrinks(&repository.generations, &rule);
+            let copy = OldCopy::in_repository(name, repository, |it| ids.contains(&it.id));
+            if !copy.is_empty() {
+                copies.push(copy);
+            }
+        }
+    }
+
+    for directory in record.directories.iter().filter(|it| is_renamed_and_unused(state, it)) {
+        copies.push(OldCopy {
+            volume: name.to_owned(),
+            data: OldData::Directory(directory.clone().into()),
+            bytes: directory.bytes.unwrap_or(0),
+            is_adopted: false,
+        });
+    }
+
+    copies
+}
+
+fn is_renamed_and_unused(state: &VolumeClusterState, directory: &VolumeDirectory) -> bool {
+    let VolumeDirectory { node, path, .. } = directory;
+    let exists = directory.state != DirectoryState::Missing && state.board_of(node).is_some();
+    let is_renamed = path.file_name().is_some_and(|name| name.to_string_lossy().contains(REPLACED));
+
+    exists && is_renamed && !state.volumes.values().any(|volume| volume.path.starts_with(path))
 }
 
 /// Returns all old copies, except for the newest data of a claim in use, which a restore needs.
@@ -171,16 +202,7 @@ pub fn all(state: &VolumeClusterState) -> Vec<OldCopy> {
     let used =
         state.bound_volumes().filter(|it| it.exclusion.is_none() && claims.contains(&it.claim));
     for needed in used.flat_map(|it| choice::newest(&choice::candidates(state, it))) {
-        all.retain(|it| {
-            it.volume != needed.volume
-                || match &it.data {
-                    OldData::Generations(_, ids) => {
-                        state.is_protected(&it.volume)
-                            && needed.generation().is_none_or(|it| !ids.contains(&it.id))
-                    }
-                    OldData::Directory(directory) => needed.directory() != Some(directory),
-                }
-        });
+        all.retain(|copy| !copy.holds(state, &needed));
     }
     all
 }
@@ -214,10 +236,7 @@ fn newest_in_place<'a>(
     repository: &Repository,
 ) -> Option<&'a Generation> {
     let target = &repository.target;
-    let place = record
-        .repositories
-        .iter()
-        .filter(|it| it.target == *target || (it.target.is_card() && target.is_card()));
+    let place = record.repositories.iter().filter(|it| it.target.shares_series_with(target));
     place.flat_map(|it| &it.generations).max_by_key(|it| it.number)
 }
 
@@ -230,31 +249,50 @@ pub fn tidied(
 ) -> Option<VolumeRecord> {
     let is_protected = state.is_protected(name);
     let mut tidied = record.clone();
-    tidied.expires_at = (!is_protected)
-        .then(|| record.expires_at.filter(|it| *it == FOUND_WITHOUT_VOLUME).unwrap_or(NEVER));
-    // A server of an older release ends a hold without a look at this field.
-    tidied.held_by.take_if(|_| state.volumes.get(name).is_none_or(|it| !it.is_held));
-    tidied.repositories.retain_mut(|repository| {
-        if retention::is_wholly_forgotten(state, name, repository) {
-            return !is_only_listed(state, repository);
-        }
-        let newest = newest_in_place(record, repository).filter(|_| is_protected);
-        // Including a volume again cancels the order to delete its copies.
-        repository.forgotten.take_if(|ids| {
-            newest.is_some_and(|it| ids.contains(&it.id))
-                || repository.generations.iter().all(|it| !ids.contains(&it.id))
-        });
-        true
+
+    if is_protected {
+        tidied.expires_at = None;
+    } else if record.expires_at != Some(FOUND_WITHOUT_VOLUME) {
+        tidied.expires_at = Some(NEVER);
+    }
+
+    // A server of an older release ends a hold without clearing this field.
+    if !state.volumes.get(name).is_some_and(|volume| volume.is_held) {
+        tidied.held_by = None;
+    }
+
+    // The cluster cannot delete the files of these repositories, so it only drops their entries.
+    tidied.repositories.retain(|it| {
+        !(retention::is_wholly_forgotten(state, name, it) && is_only_listed(state, it))
     });
-    let has_files = |it: &VolumeDirectory| {
-        let is_kept =
-            it.state == DirectoryState::Present || record.forgotten_directories.contains(&it.key());
-        is_kept && state.board_of(&it.node).is_some()
-    };
+
+    for repository in &mut tidied.repositories {
+        let Some(ids) = &repository.forgotten else { continue };
+        if retention::is_wholly_forgotten(state, name, repository) {
+            continue;
+        }
+
+        let is_carried_out = repository.generations.iter().all(|it| !ids.contains(&it.id));
+        // Including a volume again cancels the order to delete its copies.
+        let is_cancelled = is_protected
+            && newest_in_place(record, repository).is_some_and(|it| ids.contains(&it.id));
+        if is_carried_out || is_cancelled {
+            repository.forgotten = None;
+        }
+    }
+
     let is_needed = state.volumes.contains_key(name)
         || !tidied.repositories.is_empty()
-        || record.directories.iter().any(has_files);
-    is_needed.then_some(tidied)
+        || has_files_on_a_board(state, record);
+    if is_needed { Some(tidied) } else { None }
+}
+
+fn has_files_on_a_board(state: &VolumeClusterState, record: &VolumeRecord) -> bool {
+    record.directories.iter().any(|directory| {
+        let awaits_deletion = record.forgotten_directories.contains(&directory.key());
+        let has_files = directory.state == DirectoryState::Present || awaits_deletion;
+        has_files && state.board_of(&directory.node).is_some()
+    })
 }
 
 /// The space of a card or a disk, in bytes.
@@ -277,5 +315,8 @@ pub fn is_crowded(
     let margin = largest.unwrap_or(0).min(old).max(space.capacity / 10);
     // The warning ends only well above the margin, because each backup changes the free space.
     let is_reported = state.crowded.targets.iter().any(|(it, _)| it == target);
-    space.capacity / 100 <= old && space.usable < margin + if is_reported { margin / 4 } else { 0 }
+    let threshold = if is_reported { margin + margin / 4 } else { margin };
+
+    let is_worth_deleting = old >= space.capacity / 100;
+    is_worth_deleting && space.usable < threshold
 }

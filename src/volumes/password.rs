@@ -32,17 +32,19 @@ pub fn current(state: &VolumeClusterState, datastore: &ClientTarget) -> Result<S
 /// Makes sure that the cluster has a password before backups are turned on. Returns the text for a
 /// new policy's field `password`, which is empty if the password is stored encrypted.
 pub async fn establish(datastore: &ClientTarget) -> Result<String> {
-    let mut polls = 0..REPORT_POLLS;
+    let mut polls = 0;
     loop {
         let state = VolumeClusterState::read(datastore, false).await?;
         if state.sealed.is_some() || state.policy.as_ref().is_some_and(|it| !it.password.is_empty())
         {
             return Ok(String::new());
         }
-        if state.policy.is_none() && !state.allows_encryption() && polls.next().is_some() {
+        if state.policy.is_none() && !state.allows_encryption() && polls < REPORT_POLLS {
+            polls += 1;
             tokio::time::sleep(POLL).await;
             continue;
         }
+
         // Repositories may exist from before the datastore was restored to an earlier state.
         let earlier = fs::read_to_string(Path::new(STORE_DIRECTORY).join(PASSWORD_FILE));
         let earlier = earlier.unwrap_or_default().lines().find(|it| !it.is_empty()).map(Into::into);
@@ -93,7 +95,8 @@ pub async fn change(datastore: &ClientTarget) -> Result<String> {
 /// Waits until the stores have converted their repositories, and prints the progress. Fails with
 /// the targets that still need the previous password.
 pub async fn follow_change(datastore: &ClientTarget, print: &mut dyn FnMut(&str)) -> Result<()> {
-    let (mut printed, mut polls) = (Vec::<BackupTarget>::new(), 0..CHANGE_POLLS);
+    let mut printed = Vec::<BackupTarget>::new();
+    let mut polls = 0;
     let mut has_named_job = false;
     loop {
         let state = VolumeClusterState::read(datastore, false).await;
@@ -105,28 +108,41 @@ pub async fn follow_change(datastore: &ClientTarget, print: &mut dyn FnMut(&str)
                 printed.push(target);
             }
         }
-        let obstacle = |it: &PendingChange| {
-            state.store_of(&it.target).err().map(|failure| failure.message).or(it.failure.clone())
-        };
+
         if pending.is_empty() {
-            if state.keyring(&ClusterKey::beside(datastore)?).is_ok_and(|it| !it.adopted.is_empty())
-            {
+            let keyring = state.keyring(&ClusterKey::beside(datastore)?);
+            if keyring.is_ok_and(|keyring| !keyring.adopted.is_empty()) {
                 print(
                     "copies on a disk or in a bucket that another cluster has made keep their password",
                 );
             }
             return Ok(());
-        } else if pending.iter().all(|it| obstacle(it).is_some()) || polls.next().is_none() {
-            let line = |it: &PendingChange| {
-                let cause = obstacle(it).unwrap_or_else(|| "its server has not finished".into());
-                format!("the copies on {} still need the previous password: {cause}", it.target)
-            };
-            return Err(VolumeFailure::other(
-                pending.iter().map(line).collect::<Vec<_>>().join("\n"),
-            ));
-        } else if state.has_running_job() && !std::mem::replace(&mut has_named_job, true) {
-            print("waiting for a backup or a restore that still uses the previous password");
         }
+
+        let are_all_blocked = pending.iter().all(|change| obstacle(&state, change).is_some());
+        if are_all_blocked || polls == CHANGE_POLLS {
+            let lines: Vec<_> = pending.iter().map(|it| describe_pending(&state, it)).collect();
+            return Err(VolumeFailure::other(lines.join("\n")));
+        }
+
+        if state.has_running_job() && !has_named_job {
+            print("waiting for a backup or a restore that still uses the previous password");
+            has_named_job = true;
+        }
+        polls += 1;
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// Returns the reason why a target cannot get the new password now.
+fn obstacle(state: &VolumeClusterState, change: &PendingChange) -> Option<String> {
+    match state.store_of(&change.target) {
+        Ok(_) => change.failure.clone(),
+        Err(failure) => Some(failure.message),
+    }
+}
+
+fn describe_pending(state: &VolumeClusterState, change: &PendingChange) -> String {
+    let cause = obstacle(state, change).unwrap_or_else(|| "its server has not finished".into());
+    format!("the copies on {} still need the previous password: {cause}", change.target)
 }

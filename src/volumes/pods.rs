@@ -43,33 +43,39 @@ impl ClaimUser {
         let mut template = workload.spec.template;
         template.metadata.namespace = workload.metadata.namespace;
         template.metadata.name = workload.metadata.name;
+
         // A mount without a volume is that of a StatefulSet's claim MOUNT-SET-ORDINAL.
         let mut generated: BTreeSet<_> = mounts(&template).map(|mount| &mount.name).collect();
-        generated.retain(|name| template.spec.volumes.iter().all(|it| it.name != **name));
-        let claim_of =
-            |mount: &str, ordinal: &str| format!("{mount}-{}-{ordinal}", template.metadata.name);
-        let Some(prefix) = generated.first().map(|it| template.path_of(&claim_of(it, ""))) else {
+        generated.retain(|name| template.spec.volumes.iter().all(|volume| volume.name != **name));
+        let Some(first_mount) = generated.first() else {
             return vec![Self::of(template, None, |_| false)];
         };
-        let replica = |ordinal: &str| {
-            let mut pod = template.clone();
-            pod.spec.volumes.extend(generated.iter().map(|&name| {
-                let claim = Some(NamedVolume { name: claim_of(name, ordinal), read_only: false });
-                PodVolume {
-                    name: name.clone(),
-                    source: PodVolumeSource { claim, ..Default::default() },
-                }
-            }));
-            Self::of(pod, None, |_| false)
-        };
-        let ordinals = claims.iter().filter_map(|claim| claim.strip_prefix(&prefix));
-        ordinals.filter(|it| it.parse::<u32>().is_ok()).map(replica).collect()
+
+        let prefix = template.path_of(&format!("{first_mount}-{}-", template.metadata.name));
+        claims
+            .iter()
+            .filter_map(|claim| claim.strip_prefix(&prefix))
+            .filter(|ordinal| ordinal.parse::<u32>().is_ok())
+            .map(|ordinal| Self::of(replica(&template, &generated, ordinal), None, |_| false))
+            .collect()
     }
 
     /// Returns the node of a pod that is bound to one.
     pub fn node(&self) -> Option<&str> {
         Some(&*self.pod.spec.node_name).filter(|node| self.stored.is_some() && !node.is_empty())
     }
+}
+
+/// Returns a StatefulSet's template with the claims that one replica gets for these mounts.
+fn replica(template: &Pod, mounts: &BTreeSet<&String>, ordinal: &str) -> Pod {
+    let mut pod = template.clone();
+    for &mount in mounts {
+        let name = format!("{mount}-{}-{ordinal}", template.metadata.name);
+        let claim = Some(NamedVolume { name, read_only: false });
+        let source = PodVolumeSource { claim, ..Default::default() };
+        pod.spec.volumes.push(PodVolume { name: mount.clone(), source });
+    }
+    pod
 }
 
 fn mounts(pod: &Pod) -> impl Iterator<Item = &NamedVolume> {

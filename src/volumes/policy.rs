@@ -101,7 +101,7 @@ impl PolicyChange {
 pub fn due(state: &VolumeClusterState) -> Option<PolicyChange> {
     let mut all = state.boards.iter().filter_map(PolicyChange::configured_on);
     let change = all.find(|it| !it.is_in_effect(state) && it.contradicted_by(state).is_none());
-    change.filter(|_| state.policy.is_some() || state.allows_encryption())
+    if state.policy.is_some() || state.allows_encryption() { change } else { None }
 }
 
 /// Changes the policy. Turning backups off keeps the copies and their password.

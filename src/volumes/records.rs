@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::failure::{Result, VolumeFailure};
+use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use k3s_server_appliance::boards::record::ClusterRecord;
 
 /// The prefix of the keys of [`VolumeRecord`]s. The name of the PersistentVolume follows it.
@@ -87,6 +87,11 @@ impl BackupTarget {
     /// Returns whether this is a server's card, and not the second target.
     pub const fn is_card(&self) -> bool {
         matches!(self, Self::Server(_))
+    }
+
+    /// Returns whether the generations on both targets form one series, as those on all cards do.
+    pub fn shares_series_with(&self, other: &Self) -> bool {
+        self == other || (self.is_card() && other.is_card())
     }
 
     /// Returns the server to which the card or the disk belongs.
@@ -256,6 +261,18 @@ pub struct BoardSurvey {
     pub unpruned: Vec<BackupTarget>,
 }
 
+impl BoardSurvey {
+    /// Returns whether a target could not be listed last time.
+    pub fn has_failed(&self, target: &BackupTarget) -> bool {
+        self.failures.iter().any(|(failed, _)| failed == target)
+    }
+
+    /// Returns whether the board has listed a target, or has failed to.
+    pub fn has_tried(&self, target: &BackupTarget) -> bool {
+        self.listed.contains(target) || self.has_failed(target)
+    }
+}
+
 /// The state of a volume's repository on one target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repository {
@@ -294,7 +311,12 @@ pub struct Repository {
 impl Repository {
     /// Returns whether this cluster is known to have made a generation in it.
     pub fn is_written(&self) -> bool {
-        0 < self.successes || self.generations.iter().any(|it| it.time == self.attempted_at)
+        self.successes > 0 || self.generations.iter().any(|it| it.time == self.attempted_at)
+    }
+
+    /// Returns whether the last attempt has failed with a failure of this kind.
+    pub fn has_failed_with(&self, kind: VolumeFailureKind) -> bool {
+        self.failure.as_ref().is_some_and(|failure| failure.kind == kind)
     }
 
     /// Returns the space that it takes, if that was measured since its last change.
@@ -375,6 +397,16 @@ pub enum RestoreStage {
     Installed(String),
     /// In addition, the node that the volume leaves has found its directory unchanged.
     Verified(String),
+}
+
+impl RestoreStage {
+    /// Returns the summary of the order's node, once that node has the data.
+    pub fn summary(&self) -> Option<&str> {
+        match self {
+            Self::Ordered => None,
+            Self::Installed(summary) | Self::Verified(summary) => Some(summary),
+        }
+    }
 }
 
 /// The operator's last command for a volume, with its progress.

@@ -16,7 +16,6 @@ use crate::generations::{self, ResticSnapshot, complete};
 use crate::protocol::{Retention, SurveyedTarget, VolumeJob};
 use crate::records::{
     BackupPolicy, BackupTarget, Generation, Repository, VolumeAction, VolumeDirectory,
-    VolumeRequest,
 };
 use crate::state::{Volume, VolumeClusterState};
 use crate::{apps, choice, history};
@@ -48,17 +47,27 @@ fn sizes(series: &[&Generation]) -> Vec<u64> {
 
 /// Returns the positions of the newest, daily and weekly generations of a series.
 fn ordinary(series: &[&Generation], retention: &Retention) -> BTreeSet<usize> {
-    let newest_first = || (0..series.len()).rev();
-    let mut kept: BTreeSet<_> = newest_first().take(usize::from(retention.keep.max(1))).collect();
+    let newest_count = usize::from(retention.keep.max(1));
+    let mut kept: BTreeSet<_> = (0..series.len()).rev().take(newest_count).collect();
+
     if !retention.is_keep_explicit {
-        for (count, length, offset) in [(DAYS, DAY, 0), (WEEKS, 7 * DAY, WEEK_OFFSET)] {
-            let mut seen = BTreeSet::new();
-            let is_last =
-                |at: &usize| seen.insert(series[*at].time.saturating_add(offset) / length);
-            kept.extend(newest_first().filter(is_last).take(count));
-        }
+        kept.extend(last_of_each_period(series, DAY, 0).into_iter().take(DAYS));
+        kept.extend(last_of_each_period(series, 7 * DAY, WEEK_OFFSET).into_iter().take(WEEKS));
     }
     kept
+}
+
+/// Returns the position of the last generation in each period of `length` seconds, newest first.
+fn last_of_each_period(series: &[&Generation], length: i64, offset: i64) -> Vec<usize> {
+    let mut periods = BTreeSet::new();
+    let mut positions = Vec::new();
+    for (position, generation) in series.iter().enumerate().rev() {
+        let is_new_period = periods.insert(generation.time.saturating_add(offset) / length);
+        if is_new_period {
+            positions.push(position);
+        }
+    }
+    positions
 }
 
 /// Returns the series that each keep their generations, oldest first. The consistent generations
@@ -104,24 +113,40 @@ pub fn kept_for_shrinks(own: &[Generation], retention: &Retention) -> BTreeSet<S
 }
 
 /// Returns the input of [`kept`] for a volume's repository on a target.
-pub fn of(state: &VolumeClusterState, volume: &Volume, target: &BackupTarget) -> Retention {
-    let series = |volume: &Volume| {
-        let all = state.record(&volume.name).repositories.iter();
-        all.filter(|it| it.target.is_card() == target.is_card() && state.has_target(&it.target))
-    };
-    let pinned = apps::restored_together(state, volume).into_iter().skip(1).flat_map(|other| {
-        all_series(series(other).flat_map(|it| &it.generations)).into_iter().flat_map(|all| {
-            continuity::before_shrinks(&sizes(&all)).into_iter().map(move |at| all[at].time)
-        })
-    });
-    let elsewhere = series(volume).filter(|it| it.target != *target).flat_map(|it| &it.generations);
-    let policy = state.policy.clone().unwrap_or_default();
-    Retention {
-        keep: policy.keep,
-        is_keep_explicit: policy.is_keep_explicit,
-        elsewhere: elsewhere.map(|it| Generation { past: None, ..it.clone() }).collect(),
-        pinned: pinned.collect(),
+pub fn for_repository(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    target: &BackupTarget,
+) -> Retention {
+    // The claims of an app are restored to one instant, so a shrink of one protects all of them.
+    let mut pinned = Vec::new();
+    for companion in apps::restored_together(state, volume).into_iter().skip(1) {
+        let generations = in_same_place(state, companion, target).flat_map(|it| &it.generations);
+        for series in all_series(generations) {
+            let protected = continuity::before_shrinks(&sizes(&series));
+            pinned.extend(protected.into_iter().map(|position| series[position].time));
+        }
     }
+
+    let elsewhere = in_same_place(state, volume, target)
+        .filter(|repository| repository.target != *target)
+        .flat_map(|repository| &repository.generations)
+        .map(|generation| Generation { past: None, ..generation.clone() })
+        .collect();
+
+    let BackupPolicy { keep, is_keep_explicit, .. } = state.policy.clone().unwrap_or_default();
+    Retention { keep, is_keep_explicit, elsewhere, pinned }
+}
+
+/// Returns a volume's repositories on all cards if `target` is a card, or else on the second target.
+fn in_same_place<'a>(
+    state: &'a VolumeClusterState,
+    volume: &Volume,
+    target: &BackupTarget,
+) -> impl Iterator<Item = &'a Repository> {
+    let repositories = state.record(&volume.name).repositories.iter();
+    repositories
+        .filter(|it| it.target.is_card() == target.is_card() && state.has_target(&it.target))
 }
 
 /// Returns the number of existing generations that only an earlier policy has kept.
@@ -131,7 +156,7 @@ pub fn dropped_since(state: &VolumeClusterState, earlier: BackupPolicy) -> usize
     for volume in state.volumes.values().filter(|volume| volume.exclusion.is_none()) {
         let all = state.record(&volume.name).repositories.iter();
         for repository in all.filter(|it| state.has_target(&it.target)) {
-            let now = of(state, volume, &repository.target);
+            let now = for_repository(state, volume, &repository.target);
             let before = Retention { keep, is_keep_explicit, ..now.clone() };
             ids.extend(
                 &kept(&repository.generations, &before) - &kept(&repository.generations, &now),
@@ -154,64 +179,115 @@ pub fn surplus(
     target: &BackupTarget,
 ) -> BTreeMap<String, BTreeSet<String>> {
     let being_read = being_read(state);
-    let offered = LazyCell::new(|| {
-        let all = state
-            .bound_volumes()
-            .flat_map(|it| [choice::predecessors(state, it), choice::candidates(state, it)]);
-        BTreeSet::from_iter(all.flatten().map(|it| it.volume))
-    });
-    let instants = LazyCell::new(|| last_instants(state));
-    let (mut all, mut thinned) = (BTreeMap::new(), 0..THINNED_PER_SURVEY);
-    for (name, (record, _)) in state.records.iter().filter(|it| !being_read.contains(it.0)) {
-        let Some(repository) = record.repository(target).filter(|it| it.unreadable.is_none())
-        else {
+    // These two are expensive, and most surveys have nothing to thin out.
+    let offered = LazyCell::new(|| offered_for_restore(state));
+    let kept_instants = LazyCell::new(|| last_instants(state));
+
+    let mut surplus = BTreeMap::new();
+    let mut thinned_count = 0;
+    for (name, (record, _)) in &state.records {
+        let Some(repository) = record.repository(target) else { continue };
+        if repository.unreadable.is_some() || being_read.contains(name) {
             continue;
-        };
-        let Repository { generations, forgotten, failure, .. } = repository;
-        let is_protected = state.is_protected(name);
-        let is_thinned = !is_protected
-            && 1 < generations.len()
-            && record
-                .last_generation()
-                .is_some_and(|it| THINNED_AFTER < state.now.saturating_sub(it.time))
-            && repository.is_written()
-            && failure.as_ref().is_none_or(|it| it.kind != VolumeFailureKind::Damaged);
-        let mut gone: Vec<_> = generations.iter().collect();
-        match (forgotten, generations.last()) {
-            (Some(ids), _)
-                if !(is_wholly_forgotten(state, name, repository)
-                    || (is_protected && repository.is_running)) =>
-            {
-                gone.retain(|it| ids.contains(&it.id));
-            }
-            (None, Some(last)) if is_thinned && !offered.contains(name) => {
-                let past = history::ancestors(last, generations);
-                gone.retain(|it| past.contains(&it.id) && !instants.contains(&(&it.node, it.time)));
-                if gone.is_empty() || thinned.next().is_none() {
-                    continue;
-                }
-            }
-            (_, _) => continue,
         }
-        let ids: BTreeSet<_> = gone.into_iter().map(|it| it.id.clone()).collect();
-        all.extend((!ids.is_empty()).then(|| (name.clone(), ids)));
+
+        if repository.forgotten.is_some() {
+            let forgotten = forgotten_generations(state, name, repository);
+            if !forgotten.is_empty() {
+                surplus.insert(name.clone(), forgotten);
+            }
+        } else if thinned_count < THINNED_PER_SURVEY
+            && may_be_thinned(state, name, repository)
+            && !offered.contains(name)
+        {
+            let continued = continued_generations(&repository.generations, &kept_instants);
+            if !continued.is_empty() {
+                surplus.insert(name.clone(), continued);
+                thinned_count += 1;
+            }
+        }
     }
-    all
+
+    surplus
+}
+
+/// Returns the names of the volumes whose data a restore could give to an existing claim.
+fn offered_for_restore(state: &VolumeClusterState) -> BTreeSet<String> {
+    state
+        .bound_volumes()
+        .flat_map(|volume| [choice::predecessors(state, volume), choice::candidates(state, volume)])
+        .flatten()
+        .map(|candidate| candidate.volume)
+        .collect()
+}
+
+/// Returns the ids of the generations that a survey deletes now on the operator's order.
+fn forgotten_generations(
+    state: &VolumeClusterState,
+    name: &str,
+    repository: &Repository,
+) -> BTreeSet<String> {
+    let Some(forgotten) = &repository.forgotten else { return BTreeSet::new() };
+
+    // The store deletes a wholly forgotten repository, as a `DeletableRepository`.
+    let is_being_written = state.is_protected(name) && repository.is_running;
+    if is_being_written || is_wholly_forgotten(state, name, repository) {
+        return BTreeSet::new();
+    }
+
+    let existing = repository.generations.iter().map(|generation| generation.id.clone());
+    existing.filter(|id| forgotten.contains(id)).collect()
+}
+
+/// Returns whether a repository is this cluster's own, is intact, and holds several generations of
+/// a volume that has long had no backups.
+fn may_be_thinned(state: &VolumeClusterState, name: &str, repository: &Repository) -> bool {
+    let Some(last) = state.record(name).last_generation() else { return false };
+    let is_long_unused =
+        !state.is_protected(name) && state.now.saturating_sub(last.time) > THINNED_AFTER;
+
+    is_long_unused
+        && repository.generations.len() > 1
+        && repository.is_written()
+        && !repository.has_failed_with(VolumeFailureKind::Damaged)
+}
+
+/// Returns the ids of the last generation's ancestors, except for those of the `kept_instants`.
+fn continued_generations(
+    generations: &[Generation],
+    kept_instants: &BTreeSet<(&String, i64)>,
+) -> BTreeSet<String> {
+    let Some(last) = generations.last() else { return BTreeSet::new() };
+    let ancestors = history::ancestors(last, generations);
+
+    generations
+        .iter()
+        .filter(|generation| ancestors.contains(&generation.id))
+        .filter(|generation| !kept_instants.contains(&(&generation.node, generation.time)))
+        .map(|generation| generation.id.clone())
+        .collect()
 }
 
 /// Returns the node and the time of each generation of an unused volume that nothing continues, in
 /// its repository or in its place. The other claims of its app keep that instant too.
 fn last_instants(state: &VolumeClusterState) -> BTreeSet<(&String, i64)> {
     let mut instants = BTreeSet::new();
-    for (_, (record, _)) in state.records.iter().filter(|it| !state.is_protected(it.0)) {
+    for (name, (record, _)) in &state.records {
+        if state.is_protected(name) {
+            continue;
+        }
+
         let cards = record.repositories.iter().filter(|it| it.target.is_card());
-        let on_cards =
-            kept(&Vec::from_iter(cards.flat_map(|it| it.generations.clone())), &ONLY_NEWEST);
+        let on_cards: Vec<_> = cards.flat_map(|it| it.generations.clone()).collect();
+        let kept_on_cards = kept(&on_cards, &ONLY_NEWEST);
+
         for Repository { generations, .. } in &record.repositories {
-            let ids = &kept(generations, &ONLY_NEWEST) | &on_cards;
-            instants.extend(
-                generations.iter().filter(|it| ids.contains(&it.id)).map(|it| (&it.node, it.time)),
-            );
+            let kept_here = kept(generations, &ONLY_NEWEST);
+            for Generation { id, node, time, .. } in generations {
+                if kept_here.contains(id) || kept_on_cards.contains(id) {
+                    instants.insert((node, *time));
+                }
+            }
         }
     }
     instants
@@ -238,11 +314,12 @@ impl DeletableSnapshots {
         volume: &str,
     ) -> Option<Self> {
         let listing = generations::listing(snapshots.iter().map(|it| &*it.id));
-        let ids = surveyed
-            .surplus
-            .get(volume)
-            .filter(|_| surveyed.listings.get(volume) == Some(&listing))?;
-        Some(Self::except(snapshots, |id| !ids.contains(id)))
+        if surveyed.listings.get(volume) != Some(&listing) {
+            return None;
+        }
+
+        let surplus = surveyed.surplus.get(volume)?;
+        Some(Self::except(snapshots, |id| !surplus.contains(id)))
     }
 
     fn except(snapshots: &[ResticSnapshot], is_kept: impl Fn(&str) -> bool) -> Self {
@@ -298,9 +375,13 @@ impl DeletableRepository {
                 && repository.successes == 0;
             is_leftover || is_wholly_forgotten(state, name, repository)
         };
+
         // Snapshots that no password of this cluster has opened may belong to another one.
         let is_foreign = unreadable.is_some() && generations.is_empty();
-        (is_deletable && !is_foreign).then(|| Self { listing: listing.clone() })
+        if !is_deletable || is_foreign {
+            return None;
+        }
+        Some(Self { listing: listing.clone() })
     }
 
     /// Returns whether the decision holds for a repository with this digest of its snapshots.
@@ -315,8 +396,8 @@ pub fn is_wholly_forgotten(
     name: &str,
     repository: &Repository,
 ) -> bool {
-    let ids = repository.forgotten.as_ref().filter(|_| !state.is_protected(name));
-    ids.is_some_and(|ids| repository.generations.iter().all(|it| ids.contains(&it.id)))
+    let Some(forgotten) = &repository.forgotten else { return false };
+    !state.is_protected(name) && repository.generations.iter().all(|it| forgotten.contains(&it.id))
 }
 
 /// Returns whether the repository of a previous receiver can be deleted: none of its generations is
@@ -328,32 +409,50 @@ pub(crate) fn is_superseded(
     receiver: &BackupTarget,
 ) -> bool {
     let Repository { target, generations, unreadable, .. } = repository;
-    let record = state.record(&volume.name);
-    // A requested backup may be going to this server, because the receiver was away. After a
-    // restore, the operator may want to try the next generation.
-    let is_recent = |request: &VolumeRequest| {
-        let is_backup =
+    let is_previous_receiver = target.is_card() && target != receiver;
+    if !is_previous_receiver || unreadable.is_some() || has_recent_request(state, volume) {
+        return false;
+    }
+    let Some(newest) = newest_confirmed_copy(state, volume, receiver) else { return false };
+
+    let ancestors = history::ancestors(newest, &state.record(&volume.name).generations());
+    let kept = kept(generations, &for_repository(state, volume, target));
+    generations.iter().all(|it| ancestors.contains(&it.id) && !kept.contains(&it.id))
+}
+
+/// Returns whether the operator's last command for a volume's app may need a previous receiver.
+///
+/// A requested backup may be going to that server, because the receiver was away. After a restore,
+/// the operator may want to try the next generation.
+fn has_recent_request(state: &VolumeClusterState, volume: &Volume) -> bool {
+    apps::copied_together(state, volume).iter().any(|volume| {
+        let Some(request) = &state.record(&volume.name).request else { return false };
+        let is_plain_backup =
             matches!(request.action, VolumeAction::Backup { follows_restore: false, .. });
-        request.is_pending(state.now) || (!is_backup && state.now - request.time < DAY)
-    };
-    let mut requests = apps::copied_together(state, volume)
-        .into_iter()
-        .filter_map(|it| state.record(&it.name).request.as_ref());
-    let is_requested = requests.any(is_recent);
-    let is_previous =
-        target.is_card() && target != receiver && unreadable.is_none() && !is_requested;
-    // The receiver's card may have been replaced since its record was written.
-    let board = state.surveyor_of(receiver).filter(|it| !it.is_store_volatile());
-    let is_certain = board.and_then(|it| state.survey_of(&it.node)).is_some_and(|it| it.time != 0);
-    let newest = record
-        .repository(receiver)
-        .filter(|it| is_certain && it.unreadable.is_none())
-        .and_then(Repository::newest);
-    newest.filter(|_| is_previous && state.obstacle(receiver).is_none()).is_some_and(|newest| {
-        let past = history::ancestors(newest, &record.generations());
-        let kept = kept(generations, &of(state, volume, target));
-        generations.iter().all(|it| past.contains(&it.id) && !kept.contains(&it.id))
+        let is_recent_restore = !is_plain_backup && state.now - request.time < DAY;
+        request.is_pending(state.now) || is_recent_restore
     })
+}
+
+/// Returns a volume's newest generation on the receiver, if that is known to be readable now and to
+/// survive a reboot.
+fn newest_confirmed_copy<'a>(
+    state: &'a VolumeClusterState,
+    volume: &Volume,
+    receiver: &BackupTarget,
+) -> Option<&'a Generation> {
+    let server = state.surveyor_of(receiver)?;
+    // The receiver's card may have been replaced since its record was written.
+    let has_surveyed_since_start = state.survey_of(&server.node)?.time != 0;
+    if !has_surveyed_since_start || server.is_store_volatile() {
+        return None;
+    }
+
+    let repository = state.record(&volume.name).repository(receiver)?;
+    if repository.unreadable.is_some() || state.obstacle(receiver).is_some() {
+        return None;
+    }
+    repository.newest()
 }
 
 #[cfg(test)]
@@ -370,7 +469,8 @@ mod tests {
     fn after(backups: &[(u64, bool)], retention: Retention) -> Vec<u64> {
         let mut all: Vec<Generation> = Vec::new();
         for (index, &(bytes, is_unverified)) in (0..).zip(backups) {
-            let (number, time) = (u64::try_from(index).unwrap() + 1, 4 * DAY + index * DAY / 4);
+            let number = u64::try_from(index).unwrap() + 1;
+            let time = 4 * DAY + index * DAY / 4;
             let id = number.to_string();
             all.push(Generation {
                 number,
@@ -389,7 +489,8 @@ mod tests {
     #[test]
     fn daily_and_weekly_generations_are_kept_unless_the_operator_has_set_a_number() {
         let six_weeks = [(9, false); 168];
-        let (weekly, daily) = ([84, 112, 140], [144, 148, 152, 156, 160]);
+        let weekly = [84, 112, 140];
+        let daily = [144, 148, 152, 156, 160];
         let expected = weekly.into_iter().chain(daily).chain(161..=168);
         assert_eq!(after(&six_weeks, DEFAULT), expected.collect::<Vec<_>>());
         assert_eq!(after(&six_weeks, TWO), [167, 168]);

@@ -2,6 +2,7 @@
 //! board may use. Every function is pure.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
@@ -39,7 +40,20 @@ pub fn targets_now(state: &VolumeClusterState, volume: &Volume) -> Vec<BackupTar
 
 /// Returns the server that gets a volume's scheduled backups.
 pub fn receiver(state: &VolumeClusterState, volume: &Volume) -> Option<BackupTarget> {
-    best_receiver(state, volume, |board| RECEIVER_TIMEOUT < board.silent_for)
+    best_receiver(state, volume, |board| board.silent_for > RECEIVER_TIMEOUT)
+}
+
+/// The criteria for a receiver, from the most important one on. The lowest rank wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ReceiverRank {
+    is_gone: bool,
+    is_volatile: bool,
+    /// The time of the last attempt, if that found the card full.
+    full_at: Option<i64>,
+    newest_generation: Reverse<Option<u64>>,
+    is_down: bool,
+    /// A hash that spreads the volumes, and finds a repository again if its record is lost.
+    hash: Vec<u8>,
 }
 
 fn best_receiver(
@@ -47,30 +61,30 @@ fn best_receiver(
     volume: &Volume,
     is_gone: fn(&VolumeHost) -> bool,
 ) -> Option<BackupTarget> {
-    let record = state.record(&volume.name);
-    let rank = |board: &&VolumeHost| {
-        let repository = record.repository(&BackupTarget::Server(board.name.clone()));
-        let failure = repository.and_then(|repository| repository.failure.as_ref());
-        let full =
-            repository.filter(|_| failure.is_some_and(|it| it.kind == VolumeFailureKind::Full));
-        let newest = repository.and_then(|it| it.generations.last()).map(|it| it.number);
-        (
-            is_gone(board),
-            board.is_store_volatile(),
-            full.map(|repository| repository.attempted_at),
-            Reverse(newest),
-            !board.is_up,
-            // The hash spreads the volumes, and finds a repository again if its record is lost.
-            Sha256::digest(format!("{}/{}", volume.name, board.name)).to_vec(),
-        )
-    };
-    // A server that has just restarted does not report its store yet.
-    let receives = |board: &&VolumeHost| {
-        let has_repository = record.repository(&BackupTarget::Server(board.name.clone())).is_some();
-        board.node != volume.node && (board.store.is_some() || (board.is_server && has_repository))
-    };
-    let others = state.boards.iter().filter(receives);
-    others.min_by_key(rank).map(|board| BackupTarget::Server(board.name.clone()))
+    let mut receivers = BTreeMap::new();
+    for board in state.boards.iter().filter(|board| board.node != volume.node) {
+        let target = BackupTarget::Server(board.name.clone());
+        let repository = state.record(&volume.name).repository(&target);
+        // A server that has just restarted does not report its store yet.
+        let has_store = board.store.is_some() || (board.is_server && repository.is_some());
+        if !has_store {
+            continue;
+        }
+
+        let full = repository.filter(|it| it.has_failed_with(VolumeFailureKind::Full));
+        let newest = repository.and_then(|it| it.generations.last());
+        let rank = ReceiverRank {
+            is_gone: is_gone(board),
+            is_volatile: board.is_store_volatile(),
+            full_at: full.map(|repository| repository.attempted_at),
+            newest_generation: Reverse(newest.map(|generation| generation.number)),
+            is_down: !board.is_up,
+            hash: Sha256::digest(format!("{}/{}", volume.name, board.name)).to_vec(),
+        };
+        receivers.insert(rank, target);
+    }
+
+    receivers.into_values().next()
 }
 
 fn is_due(policy: &BackupPolicy, repository: Option<&Repository>, now: i64) -> bool {
@@ -94,45 +108,61 @@ fn is_due(policy: &BackupPolicy, repository: Option<&Repository>, now: i64) -> b
 /// Returns the next job of a node. The operator's requests come first, and the second target comes
 /// last, because it may be slow or hang.
 pub fn next_job(state: &VolumeClusterState, node: &str) -> Option<VolumeJob> {
-    let volumes = || state.volumes.values();
-    let due = || {
-        let own = volumes().filter(|volume| volume.node == node);
-        let due = own.filter_map(|volume| Some((volume, due_target(state, volume)?)));
-        let (volume, target) = due.min_by_key(|(_, target)| !target.is_card())?;
-        Some(backup_job(state, volume, &target, false))
-    };
-    let has_left = |volume: &&Volume| {
+    let requested = state.volumes.values().find_map(|volume| requested_job(state, volume, node));
+    requested.or_else(|| quarantine_job(state, node)).or_else(|| scheduled_backup(state, node))
+}
+
+/// Returns the job that renames the directory of a volume that has moved away from a node.
+fn quarantine_job(state: &VolumeClusterState, node: &str) -> Option<VolumeJob> {
+    let moved = state.volumes.values().find(|volume| {
         let record = state.record(&volume.name);
         volume.node != node
             && record.former_nodes.contains(node)
             && record.pending(state.now).is_none()
-    };
-    let quarantine =
-        || volumes().find(has_left).map(|it| job_of(state, it, node, VolumeTask::Quarantine));
-    volumes().find_map(|volume| requested_job(state, volume, node)).or_else(quarantine).or_else(due)
+    })?;
+    Some(job_of(state, moved, node, VolumeTask::Quarantine))
 }
 
+fn scheduled_backup(state: &VolumeClusterState, node: &str) -> Option<VolumeJob> {
+    let local = state.volumes.values().filter(|volume| volume.node == node);
+    let due = local.filter_map(|volume| Some((volume, due_target(state, volume)?)));
+    let (volume, target) = due.min_by_key(|(_, target)| !target.is_card())?;
+    Some(backup_job(state, volume, &target, false))
+}
+
+/// Returns a node's part in the pending request of a volume.
 fn requested_job(state: &VolumeClusterState, volume: &Volume, node: &str) -> Option<VolumeJob> {
     let request = state.record(&volume.name).pending(state.now)?;
-    let job =
-        |volume, task| VolumeJob { request: Some(request.id), ..job_of(state, volume, node, task) };
-    if let VolumeAction::Backup { target, force, .. } = &request.action {
-        let job = (volume.node == node).then(|| backup_job(state, volume, target, *force))?;
-        return Some(VolumeJob { request: Some(request.id), ..job });
-    }
-    let all = pending_restores(state, request.id);
-    let mut open: Vec<_> =
-        all.iter().filter(|it| it.request.stage == RestoreStage::Ordered).collect();
-    if open.is_empty() {
-        if let Some(moved) = all.iter().find(|it| it.awaits_verification(state, &it.request.stage))
-        {
-            return (moved.volume.node == node).then(|| job(moved.volume, VolumeTask::Verify));
+    let job = match &request.action {
+        VolumeAction::Backup { .. } if volume.node != node => return None,
+        VolumeAction::Backup { target, force, .. } => backup_job(state, volume, target, *force),
+        VolumeAction::Restore(_) => restore_job(state, request.id, node)?,
+    };
+    Some(VolumeJob { request: Some(request.id), ..job })
+}
+
+/// Returns a node's next job in a restore. First the destinations install the data, and then the
+/// boards that the volumes leave verify their directories.
+fn restore_job(state: &VolumeClusterState, request_id: u64, node: &str) -> Option<VolumeJob> {
+    let parts = pending_restores(state, request_id);
+    let mut to_install: Vec<_> =
+        parts.iter().filter(|part| part.request.stage == RestoreStage::Ordered).collect();
+
+    if to_install.is_empty() {
+        match parts.iter().find(|part| part.awaits_verification(state, &part.request.stage)) {
+            Some(moved) if moved.volume.node == node => {
+                return Some(job_of(state, moved.volume, node, VolumeTask::Verify));
+            }
+            Some(_) => return None,
+            // The old board failed before it could verify, so a repeated result completes the move.
+            None => to_install.extend(&parts),
         }
-        // The old board failed before it could verify, so a repeated result completes the move.
-        open.extend(&all);
     }
-    open.retain(|it| it.order.node == node);
-    let mut jobs = open.iter().map(|it| job(it.volume, VolumeTask::Restore(it.order.clone())));
+
+    let mut jobs = to_install.iter().filter(|part| part.order.node == node).map(|part| {
+        let task = VolumeTask::Restore(part.order.clone());
+        VolumeJob { request: Some(request_id), ..job_of(state, part.volume, node, task) }
+    });
     let first = jobs.next()?;
     Some(VolumeJob { restored_with: jobs.collect(), ..first })
 }
@@ -198,12 +228,17 @@ fn due_target(state: &VolumeClusterState, volume: &Volume) -> Option<BackupTarge
 /// Returns whether the schedule copies a volume. A released volume may have been excluded by its
 /// claim, and may have left its directory to a bound one.
 pub fn is_scheduled(state: &VolumeClusterState, volume: &Volume) -> bool {
-    let is_wanted = || volume.is_included || state.record(&volume.name).last_generation().is_some();
-    let has_directory = || {
-        state.bound_volumes().all(|it| (&it.node, &it.path) != (&volume.node, &volume.path))
-            && state.live_directory(volume).is_none_or(|it| it.state != DirectoryState::Missing)
-    };
-    volume.exclusion.is_none() && (!volume.is_released || (is_wanted() && has_directory()))
+    if volume.exclusion.is_some() {
+        return false;
+    }
+    if !volume.is_released {
+        return true;
+    }
+
+    let is_wanted = volume.is_included || state.record(&volume.name).last_generation().is_some();
+    is_wanted
+        && !state.bound_volumes().any(|other| other.is_at(&volume.node, &volume.path))
+        && state.live_directory(volume).is_none_or(|it| it.state != DirectoryState::Missing)
 }
 
 /// Returns the backup of a volume and its companions. They share the target, so that one server has
@@ -214,34 +249,51 @@ fn backup_job(
     target: &BackupTarget,
     force: bool,
 ) -> VolumeJob {
-    let is_outdated = |other: &&Volume| {
-        let repository = state.record(&other.name).repository(target);
-        repository.is_some_and(|it| {
-            it.is_outdated
-                && it.failure.as_ref().is_none_or(|it| it.kind == VolumeFailureKind::Inconsistent)
-        })
-    };
-    let follows_restore = apps::copied_together(state, volume).iter().any(is_outdated);
-    let job = |volume: &Volume, force, companions| {
-        let repository = state.record(&volume.name).repository(target);
-        let mut retention = retention::of(state, volume, target);
-        // An operator who tries one generation after the other must not lose the next one by that.
-        if follows_restore || repository.is_some_and(|repository| repository.is_outdated) {
-            retention.keep = u16::MAX;
-        }
-        let task = BackupTask {
-            target: target.clone(),
-            retention,
-            force,
-            successes: repository.map_or(0, |repository| repository.successes),
-            options: apps::copy_options(state, volume),
-            companions,
-        };
-        job_of(state, volume, &volume.node, VolumeTask::Backup(task))
-    };
-    let others = apps::copied_together(state, volume).into_iter().skip(1);
-    let others = others.filter(|other| !is_being_restored(state, &other.name));
-    job(volume, force, others.map(|other| job(other, false, Vec::new())).collect())
+    let group = apps::copied_together(state, volume);
+    let follows_restore = group
+        .iter()
+        .filter_map(|member| state.record(&member.name).repository(target))
+        .any(awaits_restored_data);
+
+    let mut companions = Vec::new();
+    for other in group.into_iter().skip(1).filter(|it| !is_being_restored(state, &it.name)) {
+        let task = backup_task(state, other, target, follows_restore);
+        companions.push(job_of(state, other, &other.node, VolumeTask::Backup(task)));
+    }
+
+    let task =
+        BackupTask { force, companions, ..backup_task(state, volume, target, follows_restore) };
+    job_of(state, volume, &volume.node, VolumeTask::Backup(task))
+}
+
+/// Returns whether a repository lacks the data of a restore, and no lasting failure is the cause.
+fn awaits_restored_data(repository: &Repository) -> bool {
+    repository.is_outdated
+        && (repository.failure.is_none()
+            || repository.has_failed_with(VolumeFailureKind::Inconsistent))
+}
+
+fn backup_task(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    target: &BackupTarget,
+    follows_restore: bool,
+) -> BackupTask {
+    let repository = state.record(&volume.name).repository(target);
+    let mut retention = retention::for_repository(state, volume, target);
+    // An operator who tries one generation after the other must not lose the next one by that.
+    if follows_restore || repository.is_some_and(|repository| repository.is_outdated) {
+        retention.keep = u16::MAX;
+    }
+
+    BackupTask {
+        target: target.clone(),
+        retention,
+        force: false,
+        successes: repository.map_or(0, |repository| repository.successes),
+        options: apps::copy_options(state, volume),
+        companions: Vec::new(),
+    }
 }
 
 /// Returns the ids of the other volumes of a volume's claim, and of all their states.

@@ -12,8 +12,9 @@ use crate::failure::{Context as _, Result};
 use crate::records::{BackupPolicy, RECORD_PREFIX};
 use crate::secrets::{self, ClusterKey, Keyring, STORE_DIRECTORY, SealedKeyring, StoreFacts};
 use crate::state::{self, VolumeClusterState, VolumeHost};
-use k3s_server_appliance::boards::{ReportRegistry, record};
+use k3s_server_appliance::boards::{ReportRegistry, ReportedBoard, record};
 use k3s_server_appliance::conditions::formatting::unix;
+use k3s_server_base::env::Env;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::hardware;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
@@ -49,13 +50,20 @@ pub fn conversion(state: &VolumeClusterState) -> Option<Conversion> {
 /// The state of the daemon's task.
 #[derive(Default)]
 pub struct Sealer {
-    /// The revision of the record, and the id of the token, with which decrypting has failed.
-    unreadable: Option<(i64, String)>,
+    /// The last attempt, if it has failed. It is not repeated with the same input.
+    unreadable: Option<DecryptionAttempt>,
+}
+
+/// The input of an attempt to decrypt the keyring with the token.
+#[derive(PartialEq, Eq)]
+struct DecryptionAttempt {
+    record_revision: i64,
+    token_id: String,
 }
 
 impl Sealer {
     /// Publishes this server's [`StoreFacts`], and makes the change that is due.
-    pub async fn round(
+    pub async fn iterate(
         &mut self,
         node: &Node,
         boards: &ReportRegistry,
@@ -96,6 +104,8 @@ impl Sealer {
         Ok(())
     }
 
+    /// Returns the write that is due, with its conversion if it makes one. The keyring is also
+    /// encrypted again after a change of the token or of the CA.
     fn decide(
         &mut self,
         node: &Node,
@@ -104,56 +114,77 @@ impl Sealer {
         policy: &BackupPolicy,
     ) -> Result<Option<(TxnRequest, Option<Conversion>)>> {
         let failed_before = self.unreadable.take();
-        let (reports, now) = (boards.all(), unix(node.env().clock.wall()));
+        let env = node.env();
+        let reports = boards.all();
+
         // The server of the older release may be the leader.
-        let has_old_server = || {
-            let servers = VolumeClusterState::new(&[], &reports, now).unwrap_or_default().boards;
-            servers.iter().any(VolumeHost::has_plain_secrets_only)
-        };
         let is_encrypted = policy.password.is_empty();
-        if node.status().role != Role::Leader && !(is_encrypted && has_old_server()) {
+        let is_responsible =
+            node.status().role == Role::Leader || (is_encrypted && has_old_server(&reports));
+        if !is_responsible {
             return Ok(None);
         }
+
         // Only the encryption depends on the volumes, whose running jobs it waits for.
         let keys = read_keys(node, !is_encrypted).cannot("read the datastore")?;
-        let state = VolumeClusterState::new(&keys, &reports, now)?;
-        let (env, key) = (node.env(), ClusterKey::beside(&ClientTarget::of(config))?);
+        let state = VolumeClusterState::new(&keys, &reports, unix(env.clock.wall()))?;
+        let conversion = conversion(&state);
+
+        let key = ClusterKey::beside(&ClientTarget::of(config))?;
         let Some(token) = token::load(env, &config.db_dir).cannot("read the token")? else {
             return Ok(None);
         };
-        let (token, conversion) = (token.password, conversion(&state));
-        let attempt = (state.sealed_revision, key.id_of(&token));
-        let keyring = match (state.keyring(&key), &state.sealed) {
-            (Ok(_), None) if conversion.is_none() => return Ok(None),
-            (Ok(_), Some(it)) if conversion.is_none() && it.token_id == attempt.1 => {
+        let token = token.password;
+        let token_id = key.id_of(&token);
+
+        let keyring = if let Ok(keyring) = state.keyring(&key) {
+            let is_token_current = state.sealed.as_ref().is_none_or(|it| it.token_id == token_id);
+            if conversion.is_none() && is_token_current {
                 return Ok(None);
             }
-            (Ok(keyring), _) => Some(keyring),
-            (Err(_), Some(_)) if failed_before.as_ref() == Some(&attempt) => None,
-            (Err(_), Some(record)) => recover(
-                record,
-                [token.clone()].into_iter().chain(token::former(env, &config.db_dir)),
-            ),
-            // A store puts the keyring back from its own files.
-            (Err(_), None) => return Ok(None),
+            keyring
+        } else {
+            // Without a record, a store puts the keyring back from its own files.
+            let Some(record) = &state.sealed else { return Ok(None) };
+            let attempt = DecryptionAttempt { record_revision: state.sealed_revision, token_id };
+            if failed_before.as_ref() != Some(&attempt)
+                && let Some(keyring) = recover(record, &token, env, &config.db_dir)
+            {
+                keyring
+            } else {
+                self.unreadable = Some(attempt);
+                return Ok(None);
+            }
         };
-        let Some(keyring) = keyring else {
-            self.unreadable = Some(attempt);
-            return Ok(None);
-        };
+
         let mut record = key.seal(&keyring, state.pending_password_changes());
         record.add_token(env, &key, &token, &keyring);
-        let policy = state.policy.clone().zip(conversion).map(|(policy, conversion)| {
-            let password = if conversion == Conversion::Decrypt { &keyring.current } else { "" };
-            // An older release must never derive its keys from an empty or a leaked secret.
-            BackupPolicy { password: password.into(), server_secret: secrets::random(), ..policy }
-        });
+        let policy = conversion.and_then(|it| converted_policy(&state, it, &keyring));
         Ok(Some((state.replacing_secrets(&record, policy.as_ref()), conversion)))
     }
 }
 
+fn has_old_server(reports: &[ReportedBoard]) -> bool {
+    let servers = VolumeClusterState::new(&[], reports, 0).unwrap_or_default().boards;
+    servers.iter().any(VolumeHost::has_plain_secrets_only)
+}
+
+fn converted_policy(
+    state: &VolumeClusterState,
+    conversion: Conversion,
+    keyring: &Keyring,
+) -> Option<BackupPolicy> {
+    let password = match conversion {
+        Conversion::Encrypt => String::new(),
+        Conversion::Decrypt => keyring.current.clone(),
+    };
+    // An older release must never derive its keys from an empty or a leaked secret.
+    Some(BackupPolicy { password, server_secret: secrets::random(), ..state.policy.clone()? })
+}
+
 fn read_keys(node: &Node, with_volumes: bool) -> std::result::Result<Vec<KeyValue>, StoreError> {
-    let (view, mut keys) = (node.store().read()?, Vec::new());
+    let view = node.store().read()?;
+    let mut keys = Vec::new();
     for prefix in if with_volumes { &state::PREFIXES[..] } else { &[state::OWN_PREFIX] } {
         view.visit(&objects::range_of(prefix), view.revision(), &mut |key, entry| {
             if with_volumes || !key.starts_with(RECORD_PREFIX.as_bytes()) {
@@ -165,7 +196,8 @@ fn read_keys(node: &Node, with_volumes: bool) -> std::result::Result<Vec<KeyValu
     Ok(keys)
 }
 
-/// Decrypts a record that was encrypted with another CA's key.
-fn recover(record: &SealedKeyring, mut tokens: impl Iterator<Item = Password>) -> Option<Keyring> {
+/// Decrypts a record of another CA with the current token, or else with a former one.
+fn recover(record: &SealedKeyring, current: &Password, env: &Env, dir: &Path) -> Option<Keyring> {
+    let mut tokens = [current.clone()].into_iter().chain(token::former(env, dir));
     tokens.find_map(|token| record.open_with_token(&token))
 }

@@ -204,8 +204,8 @@ impl ClusterKey {
 
     /// Returns a record with this keyring and these pending targets.
     pub fn seal(&self, keyring: &Keyring, pending: Vec<PendingChange>) -> SealedKeyring {
-        let (mut salt, mut bytes) =
-            ([0; SALT_BYTES], serde_json::to_vec(keyring).unwrap_or_default());
+        let mut salt = [0; SALT_BYTES];
+        let mut bytes = serde_json::to_vec(keyring).unwrap_or_default();
         host::env().entropy.fill(&mut salt);
         let (cipher, nonce) = self.cipher(&salt);
         let done = cipher.seal_in_place_append_tag(nonce, aead::Aad::empty(), &mut bytes);
@@ -258,7 +258,8 @@ mod tests {
     #[test]
     fn only_the_ca_key_or_the_token_decrypts_the_record() {
         let token = |text| Token::parse(text).unwrap().password;
-        let (key, keyring) = (ClusterKey::of("ca"), Keyring::new("written-down".into()));
+        let key = ClusterKey::of("ca");
+        let keyring = Keyring::new("written-down".into());
         let mut record = key.seal(&keyring, Vec::new());
         record.add_token(&host::env(), &key, &token("a-long-random-text"), &keyring);
         let stored = serde_json::to_string(&record).unwrap();

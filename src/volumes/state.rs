@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -105,6 +105,11 @@ impl Volume {
     /// Returns the name by which commands find it: its claim, unless another volume may have that.
     pub fn label(&self) -> &str {
         if self.is_released { &self.name } else { &self.claim }
+    }
+
+    /// Returns whether the volume's directory is this path on this node.
+    pub fn is_at(&self, node: &str, path: &Path) -> bool {
+        self.node == node && self.path == path
     }
 
     /// Returns the namespace of its claim.
@@ -245,6 +250,7 @@ impl VolumeClusterState {
     pub fn add(&mut self, stored: &KeyValue) -> Result<()> {
         let key = String::from_utf8_lossy(&stored.key);
         let value = &*stored.value;
+
         if let Some(name) = key.strip_prefix(RECORD_PREFIX) {
             let record = serde_json::from_slice(value).cannot(format!("read {key}"))?;
             self.records.insert(name.to_owned(), (record, stored.mod_revision));
@@ -265,12 +271,7 @@ impl VolumeClusterState {
         } else if key.starts_with(Pod::PREFIX) {
             match Pod::read(value) {
                 Some(pod) if pod.has_ended() => {}
-                Some(pod) => {
-                    let uid = Some(pod.metadata.uid.clone());
-                    let is_own =
-                        |it: &str| self.claims.get(it).is_some_and(|it| it.owning_pod == uid);
-                    self.users.push(ClaimUser::of(pod, Some(stored.clone()), is_own));
-                }
+                Some(pod) => self.add_pod(pod, stored),
                 None => self.unreadable_pods.push(key.into_owned()),
             }
         } else if let Some(workload) = Workload::read(value) {
@@ -280,12 +281,59 @@ impl VolumeClusterState {
         Ok(())
     }
 
+    fn add_pod(&mut self, pod: Pod, stored: &KeyValue) {
+        let uid = pod.metadata.uid.clone();
+        let user =
+            ClaimUser::of(pod, Some(stored.clone()), |claim| self.owning_pod(claim) == Some(&uid));
+        self.users.push(user);
+    }
+
+    /// Returns the UID of the pod whose ephemeral volume a claim is.
+    fn owning_pod(&self, claim: &str) -> Option<&String> {
+        self.claims.get(claim)?.owning_pod.as_ref()
+    }
+
+    /// Returns why a volume gets no backups, as [`Volume::exclusion`] and [`Volume::omission`].
+    /// `is_included` is the value of its annotation.
+    fn reasons_without_backup(
+        &self,
+        object: &PersistentVolume,
+        bound_claim: Option<&str>,
+        is_included: Option<bool>,
+    ) -> (Option<&'static str>, Option<Omission>) {
+        let is_ephemeral = bound_claim.is_some_and(|claim| self.owning_pod(claim).is_some());
+        let is_wanted = is_included.unwrap_or(object.is_local_path());
+
+        if is_included == Some(false) {
+            (Some("excluded by its annotation"), None)
+        } else if is_ephemeral && is_included.is_none() {
+            (Some("ephemeral"), None)
+        } else if object.is_released() && object.spec.reclaim_policy == "Delete" {
+            (Some(BEING_DELETED), None)
+        } else if object.spec.mode == "Block" {
+            (Some("a block device"), Some(Omission::BlockDevice))
+        } else if object.node(&self.nodes).is_none() {
+            // An exclusion would list the existing copies as old ones.
+            let keeps_copies = is_wanted && self.records.contains_key(&object.metadata.name);
+            let exclusion = if keeps_copies { None } else { Some("not tied to one node") };
+            (exclusion, Some(Omission::NoNode))
+        } else if is_wanted {
+            (None, None)
+        } else {
+            (Some("not a local-path volume"), Some(Omission::NotProvisioned))
+        }
+    }
+
+    /// Interprets a PersistentVolume. Returns `None` if it is not a directory on a board.
     fn volume(&self, stored: &KeyValue, object: &PersistentVolume) -> Option<Volume> {
-        let (name, path) = (object.metadata.name.clone(), object.path()?.into());
+        let name = object.metadata.name.clone();
+        let path = object.path()?.into();
         let claim = object.spec.claim.as_ref().map(|it| format!("{}/{}", it.namespace, it.name));
-        let bound = claim.as_deref().filter(|_| !object.is_released());
-        let (mut annotations, mut annotated_object) =
-            (BackupAnnotations::default(), format!("pv {name}"));
+        let bound = if object.is_released() { None } else { claim.as_deref() };
+
+        // The claim's annotations override those of the volume.
+        let mut annotations = BackupAnnotations::default();
+        let mut annotated_object = format!("pv {name}");
         annotations.apply(&annotated_object, &object.metadata.annotations);
         if let Some(claim) = bound {
             annotated_object = format!("-n {}", claim.replacen('/', " pvc ", 1));
@@ -295,31 +343,13 @@ impl VolumeClusterState {
             None => annotations.apply_remembered(&self.record(&name).claim_annotations),
         }
         let BackupAnnotations { is_included, is_pause_forbidden, excludes, invalid } = annotations;
-        let is_ephemeral = bound.and_then(|it| self.claims.get(it)?.owning_pod.as_ref()).is_some();
-        let (node, is_wanted) =
-            (object.node(&self.nodes), is_included.unwrap_or(object.is_local_path()));
-        let (exclusion, omission) = if is_included == Some(false) {
-            (Some("excluded by its annotation"), None)
-        } else if is_ephemeral && is_included.is_none() {
-            (Some("ephemeral"), None)
-        } else if object.is_released() && object.spec.reclaim_policy == "Delete" {
-            (Some(BEING_DELETED), None)
-        } else if object.spec.mode == "Block" {
-            (Some("a block device"), Some(Omission::BlockDevice))
-        } else if node.is_none() {
-            // An exclusion would list the existing copies as old ones.
-            let keeps_copies = is_wanted && self.records.contains_key(&name);
-            ((!keeps_copies).then_some("not tied to one node"), Some(Omission::NoNode))
-        } else if is_wanted {
-            (None, None)
-        } else {
-            (Some("not a local-path volume"), Some(Omission::NotProvisioned))
-        };
+
+        let (exclusion, omission) = self.reasons_without_backup(object, bound, is_included);
         Some(Volume {
-            omission: omission.filter(|_| bound.is_some()),
+            omission: if bound.is_some() { omission } else { None },
             claim: claim.unwrap_or_else(|| name.clone()),
             name,
-            node: node.unwrap_or_else(|| NO_NODE.to_owned()),
+            node: object.node(&self.nodes).unwrap_or_else(|| NO_NODE.to_owned()),
             path,
             created_at: object.metadata.creation_timestamp.as_ref().map_or(0, |it| it.seconds),
             exclusion,
@@ -410,7 +440,7 @@ impl VolumeClusterState {
         self.records.iter().any(|(name, (record, _))| {
             let board = self.volumes.get(name).and_then(|volume| self.board_of(&volume.node));
             let mut started = record.repositories.iter().filter(|it| it.is_running);
-            record.pending(self.now).is_some_and(|request| 0 < request.starts)
+            record.pending(self.now).is_some_and(|request| request.starts > 0)
                 || (board.is_some_and(|board| board.is_up)
                     && started.any(|it| self.now.abs_diff(it.attempted_at) < JOB_DURATION_MAX))
         })
@@ -447,7 +477,9 @@ impl VolumeClusterState {
         let TxnRequest { compare, success, .. } =
             swapping(self.policy_revision, Some(policy.unwrap_or(&BackupPolicy::default())));
         transaction.compare.extend(compare);
-        transaction.success.extend(success.into_iter().filter(|_| policy.is_some()));
+        if policy.is_some() {
+            transaction.success.extend(success);
+        }
         transaction
     }
 
@@ -466,24 +498,27 @@ impl VolumeClusterState {
     /// the datastore was restored, or the second target is new. The records may lack the newest
     /// ones.
     pub fn reading_server(&self) -> Option<&VolumeHost> {
-        let second = self.second_target();
-        let has_read = |board: &VolumeHost| {
-            self.survey_of(&board.node).is_some_and(|survey| {
-                let mut tried = survey.listed.iter().chain(survey.failures.iter().map(|it| &it.0));
-                let own = second.as_ref().filter(|it| self.is_served_by(it, &board.name));
-                survey.is_unsupported || own.is_none_or(|own| tried.any(|it| it == own))
-            })
-        };
-        let mut servers =
-            self.boards.iter().filter(|it| it.is_server && it.is_up && !it.lacks_surveys);
-        servers.find(|board| self.is_enabled() && !has_read(board))
+        if !self.is_enabled() {
+            return None;
+        }
+        self.boards
+            .iter()
+            .filter(|board| board.is_server && board.is_up && !board.lacks_surveys)
+            .find(|server| !self.has_read_copies(server))
+    }
+
+    fn has_read_copies(&self, server: &VolumeHost) -> bool {
+        let Some(survey) = self.survey_of(&server.node) else { return false };
+        let second_target = self.second_target().filter(|it| self.is_served_by(it, &server.name));
+        survey.is_unsupported || second_target.is_none_or(|target| survey.has_tried(&target))
     }
 
     /// Updates what changes without a write to the datastore.
     pub fn refresh(&mut self, reports: &[ReportedBoard], now: i64) {
         let view = RolloutView::of(reports);
         self.has_rollout = view.rollout.is_some();
-        (self.boards, self.now) = (boards(reports, &view), now);
+        self.boards = boards(reports, &view);
+        self.now = now;
     }
 
     /// Returns the volumes whose claims exist.
@@ -637,7 +672,8 @@ fn boards(reports: &[ReportedBoard], view: &RolloutView) -> Vec<VolumeHost> {
         reported.filter(|node| view.board(node).is_none()).unwrap_or(name).to_owned()
     };
     let servers = reports.iter().map(|report| {
-        let (name, jobs) = (&report.member.name, report.section::<VolumeJobs>());
+        let name = &report.member.name;
+        let jobs = report.section::<VolumeJobs>();
         let address = report.member.peer_urls.iter().find_map(|url| store_address(url));
         VolumeHost {
             name: name.clone(),
@@ -645,7 +681,7 @@ fn boards(reports: &[ReportedBoard], view: &RolloutView) -> Vec<VolumeHost> {
             is_server: true,
             is_up: report.has_reported && report.silent_for < silence::UNREACHABLE,
             silent_for: report.silent_for,
-            store: address.filter(|_| jobs.is_some() || !report.has_reported),
+            store: if jobs.is_some() || !report.has_reported { address } else { None },
             facts: report.section(),
             has_seen_policy: jobs.is_some(),
             member: report.member.id.get(),

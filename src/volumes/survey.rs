@@ -4,7 +4,11 @@
 //! Surveys make the records a cache: they rebuild what a restore of the datastore or a new cluster
 //! lacks, and drop what a new card has lost.
 
-use crate::protocol::{SessionRequest, SurveyFinding, SurveyJob, SurveyedTarget, VolumeTask};
+use std::collections::BTreeMap;
+
+use crate::protocol::{
+    SessionRequest, SurveyFinding, SurveyJob, SurveyedTarget, VolumeJob, VolumeTask,
+};
 use crate::records::{
     BackupTarget, BoardSurvey, DirectoryState, FOUND_WITHOUT_VOLUME, START_TIMEOUT, SURVEY_PREFIX,
     VolumeRecord,
@@ -38,38 +42,52 @@ fn targets(state: &VolumeClusterState, board: &VolumeHost) -> Vec<BackupTarget> 
 }
 
 /// Returns the targets of a board's next survey, or `None` if no survey is due.
-fn due(state: &VolumeClusterState, board: &VolumeHost) -> Option<Vec<BackupTarget>> {
-    let (request, mut targets) = (&state.survey_request, targets(state, board));
+fn due_targets(state: &VolumeClusterState, board: &VolumeHost) -> Option<Vec<BackupTarget>> {
+    let mut targets = targets(state, board);
+
+    let request = &state.survey_request;
     let is_recent = state.now.abs_diff(request.time) < START_TIMEOUT;
     if is_recent && is_awaited(state, board, request.serial) {
         return Some(targets);
     }
+
     if !state.is_enabled() || !board.is_up || board.lacks_surveys {
         return None;
     }
-    let last = state.surveys.get(&board.node).filter(|_| is_current(state, &board.node));
-    let Some(last) = last else { return Some(targets) };
-    let has_failed = |target: &BackupTarget| last.failures.iter().any(|(it, _)| it == target);
-    let is_new = |target: &BackupTarget| !last.listed.contains(target) && !has_failed(target);
-    let has_new_target = !last.is_unsupported && targets.iter().any(is_new);
+    if !is_current(state, &board.node) {
+        return Some(targets);
+    }
+
+    let last = state.surveys.get(&board.node)?;
+    let has_new_target = !last.is_unsupported && targets.iter().any(|it| !last.has_tried(it));
     if !has_new_target && state.now.abs_diff(last.time) < INTERVAL {
         return None;
     }
-    let has_surplus = |target: &BackupTarget| {
-        !last.unpruned.contains(target) && !retention::surplus(state, target).is_empty()
-    };
-    targets.retain(|target| is_new(target) || has_failed(target) || has_surplus(target));
+
+    targets.retain(|target| needs_listing(state, last, target));
     Some(targets)
+}
+
+/// Returns whether a periodic survey reads a target, because its content is unknown or some of its
+/// generations can be deleted.
+fn needs_listing(state: &VolumeClusterState, last: &BoardSurvey, target: &BackupTarget) -> bool {
+    if !last.listed.contains(target) || last.has_failed(target) {
+        return true;
+    }
+    !last.unpruned.contains(target) && !retention::surplus(state, target).is_empty()
 }
 
 /// Returns whether a board has a survey to make.
 pub fn is_due(state: &VolumeClusterState, board: &VolumeHost) -> bool {
-    due(state, board).is_some()
+    due_targets(state, board).is_some()
 }
 
 /// Returns whether a node may read a target's repositories, in order to list their generations.
 pub fn may_list(state: &VolumeClusterState, node: &str, target: &BackupTarget) -> bool {
-    state.board_of(node).and_then(|board| due(state, board)).is_some_and(|all| all.contains(target))
+    state
+        .board_of(node)
+        .and_then(|board| due_targets(state, board))
+        .is_some_and(|all| all.contains(target))
 }
 
 /// Returns whether a node may open this session in order to delete generations in its survey.
@@ -84,14 +102,18 @@ fn surveyed(
     board: &VolumeHost,
     target: BackupTarget,
 ) -> Option<SurveyedTarget> {
-    let listing = |(name, (record, _)): (&String, &(VolumeRecord, i64))| {
-        let repository = record.repository(&target)?;
-        // These never equal a digest, so the repository is read again.
-        let is_unknown = repository.unreadable.is_some()
-            || (repository.listing.is_empty() && !repository.generations.is_empty());
-        Some((name.clone(), format!("{}{}", repository.listing, if is_unknown { "?" } else { "" })))
-    };
-    let listings = state.records.iter().filter_map(listing).collect();
+    let mut listings = BTreeMap::new();
+    for (name, (record, _)) in &state.records {
+        let Some(repository) = record.repository(&target) else { continue };
+        let mut listing = repository.listing.clone();
+        let lacks_digest = listing.is_empty() && !repository.generations.is_empty();
+        if lacks_digest || repository.unreadable.is_some() {
+            // The result never equals a digest, so the repository is read again.
+            listing.push('?');
+        }
+        listings.insert(name.clone(), listing);
+    }
+
     Some(SurveyedTarget {
         store: board.store?,
         surplus: retention::surplus(state, &target),
@@ -102,60 +124,88 @@ fn surveyed(
 
 /// Returns the survey that a node has to make now.
 pub fn next(state: &VolumeClusterState, node: &str) -> Option<SurveyJob> {
-    let (board, request) = (state.board_of(node)?, &state.survey_request);
-    let targets: Vec<_> =
-        due(state, board)?.into_iter().filter_map(|it| surveyed(state, board, it)).collect();
-    let is_requested = is_awaited(state, board, request.serial);
-    let all: Vec<_> = state.volumes.values().cloned().chain(deleted_volumes(state)).collect();
+    let board = state.board_of(node)?;
+    let targets: Vec<_> = due_targets(state, board)?
+        .into_iter()
+        .filter_map(|target| surveyed(state, board, target))
+        .collect();
+
+    let mut volumes: Vec<_> =
+        state.volumes.values().cloned().chain(deleted_volumes(state)).collect();
     let configured = state.boards.iter().filter_map(|it| it.facts.as_ref()?.storage_path.clone());
-    let storage_paths = all
+    let storage_paths = volumes
         .iter()
-        .filter(|it| it.exclusion.is_none())
-        .filter_map(|it| Some(it.path.parent()?.to_owned()))
-        .chain(configured);
-    let has_directory = |name: &str| {
-        state
-            .record(name)
-            .directories
-            .iter()
-            .any(|it| it.node == node && it.state != DirectoryState::Missing)
-    };
+        .filter(|volume| volume.exclusion.is_none())
+        .filter_map(|volume| Some(volume.path.parent()?.to_owned()))
+        .chain(configured)
+        .collect();
+
     // Most deleted volumes have left nothing. The search of the storage paths finds what returns.
-    let known =
-        all.iter().filter(|it| state.volumes.contains_key(&it.name) || has_directory(&it.name));
-    let volumes = known.clone().filter(|it| {
-        it.exclusion.is_none()
-            || !state.record(&it.name).repositories.is_empty()
-            || has_directory(&it.name)
-    });
+    volumes.retain(|it| state.volumes.contains_key(&it.name) || has_directory_on(state, it, node));
+
+    Some(SurveyJob {
+        survey: new_survey(state, board, &targets),
+        volumes: directory_jobs(state, board, &volumes),
+        targets,
+        storage_paths,
+        known_volumes: volumes.into_iter().map(|volume| volume.name).collect(),
+    })
+}
+
+fn has_directory_on(state: &VolumeClusterState, volume: &Volume, node: &str) -> bool {
+    let directories = &state.record(&volume.name).directories;
+    directories.iter().any(|it| it.node == node && it.state != DirectoryState::Missing)
+}
+
+/// Returns the jobs that list the directories of these volumes on a board, each with whether the
+/// operator wants its files examined.
+fn directory_jobs(
+    state: &VolumeClusterState,
+    board: &VolumeHost,
+    volumes: &[Volume],
+) -> Vec<(VolumeJob, bool)> {
+    let request = &state.survey_request;
+    let is_requested = is_awaited(state, board, request.serial);
     let being_read = retention::being_read(state);
-    let volumes = volumes.map(|volume| {
-        let mut job = schedule::job_of(state, volume, node, VolumeTask::List);
-        if !being_read.contains(&volume.name) {
-            job.forgotten_directories.clone_from(&state.record(&volume.name).forgotten_directories);
+
+    let mut jobs = Vec::new();
+    for volume in volumes {
+        let record = state.record(&volume.name);
+        let has_data =
+            !record.repositories.is_empty() || has_directory_on(state, volume, &board.node);
+        if volume.exclusion.is_some() && !has_data {
+            continue;
         }
-        (job, is_requested && request.volumes.contains(&volume.name))
-    });
-    let last = state.surveys.get(node).filter(|last| last.member == board.member);
-    let mut unpruned = last.map(|last| last.unpruned.clone()).unwrap_or_default();
-    unpruned.retain(|target| targets.iter().all(|it| it.target != *target));
-    let survey = BoardSurvey {
+
+        let mut job = schedule::job_of(state, volume, &board.node, VolumeTask::List);
+        if !being_read.contains(&volume.name) {
+            job.forgotten_directories.clone_from(&record.forgotten_directories);
+        }
+        jobs.push((job, is_requested && request.volumes.contains(&volume.name)));
+    }
+    jobs
+}
+
+/// Returns the record of a survey that begins now. The board adds its results for `targets`.
+fn new_survey(
+    state: &VolumeClusterState,
+    board: &VolumeHost,
+    targets: &[SurveyedTarget],
+) -> BoardSurvey {
+    let last = state.surveys.get(&board.node).filter(|last| last.member == board.member);
+    let BoardSurvey { listed, mut unpruned, .. } = last.cloned().unwrap_or_default();
+    unpruned.retain(|target| targets.iter().all(|surveyed| surveyed.target != *target));
+
+    BoardSurvey {
         membership: state.membership(),
         can_verify: true,
         unpruned,
-        serial: request.serial,
+        serial: state.survey_request.serial,
         time: state.now,
         member: board.member,
-        listed: last.map(|last| last.listed.clone()).unwrap_or_default(),
+        listed,
         ..BoardSurvey::default()
-    };
-    Some(SurveyJob {
-        survey,
-        volumes: volumes.collect(),
-        targets,
-        storage_paths: storage_paths.collect(),
-        known_volumes: known.map(|it| it.name.clone()).collect(),
-    })
+    }
 }
 
 /// Returns the volumes that only a record describes, as far as a survey needs them.
@@ -179,31 +229,24 @@ pub fn apply(
     node: &str,
     finding: SurveyFinding,
 ) -> Option<(String, VolumeRecord)> {
-    let record_of = |name: &str| {
-        let mut record = state.record(name).clone();
-        if !state.volumes.contains_key(name) && !state.records.contains_key(name) {
-            record.expires_at = Some(FOUND_WITHOUT_VOLUME);
-        }
-        record
-    };
     match finding {
         SurveyFinding::Directories { volume: name, claim, mut found } => {
-            let mut record = record_of(&name);
+            let mut record = record_for_finding(state, &name);
             found.truncate(DIRECTORIES_MAX);
             record.set_directories(node, &found);
+
             let Some(volume) = state.volumes.get(&name) else {
+                if !is_file_name(&name) {
+                    return None;
+                }
                 if record.claim.is_empty() {
                     record.claim = claim;
                 }
-                return is_file_name(&name).then_some((name, record));
+                return Some((name, record));
             };
-            let can_be_copied = |record: &VolumeRecord| {
-                let own = record.directory(&volume.node, &volume.path)?;
-                let is_newest = history::lacks(&own.past, &record.generations()).is_none();
-                Some(own.state == DirectoryState::Present && is_newest)
-            };
-            if (can_be_copied(state.record(&name)), can_be_copied(&record))
-                == (Some(false), Some(true))
+
+            if can_be_copied(volume, state.record(&name)) == Some(false)
+                && can_be_copied(volume, &record) == Some(true)
             {
                 jobs::clear_directory_failures(&mut record);
             }
@@ -212,7 +255,7 @@ pub fn apply(
             Some((name, record))
         }
         SurveyFinding::Repository { volume: name, target, recorded, content } => {
-            let mut record = record_of(&name);
+            let mut record = record_for_finding(state, &name);
             let listing = record.repository(&target).map_or("", |it| &it.listing);
             if listing != recorded.trim_end_matches('?') || !may_list(state, node, &target) {
                 return None;
@@ -221,8 +264,8 @@ pub fn apply(
             let repository = record.repository_mut(&target);
             match content {
                 Ok(content) => {
-                    (repository.generations, repository.listing) =
-                        (content.generations, content.listing);
+                    repository.generations = content.generations;
+                    repository.listing = content.listing;
                     repository.unreadable = None;
                     if record.claim.is_empty() {
                         // Only the notice on an unreadable repository can have been dismissed.
@@ -235,6 +278,23 @@ pub fn apply(
             Some((name, record))
         }
     }
+}
+
+/// Returns a copy of a volume's record, or a new record for data that the cluster did not know.
+fn record_for_finding(state: &VolumeClusterState, name: &str) -> VolumeRecord {
+    let mut record = state.record(name).clone();
+    if !state.volumes.contains_key(name) && !state.records.contains_key(name) {
+        record.expires_at = Some(FOUND_WITHOUT_VOLUME);
+    }
+    record
+}
+
+/// Returns whether a volume's directory has files and descends from all generations; `None` if the
+/// record does not describe that directory.
+fn can_be_copied(volume: &Volume, record: &VolumeRecord) -> Option<bool> {
+    let directory = record.directory(&volume.node, &volume.path)?;
+    let is_newest = history::lacks(&directory.past, &record.generations()).is_none();
+    Some(directory.state == DirectoryState::Present && is_newest)
 }
 
 /// The number of directories of one volume that a board can report.

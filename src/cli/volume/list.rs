@@ -12,7 +12,7 @@ use k3s_server_appliance::conditions::formatting::{one_line, size, span, to_the_
 use k3s_server_appliance::conditions::{VolumeCopy, VolumeOverview};
 use k3s_server_base::fix_steps;
 use k3s_server_volumes::choice::{self, Choice};
-use k3s_server_volumes::records::Generation;
+use k3s_server_volumes::records::{Generation, Repository};
 use k3s_server_volumes::restore::advice::VolumeRestore;
 use k3s_server_volumes::restore::command::{self, RestoreCommand};
 use k3s_server_volumes::state::VolumeClusterState;
@@ -53,41 +53,40 @@ pub(super) fn volumes(
         });
         return Ok(writeln!(out, "{json:#}")?);
     }
-    let label = |name: &str| match state.volumes.get(name) {
-        Some(volume) => one_line(volume.label()),
-        None if state.record(name).claim.is_empty() => one_line(name),
-        None => one_line(&state.record(name).claim),
-    };
-    let mut old = BTreeMap::<String, u64>::new();
+
+    let mut old_bytes = BTreeMap::<String, u64>::new();
     for copy in old_copies::freeable(state) {
-        *old.entry(label(&copy.volume)).or_default() += copy.bytes;
+        *old_bytes.entry(label(state, &copy.volume)).or_default() += copy.bytes;
     }
-    let mut seen = BTreeSet::new();
-    let claims = report
-        .volumes
-        .iter()
-        .map(|it| (label(&it.name), it))
-        .filter(|it| seen.insert(it.0.clone()));
-    let rows: Vec<_> =
-        claims.map(|(label, it)| row(state, it, old.get(&label).copied(), label)).collect();
+
+    // The deleted volumes of a claim share the row of its present one, which comes first.
+    let mut labels = BTreeSet::new();
+    let mut rows = Vec::new();
+    for volume in &report.volumes {
+        let label = label(state, &volume.name);
+        let is_first = labels.insert(label.clone());
+        if is_first {
+            rows.push(row(state, volume, old_bytes.get(&label).copied(), label));
+        }
+    }
     table::draw(["CLAIM", "NODE", "COPY ON", "AGE", "SIZE", "KEPT", "OLD COPIES"], &rows, out)?;
-    for volume in report
-        .volumes
-        .iter()
-        .filter(|it| state.is_enabled() && !it.node.is_empty() && !it.note.is_empty())
-    {
-        writeln!(out, "{}: {}", label(&volume.name), volume.note)?;
+
+    for volume in &report.volumes {
+        if state.is_enabled() && !volume.node.is_empty() && !volume.note.is_empty() {
+            writeln!(out, "{}: {}", label(state, &volume.name), volume.note)?;
+        }
     }
-    if !old.is_empty() {
+    if !old_bytes.is_empty() {
         writeln!(
             out,
             "`k3s-server volume list CLAIM` shows old copies, and `k3s-server volume forget CLAIM` deletes them."
         )?;
     }
-    for line in remarks(state) {
+    for line in unreadable_repositories(state) {
         writeln!(out, "{}", one_line(&line))?;
     }
     writeln!(out, "{}", describe_policy(state))?;
+
     for condition in &report.conditions {
         let severity = condition.severity.word().to_uppercase();
         writeln!(
@@ -98,6 +97,15 @@ pub(super) fn volumes(
         )?;
     }
     Ok(())
+}
+
+/// Returns the name by which commands find an existing or deleted volume.
+fn label(state: &VolumeClusterState, name: &str) -> String {
+    match state.volumes.get(name) {
+        Some(volume) => one_line(volume.label()),
+        None if state.record(name).claim.is_empty() => one_line(name),
+        None => one_line(&state.record(name).claim),
+    }
 }
 
 fn row(
@@ -127,13 +135,16 @@ fn row(
 }
 
 /// Returns a line for each repository that cannot be read.
-fn remarks(state: &VolumeClusterState) -> Vec<String> {
+fn unreadable_repositories(state: &VolumeClusterState) -> Vec<String> {
     let mut lines = Vec::new();
     for (name, (record, _)) in &state.records {
-        lines.extend(record.repositories.iter().filter_map(|repository| {
-            let (target, cause) = (&repository.target, repository.unreadable.as_ref()?);
-            state.has_target(target).then(|| format!("{name} on {target} cannot be read: {cause}"))
-        }));
+        for Repository { target, unreadable, .. } in &record.repositories {
+            if let Some(cause) = unreadable
+                && state.has_target(target)
+            {
+                lines.push(format!("{name} on {target} cannot be read: {cause}"));
+            }
+        }
     }
     lines
 }
@@ -165,6 +176,24 @@ fn generations<'a>(state: &'a VolumeClusterState, name: &str) -> Vec<(&'a Genera
     let mut all: Vec<_> = all.map(|(one, target)| (one, one_line(&target.to_string()))).collect();
     all.sort_by_key(|(generation, _)| generation.number);
     all
+}
+
+fn generation_rows(state: &VolumeClusterState, name: &str) -> Vec<[String; 4]> {
+    let generations = generations(state, name);
+    let mut rows = Vec::new();
+    for (Generation { number, id, time, bytes, is_unverified, .. }, target) in &generations {
+        let mut label = number.to_string();
+        let is_ambiguous =
+            generations.iter().any(|(other, _)| other.number == *number && other.id != *id);
+        if is_ambiguous {
+            label += &format!(" (id:{id})");
+        }
+        if *is_unverified {
+            label += " (unverified)";
+        }
+        rows.push([label, to_the_minute(*time), target.clone(), size(*bytes)]);
+    }
+    rows
 }
 
 fn as_json(state: &VolumeClusterState, name: &str) -> Json {
@@ -202,23 +231,13 @@ pub(super) fn history(
         json["other_volumes"] = names[1..].iter().map(|name| as_json(state, name)).collect();
         return Ok(writeln!(out, "{json:#}")?);
     }
+
     for name in names {
         if name != first {
             writeln!(out, "\nThe claim has also had the volume {}:", one_line(name))?;
         }
-        let all = generations(state, name);
-        let rows = all.iter().map(|(one, target)| {
-            let is_tied = all.iter().any(|(it, _)| it.number == one.number && it.id != one.id);
-            let id = if is_tied { format!(" (id:{})", one.id) } else { String::new() };
-            let mark = if one.is_unverified { " (unverified)" } else { "" };
-            [
-                format!("{}{id}{mark}", one.number),
-                to_the_minute(one.time),
-                target.clone(),
-                size(one.bytes),
-            ]
-        });
-        table::draw(["GENERATION", "TIME", "COPY ON", "SIZE"], &rows.collect::<Vec<_>>(), out)?;
+        table::draw(["GENERATION", "TIME", "COPY ON", "SIZE"], &generation_rows(state, name), out)?;
+
         for found in choice::everything(state, name).iter().filter(|it| it.directory().is_some()) {
             let is_used = state.bound_volumes().any(|volume| found.is_live_directory_of(volume));
             let label = if is_used { "In use" } else { "Not in use" };

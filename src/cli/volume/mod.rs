@@ -372,9 +372,10 @@ async fn print_password(
 /// Reads the first line of a file, or of standard input.
 fn read_password(file: &Path) -> Result<String, CommandFailure> {
     let mut text = String::new();
-    let read = match file == "-" {
-        true => io::stdin().read_line(&mut text).map(drop),
-        false => fs::read_to_string(file).map(|all| text = all),
+    let read = if file == "-" {
+        io::stdin().read_line(&mut text).map(drop)
+    } else {
+        fs::read_to_string(file).map(|all| text = all)
     };
     read.map_err(|error| failed(format!("cannot read {}: {error}", file.display())))?;
     let password = text.lines().next().map(str::trim).filter(|line| !line.is_empty());
@@ -403,15 +404,31 @@ async fn adopt(
     let all = state.records.iter().filter(|(name, _)| !state.volumes.contains_key(*name));
     let all = all.flat_map(|(_, (record, _))| &record.repositories);
     let mut there = all.filter(|it| second.is_none_or(|second| *second == it.target));
-    match there.any(|it| it.unreadable.is_none() && !it.generations.is_empty()) {
-        true => Ok(writeln!(
-            out,
-            "Install each app, and run `k3s-server volume restore --namespace NAME --restart`.\n\
-                 New copies get this cluster's own password, not the one that you typed. Keep both."
-        )?),
-        false => Err(failed("no repository of another cluster opens with this password").fix(
+    if !there.any(|it| it.unreadable.is_none() && !it.generations.is_empty()) {
+        return Err(failed("no repository of another cluster opens with this password").fix(
             "check the password, and that the directory is the one that contains the repositories",
-        )),
+        ));
+    }
+
+    Ok(writeln!(
+        out,
+        "Install each app, and run `k3s-server volume restore --namespace NAME --restart`.\n\
+                 New copies get this cluster's own password, not the one that you typed. Keep both."
+    )?)
+}
+
+impl EnableArgs {
+    /// Returns the change of the second target: `Some(None)` removes it, and `None` leaves it.
+    fn second_target(&self) -> Option<Option<BackupTarget>> {
+        if self.disk.is_some() {
+            Some(self.disk.clone())
+        } else if self.s3 {
+            Some(Some(BackupTarget::S3))
+        } else if self.no_second_target {
+            Some(None)
+        } else {
+            None
+        }
     }
 }
 
@@ -421,14 +438,14 @@ async fn enable(
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
     let adopted = args.password_file.as_deref().map(read_password).transpose()?;
-    let second = args.disk.or(args.s3.then_some(BackupTarget::S3));
-    let second_target = (second.is_some() || args.no_second_target).then_some(second);
+    let second_target = args.second_target();
     let before = VolumeClusterState::read(datastore, false).await?;
     if let Some(Some(BackupTarget::Disk { server, .. })) = &second_target
         && !before.has_target(&BackupTarget::Server(server.clone()))
     {
         return Err(failed(format!("no server is named {server:?}")));
     }
+
     let change = PolicyChange {
         is_enabled: true,
         interval_seconds: args.every,
@@ -443,10 +460,11 @@ async fn enable(
     if let Some(adopted) = adopted {
         adopt(datastore, &adopted, out).await?;
     }
+
     let state = VolumeClusterState::read(datastore, false).await?;
     writeln!(out, "{}", list::describe_policy(&state))?;
     let dropped = before.policy.map_or(0, |earlier| retention::dropped_since(&state, earlier));
-    if 0 < dropped {
+    if dropped > 0 {
         writeln!(
             out,
             "The next backups delete {dropped} of the existing generations, unless you change --keep again."

@@ -21,8 +21,21 @@ pub(super) enum BackupPurpose {
     AfterRestore,
 }
 
+/// One backup of a volume.
+struct Attempt {
+    target: BackupTarget,
+    result: Result<()>,
+}
+
+impl Attempt {
+    /// Returns whether no attempt on `target` has to follow. One copy on a card is enough.
+    fn settles(&self, target: &BackupTarget) -> bool {
+        self.target == *target || (self.result.is_ok() && self.target.is_card() == target.is_card())
+    }
+}
+
 /// The attempts of one volume.
-type Attempts = Vec<(BackupTarget, Result<()>)>;
+type Attempts = Vec<Attempt>;
 
 impl<A: ClusterAccess> Operator<A> {
     /// Backs up one claim or all of them.
@@ -52,17 +65,19 @@ impl<A: ClusterAccess> Operator<A> {
         names: &[String],
         purpose: BackupPurpose,
     ) -> Result<()> {
-        self.copy(names, purpose, &|attempts| attempts.into_iter().try_for_each(|it| it.1)).await
+        self.copy(names, purpose, &|attempts| attempts.into_iter().try_for_each(|it| it.result))
+            .await
     }
 
     /// Backs up volumes before they leave their node, or before the server `leaving` leaves the
     /// cluster. One copy that stays reachable is enough.
     pub async fn last_copy(&mut self, names: &[String], leaving: Option<&str>) -> Result<()> {
         self.copy(names, BackupPurpose::Copy, &|attempts| {
-            let staying =
-                attempts.into_iter().filter(|it| leaving.is_none() || it.0.server() != leaving);
+            let staying = attempts
+                .into_iter()
+                .filter(|it| leaving.is_none() || it.target.server() != leaving);
             let none = || Err(VolumeFailure::other("no target would remain to hold a copy"));
-            staying.map(|it| it.1).min_by_key(Result::is_err).unwrap_or_else(none)
+            staying.map(|it| it.result).min_by_key(Result::is_err).unwrap_or_else(none)
         })
         .await
     }
@@ -77,29 +92,20 @@ impl<A: ClusterAccess> Operator<A> {
     ) -> Result<()> {
         let mut attempts = BTreeMap::<String, Attempts>::new();
         let mut state = self.read().await?;
-        loop {
-            let volumes = names.iter().filter_map(|name| state.volumes.get(name));
-            let all = volumes.flat_map(|it| {
-                targets(&state, it).into_iter().flatten().map(|to| (it.name.clone(), to))
-            });
-            let open = all.filter(|(name, target)| {
-                let is_done = |(to, result): &(BackupTarget, Result<()>)| {
-                    to == target || (result.is_ok() && to.is_card() == target.is_card())
-                };
-                !attempts.get(name).is_some_and(|made| made.iter().any(is_done))
-            });
-            let Some((name, target)) = open.min_by_key(|(_, target)| !target.is_card()) else {
-                break;
-            };
+
+        while let Some((name, target)) = next_backup(&state, names, &attempts) {
             let action = VolumeAction::Backup {
                 target: target.clone(),
                 force: purpose == BackupPurpose::Force,
                 follows_restore: purpose == BackupPurpose::AfterRestore,
             };
             let result = self.request(&[(name.clone(), action)]).await;
+
             let before = std::mem::replace(&mut state, self.read().await?);
             for (other, repository) in companions(&before, &state, &name, &target) {
-                if let Some(made) = repository.newest().filter(|_| repository.failure.is_none()) {
+                if repository.failure.is_none()
+                    && let Some(made) = repository.newest()
+                {
                     self.access.print(&format!(
                         "{}: generation {} ({}) is on {target}",
                         other.claim,
@@ -108,23 +114,46 @@ impl<A: ClusterAccess> Operator<A> {
                     ));
                 }
                 let result = repository.failure.clone().map_or(Ok(()), Err);
-                attempts.entry(other.name.clone()).or_default().push((target.clone(), result));
+                attempts
+                    .entry(other.name.clone())
+                    .or_default()
+                    .push(Attempt { target: target.clone(), result });
             }
-            attempts.entry(name).or_default().push((target, result));
+            attempts.entry(name).or_default().push(Attempt { target, result });
         }
+
         let mut failures = Vec::new();
         for name in names {
             let volume = command::existing(&state, name)?;
             let mut made = attempts.remove(name).unwrap_or_default();
             // Another server may have taken the place of a receiver that has failed.
-            let has_receiver =
-                made.iter().any(|(target, result)| target.is_card() && result.is_ok());
-            made.retain(|(target, result)| result.is_ok() || !target.is_card() || !has_receiver);
-            let result = targets(&state, volume).and_then(|_| judge(made));
-            failures.extend(result.err().map(|failure| failure.of(volume.label())));
+            if made.iter().any(|attempt| attempt.target.is_card() && attempt.result.is_ok()) {
+                made.retain(|attempt| attempt.result.is_ok() || !attempt.target.is_card());
+            }
+            if let Err(failure) = targets(&state, volume).and_then(|_| judge(made)) {
+                failures.push(failure.of(volume.label()));
+            }
         }
         VolumeFailure::check_all(&failures)
     }
+}
+
+/// Returns the volume and the target of the next backup to attempt. Cards come first.
+fn next_backup(
+    state: &VolumeClusterState,
+    names: &[String],
+    attempts: &BTreeMap<String, Attempts>,
+) -> Option<(String, BackupTarget)> {
+    let mut remaining = Vec::new();
+    for volume in names.iter().filter_map(|name| state.volumes.get(name)) {
+        let made = attempts.get(&volume.name).map(Vec::as_slice).unwrap_or_default();
+        for target in targets(state, volume).unwrap_or_default() {
+            if !made.iter().any(|attempt| attempt.settles(&target)) {
+                remaining.push((volume.name.clone(), target));
+            }
+        }
+    }
+    remaining.into_iter().min_by_key(|(_, target)| !target.is_card())
 }
 
 /// Returns the targets of a requested backup, or the reason why none can be made.
@@ -148,10 +177,16 @@ fn companions<'a>(
     name: &str,
     target: &BackupTarget,
 ) -> Vec<(&'a Volume, &'a Repository)> {
-    let time =
-        |state: &VolumeClusterState| Some(state.record(name).repository(target)?.attempted_at);
-    let volume = state.volumes.get(name).filter(|_| time(state) != time(before));
-    let others = volume.into_iter().flat_map(|it| apps::copied_together(state, it)).skip(1);
-    let all = others.filter_map(|it| Some((it, state.record(&it.name).repository(target)?)));
-    all.filter(|(_, repository)| Some(repository.attempted_at) == time(state)).collect()
+    let Some(volume) = state.volumes.get(name) else { return Vec::new() };
+    let attempted_at = state.record(name).repository(target).map(|it| it.attempted_at);
+    if attempted_at == before.record(name).repository(target).map(|it| it.attempted_at) {
+        return Vec::new();
+    }
+
+    apps::copied_together(state, volume)
+        .into_iter()
+        .skip(1)
+        .filter_map(|other| Some((other, state.record(&other.name).repository(target)?)))
+        .filter(|(_, repository)| Some(repository.attempted_at) == attempted_at)
+        .collect()
 }

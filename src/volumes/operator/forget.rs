@@ -21,6 +21,16 @@ pub struct ForgetCommand {
 }
 
 impl ForgetCommand {
+    /// Returns whether the command names a copy beyond doubt. The name of a claim is not enough for
+    /// an unknown volume, because the cluster that made the copy may still use such a claim.
+    fn names_exactly(&self, state: &VolumeClusterState, copy: &OldCopy) -> bool {
+        if self.at.is_some() {
+            return true;
+        }
+        let Some(name) = &self.claim else { return false };
+        *name == copy.volume || state.volumes.contains_key(&copy.volume)
+    }
+
     fn select(&self, state: &VolumeClusterState) -> Result<Vec<OldCopy>> {
         let Some(text) = &self.claim else { return Ok(old_copies::freeable(state)) };
         if let Some(number) = self.at {
@@ -51,15 +61,15 @@ impl<A: ClusterAccess> Operator<A> {
         self.refresh(&[]).await?;
         let state = self.read().await?;
         let mut all = command.select(&state)?;
-        // The cluster that made an adopted copy may still use a claim of the same name.
-        let is_named = |it: &OldCopy| {
-            let names =
-                |text: &String| *text == it.volume || state.volumes.contains_key(&it.volume);
-            command.at.is_some() || command.claim.as_ref().is_some_and(names)
-        };
-        for kept in all.extract_if(.., |it| it.is_adopted && !is_named(it)) {
-            self.access.print(&format!("Keeping {kept}, which another cluster may have made; to delete it, run `k3s-server volume forget {}`", kept.volume));
+
+        for kept in all.extract_if(.., |it| it.is_adopted && !command.names_exactly(&state, it)) {
+            self.access.print(&format!(
+                "Keeping {kept}, which another cluster may have made; to delete it, run \
+                 `k3s-server volume forget {}`",
+                kept.volume
+            ));
         }
+
         let offered = state.bound_volumes().flat_map(|it| choice::predecessors(&state, it));
         let offered = BTreeSet::from_iter(offered.map(|it| it.volume));
         for copy in &all {
@@ -77,37 +87,49 @@ impl<A: ClusterAccess> Operator<A> {
     }
 
     /// Deletes old copies, and waits for those that are reachable.
-    pub async fn forget(&mut self, all: &[OldCopy]) -> Result<()> {
-        let mut state = self.read().await?;
-        let deleted: Vec<_> = all.iter().filter(|it| !it.is_only_listed(&state)).collect();
-        let names = Vec::from_iter(BTreeSet::from_iter(all.iter().map(|it| it.volume.clone())));
+    pub async fn forget(&mut self, copies: &[OldCopy]) -> Result<()> {
+        let state = self.read().await?;
+        let deletable: Vec<_> = copies.iter().filter(|it| !it.is_only_listed(&state)).collect();
+
+        let names = Vec::from_iter(BTreeSet::from_iter(copies.iter().map(|it| it.volume.clone())));
         self.change_each(&names, &|_, changes, name| {
-            all.iter()
-                .filter(|it| it.volume == name)
-                .for_each(|it| it.forget(changes.record(name)));
+            for copy in copies.iter().filter(|copy| copy.volume == name) {
+                copy.forget(changes.record(name));
+            }
         })
         .await?;
         self.refresh(&[]).await?;
-        let (mut waiting, mut changed_at) = (deleted.clone(), self.read().await?.now);
-        while !waiting.is_empty() {
-            let before = waiting.len();
-            state = self.poll().await?;
-            waiting.retain(|it| it.exists(&state) && it.obstacle(&state).is_none());
-            if waiting.len() < before {
-                changed_at = state.now;
-            } else if SURVEY_TIMEOUT < state.now.abs_diff(changed_at) {
-                let message = format!("the boards have not yet deleted {}", waiting[0]);
-                let fix = "look for the cause in `journalctl -u 'k3s-server-volume-*'` on that board, and repeat the command";
-                return Err(VolumeFailure::other(message).with_fix(fix));
-            }
-        }
-        let (left, gone): (Vec<&OldCopy>, Vec<_>) =
-            deleted.into_iter().partition(|it| it.exists(&state));
-        self.access
-            .print(&format!("Deleted about {}.", size(gone.iter().map(|it| it.bytes).sum())));
-        for cause in BTreeSet::from_iter(left.iter().filter_map(|it| it.obstacle(&state))) {
+        let state = self.wait_for_deletion(deletable.clone()).await?;
+
+        let (remaining, deleted): (Vec<&OldCopy>, Vec<_>) =
+            deletable.into_iter().partition(|copy| copy.exists(&state));
+        let freed = size(deleted.iter().map(|copy| copy.bytes).sum());
+        self.access.print(&format!("Deleted about {freed}."));
+        for cause in BTreeSet::from_iter(remaining.iter().filter_map(|it| it.obstacle(&state))) {
             self.access.print(&format!("More is deleted as soon as it is reachable: {cause}"));
         }
         Ok(())
+    }
+
+    /// Waits until each copy is deleted or unreachable, and returns the state at that time.
+    async fn wait_for_deletion(&mut self, mut copies: Vec<&OldCopy>) -> Result<VolumeClusterState> {
+        let mut state = self.read().await?;
+        let mut progressed_at = state.now;
+
+        while !copies.is_empty() {
+            let count_before = copies.len();
+            state = self.poll().await?;
+            copies.retain(|copy| copy.exists(&state) && copy.obstacle(&state).is_none());
+
+            if copies.len() < count_before {
+                progressed_at = state.now;
+            } else if state.now.abs_diff(progressed_at) > SURVEY_TIMEOUT {
+                let message = format!("the boards have not yet deleted {}", copies[0]);
+                let fix = "look for the cause in `journalctl -u 'k3s-server-volume-*'` on that \
+                           board, and repeat the command";
+                return Err(VolumeFailure::other(message).with_fix(fix));
+            }
+        }
+        Ok(state)
     }
 }

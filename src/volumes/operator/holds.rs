@@ -42,7 +42,8 @@ fn affected<'a>(
     state: &'a VolumeClusterState,
     command: &RestoreCommand,
 ) -> Result<Vec<&'a Volume>> {
-    let (mut stopped, mut refused) = (Vec::new(), Vec::new());
+    let mut stopped = Vec::new();
+    let mut refused = Vec::new();
     for volume in command.volumes(state)? {
         let app = apps::restored_together(state, volume);
         match (VolumeRestore { state, volume, command }).plan(&RestoreProgress::default()) {
@@ -61,6 +62,53 @@ fn affected<'a>(
     Ok([stopped, refused].concat())
 }
 
+fn has_other_app_in_namespace(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    among: &[&Volume],
+) -> bool {
+    let app = apps::restored_together(state, volume);
+    let mut neighbours = among.iter().filter(|other| other.namespace() == volume.namespace());
+    neighbours.any(|neighbour| app.iter().all(|member| member.name != neighbour.name))
+}
+
+/// Stops as many pods of these volumes as fit into one transaction. Returns whether any pod has yet
+/// to end, and fails if that has taken too long since `began`.
+fn stop_some_pods(
+    state: &VolumeClusterState,
+    changes: &mut VolumeChanges<'_>,
+    names: &[String],
+    began: i64,
+) -> Result<bool> {
+    let volumes = names.iter().filter_map(|name| state.volumes.get(name));
+    let mut pods: Vec<_> = volumes.flat_map(|it| apps::pods_on(state, it, &it.node)).collect();
+    let running = pods.iter().filter(|user| user.pod.metadata.deletion_timestamp.is_none());
+    for pod in running.take(VOLUMES_PER_WRITE) {
+        changes.stop(pod);
+    }
+
+    // No kubelet confirms the end of a pod on a board that is off.
+    pods.retain(|pod| pod.node().is_some_and(|node| state.is_up(node)));
+    if !pods.is_empty() && state.now.abs_diff(began) > STOP_TIMEOUT {
+        let message = format!("these pods have not ended: {}", apps::names(&pods));
+        let fix = "check K3s on their node with `k3s-server status`, and repeat the command";
+        return Err(VolumeFailure::other(message).with_fix(fix));
+    }
+    Ok(!pods.is_empty())
+}
+
+/// Lists the pods that use these volumes. For a volume without pods, it names their workloads.
+fn pod_names(state: &VolumeClusterState, volumes: &[&Volume]) -> String {
+    let mut names = BTreeSet::new();
+    for volume in volumes {
+        let (pods, templates): (Vec<_>, Vec<_>) =
+            apps::users(state, volume).partition(|user| user.stored.is_some());
+        let users = if pods.is_empty() { templates } else { pods };
+        names.extend(users.into_iter().map(|user| &*user.pod.metadata.name));
+    }
+    Vec::from_iter(names).join(", ")
+}
+
 impl<A: ClusterAccess> Operator<A> {
     /// Stops the pods of all apps that a command restores together, and returns their volumes.
     pub(super) async fn stop_together(
@@ -69,32 +117,40 @@ impl<A: ClusterAccess> Operator<A> {
         command: &RestoreCommand,
     ) -> Result<BTreeSet<String>> {
         let Some(scope) = command.joint_scope() else { return Ok(BTreeSet::new()) };
-        let all = affected(state, command)?;
-        let (mut stopped, mut kept) = (Vec::new(), Vec::new());
-        for volume in all.iter().filter(|it| !cannot_start(state, it)) {
+        let volumes = affected(state, command)?;
+
+        let mut to_stop = Vec::new();
+        let mut waiting_for_others = Vec::new();
+        for volume in volumes.iter().filter(|volume| !cannot_start(state, volume)) {
             let pods = apps::pods_on(state, volume, &volume.node);
-            if !volume.is_pinned || pods.iter().any(|user| user.pod.controller().is_none()) {
+            let has_bare_pod = pods.iter().any(|user| user.pod.controller().is_none());
+            if !volume.is_pinned || has_bare_pod {
                 continue;
-            } else if !pods.is_empty() {
-                let (label, pods) = (volume.label(), apps::names(&pods));
-                self.access
-                    .print(&format!("{label}: stopping {pods} until all apps have their data"));
             }
-            let app = apps::restored_together(state, volume);
-            let is_other_app = |it: &&Volume| {
-                it.namespace() == volume.namespace() && app.iter().all(|own| own.name != it.name)
-            };
-            kept.extend(all.iter().any(is_other_app).then(|| volume.name.clone()));
-            stopped.push(volume.name.clone());
+
+            if !pods.is_empty() {
+                self.access.print(&format!(
+                    "{}: stopping {} until all apps have their data",
+                    volume.label(),
+                    apps::names(&pods)
+                ));
+            }
+            to_stop.push(volume.name.clone());
+            if has_other_app_in_namespace(state, volume, &volumes) {
+                waiting_for_others.push(volume.name.clone());
+            }
         }
-        if self.stop(&stopped).await? {
-            self.refresh(&stopped).await?;
+
+        let had_pods = self.stop(&to_stop).await?;
+        if had_pods {
+            self.refresh(&to_stop).await?;
         }
-        self.change_each(&kept, &|state, changes, name| {
+
+        self.change_each(&waiting_for_others, &|state, changes, name| {
             changes.record(name).held_by = state.record(name).held_by.max(Some(scope));
         })
         .await?;
-        Ok(all.iter().map(|volume| volume.name.clone()).collect())
+        Ok(volumes.iter().map(|volume| volume.name.clone()).collect())
     }
 
     /// Holds volumes, and waits until their pods have ended. Returns whether they had any.
@@ -102,29 +158,15 @@ impl<A: ClusterAccess> Operator<A> {
         self.held.extend(names.iter().cloned());
         // The hold comes first, so that the scheduler sees it before a controller replaces a pod.
         self.change_each(names, &|state, changes, name| {
-            state.volumes.get(name).into_iter().for_each(|it| changes.hold(it));
+            if let Some(volume) = state.volumes.get(name) {
+                changes.hold(volume);
+            }
         })
         .await?;
+
         let began = self.read().await?.now;
-        let stop = |state: &VolumeClusterState, changes: &mut VolumeChanges<'_>| {
-            let volumes = names.iter().filter_map(|name| state.volumes.get(name));
-            let pods: Vec<_> = volumes.flat_map(|it| apps::pods_on(state, it, &it.node)).collect();
-            let running = pods.iter().filter(|it| it.pod.metadata.deletion_timestamp.is_none());
-            running.take(VOLUMES_PER_WRITE).for_each(|pod| changes.stop(pod));
-            // No kubelet confirms the end of a pod on a board that is off.
-            let pods = Vec::from_iter(
-                pods.into_iter().filter(|it| it.node().is_some_and(|node| state.is_up(node))),
-            );
-            if !pods.is_empty() && STOP_TIMEOUT < state.now.abs_diff(began) {
-                let message = format!("these pods have not ended: {}", apps::names(&pods));
-                let fix =
-                    "check K3s on their node with `k3s-server status`, and repeat the command";
-                return Err(VolumeFailure::other(message).with_fix(fix));
-            }
-            Ok(!pods.is_empty())
-        };
         let mut had_pods = false;
-        while self.change(&stop).await? {
+        while self.change(&|state, changes| stop_some_pods(state, changes, names, began)).await? {
             had_pods = true;
             self.poll().await?;
         }
@@ -140,10 +182,9 @@ impl<A: ClusterAccess> Operator<A> {
     ) -> Result<()> {
         let held = Vec::from_iter(std::mem::take(&mut self.held));
         self.change_each(&held, &|state, changes, name| {
-            let (Some(volume), record) = (state.volumes.get(name), state.record(name)) else {
-                return;
-            };
-            let finished = scope.filter(|_| !unfinished.contains(volume.namespace()));
+            let Some(volume) = state.volumes.get(name) else { return };
+            let record = state.record(name);
+            let finished = if unfinished.contains(volume.namespace()) { None } else { scope };
             if record.pending_restore(state.now).is_none() && record.held_by <= finished {
                 changes.end_hold(volume);
             }
@@ -159,19 +200,16 @@ impl<A: ClusterAccess> Operator<A> {
     ) -> Result<()> {
         let state = self.read().await?;
         for namespace in BTreeSet::from_iter(volumes.iter().map(|it| it.namespace())) {
-            let held =
-                || state.bound_volumes().filter(|it| it.is_held && it.namespace() == namespace);
-            let Some(scope) = held().filter_map(|it| state.record(&it.name).held_by).max() else {
-                continue;
-            };
-            let pods = held().flat_map(|volume| {
-                let has_pod = apps::users(&state, volume).any(|it| it.stored.is_some());
-                apps::users(&state, volume).filter(move |it| it.stored.is_some() == has_pod)
-            });
-            let names = Vec::from_iter(BTreeSet::from_iter(pods.map(|it| &*it.pod.metadata.name)));
+            let held: Vec<_> = state
+                .bound_volumes()
+                .filter(|it| it.is_held && it.namespace() == namespace)
+                .collect();
+            let widest_scope = held.iter().filter_map(|it| state.record(&it.name).held_by).max();
+            let Some(scope) = widest_scope else { continue };
+
             let line = format!(
                 "these pods in {namespace} are held until all apps there have their data: {}",
-                names.join(", ")
+                pod_names(&state, &held)
             );
             match &mut result {
                 Err(failure) => {
@@ -180,8 +218,10 @@ impl<A: ClusterAccess> Operator<A> {
                         Some(advice::after_kept_hold(failure.fix.as_deref(), scope, namespace));
                 }
                 Ok(()) => {
-                    let fix = advice::after_kept_hold(None, scope, namespace);
-                    [&*line].into_iter().chain(fix.lines()).for_each(|it| self.access.print(it));
+                    self.access.print(&line);
+                    for step in advice::after_kept_hold(None, scope, namespace).lines() {
+                        self.access.print(step);
+                    }
                 }
             }
         }
@@ -202,10 +242,15 @@ impl<A: ClusterAccess> Operator<A> {
         }
         let names = Vec::from_iter(all.iter().map(|it| it.name.clone()));
         self.change_each(&names, &|state, changes, name| {
-            state.volumes.get(name).into_iter().for_each(|it| changes.end_hold(it));
+            if let Some(volume) = state.volumes.get(name) {
+                changes.end_hold(volume);
+            }
         })
         .await?;
-        all.iter().for_each(|it| self.access.print(&format!("{}: its pods may start", it.label())));
+
+        for volume in &all {
+            self.access.print(&format!("{}: its pods may start", volume.label()));
+        }
         if all.is_empty() {
             self.access.print("No restore has left a pod held.");
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::changes::{HOLD_TIMEOUT, VolumeChanges};
 use crate::failure::{Context as _, Result, VolumeFailure};
-use crate::records::{START_TIMEOUT, VolumeAction, VolumeRequest};
+use crate::records::{START_TIMEOUT, SurveyRequest, VolumeAction, VolumeRequest};
 use crate::restore::command;
 use crate::state::{self, VolumeClusterState};
 use crate::{choice, jobs, schedule, survey};
@@ -164,34 +164,31 @@ impl<A: ClusterAccess> Operator<A> {
     /// Has all running boards compare the records with their directories and repositories, and
     /// examine the files of `volumes`. Returns whether all of them finished in time.
     pub async fn refresh(&mut self, volumes: &[String]) -> Result<bool> {
-        let request = loop {
-            let state = self.read().await?;
-            let mut request = state.survey_request;
-            // Another command may still be waiting for its volumes.
-            request.volumes.retain(|_| state.now.abs_diff(request.time) < SURVEY_TIMEOUT);
-            request.volumes.extend(volumes.iter().cloned());
-            request.serial += 1;
-            request.time = state.now;
-            if self.access.commit(swapping(state.survey_request_revision, Some(&request))).await? {
-                break request;
-            }
-        };
-        let mut seen = None;
+        let request = self.request_surveys(volumes).await?;
+        let mut last_revision = None;
         let mut changed_at = request.time;
+
         loop {
             let state = self.poll().await?;
+            let awaited: Vec<_> = state
+                .boards
+                .iter()
+                .filter(|board| survey::is_awaited(&state, board, request.serial))
+                .collect();
+            if awaited.is_empty() {
+                return Ok(true);
+            }
+
             let revision = state.records.values().map(|(_, revision)| *revision).max();
-            if std::mem::replace(&mut seen, revision) != revision {
+            if revision != last_revision {
+                last_revision = revision;
                 changed_at = state.now;
             }
-            let awaited =
-                || state.boards.iter().filter(|it| survey::is_awaited(&state, it, request.serial));
-            if awaited().next().is_none() {
-                return Ok(true);
-            } else if SURVEY_TIMEOUT < state.now.abs_diff(changed_at)
-                || START_TIMEOUT < state.now.abs_diff(request.time)
-            {
-                for board in awaited() {
+
+            let has_stalled = state.now.abs_diff(changed_at) > SURVEY_TIMEOUT;
+            let has_lapsed = state.now.abs_diff(request.time) > START_TIMEOUT;
+            if has_stalled || has_lapsed {
+                for board in awaited {
                     self.access.print(&format!(
                         "{} is busy or has no volume agent, so its last report is used",
                         board.name
@@ -202,50 +199,48 @@ impl<A: ClusterAccess> Operator<A> {
         }
     }
 
+    async fn request_surveys(&mut self, volumes: &[String]) -> Result<SurveyRequest> {
+        loop {
+            let state = self.read().await?;
+            let mut request = state.survey_request;
+            // Until then, another command may still be waiting for its volumes.
+            if state.now.abs_diff(request.time) >= SURVEY_TIMEOUT {
+                request.volumes.clear();
+            }
+
+            request.volumes.extend(volumes.iter().cloned());
+            request.serial += 1;
+            request.time = state.now;
+            if self.access.commit(swapping(state.survey_request_revision, Some(&request))).await? {
+                return Ok(request);
+            }
+        }
+    }
+
     /// Stores one request for these volumes in place of their earlier ones, and waits for its end.
     pub(super) async fn request(&mut self, actions: &[(String, VolumeAction)]) -> Result<()> {
         let id = self.access.new_id();
-        self.change(&|state, changes| {
-            for (name, action) in actions {
-                if matches!(action, VolumeAction::Backup { .. })
-                    && schedule::is_being_restored(state, name)
-                {
-                    return Err(VolumeFailure::other("a restore of it has not finished"));
-                }
-                // The rest of a replaced request must not go on alone.
-                let replaced = state.record(name).pending(state.now);
-                for other in replaced.iter().flat_map(|it| jobs::requested(state, it.id)) {
-                    let order = state.record(other).pending_restore(state.now);
-                    let record = changes.record(other);
-                    record.request.take_if(|request| request.id != id);
-                    record.former_nodes.extend(order.map(|order| order.node.clone()));
-                }
-                let record = changes.record(name);
-                record.request = Some(VolumeRequest::new(id, action.clone(), state.now));
-                jobs::complete_backup_after_restore(record, "the restored data has a copy");
-            }
-            Ok(())
-        })
-        .await?;
-        let mut printed = BTreeMap::new();
+        self.change(&|state, changes| replace_requests(state, changes, id, actions)).await?;
+
+        let mut last_lines = BTreeMap::new();
         loop {
             let mut state = self.poll().await?;
-            let find = |state: &VolumeClusterState, name| {
-                state.record(name).request.clone().filter(|it| it.id == id)
-            };
             // The server may not have applied the request yet.
-            if actions.iter().any(|(name, _)| find(&state, name).is_none()) {
+            if actions.iter().any(|(name, _)| stored_request(&state, name, id).is_none()) {
                 state = self.read().await?;
             }
+
             for (name, _) in actions {
-                let request = find(&state, name)
+                let request = stored_request(&state, name, id)
                     .ok_or_else(|| VolumeFailure::other("another command replaced it"))?;
                 let line = progress(&state, name, request)?;
-                if !line.is_empty() && printed.insert(name, line.clone()).as_ref() != Some(&line) {
-                    self.access
-                        .print(&format!("{}: {line}", command::existing(&state, name)?.label()));
+                if !line.is_empty() && last_lines.get(name) != Some(&line) {
+                    let label = command::existing(&state, name)?.label();
+                    self.access.print(&format!("{label}: {line}"));
+                    last_lines.insert(name, line);
                 }
             }
+
             if jobs::requested(&state, id).next().is_none() {
                 return Ok(());
             }
@@ -273,6 +268,41 @@ impl<A: ClusterAccess> Operator<A> {
     }
 }
 
+/// Gives each of these volumes its part of the request `id`, and cancels its pending request.
+fn replace_requests(
+    state: &VolumeClusterState,
+    changes: &mut VolumeChanges<'_>,
+    id: u64,
+    actions: &[(String, VolumeAction)],
+) -> Result<()> {
+    for (name, action) in actions {
+        let is_backup = matches!(action, VolumeAction::Backup { .. });
+        if is_backup && schedule::is_being_restored(state, name) {
+            return Err(VolumeFailure::other("a restore of it has not finished"));
+        }
+
+        // The rest of a replaced request must not go on alone.
+        if let Some(replaced) = state.record(name).pending(state.now) {
+            for other in jobs::requested(state, replaced.id) {
+                let record = changes.record(other);
+                record.request.take_if(|request| request.id != id);
+                if let Some(order) = state.record(other).pending_restore(state.now) {
+                    record.former_nodes.insert(order.node.clone());
+                }
+            }
+        }
+
+        let record = changes.record(name);
+        record.request = Some(VolumeRequest::new(id, action.clone(), state.now));
+        jobs::complete_backup_after_restore(record, "the restored data has a copy");
+    }
+    Ok(())
+}
+
+fn stored_request(state: &VolumeClusterState, name: &str, id: u64) -> Option<VolumeRequest> {
+    state.record(name).request.clone().filter(|request| request.id == id)
+}
+
 /// Returns the line that describes a volume's request now, or its failure.
 fn progress(state: &VolumeClusterState, name: &str, request: VolumeRequest) -> Result<String> {
     let volume = command::existing(state, name)?;
@@ -283,10 +313,12 @@ fn progress(state: &VolumeClusterState, name: &str, request: VolumeRequest) -> R
         return request.outcome.unwrap_or_else(lapsed);
     }
     Ok(if !state.is_up(node) {
-        let cancel = (*node != volume.node && state.is_up(&volume.node))
-            .then(|| format!("; `k3s-server volume backup {}` cancels the move", volume.label()));
-        format!("waiting until {node} is reachable again{}", cancel.unwrap_or_default())
-    } else if request.starts == 0 && SLOW_START < state.now.abs_diff(request.time) {
+        let mut line = format!("waiting until {node} is reachable again");
+        if *node != volume.node && state.is_up(&volume.node) {
+            line += &format!("; `k3s-server volume backup {}` cancels the move", volume.label());
+        }
+        line
+    } else if request.starts == 0 && state.now.abs_diff(request.time) > SLOW_START {
         format!("waiting for {node}; see `journalctl -u k3s-server-volume-agent` there")
     } else {
         request.progress

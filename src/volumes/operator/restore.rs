@@ -7,7 +7,7 @@ use super::backup::BackupPurpose;
 use super::holds::STOP_TIMEOUT;
 use super::requests::{ClusterAccess, Operator};
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
-use crate::records::VolumeAction;
+use crate::records::{RestoreOrder, VolumeAction};
 use crate::restore::advice::{self, VolumeRestore};
 use crate::restore::command::{RestoreCommand, RestoreIntent, existing};
 use crate::restore::plan::{RestorePlan, RestoreProgress, RestoreStep};
@@ -27,11 +27,45 @@ struct RestoreSummary {
     planned: BTreeSet<String>,
     has_changes: bool,
     needs_backup: BTreeSet<String>,
+    failures: Vec<VolumeFailure>,
+    /// The failures of the volumes that were left out because their boards are unreachable.
+    skipped: Vec<VolumeFailure>,
 }
 
 impl<A: ClusterAccess> Operator<A> {
     /// Restores or moves the apps that a command is about, and continues after a failure.
     pub async fn restore(&mut self, command: &RestoreCommand) -> Result<()> {
+        let state = self.wait_for_new_volumes(command).await?;
+        self.refresh(&examined(&state, command)?).await?;
+
+        let state = self.read().await?;
+        let volumes = command.volumes(&state)?;
+        let mut summary = self.restore_apps(&state, command, &volumes).await?;
+        for line in remarks(&state, command, &volumes) {
+            self.access.print(&line);
+        }
+
+        // The restore has succeeded whatever happens here, and the schedule repeats a failed
+        // backup.
+        let restored = Vec::from_iter(summary.needs_backup);
+        if let Err(failure) = self.copy_to_all(&restored, BackupPurpose::AfterRestore).await {
+            self.access.print(&format!("not every target has the restored data yet: {failure}"));
+        }
+
+        if !summary.has_changes || command.may_restart {
+            summary.failures.extend(summary.skipped);
+        }
+        if volumes.is_empty() {
+            summary.failures.extend(unknown_scope(&state, command));
+        }
+        self.report_kept_holds(&volumes, VolumeFailure::check_all(&summary.failures)).await
+    }
+
+    /// Waits for a limited time until the recreated claims have volumes, and returns the state.
+    async fn wait_for_new_volumes(
+        &mut self,
+        command: &RestoreCommand,
+    ) -> Result<VolumeClusterState> {
         let mut state = self.read().await?;
         let began = state.now;
         while !command.is_dry_run
@@ -40,52 +74,51 @@ impl<A: ClusterAccess> Operator<A> {
         {
             state = self.poll().await?;
         }
-        self.refresh(&examined(&state, command)?).await?;
-        let state = self.read().await?;
-        let volumes = command.volumes(&state)?;
-        let mut summary = RestoreSummary::default();
-        let mut failures = Vec::from_iter(unbound(&state, command));
-        let mut skipped = Vec::new();
-        let affected = self.stop_together(&state, command).await?;
-        let mut unfinished = BTreeSet::new();
-        for volume in &volumes {
-            let failed_before = failures.len() + skipped.len();
-            if command.intent() == RestoreIntent::Missing && !state.is_up(&volume.node) {
-                self.access.print(&format!(
-                    "{}: skipped, because {} is unreachable",
-                    volume.claim, volume.node
-                ));
-                skipped.push(advice::unreachable(&volume.node).of(&volume.claim));
-            } else if !summary.planned.contains(&volume.name) {
-                summary.planned.extend(
-                    apps::restored_together(&state, volume).iter().map(|it| it.name.clone()),
-                );
-                failures.extend(self.restore_app(volume, command, &mut summary).await.err());
-                if command.joint_scope().is_none() {
-                    self.end_holds(None, &unfinished).await?;
-                }
-            }
-            if failed_before < failures.len() + skipped.len() && affected.contains(&volume.name) {
-                unfinished.insert(volume.namespace());
-            }
-        }
-        self.end_holds(command.joint_scope(), &unfinished).await?;
-        remarks(&state, command, &volumes).iter().for_each(|line| self.access.print(line));
-        // The restore has succeeded whatever happens here, and the schedule repeats a failed
-        // backup.
-        let restored = Vec::from_iter(summary.needs_backup);
-        if let Err(failure) = self.copy_to_all(&restored, BackupPurpose::AfterRestore).await {
-            self.access.print(&format!("not every target has the restored data yet: {failure}"));
-        }
-        if !summary.has_changes || command.may_restart {
-            failures.extend(skipped);
-        }
-        if volumes.is_empty() {
-            failures.extend(unknown_scope(&state, command));
-        }
-        self.report_kept_holds(&volumes, VolumeFailure::check_all(&failures)).await
+        Ok(state)
     }
 
+    /// Stops the apps of these volumes, restores each, and starts those that need not wait.
+    async fn restore_apps(
+        &mut self,
+        state: &VolumeClusterState,
+        command: &RestoreCommand,
+        volumes: &[&Volume],
+    ) -> Result<RestoreSummary> {
+        let mut summary = RestoreSummary::default();
+        summary.failures.extend(unbound(state, command));
+        let stopped_together = self.stop_together(state, command).await?;
+
+        let mut unfinished_namespaces = BTreeSet::new();
+        for volume in volumes {
+            let Volume { name, claim, node, .. } = volume;
+            let mut is_unfinished = false;
+
+            if command.intent() == RestoreIntent::Missing && !state.is_up(node) {
+                self.access.print(&format!("{claim}: skipped, because {node} is unreachable"));
+                summary.skipped.push(advice::unreachable(node).of(claim));
+                is_unfinished = true;
+            } else if !summary.planned.contains(name) {
+                let app = apps::restored_together(state, volume);
+                summary.planned.extend(app.iter().map(|member| member.name.clone()));
+                if let Err(failure) = self.restore_app(volume, command, &mut summary).await {
+                    summary.failures.push(failure);
+                    is_unfinished = true;
+                }
+                if command.joint_scope().is_none() {
+                    self.end_holds(None, &unfinished_namespaces).await?;
+                }
+            }
+
+            if is_unfinished && stopped_together.contains(name) {
+                unfinished_namespaces.insert(volume.namespace());
+            }
+        }
+
+        self.end_holds(command.joint_scope(), &unfinished_namespaces).await?;
+        Ok(summary)
+    }
+
+    /// Carries out the first step of an app's plan, and plans again, until no step is left.
     async fn restore_app(
         &mut self,
         volume: &Volume,
@@ -96,65 +129,84 @@ impl<A: ClusterAccess> Operator<A> {
         loop {
             let state = &self.read().await?;
             let volume = existing(state, &volume.name)?;
+            let label = volume.label();
             let plan = VolumeRestore { state, volume, command }.plan(&progress)?;
+
             let names: Vec<_> = plan.destinations.keys().cloned().collect();
             summary.planned.extend(names.clone());
             summary.has_changes |= !plan.steps.is_empty();
-            // An interrupted command may have left its holds.
-            let held = names.iter().filter(|name| state.volumes[*name].is_held);
-            self.held.extend(held.filter(|_| command.may_restart && !command.is_dry_run).cloned());
-            lines(state, command, &plan, &progress).iter().for_each(|line| self.access.print(line));
-            let orders = match plan.steps.into_iter().next().filter(|_| !command.is_dry_run) {
+            for line in announcements(state, command, &plan, &progress) {
+                self.access.print(&line);
+            }
+            if command.is_dry_run {
+                return Ok(());
+            }
+
+            if command.may_restart {
+                // An interrupted command may have left its holds.
+                self.held.extend(names.iter().filter(|name| state.volumes[*name].is_held).cloned());
+            }
+
+            match plan.steps.into_iter().next() {
                 None => return Ok(()),
-                Some(RestoreStep::Stop(stopped)) => {
-                    if self.stop(&stopped).await.map_err(|it| it.of(volume.label()))? {
+                Some(RestoreStep::Stop(to_stop)) => {
+                    let had_pods = self.stop(&to_stop).await.map_err(|it| it.of(label))?;
+                    if had_pods {
                         progress.copied.clear();
                         self.refresh(&names).await?;
                     }
-                    continue;
                 }
-                Some(RestoreStep::LastCopy(copied)) => {
-                    self.last_copy(&copied, None).await?;
-                    progress.copied.extend(copied);
-                    continue;
+                Some(RestoreStep::LastCopy(to_copy)) => {
+                    self.last_copy(&to_copy, None).await?;
+                    progress.copied.extend(to_copy);
                 }
-                Some(RestoreStep::Restore(orders)) => orders,
-            };
-            let actions =
-                orders.iter().map(|(name, it)| (name.clone(), VolumeAction::Restore(it.clone())));
-            progress.copied.clear();
-            if let Err(failure) = self.request(&Vec::from_iter(actions)).await {
-                let is_outdated =
-                    matches!(failure.kind, VolumeFailureKind::Outdated | VolumeFailureKind::InUse);
-                if !is_outdated || progress.outdated == REPLANS_MAX {
-                    return Err(failure.of(volume.label()));
-                }
-                self.access
-                    .print(&format!("{}: planning again, because {failure}", volume.label()));
-                progress.outdated += 1;
-                if !command.is_alone {
-                    self.wait_for_placement(&plan.destinations).await?;
-                }
-                self.refresh(&names).await?;
-                continue;
-            }
-            progress.restored = plan.destinations;
-            for (name, order) in orders {
-                let volume = existing(state, &name)?;
-                if order.node != volume.node {
-                    self.access.print(&format!(
-                        "{}: moved from {} to {}",
-                        volume.label(),
-                        volume.node,
-                        order.node
-                    ));
-                }
-                if order.basis.is_some_and(|basis| basis.needs_backup) && volume.exclusion.is_none()
-                {
-                    summary.needs_backup.insert(name);
+                Some(RestoreStep::Restore(orders)) => {
+                    progress.copied.clear();
+                    let Err(failure) = self.carry_out(state, orders, summary).await else {
+                        progress.restored = plan.destinations;
+                        continue;
+                    };
+                    if !may_plan_again(&failure, &progress) {
+                        return Err(failure.of(label));
+                    }
+
+                    self.access.print(&format!("{label}: planning again, because {failure}"));
+                    progress.outdated += 1;
+                    if !command.is_alone {
+                        self.wait_for_placement(&plan.destinations).await?;
+                    }
+                    self.refresh(&names).await?;
                 }
             }
         }
+    }
+
+    /// Has the boards carry out the orders that were planned from `state`, and reports the moves.
+    async fn carry_out(
+        &mut self,
+        state: &VolumeClusterState,
+        orders: Vec<(String, RestoreOrder)>,
+        summary: &mut RestoreSummary,
+    ) -> Result<()> {
+        let actions =
+            orders.iter().map(|(name, order)| (name.clone(), VolumeAction::Restore(order.clone())));
+        self.request(&Vec::from_iter(actions)).await?;
+
+        for (name, order) in orders {
+            let volume = existing(state, &name)?;
+            if order.node != volume.node {
+                self.access.print(&format!(
+                    "{}: moved from {} to {}",
+                    volume.label(),
+                    volume.node,
+                    order.node
+                ));
+            }
+            if order.basis.is_some_and(|basis| basis.needs_backup) && volume.exclusion.is_none() {
+                summary.needs_backup.insert(name);
+            }
+        }
+        Ok(())
     }
 
     /// Waits until the pods can run on their destinations again. A board that has interrupted a
@@ -165,7 +217,7 @@ impl<A: ClusterAccess> Operator<A> {
         let is_possible = |state: &VolumeClusterState| {
             let all: Vec<_> = destinations.keys().filter_map(|it| state.volumes.get(it)).collect();
             let nodes = BTreeSet::from_iter(destinations.values());
-            1 < nodes.len() || nodes.iter().all(|to| apps::check_placement(state, &all, to).is_ok())
+            nodes.len() > 1 || nodes.iter().all(|to| apps::check_placement(state, &all, to).is_ok())
         };
         while !is_possible(&state) && state.now.abs_diff(began) < STOP_TIMEOUT {
             self.poll().await?;
@@ -175,8 +227,14 @@ impl<A: ClusterAccess> Operator<A> {
     }
 }
 
+fn may_plan_again(failure: &VolumeFailure, progress: &RestoreProgress) -> bool {
+    let has_failed_premise =
+        matches!(failure.kind, VolumeFailureKind::Outdated | VolumeFailureKind::InUse);
+    has_failed_premise && progress.outdated < REPLANS_MAX
+}
+
 /// Returns the lines that announce the next step of a plan, or all of them in a dry run.
-fn lines(
+fn announcements(
     state: &VolumeClusterState,
     command: &RestoreCommand,
     plan: &RestorePlan,
@@ -244,24 +302,32 @@ fn remarks(
     command: &RestoreCommand,
     volumes: &[&Volume],
 ) -> Vec<String> {
-    let absent = without_volume(state, command).into_iter();
-    let mut lines = Vec::from_iter(absent.map(|it| {
-        format!("{it}: skipped, because it has no volume; repeat the command when it has one")
-    }));
-    for volume in volumes.iter().filter(|_| command.claim.is_none()) {
-        let earlier = choice::predecessors(state, volume);
-        if !earlier.is_empty() && (command.namespace.is_none() || is_established(state, volume)) {
-            lines.push(format!("{}: the data from before the claim was created again is not used; `k3s-server status` has the command for that", volume.claim));
+    let mut lines = Vec::new();
+    for claim in without_volume(state, command) {
+        lines.push(format!(
+            "{claim}: skipped, because it has no volume; repeat the command when it has one"
+        ));
+    }
+
+    if command.claim.is_none() {
+        for volume in volumes {
+            let has_earlier_data = !choice::predecessors(state, volume).is_empty();
+            if has_earlier_data && (command.namespace.is_none() || is_established(state, volume)) {
+                lines.push(format!(
+                    "{}: the data from before the claim was created again is not used; \
+                     `k3s-server status` has the command for that",
+                    volume.claim
+                ));
+            }
         }
     }
-    lines.extend(
-        volumes
-            .is_empty()
-            .then(|| "No volume qualifies; `k3s-server volume list` shows them all.".to_owned()),
-    );
-    lines.extend(
-        command.is_dry_run.then(|| "This was a dry run, and nothing was changed.".to_owned()),
-    );
+
+    if volumes.is_empty() {
+        lines.push("No volume qualifies; `k3s-server volume list` shows them all.".to_owned());
+    }
+    if command.is_dry_run {
+        lines.push("This was a dry run, and nothing was changed.".to_owned());
+    }
     lines
 }
 
@@ -274,5 +340,5 @@ fn unknown_scope(state: &VolumeClusterState, command: &RestoreCommand) -> Option
     }
     let node = command.from_node.as_ref().filter(|node| state.board_of(node).is_none())?;
     let was_left = state.records.values().any(|(record, _)| record.former_nodes.contains(node));
-    (!was_left).then(|| VolumeFailure::other(format!("no node is named {node:?}")))
+    if was_left { None } else { Some(VolumeFailure::other(format!("no node is named {node:?}"))) }
 }

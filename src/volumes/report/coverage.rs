@@ -19,12 +19,10 @@ const OLD_VOLUMES_MAX: usize = 2_000;
 
 /// Returns all problems of these kinds.
 pub(super) fn problems(state: &VolumeClusterState) -> Vec<Problem> {
-    let mut all: Vec<_> = state
-        .boards
-        .iter()
-        .filter(|_| !state.has_rollout)
-        .filter_map(|board| ignored_setting(state, board))
-        .collect();
+    let mut all = Vec::new();
+    if !state.has_rollout {
+        all.extend(state.boards.iter().filter_map(|board| ignored_setting(state, board)));
+    }
     all.extend(state.policy.as_ref().and_then(|policy| password(state, policy)));
     if state.is_enabled() {
         all.extend(state.volumes.values().flat_map(|volume| of_volume(state, volume)));
@@ -33,62 +31,85 @@ pub(super) fn problems(state: &VolumeClusterState) -> Vec<Problem> {
     all
 }
 
+/// Returns the problem of a server whose `volume-backups` or whose bucket is not the one in use.
 fn ignored_setting(state: &VolumeClusterState, board: &VolumeHost) -> Option<Problem> {
+    let configured = PolicyChange::configured_on(board);
+    let Some(change) = configured.filter(|change| !change.is_in_effect(state)) else {
+        return unused_bucket(state, board);
+    };
+
     let name = &board.name;
-    let problem =
-        |sentence, fix: &str| Problem::new(Kind::VolumeSettingIgnored, Some(name), sentence, fix);
-    let align = |keys| format!("give {keys} on all servers with `k3s-server config apply FILE`");
-    if let Some(change) = PolicyChange::configured_on(board).filter(|it| !it.is_in_effect(state)) {
-        let sentence = format!("The key volume-backups of {name} is not in effect");
-        return match change.contradicted_by(state) {
-            Some(other) => Some(problem(
-                format!("{sentence}, because that of {} differs", other.name),
-                &align("`volume-backups` the same value"),
-            )),
-            None => policy::due(state).is_none().then(|| {
-                let sentence =
-                    format!("{sentence} until all servers run this release and have reported");
-                problem(
-                    sentence,
-                    "start or upgrade the other servers, or run `k3s-server volume enable`",
-                )
-                .with(Severity::Notice)
-            }),
-        };
+    let sentence = format!("The key volume-backups of {name} is not in effect");
+    if let Some(other) = change.contradicted_by(state) {
+        let sentence = format!("{sentence}, because that of {} differs", other.name);
+        let fix = make_equal_fix("`volume-backups` the same value");
+        return Some(Problem::new(Kind::VolumeSettingIgnored, Some(name), sentence, fix));
     }
-    let target =
-        state.second_target().filter(|it| *it == BackupTarget::S3 && state.is_enabled())?;
-    let used = state.surveyor_of(&target)?;
-    (used.bucket.as_ref()? != board.bucket.as_ref()?).then(|| {
-        let sentence = format!(
-            "The bucket of {name} gets no copies of volumes, because they go to that of {}",
-            used.name
-        );
-        problem(sentence, &align("`etcd-s3-bucket` and `etcd-s3-folder` the same values"))
-    })
+
+    let is_about_to_apply = policy::due(state).is_some();
+    if is_about_to_apply {
+        return None;
+    }
+
+    let sentence = format!("{sentence} until all servers run this release and have reported");
+    let fix = "start or upgrade the other servers, or run `k3s-server volume enable`";
+    Some(Problem::new(Kind::VolumeSettingIgnored, Some(name), sentence, fix).with(Severity::Notice))
+}
+
+fn unused_bucket(state: &VolumeClusterState, board: &VolumeHost) -> Option<Problem> {
+    if !state.is_enabled() || state.second_target() != Some(BackupTarget::S3) {
+        return None;
+    }
+    let uploader = state.surveyor_of(&BackupTarget::S3)?;
+    if uploader.bucket.as_ref()? == board.bucket.as_ref()? {
+        return None;
+    }
+
+    let sentence = format!(
+        "The bucket of {} gets no copies of volumes, because they go to that of {}",
+        board.name, uploader.name
+    );
+    let fix = make_equal_fix("`etcd-s3-bucket` and `etcd-s3-folder` the same values");
+    Some(Problem::new(Kind::VolumeSettingIgnored, Some(&board.name), sentence, fix))
+}
+
+fn make_equal_fix(keys: &str) -> String {
+    format!("give {keys} on all servers with `k3s-server config apply FILE`")
 }
 
 /// Returns the warnings on old copies that are about to fill a target or to burden the datastore.
 pub(super) fn of_old_copies(state: &VolumeClusterState, old: &[OldCopy]) -> Vec<Problem> {
-    let fix = |option: &str| {
-        format!(
-            "delete old copies with `k3s-server volume forget {option}`, which lists them first"
-        )
-    };
-    let crowded = state.crowded.targets.iter().filter_map(|(target, since)| {
-let there = || old.iter().filter(|it| it.is_on(state, target));
-let (bytes, largest) = (there().map(|it| it.bytes).sum(), there().max_by_key(|it| it.bytes)?);
-let fix = fix(if largest.is_adopted { &largest.volume } else { "--all" });
-let sentence = format!("{target} is running out of space for backups of volumes, and old copies take about {} there", size(bytes));
-(0 < bytes).then(|| Problem::new(Kind::VolumeOldCopies, target.server(), sentence, fix).since(*since))
-});
-    let count = BTreeSet::from_iter(old.iter().map(|it| &it.volume)).len();
-    let many = (OLD_VOLUMES_MAX < count).then(|| {
+    let mut problems = Vec::new();
+    for (target, since) in &state.crowded.targets {
+        let on_target: Vec<_> = old.iter().filter(|copy| copy.is_on(state, target)).collect();
+        let Some(largest) = on_target.iter().max_by_key(|copy| copy.bytes) else { continue };
+        let bytes = on_target.iter().map(|copy| copy.bytes).sum();
+        if bytes == 0 {
+            continue;
+        }
+
+        let sentence = format!(
+            "{target} is running out of space for backups of volumes, and old copies take about \
+             {} there",
+            size(bytes)
+        );
+        let fix = forget_fix(if largest.is_adopted { &largest.volume } else { "--all" });
+        problems.push(
+            Problem::new(Kind::VolumeOldCopies, target.server(), sentence, fix).since(*since),
+        );
+    }
+
+    let count = BTreeSet::from_iter(old.iter().map(|copy| &copy.volume)).len();
+    if count > OLD_VOLUMES_MAX {
         let sentence =
             format!("{count} volumes have old copies, and their records slow down every backup");
-        Problem::new(Kind::VolumeOldCopies, None, sentence, fix("--all"))
-    });
-    crowded.chain(many).collect()
+        problems.push(Problem::new(Kind::VolumeOldCopies, None, sentence, forget_fix("--all")));
+    }
+    problems
+}
+
+fn forget_fix(argument: &str) -> String {
+    format!("delete old copies with `k3s-server volume forget {argument}`, which lists them first")
 }
 
 fn unreadable_copies(state: &VolumeClusterState) -> Option<Problem> {
@@ -106,36 +127,44 @@ fn unreadable_copies(state: &VolumeClusterState) -> Option<Problem> {
 }
 
 fn of_volume(state: &VolumeClusterState, volume: &Volume) -> Vec<Problem> {
-    let invalid = |InvalidAnnotation { object, key, reason }: &InvalidAnnotation| {
-        let (object, key) = (one_line(object), one_line(key));
+    let mut problems = Vec::new();
+    for InvalidAnnotation { object, key, reason } in &volume.invalid_annotations {
+        let object = one_line(object);
+        let key = one_line(key);
         let cause = format!("has an invalid annotation {key}: {reason}");
         let fix = format!("correct it, or remove it with `kubectl annotate {object} {key}-`");
-        Problem::of(state, volume, Kind::VolumeAnnotationInvalid, &cause, fix)
+        problems.push(Problem::of(state, volume, Kind::VolumeAnnotationInvalid, &cause, fix));
+    }
+
+    problems.extend(not_copied(state, volume));
+    problems
+}
+
+fn not_copied(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
+    let omission = volume.omission?;
+    let annotate =
+        format!("kubectl annotate --overwrite {} {BACKUP}", one_line(&volume.annotated_object));
+    let (cause, alternative) = match omission {
+        Omission::NotProvisioned => (
+            "the local-path provisioner did not make it",
+            format!("include it with `{annotate}=true`, or"),
+        ),
+        Omission::NoNode => (
+            "it is not tied to one node",
+            "give its PersistentVolume a node affinity for one Node, or".to_owned(),
+        ),
+        Omission::BlockDevice => ("it is a block device", "back it up otherwise, and".into()),
     };
-    let object = one_line(&volume.annotated_object);
-    let set = |value| format!("`kubectl annotate --overwrite {object} {BACKUP}={value}`");
-    let omitted = volume.omission.map(|omission| {
-        let (cause, fix) = match omission {
-            Omission::NotProvisioned => (
-                "the local-path provisioner did not make it",
-                format!("include it with {}, or", set(true)),
-            ),
-            Omission::NoNode => (
-                "it is not tied to one node",
-                "give its PersistentVolume a node affinity for one Node, or".to_owned(),
-            ),
-            Omission::BlockDevice => ("it is a block device", "back it up otherwise, and".into()),
-        };
-        let cause = format!("is not backed up, because {cause}");
-        let fix = format!("{fix} exclude it with {}", set(false));
-        Problem::of(state, volume, Kind::VolumeNotCopied, &cause, fix)
-    });
-    volume.invalid_annotations.iter().map(invalid).chain(omitted).collect()
+
+    let cause = format!("is not backed up, because {cause}");
+    let fix = format!("{alternative} exclude it with `{annotate}=false`");
+    Some(Problem::of(state, volume, Kind::VolumeNotCopied, &cause, fix))
 }
 
 fn volatile_copies(state: &VolumeClusterState) -> impl Iterator<Item = Problem> {
     state.boards.iter().filter(|board| board.is_store_volatile()).filter_map(|board| {
-        let (name, target) = (&one_line(&board.name), BackupTarget::Server(board.name.clone()));
+        let name = &one_line(&board.name);
+        let target = BackupTarget::Server(board.name.clone());
         state.records.values().find_map(|(record, _)| record.repository(&target))?;
         let sentence = format!(
             "The copies of volumes on {name} are stored in memory, and a reboot erases them"
@@ -148,35 +177,52 @@ fn volatile_copies(state: &VolumeClusterState) -> impl Iterator<Item = Problem> 
     })
 }
 
+/// Returns the most serious problem of the repositories' password.
 fn password(state: &VolumeClusterState, policy: &BackupPolicy) -> Option<Problem> {
-    let gap = |severity, sentence: String, fix: &str| {
-        Some(Problem::new(Kind::VolumePassword, None, sentence, fix).with(severity))
-    };
-    let facts = || state.boards.iter().filter(|it| it.is_up).filter_map(|it| it.facts.as_ref());
-    if facts().any(|facts| facts.is_password_unreadable) {
-        let sentence = "This cluster cannot decrypt the password of the volume backups, because \
-                        the datastore was restored from another cluster";
-        let fix = "run `k3s-server volume password --change`; copies that the other cluster made \
-                   open only with its password";
-        return gap(Severity::Warning, sentence.to_owned(), fix);
+    unreadable_password(state)
+        .or_else(|| unfinished_password_change(state))
+        .or_else(|| unencrypted_password(state, policy))
+}
+
+fn unreadable_password(state: &VolumeClusterState) -> Option<Problem> {
+    let mut stores = state.boards.iter().filter(|it| it.is_up).filter_map(|it| it.facts.as_ref());
+    if !stores.any(|store| store.is_password_unreadable) {
+        return None;
     }
+
+    let sentence = "This cluster cannot decrypt the password of the volume backups, because the \
+                    datastore was restored from another cluster";
+    let fix = "run `k3s-server volume password --change`; copies that the other cluster made open \
+               only with its password";
+    Some(Problem::new(Kind::VolumePassword, None, sentence.to_owned(), fix))
+}
+
+fn unfinished_password_change(state: &VolumeClusterState) -> Option<Problem> {
     let pending = state.pending_password_changes();
-    if let Some(first) = pending.iter().min_by_key(|it| it.failure.is_none()) {
-        let sentence = format!("The copies on {} still need the previous password", first.target);
-        let keep = "keep the previous password until this condition ends";
-        return match &first.failure {
-            Some(failure) => {
-                let fix = format!("remove the cause, and the server tries again; {keep}");
-                gap(Severity::Warning, format!("{sentence}: {failure}"), &fix)
-            }
-            None => gap(Severity::Notice, sentence, keep),
-        };
+    let change = pending.iter().find(|change| change.failure.is_some()).or(pending.first())?;
+
+    let sentence = format!("The copies on {} still need the previous password", change.target);
+    let keep = "keep the previous password until this condition ends";
+    Some(match &change.failure {
+        Some(failure) => {
+            let fix = format!("remove the cause, and the server tries again; {keep}");
+            Problem::new(Kind::VolumePassword, None, format!("{sentence}: {failure}"), fix)
+        }
+        None => Problem::new(Kind::VolumePassword, None, sentence, keep).with(Severity::Notice),
+    })
+}
+
+fn unencrypted_password(state: &VolumeClusterState, policy: &BackupPolicy) -> Option<Problem> {
+    if policy.password.is_empty() {
+        return None;
     }
-    let old = state.boards.iter().find(|board| board.is_up && board.has_plain_secrets_only());
-    let name = one_line(&old.filter(|_| !policy.password.is_empty())?.name);
+    let old_server = state.boards.iter().find(|it| it.is_up && it.has_plain_secrets_only())?;
+
+    let name = one_line(&old_server.name);
     let sentence = format!(
         "The password of the volume backups is unencrypted in the datastore and its backups, \
          because {name} runs an older release"
     );
-    gap(Severity::Notice, sentence, &format!("upgrade k3s-server on {name}"))
+    let fix = format!("upgrade k3s-server on {name}");
+    Some(Problem::new(Kind::VolumePassword, None, sentence, fix).with(Severity::Notice))
 }

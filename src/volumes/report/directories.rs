@@ -17,24 +17,12 @@ use k3s_server_base::fix_steps;
 
 /// Returns at most one problem for each volume whose records are current.
 pub(super) fn problems(state: &VolumeClusterState) -> Vec<Problem> {
-    let problem = |volume: &Volume| {
-        let record = state.record(&volume.name);
-        let is_absent = state.live_directory(volume).is_some_and(|it| {
-            matches!(it.state, DirectoryState::Missing | DirectoryState::Unmounted(_))
-        });
-        if record.pending_restore(state.now).is_some() || volume.is_held {
-            waiting_restore(state, volume)
-        } else if is_known(state, volume) || (is_absent && state.is_up(&volume.node)) {
-            wrong_directory(state, volume).or_else(|| recreated(state, volume))
-        } else {
-            None
-        }
-    };
-    let mut all: Vec<_> =
-        state.bound_volumes().filter(|it| it.exclusion.is_none()).filter_map(problem).collect();
+    let included = state.bound_volumes().filter(|volume| volume.exclusion.is_none());
+    let mut all: Vec<_> = included.filter_map(|volume| problem_of(state, volume)).collect();
+
     // After a new card or a fire, one command repairs all volumes.
     let lost: Vec<_> = all.iter_mut().filter(|problem| problem.is_wrong_directory()).collect();
-    if 1 < lost.len()
+    if lost.len() > 1
         && state.reading_server().is_none()
         && works(state, &RestoreCommand { may_restart: true, ..Default::default() })
     {
@@ -46,6 +34,21 @@ pub(super) fn problems(state: &VolumeClusterState) -> Vec<Problem> {
         }
     }
     all
+}
+
+fn problem_of(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
+    if state.record(&volume.name).pending_restore(state.now).is_some() || volume.is_held {
+        return waiting_restore(state, volume);
+    }
+
+    let directory = state.live_directory(volume).map(|directory| &directory.state);
+    let is_absent =
+        matches!(directory, Some(DirectoryState::Missing | DirectoryState::Unmounted(_)));
+    if is_known(state, volume) || (is_absent && state.is_up(&volume.node)) {
+        wrong_directory(state, volume).or_else(|| recreated(state, volume))
+    } else {
+        None
+    }
 }
 
 /// Returns whether the record describes a volume's directory and its generations as they are now.
@@ -62,7 +65,8 @@ pub(super) fn is_known(state: &VolumeClusterState, volume: &Volume) -> bool {
 /// interrupted.
 pub(super) fn kept_holds(state: &VolumeClusterState) -> impl Iterator<Item = Problem> {
     state.bound_volumes().filter(|it| changes::is_hold_unattended(state, it)).filter_map(|volume| {
-        let (scope, namespace) = (state.record(&volume.name).held_by?, volume.namespace());
+        let scope = state.record(&volume.name).held_by?;
+        let namespace = volume.namespace();
         let command = RestoreCommand {
             namespace: (scope == HoldScope::Namespace).then(|| namespace.to_owned()),
             may_restart: true,
@@ -86,9 +90,10 @@ pub(super) fn kept_holds(state: &VolumeClusterState) -> impl Iterator<Item = Pro
 fn waiting_restore(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
     let record = state.record(&volume.name);
     let node = &record.pending_restore(state.now).filter(|it| !state.is_up(&it.node))?.node;
-    let other = match state.is_up(&volume.node) {
-        true => format!("or cancel the move: `k3s-server volume backup {}`", volume.claim),
-        false => format!("or use another node: `{}`", advice::move_command(&volume.node)),
+    let other = if state.is_up(&volume.node) {
+        format!("or cancel the move: `k3s-server volume backup {}`", volume.claim)
+    } else {
+        format!("or use another node: `{}`", advice::move_command(&volume.node))
     };
     let fix = fix_steps::numbered([format!("start {node}, and the restore continues"), other]);
     let cause = format!("waits for its restore on {node}, which is unreachable");
@@ -117,9 +122,13 @@ fn works(state: &VolumeClusterState, command: &RestoreCommand) -> bool {
 /// Returns the fix that gives a volume its newest data, or `None` if its app lacks a copy.
 fn restore_fix(state: &VolumeClusterState, volume: &Volume) -> Option<String> {
     let Volume { claim, node, .. } = volume;
-    let from_node = (!state.is_up(node)).then(|| node.clone());
-    let to = state.is_up(node).then(|| node.clone());
-    let command = RestoreCommand { from_node, to, may_restart: true, ..RestoreCommand::default() };
+    let mut command = RestoreCommand { may_restart: true, ..RestoreCommand::default() };
+    if state.is_up(node) {
+        command.to = Some(node.clone());
+    } else {
+        command.from_node = Some(node.clone());
+    }
+
     let alone = match try_command(state, volume, &command) {
         Ok(()) => "",
         Err(VolumeFailure { fix: Some(fix), .. }) => return Some(fix),
@@ -129,10 +138,13 @@ fn restore_fix(state: &VolumeClusterState, volume: &Volume) -> Option<String> {
             " --alone"
         }
     };
-    let scope = match state.is_up(node) {
-        true => format!("{claim} --to"),
-        false if works(state, &command) => "--from-node".to_owned(),
-        false => format!("{claim} --from-node"),
+
+    let scope = if state.is_up(node) {
+        format!("{claim} --to")
+    } else if works(state, &command) {
+        "--from-node".to_owned()
+    } else {
+        format!("{claim} --from-node")
     };
     Some(format!(
         "run `k3s-server volume restore {scope} {}{alone} --restart`",
@@ -152,73 +164,113 @@ fn restore_or(state: &VolumeClusterState, volume: &Volume, action: &str, command
     }
 }
 
+fn restore_or_keep(state: &VolumeClusterState, volume: &Volume) -> String {
+    let keep = format!("k3s-server volume backup {} --force", volume.claim);
+    restore_or(state, volume, "keep the directory as it is", &keep)
+}
+
+/// Returns the problem of a volume whose directory does not have all of the claim's newest data.
 fn wrong_directory(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
-    let all = choice::candidates(state, volume);
-    let newest = choice::newest(&all);
+    let candidates = choice::candidates(state, volume);
+    let mut problem = if state.board_of(&volume.node).is_none() {
+        node_without_board(state, volume, &candidates)?
+    } else {
+        match &state.live_directory(volume)?.state {
+            DirectoryState::Unmounted(point) => {
+                let failure = VolumeFailure::unmounted(&volume.node, point);
+                let cause = format!("cannot be used, because {failure}");
+                Problem::of(state, volume, Kind::VolumeDirectoryMissing, &cause, failure.fix?)
+            }
+            DirectoryState::Missing => missing_directory(state, volume, &candidates),
+            DirectoryState::Empty => emptied_directory(state, volume, &candidates)?,
+            DirectoryState::Present => stale_directory(state, volume, &candidates)?,
+        }
+    };
+
+    problem.since.get_or_insert_with(|| wrong_since(state, volume, &candidates));
+    Some(problem)
+}
+
+/// Returns the time from which both the present directory and the other data have been known.
+fn wrong_since(state: &VolumeClusterState, volume: &Volume, candidates: &[Candidate]) -> i64 {
     let found_at = match state.board_of(&volume.node) {
         Some(_) => state.record(&volume.name).directory_changed_at,
         None => state.surveys.get(&volume.node).map_or(0, |last| last.time),
     };
-    let since = all
-        .iter()
-        .filter(|it| !it.is_live_directory_of(volume))
-        .map(|it| it.time)
-        .fold(found_at.max(volume.created_at), i64::max);
-    let problem =
-        |kind, cause: &str, fix| Some(Problem::of(state, volume, kind, cause, fix).since(since));
-    let missing = |cause: &str, fix| problem(Kind::VolumeDirectoryMissing, cause, fix);
-    let keep = format!("k3s-server volume backup {} --force", volume.claim);
-    let restore_or_keep = || restore_or(state, volume, "keep the directory as it is", &keep);
-    if state.board_of(&volume.node).is_none() {
-        let delete = format!("kubectl delete {}", volume.annotated_object);
-        let first =
-            restore_fix(state, volume).unwrap_or_else(|| format!("bring back {}", volume.node));
-        let fix = with_step(
-            &first,
-            &format!("or give up the data with `{delete}`, and create the claim again"),
-        );
-        // A Node without k3s-server has no board either, and its volumes work.
-        let is_gone = !all.is_empty() || apps::node(state, &volume.node).is_none();
-        return missing("cannot be used, because no board of the cluster is that node", fix)
-            .filter(|_| is_gone);
+    let others = candidates.iter().filter(|it| !it.is_live_directory_of(volume));
+    others.map(|other| other.time).fold(found_at.max(volume.created_at), i64::max)
+}
+
+fn node_without_board(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    candidates: &[Candidate],
+) -> Option<Problem> {
+    // A Node without k3s-server has no board either, and its volumes work.
+    if candidates.is_empty() && apps::node(state, &volume.node).is_some() {
+        return None;
     }
-    match &state.live_directory(volume)?.state {
-        DirectoryState::Unmounted(point) => {
-            let failure = VolumeFailure::unmounted(&volume.node, point);
-            missing(&format!("cannot be used, because {failure}"), failure.fix?)
-        }
-        DirectoryState::Missing => {
-            let path = fix_steps::quoted(&volume.path.to_string_lossy());
-            let create = format!("start without data, by running this on {}", volume.node);
-            let fix = restore_or(state, volume, &create, &format!("mkdir -p -m 777 {path}"));
-            missing(
-                if all.is_empty() && state.reading_server().is_none() {
-                    "has no directory and no copy"
-                } else {
-                    "has no directory, so its app lacks its data"
-                },
-                fix,
-            )
-        }
-        DirectoryState::Empty if newest.iter().all(|it| it.bytes == Some(0)) => None,
-        DirectoryState::Empty => missing("is empty, although it had data", restore_or_keep()),
-        DirectoryState::Present => {
-            let own = all.iter().find(|it| it.is_live_directory_of(volume))?;
-            let Some(other) = newest.iter().find(|it| *it != own) else {
-                return all.iter().find_map(|other| left_behind(state, volume, own, other));
-            };
-            let relation = match other.covers(own) {
-                _ if choice::has_started_empty(volume, &all) => "began empty, and lacks",
-                true => "is older than",
-                false => "has diverged from",
-            };
-            problem(
-                Kind::VolumeDirectoryStale,
-                &format!("has a directory that {relation} {other}"),
-                restore_or_keep(),
-            )
-        }
+
+    let restore =
+        restore_fix(state, volume).unwrap_or_else(|| format!("bring back {}", volume.node));
+    let delete = format!("kubectl delete {}", volume.annotated_object);
+    let give_up = format!("or give up the data with `{delete}`, and create the claim again");
+    let cause = "cannot be used, because no board of the cluster is that node";
+    let fix = with_step(&restore, &give_up);
+    Some(Problem::of(state, volume, Kind::VolumeDirectoryMissing, cause, fix))
+}
+
+fn missing_directory(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    candidates: &[Candidate],
+) -> Problem {
+    let cause = if candidates.is_empty() && state.reading_server().is_none() {
+        "has no directory and no copy"
+    } else {
+        "has no directory, so its app lacks its data"
+    };
+
+    let path = fix_steps::quoted(&volume.path.to_string_lossy());
+    let create = format!("start without data, by running this on {}", volume.node);
+    let fix = restore_or(state, volume, &create, &format!("mkdir -p -m 777 {path}"));
+    Problem::of(state, volume, Kind::VolumeDirectoryMissing, cause, fix)
+}
+
+fn emptied_directory(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    candidates: &[Candidate],
+) -> Option<Problem> {
+    if choice::newest(candidates).iter().all(|newest| newest.bytes == Some(0)) {
+        return None;
     }
+
+    let cause = "is empty, although it had data";
+    let fix = restore_or_keep(state, volume);
+    Some(Problem::of(state, volume, Kind::VolumeDirectoryMissing, cause, fix))
+}
+
+fn stale_directory(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    candidates: &[Candidate],
+) -> Option<Problem> {
+    let live = candidates.iter().find(|it| it.is_live_directory_of(volume))?;
+    let Some(other) = choice::newest(candidates).into_iter().find(|newest| newest != live) else {
+        return candidates.iter().find_map(|other| left_behind(state, volume, live, other));
+    };
+
+    let relation = if choice::has_started_empty(volume, candidates) {
+        "began empty, and lacks"
+    } else if other.covers(live) {
+        "is older than"
+    } else {
+        "has diverged from"
+    };
+    let cause = format!("has a directory that {relation} {other}");
+    let fix = restore_or_keep(state, volume);
+    Some(Problem::of(state, volume, Kind::VolumeDirectoryStale, &cause, fix))
 }
 
 fn with_step(fix: &str, step: &str) -> String {

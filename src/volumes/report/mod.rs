@@ -9,10 +9,11 @@ use std::collections::BTreeSet;
 
 use self::problem::Problem;
 use crate::failure::VolumeFailureKind;
+use crate::old_copies::{self, OldCopy};
 use crate::records::{BackupPolicy, BackupTarget, FOUND_WITHOUT_VOLUME, Repository};
 use crate::restore::advice;
 use crate::state::{Volume, VolumeClusterState};
-use crate::{choice, old_copies, schedule};
+use crate::{choice, schedule};
 use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
 use k3s_server_appliance::conditions::{Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport};
 
@@ -26,83 +27,112 @@ const DELETED_MAX: usize = 20;
 /// deleted ones.
 pub fn summary(state: &VolumeClusterState) -> VolumeReport {
     let mut report = report(state);
-    let (mut claims, mut deleted) = (BTreeSet::new(), 0..DELETED_MAX);
-    report.volumes.retain(|it| {
-        let is_first = claims.insert(it.claim.clone());
-        !it.node.is_empty() || (is_first && deleted.next().is_some())
-    });
+    let mut claims = BTreeSet::new();
+    let mut deleted_count = 0;
+
+    for volume in std::mem::take(&mut report.volumes) {
+        let is_first_of_claim = claims.insert(volume.claim.clone());
+        let is_deleted = volume.node.is_empty();
+        if is_deleted {
+            if !is_first_of_claim || deleted_count == DELETED_MAX {
+                continue;
+            }
+            deleted_count += 1;
+        }
+        report.volumes.push(volume);
+    }
     report
 }
 
 /// Returns every volume, then the deleted ones that still have data, and the conditions.
 pub fn report(state: &VolumeClusterState) -> VolumeReport {
-    let existing = state.volumes.values().map(|volume| {
-        let note = volume.exclusion.or((!state.is_enabled()).then_some("volume backups are off"));
-        let overview = overview(state, &volume.name, note);
-        // A copy on the volume's own card is lost together with the volume.
-        let own = state.board_of(&volume.node).map(|board| board.name.as_str());
-        let counts =
-            |it: &VolumeCopy| Some(&*it.target) != own && !it.is_unverified && !it.is_unreachable;
-        let has_copy = overview.copies.iter().any(counts);
-        let can_move = has_copy && !state.is_up(&volume.node);
-        let is_restored = volume.is_held || schedule::is_being_restored(state, &volume.name);
-        VolumeOverview {
-            claim: one_line(&volume.claim),
-            node: one_line(&volume.node),
-            has_copy,
-            move_command: can_move.then(|| one_line(&advice::move_command(&volume.node))),
-            note: if is_restored { "restoring".to_owned() } else { overview.note },
-            ..overview
-        }
-    });
-    let deleted = state.records.keys().filter(|name| !state.volumes.contains_key(*name));
-    let used: BTreeSet<_> = state.bound_volumes().map(|volume| &volume.claim).collect();
-    let note = |name| {
-        if used.contains(&state.record(name).claim) {
-            "an earlier volume of this claim"
-        } else {
-            "deleted"
-        }
-    };
-    let deleted = deleted.map(|name| overview(state, name, Some(note(name)))).filter(|it| {
-        it.has_copy || choice::everything(state, &it.name).iter().any(|it| it.directory().is_some())
-    });
-    let mut volumes: Vec<_> = existing.chain(deleted).collect();
-    volumes.sort_by_cached_key(|it| {
-        (
-            it.node.is_empty(),
-            it.claim.clone(),
-            Reverse(it.copies.iter().map(|copy| copy.time).max()),
-        )
+    let existing = state.volumes.values().map(|volume| existing_volume(state, volume));
+    let mut volumes: Vec<_> = existing.chain(deleted_volumes(state)).collect();
+    volumes.sort_by_cached_key(|volume| {
+        let is_deleted = volume.node.is_empty();
+        let last_copied_at = volume.copies.iter().map(|copy| copy.time).max();
+        (is_deleted, volume.claim.clone(), Reverse(last_copied_at))
     });
 
-    let mut problems = coverage::problems(state);
-    problems.extend(directories::kept_holds(state));
     let old = old_copies::freeable(state);
-    if let Some(policy) = state.policy.as_ref().filter(|policy| policy.is_enabled) {
-        let of_directories = directories::problems(state);
-        for volume in state.volumes.values().filter(|it| schedule::is_scheduled(state, it)) {
-            // The wrong directory is also the reason why its backups fail, and has the one fix.
-            let is_cause =
-                |it: &Problem| it.is_wrong_directory() && it.volume.as_ref() == Some(&volume.name);
-            let is_restored = volume.is_held || schedule::is_being_restored(state, &volume.name);
-            if !is_restored && !of_directories.iter().any(is_cause) {
-                problems.extend(backup_problems(state, policy, volume));
-            }
-        }
-        problems.extend(of_directories);
-        problems.extend(coverage::of_old_copies(state, &old));
-    }
+    let old_sizes = old.iter().filter(|copy| !copy.is_adopted).map(|copy| copy.bytes);
     VolumeReport {
         volumes,
-        conditions: problem::conditions(state, &problems),
-        old_copies_bytes: old
-            .iter()
-            .filter(|it| !it.is_adopted)
-            .map(|it| it.bytes)
-            .reduce(u64::saturating_add),
+        conditions: problem::conditions(state, &problems(state, &old)),
+        old_copies_bytes: old_sizes.reduce(u64::saturating_add),
         is_unchecked: state.is_enabled() && state.bound_volumes().any(|it| is_unchecked(state, it)),
     }
+}
+
+fn existing_volume(state: &VolumeClusterState, volume: &Volume) -> VolumeOverview {
+    let note = match volume.exclusion {
+        None if !state.is_enabled() => Some("volume backups are off"),
+        exclusion => exclusion,
+    };
+    let mut overview = VolumeOverview {
+        claim: one_line(&volume.claim),
+        node: one_line(&volume.node),
+        ..overview(state, &volume.name, note)
+    };
+
+    // A copy on the volume's own card is lost together with the volume.
+    let own_board = state.board_of(&volume.node).map(|board| board.name.as_str());
+    overview.has_copy = overview.copies.iter().any(|copy| {
+        Some(&*copy.target) != own_board && !copy.is_unverified && !copy.is_unreachable
+    });
+
+    if overview.has_copy && !state.is_up(&volume.node) {
+        overview.move_command = Some(one_line(&advice::move_command(&volume.node)));
+    }
+    if is_restoring(state, volume) {
+        overview.note = "restoring".to_owned();
+    }
+    overview
+}
+
+/// Returns the deleted volumes that still have a copy or a directory.
+fn deleted_volumes(state: &VolumeClusterState) -> Vec<VolumeOverview> {
+    let claims_in_use: BTreeSet<_> = state.bound_volumes().map(|volume| &volume.claim).collect();
+
+    let mut volumes = Vec::new();
+    for name in state.records.keys().filter(|name| !state.volumes.contains_key(*name)) {
+        let is_recreated = claims_in_use.contains(&state.record(name).claim);
+        let note = if is_recreated { "an earlier volume of this claim" } else { "deleted" };
+        let volume = overview(state, name, Some(note));
+        if volume.has_copy
+            || choice::everything(state, name).iter().any(|data| data.directory().is_some())
+        {
+            volumes.push(volume);
+        }
+    }
+    volumes
+}
+
+fn is_restoring(state: &VolumeClusterState, volume: &Volume) -> bool {
+    volume.is_held || schedule::is_being_restored(state, &volume.name)
+}
+
+fn problems(state: &VolumeClusterState, old: &[OldCopy]) -> Vec<Problem> {
+    let mut problems = coverage::problems(state);
+    problems.extend(directories::kept_holds(state));
+    let Some(policy) = state.policy.as_ref().filter(|policy| policy.is_enabled) else {
+        return problems;
+    };
+
+    let directory_problems = directories::problems(state);
+    for volume in state.volumes.values().filter(|it| schedule::is_scheduled(state, it)) {
+        // The wrong directory is also the reason why its backups fail, and has the one fix.
+        let has_wrong_directory = directory_problems
+            .iter()
+            .any(|it| it.is_wrong_directory() && it.volume.as_ref() == Some(&volume.name));
+        if !has_wrong_directory && !is_restoring(state, volume) {
+            problems.extend(backup_problems(state, policy, volume));
+        }
+    }
+
+    problems.extend(directory_problems);
+    problems.extend(coverage::of_old_copies(state, old));
+    problems
 }
 
 /// Returns whether the last survey of a volume's server is from before a new card or a restore of
@@ -114,20 +144,10 @@ fn is_unchecked(state: &VolumeClusterState, volume: &Volume) -> bool {
 
 fn overview(state: &VolumeClusterState, name: &str, note: Option<&str>) -> VolumeOverview {
     let record = state.record(name);
-    let repositories = || record.repositories.iter().filter(|it| state.has_target(&it.target));
-    let copies = repositories().filter_map(|repository| {
-        let (newest, target) =
-            (repository.newest().or(repository.generations.last())?, &repository.target);
-        Some(VolumeCopy {
-            target: one_line(&target.to_string()),
-            time: newest.time,
-            bytes: newest.bytes,
-            generations: repository.generations.len(),
-            is_unverified: newest.is_unverified,
-            is_unreachable: state.obstacle(target).is_some(),
-        })
-    });
-    let copies: Vec<_> = copies.collect();
+    let repositories: Vec<_> =
+        record.repositories.iter().filter(|it| state.has_target(&it.target)).collect();
+    let copies: Vec<_> = repositories.iter().filter_map(|it| newest_copy(state, it)).collect();
+
     let note = match (note, record.expires_at) {
         (Some("deleted"), Some(FOUND_WITHOUT_VOLUME)) => {
             "found without a volume in this cluster; copies kept until `volume forget`".to_owned()
@@ -136,12 +156,31 @@ fn overview(state: &VolumeClusterState, name: &str, note: Option<&str>) -> Volum
             format!("{note}; copies kept until `volume forget`")
         }
         (Some(note), _) => note.to_owned(),
-        (None, _) if repositories().any(|it| it.is_running) => "backup started".to_owned(),
+        (None, _) if repositories.iter().any(|it| it.is_running) => "backup started".to_owned(),
         (None, _) => String::new(),
     };
-    let claim = one_line(if record.claim.is_empty() { name } else { &record.claim });
-    let (name, has_copy) = (one_line(name), !copies.is_empty());
-    VolumeOverview { name, claim, has_copy, copies, note, ..VolumeOverview::default() }
+
+    VolumeOverview {
+        name: one_line(name),
+        claim: one_line(if record.claim.is_empty() { name } else { &record.claim }),
+        has_copy: !copies.is_empty(),
+        copies,
+        note,
+        ..VolumeOverview::default()
+    }
+}
+
+/// Describes a repository by its newest consistent generation, or else by its newest one.
+fn newest_copy(state: &VolumeClusterState, repository: &Repository) -> Option<VolumeCopy> {
+    let newest = repository.newest().or(repository.generations.last())?;
+    Some(VolumeCopy {
+        target: one_line(&repository.target.to_string()),
+        time: newest.time,
+        bytes: newest.bytes,
+        generations: repository.generations.len(),
+        is_unverified: newest.is_unverified,
+        is_unreachable: state.obstacle(&repository.target).is_some(),
+    })
 }
 
 fn retry(volume: &Volume) -> String {
@@ -186,44 +225,59 @@ fn backup_problems(
     policy: &BackupPolicy,
     volume: &Volume,
 ) -> Vec<Problem> {
-    let record = state.record(&volume.name);
     let targets = schedule::targets(state, volume);
-    let expected_since = policy.enabled_at.max(volume.created_at);
-    let overdue = |since: i64, cause: &str, fix: &str| {
-        (since < state.now)
-            .then(|| Problem::of(state, volume, Kind::VolumeBackupOverdue, cause, fix).since(since))
-    };
     if targets.is_empty() {
-        let fix = "add a server, or run `k3s-server volume enable` with --disk or --s3";
         // The other servers need a moment to report that they have seen a new policy.
-        return Vec::from_iter(overdue(
-            expected_since + 30,
-            "has no copy, because no other server can receive one",
-            fix,
-        ));
+        let deadline = policy.enabled_at.max(volume.created_at) + 30;
+        let cause = "has no copy, because no other server can receive one";
+        let fix = "add a server, or run `k3s-server volume enable` with --disk or --s3";
+        return Vec::from_iter(overdue_after(state, volume, deadline, cause, fix));
     }
-    let late = |target: &BackupTarget| {
-        let repository = record.repository(target);
-        // A new receiver continues the series of the previous one.
-        let series = record
-            .repositories
-            .iter()
-            .filter(|it| it.target == *target || (it.target.is_card() && target.is_card()));
-        let last = series.filter_map(|it| Some(it.newest()?.time)).max();
-        let due = last.map(|time| time + i64::from(policy.interval_seconds));
-        let (due, cause) = match repository.and_then(Repository::newest) {
-            Some(newest) => {
-                (due, format!("was last copied to {target} at {}", to_the_minute(newest.time)))
-            }
-            None => {
-                let started =
-                    repository.filter(|it| it.failure.is_none()).map(|it| it.attempted_at);
-                (last.max(started), format!("has no copy on {target}"))
-            }
-        };
-        let grace = i64::from(policy.interval_seconds.min(GRACE_MAX));
-        overdue(due.unwrap_or(0).max(expected_since) + grace, &cause, &retry(volume))
-    };
+
+    let record = state.record(&volume.name);
     let failed = targets.iter().filter_map(|it| failed(state, volume, record.repository(it)?));
-    failed.chain(targets.iter().filter_map(late)).collect()
+    let late = targets.iter().filter_map(|target| late_copy(state, policy, volume, target));
+    failed.chain(late).collect()
+}
+
+fn late_copy(
+    state: &VolumeClusterState,
+    policy: &BackupPolicy,
+    volume: &Volume,
+    target: &BackupTarget,
+) -> Option<Problem> {
+    let record = state.record(&volume.name);
+    let repository = record.repository(target);
+    // A new receiver continues the series of the previous one.
+    let series = record.repositories.iter().filter(|it| it.target.shares_series_with(target));
+    let last_copied_at = series.filter_map(Repository::newest).map(|newest| newest.time).max();
+
+    let (due_at, cause) = match repository.and_then(Repository::newest) {
+        Some(newest) => (
+            last_copied_at.map(|time| time + i64::from(policy.interval_seconds)),
+            format!("was last copied to {target} at {}", to_the_minute(newest.time)),
+        ),
+        None => {
+            let started_at = repository.filter(|it| it.failure.is_none()).map(|it| it.attempted_at);
+            (last_copied_at.max(started_at), format!("has no copy on {target}"))
+        }
+    };
+
+    let due_at = due_at.unwrap_or(0).max(policy.enabled_at).max(volume.created_at);
+    let grace = i64::from(policy.interval_seconds.min(GRACE_MAX));
+    overdue_after(state, volume, due_at + grace, &cause, &retry(volume))
+}
+
+/// Returns the problem of an overdue backup once `deadline` has passed.
+fn overdue_after(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    deadline: i64,
+    cause: &str,
+    fix: &str,
+) -> Option<Problem> {
+    if state.now <= deadline {
+        return None;
+    }
+    Some(Problem::of(state, volume, Kind::VolumeBackupOverdue, cause, fix).since(deadline))
 }

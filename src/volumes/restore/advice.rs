@@ -92,13 +92,17 @@ impl VolumeRestore<'_> {
             }
             Source::Generation { generation, .. } => {
                 // Without --from, a number may also mean a generation of an earlier volume.
-                let mut names = self.state.other_volumes(self.volume);
-                names.retain(|_| chosen.volume == self.volume.name);
+                let mut names = if chosen.volume == self.volume.name {
+                    self.state.other_volumes(self.volume)
+                } else {
+                    Vec::new()
+                };
                 names.push(&chosen.volume);
                 let mut known = names.iter().flat_map(|it| self.state.record(it).generations());
-                match known.any(|it| it.number == generation.number && it.id != generation.id) {
-                    true => format!("--at id:{}", generation.id),
-                    false => format!("--at {}", generation.number),
+                if known.any(|it| it.number == generation.number && it.id != generation.id) {
+                    format!("--at id:{}", generation.id)
+                } else {
+                    format!("--at {}", generation.number)
                 }
             }
         };
@@ -113,9 +117,10 @@ impl VolumeRestore<'_> {
 
     /// Describes some data, with the name of its volume if that is another one.
     pub fn describe(&self, data: &Candidate) -> String {
-        match data.volume == self.volume.name {
-            true => data.to_string(),
-            false => format!("{data} of the volume {}", data.volume),
+        if data.volume == self.volume.name {
+            data.to_string()
+        } else {
+            format!("{data} of the volume {}", data.volume)
         }
     }
 
@@ -140,36 +145,54 @@ impl VolumeRestore<'_> {
     /// Returns the failure for a choice that has no result.
     pub fn refusal(&self, choice: &Choice) -> VolumeFailure {
         if let Some(name) = self.state.reading_server().map(|board| &board.name) {
-            return VolumeFailure::other(format!("{name} is still reading the copies")).with_fix(format!("wait until `k3s-server status` prints the next command; `journalctl -u k3s-server-volume-agent` on {name} shows any failure"));
+            let fix = format!(
+                "wait until `k3s-server status` prints the next command; `journalctl -u \
+                 k3s-server-volume-agent` on {name} shows any failure"
+            );
+            return VolumeFailure::other(format!("{name} is still reading the copies"))
+                .with_fix(fix);
         }
-        let Choice::Undecided { among, unknown } = choice else {
-            let all = choice::everything(self.state, &self.volume.name).into_iter();
-            return match all
-                .filter(|it| it.obstacle.is_none() && it.is_unverified())
-                .max_by_key(|it| it.time)
-            {
-                Some(only) => self.offer("it has no consistent copy".to_owned(), None, &[only]),
-                None => VolumeFailure::other("it has no copy"),
-            };
-        };
-        let mut causes: Vec<_> =
-            unknown.iter().map(|(it, cause)| format!("{it}: {cause}")).collect();
-        causes
-            .extend(among.iter().filter_map(|it| Some(format!("{it}: {}", it.obstacle.as_ref()?))));
-        let blocked = among.iter().filter(|it| it.obstacle.is_some()).map(|it| match &it.source {
-            Source::Generation { target, .. } => self.way_back(target),
-            Source::Directory(directory) => format!("bring back {} with its disks", directory.node),
-        });
-        let Some(way) = blocked.chain(unknown.iter().map(|it| self.way_back(&it.0))).next() else {
+        let Choice::Undecided { among, unknown } = choice else { return self.no_consistent_copy() };
+
+        let repair = if let Some(blocked) = among.iter().find(|it| it.obstacle.is_some()) {
+            match &blocked.source {
+                Source::Generation { target, .. } => self.fix_for_target(target),
+                Source::Directory(directory) => {
+                    format!("bring back {} with its disks", directory.node)
+                }
+            }
+        } else if let Some((target, _)) = unknown.first() {
+            self.fix_for_target(target)
+        } else {
             let message = "its data has diverged, so you have to choose; no directory is deleted";
             return self.offer(message.to_owned(), None, among);
         };
-        let first = format!("{way}, after which `k3s-server status` prints the next command");
+
+        let mut causes: Vec<_> =
+            unknown.iter().map(|(target, cause)| format!("{target}: {cause}")).collect();
+        for candidate in among {
+            if let Some(obstacle) = &candidate.obstacle {
+                causes.push(format!("{candidate}: {obstacle}"));
+            }
+        }
+
+        let first = format!("{repair}, after which `k3s-server status` prints the next command");
         let message = format!("its newest data may be unreadable now:\n{}", causes.join("\n"));
         self.offer(message, Some(first), among)
     }
 
-    fn way_back(&self, target: &BackupTarget) -> String {
+    /// Returns the failure for a volume without data to choose. It offers an unverified generation.
+    fn no_consistent_copy(&self) -> VolumeFailure {
+        let unverified = choice::everything(self.state, &self.volume.name)
+            .into_iter()
+            .filter(|it| it.obstacle.is_none() && it.is_unverified());
+        match unverified.max_by_key(|it| it.time) {
+            Some(newest) => self.offer("it has no consistent copy".to_owned(), None, &[newest]),
+            None => VolumeFailure::other("it has no copy"),
+        }
+    }
+
+    fn fix_for_target(&self, target: &BackupTarget) -> String {
         let option = match target {
             BackupTarget::Server(server) => return format!("bring back the server {server}"),
             _ if self.state.has_target(target) => return format!("make {target} readable again"),

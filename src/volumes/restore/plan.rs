@@ -13,7 +13,7 @@ use crate::choice::{self, Candidate, Source};
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::PRESENT;
 use crate::records::{BackupTarget, DirectoryState, RestoreBasis, RestoreOrder};
-use crate::state::{Volume, VolumeClusterState};
+use crate::state::{Volume, VolumeClusterState, VolumeHost};
 use crate::{apps, history, jobs, schedule};
 use k3s_server_appliance::conditions::formatting::span;
 use k3s_server_base::fix_steps;
@@ -59,49 +59,92 @@ struct Part<'a> {
     node: &'a str,
 }
 
+impl Part<'_> {
+    /// Returns whether the volume keeps both its directory and its node.
+    fn is_unchanged(&self) -> bool {
+        self.data.candidate().is_none() && self.node == self.volume.node
+    }
+}
+
+/// The criteria for a destination, from the most important one on. The lowest rank wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct DestinationRank {
+    /// The number of other apps' volumes that would move. No directory is a reason for that.
+    other_volumes_moved: usize,
+    /// The number of selected directories that are on the board already.
+    directories_present: Reverse<usize>,
+    is_move: bool,
+    /// Whether the volume's Node was another board's. With `with-node-id`, a new card gives the
+    /// same board another Node.
+    is_other_board: bool,
+    refuses_ordinary_pods: bool,
+    /// Whether the volume would share its card with its copies.
+    has_copies: bool,
+    volume_count: usize,
+}
+
 impl<'a> VolumeRestore<'a> {
     /// Plans the command for the volume's app, from records that a survey has just refreshed.
     pub fn plan(&self, progress: &'a RestoreProgress) -> Result<RestorePlan> {
-        let restored = progress.restored.iter().map(|(name, node)| {
-            Ok(Part { volume: existing(self.state, name)?, data: SelectedData::Present, node })
-        });
         let parts = if progress.restored.is_empty() {
             self.parts()?
         } else {
-            restored.collect::<Result<_>>()?
+            self.restored_parts(progress)?
         };
+
         let mut plan = RestorePlan::default();
-        let mut stopped = Vec::new();
-        let mut copied = Vec::new();
+        let mut to_stop = Vec::new();
+        let mut to_copy = Vec::new();
         let mut orders = Vec::new();
-        for part @ Part { volume, data, node } in &parts {
-            let own = Self { volume, ..*self };
-            let of_volume = |failure: VolumeFailure| failure.of(volume.label());
-            plan.destinations.insert(volume.name.clone(), (*node).to_owned());
-            plan.notes.extend(
-                own.notes(part, &parts).iter().map(|it| format!("{}: {it}", volume.label())),
-            );
-            if data.candidate().is_none() && *node == volume.node {
+        for part in &parts {
+            let volume = part.volume;
+            let label = volume.label();
+            let restore = Self { volume, ..*self };
+
+            plan.destinations.insert(volume.name.clone(), part.node.to_owned());
+            for note in restore.notes(part, &parts) {
+                plan.notes.push(format!("{label}: {note}"));
+            }
+            if part.is_unchanged() {
                 continue;
             }
-            if own.has_to_stop(part, progress).map_err(of_volume)? {
-                stopped.push(volume.name.clone());
+
+            if restore.has_to_stop(part, progress).map_err(|failure| failure.of(label))? {
+                to_stop.push(volume.name.clone());
             }
-            let chosen = match own.needs_copy_of(part) {
+
+            let chosen = match restore.needs_copy_of(part) {
                 Some(source) if !progress.copied.contains(source) => {
-                    copied.push(source.to_owned());
+                    to_copy.push(source.to_owned());
                     continue;
                 }
                 Some(source) => last_copy(self.state, source),
-                None => data.candidate().cloned(),
+                None => part.data.candidate().cloned(),
             };
-            let chosen = chosen.ok_or_else(|| of_volume(VolumeFailure::other("it has no copy")))?;
-            orders.push((volume.name.clone(), own.order(part, &chosen)));
+            let chosen = chosen.ok_or_else(|| VolumeFailure::other("it has no copy").of(label))?;
+            orders.push((volume.name.clone(), restore.order(part, &chosen)));
         }
-        plan.steps.extend((!stopped.is_empty()).then_some(RestoreStep::Stop(stopped)));
-        plan.steps.extend((!copied.is_empty()).then_some(RestoreStep::LastCopy(copied)));
-        plan.steps.extend((!orders.is_empty()).then_some(RestoreStep::Restore(orders)));
+
+        if !to_stop.is_empty() {
+            plan.steps.push(RestoreStep::Stop(to_stop));
+        }
+        if !to_copy.is_empty() {
+            plan.steps.push(RestoreStep::LastCopy(to_copy));
+        }
+        if !orders.is_empty() {
+            plan.steps.push(RestoreStep::Restore(orders));
+        }
         Ok(plan)
+    }
+
+    /// Returns the volumes that have got their data, and may still have to move to their destination.
+    fn restored_parts(&self, progress: &'a RestoreProgress) -> Result<Vec<Part<'a>>> {
+        let mut parts = Vec::new();
+        for (name, node) in &progress.restored {
+            let volume = existing(self.state, name)?;
+            parts.push(Part { volume, data: SelectedData::Present, node });
+        }
+        Ok(parts)
     }
 
     /// Returns the volumes of the app, and those that have to follow it to another node.
@@ -110,17 +153,22 @@ impl<'a> VolumeRestore<'a> {
         if !state.is_up(&volume.node) && !command.moves(volume) {
             return Err(advice::unreachable(&volume.node).of(volume.label()));
         }
+
         let mut selected = self.select_for_app()?;
         let mut group = apps::moved_together(state, volume);
-        group.retain(|it| {
-            it.name == volume.name || !command.is_alone || command.intent() != RestoreIntent::Newest
-        });
+        if command.is_alone && command.intent() == RestoreIntent::Newest {
+            group.retain(|member| member.name == volume.name);
+        }
+
         let node = self.destination(&group, &selected).map_err(|it| it.of(volume.label()))?;
         if node == volume.node && command.to.is_none() {
             let stays = |(volume, data): (&'a Volume, _)| Part { volume, data, node: &volume.node };
             return Ok(selected.into_iter().map(stays).collect());
         }
-        group.retain(|it| it.node != node && selected.iter().all(|known| known.0.name != it.name));
+
+        group.retain(|member| {
+            member.node != node && selected.iter().all(|(known, _)| known.name != member.name)
+        });
         for volume in group {
             match (Self { volume, ..*self }).select_to_follow() {
                 Ok(data) => selected.push((volume, data)),
@@ -154,42 +202,14 @@ impl<'a> VolumeRestore<'a> {
         selected: &[(&Volume, SelectedData)],
     ) -> Result<&'a str> {
         let Self { state, volume, command } = *self;
-        let directories_on = |node: &str| {
-            let is_there = |(volume, data): &&(&Volume, SelectedData)| match data.candidate() {
-                Some(data) => data.directory().is_some_and(|it| it.node == node),
-                None => volume.node == node,
-            };
-            selected.iter().filter(is_there).count()
-        };
-        let mut boards: Vec<_> = state.boards.iter().filter(|board| board.is_up).collect();
-        boards.retain(|it| {
-            command
-                .to
-                .as_ref()
-                .map_or(command.from_node.as_ref() != Some(&it.node), |to| *to == it.node)
-        });
-        boards.sort_by_key(|board| {
-            let is_move = board.node != volume.node;
-            (
-                // A directory on another node is no reason to move the volumes of other apps.
-                group
-                    .iter()
-                    .filter(|it| {
-                        it.node != board.node && selected.iter().all(|own| own.0.name != it.name)
-                    })
-                    .count(),
-                Reverse(directories_on(&board.node)),
-                is_move,
-                // With `with-node-id`, a new card gives the same board another Node.
-                !volume.node.starts_with(&format!("{}-", board.name)),
-                apps::node(state, &board.node).is_some_and(|it| !it.takes(&PodSpec::default())),
-                state
-                    .record(&volume.name)
-                    .repository(&BackupTarget::Server(board.name.clone()))
-                    .is_some(),
-                state.bound_volumes().filter(|it| it.node == board.node).count(),
-            )
-        });
+        let running: Vec<_> = state.boards.iter().filter(|board| board.is_up).collect();
+        let mut boards = running.clone();
+        match &command.to {
+            Some(to) => boards.retain(|board| board.node == *to),
+            None => boards.retain(|board| Some(&board.node) != command.from_node.as_ref()),
+        }
+        boards.sort_by_key(|board| self.rank(board, group, selected));
+
         let mut causes = Vec::new();
         for board in boards {
             let checked = match &command.to {
@@ -202,28 +222,59 @@ impl<'a> VolumeRestore<'a> {
                 Err(failure) => causes.push(failure.message),
             }
         }
-        let running = state.boards.iter().filter(|board| board.is_up).map(|board| &*board.node);
-        let running = Vec::from_iter(running).join(", ");
-        Err(match causes.is_empty() {
-            true => VolumeFailure::other(format!("no running board can be its destination; these nodes run: {running}"))
-                .with_fix("start another board, or name a running one with --to"),
-            false => VolumeFailure::other(causes.join("\n"))
-                .with_fix("change the pod's rules or the Node, or name another node with --to; --alone moves one claim regardless of its pod"),
-        })
+
+        if causes.is_empty() {
+            let running = Vec::from_iter(running.iter().map(|board| &*board.node)).join(", ");
+            let message =
+                format!("no running board can be its destination; these nodes run: {running}");
+            let fix = "start another board, or name a running one with --to";
+            return Err(VolumeFailure::other(message).with_fix(fix));
+        }
+
+        let fix = "change the pod's rules or the Node, or name another node with --to; --alone \
+                   moves one claim regardless of its pod";
+        Err(VolumeFailure::other(causes.join("\n")).with_fix(fix))
+    }
+
+    fn rank(
+        &self,
+        board: &VolumeHost,
+        group: &[&Volume],
+        selected: &[(&Volume, SelectedData)],
+    ) -> DestinationRank {
+        let Self { state, volume, .. } = *self;
+        let of_other_apps =
+            group.iter().filter(|member| selected.iter().all(|(own, _)| own.name != member.name));
+        let data_nodes = selected.iter().filter_map(|(volume, data)| node_with_data(volume, data));
+        let node = apps::node(state, &board.node);
+        let card = BackupTarget::Server(board.name.clone());
+
+        DestinationRank {
+            other_volumes_moved: of_other_apps.filter(|other| other.node != board.node).count(),
+            directories_present: Reverse(data_nodes.filter(|node| **node == board.node).count()),
+            is_move: board.node != volume.node,
+            is_other_board: !volume.node.starts_with(&format!("{}-", board.name)),
+            refuses_ordinary_pods: node.is_some_and(|node| !node.takes(&PodSpec::default())),
+            has_copies: state.record(&volume.name).repository(&card).is_some(),
+            volume_count: state.bound_volumes().filter(|it| it.node == board.node).count(),
+        }
     }
 
     /// Returns whether the volume's pods have to be stopped first. Fails if they may not be.
     fn has_to_stop(&self, part: &Part<'_>, progress: &RestoreProgress) -> Result<bool> {
         let Self { state, volume, command } = *self;
-        match state.live_directory(volume).map(|own| &own.state) {
-            _ if !state.is_up(part.node) => return Err(advice::unreachable(part.node)),
-            Some(DirectoryState::Unmounted(point)) if part.node == volume.node => {
-                return Err(VolumeFailure::unmounted(part.node, point));
-            }
-            Some(_) | None => {}
+        if !state.is_up(part.node) {
+            return Err(advice::unreachable(part.node));
         }
+        if part.node == volume.node
+            && let Some(directory) = state.live_directory(volume)
+            && let DirectoryState::Unmounted(point) = &directory.state
+        {
+            return Err(VolumeFailure::unmounted(part.node, point));
+        }
+
         let can_start =
-            !jobs::is_unmountable(state, volume) || volume.is_host_path || 0 < progress.outdated;
+            !jobs::is_unmountable(state, volume) || volume.is_host_path || progress.outdated > 0;
         let pods = apps::pods_on(state, volume, &volume.node);
         let bare = pods.iter().find(|user| user.pod.controller().is_none());
         if command.may_restart
@@ -234,6 +285,7 @@ impl<'a> VolumeRestore<'a> {
         {
             return Ok(!volume.is_held || !pods.is_empty());
         }
+
         jobs::check_stopped(state, volume).map(|()| false).map_err(|failure| match bare {
             _ if failure.kind != VolumeFailureKind::InUse => failure,
             Some(bare) => failure.with_fix(fix_steps::numbered([
@@ -271,18 +323,11 @@ impl<'a> VolumeRestore<'a> {
         let record = state.record(&volume.name);
         let is_named = matches!(part.data, SelectedData::Named(_));
         let is_foreign = chosen.volume != volume.name;
-        // Changes on a board that is off are not given up unless the operator has chosen other
-        // data, so they are reported when that board returns.
-        let mut directories = record.directories.clone();
-        for directory in directories.iter_mut().filter(|it| !is_named && !state.is_up(&it.node)) {
-            directory.changes = None;
+
+        let mut supersedes = self.known_states(is_named);
+        if is_foreign {
+            supersedes.extend(schedule::related_ids(state, volume));
         }
-        let mut supersedes = history::all_ids(&record.generations(), &directories);
-        supersedes.extend(record.choice.iter().filter_map(|it| it.past.last().cloned()));
-        let later =
-            choice::candidates(state, volume).into_iter().filter(|it| it.volume != volume.name);
-        supersedes.extend(later.map(|it| it.id));
-        supersedes.extend(schedule::related_ids(state, volume).into_iter().filter(|_| is_foreign));
         let basis = RestoreBasis {
             id: chosen.generation().map(|it| it.id.clone()).unwrap_or_default(),
             directory: chosen.directory().map(|it| it.path.clone()),
@@ -295,6 +340,7 @@ impl<'a> VolumeRestore<'a> {
                 || chosen.directory().is_some(),
             was_node_up: state.is_up(&volume.node),
         };
+
         let (target, node) = match &chosen.source {
             Source::Generation { target, .. } => (target.clone(), part.node),
             // No server has this name, so a release that ignores the basis restores nothing.
@@ -310,16 +356,42 @@ impl<'a> VolumeRestore<'a> {
         }
     }
 
+    /// Returns the ids of the states of the volume, and of the later volumes of its claim.
+    /// `is_named` says whether the operator has named the data that supersedes them.
+    fn known_states(&self, is_named: bool) -> Vec<String> {
+        let Self { state, volume, .. } = *self;
+        let record = state.record(&volume.name);
+
+        // Changes on a board that is off are not given up unless the operator has chosen other
+        // data, so they are reported when that board returns.
+        let mut directories = record.directories.clone();
+        for directory in &mut directories {
+            if !is_named && !state.is_up(&directory.node) {
+                directory.changes = None;
+            }
+        }
+
+        let mut ids = history::all_ids(&record.generations(), &directories);
+        ids.extend(record.choice.as_ref().and_then(|choice| choice.past.last().cloned()));
+        let later =
+            choice::candidates(state, volume).into_iter().filter(|it| it.volume != volume.name);
+        ids.extend(later.map(|candidate| candidate.id));
+        ids
+    }
+
     /// Returns which data the volume gets, what that leaves out, and which claims it separates.
     fn notes(&self, part: &Part<'_>, parts: &[Part<'_>]) -> Vec<String> {
         let Self { state, volume, .. } = *self;
-        let Volume { node: old, path, .. } = volume;
-        let part_of = |other: &Volume| parts.iter().find(|it| it.volume.name == other.name);
+        if part.is_unchanged() {
+            return vec![PRESENT.to_owned()];
+        }
+
         let mut notes = Vec::new();
-        if part.node != old {
-            notes.push(format!("moving from {old} to {}", part.node));
+        if part.node != volume.node {
+            notes.push(format!("moving from {} to {}", volume.node, part.node));
             for other in apps::moved_together(state, volume) {
-                if part_of(other).is_none() && other.node != part.node {
+                let is_planned = parts.iter().any(|part| part.volume.name == other.name);
+                if !is_planned && other.node != part.node {
                     notes.push(format!(
                         "{} stays on {}, so a pod with both claims cannot start",
                         other.claim, other.node
@@ -327,31 +399,40 @@ impl<'a> VolumeRestore<'a> {
                 }
             }
         }
-        let is_changed = part.node != old || part.data.candidate().is_some();
-        if !is_changed {
-            return vec![PRESENT.to_owned()];
-        } else if !volume.options.excludes.is_empty() && !jobs::is_unmountable(state, volume) {
+
+        if !volume.options.excludes.is_empty() && !jobs::is_unmountable(state, volume) {
             let paths = volume.options.excludes.join(", ");
             notes.push(format!(
-                "no copy has {paths}; these paths stay in {old}:{}, which is renamed",
-                path.display()
+                "no copy has {paths}; these paths stay in {}:{}, which is renamed",
+                volume.node,
+                volume.path.display()
             ));
         }
-        let Some(chosen) = part.data.candidate() else { return notes };
-        notes.extend(self.notes_on(chosen));
+
+        if let Some(chosen) = part.data.candidate() {
+            notes.extend(self.notes_on(chosen));
+            notes.extend(self.notes_on_other_claims(chosen, parts));
+        }
+        notes
+    }
+
+    /// Returns a note for each other claim of the app whose data may not match the chosen data.
+    fn notes_on_other_claims(&self, chosen: &Candidate, parts: &[Part<'_>]) -> Vec<String> {
+        let Self { state, volume, command } = *self;
         // A command without a claim deals with the shared claims too.
-        let others = if self.command.claim.is_some() {
+        let group = if command.claim.is_some() {
             apps::copied_together(state, volume)
         } else {
             apps::restored_together(state, volume)
         };
-        for other in others.into_iter().skip(1) {
-            let cause = match part_of(other).and_then(|it| it.data.candidate()) {
+
+        let mut notes = Vec::new();
+        for other in group.into_iter().skip(1) {
+            let part = parts.iter().find(|part| part.volume.name == other.name);
+            let cause = match part.and_then(|part| part.data.candidate()) {
                 None => "is not restored with it",
-                Some(its)
-                    if its.has_instant_of(chosen)
-                        || its.directory().and(chosen.directory()).is_some() =>
-                {
+                Some(data) if data.has_instant_of(chosen) => continue,
+                Some(data) if data.directory().is_some() && chosen.directory().is_some() => {
                     continue;
                 }
                 Some(_) => "has no data of the same instant",
@@ -382,6 +463,14 @@ impl<'a> VolumeRestore<'a> {
         let unverified = newer.iter().filter(|it| it.is_unverified()).max_by_key(|it| it.time);
         notes.extend(unverified.map(|it| format!("{it} is newer, and only --at restores it")));
         notes
+    }
+}
+
+/// Returns the node on which a volume's selected data is a directory; `None` for a generation.
+fn node_with_data<'a>(volume: &'a Volume, data: &'a SelectedData) -> Option<&'a String> {
+    match data.candidate() {
+        Some(candidate) => Some(&candidate.directory()?.node),
+        None => Some(&volume.node),
     }
 }
 

@@ -15,15 +15,22 @@ const ESTABLISHED_AFTER: i64 = 86_400;
 /// This is so if the app has outgrown that data, or is not part of its namespace's latest
 /// installation.
 pub fn is_established(state: &VolumeClusterState, volume: &Volume) -> bool {
-    let is_old_at = |volume: &Volume, time: i64| ESTABLISHED_AFTER < time - volume.created_at;
-    let has_outgrown = |volume: &&Volume| {
-        let earlier = choice::predecessors(state, volume);
-        let own = choice::lines(state, &[&volume.name]).first().and_then(|own| own.bytes);
-        is_old_at(volume, state.now) && earlier.first().is_some_and(|it| it.bytes < own)
-    };
     let mut neighbours = state.bound_volumes().filter(|it| it.namespace() == volume.namespace());
-    neighbours.any(|it| is_old_at(volume, it.created_at))
-        || apps::restored_together(state, volume).iter().any(has_outgrown)
+    let has_later_installation =
+        neighbours.any(|neighbour| neighbour.created_at - volume.created_at > ESTABLISHED_AFTER);
+
+    has_later_installation
+        || apps::restored_together(state, volume)
+            .iter()
+            .any(|it| has_outgrown_earlier_data(state, it))
+}
+
+fn has_outgrown_earlier_data(state: &VolumeClusterState, volume: &Volume) -> bool {
+    if state.now - volume.created_at <= ESTABLISHED_AFTER {
+        return false;
+    }
+    let bytes = choice::lines(state, &[&volume.name]).first().and_then(|data| data.bytes);
+    choice::predecessors(state, volume).first().is_some_and(|largest| bytes > largest.bytes)
 }
 
 /// The data that a volume gets.
@@ -52,8 +59,11 @@ impl<'a> VolumeRestore<'a> {
     pub fn select_for_app(&self) -> Result<Vec<(&'a Volume, SelectedData)>> {
         let own = self.select(self.command.intent()).map_err(|it| it.of(self.volume.label()))?;
         let mut all = vec![(self.volume, own.clone())];
-        let others = apps::restored_together(self.state, self.volume).into_iter().skip(1);
-        for volume in others.filter(|_| !self.command.is_alone) {
+        if self.command.is_alone {
+            return Ok(all);
+        }
+
+        for volume in apps::restored_together(self.state, self.volume).into_iter().skip(1) {
             let data = self.select_for_companion(volume, &own);
             all.push((volume, data.map_err(|failure| failure.of(volume.label()))?));
         }
@@ -153,33 +163,46 @@ impl<'a> VolumeRestore<'a> {
         let selected = self.newest(false)?;
         let own = self.state.live_directory(self.volume);
         let has_files = own.is_some_and(|own| own.state == DirectoryState::Present);
-        match selected.candidate().filter(|_| has_files && !self.command.may_restart) {
-            Some(newer) => Err(VolumeFailureKind::Diverged
+
+        if has_files
+            && !self.command.may_restart
+            && let Some(newer) = selected.candidate()
+        {
+            return Err(VolumeFailureKind::Diverged
                 .because(format!("its directory lacks the data of {}", self.describe(newer)))
-                .with_fix("repeat the command with --restart, which renames that directory")),
-            None => Ok(selected),
+                .with_fix("repeat the command with --restart, which renames that directory"));
         }
+        Ok(selected)
     }
 
+    /// Returns whether the volume's directory is empty. Fails if its board could not examine it.
+    fn is_directory_empty(&self) -> Result<bool> {
+        let Self { state, volume, .. } = *self;
+        let node = &volume.node;
+
+        if state.survey_of(node).is_some()
+            && let Some(directory) = state.live_directory(volume)
+        {
+            if let DirectoryState::Unmounted(point) = &directory.state {
+                return Err(VolumeFailure::unmounted(node, point));
+            }
+            return Ok(directory.state == DirectoryState::Empty);
+        }
+
+        let action = if state.surveys.get(node).is_some_and(|survey| survey.is_unsupported) {
+            "upgrade k3s-server"
+        } else {
+            "check `journalctl -u k3s-server-volume-agent`"
+        };
+        Err(VolumeFailure::other(format!("{node} has not reported its directory"))
+            .with_fix(format!("{action} on {node}, and repeat the command")))
+    }
+
+    /// Selects the claim's newest data. With `gives_up_own`, the present directory does not count.
     fn newest(&self, gives_up_own: bool) -> Result<SelectedData> {
         let Self { state, volume, command } = *self;
-        let own = state.live_directory(volume).filter(|_| state.survey_of(&volume.node).is_some());
-        let is_empty = match own.map(|own| &own.state) {
-            _ if gives_up_own => false,
-            Some(DirectoryState::Unmounted(point)) => {
-                return Err(VolumeFailure::unmounted(&volume.node, point));
-            }
-            Some(found) => *found == DirectoryState::Empty,
-            None => {
-                let node = &volume.node;
-                let first = match state.surveys.get(node).is_some_and(|it| it.is_unsupported) {
-                    true => "upgrade k3s-server",
-                    false => "check `journalctl -u k3s-server-volume-agent`",
-                };
-                return Err(VolumeFailure::other(format!("{node} has not reported its directory"))
-                    .with_fix(format!("{first} on {node}, and repeat the command")));
-            }
-        };
+        let is_empty = !gives_up_own && self.is_directory_empty()?;
+
         let all = choice::candidates(state, volume);
         let is_lost = command.may_restart
             && !command.moves(volume)
@@ -202,22 +225,26 @@ impl<'a> VolumeRestore<'a> {
         if names.contains(&text) {
             return Ok(text.to_owned());
         }
+
         names.retain(|name| *name != volume.name);
         if let Some(bound) = state.bound_volumes().find(|it| names.contains(&&*it.name)) {
             return Ok(bound.name.clone());
         }
-        let mut open = choice::predecessors(state, volume);
-        open.retain(|it| names.contains(&&*it.volume));
-        if !open.is_empty() {
-            return self.only(&open);
+
+        let mut undecided = choice::predecessors(state, volume);
+        undecided.retain(|it| names.contains(&&*it.volume));
+        if !undecided.is_empty() {
+            return self.only(&undecided);
         }
+
         // The same command, typed again, must not discard what the app has written since.
         let lines = choice::lines(state, &names);
-        let own = choice::of_volume(state, &volume.name);
-        let is_replaced = |line: &Candidate| {
-            own.iter().any(|it| it.descends_from(&history::id_of_volume(&line.volume)))
-        };
-        if self.command.at.is_none() && lines.iter().any(is_replaced) {
+        let present = choice::of_volume(state, &volume.name);
+        let is_already_replaced = lines
+            .iter()
+            .map(|line| history::id_of_volume(&line.volume))
+            .any(|id| present.iter().any(|data| data.descends_from(&id)));
+        if self.command.at.is_none() && is_already_replaced {
             let message = "its present data has already replaced that of its earlier volumes";
             return Err(self.offer(
                 message.to_owned(),
