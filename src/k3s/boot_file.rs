@@ -57,8 +57,12 @@ pub fn overridden_keys(file: &str, config: &Config) -> BTreeSet<&'static str> {
 /// Returns `edited` with the changes that `current` has made to `adopted`. For a key that both have
 /// changed, `edited` wins. Returns `None` if a file has errors or cannot be edited by line.
 pub fn merge(adopted: &str, current: &str, edited: &str) -> Option<String> {
-    let (adopted, current) = (settings(adopted)?, settings(current)?);
-    let kept = &differences(&adopted, &current) - &differences(&adopted, &settings(edited)?);
+    let adopted = settings(adopted)?;
+    let current = settings(current)?;
+    let changed_on_board = differences(&adopted, &current);
+    let changed_in_file = differences(&adopted, &settings(edited)?);
+    let kept = &changed_on_board - &changed_in_file;
+
     let mut merged = edited.to_owned();
     for key in &kept {
         merged = match current.get(key) {
@@ -67,7 +71,9 @@ pub fn merge(adopted: &str, current: &str, edited: &str) -> Option<String> {
             None => config_editor::without_key(&merged, key)?,
         };
     }
-    differences(&settings(&merged)?, &current).is_disjoint(&kept).then_some(merged)
+
+    let differing = differences(&settings(&merged)?, &current);
+    if differing.is_disjoint(&kept) { Some(merged) } else { None }
 }
 
 #[cfg(test)]

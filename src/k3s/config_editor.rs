@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use crate::existing_config::shared_values::{self, SharedValues};
 use crate::storage::grant;
 use k3s_server_settings::config::{
-    self, Assignment, Config, ConfigPaths, ConfigSources, EnvVariables, HostFacts, MergedSettings,
-    Problems, SourceFile, keys, parse_text,
+    self, Assignment, Config, ConfigKey, ConfigPaths, ConfigSources, EnvVariables, HostFacts,
+    MergedSettings, Problems, SourceFile, keys, parse_text,
 };
 
 /// The drop-in that is used if the configuration cannot be edited by line, as with JSON.
@@ -72,36 +72,60 @@ impl ConfigFiles {
     /// lines of a key that already has its values stay as they are. The lists in `appended` are
     /// written as `key+`.
     pub fn with_shared(&self, wanted: &SharedValues, appended: &[String]) -> Result<Self, String> {
-        let (merged, mut edited) = (self.merged(), self.clone());
-        let found = shared_values::of(&merged, false);
+        let merged = self.merged();
+        let current = shared_values::of(&merged, false);
+        let mut edited = self.clone();
+
         for (name, values) in wanted {
-            if found.get(name).map_or(values.is_empty(), |found| found == values) {
+            if current.get(name).cloned().unwrap_or_default() == *values {
                 continue;
             }
-            let key = keys::find(name).filter(|key| shared_values::is_shared(key));
-            let key = key.ok_or_else(|| format!("a rollout cannot change {name} on this board"))?;
+            let Some(key) = keys::find(name).filter(|key| shared_values::is_shared(key)) else {
+                return Err(format!("a rollout cannot change {name} on this board"));
+            };
+
+            let mut values = values.clone();
             let items = merged.items(name).iter().map(|item| item.text.clone());
-            let own = items.filter(|item| shared_values::is_of_one_board(key, item));
-            let values: Vec<_> = values.iter().cloned().chain(own).collect();
+            values.extend(items.filter(|item| shared_values::is_of_one_board(key, item)));
+
             // `key+` extends the list in K3s' own file, which `key` would replace.
             let has_plus = appended.contains(name) || merged.is_only_appended(name);
-            let extends = key.is_list() && !key.critical && has_plus;
-            if !((values.is_empty() || extends) && edited.remove(name)) {
-                edited.set(
-                    name,
-                    &if values.is_empty() && !key.is_list() { vec![String::new()] } else { values },
-                )?;
-            } else if !values.is_empty() {
-                edited.set(&format!("{name}+"), &values)?;
+            if values.is_empty() {
+                edited.unset(key)?;
+            } else if key.is_list() && !key.critical && has_plus {
+                edited.set_appended(name, &values)?;
+            } else {
+                edited.set(name, &values)?;
             }
         }
+
         self.check(edited)
     }
 
-    /// Removes a key from all files, and returns whether that was possible.
-    fn remove(&mut self, key: &str) -> bool {
-        let edit = |(name, text): &(String, String)| Some((name.clone(), without_key(text, key)?));
-        self.0.iter().map(edit).collect::<Option<_>>().map(|files| self.0 = files).is_some()
+    /// Returns the files without a key, or `None` if one of them cannot be edited by line.
+    fn without(&self, key: &str) -> Option<Self> {
+        let mut files = self.clone();
+        for (_, text) in &mut files.0 {
+            *text = without_key(text, key)?;
+        }
+        Some(files)
+    }
+
+    /// Removes a key from all files, or else overrides it with an empty value.
+    fn unset(&mut self, key: &ConfigKey) -> Result<(), String> {
+        match self.without(key.name) {
+            Some(files) => *self = files,
+            None if key.is_list() => self.set(key.name, &[])?,
+            None => self.set(key.name, &[String::new()])?,
+        }
+        Ok(())
+    }
+
+    /// Writes a list as `key+`, unless its present lines cannot be removed.
+    fn set_appended(&mut self, key: &str, values: &[String]) -> Result<(), String> {
+        let Some(files) = self.without(key) else { return self.set(key, values) };
+        *self = files;
+        self.set(&format!("{key}+"), values)
     }
 
     fn set(&mut self, key: &str, values: &[String]) -> Result<(), String> {
@@ -117,8 +141,10 @@ impl ConfigFiles {
     fn check(&self, edited: Self) -> Result<Self, String> {
         // If the files already had errors, those are due to missing variables or host addresses
         // here.
-        let problems = problems_of(&edited.0).filter(|_| problems_of(&self.0).is_none());
-        problems.map_or(Ok(edited), |problems| Err(problems.to_string()))
+        match problems_of(&edited.0) {
+            Some(problems) if problems_of(&self.0).is_none() => Err(problems.to_string()),
+            Some(_) | None => Ok(edited),
+        }
     }
 
     /// Writes the files that differ from `old`, and returns their paths. With `copy`, the old text
@@ -129,30 +155,36 @@ impl ConfigFiles {
         old: &Self,
         copy: Option<&str>,
     ) -> io::Result<Vec<PathBuf>> {
-        let mut changed: Vec<_> =
-            self.0.iter().filter(|file| !old.0.contains(file)).cloned().collect();
-        let is_added =
-            |name: &String| name.ends_with(DROPIN) && self.0.iter().all(|(own, _)| own != name);
-        changed.extend(
-            old.0
-                .iter()
-                .filter(|(name, text)| is_added(name) && !text.is_empty())
-                .map(|(name, _)| (name.clone(), String::new())),
-        );
-        let write = |(name, text): (String, String)| {
-            if let Some((extension, (_, text))) =
-                copy.zip(old.0.iter().find(|(old, _)| *old == name))
+        let mut changed = self.0.clone();
+        changed.retain(|file| !old.0.contains(file));
+
+        // An undo empties the drop-in that the undone edit has created.
+        for (name, text) in &old.0 {
+            if name.ends_with(DROPIN) && text_of(&self.0, name).is_none() && !text.is_empty() {
+                changed.push((name.clone(), String::new()));
+            }
+        }
+
+        let mut written = Vec::new();
+        for (name, text) in changed {
+            if let Some(extension) = copy
+                && let Some(old_text) = text_of(&old.0, &name)
             {
                 let path = Path::new(&name).with_added_extension(extension);
-                replace(config, &path, text).map_err(at(&path))?;
+                replace(config, &path, old_text).map_err(at(&path))?;
             }
+
             // The path may be a link to a file that the operator keeps elsewhere.
             let path = fs::canonicalize(&name).unwrap_or_else(|_| name.into());
             replace(config, &path, &text).map_err(at(&path))?;
-            Ok(path)
-        };
-        changed.into_iter().map(write).collect()
+            written.push(path);
+        }
+        Ok(written)
     }
+}
+
+fn text_of<'a>(files: &'a [(String, String)], wanted: &str) -> Option<&'a str> {
+    files.iter().find(|(name, _)| name == wanted).map(|(_, text)| text.as_str())
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
@@ -192,19 +224,27 @@ fn plan(
     key: &str,
     values: &[String],
 ) -> Result<(String, String), String> {
-    let sets =
-        |text: &str| assignments(text).is_some_and(|all| all.iter().any(|one| one.key.name == key));
     let main = files.iter().find(|(name, _)| !is_dropin(name));
-    let first = files.iter().rfind(|(_, text)| sets(text)).or(main).cloned();
-    let dropin = fallback_file(&files.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>());
-    let counts = first.as_ref().is_none_or(|(name, _)| !is_dropin(name) || *name < dropin);
-    let second = files.iter().find(|(name, _)| *name == dropin).cloned();
-    let second = counts.then(|| second.unwrap_or((dropin, String::new())));
-    let edit = |(name, text): (String, String)| Some((name, with_key(&text, key, values)?));
-    let edited = first.into_iter().chain(second).find_map(edit);
-    edited.ok_or_else(|| {
-        format!("the lines that set `{key}` cannot be edited without changing other keys")
-    })
+    let preferred = files.iter().rfind(|(_, text)| sets_key(text, key)).or(main);
+    if let Some((name, text)) = preferred
+        && let Some(edited) = with_key(text, key, values)
+    {
+        return Ok((name.clone(), edited));
+    }
+
+    let names: Vec<_> = files.iter().map(|(name, _)| name.clone()).collect();
+    let fallback = fallback_file(&names);
+    let is_read_later = preferred.is_none_or(|(name, _)| !is_dropin(name) || *name < fallback);
+    let text = text_of(files, &fallback).unwrap_or_default();
+    if is_read_later && let Some(edited) = with_key(text, key, values) {
+        return Ok((fallback, edited));
+    }
+
+    Err(format!("the lines that set `{key}` cannot be edited without changing other keys"))
+}
+
+fn sets_key(text: &str, key: &str) -> bool {
+    assignments(text).unwrap_or_default().iter().any(|assignment| assignment.key.name == key)
 }
 
 fn assignments(text: &str) -> Option<Vec<Assignment>> {
@@ -244,39 +284,71 @@ pub fn without_key(text: &str, key: &str) -> Option<String> {
 
 /// Replaces or removes the lines of a key. `written` may end with `+`.
 fn edit(text: &str, written: &str, values: Option<&[String]>) -> Option<String> {
-    let (key, before) = (written.trim_end_matches('+'), assignments(text)?);
-    if values.is_none() && before.iter().all(|one| one.key.name != key) {
+    let key = written.trim_end_matches('+');
+    let before = assignments(text)?;
+    if values.is_none() && !sets_key(text, key) {
         return Some(text.to_owned());
     }
-    let end = if text.contains("\r\n") { "\r\n" } else { "\n" };
+
+    let ending = if text.contains("\r\n") { "\r\n" } else { "\n" };
     let indent = " ".repeat(before.first().map_or(0, |first| first.position.column - 1));
-    let mut new = match values {
-        Some(values) => Some(format!("{indent}{}{end}", line(written, values)?)),
+    let mut new_line = match values {
+        Some(values) => Some(format!("{indent}{}", line(written, values)?)),
         None => None,
     };
-    let mut lines: Vec<String> = text.lines().map(|line| format!("{line}{end}")).collect();
-    for one in before.iter().rev().filter(|one| one.key.name == key) {
-        let at = one.position.line - 1;
-        let is_blank = |line: &str| line.trim().is_empty() || line.trim().starts_with('#');
-        let is_continuation = |line: &str| {
-            let rest = line.get(indent.len()..).unwrap_or_default();
-            rest.starts_with([' ', '\t', ']']) || rest.starts_with("- ")
-        };
-        let below =
-            lines.get(at + 1..)?.iter().take_while(|it| is_blank(it) || is_continuation(it));
-        let last = below.enumerate().filter(|(_, line)| !is_blank(line)).last();
-        lines.splice(at..=last.map_or(at, |(more, _)| at + 1 + more), new.take());
+
+    // The new line takes the place of the key's last assignment, or else goes to the end.
+    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    for assignment in before.iter().rev().filter(|it| it.key.name == key) {
+        let first = assignment.position.line - 1;
+        let last = first + continuation_count(lines.get(first + 1..)?, indent.len());
+        lines.splice(first..=last, new_line.take());
     }
-    let edited: String = lines.into_iter().chain(new).collect();
-    let meaning = |all: &[Assignment], is_key: bool| -> Vec<_> {
-        let texts = |one: &Assignment| one.items.iter().map(|item| item.text.clone()).collect();
-        let some = all.iter().filter(|one| (one.key.name == key) == is_key);
-        some.map(|one| -> (_, _, Vec<String>) { (one.key.name, one.append, texts(one)) }).collect()
+    lines.extend(new_line);
+    let edited: String = lines.iter().map(|line| format!("{line}{ending}")).collect();
+
+    let mut expected = meanings(&before);
+    expected.retain(|meaning| meaning.key != key);
+    if let Some(values) = values {
+        expected.push(Meaning { key, appends: key != written, values: values.to_vec() });
+    }
+    let mut found = meanings(&assignments(&edited)?);
+    found.sort_by_key(|meaning| meaning.key == key);
+    if found == expected { Some(edited) } else { None }
+}
+
+/// Returns how many of the lines below a key belong to its value.
+fn continuation_count(below: &[String], indent: usize) -> usize {
+    let mut count = 0;
+    for (index, line) in below.iter().enumerate() {
+        if line.trim().is_empty() || line.trim().starts_with('#') {
+            continue;
+        }
+
+        let rest = line.get(indent..).unwrap_or_default();
+        if !rest.starts_with([' ', '\t', ']']) && !rest.starts_with("- ") {
+            break;
+        }
+        count = index + 1;
+    }
+    count
+}
+
+/// An assignment without its position and spelling.
+#[derive(PartialEq)]
+struct Meaning<'a> {
+    key: &'a str,
+    appends: bool,
+    values: Vec<String>,
+}
+
+fn meanings<'a>(assignments: &[Assignment]) -> Vec<Meaning<'a>> {
+    let meaning = |assignment: &Assignment| Meaning {
+        key: assignment.key.name,
+        appends: assignment.append,
+        values: assignment.items.iter().map(|item| item.text.clone()).collect(),
     };
-    let after = assignments(&edited)?;
-    let has_it = meaning(&after, true)
-        == Vec::from_iter(values.map(|it| (key, key != written, it.to_vec())));
-    (has_it && meaning(&before, false) == meaning(&after, false)).then_some(edited)
+    assignments.iter().map(meaning).collect()
 }
 
 #[cfg(test)]

@@ -54,17 +54,30 @@ fn refuse<T>(why: impl Into<String>, fix: impl Into<String>) -> Result<T, ApplyR
 }
 
 /// One key that changes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct KeyChange {
     pub key: &'static ConfigKey,
     /// `added`, `changed` or `removed`.
     pub verb: &'static str,
+    /// The new values, which are empty for a removal. They may be secret.
+    pub values: Vec<String>,
     /// The new value, without secrets.
     pub shown: String,
     /// The responding boards that have another value.
     pub boards: Vec<String>,
     /// Whether the value takes back a change that may be newer than the file.
     pub takes_back: bool,
+}
+
+/// The boards that differ from the wanted value of one key.
+#[derive(Default)]
+struct KeyDifference {
+    boards: Vec<String>,
+    k3s_restarts: Vec<String>,
+    /// The digests of the values that are replaced. `None` stands for a key that is not set.
+    old_digests: BTreeSet<Option<String>>,
+    /// Whether some board already runs with the wanted value.
+    is_on_some_board: bool,
 }
 
 /// The effect of applying settings.
@@ -91,15 +104,8 @@ impl ClusterSettings {
     /// Returns the effect of giving all boards these values.
     pub fn preview(&self, values: SharedValues) -> Result<Preview, ApplyRefused> {
         self.check_boards()?;
-        let bytes = serde_json::to_vec(&values).unwrap_or_default().len();
-        if VALUES_BYTES_MAX < bytes {
-            return refuse(
-                format!(
-                    "the shared settings have {bytes} bytes, expected at most {VALUES_BYTES_MAX}"
-                ),
-                "put long values, such as certificates, into files on the boards",
-            );
-        }
+        check_size(&values)?;
+
         let change = SettingsChange {
             values,
             replaced: self.last.replaced.clone(),
@@ -108,25 +114,30 @@ impl ClusterSettings {
         };
         let mut preview = Preview { change, ..Preview::default() };
         self.keep_what_boards_depend_on(&mut preview);
+
         let starts_encrypting = self.starts_encrypting(&preview.change.values)?;
         self.compare_records(&mut preview.change)?;
         for key in shared_values::keys(false) {
             let is_encryption = starts_encrypting && key.name == Flag::SecretsEncryption.name();
             self.compare(key, is_encryption, &mut preview)?;
         }
+
         let is_running = self.view.rollout.as_ref().is_some_and(|it| it.is_active());
         if is_running && preview.keys.is_empty() && self.last.values == preview.change.values {
             return Ok(Preview { is_under_way: true, ..preview });
         }
+
         if preview.change.restarts_workers {
-            let workers =
-                || self.responding().filter(|(it, _)| it.is_worker).map(|(it, _)| it.name.clone());
-            preview.daemon_restarts.extend(workers());
-            preview.k3s_restarts.extend(workers());
+            for (worker, _) in self.responding().filter(|(board, _)| board.is_worker) {
+                preview.daemon_restarts.insert(worker.name.clone());
+                preview.k3s_restarts.insert(worker.name.clone());
+            }
         }
-        let has_work = !preview.daemon_restarts.is_empty()
-            || (self.is_last_partial && self.view.boards.iter().any(|it| it.state.is_none()));
-        preview.plan = has_work.then(|| self.plan(&preview, starts_encrypting));
+
+        let is_any_board_off = self.view.boards.iter().any(|board| board.state.is_none());
+        if !preview.daemon_restarts.is_empty() || (self.is_last_partial && is_any_board_off) {
+            preview.plan = Some(self.plan(&preview, starts_encrypting));
+        }
         if starts_encrypting {
             preview.change.values.remove(Flag::SecretsEncryption.name());
         }
@@ -250,100 +261,150 @@ impl ClusterSettings {
         }
     }
 
+    /// Adds the change of one key to the preview, if any board has another value.
     fn compare(
         &self,
         key: &'static ConfigKey,
         is_forced: bool,
         preview: &mut Preview,
     ) -> Result<(), ApplyRefused> {
-        let (name, change) = (key.name, &mut preview.change);
-        let Some(values) = change.values.get(name) else { return Ok(()) };
-        let (wanted, stored) = (digest(values), self.stored(name));
-        let changes_record = is_forced || stored.as_ref().is_some_and(|it| it != values);
-        let mut others: BTreeSet<_> = stored.iter().map(|it| digest(it)).collect();
-        let (mut boards, mut is_in_force) =
-            (Vec::new(), self.last.values.get(name) == Some(values));
-        let users =
-            self.responding().filter(|(it, _)| !it.is_worker || config::is_used_by_worker(key));
-        for (board, settings) in users {
-            let of_k3s = settings
-                .k3s
-                .as_ref()
-                .filter(|_| is_read_by_k3s(key, board.is_worker))
-                .map(|it| &it.given);
-            let places = [&settings.files, &settings.daemon].into_iter().chain(of_k3s);
-            let found: Vec<_> = places.map(|it| it.get(name).cloned()).collect();
-            if !changes_record && found.iter().all(|it| *it == wanted) {
-                is_in_force = true;
-                continue;
-            }
-            check_change(key, board, settings, self.is_server(boards.first()))?;
-            if of_k3s.is_some_and(|it| changes_record || it.get(name) != wanted.as_ref()) {
-                preview.k3s_restarts.insert(board.name.clone());
-            }
-            others.extend(found);
-            boards.push(board.name.clone());
-        }
-        if boards.is_empty() {
+        let Some(values) = preview.change.values.get(key.name).cloned() else { return Ok(()) };
+        let changes_record = is_forced || self.stored(key.name).is_some_and(|it| it != values);
+        let difference = self.difference(key, &values, changes_record)?;
+        if difference.boards.is_empty() {
             return Ok(());
         }
-        others.remove(&wanted);
-        let replaced = change.replaced.entry(name.to_owned()).or_default();
-        let takes_back = match stored {
-            Some(_) if self.is_last_reverted && self.last.values.get(name) == Some(values) => false,
-            Some(_) => changes_record && self.had(name, values),
-            None => {
-                replaced.contains(&wanted)
-                    || (is_in_force
-                        && others.iter().any(|it| it.is_some() && !replaced.contains(it)))
-            }
-        };
-        replaced.retain(|it| *it != wanted && !others.contains(it));
-        replaced.extend(others.iter().cloned());
+
+        let replaced = preview.change.replaced.entry(key.name.to_owned()).or_default();
+        replaced.retain(|old| *old != digest(&values) && !difference.old_digests.contains(old));
+        replaced.extend(difference.old_digests.iter().cloned());
         replaced.drain(..replaced.len().saturating_sub(REPLACED_MAX));
-        let verb = match wanted {
-            None => "removed",
-            Some(_) if others.iter().all(Option::is_none) => "added",
-            Some(_) => "changed",
+
+        let verb = if values.is_empty() {
+            "removed"
+        } else if difference.old_digests.iter().all(Option::is_none) {
+            "added"
+        } else {
+            "changed"
         };
+        let takes_back = self.takes_back(key.name, &values, changes_record, &difference);
+        let shown = shared_values::shown(key, &values);
+
+        let KeyDifference { boards, k3s_restarts, .. } = difference;
+        preview.k3s_restarts.extend(k3s_restarts);
         preview.daemon_restarts.extend(boards.iter().cloned());
-        preview.keys.push(KeyChange {
-            key,
-            verb,
-            shown: shared_values::shown(key, values),
-            boards,
-            takes_back,
-        });
+        preview.keys.push(KeyChange { key, verb, values, shown, boards, takes_back });
         Ok(())
     }
 
-    fn plan(&self, preview: &Preview, starts_encrypting: bool) -> RolloutPlan {
-        let pass = |selects: fn(&RolloutBoard) -> bool| {
-            let is_due = |it: &&RolloutBoard| {
-                it.state.is_none() || preview.daemon_restarts.contains(&it.name)
-            };
-            let boards = self.view.boards.iter().filter(is_due).filter(|it| selects(it));
-            RolloutPass {
-                action: RolloutAction::ApplySettings,
-                on: PassScope::Boards(boards.map(|it| it.name.clone()).collect()),
+    /// Compares the wanted values of a key with each board's files, daemon and K3s.
+    fn difference(
+        &self,
+        key: &ConfigKey,
+        values: &[String],
+        changes_record: bool,
+    ) -> Result<KeyDifference, ApplyRefused> {
+        let wanted = digest(values);
+        let mut difference = KeyDifference::default();
+        difference.old_digests.extend(self.stored(key.name).map(|stored| digest(&stored)));
+
+        for (board, settings) in self.responding() {
+            if board.is_worker && !config::is_used_by_worker(key) {
+                continue;
             }
+
+            let mut found = vec![settings.files.get(key.name), settings.daemon.get(key.name)];
+            if let Some(k3s) = &settings.k3s
+                && is_read_by_k3s(key, board.is_worker)
+            {
+                found.push(k3s.given.get(key.name));
+                if changes_record || k3s.given.get(key.name) != wanted.as_ref() {
+                    difference.k3s_restarts.push(board.name.clone());
+                }
+            }
+            if !changes_record && found.iter().all(|it| *it == wanted.as_ref()) {
+                difference.is_on_some_board = true;
+                continue;
+            }
+
+            check_change(key, board, settings, self.is_server(difference.boards.first()))?;
+            difference.old_digests.extend(found.into_iter().map(|it| it.cloned()));
+            difference.boards.push(board.name.clone());
+        }
+
+        difference.old_digests.remove(&wanted);
+        Ok(difference)
+    }
+
+    /// Returns whether the values undo a change that may be newer than the file.
+    fn takes_back(
+        &self,
+        key: &str,
+        values: &[String],
+        changes_record: bool,
+        difference: &KeyDifference,
+    ) -> bool {
+        let was_applied_last = self.last.values.get(key).is_some_and(|last| last == values);
+        if self.stored(key).is_some() {
+            let is_retry = self.is_last_reverted && was_applied_last;
+            return !is_retry && changes_record && self.had(key, values);
+        }
+
+        let replaced = self.last.replaced.get(key).cloned().unwrap_or_default();
+        let is_in_force = was_applied_last || difference.is_on_some_board;
+        let has_unknown_value =
+            difference.old_digests.iter().any(|old| old.is_some() && !replaced.contains(old));
+        replaced.contains(&digest(values)) || (is_in_force && has_unknown_value)
+    }
+
+    fn plan(&self, preview: &Preview, starts_encrypting: bool) -> RolloutPlan {
+        let mut servers = Vec::new();
+        let mut workers = Vec::new();
+        let mut absent_workers = Vec::new();
+        for board in &self.view.boards {
+            let is_responding = board.state.is_some();
+            if is_responding && !preview.daemon_restarts.contains(&board.name) {
+                continue;
+            }
+
+            if !board.is_worker {
+                servers.push(board.name.clone());
+            } else if is_responding {
+                workers.push(board.name.clone());
+            } else {
+                absent_workers.push(board.name.clone());
+            }
+        }
+
+        let pass = |boards| RolloutPass {
+            action: RolloutAction::ApplySettings,
+            on: PassScope::Boards(boards),
         };
-        let mut passes = vec![
-            pass(|it| !it.is_worker),
-            pass(|it| it.is_worker && it.state.is_some()),
-            pass(|it| it.is_worker && it.state.is_none()),
-        ];
+        let mut passes = vec![pass(servers), pass(workers), pass(absent_workers)];
+
         // Encryption cannot be reverted by a step, so it starts only after all other keys work.
         if starts_encrypting {
             if preview.keys.len() == 1 && !self.is_last_partial {
                 passes.clear();
             }
-            let (flag, mut wanted) = (Flag::SecretsEncryption, self.flags.clone());
+            let flag = Flag::SecretsEncryption;
+            let mut wanted = self.flags.clone();
             wanted.set(flag, FlagValue::Switch(true), UNIX_EPOCH, "");
             passes.extend(plans::of_flag(flag, &wanted, &self.view).passes);
         }
         RolloutPlan::of(NAME, passes)
     }
+}
+
+fn check_size(settings: &impl serde::Serialize) -> Result<(), ApplyRefused> {
+    let bytes = serde_json::to_vec(settings).unwrap_or_default().len();
+    if bytes > VALUES_BYTES_MAX {
+        return refuse(
+            format!("the shared settings have {bytes} bytes, expected at most {VALUES_BYTES_MAX}"),
+            "put long values, such as certificates, into files on the boards",
+        );
+    }
+    Ok(())
 }
 
 /// Refuses a change of a key that this board could not follow.
@@ -353,8 +414,8 @@ fn check_change(
     settings: &BoardSettings,
     changes_servers: bool,
 ) -> Result<(), ApplyRefused> {
-    let (name, has_k3s) =
-        (key.name, board.state.as_ref().is_some_and(|it| it.k3s != K3sState::Absent));
+    let name = key.name;
+    let has_k3s = board.state.as_ref().is_some_and(|it| it.k3s != K3sState::Absent);
     let needs_k3s =
         name == Flag::SecretsEncryption.name() || (has_k3s && is_read_by_k3s(key, board.is_worker));
     if needs_k3s && !settings.configures_k3s {

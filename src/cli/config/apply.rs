@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
+use super::summary;
 use crate::cli::admin::{AdminError, majority};
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
@@ -13,13 +14,13 @@ use crate::cli::options::ConfigFlags;
 use crate::cli::rollout::{self, WaitFlag};
 use crate::cli::{address, prompt};
 use k3s_server_appliance::reconfigure::{ApplySession, ClusterSettings, KeyChange, Preview};
+use k3s_server_appliance::rollout::command;
 use k3s_server_appliance::rollout::sequencing::OperatorRequest;
-use k3s_server_appliance::rollout::{RolloutView, command};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::token::{self, Password, Token};
 use k3s_server_k3s::credentials;
-use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
+use k3s_server_k3s::existing_config::shared_values;
 use k3s_server_settings::config::{
     self, CLUSTER_SERVERS, Config, LoadedConfig, Problem, Problems, REDACTED, SourceFile,
     ValueKind, ValueOrigin, kinds,
@@ -68,10 +69,12 @@ pub(super) fn run(args: &ApplyArgs, call: &mut CommandContext<'_>) -> Result<(),
             "write the setting into the file",
         ));
     }
+
     let own = call.load()?;
     if own.config.boolean("agent") {
         return Err(failed("this board is a worker").fix("run this command on a server"));
     }
+
     let wanted = match &args.file {
         Some(path) => config::resolve(&[read(path)?], Problems::default(), &call.request()),
         None => config::load(&call.request()),
@@ -79,7 +82,9 @@ pub(super) fn run(args: &ApplyArgs, call: &mut CommandContext<'_>) -> Result<(),
     let wanted =
         wanted.map_err(|it| CommandFailure::configuration(format!("{it}\nnothing was changed")))?;
     wanted.problems.iter().try_for_each(|problem| writeln!(call.out, "{problem}"))?;
-    check_file(&wanted, &own)?;
+    check_is_complete(&wanted.config, &own.config)?;
+    check_ignored_lines(&wanted, &own)?;
+
     let taken = credentials::read(&own.config.db_dir).map_err(|error| {
         failed(error).fix("run this as root, on a server where k3s-server is running")
     })?;
@@ -89,16 +94,14 @@ pub(super) fn run(args: &ApplyArgs, call: &mut CommandContext<'_>) -> Result<(),
 
 fn read(path: &Path) -> Result<SourceFile, CommandFailure> {
     let mut bytes = Vec::new();
-    let (name, read) = match path == Path::new("-") {
-        true => (
-            "(standard input)".to_owned(),
-            io::stdin().take(READ_BYTES_MAX).read_to_end(&mut bytes),
-        ),
-        false => (
-            path.display().to_string(),
-            File::open(path).and_then(|it| it.take(READ_BYTES_MAX).read_to_end(&mut bytes)),
-        ),
+    let mut name = path.display().to_string();
+    let read = if path == Path::new("-") {
+        name = "(standard input)".to_owned();
+        io::stdin().take(READ_BYTES_MAX).read_to_end(&mut bytes)
+    } else {
+        File::open(path).and_then(|file| file.take(READ_BYTES_MAX).read_to_end(&mut bytes))
     };
+
     read.map_err(|error| {
         failed(format!("cannot read {name}: {error}")).fix(
             "name a file on this board; or send one from your PC with \
@@ -108,49 +111,55 @@ fn read(path: &Path) -> Result<SourceFile, CommandFailure> {
     Ok(SourceFile { name, bytes, mode: 0o600 })
 }
 
+fn sets(config: &Config, key: &str) -> bool {
+    matches!(config.origin(key), ValueOrigin::File(_))
+}
+
+fn is_complete(config: &Config) -> bool {
+    MEMBERSHIP_KEYS.iter().any(|key| sets(config, key))
+}
+
 /// Refuses a file that would remove settings by accident.
-fn check_file(wanted: &LoadedConfig, own: &LoadedConfig) -> Result<(), CommandFailure> {
-    let sets = |config: &Config, key: &str| matches!(config.origin(key), ValueOrigin::File(_));
-    let is_complete = |config: &Config| MEMBERSHIP_KEYS.iter().any(|key| sets(config, key));
-    let (config, fix) = (
-        &wanted.config,
-        "apply the servers' complete file; `k3s-server config new-board` prints one",
-    );
+fn check_is_complete(config: &Config, own: &Config) -> Result<(), CommandFailure> {
+    let fix = "apply the servers' complete file; `k3s-server config new-board` prints one";
     if config.boolean("agent") {
         return Err(refused("this is a worker's file, which may lack the servers' settings", fix));
     }
     if !config.settings().set().any(|(key, _)| sets(config, key.name)) {
         return Err(refused("the file has no settings", fix));
     }
-    if is_complete(&own.config) && !is_complete(config) {
+    if is_complete(own) && !is_complete(config) {
         let why = "the file has neither a token nor a server, so it seems to be a part of one, and \
                    every shared setting that it lacks would be removed";
         return Err(refused(why, fix));
     }
-    // A start only warns about such a line. Here a misspelled key would remove the real one.
-    let is_ignored = |it: &&Problem| {
-        it.what.starts_with("unknown key")
-            || it.what.contains("is ignored")
-            || it.what.contains("wrong type")
-    };
-    let replaces_a_key = |problem: &Problem| {
-        let meant = problem.fix.as_ref().and_then(|fix| fix.split('`').nth(1));
-        problem.what.starts_with("unknown key")
-            && shared_values::keys(false)
-                .any(|key| Some(key.name) == meant && !sets(config, key.name))
-    };
-    match wanted
-        .problems
-        .iter()
-        .filter(is_ignored)
-        .find(|it| replaces_a_key(it) || own.problems.iter().all(|known| known.what != it.what))
-    {
-        Some(line) => Err(refused(
-            format!("the line at {} would have no effect", line.origin),
-            "correct or remove that line",
-        )),
-        None => Ok(()),
+    Ok(())
+}
+
+/// Refuses a line about which a start only warns. Here a misspelled key would remove the real one.
+fn check_ignored_lines(wanted: &LoadedConfig, own: &LoadedConfig) -> Result<(), CommandFailure> {
+    for problem in wanted.problems.iter().filter(|problem| is_ignored_line(problem)) {
+        let is_new = own.problems.iter().all(|known| known.what != problem.what);
+        if is_new || misspells_missing_key(problem, &wanted.config) {
+            return Err(refused(
+                format!("the line at {} would have no effect", problem.origin),
+                "correct or remove that line",
+            ));
+        }
     }
+    Ok(())
+}
+
+fn is_ignored_line(problem: &Problem) -> bool {
+    problem.what.starts_with("unknown key")
+        || problem.what.contains("is ignored")
+        || problem.what.contains("wrong type")
+}
+
+fn misspells_missing_key(problem: &Problem, config: &Config) -> bool {
+    let meant = problem.fix.as_ref().and_then(|fix| fix.split('`').nth(1));
+    problem.what.starts_with("unknown key")
+        && shared_values::keys(false).any(|key| Some(key.name) == meant && !sets(config, key.name))
 }
 
 /// Refuses a file with which a lost cluster could not be restored.
@@ -194,11 +203,13 @@ fn check_fixed_flags(wanted: &Config, cluster: &ClusterSettings) -> Result<(), C
 }
 
 /// Refuses a new value about which a start would only warn.
-fn check_values(keys: &[KeyChange], values: &SharedValues) -> Result<(), CommandFailure> {
-    for KeyChange { key, .. } in keys.iter().filter(|it| it.key.kind != ValueKind::Component) {
+fn check_values(keys: &[KeyChange]) -> Result<(), CommandFailure> {
+    for KeyChange { key, values, .. } in
+        keys.iter().filter(|it| it.key.kind != ValueKind::Component)
+    {
         let is_invalid =
             |text: &String| text.contains(REDACTED) || kinds::check(key.kind, text).is_err();
-        if values.get(key.name).is_some_and(|values| values.iter().any(is_invalid)) {
+        if values.iter().any(is_invalid) {
             return Err(refused(
                 format!("the value of {} is invalid or redacted", key.name),
                 "correct it in the file",
@@ -206,6 +217,24 @@ fn check_values(keys: &[KeyChange], values: &SharedValues) -> Result<(), Command
         }
     }
     Ok(())
+}
+
+fn preview(
+    cluster: &mut ClusterSettings,
+    wanted: &Config,
+    own: &Config,
+) -> Result<Preview, CommandFailure> {
+    // This board's file may have been saved since its last report.
+    let here = cluster.view.boards.iter_mut().find(|it| it.name == own.node_name);
+    if let Some(settings) = here.and_then(|it| it.state.as_mut()?.settings.as_mut()) {
+        settings.files = shared_values::digests(&shared_values::of(own.settings(), false));
+    }
+
+    let preview = cluster.preview(shared_values::of(wanted.settings(), false));
+    let mut preview = preview.map_err(|it| refused(it.why, it.fix))?;
+    let keys = preview.change.values.keys().filter(|key| wanted.settings().is_only_appended(key));
+    preview.change.appended = keys.cloned().collect();
+    Ok(preview)
 }
 
 async fn apply(
@@ -220,24 +249,19 @@ async fn apply(
     let mut session = ApplySession::open(&connection, key).await?;
     session.check_can_start()?;
     check_fixed_flags(wanted, &session.cluster)?;
-    // This board's file may have been saved since its last report.
-    let here = session.cluster.view.boards.iter_mut().find(|it| it.name == own.node_name);
-    if let Some(settings) = here.and_then(|it| it.state.as_mut()?.settings.as_mut()) {
-        settings.files = shared_values::digests(&shared_values::of(own.settings(), false));
-    }
-    let preview = session.cluster.preview(shared_values::of(wanted.settings(), false));
-    let mut preview = preview.map_err(|it| refused(it.why, it.fix))?;
-    let keys = preview.change.values.keys().filter(|key| wanted.settings().is_only_appended(key));
-    preview.change.appended = keys.cloned().collect();
-    check_values(&preview.keys, &preview.change.values)?;
+
+    let preview = preview(&mut session.cluster, wanted, own)?;
+    check_values(&preview.keys)?;
     if let Some(new) = preview.change.address.as_ref().and_then(|it| it.to) {
         address::refuse_if_taken(new).await?;
     }
-    print_left_alone(wanted, own, out)?;
-    print(&preview, &session.cluster.view, out)?;
+
+    summary::print_skipped(wanted, own, out)?;
+    summary::print(&preview, &session.cluster.view, out)?;
     if args.dry_run {
         return Ok(writeln!(out, "This was a dry run; nothing was changed.")?);
     }
+
     let Some(plan) = &preview.plan else {
         if session.superseded().is_some() && !preview.is_under_way {
             command::send_request(&connection, OperatorRequest::Cancel).await?;
@@ -245,90 +269,15 @@ async fn apply(
         }
         return Ok(());
     };
+
     out.flush()?;
     if !args.yes && !prompt::confirm_while_connected("Apply these changes?").await {
         return Err(AdminError::NotConfirmed.into());
     }
+
     let begun = session.begin(&host::env(), plan, &preview.change).await?;
     if args.file.is_none() {
         writeln!(out, "Make the same changes in the copy of the file that you keep.")?;
     }
     Ok(rollout::follow(&connection, &begun, args.wait.waits(), out).await?)
-}
-
-/// Names the settings of one board in which the file differs from this board.
-fn print_left_alone(wanted: &Config, own: &Config, out: &mut dyn Write) -> io::Result<()> {
-    let differing = wanted.settings().set().filter(|(key, items)| {
-        let is_own = !shared_values::is_shared(key)
-            || items.iter().any(|it| shared_values::is_of_one_board(key, &it.text));
-        is_own
-            && !key.critical
-            && key.name != "token"
-            && wanted.texts(key.name) != own.texts(key.name)
-    });
-    for (key, _) in differing {
-        let what = if shared_values::is_shared(key) { "names and addresses in " } else { "" };
-        writeln!(
-            out,
-            "skipped  {what}{}: each board keeps its own; edit its /etc/k3s/config.yaml",
-            key.name
-        )?;
-    }
-    Ok(())
-}
-
-fn print(preview: &Preview, view: &RolloutView, out: &mut dyn Write) -> io::Result<()> {
-    for key in &preview.kept {
-        writeln!(out, "kept     {key}: the file lacks it, but the cluster uses it")?;
-    }
-    for KeyChange { key, verb, shown, boards, .. } in &preview.keys {
-        let colon = if shown.is_empty() { "" } else { ": " };
-        writeln!(out, "{verb:<8} {}{colon}{shown}  (on {})", key.name, boards.join(", "))?;
-    }
-    for KeyChange { key, .. } in preview.keys.iter().filter(|it| it.takes_back) {
-        writeln!(
-            out,
-            "WARNING: This takes back a change of {}, which may be newer than the file.",
-            key.name
-        )?;
-    }
-    let keeps_targets = |it: &KeyChange| {
-        it.key.name == "volume-backups" && it.verb != "added" && matches!(&*it.shown, "" | "true")
-    };
-    if preview.keys.iter().any(keeps_targets) {
-        writeln!(
-            out,
-            "Volume backups keep their targets. `k3s-server volume enable --no-second-target` \
-             removes the second one, and `volume-backups: false` stops the backups."
-        )?;
-    }
-    for board in view.boards.iter().filter(|board| board.state.is_none()) {
-        let effect = match (&preview.plan, board.is_worker) {
-            (None, _) if preview.is_under_way => "the running rollout waits for it",
-            (None, _) => "its file was not compared",
-            (Some(_), true) => "it gets the change when it is back",
-            (Some(_), false) => "the rollout starts when it is back, so that the quorum is safe",
-        };
-        writeln!(out, "{} is not responding; {effect}.", board.name)?;
-    }
-    if preview.plan.is_none() {
-        return writeln!(out, "Nothing to change: the boards have these settings.");
-    }
-    let adds_address = preview.change.address.as_ref().is_some_and(|it| it.to.is_some());
-    for (program, boards) in
-        [("k3s-server", &preview.daemon_restarts), ("K3s", &preview.k3s_restarts)]
-    {
-        match boards.iter().cloned().collect::<Vec<_>>().join(", ") {
-            names if !names.is_empty() => writeln!(out, "{program} restarts on {names}.")?,
-            _ if adds_address => writeln!(
-                out,
-                "{program} restarts on one server, to add the address to its certificate."
-            )?,
-            _ => writeln!(out, "{program} does not restart.")?,
-        }
-    }
-    if let Some(old) = preview.change.address.as_ref().and_then(|it| it.from) {
-        writeln!(out, "Kubeconfigs and `server` settings with {old} stop working.")?;
-    }
-    writeln!(out, "One board changes at a time, and pods keep running.")
 }

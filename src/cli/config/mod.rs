@@ -2,6 +2,7 @@
 //! board.
 
 mod apply;
+mod summary;
 
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr};
@@ -111,14 +112,16 @@ fn new_board(
     let known =
         client::block_on(async { flags::fetch_known_flags(connection.open().await?).await })?;
     let known = known.map_err(|error| failed(&error))?;
+
     // A K3s that existed before this datastore has its own CA, which is not the one that the token
     // pins. The same is true after a renewal of K3s' CA.
-    let theirs = std::fs::read(server_file(&config.data_dir, "tls/server-ca.crt"));
-    let is_other =
-        args.worker && theirs.is_ok_and(|found| found != renewal::original(&taken.authority));
+    let k3s_authority = std::fs::read(server_file(&config.data_dir, "tls/server-ca.crt"));
+    let needs_other_authority = args.worker
+        && k3s_authority.is_ok_and(|found| found != renewal::original(&taken.authority));
     let has_list = args.host.is_none() && !config.cluster_servers.is_empty();
     // A token that pins the CA could not form a cluster after the loss of all cards.
-    let token = if is_other || has_list { taken.password.text() } else { taken.token };
+    let token = if needs_other_authority || has_list { taken.password.text() } else { taken.token };
+
     let address = client::block_on(setting::fetch(config))?.ok().flatten();
     let contact = if has_list {
         K3sSetting::new(config::CLUSTER_SERVERS, texts(&config.texts(config::CLUSTER_SERVERS)))
@@ -126,15 +129,17 @@ fn new_board(
         K3sSetting::new("server", vec![server_url(config, args, address)?])
     };
     let address = address.map(|it| K3sSetting::new("cluster-address", vec![it.to_string()]));
+
     let file = NewBoard {
         name: args.board.as_deref(),
         contact,
         token: &token,
-        flags: (!args.worker).then_some(&known.record),
+        flags: if args.worker { None } else { Some(&known.record) },
         shared: address.into_iter().chain(shared::settings(config, k3s)).collect(),
         local_keys: shared::local_keys(config),
     }
     .file();
+
     if let Some(problems) = problems_of(&[("the new file".into(), file.clone())]) {
         return Err(CommandFailure::failed(format!(
             "the generated configuration is not valid:\n{problems}"

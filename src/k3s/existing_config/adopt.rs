@@ -8,7 +8,6 @@
 //! - If K3s' files differ from the cluster in a critical flag, nothing is changed until the
 //!   operator has resolved the difference.
 
-use std::fmt::Write as _;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -94,100 +93,133 @@ pub fn adopt(
     if !holds {
         return Err(AdoptK3sError::Elsewhere);
     }
+
     let effective = EffectiveConfig::read(paths);
-    if effective.is_argument("datastore-endpoint") {
-        return Err(AdoptK3sError::Unit(effective.unit));
-    }
-    if let Some(unread) = effective.unread.first() {
-        return Err(AdoptK3sError::Unreadable(format!(
-            "{}: {}",
-            unread.path.display(),
-            unread.why
-        )));
-    }
-    if let Some((why, fix)) = effective.other_file.as_deref().map(other_file) {
-        return Err(AdoptK3sError::Unreadable(format!("{why}\n  fix: {fix}")));
-    }
-    let differences = differences(config, &effective);
-    if !differences.is_empty() {
-        let lines = differences.iter().map(|one| format!("  {one}\n")).collect();
-        return Err(AdoptK3sError::Differ(lines));
-    }
-    let mut done = String::new();
-    let copied = settings_only_in_k3s(config, &effective);
+    check_adoptable(config, &effective)?;
     ensure_absent(effective.yaml_files.iter().map(|(path, _)| renamed(path)))?;
-    ensure_absent((!copied.is_empty()).then(|| dropin(own_file)))?;
+
+    let mut report = String::new();
+    let copied = settings_only_in_k3s(config, &effective);
     if !copied.is_empty() {
         let path = dropin(own_file);
+        ensure_absent([path.clone()])?;
+
         let head = format!("From K3s' own files, by `k3s-server k3s adopt`. See also {FILE}.");
         grant::file(config, &path, &settings::file(&[head], &copied)).map_err(error(&path))?;
-        let names: Vec<_> = copied.iter().map(|one| one.key.as_str()).collect();
-        let _always = writeln!(done, "copied to {}: {}", path.display(), names.join(", "));
+        let names: Vec<_> = copied.iter().map(|setting| setting.key.as_str()).collect();
+        report += &format!("copied to {}: {}\n", path.display(), names.join(", "));
     }
+
     for (path, _) in effective.yaml_files {
         let moved = renamed(&path);
         fs::rename(&path, &moved).map_err(error(&path))?;
-        let _always = writeln!(done, "{} is now {}", path.display(), moved.display());
+        report += &format!("{} is now {}\n", path.display(), moved.display());
     }
+
     // This file marks K3s as handed over, regardless of its unit. The next handover fills it.
     let file = paths.file();
     fs::create_dir_all(paths.dropins()).map_err(error(&paths.dropins()))?;
     fs::write(&file, "").map_err(error(&file))?;
-    done.push_str(NEXT);
-    done.push_str("back again: k3s-server k3s release\n");
-    Ok(done)
+
+    report.push_str(NEXT);
+    report.push_str("back again: k3s-server k3s release\n");
+    Ok(report)
+}
+
+/// Fails unless K3s' configuration is fully known, can be overridden, and agrees with ours.
+fn check_adoptable(config: &Config, effective: &EffectiveConfig) -> Result<(), AdoptK3sError> {
+    if effective.is_argument("datastore-endpoint") {
+        return Err(AdoptK3sError::Unit(effective.unit.clone()));
+    }
+    if let Some(unread) = effective.unread.first() {
+        let message = format!("{}: {}", unread.path.display(), unread.why);
+        return Err(AdoptK3sError::Unreadable(message));
+    }
+    if let Some((why, fix)) = effective.other_file.as_deref().map(other_file) {
+        return Err(AdoptK3sError::Unreadable(format!("{why}\n  fix: {fix}")));
+    }
+
+    let differences = differences(config, effective);
+    if !differences.is_empty() {
+        let lines = differences.iter().map(|difference| format!("  {difference}\n")).collect();
+        return Err(AdoptK3sError::Differ(lines));
+    }
+    Ok(())
 }
 
 /// Undoes [`adopt`].
 pub fn release(paths: &K3sPaths, own_file: &Path) -> Result<String, AdoptK3sError> {
-    let file = paths.file();
     if !paths.is_handed_over() {
         return Err(AdoptK3sError::Nothing("K3s has its own configuration already"));
     }
-    let mut done = String::new();
-    let mut back = Vec::new();
-    for dir in [paths.k3s_file.parent(), Some(&*paths.dropins())].into_iter().flatten() {
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            let path = entry.path();
-            let name = path.to_string_lossy().into_owned();
-            back.extend(name.strip_suffix(RENAMED_SUFFIX).map(|name| (path, PathBuf::from(name))));
-        }
-    }
-    ensure_absent(back.iter().map(|(_, name)| name.clone()))?;
-    if back.is_empty() {
+
+    let originals = paths_before_adoption(paths);
+    ensure_absent(originals.iter().cloned())?;
+
+    let mut report = String::new();
+    if originals.is_empty() {
         // The operator never configured a datastore, so K3s keeps the settings from the handover.
-        // An existing main file stays unchanged, because K3s reads the drop-in after it.
-        let main = &paths.k3s_file;
-        let yours = if main.exists() { paths.dropins().join(RELEASED) } else { main.clone() };
-        ensure_absent([yours.clone()])?;
-        let text = fs::read_to_string(&file).map_err(error(&file))?;
-        let settings = text.lines().filter(|line| !line.starts_with('#'));
-        let settings: String = settings.map(|line| format!("{line}\n")).collect();
-        fs::write(&file, settings).map_err(error(&file))?;
-        fs::rename(&file, &yours).map_err(error(&file))?;
-        let _always = writeln!(done, "{} is yours to edit now", yours.display());
+        let path = release_handover_file(paths)?;
+        report += &format!("{} is yours to edit now\n", path.display());
     }
-    for (path, name) in &back {
-        fs::rename(path, name).map_err(error(path))?;
-        let _always = writeln!(done, "{} is back", name.display());
+    for original in &originals {
+        let path = renamed(original);
+        fs::rename(&path, original).map_err(error(&path))?;
+        report += &format!("{} is back\n", original.display());
     }
-    let dropins = fs::read_dir(paths.dropins()).into_iter().flatten().flatten();
-    let written = dropins.map(|entry| entry.path()).filter(|path| is_written_here(path));
+
+    let mut obsolete = files_in(&paths.dropins());
+    obsolete.retain(|path| is_written_here(path));
     let copied = dropin(own_file);
-    let is_spare = is_redundant(&copied, &EffectiveConfig::read(paths));
-    if !is_spare {
-        let _always = writeln!(done, "{} stays: it was edited", copied.display());
+    if is_redundant(&copied, &EffectiveConfig::read(paths)) {
+        obsolete.push(copied);
+    } else {
+        report += &format!("{} stays: it was edited\n", copied.display());
     }
-    for path in written.chain(is_spare.then_some(copied)) {
-        match fs::remove_file(&path) {
-            Err(found) if found.kind() != io::ErrorKind::NotFound => {
-                return Err(error(&path)(found));
-            }
-            Ok(()) | Err(_) => {}
+
+    for path in obsolete {
+        if let Err(source) = fs::remove_file(&path)
+            && source.kind() != io::ErrorKind::NotFound
+        {
+            return Err(AdoptK3sError::Io { path, source });
         }
     }
-    done.push_str(NEXT);
-    Ok(done)
+
+    report.push_str(NEXT);
+    Ok(report)
+}
+
+fn files_in(directory: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
+    entries.flatten().map(|entry| entry.path()).collect()
+}
+
+/// Returns the original paths of the files that [`adopt`] has renamed.
+fn paths_before_adoption(paths: &K3sPaths) -> Vec<PathBuf> {
+    let mut files = paths.k3s_file.parent().map(files_in).unwrap_or_default();
+    files.extend(files_in(&paths.dropins()));
+
+    files
+        .iter()
+        .filter_map(|path| path.to_string_lossy().strip_suffix(RENAMED_SUFFIX).map(PathBuf::from))
+        .collect()
+}
+
+/// Turns the handover's drop-in into a file of the operator, and returns its new path.
+fn release_handover_file(paths: &K3sPaths) -> Result<PathBuf, AdoptK3sError> {
+    // An existing main file stays unchanged, because K3s reads the drop-in after it.
+    let main = &paths.k3s_file;
+    let target = if main.exists() { paths.dropins().join(RELEASED) } else { main.clone() };
+    ensure_absent([target.clone()])?;
+
+    let file = paths.file();
+    let text = fs::read_to_string(&file).map_err(error(&file))?;
+    let lines = text.lines().filter(|line| !line.starts_with('#'));
+    let without_comments: String = lines.map(|line| format!("{line}\n")).collect();
+
+    fs::write(&file, without_comments).map_err(error(&file))?;
+    fs::rename(&file, &target).map_err(error(&file))?;
+    Ok(target)
 }
 
 fn ensure_absent(paths: impl IntoIterator<Item = PathBuf>) -> Result<(), AdoptK3sError> {

@@ -76,17 +76,13 @@ pub struct CarriedSettings {
 /// Returns the settings to copy, or `None` if the board has already joined or K3s uses a datastore
 /// that the operator has configured.
 pub fn plan(loaded: &LoadedConfig, paths: &K3sPaths) -> Option<CarriedSettings> {
-    let (config, request) = (&loaded.config, &loaded.request);
+    let request = &loaded.request;
     let path = config::carried_file(request)?;
-    let has_joined = if worker::is_worker(config) {
-        paths.is_handed_over() && config.db_dir.join(worker::MEMBERSHIP_FILE).exists()
-    } else {
-        config.db_dir.join(identity::FILE).exists() || (paths.has_served() && path.exists())
-    };
-    let effective = EffectiveConfig::of(config, paths);
-    if has_joined || effective.names_datastore().is_some() {
+    let effective = EffectiveConfig::of(&loaded.config, paths);
+    if has_joined(&loaded.config, paths, &path) || effective.names_datastore().is_some() {
         return None;
     }
+
     let loaded = config::load_carrying(request, "").ok()?;
     let own = loaded.config.clone();
     let mut carried = CarriedSettings {
@@ -102,6 +98,7 @@ pub fn plan(loaded: &LoadedConfig, paths: &K3sPaths) -> Option<CarriedSettings> 
         let unit = carried.effective.unit.display();
         carried.notes.push(format!("the flags of K3s are unknown, because {unit} runs a wrapper"));
     }
+
     let data_dir = carried.effective.with_data_dir(&own).data_dir.clone();
     let datastore = K3sDatastore::in_directory(&data_dir);
     let mut wanted = carried.wanted(&own, &data_dir, datastore);
@@ -112,12 +109,21 @@ pub fn plan(loaded: &LoadedConfig, paths: &K3sPaths) -> Option<CarriedSettings> 
         let unread = carried.effective.unread.first();
         carried.refusal = unread.map(|it| format!("cannot read {}: {}", it.path.display(), it.why));
     }
+
     carried.add_valid(request, wanted, datastore);
     carried.for_dry_run = carried.loaded.config.clone();
     if !paths.has_served() {
         carried.place_datastore(request, &data_dir);
     }
     Some(carried)
+}
+
+fn has_joined(config: &Config, paths: &K3sPaths, carried_file: &Path) -> bool {
+    if worker::is_worker(config) {
+        paths.is_handed_over() && config.db_dir.join(worker::MEMBERSHIP_FILE).exists()
+    } else {
+        config.db_dir.join(identity::FILE).exists() || (paths.has_served() && carried_file.exists())
+    }
 }
 
 /// The datastore that K3s has used on this board.
@@ -158,15 +164,23 @@ fn appended_lists(
     effective: &EffectiveConfig,
     request: &ConfigSources,
 ) -> Vec<K3sSetting> {
-    let appended = |(key, ours): (&ConfigKey, _)| {
-        let (ours, mut theirs) = (texts(ours), texts(effective.files.items(key.name)));
-        theirs.retain(|value| settings::is_additive(key) && !ours.contains(value));
-        let first = theirs.first()?.clone();
+    let mut lists = Vec::new();
+
+    for (key, items) in own.settings().set().filter(|(key, _)| settings::is_additive(key)) {
+        let ours = texts(items);
+        let mut theirs = texts(effective.files.items(key.name));
+        theirs.retain(|value| !ours.contains(value));
+        let Some(first) = theirs.first().cloned() else { continue };
+
+        // The copied values survive a trial load only if no file of ours starts the list anew.
         let setting = [K3sSetting::new(key.name, theirs)];
-        let trial = config::load_carrying(request, &text(&setting)).ok()?;
-        trial.config.texts(key.name).contains(&first.as_str()).then_some(setting)
-    };
-    own.settings().set().filter_map(appended).flatten().collect()
+        let Ok(trial) = config::load_carrying(request, &text(&setting)) else { continue };
+        if trial.config.texts(key.name).contains(&first.as_str()) {
+            lists.extend(setting);
+        }
+    }
+
+    lists
 }
 
 fn text(settings: &[K3sSetting]) -> String {
@@ -183,6 +197,46 @@ fn own_values(own: &Config, key: &str) -> Vec<String> {
     if is_default { Vec::new() } else { texts(own.settings().items(key)) }
 }
 
+/// Returns whether k3s-server needs K3s' value of this key.
+fn is_carried(
+    key: &ConfigKey,
+    own: &Config,
+    effective: &EffectiveConfig,
+    datastore: K3sDatastore,
+) -> bool {
+    if worker::is_worker(own) {
+        return key.agent && NODE_KEYS.contains(&key.name);
+    }
+
+    if key.critical {
+        // A K3s with SQLite was a cluster of its own, so its files do not describe the cluster that
+        // this board joins.
+        let joins = matches!(own.start, StartMode::Join(_))
+            || (own.start == StartMode::Listed && !own.boolean("cluster-init"));
+        let is_same_cluster = !joins || datastore != K3sDatastore::Sqlite;
+        return is_same_cluster || effective.is_argument(key.name);
+    }
+
+    match key.name {
+        // These decide whether the networks are usable for a new cluster.
+        name @ ("kube-controller-manager-arg" | "kube-controller-arg") => {
+            datastore == K3sDatastore::None
+                && effective.values(name).iter().any(|it| config::divides_pod_network(it))
+        }
+        // Settings for two different S3 locations must not be mixed.
+        name if name.starts_with("etcd-s3") => !has_other_s3_location(own, effective),
+        name => NODE_KEYS.contains(&name) || is_datastore_setting(key) || is_own_setting(key),
+    }
+}
+
+fn has_other_s3_location(own: &Config, effective: &EffectiveConfig) -> bool {
+    effective.all.set().any(|(key, _)| {
+        let is_location = ["etcd-s3-endpoint", "etcd-s3-bucket"].contains(&key.name);
+        let ours = own_values(own, key.name);
+        is_location && !ours.is_empty() && !same(key, &ours, &effective.values(key.name))
+    })
+}
+
 impl CarriedSettings {
     /// Returns the settings that K3s has and our configuration lacks.
     fn wanted(
@@ -191,34 +245,15 @@ impl CarriedSettings {
         data_dir: &Path,
         datastore: K3sDatastore,
     ) -> Vec<K3sSetting> {
-        let (effective, ours) = (&self.effective, |key: &ConfigKey| own_values(own, key.name));
-        // Settings for two different S3 locations must not be mixed.
-        let has_other_s3 = effective.all.set().any(|(key, _)| {
-            let is_location = ["etcd-s3-endpoint", "etcd-s3-bucket"].contains(&key.name);
-            is_location
-                && !ours(key).is_empty()
-                && !same(key, &ours(key), &effective.values(key.name))
-        });
-        // A K3s with SQLite was a cluster of its own, so its files do not describe the cluster that
-        // this board joins.
-        let joins = matches!(own.start, StartMode::Join(_))
-            || (own.start == StartMode::Listed && !own.boolean("cluster-init"));
-        let is_same_cluster = !joins || datastore != K3sDatastore::Sqlite;
-        let is_wanted = |key: &ConfigKey| match key.name {
-            name if worker::is_worker(own) => key.agent && NODE_KEYS.contains(&name),
-            name if key.critical => is_same_cluster || effective.is_argument(name),
-            // These decide whether the networks are usable for a new cluster.
-            name @ ("kube-controller-manager-arg" | "kube-controller-arg") => {
-                datastore == K3sDatastore::None
-                    && effective.values(name).iter().any(|it| config::divides_pod_network(it))
-            }
-            name if name.starts_with("etcd-s3") => !has_other_s3,
-            name => NODE_KEYS.contains(&name) || is_datastore_setting(key) || is_own_setting(key),
-        };
+        let effective = &self.effective;
         let mut wanted = Vec::new();
-        for (key, _) in
-            effective.all.set().filter(|(key, _)| is_wanted(key) && ours(key).is_empty())
-        {
+
+        for (key, _) in effective.all.set() {
+            let is_set = !own_values(own, key.name).is_empty();
+            if is_set || !is_carried(key, own, effective, datastore) {
+                continue;
+            }
+
             let mut values = effective.values(key.name);
             let Some(first) = values.first().map(PathBuf::from) else { continue };
             if key.name == BACKUP_DIR
@@ -230,6 +265,7 @@ impl CarriedSettings {
                 ));
                 continue;
             }
+
             // K3s read this file as root. The key also accepts the certificate itself.
             if key.name == "etcd-s3-endpoint-ca"
                 && !grant::is_readable(own, &first)
@@ -277,8 +313,11 @@ impl CarriedSettings {
     /// set.
     fn place_datastore(&mut self, request: &ConfigSources, data_dir: &Path) {
         let config = &self.loaded.config;
-        let is_free = !worker::is_worker(config) && own_values(config, DB_DIR).is_empty();
-        let Some(dir) = disks::db_dir_on_disk_of_k3s(data_dir).filter(|_| is_free) else { return };
+        if worker::is_worker(config) || !own_values(config, DB_DIR).is_empty() {
+            return;
+        }
+        let Some(dir) = disks::db_dir_on_disk_of_k3s(data_dir) else { return };
+
         let placed = match grant::blocking_parent(&dir, data_dir) {
             Some(parent) => Err(format!("the user k3s-server cannot enter {}", parent.display())),
             None => self.add(request, &[K3sSetting::new(DB_DIR, vec![dir.display().to_string()])]),
@@ -310,15 +349,15 @@ impl CarriedSettings {
 
     /// Returns whether the drop-in on disk differs from the one that [`Self::keep`] would write.
     pub fn is_outdated(&self) -> bool {
-        let (before, text) =
-            (fs::read_to_string(&self.path).unwrap_or_default(), text(&self.taken));
+        let before = fs::read_to_string(&self.path).unwrap_or_default();
+        let text = text(&self.taken);
         before != text && (!text.is_empty() || before.contains(HEADER_MARK))
     }
 
     /// Writes the drop-in, and gives the daemon access to the directories that it names. A start
     /// that is retried every few seconds writes and reports the drop-in only once.
     pub fn keep(&self, paths: &K3sPaths, out: &mut dyn Write) -> io::Result<()> {
-        let (config, text) = (&self.loaded.config, text(&self.taken));
+        let config = &self.loaded.config;
         let taken = |key: &str| self.taken.iter().find(|setting| setting.key == key);
         if let Some(dir) = taken(BACKUP_DIR).map(|setting| &setting.values[0])
             && let Err(error) = grant::backup_dir(config, Path::new(dir), out)
@@ -328,6 +367,8 @@ impl CarriedSettings {
         if taken(DB_DIR).is_some() {
             grant::db_dir(config, paths, out)?;
         }
+
+        let text = text(&self.taken);
         match (self.is_outdated(), text.is_empty()) {
             (false, false) => return Ok(()),
             (false, true) => {}

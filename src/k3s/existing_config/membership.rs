@@ -22,28 +22,51 @@ pub(super) fn from_k3s(
     effective: &EffectiveConfig,
     host: &HostFacts,
 ) -> Vec<K3sSetting> {
-    let theirs = |key: &str| effective.values(key).pop();
-    let lacks = |key: &str| own.settings().one(key).is_none();
     let mut settings = Vec::new();
-    if lacks("server") {
-        let they_bootstrap =
-            theirs("cluster-init").is_some_and(|it| kinds::boolean(&it) == Ok(true));
-        let bootstraps = (they_bootstrap || own.boolean("cluster-init")) && !own.boolean("agent");
-        let node_name = theirs("node-name").filter(|_| lacks("node-name"));
-        let node_name = node_name.as_deref().unwrap_or(&own.node_name);
-        match theirs("server").filter(|url| !(bootstraps && is_this_host(url, node_name, host))) {
-            Some(url) => settings.push(("server", url)),
-            None if bootstraps && lacks("cluster-init") => {
-                settings.push(("cluster-init", "true".to_owned()));
-            }
-            None => {}
-        }
+    if own.settings().one("server").is_none() {
+        settings.extend(join_or_bootstrap(own, effective, host));
     }
     if own.token.is_none() {
-        let from_file = theirs("token-file").map(|path| readable_token(own, path));
-        settings.extend(from_file.or_else(|| Some(("token", theirs("token")?))));
+        settings.extend(token_of_k3s(own, effective));
     }
-    settings.into_iter().map(|(key, value)| K3sSetting::new(key, vec![value])).collect()
+    settings
+}
+
+/// Returns K3s' `server`, or else its `cluster-init`.
+fn join_or_bootstrap(
+    own: &Config,
+    effective: &EffectiveConfig,
+    host: &HostFacts,
+) -> Option<K3sSetting> {
+    let k3s_cluster_init = effective.values("cluster-init").pop().unwrap_or_default();
+    let k3s_bootstraps = kinds::boolean(&k3s_cluster_init) == Ok(true);
+    let bootstraps = (k3s_bootstraps || own.boolean("cluster-init")) && !own.boolean("agent");
+
+    let node_name = match effective.values("node-name").pop() {
+        Some(name) if own.settings().one("node-name").is_none() => name,
+        Some(_) | None => own.node_name.clone(),
+    };
+
+    if let Some(url) = effective.values("server").pop() {
+        let is_first_server = bootstraps && is_this_host(&url, &node_name, host);
+        if !is_first_server {
+            return Some(K3sSetting::new("server", vec![url]));
+        }
+    }
+
+    if bootstraps && own.settings().one("cluster-init").is_none() {
+        return Some(K3sSetting::new("cluster-init", vec!["true".to_owned()]));
+    }
+    None
+}
+
+/// Returns K3s' `token-file`, or else its `token`.
+fn token_of_k3s(own: &Config, effective: &EffectiveConfig) -> Option<K3sSetting> {
+    let (key, value) = match effective.values("token-file").pop() {
+        Some(path) => readable_token(own, path),
+        None => ("token", effective.values("token").pop()?),
+    };
+    Some(K3sSetting::new(key, vec![value]))
 }
 
 /// Returns the key and the value that give the daemon the token in this file. K3s reads the file as

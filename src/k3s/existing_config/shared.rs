@@ -51,21 +51,29 @@ pub fn local_keys(config: &Config) -> Vec<&'static str> {
     set.map(|key| key.name).filter(|name| *name != "node-name").collect()
 }
 
-fn digests(config: &Config, k3s: Option<&EffectiveConfig>) -> SettingDigests {
-    let digest = |key: &ConfigKey| {
-        let mut values = match key.name {
-            CLUSTER_SERVERS => config.cluster_servers.iter().map(ServerUrl::listed).collect(),
-            _ => values(key, config, k3s),
-        };
-        values.sort();
-        values.dedup();
-        let text = values.join("\n");
-        let text = text.trim_end_matches('/');
-        let digest = shared_values::digest(&[text.to_owned()])?;
-        (!text.is_empty() && text != key.default).then(|| (key.name.to_owned(), digest))
+/// Returns the digest of a key's values in any order, or `None` if the key has its default.
+fn digest_of(key: &ConfigKey, config: &Config, k3s: Option<&EffectiveConfig>) -> Option<String> {
+    let mut values = match key.name {
+        CLUSTER_SERVERS => config.cluster_servers.iter().map(ServerUrl::listed).collect(),
+        _ => values(key, config, k3s),
     };
+    values.sort();
+    values.dedup();
+
+    let text = values.join("\n");
+    let text = text.trim_end_matches('/');
+    if text.is_empty() || text == key.default {
+        return None;
+    }
+    shared_values::digest(&[text.to_owned()])
+}
+
+fn digests(config: &Config, k3s: Option<&EffectiveConfig>) -> SettingDigests {
     let is_compared = |key: &&ConfigKey| key.comparison != Comparison::Never;
-    KEYS.iter().filter(is_compared).filter_map(digest).collect()
+    KEYS.iter()
+        .filter(is_compared)
+        .filter_map(|key| Some((key.name.to_owned(), digest_of(key, config, k3s)?)))
+        .collect()
 }
 
 /// Publishes the digests of the settings that K3s gets, for the daemon.
