@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
+use super::doubt::{self, Doubt};
 use super::summary;
 use crate::cli::admin::{AdminError, majority};
 use crate::cli::call::CommandContext;
@@ -54,6 +55,9 @@ pub(in crate::cli) struct ApplyArgs {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
+    /// Apply a file although it seems to be wrong or incomplete
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     wait: WaitFlag,
 }
@@ -82,7 +86,7 @@ pub(super) fn run(args: &ApplyArgs, call: &mut CommandContext<'_>) -> Result<(),
     let wanted =
         wanted.map_err(|it| CommandFailure::configuration(format!("{it}\nnothing was changed")))?;
     wanted.problems.iter().try_for_each(|problem| writeln!(call.out, "{problem}"))?;
-    check_is_complete(&wanted.config, &own.config)?;
+    check_is_for_servers(&wanted.config)?;
     check_ignored_lines(&wanted, &own)?;
 
     let taken = credentials::read(&own.config.db_dir).map_err(|error| {
@@ -120,18 +124,13 @@ fn is_complete(config: &Config) -> bool {
 }
 
 /// Refuses a file that would remove settings by accident.
-fn check_is_complete(config: &Config, own: &Config) -> Result<(), CommandFailure> {
+fn check_is_for_servers(config: &Config) -> Result<(), CommandFailure> {
     let fix = "apply the servers' complete file; `k3s-server config new-board` prints one";
     if config.boolean("agent") {
         return Err(refused("this is a worker's file, which may lack the servers' settings", fix));
     }
     if !config.settings().set().any(|(key, _)| sets(config, key.name)) {
         return Err(refused("the file has no settings", fix));
-    }
-    if is_complete(own) && !is_complete(config) {
-        let why = "the file has neither a token nor a server, so it seems to be a part of one, and \
-                   every shared setting that it lacks would be removed";
-        return Err(refused(why, fix));
     }
     Ok(())
 }
@@ -258,6 +257,13 @@ async fn apply(
 
     summary::print_skipped(wanted, own, out)?;
     summary::print(&preview, &session.cluster.view, out)?;
+
+    let mut doubts = Vec::new();
+    if is_complete(own) && !is_complete(wanted) {
+        doubts.push(Doubt::PartOfFile);
+    }
+    doubt::refuse_unless_forced(&doubts, args.force, out)?;
+
     if args.dry_run {
         return Ok(writeln!(out, "This was a dry run; nothing was changed.")?);
     }

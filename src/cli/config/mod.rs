@@ -2,6 +2,7 @@
 //! board.
 
 mod apply;
+mod doubt;
 mod summary;
 
 use std::io::{self, Write};

@@ -1,0 +1,58 @@
+//! The reasons to believe that a valid file is not what the operator meant to apply.
+//!
+//! A file that arrives on standard input leaves no way to ask, so such a file is refused unless the
+//! operator insists with `--force`.
+
+use std::io::Write;
+
+use crate::cli::failure::CommandFailure;
+
+const COMPLETE_FILE_FIX: &str =
+    "apply the servers' complete file; `k3s-server config new-board` prints one";
+
+/// A reason for a refusal that `--force` overrides.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Doubt {
+    /// The file does not say which cluster it belongs to.
+    PartOfFile,
+}
+
+impl Doubt {
+    fn why(&self) -> String {
+        match self {
+            Self::PartOfFile => {
+                "the file has neither a token nor a server, so it seems to be a part of one, and \
+                 the settings of the other part would be removed"
+                    .to_owned()
+            }
+        }
+    }
+
+    fn fix(&self) -> String {
+        match self {
+            Self::PartOfFile => COMPLETE_FILE_FIX.to_owned(),
+        }
+    }
+}
+
+/// Refuses a file about which there are doubts. With `--force`, prints them as warnings instead.
+pub(super) fn refuse_unless_forced(
+    doubts: &[Doubt],
+    is_forced: bool,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
+    if is_forced || doubts.is_empty() {
+        for doubt in doubts {
+            writeln!(out, "WARNING: {}.", doubt.why())?;
+        }
+        return Ok(());
+    }
+
+    let reasons: Vec<_> = doubts.iter().map(Doubt::why).collect();
+    let mut fixes: Vec<_> = doubts.iter().map(Doubt::fix).collect();
+    fixes.dedup();
+
+    let message = format!("nothing was changed: {}", reasons.join("; and "));
+    let fix = format!("{}. If the file is right as it is, add `--force`", fixes.join("; "));
+    Err(CommandFailure::configuration(message).fix(fix))
+}
