@@ -365,9 +365,13 @@ pub fn load_carrying(request: &ConfigSources, text: &str) -> Result<LoadedConfig
 
 /// Reads and merges the settings without validating them. This also works for K3s' own files.
 pub fn written(request: &ConfigSources) -> MergedSettings {
+    MergedSettings::merge(&written_layers(request), &request.command_line, &request.environment)
+}
+
+/// Reads the files in their order, without validating or merging them.
+pub fn written_layers(request: &ConfigSources) -> Vec<ConfigLayer> {
     let (sources, _) = dropins::read(&request.command_line, &request.environment, &request.paths);
-    let layers: Vec<_> = sources.iter().map(|one| read_layer(&one.name, &one.bytes).0).collect();
-    MergedSettings::merge(&layers, &request.command_line, &request.environment)
+    sources.iter().map(|source| read_layer(&source.name, &source.bytes).0).collect()
 }
 
 /// Validates files that were already read. Performs no I/O.
