@@ -20,6 +20,14 @@ pub fn is_adopted(config: &Config) -> bool {
     config.files().iter().any(|file| Path::new(file).with_file_name(RECORDS[0]).exists())
 }
 
+/// Returns the settings of the file that this board has last taken from the boot partition.
+pub fn adopted_settings(config: &Config) -> Option<MergedSettings> {
+    let mut copies = config.files().iter().map(|file| Path::new(file).with_file_name(RECORDS[1]));
+    let bytes = copies.find_map(|path| std::fs::read(path).ok())?;
+    let (layer, _) = parse_text("", &bytes).ok()?;
+    Some(MergedSettings::merge(&[layer], &[], &EnvVariables::new()))
+}
+
 /// The values of each key, and whether they only extend a list.
 type Settings = BTreeMap<&'static str, (Vec<String>, bool)>;
 
@@ -27,6 +35,7 @@ fn by_key(merged: &MergedSettings) -> Settings {
     let mut all = Settings::new();
     for (key, items) in merged.set() {
         let values = items.iter().map(|item| item.text.clone()).collect();
+        let values = config_editor::in_significant_order(key, values);
         all.insert(key.name, (values, merged.is_only_appended(key.name)));
     }
     all

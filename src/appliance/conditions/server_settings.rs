@@ -14,6 +14,7 @@ use crate::boards::{ReportSection, ReportedBoard};
 use crate::rollout::{Rollout, RolloutView};
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
+use k3s_server_k3s::existing_config::entries;
 use k3s_server_k3s::existing_config::shared;
 use k3s_server_k3s::existing_config::shared_values::{self, SettingDigests};
 use k3s_server_k3s::handover::own_authority;
@@ -45,6 +46,8 @@ pub(super) struct ServerSettings {
     grouped: BTreeMap<String, (String, Option<String>)>,
     /// The values of the compared settings that can be shown.
     shown: BTreeMap<String, String>,
+    /// The keys in which the server differs on purpose, through the drop-in for its own values.
+    pinned: Vec<String>,
     /// The paths of K3s' CAs that lack the key usage `keyCertSign`.
     unusable_authorities: Vec<String>,
 }
@@ -86,7 +89,13 @@ impl ServerSettings {
             (key.name.to_owned(), shared_values::shown(key, &values))
         });
         let shown = shown.filter(|(_, text)| !text.is_empty()).collect();
-        Self { digests, grouped, shown, unusable_authorities: unusable_authorities.collect() }
+        Self {
+            digests,
+            grouped,
+            shown,
+            pinned: entries::pinned_keys(config),
+            unusable_authorities: unusable_authorities.collect(),
+        }
     }
 }
 
@@ -242,6 +251,9 @@ fn differences(servers: &BTreeMap<&str, ServerSettings>) -> Option<Finding> {
     let mut compared: BTreeMap<ComparedKey<'_>, ServersByValue<'_>> = BTreeMap::new();
     for (name, server) in servers {
         for (key, digest) in compared_digests(server) {
+            if server.pinned.iter().any(|pinned| pinned == key.key) {
+                continue;
+            }
             compared.entry(key).or_default().entry(digest).or_default().push(name);
         }
     }
@@ -254,10 +266,18 @@ fn differences(servers: &BTreeMap<&str, ServerSettings>) -> Option<Finding> {
     let described: Vec<_> =
         compared.iter().map(|(it, values)| describe_values(it.key, values, servers)).collect();
     let sentence = one_line(&format!("The servers' settings differ: {}", described.join("; ")));
-    let fix = "run `k3s-server config apply` on the server whose /etc/k3s/config.yaml has the right \
-               values";
+
+    let keys: Vec<_> = compared.keys().map(|it| it.key).filter(|key| *key != K3S_FLAGS).collect();
+    let flag =
+        if keys.is_empty() { String::new() } else { format!(" --make-equal={}", keys.join(",")) };
+    let fix = format!(
+        "run `k3s-server config apply{flag}` on the server whose /etc/k3s/config.yaml has the \
+         right values. A value in K3s' own files must be edited there, and an intended difference \
+         belongs in /etc/k3s/config.yaml.d/{}",
+        entries::BOARD_DROPIN
+    );
     let grace_period = Timings::of_process().pause(GRACE_PERIOD);
-    Some(Finding { grace_period, ..Finding::new(Kind::SettingsDiffer, sentence, fix) })
+    Some(Finding { grace_period, ..Finding::new(Kind::SettingsDiffer, sentence, &fix) })
 }
 
 #[cfg(test)]
@@ -279,6 +299,19 @@ mod tests {
         assert_eq!(sentence(&path("a"), &path("a")), None);
         assert!(sentence(&path("a"), &path("b")).is_some());
         assert!(sentence(&path("a"), &[]).unwrap().contains("the default on pi-2"));
+    }
+
+    #[test]
+    fn fix_names_the_key_and_a_pinned_value_is_no_difference() {
+        let key = "kube-apiserver-arg".to_owned();
+        let digests = [(key.clone(), "a".to_owned())].into();
+        let mut own = ServerSettings { digests, ..ServerSettings::default() };
+        let finding =
+            |own| differences(&[("pi-1", own), ("pi-2", ServerSettings::default())].into());
+        assert!(format!("{:?}", finding(own.clone())).contains("--make-equal=kube-apiserver-arg`"));
+
+        own.pinned.push(key);
+        assert!(finding(own).is_none());
     }
 
     #[test]

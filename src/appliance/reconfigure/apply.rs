@@ -21,6 +21,8 @@ pub struct ApplySession<'a> {
     key: &'a [u8],
     rollout: RevisedRecord<Rollout>,
     sealed_revision: i64,
+    /// The id of the rollout with which the last change was stored.
+    sealed_rollout: u64,
 }
 
 async fn fetch_record(connection: &ClientTarget) -> Result<ClusterFlags, RecordError> {
@@ -37,6 +39,7 @@ impl<'a> ApplySession<'a> {
         let rollout = record::get_through::<Rollout>(connection).await?;
         let sealed = record::get_through::<SealedChange>(connection).await?;
         let flags = fetch_record(connection).await?;
+        let sealed_rollout = sealed.value.as_ref().map_or(0, |change| change.rollout);
         let last = sealed.value.and_then(|it| it.open(key)).unwrap_or_default();
         let is_partial = |it: &Rollout| {
             it.name == NAME
@@ -48,14 +51,21 @@ impl<'a> ApplySession<'a> {
                 && RemainingSecrets::of(connection, &flags).await.is_ok_and(|left| 0 < left.plain),
             address: record::get_through(connection).await?.value.unwrap_or_default(),
             is_last_reverted: rollout.value.as_ref().is_some_and(|it| {
-                it.name == NAME && it.done == 0 && matches!(it.state, RolloutState::Stopped(_))
+                it.name == NAME && it.done == 0 && it.state != RolloutState::Done
             }),
             is_last_partial: rollout.value.as_ref().is_some_and(is_partial),
             last,
             view: command::view(connection).await?,
             flags,
         };
-        Ok(Self { cluster, connection, key, rollout, sealed_revision: sealed.revision })
+        Ok(Self {
+            cluster,
+            connection,
+            key,
+            rollout,
+            sealed_revision: sealed.revision,
+            sealed_rollout,
+        })
     }
 
     /// Returns the unfinished rollout of an earlier file, if a new file can take its place: it has
@@ -82,6 +92,18 @@ impl<'a> ApplySession<'a> {
     /// Fails if a rollout cannot start now.
     pub fn check_can_start(&self) -> Result<(), RolloutError> {
         sequencing::check_can_start(self.predecessor().as_ref(), &self.cluster.view).map(drop)
+    }
+
+    /// Stores a file that changes no board, so that the next one is compared with it.
+    pub async fn remember(&self, env: &Env, change: &SettingsChange) -> Result<(), RolloutError> {
+        let in_force = SettingsChange { previous_file: change.file.clone(), ..change.clone() };
+        let sealed = SealedChange::new(&*env.entropy, self.key, self.sealed_rollout, &in_force);
+
+        if record::swap_through(self.connection, self.sealed_revision, Some(&sealed)).await? {
+            Ok(())
+        } else {
+            Err(RolloutError::Busy("it has just started".to_owned()))
+        }
     }
 
     /// Stores the change and its rollout in one transaction.

@@ -2,7 +2,7 @@
 //!
 //! # Structure
 //!
-//! [`ClusterSettings::preview`] compares a file with the cluster, and [`ApplySession`] starts its
+//! [`ClusterSettings::preview_file`] merges a file with the boards, and [`ApplySession`] starts its
 //! rollout. [`plans`] determines the passes for one flag or a token. In each node's step, the root
 //! unit does the work: [`ApplySettingsHandler`] and [`ApplyTokenHandler`] rewrite the
 //! configuration, and [`SecretsEncryptHandler`] performs the additional steps that
@@ -22,6 +22,10 @@ mod hand_edits;
 mod method;
 pub mod plans;
 mod preview;
+mod preview_base;
+mod preview_lines;
+mod preview_merge;
+mod preview_request;
 pub mod rotation;
 mod secrets;
 mod step;
@@ -31,6 +35,8 @@ mod watcher;
 pub use apply::ApplySession;
 pub use method::is_by_rollout;
 pub use preview::{ApplyRefused, ClusterSettings, KeyChange, Preview};
+pub use preview_lines::{Effect, SummaryLine};
+pub use preview_request::ApplyRequest;
 pub use secrets::{RemainingSecrets, SecretsEncryptHandler};
 pub use step::ApplySettingsHandler;
 pub use token::ApplyTokenHandler;

@@ -1,10 +1,11 @@
 //! Decides what applying a set of shared settings changes, and which boards restart. It does no
 //! I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::UNIX_EPOCH;
 
 use super::plans::{self, encrypts};
+use super::preview_lines::{self, Effect, SummaryLines};
 use crate::boards::K3sState;
 use crate::cluster_address::setting::AddressSetting;
 use crate::rollout::settings::{BoardSettings, SettingsChange, Transition};
@@ -12,6 +13,7 @@ use crate::rollout::{
     PassScope, RolloutAction, RolloutBoard, RolloutPass, RolloutPlan, RolloutView,
 };
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues, digest, is_read_by_k3s};
+use k3s_server_k3s::existing_config::three_way::AppliedFile;
 use k3s_server_settings::config::{self, CLUSTER_SERVERS, ConfigKey};
 use k3s_server_settings::critical_flags::{self, ChangeRefused, ClusterFlags, Flag, FlagValue};
 
@@ -36,7 +38,7 @@ pub struct ClusterSettings {
     pub last: SettingsChange,
     /// Whether the last change has reached some boards, but not all.
     pub is_last_partial: bool,
-    /// Whether the last change failed on its first board, which then took it back.
+    /// Whether the last change has not been completed on any board.
     pub is_last_reverted: bool,
     /// Whether Secrets are stored unencrypted although the cluster's flag is on.
     pub has_plain_secrets: bool,
@@ -57,12 +59,8 @@ fn refuse<T>(why: impl Into<String>, fix: impl Into<String>) -> Result<T, ApplyR
 #[derive(Clone, PartialEq, Eq)]
 pub struct KeyChange {
     pub key: &'static ConfigKey,
-    /// `added`, `changed` or `removed`.
-    pub verb: &'static str,
     /// The new values, which are empty for a removal. They may be secret.
     pub values: Vec<String>,
-    /// The new value, without secrets.
-    pub shown: String,
     /// The responding boards that have another value.
     pub boards: Vec<String>,
     /// Whether the value takes back a change that may be newer than the file.
@@ -84,6 +82,11 @@ struct KeyDifference {
 #[derive(Default)]
 pub struct Preview {
     pub keys: Vec<KeyChange>,
+    pub lines: SummaryLines,
+    /// The boards on which a new line of the file replaces a value of their own, by key.
+    pub replaced_own_values: BTreeMap<&'static str, Vec<String>>,
+    /// The shared keys of the file's previous version, in the order of their lines.
+    pub previous_keys: Vec<String>,
     /// The keys that the file lacks, and that the cluster keeps nevertheless.
     pub kept: Vec<&'static str>,
     /// The boards on which k3s-server restarts, and those on which K3s restarts too.
@@ -96,18 +99,53 @@ pub struct Preview {
     pub plan: Option<RolloutPlan>,
 }
 
+impl Preview {
+    /// Adds a changed key, and remembers the digests of its old values.
+    pub(super) fn add_key(&mut self, change: KeyChange, mut old: BTreeSet<Option<String>>) {
+        let new = digest(&change.values);
+        old.remove(&new);
+
+        let replaced = self.change.replaced.entry(change.key.name.to_owned()).or_default();
+        replaced.retain(|digest| *digest != new && !old.contains(digest));
+        replaced.extend(old);
+        replaced.drain(..replaced.len().saturating_sub(REPLACED_MAX));
+
+        self.daemon_restarts.extend(change.boards.iter().cloned());
+        self.keys.push(change);
+    }
+}
+
 impl ClusterSettings {
-    fn responding(&self) -> impl Iterator<Item = (&RolloutBoard, &BoardSettings)> {
+    /// Returns the latest version of the cluster's file that has reached a board.
+    pub fn file_in_force(&self) -> Option<&AppliedFile> {
+        if self.is_last_reverted {
+            self.last.previous_file.as_ref()
+        } else {
+            self.last.file.as_ref()
+        }
+    }
+
+    pub(super) fn responding(&self) -> impl Iterator<Item = (&RolloutBoard, &BoardSettings)> {
         self.view.boards.iter().filter_map(|it| Some((it, it.state.as_ref()?.settings.as_ref()?)))
     }
 
     /// Returns the effect of giving all boards these values.
     pub fn preview(&self, values: SharedValues) -> Result<Preview, ApplyRefused> {
+        self.with_plan(self.compare_exact_values(values)?)
+    }
+
+    /// Returns a preview that has the changed keys, but no plan yet.
+    pub(super) fn compare_exact_values(
+        &self,
+        values: SharedValues,
+    ) -> Result<Preview, ApplyRefused> {
         self.check_boards()?;
         check_size(&values)?;
 
         let change = SettingsChange {
             values,
+            file: self.file_in_force().cloned(),
+            previous_file: self.file_in_force().cloned(),
             replaced: self.last.replaced.clone(),
             follows_partial: self.is_last_partial,
             ..SettingsChange::default()
@@ -121,9 +159,14 @@ impl ClusterSettings {
             let is_encryption = starts_encrypting && key.name == Flag::SecretsEncryption.name();
             self.compare(key, is_encryption, &mut preview)?;
         }
+        Ok(preview)
+    }
 
+    /// Completes a preview with the rollout that its changes need.
+    pub(super) fn with_plan(&self, mut preview: Preview) -> Result<Preview, ApplyRefused> {
+        let starts_encrypting = self.starts_encrypting(&preview.change.values)?;
         let is_running = self.view.rollout.as_ref().is_some_and(|it| it.is_active());
-        if is_running && preview.keys.is_empty() && self.last.values == preview.change.values {
+        if is_running && preview.keys.is_empty() && self.last.has_same_values(&preview.change) {
             return Ok(Preview { is_under_way: true, ..preview });
         }
 
@@ -144,7 +187,7 @@ impl ClusterSettings {
         Ok(preview)
     }
 
-    fn is_server(&self, name: Option<&String>) -> bool {
+    pub(super) fn is_server(&self, name: Option<&String>) -> bool {
         name.and_then(|it| self.view.board(it)).is_some_and(|it| !it.is_worker)
     }
 
@@ -275,26 +318,43 @@ impl ClusterSettings {
             return Ok(());
         }
 
-        let replaced = preview.change.replaced.entry(key.name.to_owned()).or_default();
-        replaced.retain(|old| *old != digest(&values) && !difference.old_digests.contains(old));
-        replaced.extend(difference.old_digests.iter().cloned());
-        replaced.drain(..replaced.len().saturating_sub(REPLACED_MAX));
+        for (board, settings) in self.responding() {
+            if difference.boards.contains(&board.name) {
+                let entries = settings.entries_of(key.name).editable;
+                let effect = self.effect_on(settings, key, &values);
+                preview.lines.add(key.name, effect, &board.name, &entries);
+            }
+        }
 
-        let verb = if values.is_empty() {
-            "removed"
-        } else if difference.old_digests.iter().all(Option::is_none) {
-            "added"
-        } else {
-            "changed"
-        };
         let takes_back = self.takes_back(key.name, &values, changes_record, &difference);
-        let shown = shared_values::shown(key, &values);
-
-        let KeyDifference { boards, k3s_restarts, .. } = difference;
+        let KeyDifference { boards, k3s_restarts, old_digests, .. } = difference;
         preview.k3s_restarts.extend(k3s_restarts);
-        preview.daemon_restarts.extend(boards.iter().cloned());
-        preview.keys.push(KeyChange { key, verb, values, shown, boards, takes_back });
+        preview.add_key(KeyChange { key, values, boards, takes_back }, old_digests);
         Ok(())
+    }
+
+    /// Describes how an exact value differs from the cluster's record, or else from a board's files.
+    fn effect_on(&self, board: &BoardSettings, key: &ConfigKey, values: &[String]) -> Effect {
+        let new = shared_values::shown(key, values);
+        let in_files = board.files.get(key.name);
+
+        let old = match self.stored(key.name) {
+            Some(stored) if stored != values => shared_values::shown(key, &stored),
+            _ if in_files == digest(values).as_ref() => return Effect::Activated(new),
+            _ if in_files.is_some() && board.entries.is_none() => "(unknown)".to_owned(),
+            _ => preview_lines::shown(&board.entries_of(key.name).editable),
+        };
+        Effect::Replaced { old, new }
+    }
+
+    /// Returns whether new values of `disable` only enable add-ons that the file had disabled.
+    fn enables_add_ons(&self, key: &str, values: &[String]) -> bool {
+        let Some(file) = self.file_in_force() else { return false };
+        let disabled = self.stored(key).unwrap_or_default();
+
+        key == Flag::Disable.name()
+            && values.iter().all(|add_on| disabled.contains(add_on))
+            && disabled.iter().all(|it| values.contains(it) || file.get(key).contains(it))
     }
 
     /// Compares the wanted values of a key with each board's files, daemon and K3s.
@@ -347,7 +407,8 @@ impl ClusterSettings {
         let was_applied_last = self.last.values.get(key).is_some_and(|last| last == values);
         if self.stored(key).is_some() {
             let is_retry = self.is_last_reverted && was_applied_last;
-            return !is_retry && changes_record && self.had(key, values);
+            let is_intended = is_retry || self.enables_add_ons(key, values);
+            return !is_intended && changes_record && self.had(key, values);
         }
 
         let replaced = self.last.replaced.get(key).cloned().unwrap_or_default();
@@ -396,7 +457,7 @@ impl ClusterSettings {
     }
 }
 
-fn check_size(settings: &impl serde::Serialize) -> Result<(), ApplyRefused> {
+pub(super) fn check_size(settings: &impl serde::Serialize) -> Result<(), ApplyRefused> {
     let bytes = serde_json::to_vec(settings).unwrap_or_default().len();
     if bytes > VALUES_BYTES_MAX {
         return refuse(
@@ -408,7 +469,7 @@ fn check_size(settings: &impl serde::Serialize) -> Result<(), ApplyRefused> {
 }
 
 /// Refuses a change of a key that this board could not follow.
-fn check_change(
+pub(super) fn check_change(
     key: &ConfigKey,
     board: &RolloutBoard,
     settings: &BoardSettings,
@@ -425,7 +486,8 @@ fn check_change(
                 board.name
             ),
             format!(
-                "run `k3s-server k3s {}` on that board first",
+                "if that board has just started, try again; otherwise run `k3s-server k3s {}` \
+                 there first",
                 if has_k3s { "adopt" } else { "install" }
             ),
         );

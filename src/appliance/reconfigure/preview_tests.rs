@@ -16,8 +16,13 @@ fn cluster(files: &[&str]) -> ClusterSettings {
     let board = |(at, text): (usize, &&str)| {
         let files = digests(&values(text));
         let k3s = Some(K3sStart { given: files.clone(), written: files.clone() });
-        let settings =
-            Some(BoardSettings { daemon: files.clone(), files, k3s, configures_k3s: true });
+        let settings = Some(BoardSettings {
+            daemon: files.clone(),
+            files,
+            k3s,
+            configures_k3s: true,
+            ..BoardSettings::default()
+        });
         let state = Some(BoardState { settings, k3s: K3sState::Ready, ..BoardState::default() });
         RolloutBoard { name: format!("pi-{}", at + 1), state, ..RolloutBoard::default() }
     };
@@ -57,9 +62,10 @@ fn k3s_restarts_only_where_it_runs_with_another_value() {
 
 #[test]
 fn secrets_are_not_shown() {
-    let file = "notify-url: hidden\nk3s-mirror: https://a:hidden@b\nkube-apiserver-arg: a=hidden";
-    let keys = cluster(&[""]).preview(values(file)).unwrap().keys;
-    assert!(keys.len() == 3 && keys.iter().all(|it| !it.shown.contains("hidden")));
+    let file =
+        "notify-url: hidden\nk3s-mirror: https://a:hidden@b\nkube-apiserver-arg: token=hidden";
+    let lines = cluster(&[""]).preview(values(file)).unwrap().lines.0;
+    assert!(lines.len() == 3 && !format!("{lines:?}").contains("hidden"));
 }
 
 #[test]

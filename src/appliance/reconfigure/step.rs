@@ -78,19 +78,22 @@ impl UndoRecord {
     fn create(
         context: &JobContext<'_>,
         files: &ConfigFiles,
+        edited: &ConfigFiles,
         change: &SettingsChange,
     ) -> io::Result<Self> {
         let is_worker = context.is_worker;
         let mut started = shared_values::started_with(Path::new(run_dir::HANDOVER))
             .unwrap_or_else(|| shared_values::of(context.config.settings(), is_worker));
+        let wanted = change.values_on(edited);
         started.retain(|name, values| {
             find(name).is_some_and(|key| shared_values::is_read_by_k3s(key, is_worker))
-                && change.values.get(name).is_some_and(|wanted| wanted != values)
+                && wanted.get(name).is_some_and(|wanted| wanted != values)
         });
         // The servers share one certificate, which gains the address when one of them starts.
         let adds_address =
             change.is_first_step && change.address.as_ref().is_some_and(|it| it.to.is_some());
         let restarts = !started.is_empty()
+            || edited.extends_more_lists_than(files)
             || if is_worker {
                 change.restarts_workers
             } else {
@@ -119,9 +122,9 @@ impl ActionHandler for ApplySettingsHandler {
             return apply_recorded_flags(context, &files);
         }
         let change = change_of(context)?;
-        let edited = files.with_shared(&change.values, &change.appended)?;
+        let edited = change.apply_to(&files)?;
         let undo = UndoRecord::load(context)
-            .map_or_else(|| UndoRecord::create(context, &files, change), Ok);
+            .map_or_else(|| UndoRecord::create(context, &files, &edited, change), Ok);
         let undo = undo.map_err(|error| format!("{UNDO_FILE}: {error}"))?;
         if !context.is_worker {
             wait_for_daemon(context)?;

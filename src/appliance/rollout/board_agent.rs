@@ -147,8 +147,10 @@ impl BoardAgent {
     fn settings(&mut self, job: Option<&JobState>, now: Instant) -> Option<BoardSettings> {
         let (config, ended) =
             (self.config.as_ref()?, job.filter(|it| it.outcome.is_some()).map(|it| it.id));
-        self.settings.take_if(|(at, known, _)| {
-            *known != ended || *at + Timings::of_process().pause(SETTINGS) <= now
+        self.settings.take_if(|(at, known, settings)| {
+            *known != ended
+                || settings.predates_handover()
+                || *at + Timings::of_process().pause(SETTINGS) <= now
         });
         let read = || (now, ended, blocking(|| BoardSettings::read(config)));
         Some(self.settings.get_or_insert_with(read).2.clone())

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - The datastore holds the values only encrypted with the CA key, and a report only digests.
+//! - The datastore holds the values only encrypted with the CA key, and a report no secret.
 //! - A worker receives only the keys that a worker uses.
 
 use std::collections::BTreeMap;
@@ -14,11 +14,14 @@ use crate::boards::record::ClusterRecord;
 use k3s_server_base::env::Entropy;
 use k3s_server_base::run_dir;
 use k3s_server_cluster::token::rotation;
+use k3s_server_k3s::config_editor::ConfigFiles;
+use k3s_server_k3s::existing_config::entries::{BoardEntries, KeyEntries};
 use k3s_server_k3s::existing_config::shared_values::{
     self, K3sStart, SettingDigests, SharedValues,
 };
+use k3s_server_k3s::existing_config::three_way::{self, AppliedFile, FileEdits};
 use k3s_server_k3s::handover::config_owner;
-use k3s_server_settings::config::Config;
+use k3s_server_settings::config::{CLUSTER_SERVERS, Config};
 
 /// The associated data that distinguishes this ciphertext from that of a token.
 const PURPOSE: &[u8] = b"settings";
@@ -34,10 +37,16 @@ pub struct Transition<T> {
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SettingsChange {
-    /// The keys to write. A key without values is removed, and an absent key is left alone.
+    /// The exact values to write. A key without values is removed, and an absent key is left alone.
     pub values: SharedValues,
-    /// The keys that the file has as `key+`, so that they extend a list in K3s' own file.
+    /// The lists in `values` to write as `key+`, so that they extend a list in K3s' own file.
     pub appended: Vec<String>,
+    /// The latest version of the cluster's file. A change that applies none carries it along.
+    pub file: Option<AppliedFile>,
+    /// The version before this change, which stays in force until a board has completed its step.
+    pub previous_file: Option<AppliedFile>,
+    /// The operator's edits of `file`. A step merges that file only if this is set.
+    pub edits: Option<FileEdits>,
     /// The critical flags that change in the cluster's record, in a valid order.
     pub flags: Vec<(String, Transition<String>)>,
     /// The change of the stored cluster address.
@@ -54,10 +63,87 @@ pub struct SettingsChange {
 
 impl SettingsChange {
     /// Returns the part of the change that one board needs.
-    pub(super) fn for_step(mut self, is_worker: bool, is_first_step: bool) -> Self {
-        let used: Vec<_> = shared_values::keys(true).map(|key| key.name).collect();
-        self.values.retain(|name, _| !is_worker || used.contains(&&**name));
-        Self { replaced: BTreeMap::new(), is_first_step, ..self }
+    pub(crate) fn for_step(mut self, is_worker: bool, is_first_step: bool) -> Self {
+        if is_worker {
+            let used: Vec<_> = shared_values::keys(true).map(|key| key.name).collect();
+            self.retain_keys(&used);
+        }
+        if self.edits.is_none() {
+            self.file = None;
+        }
+        Self { replaced: BTreeMap::new(), previous_file: None, is_first_step, ..self }
+    }
+
+    /// Limits the change to these keys. The result no longer has the cluster's whole file.
+    pub fn retain_keys(&mut self, names: &[&str]) {
+        self.values.retain(|name, _| names.contains(&name.as_str()));
+        if let Some(file) = &mut self.file {
+            file.retain_keys(names);
+        }
+        if let Some(edits) = &mut self.edits {
+            edits.retain_keys(names);
+        }
+    }
+
+    /// Returns whether both changes ask for the same settings.
+    pub fn has_same_values(&self, other: &Self) -> bool {
+        let file_values = self.file.as_ref().map(|file| &file.values);
+        self.values == other.values && file_values == other.file.as_ref().map(|file| &file.values)
+    }
+
+    /// Returns a board's files after this change.
+    pub fn apply_to(&self, files: &ConfigFiles) -> Result<ConfigFiles, String> {
+        match self.file.as_ref().zip(self.edits.as_ref()) {
+            Some((file, edits)) => files.with_cluster_file(file, edits, &self.values),
+            None => files.with_shared(&self.values, &self.appended),
+        }
+    }
+
+    /// Returns the values that this change puts into force on a board with the `edited` files.
+    pub fn values_on(&self, edited: &ConfigFiles) -> SharedValues {
+        let mut values = self.values.clone();
+        if self.edits.is_some() {
+            let mut in_files = edited.shared_values();
+            let merged = three_way::merged_keys(false);
+            values.extend(merged.filter_map(|key| in_files.remove_entry(key.name)));
+        }
+        values
+    }
+
+    /// Returns the change that takes a board from any earlier version of the file to this one.
+    #[must_use]
+    pub fn catching_up(&self) -> Self {
+        let mut values = self.file.as_ref().map(|file| file.values.clone()).unwrap_or_default();
+        values.retain(|name, _| name == CLUSTER_SERVERS);
+
+        Self {
+            values,
+            file: self.file.clone(),
+            previous_file: self.file.clone(),
+            edits: Some(FileEdits::default()),
+            replaced: self.replaced.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the keys that [`Self::catching_up`] would change in a board's files.
+    pub fn missed_keys(&self, board: &BoardSettings, is_worker: bool) -> Vec<&'static str> {
+        let Some(file) = &self.file else { return Vec::new() };
+        let Some(entries) = &board.entries else { return Vec::new() };
+        let no_edits = FileEdits::default();
+        let mut missed = Vec::new();
+
+        let servers = shared_values::digest(file.get(CLUSTER_SERVERS));
+        if servers.is_some() && servers.as_ref() != board.files.get(CLUSTER_SERVERS) {
+            missed.push(CLUSTER_SERVERS);
+        }
+        for key in three_way::merged_keys(is_worker) {
+            if three_way::merge_key(key, file, &no_edits, &entries.of_key(key.name)).is_change() {
+                missed.push(key.name);
+            }
+        }
+
+        missed
     }
 }
 
@@ -93,6 +179,8 @@ impl SealedChange {
 pub struct BoardSettings {
     /// The settings in the board's files.
     pub files: SettingDigests,
+    /// The entries in those files. Release 0.6.0 does not report them.
+    pub entries: Option<BoardEntries>,
     /// The settings with which the daemon was started.
     pub daemon: SettingDigests,
     /// The settings with which K3s was started, if k3s-server configures it.
@@ -104,10 +192,32 @@ pub struct BoardSettings {
 impl BoardSettings {
     /// Reads the settings of the daemon that runs with `config`.
     pub(super) fn read(config: &Config) -> Self {
-        let digests = |it| shared_values::digests(&shared_values::of(it, config.boolean("agent")));
+        let is_worker = config.boolean("agent");
+        let digests = |settings| shared_values::digests(&shared_values::of(settings, is_worker));
         let files = shared_values::read_again(config);
-        let k3s = run_dir::of_handover().and_then(|directory| K3sStart::read(&directory));
-        let configures_k3s = k3s.is_some() || config_owner::was_handed_over_at_start();
-        Self { files: digests(&files), daemon: digests(config.settings()), k3s, configures_k3s }
+        let layers = shared_values::read_layers_again(config);
+        let k3s = last_k3s_start();
+
+        Self {
+            files: digests(&files),
+            entries: Some(BoardEntries::of(&layers, config.settings(), is_worker)),
+            daemon: digests(config.settings()),
+            configures_k3s: k3s.is_some() || config_owner::was_handed_over_at_start(),
+            k3s,
+        }
     }
+
+    /// Returns whether the first handover has happened since these settings were read. It only
+    /// reads a file in `/run`, and so never waits for the SD card.
+    pub(super) fn predates_handover(&self) -> bool {
+        self.k3s.is_none() && last_k3s_start().is_some()
+    }
+
+    pub fn entries_of(&self, key: &str) -> KeyEntries {
+        self.entries.as_ref().map(|entries| entries.of_key(key)).unwrap_or_default()
+    }
+}
+
+fn last_k3s_start() -> Option<K3sStart> {
+    K3sStart::read(&run_dir::of_handover()?)
 }

@@ -7,21 +7,21 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::doubt::{self, Doubt};
-use super::summary;
+use super::{request, summary, wrong_file};
 use crate::cli::admin::{AdminError, majority};
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::options::ConfigFlags;
 use crate::cli::rollout::{self, WaitFlag};
 use crate::cli::{address, prompt};
-use k3s_server_appliance::reconfigure::{ApplySession, ClusterSettings, KeyChange, Preview};
+use k3s_server_appliance::reconfigure::{ApplySession, ClusterSettings, KeyChange};
 use k3s_server_appliance::rollout::command;
 use k3s_server_appliance::rollout::sequencing::OperatorRequest;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::token::{self, Password, Token};
 use k3s_server_k3s::credentials;
-use k3s_server_k3s::existing_config::shared_values;
+use k3s_server_k3s::existing_config::{entries, shared_values};
 use k3s_server_settings::config::{
     self, CLUSTER_SERVERS, Config, LoadedConfig, Problem, Problems, REDACTED, SourceFile,
     ValueKind, ValueOrigin, kinds,
@@ -39,14 +39,15 @@ const MEMBERSHIP_KEYS: [&str; 5] =
 ///
 /// Run it as root on a server. It validates the file, shows what would change, and asks. A rollout
 /// then edits the configuration of one board at a time, and restarts K3s only if K3s' settings have
-/// changed; pods keep running. A shared setting that the file lacks is removed. Each board keeps
-/// its name, role, addresses, labels and directories. A board that does not come back returns to
+/// changed. A line that you have deleted from the file is removed, and a setting that never came
+/// from the file stays. Each board keeps its name, role, addresses, labels and directories, and the
+/// values in /etc/k3s/config.yaml.d/zz-this-board.yaml. A board that does not come back returns to
 /// its previous file, and the rollout stops.
 #[derive(Args)]
 pub(in crate::cli) struct ApplyArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    /// The complete file, or - for standard input [default: this board's configuration]
+    /// The complete file, or - for standard input [default: this board's main file]
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
     /// Show what would change, and change nothing
@@ -58,6 +59,9 @@ pub(in crate::cli) struct ApplyArgs {
     /// Apply a file although it seems to be wrong or incomplete
     #[arg(long)]
     force: bool,
+    /// Also replace or remove the values that never came from the file, for all keys or only these
+    #[arg(long, value_name = "KEY", num_args = 0..=1, require_equals = true, value_delimiter = ',')]
+    make_equal: Option<Vec<String>>,
     #[command(flatten)]
     wait: WaitFlag,
 }
@@ -79,8 +83,9 @@ pub(super) fn run(args: &ApplyArgs, call: &mut CommandContext<'_>) -> Result<(),
         return Err(failed("this board is a worker").fix("run this command on a server"));
     }
 
-    let wanted = match &args.file {
-        Some(path) => config::resolve(&[read(path)?], Problems::default(), &call.request()),
+    let source = args.file.as_deref().map(read).transpose()?;
+    let wanted = match source.clone() {
+        Some(source) => config::resolve(&[source], Problems::default(), &call.request()),
         None => config::load(&call.request()),
     };
     let wanted =
@@ -93,7 +98,9 @@ pub(super) fn run(args: &ApplyArgs, call: &mut CommandContext<'_>) -> Result<(),
         failed(error).fix("run this as root, on a server where k3s-server is running")
     })?;
     check_token(&wanted.config, &own.config, &taken.password)?;
-    block_on(apply(args, &wanted.config, &own.config, &taken.key, call.out))?
+
+    let text = source.as_ref().and_then(|source| config::decode_text(&source.bytes).ok());
+    block_on(apply(args, text.as_deref(), &wanted.config, &own.config, &taken.key, call.out))?
 }
 
 fn read(path: &Path) -> Result<SourceFile, CommandFailure> {
@@ -184,10 +191,22 @@ fn check_token(wanted: &Config, own: &Config, current: &Password) -> Result<(), 
     }
 }
 
-fn check_fixed_flags(wanted: &Config, cluster: &ClusterSettings) -> Result<(), CommandFailure> {
+fn check_fixed_flags(
+    wanted: &Config,
+    own: &Config,
+    cluster: &ClusterSettings,
+) -> Result<(), CommandFailure> {
+    let main_file = entries::main_settings(&shared_values::read_layers_again(own));
+
     for one in
         CriticalFlags::of(wanted).matches(&cluster.flags).err().iter().flat_map(|it| it.iter())
     {
+        // The file need not repeat a value that only an import or a drop-in has set.
+        let name = one.flag.name();
+        if !sets(wanted, name) && main_file.items(name).is_empty() {
+            continue;
+        }
+
         if let Changeability::Never(reason) = one.flag.change() {
             let why = format!(
                 "{} cannot be changed from {} to {}, because {reason}",
@@ -218,26 +237,9 @@ fn check_values(keys: &[KeyChange]) -> Result<(), CommandFailure> {
     Ok(())
 }
 
-fn preview(
-    cluster: &mut ClusterSettings,
-    wanted: &Config,
-    own: &Config,
-) -> Result<Preview, CommandFailure> {
-    // This board's file may have been saved since its last report.
-    let here = cluster.view.boards.iter_mut().find(|it| it.name == own.node_name);
-    if let Some(settings) = here.and_then(|it| it.state.as_mut()?.settings.as_mut()) {
-        settings.files = shared_values::digests(&shared_values::of(own.settings(), false));
-    }
-
-    let preview = cluster.preview(shared_values::of(wanted.settings(), false));
-    let mut preview = preview.map_err(|it| refused(it.why, it.fix))?;
-    let keys = preview.change.values.keys().filter(|key| wanted.settings().is_only_appended(key));
-    preview.change.appended = keys.cloned().collect();
-    Ok(preview)
-}
-
 async fn apply(
     args: &ApplyArgs,
+    text: Option<&str>,
     wanted: &Config,
     own: &Config,
     key: &[u8],
@@ -247,9 +249,11 @@ async fn apply(
     majority(&connection.open().await.map_err(AdminError::from)?).await?;
     let mut session = ApplySession::open(&connection, key).await?;
     session.check_can_start()?;
-    check_fixed_flags(wanted, &session.cluster)?;
+    check_fixed_flags(wanted, own, &session.cluster)?;
 
-    let preview = preview(&mut session.cluster, wanted, own)?;
+    let made_equal = request::keys_to_make_equal(args.make_equal.as_deref())?;
+    let request = request::build(&mut session.cluster, text, wanted, own, made_equal);
+    let preview = session.cluster.preview_file(&request).map_err(|it| refused(it.why, it.fix))?;
     check_values(&preview.keys)?;
     if let Some(new) = preview.change.address.as_ref().and_then(|it| it.to) {
         address::refuse_if_taken(new).await?;
@@ -262,6 +266,9 @@ async fn apply(
     if is_complete(own) && !is_complete(wanted) {
         doubts.push(Doubt::PartOfFile);
     }
+    if let Some(text) = text {
+        doubts.extend(wrong_file::doubt(text, &preview.previous_keys, own.settings()));
+    }
     doubt::refuse_unless_forced(&doubts, args.force, out)?;
 
     if args.dry_run {
@@ -272,6 +279,9 @@ async fn apply(
         if session.superseded().is_some() && !preview.is_under_way {
             command::send_request(&connection, OperatorRequest::Cancel).await?;
             writeln!(out, "The unfinished rollout of an earlier file is cancelled.")?;
+        }
+        if !preview.is_under_way {
+            session.remember(&host::env(), &preview.change).await?;
         }
         return Ok(());
     };

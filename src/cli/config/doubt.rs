@@ -15,11 +15,25 @@ const COMPLETE_FILE_FIX: &str =
 pub(super) enum Doubt {
     /// The file does not say which cluster it belongs to.
     PartOfFile,
+    /// The file lacks these keys, which were most of the cluster's file, or its keys for servers.
+    AnotherFile { missing: Vec<String> },
+    /// The file lacks these keys, with which its previous version ended.
+    CutOff { missing: Vec<String> },
+    /// The file ends within the value of this key.
+    EndsWithin(&'static str),
 }
 
 impl Doubt {
     fn why(&self) -> String {
         match self {
+            Self::AnotherFile { missing } => format!(
+                "this does not seem to be the cluster's whole file, because it lacks {}",
+                missing.join(", ")
+            ),
+            Self::CutOff { missing } => {
+                format!("the file seems to be cut off, because it lacks {}", missing.join(", "))
+            }
+            Self::EndsWithin(key) => format!("the file seems to be cut off in the value of {key}"),
             Self::PartOfFile => {
                 "the file has neither a token nor a server, so it seems to be a part of one, and \
                  the settings of the other part would be removed"
@@ -30,7 +44,10 @@ impl Doubt {
 
     fn fix(&self) -> String {
         match self {
-            Self::PartOfFile => COMPLETE_FILE_FIX.to_owned(),
+            Self::PartOfFile
+            | Self::AnotherFile { .. }
+            | Self::CutOff { .. }
+            | Self::EndsWithin(_) => COMPLETE_FILE_FIX.to_owned(),
         }
     }
 }

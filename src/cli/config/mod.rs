@@ -3,7 +3,9 @@
 
 mod apply;
 mod doubt;
+mod request;
 mod summary;
+mod wrong_file;
 
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr};
@@ -23,7 +25,7 @@ use k3s_server_cluster::pki::renewal;
 use k3s_server_k3s::config_editor::problems_of;
 use k3s_server_k3s::credentials;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
-use k3s_server_k3s::existing_config::shared;
+use k3s_server_k3s::existing_config::{redaction, shared};
 use k3s_server_k3s::generated_config::settings::K3sSetting;
 use k3s_server_k3s::node_sync::new_board::NewBoard;
 use k3s_server_k3s::server_file;
@@ -220,7 +222,7 @@ fn value(key: &ConfigKey, config: &Config) -> Json {
         } else if let (ValueKind::Int(..), Ok(number)) = (key.kind, text.parse::<i64>()) {
             json!(number)
         } else {
-            json!(text)
+            json!(redaction::redacted(key, text))
         }
     };
     let network = &config.network;
@@ -228,6 +230,9 @@ fn value(key: &ConfigKey, config: &Config) -> Json {
         "cluster-cidr" => json!(texts(&network.cluster_cidrs)),
         "service-cidr" => json!(texts(&network.service_cidrs)),
         "cluster-dns" => json!(texts(&network.cluster_dns)),
+        "etcd-s3-retention" if config.settings().one(key.name).is_none() => {
+            one(config.text("etcd-snapshot-retention"))
+        }
         _ if key.is_list() => config.texts(key.name).into_iter().map(one).collect(),
         _ => one(config.text(key.name)),
     }

@@ -6,15 +6,19 @@
 //! [`adopt`] takes over a K3s that the operator has pointed at this datastore by hand.
 //! [`start_refusal`] keeps a new board with an invalid K3s configuration from starting.
 //! [`shared`] selects from both configurations what all servers should have, and
-//! [`shared_values`] what `config apply` gives them.
+//! [`shared_values`] what `config apply` gives them. [`entries`] describes those values in one
+//! board's files, [`three_way`] decides which of them change, and [`redaction`] hides secrets.
 
 pub mod adopt;
 pub mod carry;
 pub mod conflicts;
 pub mod differences;
+pub mod entries;
 pub(crate) mod membership;
+pub mod redaction;
 pub mod shared;
 pub mod shared_values;
 pub mod start_refusal;
+pub mod three_way;
 
 pub use crate::service::effective;

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use super::effective::EffectiveConfig;
+use super::entries;
 use super::shared_values::{self, SettingDigests};
 use crate::generated_config::settings::{self, K3sSetting};
 use k3s_server_base::env::small_file;
@@ -30,6 +31,7 @@ fn values(key: &ConfigKey, config: &Config, k3s: Option<&EffectiveConfig>) -> Ve
     values.extend(ours.iter().map(|item| item.text.clone()));
     let local: Vec<_> = config.node_ips.iter().map(|address| format!("={address}")).collect();
     values.retain(|value| !value.is_empty() && !local.iter().any(|end| value.ends_with(end)));
+    values.retain(|value| !shared_values::is_of_one_board(key, value));
     values
 }
 
@@ -40,8 +42,18 @@ pub fn settings(config: &Config, k3s: &EffectiveConfig) -> Vec<K3sSetting> {
         .iter()
         .filter(|key| matches!(key.scope, KeyScope::Shared | KeyScope::Inherited))
         .filter(|key| !key.critical && ![CLUSTER_SERVERS, "cluster-address"].contains(&key.name));
-    let settings = shared.map(|key| K3sSetting::new(key.name, values(key, config, Some(k3s))));
-    settings.filter(|setting| !setting.values.is_empty()).collect()
+    let mut settings: Vec<_> =
+        shared.map(|key| K3sSetting::new(key.name, values(key, config, Some(k3s)))).collect();
+
+    // Another board gets the value that this board overrides with one of its own.
+    let pinned = entries::pinned_keys(config);
+    for setting in settings.iter_mut().filter(|setting| pinned.contains(&setting.key)) {
+        let common = entries::editable_settings(&shared_values::read_layers_again(config));
+        setting.values = shared_values::of(&common, false).remove(&setting.key).unwrap_or_default();
+    }
+
+    settings.retain(|setting| !setting.values.is_empty());
+    settings
 }
 
 /// Returns the keys that this server sets only for itself, except for its name.

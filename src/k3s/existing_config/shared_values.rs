@@ -2,13 +2,14 @@
 //! of those with which K3s was started.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use super::redaction::redacted;
 use crate::K3sPaths;
 use crate::generated_config::settings;
 use k3s_server_base::env::small_file;
@@ -54,19 +55,54 @@ pub fn is_read_by_k3s(key: &ConfigKey, is_worker: bool) -> bool {
     settings::is_passed_on(key) && (key.agent || !is_worker)
 }
 
+/// Returns whether the cluster has one value of a shared key, so that no board can have its own.
+pub fn has_one_value(key: &ConfigKey) -> bool {
+    key.critical || [config::CLUSTER_SERVERS, "cluster-address"].contains(&key.name)
+}
+
+/// Returns whether `key+` adds to a list in K3s' own files, which `key` would replace.
+pub fn can_extend_k3s_list(key: &ConfigKey) -> bool {
+    settings::is_additive(key) && settings::is_passed_on(key) && !key.critical
+}
+
+/// Returns the name in an argument such as `--max-pods=200`.
+pub(crate) fn argument_name(item: &str) -> &str {
+    item.split_once('=').map_or(item, |(name, _)| name).trim_start_matches('-')
+}
+
 /// Returns whether an item of a shared list describes one board, as `node-ip=` in `kubelet-arg`
 /// does.
 pub fn is_of_one_board(key: &ConfigKey, item: &str) -> bool {
     let Some((name, value)) = item.trim_start_matches('-').split_once('=') else { return false };
-    let is_one_host = |address: IpAddr| !address.is_unspecified() && !address.is_loopback();
-    key.kind == ValueKind::Argument
-        && (ARGUMENTS_OF_ONE_BOARD.contains(&name)
-            || (name.ends_with("address") && value.parse().is_ok_and(is_one_host)))
+    if key.kind != ValueKind::Argument {
+        return false;
+    }
+
+    // Other arguments, such as `cluster-dns`, name a host that is the same for all boards.
+    let takes_local_address = ["address", "listen", "advertise"].iter().any(|it| name.contains(it));
+    ARGUMENTS_OF_ONE_BOARD.contains(&name)
+        || (takes_local_address && value.split(',').any(names_one_host))
+}
+
+/// Returns whether a text is the address of one host, also with a scheme, a port or a prefix length.
+fn names_one_host(text: &str) -> bool {
+    let text = text.split_once("://").map_or(text, |(_, rest)| rest).trim();
+    let (host, prefix_length) = text.split_once('/').unwrap_or((text, ""));
+    let with_port = host.parse::<SocketAddr>().map(|socket| socket.ip());
+    let Ok(address) = with_port.or_else(|_| host.parse::<IpAddr>()) else { return false };
+
+    let (width, zero_bits) = match address {
+        IpAddr::V4(address) => (32, address.to_bits().trailing_zeros()),
+        IpAddr::V6(address) => (128, address.to_bits().trailing_zeros()),
+    };
+    let prefix_length: u32 = prefix_length.parse().unwrap_or(width);
+    let is_network = prefix_length < width && zero_bits >= width - prefix_length;
+    !is_network && !address.is_unspecified() && !address.is_loopback()
 }
 
 /// Returns a key's values in one spelling. Only a critical flag equals its default: another key
 /// that is written out may override K3s' own file, or a default that depends on a second key.
-fn canonical<'a>(key: &ConfigKey, texts: impl Iterator<Item = &'a str>) -> Vec<String> {
+pub(crate) fn canonical<'a>(key: &ConfigKey, texts: impl Iterator<Item = &'a str>) -> Vec<String> {
     let is_separator =
         |c: char| key.kind == ValueKind::Component && (c.is_whitespace() || ",;".contains(c));
     let spelled = |text: &str| match (key.kind, kinds::boolean(text), kinds::port_range(text)) {
@@ -105,17 +141,26 @@ pub fn of(settings: &MergedSettings, is_worker: bool) -> SharedValues {
 /// Reads the files of a running process again. A critical flag from its command line or its
 /// environment keeps its value.
 pub fn read_again(config: &Config) -> MergedSettings {
+    config::written(&sources_of(config))
+}
+
+/// Reads the files of a running process again, without merging them.
+pub fn read_layers_again(config: &Config) -> Vec<config::ConfigLayer> {
+    config::written_layers(&sources_of(config))
+}
+
+fn sources_of(config: &Config) -> ConfigSources {
     let outside = config.settings().set().filter(|(key, _)| key.critical || key.name == "config");
     let argument = |(key, items): (_, &[ConfigItem])| {
         let items = items.iter().filter(|item| !matches!(item.origin, ValueOrigin::File(_)));
         CommandLineArgument { key, items: items.cloned().collect() }
     };
-    config::written(&ConfigSources {
+    ConfigSources {
         command_line: outside.map(argument).collect(),
         environment: EnvVariables::new(),
         host: HostFacts::default(),
         paths: ConfigPaths::default(),
-    })
+    }
 }
 
 /// Returns the digest of a key's values, or `None` if it has none.
@@ -129,17 +174,19 @@ pub fn digests(values: &SharedValues) -> SettingDigests {
     values.iter().filter_map(|(key, values)| Some((key.clone(), digest(values)?))).collect()
 }
 
-/// Formats values for the operator. An argument or a URL may contain a password.
+/// Formats values for the operator: on one line, shortened, and without secrets.
 pub fn shown(key: &ConfigKey, values: &[String]) -> String {
-    let one = |value: &String| match value.split_once('=') {
-        Some((name, rest)) if key.kind == ValueKind::Argument => {
-            let is_plain = kinds::boolean(rest).is_ok() || rest.parse::<u16>().is_ok();
-            format!("{name}={}", if is_plain { rest } else { config::REDACTED })
+    const CHARACTERS_MAX: usize = 200;
+
+    let mut texts = Vec::new();
+    for value in values {
+        let mut text = redacted(key, value).escape_debug().to_string();
+        if let Some((end, _)) = text.char_indices().nth(CHARACTERS_MAX) {
+            text.replace_range(end.., "...");
         }
-        _ if key.is_secret() || value.contains("://") => config::REDACTED.to_owned(),
-        _ => value.escape_debug().take(100).collect(),
-    };
-    values.iter().map(one).collect::<Vec<_>>().join(", ")
+        texts.push(text);
+    }
+    texts.join(", ")
 }
 
 /// The digests of the settings at the last start of K3s.

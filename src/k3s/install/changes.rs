@@ -104,21 +104,9 @@ pub(super) fn apply(text: &str, setting: &CommandLineArgument) -> Option<String>
     values.retain(|old| given.iter().all(|new| new.split('=').next() != old.split('=').next()));
     values.extend(given);
 
-    let edited = config_editor::with_key(text, name, &values)?;
-    if !lines.iter().all(|line| line.append) {
-        return Some(edited);
-    }
-
     // K3s adds a list on its command line to the list in its own file.
-    let mut appending = String::new();
-    for line in edited.split_inclusive('\n') {
-        if line.trim_start().starts_with(&format!("{name}: [")) {
-            appending += &line.replacen(": [", "+: [", 1);
-        } else {
-            appending += line;
-        }
-    }
-    Some(appending)
+    let plus = if lines.iter().all(|line| line.append) { "+" } else { "" };
+    config_editor::with_key(text, &format!("{name}{plus}"), &values)
 }
 
 /// Returns the keys of this file with a value that the arguments lack. K3s' installer would have

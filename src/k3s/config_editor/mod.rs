@@ -2,10 +2,13 @@
 //!
 //! # Invariants
 //!
-//! - A key is changed by one atomic write to the last file that sets it, so a power cut leaves
-//!   either the old value or the new one.
+//! - A single value is changed by one atomic write to the last file that sets it, so a power cut
+//!   leaves either the old value or the new one. The items of a list stay in their files.
 //! - A file is written only if it reads back with the new value, with all other keys unchanged, and
 //!   without a new error.
+
+mod lines;
+mod lists;
 
 use std::fs;
 use std::io;
@@ -13,15 +16,19 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use self::lines::sets_key;
+use crate::existing_config::entries::{self, BoardEntries, CLUSTER_DROPIN, is_dropin};
 use crate::existing_config::shared_values::{self, SharedValues};
+use crate::existing_config::three_way::{self, AppliedFile, FileEdits};
 use crate::storage::grant;
 use k3s_server_settings::config::{
-    self, Assignment, Config, ConfigKey, ConfigPaths, ConfigSources, EnvVariables, HostFacts,
-    MergedSettings, Problems, SourceFile, keys, parse_text,
+    self, Config, ConfigKey, ConfigLayer, ConfigPaths, ConfigSources, EnvVariables, HostFacts,
+    MergedSettings, Problems, SourceFile, keys,
 };
 
-/// The drop-in that is used if the configuration cannot be edited by line, as with JSON.
-const DROPIN: &str = "zz-cluster.yaml";
+pub use entries::BOARD_DROPIN;
+pub(crate) use lines::in_significant_order;
+pub use lines::{with_key, without_key};
 
 /// Returns the errors that would prevent a start with these files, each given as a name and a text.
 pub fn problems_of(files: &[(String, String)]) -> Option<Problems> {
@@ -62,16 +69,71 @@ impl ConfigFiles {
         names.into_iter().map(read).collect::<io::Result<_>>().map(Self)
     }
 
-    fn merged(&self) -> MergedSettings {
-        let layers: Vec<_> =
-            self.0.iter().map(|(name, text)| config::read_layer(name, text.as_bytes()).0).collect();
-        MergedSettings::merge(&layers, &[], &EnvVariables::new())
+    /// Creates the files from their names and texts.
+    pub fn new(files: Vec<(String, String)>) -> Self {
+        Self(files)
+    }
+
+    pub fn layers(&self) -> Vec<ConfigLayer> {
+        self.0.iter().map(|(name, text)| config::read_layer(name, text.as_bytes()).0).collect()
+    }
+
+    pub fn merged(&self) -> MergedSettings {
+        MergedSettings::merge(&self.layers(), &[], &EnvVariables::new())
+    }
+
+    /// Returns the values of all shared keys.
+    pub fn shared_values(&self) -> SharedValues {
+        shared_values::of(&self.merged(), false)
+    }
+
+    /// Returns whether a list that replaced the one in K3s' own files `before` now extends it.
+    pub fn extends_more_lists_than(&self, before: &Self) -> bool {
+        let now = self.merged();
+        let before = before.merged();
+        let mut lists = before.set().filter(|(key, _)| shared_values::can_extend_k3s_list(key));
+        lists.any(|(key, _)| now.is_only_appended(key.name) && !before.is_only_appended(key.name))
+    }
+
+    /// Returns the files after a merge with the cluster's file, and with the `exact` values of the
+    /// keys that are not merged. The merge leaves [`BOARD_DROPIN`] as it is.
+    pub fn with_cluster_file(
+        &self,
+        file: &AppliedFile,
+        edits: &FileEdits,
+        exact: &SharedValues,
+    ) -> Result<Self, String> {
+        let mut edited = self.edit_shared(exact, &[])?;
+        let position = edited.0.iter().position(|(name, _)| entries::is_board_dropin(name));
+        let board_dropin = position.map(|index| edited.0.remove(index));
+
+        let board = BoardEntries::of(&edited.layers(), &edited.merged(), false);
+        let current = edited.shared_values();
+        let mut wanted = SharedValues::new();
+        let mut appended = Vec::new();
+        for key in three_way::merged_keys(false) {
+            let merge = three_way::merge_key(key, file, edits, &board.of_key(key.name));
+            wanted.insert(key.name.to_owned(), merge.applied_to(key, &current[key.name]));
+            if merge.gains_plus {
+                appended.push(key.name.to_owned());
+            }
+        }
+
+        edited = edited.edit_shared(&wanted, &appended)?;
+        if let Some(file) = board_dropin {
+            edited.insert(file);
+        }
+        self.check(edited)
     }
 
     /// Returns the files with these values of shared keys. A key without values is removed, and the
     /// lines of a key that already has its values stay as they are. The lists in `appended` are
     /// written as `key+`.
     pub fn with_shared(&self, wanted: &SharedValues, appended: &[String]) -> Result<Self, String> {
+        self.check(self.edit_shared(wanted, appended)?)
+    }
+
+    fn edit_shared(&self, wanted: &SharedValues, appended: &[String]) -> Result<Self, String> {
         let merged = self.merged();
         let current = shared_values::of(&merged, false);
         let mut edited = self.clone();
@@ -88,18 +150,25 @@ impl ConfigFiles {
             let items = merged.items(name).iter().map(|item| item.text.clone());
             values.extend(items.filter(|item| shared_values::is_of_one_board(key, item)));
 
-            // `key+` extends the list in K3s' own file, which `key` would replace.
-            let has_plus = appended.contains(name) || merged.is_only_appended(name);
             if values.is_empty() {
                 edited.unset(key)?;
-            } else if key.is_list() && !key.critical && has_plus {
-                edited.set_appended(name, &values)?;
+            } else if key.is_list()
+                && let Some(files) = lists::with_items(&edited.0, key, &values)
+            {
+                edited = Self(files);
+            } else if merged.items(name).is_empty() && shared_values::can_extend_k3s_list(key) {
+                edited.set(&format!("{name}+"), &values)?;
             } else {
                 edited.set(name, &values)?;
             }
         }
 
-        self.check(edited)
+        for key in shared_values::keys(false).filter(|it| shared_values::can_extend_k3s_list(it)) {
+            if wanted.contains_key(key.name) && appended.iter().any(|name| name == key.name) {
+                lists::add_plus(&mut edited.0, key)?;
+            }
+        }
+        Ok(edited)
     }
 
     /// Returns the files without a key, or `None` if one of them cannot be edited by line.
@@ -121,18 +190,17 @@ impl ConfigFiles {
         Ok(())
     }
 
-    /// Writes a list as `key+`, unless its present lines cannot be removed.
-    fn set_appended(&mut self, key: &str, values: &[String]) -> Result<(), String> {
-        let Some(files) = self.without(key) else { return self.set(key, values) };
-        *self = files;
-        self.set(&format!("{key}+"), values)
+    /// Adds a file at its place in the order in which the drop-ins are read.
+    fn insert(&mut self, file: (String, String)) {
+        let later = self.0.iter().position(|(name, _)| is_dropin(&file.0) && *name > file.0);
+        self.0.insert(later.unwrap_or(self.0.len()), file);
     }
 
     fn set(&mut self, key: &str, values: &[String]) -> Result<(), String> {
         let edited = plan(&self.0, key, values)?;
         match self.0.iter_mut().find(|(name, _)| *name == edited.0) {
             Some(file) => *file = edited,
-            None => self.0.push(edited),
+            None => self.insert(edited),
         }
         Ok(())
     }
@@ -160,7 +228,10 @@ impl ConfigFiles {
 
         // An undo empties the drop-in that the undone edit has created.
         for (name, text) in &old.0 {
-            if name.ends_with(DROPIN) && text_of(&self.0, name).is_none() && !text.is_empty() {
+            if name.ends_with(CLUSTER_DROPIN)
+                && text_of(&self.0, name).is_none()
+                && !text.is_empty()
+            {
                 changed.push((name.clone(), String::new()));
             }
         }
@@ -200,15 +271,11 @@ pub fn set(config: &Config, key: &str, values: &[String]) -> io::Result<PathBuf>
     Ok(edited.replace(config, &files, None)?.pop().unwrap_or_default())
 }
 
-fn is_dropin(name: &str) -> bool {
-    Path::new(name).parent().is_some_and(|dir| dir.extension() == Some("d".as_ref()))
-}
-
 /// Returns the file that takes a key if none of these files can.
 fn fallback_file(names: &[String]) -> String {
     match (names.iter().find(|name| !is_dropin(name)), names.last()) {
-        (Some(main), _) => format!("{main}.d/{DROPIN}"),
-        (None, Some(last)) => Path::new(last).with_file_name(DROPIN).display().to_string(),
+        (Some(main), _) => format!("{main}.d/{CLUSTER_DROPIN}"),
+        (None, Some(last)) => Path::new(last).with_file_name(CLUSTER_DROPIN).display().to_string(),
         (None, None) => keys::DEFAULT_FILE.to_owned(),
     }
 }
@@ -243,114 +310,6 @@ fn plan(
     Err(format!("the lines that set `{key}` cannot be edited without changing other keys"))
 }
 
-fn sets_key(text: &str, key: &str) -> bool {
-    assignments(text).unwrap_or_default().iter().any(|assignment| assignment.key.name == key)
-}
-
-fn assignments(text: &str) -> Option<Vec<Assignment>> {
-    Some(parse_text("", text.as_bytes()).ok()?.0.assignments)
-}
-
-fn line(key: &str, values: &[String]) -> Option<String> {
-    let word = |text: &String| {
-        let is_bare = |c: char| c.is_ascii_lowercase() || c == '-';
-        let is_word =
-            text.starts_with(|c: char| c.is_ascii_lowercase()) && text.chars().all(is_bare);
-        // A JSON string is also a valid YAML string.
-        if is_word && config::upstream_reading(text).is_none() {
-            text.clone()
-        } else {
-            serde_json::Value::from(&**text).to_string()
-        }
-    };
-    let words = values.iter().map(word).collect::<Vec<_>>().join(", ");
-    Some(if keys::find(key.trim_end_matches('+'))?.is_list() {
-        format!("{key}: [{words}]")
-    } else {
-        format!("{key}: {words}")
-    })
-}
-
-/// Replaces all lines that set the key with a single line. Returns `None` if that would change
-/// another key.
-pub fn with_key(text: &str, key: &str, values: &[String]) -> Option<String> {
-    edit(text, key, Some(values))
-}
-
-/// Removes all lines that set the key. Returns `None` if that would change another key.
-pub fn without_key(text: &str, key: &str) -> Option<String> {
-    edit(text, key, None)
-}
-
-/// Replaces or removes the lines of a key. `written` may end with `+`.
-fn edit(text: &str, written: &str, values: Option<&[String]>) -> Option<String> {
-    let key = written.trim_end_matches('+');
-    let before = assignments(text)?;
-    if values.is_none() && !sets_key(text, key) {
-        return Some(text.to_owned());
-    }
-
-    let ending = if text.contains("\r\n") { "\r\n" } else { "\n" };
-    let indent = " ".repeat(before.first().map_or(0, |first| first.position.column - 1));
-    let mut new_line = match values {
-        Some(values) => Some(format!("{indent}{}", line(written, values)?)),
-        None => None,
-    };
-
-    // The new line takes the place of the key's last assignment, or else goes to the end.
-    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-    for assignment in before.iter().rev().filter(|it| it.key.name == key) {
-        let first = assignment.position.line - 1;
-        let last = first + continuation_count(lines.get(first + 1..)?, indent.len());
-        lines.splice(first..=last, new_line.take());
-    }
-    lines.extend(new_line);
-    let edited: String = lines.iter().map(|line| format!("{line}{ending}")).collect();
-
-    let mut expected = meanings(&before);
-    expected.retain(|meaning| meaning.key != key);
-    if let Some(values) = values {
-        expected.push(Meaning { key, appends: key != written, values: values.to_vec() });
-    }
-    let mut found = meanings(&assignments(&edited)?);
-    found.sort_by_key(|meaning| meaning.key == key);
-    if found == expected { Some(edited) } else { None }
-}
-
-/// Returns how many of the lines below a key belong to its value.
-fn continuation_count(below: &[String], indent: usize) -> usize {
-    let mut count = 0;
-    for (index, line) in below.iter().enumerate() {
-        if line.trim().is_empty() || line.trim().starts_with('#') {
-            continue;
-        }
-
-        let rest = line.get(indent..).unwrap_or_default();
-        if !rest.starts_with([' ', '\t', ']']) && !rest.starts_with("- ") {
-            break;
-        }
-        count = index + 1;
-    }
-    count
-}
-
-/// An assignment without its position and spelling.
-#[derive(PartialEq)]
-struct Meaning<'a> {
-    key: &'a str,
-    appends: bool,
-    values: Vec<String>,
-}
-
-fn meanings<'a>(assignments: &[Assignment]) -> Vec<Meaning<'a>> {
-    let meaning = |assignment: &Assignment| Meaning {
-        key: assignment.key.name,
-        appends: assignment.append,
-        values: assignment.items.iter().map(|item| item.text.clone()).collect(),
-    };
-    assignments.iter().map(meaning).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -363,12 +322,15 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_the_key_become_one_and_all_others_stay() {
+    fn lines_of_the_key_are_replaced_and_all_others_stay() {
         for (before, after) in [
             ("# mine\ndebug: true", "# mine\ndebug: true\n@\n"),
             ("disable: servicelb\n\n# next\ndebug: true\n", "@\n\n# next\ndebug: true\n"),
-            ("disable:\n- servicelb\n# why\n- coredns\nunknown: 1\n", "@\nunknown: 1\n"),
-            ("disable: [\n  servicelb,\n]\ndebug: true\n", "@\ndebug: true\n"),
+            (
+                "disable:\n- servicelb\n# why\n- coredns\nunknown: 1\n",
+                "disable:\n# why\n- traefik\nunknown: 1\n",
+            ),
+            ("disable: [\n  servicelb,\n]\ndebug: true\n", "disable:\n  - traefik\ndebug: true\n"),
             ("disable: coredns\ndebug: true\ndisable+: servicelb\n", "debug: true\n@\n"),
             ("---\r\n  disable: coredns\r\n  debug: true\r\n", "---\r\n  @\r\n  debug: true\r\n"),
         ] {
@@ -432,6 +394,16 @@ mod tests {
         let edited =
             shared(&["kubelet-arg+: [v=1, node-ip=10.0.0.2]\n"], &[("kubelet-arg", &["v=2"])]);
         assert_eq!(edited.unwrap(), ["kubelet-arg+: [\"v=2\", \"node-ip=10.0.0.2\"]\n"]);
+    }
+
+    #[test]
+    fn items_stay_in_their_files_and_a_new_list_extends_that_of_k3s() {
+        let files = ["tls-san: [a, b]\n", "tls-san+: mine # own\n"];
+        let wanted = [("tls-san", &["a", "c", "mine"][..]), ("kubelet-arg", &["v=2"])];
+
+        let edited = shared(&files, &wanted).unwrap();
+
+        assert_eq!(edited, ["tls-san: [a, c]\nkubelet-arg+: [\"v=2\"]\n", files[1]]);
     }
 
     #[test]

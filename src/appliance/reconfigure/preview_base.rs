@@ -1,0 +1,102 @@
+//! Determines the previous version of the cluster's file, with which an applied file is compared.
+//!
+//! Every apply stores its file. Before the first one, the previous version is inferred from what
+//! the boards' main files have in common. In doubt an entry counts as a board's own, and stays.
+
+use super::preview::ClusterSettings;
+use super::preview_request::ApplyRequest;
+use k3s_server_k3s::existing_config::entries::{EntryId, FileOutline};
+use k3s_server_k3s::existing_config::three_way::{self, AppliedFile};
+use k3s_server_settings::config::{self, CLUSTER_SERVERS, keys};
+
+pub(super) fn previous_outline(cluster: &ClusterSettings, request: &ApplyRequest) -> FileOutline {
+    let mut previous = match cluster.file_in_force() {
+        Some(file) => file.outline(),
+        None => inferred_outline(cluster, request),
+    };
+
+    for (key, id) in request.deleted_here.entries() {
+        previous.insert(key, id.clone());
+    }
+    previous
+}
+
+fn inferred_outline(cluster: &ClusterSettings, request: &ApplyRequest) -> FileOutline {
+    let files = MainFiles::of(cluster);
+    let wanted = request.file.outline();
+    let known_file = file_of_older_release(cluster).or_else(|| request.boot_file.clone());
+    let mut previous = FileOutline::default();
+
+    for (key, id) in files.of_servers.iter().flat_map(|file| file.entries()) {
+        let was_added_on_a_board = known_file.as_ref().is_some_and(|it| !it.get(key).contains(id));
+        if was_added_on_a_board {
+            continue;
+        }
+
+        let is_unchanged = wanted.get(key).contains(id);
+        let is_own_value = known_file.is_none() && files.has_alternative(key, id, wanted.get(key));
+        if is_unchanged || (files.is_common(key, id) && !is_own_value) {
+            previous.insert(key, id.clone());
+        }
+    }
+
+    previous
+}
+
+/// Returns the file that release 0.6.0 has applied, which stored an exact value for every key.
+fn file_of_older_release(cluster: &ClusterSettings) -> Option<FileOutline> {
+    let values = &cluster.last.values;
+    let is_whole_file = three_way::merged_keys(false).any(|key| values.contains_key(key.name));
+    if !is_whole_file {
+        return None;
+    }
+
+    let order = values.keys().cloned().collect();
+    Some(AppliedFile { values: values.clone(), order, ..AppliedFile::default() }.outline())
+}
+
+/// The main files with which the responding boards were started.
+#[derive(Default)]
+struct MainFiles<'a> {
+    of_servers: Vec<&'a FileOutline>,
+    /// The workers' files that are copies of the cluster's file, as `cluster-servers` shows.
+    of_workers: Vec<&'a FileOutline>,
+}
+
+impl<'a> MainFiles<'a> {
+    fn of(cluster: &'a ClusterSettings) -> Self {
+        let mut files = Self::default();
+        for (board, settings) in cluster.responding() {
+            let Some(entries) = &settings.entries else { continue };
+            if !board.is_worker {
+                files.of_servers.push(&entries.main_at_start);
+            } else if !entries.main_at_start.get(CLUSTER_SERVERS).is_empty() {
+                files.of_workers.push(&entries.main_at_start);
+            }
+        }
+        files
+    }
+
+    /// Returns whether most servers have an entry, and the other boards have at least its line.
+    fn is_common(&self, key: &str, id: &EntryId) -> bool {
+        let holders = self.of_servers.iter().filter(|file| file.get(key).contains(id)).count();
+        let all_have_slot = self.of_servers.iter().all(|file| has_slot(file.get(key), id));
+
+        let is_for_workers = keys::find(key).is_some_and(config::is_used_by_worker);
+        let no_worker_has_key = self.of_workers.iter().all(|file| file.get(key).is_empty());
+        let workers_disagree = is_for_workers && !self.of_workers.is_empty() && no_worker_has_key;
+
+        holders * 2 > self.of_servers.len() && all_have_slot && !workers_disagree
+    }
+
+    /// Returns whether some server has a wanted entry instead of this one.
+    fn has_alternative(&self, key: &str, id: &EntryId, wanted: &[EntryId]) -> bool {
+        let others = self.of_servers.iter().filter(|file| !file.get(key).contains(id));
+        let mut entries = others.flat_map(|file| file.get(key));
+        entries.any(|other| other.slot == id.slot && wanted.contains(other))
+    }
+}
+
+fn has_slot(entries: &[EntryId], id: &EntryId) -> bool {
+    entries.iter().any(|entry| entry.slot == id.slot)
+}
