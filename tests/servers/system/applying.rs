@@ -73,7 +73,8 @@ fn file_reaches_servers_and_a_worker_that_was_off_and_restarts_only_what_it_must
     const SECRET: &str = "secret-of-the-bucket";
     let lab = cluster(2, 1);
     let [first, second, worker] = &lab.hosts[..] else { unreachable!("three hosts") };
-    let (kept, own) = (file(first), format!("{}# mine\nnode-label: [a=b]\n", file(second)));
+    let (kept, own) =
+        (file(first), format!("{}# mine\nnode-label: [a=b]\ndrain-timeout: 9m\n", file(second)));
     second.write(CONFIG, &own);
     // The restart of K3s is then requested while the handover of the restarted daemon still runs.
     second.shell(
@@ -147,6 +148,9 @@ fn refused_or_unconfirmed_file_changes_nothing() {
         &applies(host, &from_notepad, "--yes --dry-run"),
         &["debug: true", "skipped  node-name"],
     );
+    assert_mentions(&applies(host, "debug: true\n", "--force --dry-run"), &["WARNING", "a part"]);
+    assert_eq!(apply(host, &kept, "--yes --make-equal=debug,node-name").0, 78);
+    applies(host, &kept, "--make-equal");
     assert_eq!(apply(host, &with(""), "").0, 1);
     assert_eq!((&file(host), status(host)["rollout"].is_null()), (&kept, true));
     host.write(CONFIG, with("notify_url: x"));
