@@ -127,7 +127,20 @@ impl ConfigWatcher {
         if previous.first()?.equals(&self.password.password()) {
             return None;
         }
+        if previous.len() == 1 && self.is_imported_token(written_at) {
+            return None;
+        }
         Some(unix_seconds(written_at).cast_signed())
+    }
+
+    /// Returns whether the token has replaced a generated one as soon as the cluster existed. After
+    /// an import, the first handover does that with the token that the operator has always had.
+    fn is_imported_token(&self, written_at: std::time::SystemTime) -> bool {
+        const FIRST_HANDOVER_WITHIN: Duration = Duration::from_mins(10);
+
+        let authority_key = fs::metadata(self.config.db_dir.join("tls/ca.key"));
+        let Ok(created_at) = authority_key.and_then(|file| file.modified()) else { return false };
+        self.config.token.is_none() && written_at < created_at + FIRST_HANDOVER_WITHIN
     }
 
     /// Starts a rollout for the critical flags that were edited in every server's file.
