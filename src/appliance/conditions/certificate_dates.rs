@@ -31,31 +31,43 @@ pub(super) fn authority_ending(end: i64, wall: i64) -> Option<Finding> {
 /// Returns a finding for each board with certificates from the future. `clock` returns the time on
 /// the named board. A clock that is not set has its own condition.
 pub(super) fn not_yet_valid(boards: &[RolloutBoard], clock: impl Fn(&str) -> i64) -> Vec<Finding> {
-    let finding = |board: &RolloutBoard| {
-        let (facts, name) = (&board.state.as_ref()?.facts, one_line(&board.name));
-        let now = clock(&name);
-        let is_future = |start: &i64| RELEASED < now && now < *start;
-        let start = facts.certificates_start.max(facts.authority_start).filter(is_future)?;
-        let sentence = format!(
-            "K3s' certificates on {name} are not valid before {}: the clock is behind, or was ahead \
-             when they were issued",
-            to_the_minute(start)
-        );
-        let mut remedy = format!(
-            "check the clock of {name} with `timedatectl`; once it is synchronized, K3s is restarted \
-             with new certificates. Without a time server, set the clock and run "
-        );
-        if facts.authority_start.as_ref().is_some_and(is_future) {
-            remedy += "`k3s-server k3s renew-ca` on a server, and then ";
-        }
-        remedy += match board.is_worker {
-            true => "`systemctl restart k3s-agent` on that board",
-            false => "`k3s certificate rotate && systemctl restart k3s` on that board",
-        };
-        let finding = Finding::new(Kind::CertificateNotYetValid, sentence, &remedy).on(&name);
-        Some(Finding { grace_period: Timings::of_process().pause(CLOCK_GRACE_PERIOD), ..finding })
-    };
-    boards.iter().filter_map(finding).collect()
+    boards
+        .iter()
+        .filter_map(|board| not_yet_valid_on(board, clock(&one_line(&board.name))))
+        .collect()
+}
+
+/// Returns a finding if the certificates of `board` begin after `now`, the time on that board.
+fn not_yet_valid_on(board: &RolloutBoard, now: i64) -> Option<Finding> {
+    let facts = &board.state.as_ref()?.facts;
+    let latest_start = facts.certificates_start.max(facts.authority_start)?;
+    let is_clock_set = now > RELEASED;
+    if !is_clock_set || latest_start <= now {
+        return None;
+    }
+
+    let name = one_line(&board.name);
+    let sentence = format!(
+        "K3s' certificates on {name} are not valid before {}: the clock is behind, or was ahead \
+         when they were issued",
+        to_the_minute(latest_start)
+    );
+
+    let mut fix = format!(
+        "check the clock of {name} with `timedatectl`; once it is synchronized, K3s is restarted \
+         with new certificates. Without a time server, set the clock and run "
+    );
+    if facts.authority_start.is_some_and(|start| start > now) {
+        fix += "`k3s-server k3s renew-ca` on a server, and then ";
+    }
+    if board.is_worker {
+        fix += "`systemctl restart k3s-agent` on that board";
+    } else {
+        fix += "`k3s certificate rotate && systemctl restart k3s` on that board";
+    }
+
+    let finding = Finding::new(Kind::CertificateNotYetValid, sentence, &fix).on(&name);
+    Some(Finding { grace_period: Timings::of_process().pause(CLOCK_GRACE_PERIOD), ..finding })
 }
 
 #[cfg(test)]

@@ -36,25 +36,34 @@ pub(super) fn evaluate(
 
 /// Checks for a lost quorum. Raft reports no outage to a learner, so the reports are checked too.
 fn quorum(facts: &ClusterFacts, overview: &HealthOverview, now: Instant) -> Option<Finding> {
-    let outage = facts.outage.clone().or_else(|| {
-        let voters = || overview.boards.iter().filter(|board| board.is_voter);
-        let silent = voters().filter(|board| !board.is_reachable());
-        let silent: Vec<_> = silent.map(|board| (board.name.clone(), board.host.clone())).collect();
-        (!has_quorum(&overview.boards)).then(|| Outage {
-            since: now,
-            voters: voters().count(),
-            silent,
-        })
-    })?;
+    let outage = facts.outage.clone().or_else(|| outage_in_reports(overview, now))?;
+
     let sentence =
         format!("There is no quorum: writes are blocked waiting for {}", outage.awaited());
     let mut finding = Finding::new(Kind::NoQuorum, sentence, outage.remedy());
-    if outage.voters.saturating_sub(outage.silent.len()) < majority(outage.voters) {
+    let reachable_voters = outage.voters.saturating_sub(outage.silent.len());
+    if reachable_voters < majority(outage.voters) {
         finding.remedy = [&finding.remedy, "; ", RESET_REMEDY].concat();
     }
+
     let lasted = now.saturating_duration_since(outage.since);
     let severity = if is_planned(overview) { Severity::Notice } else { Severity::Critical };
     Some(Finding { lasted, ..finding.with(severity) })
+}
+
+/// Returns an outage that begins `now` if too few voters are reporting for a quorum.
+fn outage_in_reports(overview: &HealthOverview, now: Instant) -> Option<Outage> {
+    if has_quorum(&overview.boards) {
+        return None;
+    }
+
+    let voters: Vec<_> = overview.boards.iter().filter(|board| board.is_voter).collect();
+    let silent = voters
+        .iter()
+        .filter(|board| !board.is_reachable())
+        .map(|board| (board.name.clone(), board.host.clone()))
+        .collect();
+    Some(Outage { since: now, voters: voters.len(), silent })
 }
 
 /// Returns whether the quorum is lost only because a rollout is rebooting one of two servers.

@@ -53,19 +53,24 @@ fn finding(version: K3sVersion, clocks: impl IntoIterator<Item = (i64, bool)>) -
         clocks.into_iter().min_by_key(|(now, is_trusted)| (!is_trusted, *now))?;
     let end = end_of_support(version)?;
     let left = SignedDuration::from_secs(end.saturating_sub(now));
-    if NOTICE_BEFORE < left {
+    if left > NOTICE_BEFORE {
         return None;
     }
-    let (channel, next) = (version.channel(), version.next_minor().channel());
-    let sentence = match now < end {
-        true => format!("K3s {channel} gets security fixes only until about {}", day(end)),
-        false => format!("K3s {channel} has had no security fixes since about {}", day(end)),
+
+    let channel = version.channel();
+    let sentence = if now < end {
+        format!("K3s {channel} gets security fixes only until about {}", day(end))
+    } else {
+        format!("K3s {channel} has had no security fixes since about {}", day(end))
     };
+
+    let next = version.next_minor().channel();
     let fix = fix_steps::numbered([
         &format!("read K3s' release notes for {next}, and run `k3s-server upgrade --k3s {next}`"),
         "or stay on this version: add `warn-end-of-support: false` to the configuration, and run \
          `k3s-server config apply`",
     ]);
+
     let is_urgent = is_trusted && left <= WARNING_BEFORE;
     let severity = if is_urgent { Severity::Warning } else { Severity::Notice };
     Some(Finding::new(Kind::K3sEndOfSupport, sentence, &fix).with(severity))

@@ -17,34 +17,55 @@ use crate::rollout::{BoardState, RolloutBoard};
 const NODE_WARNING_AFTER: Duration = Duration::from_mins(2);
 
 /// Returns the problems with K3s on `boards` and with the Kubernetes Nodes.
-pub(super) fn evaluate(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
-    let mut found = Vec::new();
-    for board in boards {
-        let (name, Some(state)) = (&one_line(&board.name), &board.state) else { continue };
-        let lacks_node = state.facts.node.as_ref().filter(|node| {
-            state.k3s == K3sState::Ready && !nodes.is_empty() && !nodes.contains_key(node.as_str())
-        });
-        let of_board = [
-            worker(name, state).filter(|_| board.is_worker),
-            unknown(name, state),
-            files_missing(name, state),
-            kept_back(name, state),
-            lacks_node.map(|node| not_ready(node.as_str(), "is not registered")),
-        ];
-        found.extend(of_board.into_iter().flatten().map(|one| one.on(name)));
+pub(super) fn evaluate(boards: &[RolloutBoard], nodes: &NodesSeen) -> Vec<Finding> {
+    let mut findings: Vec<_> =
+        boards.iter().flat_map(|board| board_findings(board, nodes)).collect();
+    if has_k3s(boards) {
+        findings.extend(unready_nodes(boards, nodes));
     }
-    if !has_k3s(boards) {
-        return found;
+    findings
+}
+
+/// Returns the problems that the report of `board` shows.
+fn board_findings(board: &RolloutBoard, NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
+    let Some(state) = &board.state else { return Vec::new() };
+    let name = &one_line(&board.name);
+
+    let mut findings = Vec::new();
+    if board.is_worker {
+        findings.extend(worker(name, state));
     }
-    for (node, _) in nodes.iter().filter(|(_, seen)| !seen.is_ready) {
+    findings.extend(unknown(name, state));
+    findings.extend(files_missing(name, state));
+    findings.extend(kept_back(name, state));
+
+    let should_have_node = state.k3s == K3sState::Ready && !nodes.is_empty();
+    if should_have_node
+        && let Some(node) = &state.facts.node
+        && !nodes.contains_key(node.as_str())
+    {
+        findings.push(not_ready(node.as_str(), "is not registered"));
+    }
+
+    findings.into_iter().map(|finding| finding.on(name)).collect()
+}
+
+fn unready_nodes(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
+    let mut findings = Vec::new();
+
+    for (node, seen) in nodes {
         let board = board_of(boards, node);
         // If the host is unreachable or its K3s is not running, a more specific condition reports
         // that.
-        let is_already_reported = board.is_some_and(is_down);
-        let (node, name) = (&one_line(node), one_line(board.map_or(node, |board| &board.name)));
-        found.extend((!is_already_reported).then(|| not_ready(node, "is not ready").on(&name)));
+        if seen.is_ready || board.is_some_and(is_down) {
+            continue;
+        }
+
+        let board_name = one_line(board.map_or(node, |board| &board.name));
+        findings.push(not_ready(&one_line(node), "is not ready").on(&board_name));
     }
-    found
+
+    findings
 }
 
 /// Returns whether any host runs K3s. Otherwise Nodes and pods are just data, and their status

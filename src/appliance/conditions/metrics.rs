@@ -100,13 +100,15 @@ fn shared(
         "Earliest expiry of a K3s certificate on the server or worker, in seconds since 1970",
         &rows(shared.certificates.clone().into_iter()),
     )?;
+
     let holds = |board: &BoardOverview| u64::from(shared.holder() == Some(&board.name));
-    let servers = boards.iter().filter(|_| shared.address.is_some());
+    let candidates = if shared.address.is_some() { boards.as_slice() } else { &[] };
     page.gauges_by(
         "k3s_server_board_holds_address",
         "Whether the server holds the cluster address, if one is configured. 1 is yes, 0 is no",
-        &rows(servers.map(|board| (board.name.clone(), holds(board)))),
+        &rows(candidates.iter().map(|board| (board.name.clone(), holds(board)))),
     )?;
+
     let is_now = |state| (state, u64::from(state == shared.rollout_state()));
     page.labelled(
         ("k3s_server_rollout", "1 for the current rollout state", "state"),

@@ -14,9 +14,9 @@ use super::history::{CardHistory, CardUsage, UsageGraph};
 use super::overview::HealthOverview;
 use super::recent::{self, RecentEvent};
 use super::sections::ConditionsSection;
-use super::tracker::FindingTracker;
+use super::tracker::{Finding, FindingTracker};
 use super::{cluster_checks, resets};
-use crate::boards::ReportedBoard;
+use crate::boards::{ReportedBoard, silence};
 use k3s_server_base::proto::node::Order;
 use k3s_server_cluster::split_brain::splits::Split;
 use k3s_server_cluster::start_check::LackOfSpace;
@@ -43,6 +43,45 @@ pub struct BlockedStartup<'a> {
     pub splits: &'a [Split],
     /// The order that keeps this server from serving.
     pub order: Option<&'a Order>,
+}
+
+impl BlockedStartup<'_> {
+    /// Returns an empty report for each member, sorted by name. The awaited ones are unreachable.
+    fn reports(&self, now: Instant) -> Vec<ReportedBoard> {
+        let waited = now.saturating_duration_since(self.outage.since);
+        let mut reports = Vec::new();
+
+        for member in self.members {
+            let mut report = ReportedBoard::new(member.clone(), member.id == self.own);
+            if self.outage.silent.iter().any(|(name, _)| *name == member.name) {
+                report.silent_for = waited.max(silence::UNREACHABLE);
+            }
+            reports.push(report);
+        }
+
+        reports.sort_by(|a, b| a.member.name.cmp(&b.member.name));
+        reports
+    }
+
+    fn findings(&self, reports: &[ReportedBoard], now: Instant) -> Vec<Finding> {
+        let mut facts = cluster_checks::ClusterFacts::default();
+        if self.lack.is_none() && self.order.is_none() {
+            facts.outage = Some(self.outage.clone());
+        }
+        let mut findings = cluster_checks::evaluate(&facts, &HealthOverview::of(reports), now);
+
+        if let Some(lack) = self.lack
+            && let Some(local) = self.members.iter().find(|member| member.id == self.own)
+        {
+            findings.push(resets::insufficient_space(&local.name, lack));
+        }
+
+        match self.order {
+            Some(order) => findings.push(resets::ordered(order)),
+            None => findings.extend(resets::split(self.splits)),
+        }
+        findings
+    }
 }
 
 /// A shared handle to the latest overview, the cards' histories and the recent events.
@@ -133,64 +172,55 @@ impl ConditionMonitor {
     }
 
     /// Publishes an overview that explains why this server cannot start yet.
-    pub fn publish_blocked_startup(
-        &self,
-        &BlockedStartup { members, own, outage, lack, splits, order }: &BlockedStartup<'_>,
-    ) {
-        let (now, wall) = (self.clock.now(), unix(self.clock.wall()));
-        let board = |member: &Member| {
-            let mut board = ReportedBoard::new(member.clone(), member.id == own);
-            if outage.silent.iter().any(|(name, _)| *name == member.name) {
-                board.silent_for = now
-                    .saturating_duration_since(outage.since)
-                    .max(crate::boards::silence::UNREACHABLE);
-            }
-            board
-        };
-        let mut boards: Vec<ReportedBoard> = members.iter().map(board).collect();
-        boards.sort_by(|a, b| a.member.name.cmp(&b.member.name));
-        let facts = cluster_checks::ClusterFacts {
-            outage: (lack.is_none() && order.is_none()).then(|| outage.clone()),
-            ..cluster_checks::ClusterFacts::default()
-        };
-        let mut found = cluster_checks::evaluate(&facts, &HealthOverview::of(&boards), now);
-        let lacking = members.iter().find(|one| one.id == own).zip(lack);
-        found.extend(lacking.map(|(own, lack)| resets::insufficient_space(&own.name, lack)));
-        found.extend(order.map(resets::ordered).or_else(|| resets::split(splits)));
-        let mut cluster = FindingTracker::default().update(found, now, wall);
+    pub fn publish_blocked_startup(&self, startup: &BlockedStartup<'_>) {
+        let now = self.clock.now();
+        let reports = startup.reports(now);
+        let findings = startup.findings(&reports, now);
+        let mut conditions =
+            FindingTracker::default().update(findings, now, unix(self.clock.wall()));
+
         // Keep the previous start time. A recomputed one may differ by a second, which would emit a
         // D-Bus change signal.
-        if let Some(before) = self.overview() {
-            for condition in &mut cluster {
-                let known = before.conditions.iter().find(|one| one.key() == condition.key());
-                condition.since = known.map_or(condition.since, |known| known.since);
+        if let Some(previous) = self.overview() {
+            for condition in &mut conditions {
+                if let Some(known) =
+                    previous.conditions.iter().find(|it| it.key() == condition.key())
+                {
+                    condition.since = known.since;
+                }
             }
         }
-        let section = ConditionsSection { cluster, ..ConditionsSection::default() };
-        let boards: Vec<ReportedBoard> =
-            boards.into_iter().map(|board| board.with(&section)).collect();
-        self.show(HealthOverview::of(&boards));
+
+        let section = ConditionsSection { cluster: conditions, ..ConditionsSection::default() };
+        let reports: Vec<_> = reports.into_iter().map(|report| report.with(&section)).collect();
+        self.show(HealthOverview::of(&reports));
     }
 
     /// Publishes a new overview, and updates the events and card histories from it.
     pub(crate) fn show(&self, overview: HealthOverview) {
-        let (now, minute) = (self.clock.now(), self.minute());
+        let now = self.clock.now();
+        let minute = self.minute();
         let mut state = self.state();
+
         // A server that is still receiving its initial data has no member list yet.
-        state.shown = (!overview.boards.is_empty()).then_some(now);
-        if state.shown.is_none() {
+        if overview.boards.is_empty() {
+            state.shown = None;
             return;
         }
+        state.shown = Some(now);
+
         for event in recent::between(&state.overview, &overview, now) {
             state.events.push_front(event);
         }
         state.events.truncate(EVENTS_MAX);
+
         state.histories.retain(|id, _| overview.boards.iter().any(|board| board.id == *id));
         for board in &overview.boards {
             if let Some(measurements) = &board.measurements {
                 state.histories.entry(board.id).or_default().record(minute, &measurements.counters);
             }
         }
+
         state.overview = Arc::new(overview);
     }
 

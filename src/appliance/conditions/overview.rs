@@ -57,64 +57,39 @@ pub struct HealthOverview {
 impl HealthOverview {
     /// Builds the overview from the servers' reports.
     pub fn of(reports: &[ReportedBoard]) -> Self {
-        let sections: Vec<ConditionsSection> =
-            reports.iter().map(|board| board.section().unwrap_or_default()).collect();
-        let own = reports.iter().zip(&sections).find(|(board, _)| board.is_own);
-        let own = own.map(|(_, section)| section.clone()).unwrap_or_default();
-        let boards: Vec<BoardOverview> =
-            reports.iter().map(|board| BoardOverview::of(board, own.leader)).collect();
-        let reachable = boards.iter().zip(&sections).filter(|(board, _)| board.is_reachable());
-        let reachable: Vec<&ConditionsSection> = reachable.map(|(_, section)| section).collect();
+        let local_report = reports.iter().find(|report| report.is_own);
+        let local: ConditionsSection =
+            local_report.and_then(ReportedBoard::section).unwrap_or_default();
+        let volumes: VolumeReport =
+            local_report.and_then(ReportedBoard::section).unwrap_or_default();
+
+        let boards: Vec<_> =
+            reports.iter().map(|report| BoardOverview::of(report, local.leader)).collect();
         let shared = ClusterOverview::of(reports);
-        let own_measurements =
-            boards.iter().find(|board| board.is_own).and_then(|own| own.measurements.as_ref());
-        let wall = own_measurements.map_or(0, |measurements| measurements.clock);
-        let mut found = own.cluster;
-        // Check reachability again: the local findings may be a second old, or their task may be
-        // stuck.
-        let fresh = servers::reachability_findings(&boards).into_iter().map(|one| one.at(wall));
-        let fresh: Vec<_> =
-            fresh.filter(|one| found.iter().all(|known| known.key() != one.key())).collect();
-        found.extend(fresh);
-        // A split brain concerns the whole cluster, even if only one server reaches the other side.
-        let mut reported = reachable.iter().flat_map(|section| &section.cluster);
-        found.extend(reported.find(|one| one.is(Kind::SplitCluster)).cloned());
-        for (report, board) in reports.iter().zip(&boards).filter(|(_, board)| board.is_reachable())
-        {
-            found.extend(report.section::<TaskConditions>().unwrap_or_default().0);
-            found.extend(
-                report
-                    .section::<ConditionsSection>()
-                    .is_none()
-                    .then(|| not_reported(&board.name).at(wall)),
-            );
-        }
-        let volumes = reports.iter().find(|board| board.is_own).and_then(ReportedBoard::section);
-        let VolumeReport { volumes, conditions: of_volumes, old_copies_bytes, is_unchecked } =
-            volumes.unwrap_or_default();
-        found.extend(of_volumes);
-        let mut conditions = merged(found, &reachable, shared.current_node(), wall);
+        let wall = local_time(&boards);
+        let reported = ReportedConditions::of(reports, &boards, wall);
+
+        let mut conditions = local.cluster;
+        add_unreachable_servers(&mut conditions, &boards, wall);
+        conditions.extend(reported.split_brain().cloned());
+        conditions.extend(reported.of_tasks);
+        conditions.extend(volumes.conditions);
+        let mut conditions = merged(conditions, &reported.sections, shared.current_node(), wall);
         conditions.retain(|condition| !is_outdated(condition, &boards));
 
-        let measurements = || boards.iter().filter_map(|board| board.measurements.as_ref());
-        let backups = measurements().filter_map(|measurements| measurements.backup.as_ref());
-        let backup = backups.max_by_key(|backup| (backup.made, backup.servers.len())).cloned();
-        let name = backup.as_ref().map(|backup| &backup.name);
-        let is_backup_in_s3 =
-            name.is_some() && measurements().any(|one| one.in_s3.as_ref() == name);
-        let tolerated_failures = tolerated_failures(&boards, &conditions);
+        let backup = newest_backup(&boards);
         Self {
+            tolerated_failures: tolerated_failures(&boards, &conditions),
+            is_backup_in_s3: backup.as_ref().is_some_and(|backup| is_in_s3(backup, &boards)),
             boards,
             conditions,
-            tolerated_failures,
             backup,
-            is_backup_in_s3,
             shared,
-            left_behind: own.left_behind,
-            volumes,
-            old_copies_bytes,
-            has_unchecked_volumes: is_unchecked,
-            failing_pods: own.failing_pods,
+            left_behind: local.left_behind,
+            volumes: volumes.volumes,
+            old_copies_bytes: volumes.old_copies_bytes,
+            has_unchecked_volumes: volumes.is_unchecked,
+            failing_pods: local.failing_pods,
         }
     }
 
@@ -200,44 +175,134 @@ fn not_reported(name: &str) -> Finding {
     Finding::new(Kind::Unknown, sentence, remedy).on(name)
 }
 
+/// The conditions in the reports of the reachable servers.
+#[derive(Default)]
+struct ReportedConditions {
+    sections: Vec<ConditionsSection>,
+    /// The failures of background tasks, and a condition for each report that lacks its section.
+    of_tasks: Vec<Condition>,
+}
+
+impl ReportedConditions {
+    /// Collects the conditions. `boards` has the same order as `reports`.
+    fn of(reports: &[ReportedBoard], boards: &[BoardOverview], wall: i64) -> Self {
+        let mut reported = Self::default();
+
+        for (report, board) in reports.iter().zip(boards) {
+            if !board.is_reachable() {
+                continue;
+            }
+
+            reported.of_tasks.extend(report.section::<TaskConditions>().unwrap_or_default().0);
+            match report.section() {
+                Some(section) => reported.sections.push(section),
+                None => reported.of_tasks.push(not_reported(&board.name).at(wall)),
+            }
+        }
+
+        reported
+    }
+
+    /// Returns a split brain that any server reports. It concerns the whole cluster, even if only
+    /// one server reaches the other partition.
+    fn split_brain(&self) -> Option<&Condition> {
+        self.sections
+            .iter()
+            .flat_map(|section| &section.cluster)
+            .find(|condition| condition.is(Kind::SplitCluster))
+    }
+}
+
+/// Returns the time of the local server's last measurements, in seconds since 1970.
+fn local_time(boards: &[BoardOverview]) -> i64 {
+    let local = boards.iter().find(|board| board.is_own);
+    let measurements = local.and_then(|board| board.measurements.as_ref());
+    measurements.map_or(0, |measurements| measurements.clock)
+}
+
+/// Checks reachability again: the local findings may be a second old, or their task may be stuck.
+fn add_unreachable_servers(conditions: &mut Vec<Condition>, boards: &[BoardOverview], wall: i64) {
+    for finding in servers::reachability_findings(boards) {
+        let condition = finding.at(wall);
+        if conditions.iter().all(|known| known.key() != condition.key()) {
+            conditions.push(condition);
+        }
+    }
+}
+
+fn newest_backup(boards: &[BoardOverview]) -> Option<BackupSummary> {
+    boards
+        .iter()
+        .filter_map(|board| board.measurements.as_ref()?.backup.as_ref())
+        .max_by_key(|backup| (backup.made, backup.servers.len()))
+        .cloned()
+}
+
+fn is_in_s3(backup: &BackupSummary, boards: &[BoardOverview]) -> bool {
+    boards
+        .iter()
+        .filter_map(|board| board.measurements.as_ref()?.in_s3.as_ref())
+        .any(|uploaded| *uploaded == backup.name)
+}
+
 /// Merges this server's cluster-wide conditions with the local conditions that each reachable
-/// server reports.
+/// server reports. `current_node` is the node that a rollout is working on.
 fn merged(
-    mut all: Vec<Condition>,
-    reachable: &[&ConditionsSection],
+    mut conditions: Vec<Condition>,
+    reachable: &[ConditionsSection],
     current_node: Option<&str>,
     wall: i64,
 ) -> Vec<Condition> {
-    // Use the earliest start time that any server reports, so that it survives a server's restart.
-    let has_right_clock =
-        |section: &&&ConditionsSection| !section.own.iter().any(|one| one.is(Kind::ClockWrong));
-    for condition in &mut all {
-        let others = reachable.iter().filter(has_right_clock).flat_map(|section| &section.cluster);
-        let starts = others.filter(|other| other.key() == condition.key()).map(|other| other.since);
-        condition.since = starts.min().unwrap_or(condition.since);
+    for condition in &mut conditions {
+        condition.since = earliest_start(condition, reachable).unwrap_or(condition.since);
     }
-    all.extend(reachable.iter().flat_map(|section| section.own.iter().cloned()));
-    for condition in &mut all {
-        let is_expected = EXPECTED_DURING_ROLLOUT.iter().any(|kind| condition.is(*kind));
-        // Warn once the step timeout has passed, even if the rollout record still names this node.
-        let is_late = Timings::of_process().rollout_step_timeout.as_secs().cast_signed()
-            < wall.saturating_sub(condition.since);
-        if is_expected
-            && !is_late
-            && current_node.is_some()
-            && condition.board.as_deref() == current_node
-        {
+    conditions.extend(reachable.iter().flat_map(|section| section.own.iter().cloned()));
+
+    for condition in &mut conditions {
+        if current_node.is_some_and(|node| is_expected_during_step(condition, node, wall)) {
             condition.severity = Severity::Notice;
             condition.sentence.push_str(" (expected: a rollout is working on this node)");
         }
     }
-    let position = |condition: &Condition| Kind::ALL.iter().position(|kind| condition.is(*kind));
-    all.sort_by_key(|one| (Reverse(one.severity), position(one).unwrap_or(usize::MAX)));
+
+    conditions.sort_by_key(|condition| (Reverse(condition.severity), position_of_kind(condition)));
+
     // Remove duplicates: two members share a name while a reinstalled server replaces its previous
     // member.
     let mut keys = BTreeSet::new();
-    all.retain(|one| keys.insert((one.id.clone(), one.board.clone())));
-    all
+    conditions.retain(|condition| keys.insert((condition.id.clone(), condition.board.clone())));
+    conditions
+}
+
+/// Returns the earliest start of `condition` that any server with a correct clock reports, so that
+/// the time survives a server's restart.
+fn earliest_start(condition: &Condition, sections: &[ConditionsSection]) -> Option<i64> {
+    sections
+        .iter()
+        .filter(|section| !has_wrong_clock(section))
+        .flat_map(|section| &section.cluster)
+        .filter(|reported| reported.key() == condition.key())
+        .map(|reported| reported.since)
+        .min()
+}
+
+fn has_wrong_clock(section: &ConditionsSection) -> bool {
+    section.own.iter().any(|condition| condition.is(Kind::ClockWrong))
+}
+
+/// Returns whether a rollout step on `node` explains `condition`. That ends with the step timeout,
+/// even if the rollout record still names the node.
+fn is_expected_during_step(condition: &Condition, node: &str, wall: i64) -> bool {
+    let timeout = Timings::of_process().rollout_step_timeout.as_secs().cast_signed();
+
+    condition.board.as_deref() == Some(node)
+        && EXPECTED_DURING_ROLLOUT.iter().any(|kind| condition.is(*kind))
+        && wall.saturating_sub(condition.since) <= timeout
+}
+
+/// Returns the sort key among conditions of one severity. Those of a newer release come last.
+fn position_of_kind(condition: &Condition) -> usize {
+    Kind::ALL.iter().position(|kind| condition.is(*kind)).unwrap_or(usize::MAX)
 }
 
 /// Returns how many more voters can fail without losing quorum. A server with a full card counts as

@@ -24,23 +24,37 @@ pub(super) fn volatile_datastore(name: &str) -> Finding {
 
 /// Returns the findings for configuration conflicts and for workers that have never reported.
 pub(super) fn evaluate(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
-    let conflict = |board: &RolloutBoard| {
-        let state = board.state.as_ref().filter(|state| !state.conflicts.is_empty())?;
-        let (name, list) = (one_line(&board.name), state.conflicts.join(", "));
-        let sentence =
-            one_line(&format!("K3s' configuration on {name} contradicts k3s-server's: {list}"));
-        Some(Finding::new(Kind::K3sConfigConflict, sentence, conflicts::FIX).on(&name))
-    };
-    // With `with-node-id`, the name of a Node is that of its board plus a suffix.
-    let has_board = |node: &str| {
-        boards.iter().any(|board| match &board.state {
-            Some(state) => state.facts.node.as_ref().map_or(&*board.name, |it| it.as_str()) == node,
-            None => node.starts_with(&board.name),
-        })
-    };
-    let silent =
-        nodes.iter().filter(|(node, seen)| seen.is_ready && seen.must_report && !has_board(node));
-    boards.iter().filter_map(conflict).chain(silent.map(|(node, _)| not_reporting(node))).collect()
+    let mut findings: Vec<_> = boards.iter().filter_map(config_conflict).collect();
+
+    for (node, seen) in nodes {
+        let has_board = boards.iter().any(|board| runs_node(board, node));
+        if seen.is_ready && seen.must_report && !has_board {
+            findings.push(not_reporting(node));
+        }
+    }
+
+    findings
+}
+
+fn config_conflict(board: &RolloutBoard) -> Option<Finding> {
+    let state = board.state.as_ref()?;
+    if state.conflicts.is_empty() {
+        return None;
+    }
+
+    let name = one_line(&board.name);
+    let list = state.conflicts.join(", ");
+    let sentence =
+        one_line(&format!("K3s' configuration on {name} contradicts k3s-server's: {list}"));
+    Some(Finding::new(Kind::K3sConfigConflict, sentence, conflicts::FIX).on(&name))
+}
+
+fn runs_node(board: &RolloutBoard, node: &str) -> bool {
+    match &board.state {
+        Some(state) => state.facts.node.as_ref().map_or(&*board.name, |it| it.as_str()) == node,
+        // With `with-node-id`, the name of a Node is that of its board plus a suffix.
+        None => node.starts_with(&board.name),
+    }
 }
 
 /// Returns the findings for the boards that this server refuses because of their names.

@@ -17,9 +17,8 @@ use super::overview::HealthOverview;
 use super::sections::ConditionsSection;
 use super::sections::MissingServers;
 use super::sensors::Sensors;
-use super::servers::BoardOverview;
 use super::setup_checks;
-use super::tracker::FindingTracker;
+use super::tracker::{Finding, FindingTracker};
 use super::{cluster_feature_checks, kubernetes, local_checks, pods, probe_checks, resets};
 use crate::boards::{K3sHealth, ReportedBoard};
 use crate::rollout::RolloutView;
@@ -104,17 +103,33 @@ impl Restarts {
 /// Returns the time to compare certificates against: the clock of the server `board`, which its K3s
 /// uses, or else the median of all clocks. One wrong clock must not make every certificate look
 /// expired.
-fn clock(overview: &HealthOverview, board: Option<&str>, own: i64) -> i64 {
-    let clocks = || {
-        overview
-            .boards
-            .iter()
-            .filter_map(|one| Some((&*one.name, one.measurements.as_ref()?.clock)))
-    };
-    let mut all: Vec<i64> = clocks().map(|(_, clock)| clock).collect();
-    all.sort_unstable();
-    let middle = all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(own);
-    clocks().find(|(name, _)| Some(*name) == board).map_or(middle, |(_, clock)| clock)
+fn clock(overview: &HealthOverview, board: Option<&str>, local_time: i64) -> i64 {
+    let mut times = Vec::new();
+    for server in &overview.boards {
+        let Some(measurements) = &server.measurements else { continue };
+        if board == Some(&server.name) {
+            return measurements.clock;
+        }
+        times.push(measurements.clock);
+    }
+
+    times.sort_unstable();
+    let median = times.get(times.len().saturating_sub(1) / 2);
+    median.copied().unwrap_or(local_time)
+}
+
+/// Returns the servers that a reset left behind, and that have not joined again.
+fn still_left_behind(slow: &SlowFacts, view: &RolloutView) -> Vec<MissingServers> {
+    let present: Vec<_> = view.boards.iter().map(|board| one_line(&board.name)).collect();
+    slow.left_behind.iter().filter(|server| !present.contains(&server.name)).cloned().collect()
+}
+
+/// Returns whether the board `name` is a worker, or a server that is not known to be without K3s.
+fn may_have_k3s(overview: &HealthOverview, name: &str) -> bool {
+    let is_worker = overview.shared.workers.iter().any(|(worker, _)| worker == name);
+    let mut servers = overview.boards.iter().filter(|server| server.name == name);
+
+    is_worker || servers.any(|server| server.k3s_state_name() != Some("absent"))
 }
 
 struct Checker {
@@ -137,65 +152,36 @@ impl Drop for Checker {
 }
 
 impl Checker {
+    /// Evaluates all conditions once, and publishes them if they have changed.
     fn check(&mut self, slow: &SlowFacts) {
         let now = self.inputs.node.env().clock.now();
-        let pause = Timings::of_process().pause(MEASURE_INTERVAL);
-        if self.measured.is_none_or(|at| pause <= now.saturating_duration_since(at)) {
+        let interval = Timings::of_process().pause(MEASURE_INTERVAL);
+        if self.measured.is_none_or(|at| now.saturating_duration_since(at) >= interval) {
             self.measured = Some(now);
             self.measure();
         }
+
         let reports = self.inputs.boards.all();
         let overview = HealthOverview::of(&reports);
-        self.gather(&overview, now);
-        self.facts.refuses_at = slow.refuses_at;
-
-        let IoCheckInputs { node, boards, config, .. } = &self.inputs;
-        let facts =
-            cluster_checks::ClusterFacts { outage: Outage::of(node), alarms: slow.alarms.clone() };
-        let (mut found, wall) =
-            (local_checks::evaluate(&self.facts, &self.own, now), self.facts.wall);
-        found.extend(resets::data_quarantined(&self.facts.name, slow, node.env().clock.wall()));
-        found.extend(
-            self.sensors.is_volatile.then(|| setup_checks::volatile_datastore(&self.facts.name)),
-        );
-        found.extend(setup_checks::names_taken(&boards.own().unwrap_or_default(), wall));
-        let mut of_all = cluster_checks::evaluate(&facts, &overview, now);
-        of_all.extend(slow.has_published_token.then(super::published_token::finding));
-        let seen = backups::seen();
-        found.extend(super::backups::of_server(&seen, config));
-        of_all.extend(super::backups::of_cluster(&seen, &config.backups, &overview));
-        of_all.extend(
-            overview.shared.evaluate(&self.certificates, |board| clock(&overview, board, wall)),
-        );
         let view = RolloutView::of(&reports);
-        of_all.extend(cluster_feature_checks::waiting(&view));
-        of_all.extend(slow.quota.iter().map(super::quota::QuotaUsage::finding));
-        of_all.extend(super::k3s_versions::evaluate(&reports, &view));
-        of_all.extend(super::k3s_support::evaluate(&reports, &overview.boards, config));
-        of_all.extend(super::server_settings::evaluate(&reports));
-        let clock_of = |board: &str| clock(&overview, Some(board), wall);
-        of_all.extend(super::certificate_dates::not_yet_valid(&view.boards, clock_of));
-        of_all.extend(kubernetes::evaluate(&view.boards, &boards.own().unwrap_or_default()));
-        of_all.extend(super::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
-        of_all.extend(setup_checks::evaluate(&view.boards, &boards.own().unwrap_or_default()));
-        of_all.extend(probe_checks::evaluate(&view.boards));
-        of_all.extend(pods::evaluate(&slow.pods, &view, &boards.own().unwrap_or_default(), now));
-        of_all.extend(super::memory_checks::evaluate(&view.boards));
-        let splits = self.inputs.peer_records.splits.all(now);
-        let mut left_behind = slow.left_behind.clone();
-        left_behind.retain(|one| view.boards.iter().all(|board| one_line(&board.name) != one.name));
-        let is_silent =
-            |one: &&MissingServers| splits.iter().all(|split| split.server.name != one.name);
-        of_all.extend(left_behind.iter().filter(is_silent).map(resets::missed));
-        of_all.extend(resets::split(&splits).into_iter().chain(resets::restored(slow, wall)));
-        resets::explain_orders(&mut of_all, &self.inputs.peer_records.waiting.all(now));
+        self.update_facts(&overview, slow, now);
+        self.update_certificates(&overview);
+
+        let local_findings = self.local_findings(slow, now);
+        let left_behind = still_left_behind(slow, &view);
+        let mut cluster_findings = self.cluster_findings(&reports, &overview, &view, slow, now);
+        cluster_findings.extend(self.reset_findings(&left_behind, slow, now));
+        resets::explain_orders(&mut cluster_findings, &self.inputs.peer_records.waiting.all(now));
+
+        let IoCheckInputs { node, boards, .. } = &self.inputs;
         let section = ConditionsSection {
             leader: status::status(node).leader.map(|leader| leader.get()),
-            own: self.own.update(found, now, wall),
-            cluster: self.cluster.update(of_all, now, wall),
+            own: self.own.update(local_findings, now, self.facts.wall),
+            cluster: self.cluster.update(cluster_findings, now, self.facts.wall),
             left_behind,
             failing_pods: pods::failing_apps(&slow.pods, now),
         };
+
         if boards.own::<ConditionsSection>().as_ref() == Some(&section) {
             self.monitor.show(overview);
         } else {
@@ -204,42 +190,140 @@ impl Checker {
         }
     }
 
+    /// Returns the problems that only this server can observe.
+    fn local_findings(&self, slow: &SlowFacts, now: Instant) -> Vec<Finding> {
+        let IoCheckInputs { node, boards, config, .. } = &self.inputs;
+        let name = &self.facts.name;
+
+        let mut findings = local_checks::evaluate(&self.facts, &self.own, now);
+        findings.extend(resets::data_quarantined(name, slow, node.env().clock.wall()));
+        if self.sensors.is_volatile {
+            findings.push(setup_checks::volatile_datastore(name));
+        }
+
+        findings
+            .extend(setup_checks::names_taken(&boards.own().unwrap_or_default(), self.facts.wall));
+        findings.extend(super::backups::of_server(&backups::seen(), config));
+        findings
+    }
+
+    /// Returns the problems that every server derives from the reports and from the datastore.
+    fn cluster_findings(
+        &self,
+        reports: &[ReportedBoard],
+        overview: &HealthOverview,
+        view: &RolloutView,
+        slow: &SlowFacts,
+        now: Instant,
+    ) -> Vec<Finding> {
+        let IoCheckInputs { node, boards, config, .. } = &self.inputs;
+        let time_on = |board: Option<&str>| clock(overview, board, self.facts.wall);
+
+        // The datastore.
+        let facts =
+            cluster_checks::ClusterFacts { outage: Outage::of(node), alarms: slow.alarms.clone() };
+        let mut findings = cluster_checks::evaluate(&facts, overview, now);
+        if slow.has_published_token {
+            findings.push(super::published_token::finding());
+        }
+        findings.extend(super::backups::of_cluster(&backups::seen(), &config.backups, overview));
+        findings.extend(slow.quota.iter().map(super::quota::QuotaUsage::finding));
+
+        // Rollouts, and what they maintain: versions, settings and certificates.
+        findings.extend(overview.shared.evaluate(&self.certificates, time_on));
+        findings.extend(cluster_feature_checks::waiting(view));
+        findings.extend(super::k3s_versions::evaluate(reports, view));
+        findings.extend(super::k3s_support::evaluate(reports, &overview.boards, config));
+        findings.extend(super::server_settings::evaluate(reports));
+        findings
+            .extend(super::certificate_dates::not_yet_valid(&view.boards, |it| time_on(Some(it))));
+
+        // Nodes and pods.
+        let nodes = boards.own().unwrap_or_default();
+        findings.extend(kubernetes::evaluate(&view.boards, &nodes));
+        findings.extend(super::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
+        findings.extend(setup_checks::evaluate(&view.boards, &nodes));
+        findings.extend(probe_checks::evaluate(&view.boards));
+        findings.extend(pods::evaluate(&slow.pods, view, &boards.own().unwrap_or_default(), now));
+        findings.extend(super::memory_checks::evaluate(&view.boards));
+
+        findings
+    }
+
+    /// Returns the findings about a restore, the servers that it left behind, and a split brain.
+    fn reset_findings(
+        &self,
+        left_behind: &[MissingServers],
+        slow: &SlowFacts,
+        now: Instant,
+    ) -> Vec<Finding> {
+        let splits = self.inputs.peer_records.splits.all(now);
+        let mut findings = Vec::new();
+
+        for server in left_behind {
+            let is_in_other_partition = splits.iter().any(|split| split.server.name == server.name);
+            if !is_in_other_partition {
+                findings.push(resets::missed(server));
+            }
+        }
+
+        findings.extend(resets::split(&splits));
+        findings.extend(resets::restored(slow, self.facts.wall));
+        findings
+    }
+
+    /// Reads the hardware and the settings, and publishes them to the other servers.
     fn measure(&mut self) {
-        let (IoCheckInputs { node, boards, config, .. }, facts) = (&self.inputs, &mut self.facts);
+        let IoCheckInputs { node, boards, config, .. } = &self.inputs;
+        let facts = &mut self.facts;
+
         facts.measurements = self.sensors.measurements(node);
         boards.publish(&facts.measurements);
         boards.publish(&super::server_settings::ServerSettings::read(config));
+
         let supply = self.sensors.supply();
         facts.is_voltage_low = supply.is_some_and(|supply| supply.is_low);
         facts.last_undervoltage = supply.and_then(|supply| supply.undervoltage_events?.last);
-        (facts.errors, facts.unread) = (trouble::lasting(), config.unread().to_vec());
+
+        facts.errors = trouble::lasting();
+        facts.unread = config.unread().to_vec();
     }
 
     /// Updates the inputs that are cheap enough to read at every check.
-    fn gather(&mut self, overview: &HealthOverview, now: Instant) {
-        let (IoCheckInputs { node, boards, damaged_locations, .. }, facts) =
-            (&self.inputs, &mut self.facts);
-        let (wall, status) = (node.env().clock.wall(), node.status());
-        (facts.wall, facts.is_clock_unset) = (unix(wall), clock_is_unset(wall));
-        let others = overview.boards.iter().filter(|board| !board.is_own);
-        let others = others.filter_map(|board| board.measurements.as_ref());
-        facts.clocks =
-            others.map(|measurements| (measurements.clock, measurements.is_synchronized)).collect();
-        (facts.is_full, facts.damaged) = (node.is_full(), damaged_locations());
+    fn update_facts(&mut self, overview: &HealthOverview, slow: &SlowFacts, now: Instant) {
+        let IoCheckInputs { node, boards, damaged_locations, .. } = &self.inputs;
+        let facts = &mut self.facts;
+        let status = node.status();
+
+        let wall = node.env().clock.wall();
+        facts.wall = unix(wall);
+        facts.is_clock_unset = clock_is_unset(wall);
+        facts.clocks = overview
+            .boards
+            .iter()
+            .filter(|board| !board.is_own)
+            .filter_map(|board| board.measurements.as_ref())
+            .map(|measurements| (measurements.clock, measurements.is_synchronized))
+            .collect();
+
+        facts.is_full = node.is_full();
+        facts.refuses_at = slow.refuses_at;
+        facts.damaged = damaged_locations();
         facts.stalled = node.wal().stalled_for().unwrap_or_default();
         facts.minutes = self.monitor.minutes(status.node, local_checks::PACE_MINUTES);
+
         let k3s = boards.own::<K3sHealth>();
         facts.k3s = k3s.map(|k3s| k3s.state);
         facts.k3s_restarts = self.restarts.count_recent(k3s.map(|k3s| k3s.restarts), now);
-        let HealthOverview { boards: servers, shared, .. } = overview;
-        self.certificates.retain(|name, _| {
-            let has_k3s = |board: &BoardOverview| board.k3s_state_name() != Some("absent");
-            servers.iter().any(|board| board.name == *name && has_k3s(board))
-                || shared.workers.iter().any(|(worker, _)| worker == name)
-        });
-        self.certificates.extend(shared.certificates.clone());
+
         let broken = node.broken_links().into_iter().find(|broken| broken.last_seen.is_none());
         facts.link = broken.map(|broken| (broken.link.describe(&status), broken.link.remedy()));
+    }
+
+    /// Records the reported expiry times. That of an unreachable board is kept.
+    fn update_certificates(&mut self, overview: &HealthOverview) {
+        self.certificates.retain(|name, _| may_have_k3s(overview, name));
+        self.certificates.extend(overview.shared.certificates.clone());
     }
 }
 

@@ -40,6 +40,13 @@ pub(super) struct SentNotification {
     pub(super) condition: Condition,
 }
 
+impl SentNotification {
+    fn is_open_on_unreachable_server(&self, active: &[Condition]) -> bool {
+        let board = &self.condition.board;
+        !self.is_over && active.iter().any(|it| it.is(Kind::ServerAway) && it.board == *board)
+    }
+}
+
 /// The last notification that any server sent about each condition, keyed by id and node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DeliveryState(BTreeMap<String, SentNotification>);
@@ -72,6 +79,32 @@ impl Observation {
             cause: None,
             had_effect_at: at,
         }
+    }
+
+    /// Records the current state of the condition, which is `None` while it is absent.
+    fn update(&mut self, condition: Option<&Condition>, now: Instant, delay: Duration) {
+        let gap = now.duration_since(self.at);
+        let previous_alarm = self.alarm.take();
+        if gap >= delay {
+            self.cause = None;
+        }
+
+        let Some(condition) = condition else { return };
+        self.at = now;
+
+        // A notice, such as during a rollout, neither starts nor resolves anything.
+        if !condition.is_alarm() && !condition.is_past_event() {
+            self.alarm_for = Duration::ZERO;
+            return;
+        }
+
+        if previous_alarm.is_some() {
+            self.alarm_for += gap;
+        } else if gap >= delay {
+            self.alarm_for = Duration::ZERO;
+            self.was_stable = gap >= delay * STABLE_DELAYS;
+        }
+        self.alarm = Some(condition.clone());
     }
 }
 
@@ -131,44 +164,28 @@ impl ConditionNotifier {
 
     /// Updates the observations with the currently active conditions.
     pub(super) fn observe(&mut self, now: Instant, conditions: &[Condition]) {
-        let holding: BTreeMap<String, &Condition> =
+        let active: BTreeMap<String, &Condition> =
             conditions.iter().map(|condition| (key(condition), condition)).collect();
-        for key in holding.keys().chain(self.delivery_state.0.keys()) {
+        for key in active.keys().chain(self.delivery_state.0.keys()) {
             self.seen.entry(key.clone()).or_insert_with(|| Observation::new(now));
         }
-        let is_unknown = |sent_notification: &SentNotification| {
-            let away = |one: &Condition| {
-                one.is(Kind::ServerAway) && one.board == sent_notification.condition.board
-            };
-            !sent_notification.is_over && conditions.iter().any(away)
-        };
-        for (key, seen) in &mut self.seen {
-            let (gap, was_alarm) = (now.duration_since(seen.at), seen.alarm.take().is_some());
-            seen.cause.take_if(|_| self.delay <= gap);
-            match holding.get(key) {
-                Some(condition) if condition.is_alarm() || condition.is_past_event() => {
-                    if was_alarm {
-                        seen.alarm_for += gap;
-                    } else if self.delay <= gap {
-                        seen.alarm_for = Duration::ZERO;
-                        seen.was_stable = self.delay * STABLE_DELAYS <= gap;
-                    }
-                    (seen.at, seen.alarm) = (now, Some((*condition).clone()));
-                }
-                // A notice, such as during a rollout, neither starts nor resolves anything.
-                Some(_) => (seen.at, seen.alarm_for) = (now, Duration::ZERO),
-                // An unreachable server cannot report its local conditions, so they are not
-                // resolved.
-                None if self.delivery_state.0.get(key).is_some_and(is_unknown) => seen.at = now,
-                None => {}
+
+        for (key, observation) in &mut self.seen {
+            observation.update(active.get(key).copied(), now, self.delay);
+
+            // An unreachable server cannot report its local conditions, so they are not resolved.
+            let sent = self.delivery_state.0.get(key);
+            if sent.is_some_and(|sent| sent.is_open_on_unreachable_server(conditions)) {
+                observation.at = now;
             }
         }
-        for (key, condition) in holding {
+
+        for (key, condition) in active {
             let cause = self.open_cause(now, &key, condition);
             if let Some(of_cause) = cause.as_ref().and_then(|cause| self.seen.get_mut(cause)) {
                 of_cause.had_effect_at = now;
             }
-            self.seen.entry(key).and_modify(|seen| seen.cause = cause);
+            self.seen.entry(key).and_modify(|observation| observation.cause = cause);
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::delivery_state::{ConditionNotifier, DeliveryState};
+use super::delivery_state::{ConditionNotifier, DeliveryState, SentNotification};
 use super::message::Notification;
 use super::post::{self, DeliveryError, DeliveryReceipt};
 use super::receiver_address;
@@ -143,12 +143,51 @@ fn is_sender(all: &[ReportedBoard], rank: impl Fn(&ReportedBoard) -> Option<u32>
     ranked.min_by_key(|(rank, _)| *rank).is_some_and(|(_, board)| board.is_own)
 }
 
+fn notification_rank(board: &ReportedBoard) -> Option<u32> {
+    Some(board.section::<SenderSection>()?.failures / FAILURES_BEFORE_FAILOVER)
+}
+
+fn heartbeat_rank(board: &ReportedBoard) -> Option<u32> {
+    Some(board.section::<HeartbeatSection>()?.failures / FAILURES_BEFORE_FAILOVER)
+}
+
 /// Returns the names of the servers that run without a `notify-url`.
 pub fn without_receiver(all: &[ReportedBoard]) -> Vec<&str> {
     let has_reported = |board: &&ReportedBoard| board.section::<K3sHealth>().is_some();
     let lacking =
         all.iter().filter(has_reported).filter(|one| one.section::<SenderSection>().is_none());
     lacking.map(|board| board.member.name.as_str()).collect()
+}
+
+/// The state of the task that sends notifications.
+struct SenderState {
+    notifier: ConditionNotifier,
+    /// The failed attempts that another server might not have had. They decide which server sends.
+    failures: u32,
+    /// All failed attempts since the last delivery. They decide the backoff.
+    retries: u32,
+    /// The earliest time of the next attempt.
+    not_before: Instant,
+    missing_url: MissingUrlWarning,
+    /// The time since which this server has had no leader while joining.
+    leaderless_since: Option<Instant>,
+}
+
+impl SenderState {
+    /// Resets the counts and the backoff. A wait that only a rate limit caused still applies.
+    fn forget_failures(&mut self, now: Instant) {
+        if self.failures > 0 {
+            self.not_before = now;
+        }
+        self.failures = 0;
+        self.retries = 0;
+    }
+
+    /// Observes `conditions`. Others that were notified earlier count as unknown, not as resolved.
+    fn observe_only(&mut self, now: Instant, conditions: &[Condition]) {
+        self.notifier.observe(now, conditions);
+        self.notifier.skip_observation(now);
+    }
 }
 
 /// The sender of notifications and heartbeats for one process.
@@ -185,46 +224,64 @@ impl NotifyService {
 
     /// Sends notifications as they become due, for as long as the process runs.
     pub async fn send_messages(self, receiver: NotificationReceiver) {
-        let mut notifier = ConditionNotifier::new(self.timings.pause(DELAY));
-        let (mut failures, mut retries, mut not_before) = (0, 0, self.clock.now());
-        let (mut missing_url, mut leaderless_since) = (MissingUrlWarning::default(), None);
+        let mut state = SenderState {
+            notifier: ConditionNotifier::new(self.timings.pause(DELAY)),
+            failures: 0,
+            retries: 0,
+            not_before: self.clock.now(),
+            missing_url: MissingUrlWarning::default(),
+            leaderless_since: None,
+        };
+
         loop {
-            let is_sender =
-                self.observe(&mut notifier, failures, &mut missing_url, &mut leaderless_since);
+            let is_sender = self.observe(&mut state);
             let now = self.clock.now();
-            let due = notifier.due(now);
-            if due.is_none() {
-                // Another server has delivered it. Reset the failures so that this server can be
-                // chosen again.
-                not_before = if 0 < failures { now } else { not_before };
-                (failures, retries) = (0, 0);
-            }
-            let Some(sent_notification) = due.filter(|_| is_sender && not_before <= now) else {
-                task_health::rest(&*self.clock, CHECK_INTERVAL).await;
-                continue;
-            };
-            let receiver = receiver.clone();
-            let message = Notification::of(&sent_notification, &self.name);
-            let what = format!("\"{}\" ({})", message.title(), sent_notification.condition.id);
-            let hosts = self.hosts.clone();
-            match run_on_thread(move || post::send(&receiver, &message, &hosts)).await {
-                Ok(_) => {
-                    tracing::info!("sent the notification {what}");
-                    notifier.delivered(sent_notification);
-                    (failures, retries) = (0, 0);
+
+            match state.notifier.due(now) {
+                Some(due) if is_sender && now >= state.not_before => {
+                    self.deliver(due, receiver.clone(), &mut state).await;
+                    continue;
                 }
-                Err(why) => {
-                    if retries == 0 {
-                        announce!(
-                            EventId::MessageUndelivered,
-                            "the notification {what} has not been delivered yet: {why}"
-                        );
-                    }
-                    not_before = self.clock.now() + self.backoff(&why, retries);
-                    retries = retries.saturating_add(1);
-                    // A rate limit applies to all servers, so it is no reason to let another server
-                    // try.
-                    failures += u32::from(!matches!(why, DeliveryError::TooMany(_)));
+                Some(_) => {}
+                // Another server may have delivered it, so this server can be chosen again.
+                None => state.forget_failures(now),
+            }
+
+            task_health::rest(&*self.clock, CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Tries once to send `due`, and records the result in `state`.
+    async fn deliver(
+        &self,
+        due: SentNotification,
+        receiver: NotificationReceiver,
+        state: &mut SenderState,
+    ) {
+        let message = Notification::of(&due, &self.name);
+        let what = format!("\"{}\" ({})", message.title(), due.condition.id);
+        let hosts = self.hosts.clone();
+
+        match run_on_thread(move || post::send(&receiver, &message, &hosts)).await {
+            Ok(_) => {
+                tracing::info!("sent the notification {what}");
+                state.notifier.delivered(due);
+                state.forget_failures(self.clock.now());
+            }
+            Err(why) => {
+                if state.retries == 0 {
+                    announce!(
+                        EventId::MessageUndelivered,
+                        "the notification {what} has not been delivered yet: {why}"
+                    );
+                }
+
+                state.not_before = self.clock.now() + self.backoff(&why, state.retries);
+                state.retries = state.retries.saturating_add(1);
+
+                // A rate limit applies to all servers, so it is no reason to let another server try.
+                if !matches!(why, DeliveryError::TooMany(_)) {
+                    state.failures += 1;
                 }
             }
         }
@@ -232,60 +289,73 @@ impl NotifyService {
 
     /// Updates the notifier with the active conditions and with the notifications that other
     /// servers have sent. Returns whether this server should send.
-    fn observe(
-        &self,
-        notifier: &mut ConditionNotifier,
-        failures: u32,
-        missing_url: &mut MissingUrlWarning,
-        leaderless_since: &mut Option<Instant>,
-    ) -> bool {
+    fn observe(&self, state: &mut SenderState) -> bool {
         let now = self.clock.now();
         if poweroff_files::is_powering_off() {
-            notifier.skip_observation(now);
+            state.notifier.skip_observation(now);
             return false;
         }
-        let boards = match self.conditions_view.view() {
+
+        match self.conditions_view.view() {
             ConditionView::Unknown => {
-                notifier.skip_observation(now);
-                return false;
+                state.notifier.skip_observation(now);
+                false
             }
             ConditionView::Waiting(conditions) => {
-                notifier.observe(now, &conditions);
-                // Other conditions that were notified earlier are unknown here, not resolved.
-                notifier.skip_observation(now);
-                return true;
+                state.observe_only(now, &conditions);
+                true
             }
-            ConditionView::Boards(boards) => boards,
-        };
-        if boards.all().is_empty() {
-            // This server is still receiving its initial data. As long as there is a leader, the
-            // existing members send the notifications.
-            let since = *leaderless_since
-                .insert(leaderless_since.filter(|_| !boards.has_leader()).unwrap_or(now));
-            let is_stranded = since + self.timings.pause(LEADERLESS_MAX) <= now;
-            notifier.observe(
-                now,
-                is_stranded
-                    .then(|| conditions::waiting_for_leader(&self.name, self.clock.wall()))
-                    .as_slice(),
-            );
-            notifier.skip_observation(now);
-            return is_stranded;
+            ConditionView::Boards(boards) if boards.all().is_empty() => {
+                self.observe_while_joining(&boards, state, now)
+            }
+            ConditionView::Boards(boards) => self.observe_as_member(&boards, state, now),
         }
-        *leaderless_since = None;
-        boards.all().iter().filter_map(ReportedBoard::section::<SenderSection>).for_each(
-            |sender| {
-                notifier.merge(sender.delivery_state);
-            },
-        );
-        boards
-            .publish(&SenderSection { failures, delivery_state: notifier.delivery_state.clone() });
-        let all = boards.all();
-        notifier.observe(now, &conditions::list(&all));
-        missing_url.observe(now, self.timings.pause(DELAY), &without_receiver(&all));
-        is_sender(&all, |board| {
-            Some(board.section::<SenderSection>()?.failures / FAILURES_BEFORE_FAILOVER)
-        })
+    }
+
+    /// Observes while this server is receiving its initial data, and returns whether it should send.
+    /// As long as there is a leader, the existing members send the notifications.
+    fn observe_while_joining(
+        &self,
+        boards: &ReportRegistry,
+        state: &mut SenderState,
+        now: Instant,
+    ) -> bool {
+        let leaderless_since = state.leaderless_since.get_or_insert(now);
+        if boards.has_leader() {
+            *leaderless_since = now;
+        }
+
+        if now < *leaderless_since + self.timings.pause(LEADERLESS_MAX) {
+            state.observe_only(now, &[]);
+            return false;
+        }
+
+        state.observe_only(now, &[conditions::waiting_for_leader(&self.name, self.clock.wall())]);
+        true
+    }
+
+    /// Observes the reports of all servers, and returns whether this server should send.
+    fn observe_as_member(
+        &self,
+        boards: &ReportRegistry,
+        state: &mut SenderState,
+        now: Instant,
+    ) -> bool {
+        state.leaderless_since = None;
+
+        for sender in boards.all().iter().filter_map(ReportedBoard::section::<SenderSection>) {
+            state.notifier.merge(sender.delivery_state);
+        }
+        boards.publish(&SenderSection {
+            failures: state.failures,
+            delivery_state: state.notifier.delivery_state.clone(),
+        });
+
+        let reports = boards.all();
+        state.notifier.observe(now, &conditions::list(&reports));
+        state.missing_url.observe(now, self.timings.pause(DELAY), &without_receiver(&reports));
+
+        is_sender(&reports, notification_rank)
     }
 
     fn backoff(&self, why: &DeliveryError, retries: u32) -> Duration {
@@ -297,19 +367,20 @@ impl NotifyService {
 
     /// Calls the heartbeat URL while the cluster is healthy, for as long as the process runs.
     pub async fn call_heartbeat(self, url: Secret) {
-        let (mut failures, mut not_before) = (0, self.clock.now());
+        let mut failures = 0;
+        let mut not_before = self.clock.now();
+
         loop {
             task_health::rest(&*self.clock, CHECK_INTERVAL).await;
             let ConditionView::Boards(boards) = self.conditions_view.view() else { continue };
             boards.publish(&HeartbeatSection { failures });
-            let all = boards.all();
-            let rank = |board: &ReportedBoard| {
-                Some(board.section::<HeartbeatSection>()?.failures / FAILURES_BEFORE_FAILOVER)
-            };
-            let is_due = is_sender(&all, rank) && not_before <= self.clock.now();
-            if !is_due || conditions::list(&all).iter().any(Condition::is_alarm) {
+
+            let reports = boards.all();
+            let is_due = is_sender(&reports, heartbeat_rank) && self.clock.now() >= not_before;
+            if !is_due || conditions::list(&reports).iter().any(Condition::is_alarm) {
                 continue;
             }
+
             not_before = self.clock.now() + self.timings.pause(HEARTBEAT);
             let url = url.clone();
             match run_on_thread(move || post::ping_heartbeat_url(&url)).await {
@@ -319,7 +390,8 @@ impl NotifyService {
                         EventId::MessageUndelivered,
                         "the heartbeat was not delivered: {why}"
                     );
-                    (failures, not_before) = (1, self.clock.now() + self.backoff(&why, 0));
+                    failures = 1;
+                    not_before = self.clock.now() + self.backoff(&why, 0);
                 }
                 Err(_) => failures += 1,
             }
@@ -338,9 +410,11 @@ impl MissingUrlWarning {
     fn observe(&mut self, now: Instant, grace_period: Duration, lacking: &[&str]) {
         if lacking.is_empty() {
             *self = Self::default();
-        } else if grace_period <= now.duration_since(*self.since.get_or_insert(now))
-            && !self.was_logged
-        {
+            return;
+        }
+
+        let since = *self.since.get_or_insert(now);
+        if !self.was_logged && now.duration_since(since) >= grace_period {
             self.was_logged = true;
             let names = lacking.join(", ");
             announce!(

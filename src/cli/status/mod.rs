@@ -299,40 +299,29 @@ impl Page {
         if let Some(server) = &self.worker_of {
             return format!("this board is a worker of {server}, and has no datastore\n");
         }
-        let on_its_way = self.report.as_ref().filter(|report| report.is_still_starting());
+
         let mut text = String::new();
-        match on_its_way {
-            Some(report) => {
-                text.push_str("k3s-server is not serving yet\n");
-                line(&mut text, report.phase.word(), &report.detail);
-            }
-            None => {
-                text.push_str("k3s-server is not responding\n");
-                line(&mut text, "error", &why.replace(":\n  ", ": ").replace("\n  ", "; "));
-            }
+        let starting = self.report.as_ref().filter(|report| report.is_still_starting());
+        if let Some(report) = starting {
+            text.push_str("k3s-server is not serving yet\n");
+            line(&mut text, report.phase.word(), &report.detail);
+        } else {
+            text.push_str("k3s-server is not responding\n");
+            line(&mut text, "error", &why.replace(":\n  ", ": ").replace("\n  ", "; "));
         }
+
         if let Some(unit) = &self.unit {
-            let restarts = match unit.restarts {
-                0 => String::new(),
-                count => format!(", restarted {count} times"),
-            };
-            line(
-                &mut text,
-                "unit",
-                &format!("{} ({}), result {}{restarts}", unit.active, unit.sub, unit.result),
-            );
+            line(&mut text, "unit", &unit_summary(unit));
             if !unit.text.is_empty() {
                 line(&mut text, "status", &unit.text);
             }
         }
-        if let (Some(report), None) = (&self.report, on_its_way) {
-            let end = match report.exit {
-                Some(exit) => format!(", exit status {exit}"),
-                None if report.is_alive() => String::new(),
-                None => ", exited".to_owned(),
-            };
-            line(&mut text, "phase", &format!("{}{end}: {}", report.phase.word(), report.detail));
+        if starting.is_none()
+            && let Some(report) = &self.report
+        {
+            line(&mut text, "phase", &last_phase(report));
         }
+
         line(&mut text, "on disk", &self.disk.sentence());
         if !self.configured && matches!(self.disk.identity, Ok(None)) {
             line(&mut text, "fix", FIRST_STEPS);
@@ -468,11 +457,10 @@ fn running(status: &ServerStatus) -> String {
         "{} is {} in term {}, k3s-server {}, pid {}\n",
         status.name, status.role, status.term, status.release, status.pid
     );
-    line(
-        &mut text,
-        "cluster",
-        &format!("{}, this is node {}", ClusterId::new(status.cluster), NodeId::new(status.node)),
-    );
+    let ids =
+        format!("{}, this is node {}", ClusterId::new(status.cluster), NodeId::new(status.node));
+    line(&mut text, "cluster", &ids);
+
     if !status.writes_wait.is_empty() {
         line(&mut text, "leader", &format!("NONE: {}", status.writes_wait));
         line(&mut text, "fix", &status.writes_wait_remedy);
@@ -480,37 +468,16 @@ fn running(status: &ServerStatus) -> String {
         line(&mut text, "leader", "NONE: writes are blocked");
     }
     text.push_str(&broken_links(status));
-    let lag = status.committed.saturating_sub(status.applied);
-    let behind = if lag == 0 { String::new() } else { format!(" ({lag} behind)") };
-    line(
-        &mut text,
-        "log",
-        &format!(
-            "entry {} committed, {} applied{behind}, checkpoint at {}",
-            status.committed, status.applied, status.checkpoint
-        ),
-    );
-    let quota = match status.quota_bytes {
-        0 => String::new(),
-        quota => format!(" of {}", size(quota)),
-    };
-    line(
-        &mut text,
-        "datastore",
-        &format!("{}{quota}, revision {}", size(status.store_bytes), status.revision),
-    );
+
+    line(&mut text, "log", &log_position(status));
+    line(&mut text, "datastore", &datastore_size(status));
     line(&mut text, "fsyncs", &barriers(status));
-    let since = status.written_since.rem_euclid(86_400);
-    let (hour, minute) = (since / 3_600, since % 3_600 / 60);
-    line(
-        &mut text,
-        "written",
-        &format!("{} today, since {hour:02}:{minute:02} UTC", size(status.written)),
-    );
+    line(&mut text, "written", &written_today(status));
     line(&mut text, "memory", &size(status.resident_bytes));
     if let Some(backups) = &status.backups {
         line(&mut text, "backup", &backup(backups));
     }
+
     for alarm in &status.alarms {
         line(&mut text, "ALARM", alarm);
     }
@@ -518,12 +485,61 @@ fn running(status: &ServerStatus) -> String {
         line(&mut text, "note", &status.notice);
     }
     if !status.last_error.is_empty() {
-        let what = status.last_error.replace('\n', "; ");
-        // Older servers do not report the time of the error.
-        let when = (status.last_error_at != 0).then(|| to_the_minute(status.last_error_at) + ", ");
-        line(&mut text, "last error", &(when.unwrap_or_default() + &what));
+        line(&mut text, "last error", &last_error(status));
     }
     text
+}
+
+fn log_position(status: &ServerStatus) -> String {
+    let lag = status.committed.saturating_sub(status.applied);
+    let behind = if lag == 0 { String::new() } else { format!(" ({lag} behind)") };
+
+    format!(
+        "entry {} committed, {} applied{behind}, checkpoint at {}",
+        status.committed, status.applied, status.checkpoint
+    )
+}
+
+fn datastore_size(status: &ServerStatus) -> String {
+    let quota = match status.quota_bytes {
+        0 => String::new(),
+        quota => format!(" of {}", size(quota)),
+    };
+    format!("{}{quota}, revision {}", size(status.store_bytes), status.revision)
+}
+
+fn written_today(status: &ServerStatus) -> String {
+    let second_of_day = status.written_since.rem_euclid(86_400);
+    let hour = second_of_day / 3_600;
+    let minute = second_of_day % 3_600 / 60;
+
+    format!("{} today, since {hour:02}:{minute:02} UTC", size(status.written))
+}
+
+fn last_error(status: &ServerStatus) -> String {
+    let error = status.last_error.replace('\n', "; ");
+    match status.last_error_at {
+        // Older servers do not report the time of the error.
+        0 => error,
+        time => format!("{}, {error}", to_the_minute(time)),
+    }
+}
+
+fn unit_summary(unit: &UnitState) -> String {
+    let restarts = match unit.restarts {
+        0 => String::new(),
+        count => format!(", restarted {count} times"),
+    };
+    format!("{} ({}), result {}{restarts}", unit.active, unit.sub, unit.result)
+}
+
+fn last_phase(report: &PhaseReport) -> String {
+    let end = match report.exit {
+        Some(exit) => format!(", exit status {exit}"),
+        None if report.is_alive() => String::new(),
+        None => ", exited".to_owned(),
+    };
+    format!("{}{end}: {}", report.phase.word(), report.detail)
 }
 
 /// Formats each broken link, followed by each distinct fix.
@@ -573,6 +589,11 @@ fn barriers(status: &ServerStatus) -> String {
     )
 }
 
+/// Returns `None` for zero and for an empty text, which is how protobuf represents an unset field.
+fn if_set<T: Default + PartialEq>(field: &T) -> Option<&T> {
+    if *field == T::default() { None } else { Some(field) }
+}
+
 fn server_json(status: &ServerStatus) -> Json {
     json!({
         "name": status.name,
@@ -581,7 +602,7 @@ fn server_json(status: &ServerStatus) -> Json {
         "cluster": ClusterId::new(status.cluster).to_string(),
         "node": NodeId::new(status.node).to_string(),
         "role": status.role,
-        "leader": (status.leader != 0).then(|| NodeId::new(status.leader).to_string()),
+        "leader": if_set(&status.leader).map(|id| NodeId::new(*id).to_string()),
         "term": status.term,
         "last": status.last,
         "committed": status.committed,
@@ -590,7 +611,7 @@ fn server_json(status: &ServerStatus) -> Json {
         "checkpoint": status.checkpoint,
         "revision": status.revision,
         "store_bytes": status.store_bytes,
-        "quota_bytes": (status.quota_bytes != 0).then_some(status.quota_bytes),
+        "quota_bytes": if_set(&status.quota_bytes),
         "barriers": {
             "count": status.barriers,
             "p50_micros": status.barrier_p50,
@@ -604,20 +625,20 @@ fn server_json(status: &ServerStatus) -> Json {
         "broken_links": status.broken_links.iter().map(|link| json!({
             "what": link.what,
             "fix": link.remedy,
-            "last_seen": (link.last_seen != 0).then_some(link.last_seen),
+            "last_seen": if_set(&link.last_seen),
         })).collect::<Vec<_>>(),
-        "notice": (!status.notice.is_empty()).then(|| status.notice.clone()),
-        "last_error": (!status.last_error.is_empty()).then(|| status.last_error.clone()),
-        "last_error_at": (status.last_error_at != 0).then_some(status.last_error_at),
+        "notice": if_set(&status.notice),
+        "last_error": if_set(&status.last_error),
+        "last_error_at": if_set(&status.last_error_at),
         "resident_bytes": status.resident_bytes,
-        "writes_wait": (!status.writes_wait.is_empty()).then(|| status.writes_wait.clone()),
+        "writes_wait": if_set(&status.writes_wait),
         "backup": status.backups.as_ref().map(|seen| json!({
             "name": seen.name,
             "made": seen.made,
             "bytes": seen.bytes,
             "servers": seen.servers,
             "overdue_seconds": seen.overdue_secs,
-            "trouble": (!seen.trouble.is_empty()).then(|| seen.trouble.clone()),
+            "trouble": if_set(&seen.trouble),
         })),
     })
 }

@@ -17,42 +17,60 @@ use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 /// output is what stays visible in a terminal.
 pub(super) fn print(
     overview: &HealthOverview,
-    roll: Option<&ClusterMembers>,
+    members: Option<&ClusterMembers>,
     volumes: &[LocalVolume],
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    let rows: Vec<_> = overview.boards.iter().map(|board| row(board, roll)).collect();
+    let rows: Vec<_> = overview.boards.iter().map(|board| row(board, members)).collect();
     table::draw(["BOARD", "ADDRESS", "ROLE", "ONLINE", "LAG", "K3S", "TEMP", "FREE"], &rows, out)?;
-    if let Some(roll) = roll {
-        let is_reachable =
-            |id| overview.boards.iter().any(|it| it.id == id && it.unreachable_for.is_none());
-        member::print_quorum(roll, is_reachable, out)?;
+    if let Some(members) = members {
+        let is_reachable = |id| {
+            overview.boards.iter().any(|board| board.id == id && board.unreachable_for.is_none())
+        };
+        member::print_quorum(members, is_reachable, out)?;
     }
+
     for (name, text) in shared(&overview.shared) {
         writeln!(out, "{}", hanging(&format!("{name}: "), &text))?;
     }
-    let has_copy = |volume: &LocalVolume| {
-        overview.volumes.iter().any(|known| known.name == volume.name && known.has_copy)
-    };
-    let (copied, uncopied): (Vec<_>, Vec<_>) = volumes.iter().cloned().partition(has_copy);
+    print_volumes(overview, volumes, out)?;
+
+    let failing = &overview.failing_pods;
+    if failing.count > 0 {
+        let pods = if failing.count == 1 { "pod fails" } else { "pods fail" };
+        writeln!(out, "apps: {} {pods}, not because of a board: {failing}", failing.count)?;
+    }
+
+    writeln!(out, "{}", overview.headline())?;
+    overview.conditions.iter().try_for_each(|one| condition(one, out))
+}
+
+/// Prints how many volumes have a copy, which ones have none, and the size of old copies.
+fn print_volumes(
+    overview: &HealthOverview,
+    volumes: &[LocalVolume],
+    out: &mut dyn Write,
+) -> io::Result<()> {
+    let (copied, uncopied): (Vec<_>, Vec<_>) =
+        volumes.iter().cloned().partition(|volume| has_copy(volume, overview));
     if !copied.is_empty() {
         writeln!(out, "volumes: {} with a copy; see `k3s-server volume list`", copied.len())?;
     }
+
     for (node, list) in volumes::by_node(&uncopied) {
         let text = format!("on {}, without a copy: {list}", one_line(&node));
         writeln!(out, "{}", hanging("volumes: ", &text))?;
     }
-    if let Some(taken) = overview.old_copies_bytes.map(size) {
+
+    if let Some(space) = overview.old_copies_bytes.map(size) {
         let command = "k3s-server volume forget --all";
-        writeln!(out, "volumes: old copies take about {taken}; `{command}` deletes them")?;
+        writeln!(out, "volumes: old copies take about {space}; `{command}` deletes them")?;
     }
-    let failing = &overview.failing_pods;
-    if 0 < failing.count {
-        let pods = if failing.count == 1 { "pod fails" } else { "pods fail" };
-        writeln!(out, "apps: {} {pods}, not because of a board: {failing}", failing.count)?;
-    }
-    writeln!(out, "{}", overview.headline())?;
-    overview.conditions.iter().try_for_each(|one| condition(one, out))
+    Ok(())
+}
+
+fn has_copy(volume: &LocalVolume, overview: &HealthOverview) -> bool {
+    overview.volumes.iter().any(|known| known.name == volume.name && known.has_copy)
 }
 
 fn shared(shared: &ClusterOverview) -> Vec<(&'static str, String)> {

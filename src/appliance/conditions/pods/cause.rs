@@ -97,6 +97,48 @@ fn when_healthy(node: &NodeObject) -> NodeObject {
     node
 }
 
+/// The Nodes that the scheduler chooses from.
+struct Nodes<'a> {
+    all: &'a [NodeObject],
+    is_ready: &'a dyn Fn(&str) -> bool,
+}
+
+impl Nodes<'_> {
+    fn find(&self, name: &str) -> Option<&NodeObject> {
+        self.all.iter().find(|node| node.metadata.name == name)
+    }
+
+    fn is_removed_or_down(&self, name: &str) -> bool {
+        self.find(name).is_none() || !(self.is_ready)(name)
+    }
+
+    /// Returns the reason why the Node `name` does not take a pod that can run nowhere else.
+    fn obstacle_on(&self, name: &str) -> WaitCause {
+        let problem = match self.find(name) {
+            None => NodeProblem::Removed,
+            Some(_) if !(self.is_ready)(name) => NodeProblem::Down,
+            Some(node) if node.spec.unschedulable => NodeProblem::Cordoned,
+            Some(node) if node.spec.taints.iter().any(|it| it.key == OUT_OF_SERVICE) => {
+                NodeProblem::OutOfService
+            }
+            Some(_) => NodeProblem::Unsuitable,
+        };
+        WaitCause::Node(name.to_owned(), problem)
+    }
+
+    /// Returns the reason why a pod without a local volume has no Node.
+    fn cause_without_volumes(&self, pod: &Pod) -> WaitCause {
+        if self.all.iter().any(|node| node.takes(&pod.spec)) {
+            return WaitCause::AppWaits;
+        }
+
+        match self.all.iter().find(|node| when_healthy(node).takes(&pod.spec)) {
+            Some(node) => self.obstacle_on(&node.metadata.name),
+            None => WaitCause::AppWaits,
+        }
+    }
+}
+
 /// Returns the reason why a pod has no Node, or `None` if it is held back on purpose.
 pub(super) fn of_unscheduled(
     pod: &Pod,
@@ -108,36 +150,25 @@ pub(super) fn of_unscheduled(
     if status.conditions.iter().any(|it| it.reason == "SchedulingGated") {
         return None;
     }
-    let waits_for = |node: &str, problem| Some(WaitCause::Node(node.to_owned(), problem));
-    let find = |name: &str| nodes.iter().find(|node| node.metadata.name == name);
-    let obstacle = |name: &str| match find(name) {
-        None => NodeProblem::Removed,
-        Some(_) if !is_ready(name) => NodeProblem::Down,
-        Some(node) if node.spec.unschedulable => NodeProblem::Cordoned,
-        Some(node) if node.spec.taints.iter().any(|it| it.key == OUT_OF_SERVICE) => {
-            NodeProblem::OutOfService
-        }
-        Some(_) => NodeProblem::Unsuitable,
-    };
-    let Some(first) = claims.first() else {
-        let has_node = nodes.iter().any(|node| node.takes(&pod.spec));
-        return match nodes.iter().find(|node| !has_node && when_healthy(node).takes(&pod.spec)) {
-            Some(node) => waits_for(&node.metadata.name, obstacle(&node.metadata.name)),
-            None => Some(WaitCause::AppWaits),
-        };
-    };
-    if let Some(lost) = claims.iter().find(|it| find(&it.node).is_none() || !is_ready(&it.node)) {
-        return waits_for(&lost.node, obstacle(&lost.node));
+
+    let nodes = Nodes { all: nodes, is_ready };
+    let Some(first_claim) = claims.first() else { return Some(nodes.cause_without_volumes(pod)) };
+    if let Some(lost) = claims.iter().find(|claim| nodes.is_removed_or_down(&claim.node)) {
+        return Some(nodes.obstacle_on(&lost.node));
     }
-    if let Some(other) = claims.iter().find(|claim| claim.node != first.node) {
-        return waits_for(&first.node, NodeProblem::SplitVolumes(other.name.clone()));
+
+    let node = first_claim.node.clone();
+    if let Some(elsewhere) = claims.iter().find(|claim| claim.node != node) {
+        return Some(WaitCause::Node(node, NodeProblem::SplitVolumes(elsewhere.name.clone())));
     }
+
     let is_conflict = status.conditions.iter().any(|it| mentions(&it.message, &VOLUME_CONFLICTS));
-    if is_conflict || !find(&first.node)?.takes(&pod.spec) {
-        return waits_for(&first.node, obstacle(&first.node));
+    if is_conflict || !nodes.find(&node)?.takes(&pod.spec) {
+        return Some(nodes.obstacle_on(&node));
     }
+
     if claims.iter().any(|claim| claim.volume.is_none()) {
-        return waits_for(&first.node, NodeProblem::VolumeNotCreated);
+        return Some(WaitCause::Node(node, NodeProblem::VolumeNotCreated));
     }
     Some(WaitCause::AppWaits)
 }
@@ -169,46 +200,77 @@ pub(super) fn of_scheduled(
     claims: &[LocalClaim],
     event: Option<&ObjectEvent>,
 ) -> Option<WaitCause> {
-    let on_node = |problem| Some(WaitCause::Node(pod.spec.node_name.clone(), problem));
-    let containers = || status.init_containers.iter().chain(&status.containers);
-    let stopped = || containers().filter(|it| it.state.running.is_none());
-    if stopped().flat_map(runtime_errors).any(|error| mentions(error, &BOARD_ERRORS)) {
-        return on_node(NodeProblem::Runtime);
+    let containers = status.init_containers.iter().chain(&status.containers);
+    let (running, stopped): (Vec<_>, Vec<_>) =
+        containers.partition(|container| container.state.running.is_some());
+    if stopped.iter().copied().flat_map(runtime_errors).any(|error| mentions(error, &BOARD_ERRORS))
+    {
+        return Some(on_node_of(pod, NodeProblem::Runtime));
     }
-    let failure = stopped().any(has_failed).then_some(WaitCause::AppFails);
+
+    let has_failed_container = stopped.into_iter().any(has_failed);
+    if !running.is_empty() {
+        return if has_failed_container { Some(WaitCause::AppFails) } else { None };
+    }
+
+    // A container that keeps exiting with 0 is in a crash loop too.
+    let app_fails = has_failed_container || status.containers.iter().any(has_completed);
+    match cause_in_event(pod, status, claims, event) {
+        Some(of_node @ WaitCause::Node(..)) => Some(of_node),
+        _ if app_fails => Some(WaitCause::AppFails),
+        Some(cause) => Some(cause),
+        None => Some(on_node_of(pod, NodeProblem::Runtime)),
+    }
+}
+
+/// Returns the cause that the newest event shows for a pod in which no container runs, if any.
+fn cause_in_event(
+    pod: &Pod,
+    status: &ProgressStatus,
+    claims: &[LocalClaim],
+    event: Option<&ObjectEvent>,
+) -> Option<WaitCause> {
     let has_sandbox = status
         .conditions
         .iter()
         .any(|it| it.kind == "PodReadyToStartContainers" && it.status == "True");
-    if containers().any(|it| it.state.running.is_some()) {
-        return failure;
-    }
-    // A container that keeps exiting with 0 is in a crash loop too.
-    let mut ends = status.containers.iter().filter_map(|it| it.state.terminated.as_ref());
-    let failure =
-        failure.or(ends.any(|it| it.reason == "Completed").then_some(WaitCause::AppFails));
-    let message = event.map_or("", |event| &event.message);
-    let mut volumes = claims.iter().filter_map(|claim| claim.volume.as_ref());
-    let names_local_volume = volumes
-        .any(|it| message.contains(&format!("\"{}\"", it.metadata.name)))
-        || message.contains("hostPath type check failed");
-    match event.map(|event| &*event.reason) {
-        Some("Pulling" | "VolumePermissionChangeInProgress") => {
-            failure.or(Some(WaitCause::Pulling))
+    let Some(ObjectEvent { reason, message, .. }) = event else {
+        // Events expire after an hour, and the kubelet repeats only those of failures.
+        return if has_sandbox { Some(WaitCause::Pulling) } else { None };
+    };
+
+    let cause = match reason.as_str() {
+        "Pulling" | "VolumePermissionChangeInProgress" => WaitCause::Pulling,
+        "FailedMount" if names_local_volume(message, claims) => {
+            on_node_of(pod, NodeProblem::VolumeNotMounted)
         }
-        Some("FailedMount") if names_local_volume => on_node(NodeProblem::VolumeNotMounted),
-        _ if mentions(message, &BOARD_ERRORS) => on_node(NodeProblem::Runtime),
-        Some("FailedAttachVolume" | "FailedMount") => failure.or(Some(WaitCause::AppWaits)),
-        _ if mentions(message, &MANIFEST_ERRORS) => Some(WaitCause::AppFails),
-        Some("FailedCreatePodSandBox" | "FailedCreatePodContainer" | "NetworkNotReady")
+        _ if mentions(message, &BOARD_ERRORS) => on_node_of(pod, NodeProblem::Runtime),
+        "FailedAttachVolume" | "FailedMount" => WaitCause::AppWaits,
+        _ if mentions(message, &MANIFEST_ERRORS) => WaitCause::AppFails,
+        "FailedCreatePodSandBox" | "FailedCreatePodContainer" | "NetworkNotReady"
             if !has_sandbox =>
         {
-            on_node(NodeProblem::Runtime)
+            on_node_of(pod, NodeProblem::Runtime)
         }
-        // Events expire after an hour, and the kubelet repeats only those of failures.
-        None if has_sandbox => failure.or(Some(WaitCause::Pulling)),
         // A postStart hook delays the status of a container that has started.
-        Some("Started") if pod.status.phase == "Pending" => failure.or(Some(WaitCause::AppWaits)),
-        _ => failure.or_else(|| on_node(NodeProblem::Runtime)),
-    }
+        "Started" if pod.status.phase == "Pending" => WaitCause::AppWaits,
+        _ => return None,
+    };
+    Some(cause)
+}
+
+fn on_node_of(pod: &Pod, problem: NodeProblem) -> WaitCause {
+    WaitCause::Node(pod.spec.node_name.clone(), problem)
+}
+
+fn has_completed(container: &ContainerStatus) -> bool {
+    container.state.terminated.as_ref().is_some_and(|end| end.reason == "Completed")
+}
+
+/// Returns whether the message of a failed mount is about a directory on the board.
+fn names_local_volume(message: &str, claims: &[LocalClaim]) -> bool {
+    let mut volumes = claims.iter().filter_map(|claim| claim.volume.as_ref());
+
+    message.contains("hostPath type check failed")
+        || volumes.any(|volume| message.contains(&format!("\"{}\"", volume.metadata.name)))
 }

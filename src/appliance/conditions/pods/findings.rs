@@ -49,47 +49,16 @@ pub(in crate::conditions) fn evaluate(
     volumes: &VolumeReport,
     now: Instant,
 ) -> Vec<Finding> {
-    let board = |node: &str| one_line(board_of(&view.boards, node).map_or(node, |it| &it.name));
-    let in_rollout = view.rollout.as_ref().and_then(|rollout| rollout.current_node());
-    let is_pulling = facts.waiting.iter().any(|pod| pod.cause == WaitCause::Pulling);
-    let restoring: Vec<_> = volumes.volumes.iter().filter(|it| it.note == "restoring").collect();
-    let lacks_directory = |claim: &String| {
-        volumes
-            .conditions
-            .iter()
-            .any(|it| it.is(Kind::VolumeDirectoryMissing) && it.sentence.contains(claim))
-    };
-    let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for pod in &facts.waiting {
-        let WaitCause::Node(node, problem) = &pod.cause else { continue };
-        let is_reported = match problem {
-            _ if restoring.iter().any(|volume| pod.claims.contains(&volume.claim)) => false,
-            NodeProblem::DownWithPod
-            | NodeProblem::Down
-            | NodeProblem::Removed
-            | NodeProblem::SplitVolumes(_)
-            | NodeProblem::OutOfService => true,
-            // A drain may take long, and the rollout has its own timeouts.
-            NodeProblem::Cordoned => in_rollout != Some(&board(node)),
-            NodeProblem::Unsuitable | NodeProblem::Runtime => is_late(pod, now),
-            NodeProblem::VolumeNotMounted => {
-                is_late(pod, now) && !pod.claims.iter().any(lacks_directory)
-            }
-            // local-path and its helper pod may be waiting for their own images.
-            NodeProblem::VolumeNotCreated => is_late(pod, now) && !is_pulling,
-        };
-        if is_reported {
-            groups.entry((node, problem)).or_default().push(pod);
-        }
+    let mut findings = Vec::new();
+    for (node, kind) in &facts.pressures {
+        findings.push(pressure(&shell_word(node), kind).on(&board_name(view, node)));
     }
-    let of_nodes = facts
-        .pressures
-        .iter()
-        .map(|(node, kind)| pressure(&shell_word(node), kind).on(&board(node)));
-    let of_pods = groups.iter().map(|((node, problem), pods)| {
-        let mut finding = describe(&shell_word(node), problem, pods, volumes).on(&board(node));
-        let is_online = board_of(&view.boards, node).is_some_and(|it| it.state.is_some());
+
+    for ((node, problem), pods) in pods_to_report(facts, view, volumes, now) {
+        let mut finding = describe(&shell_word(node), problem, &pods, volumes);
+
         // The taint for a lost board would let the pods of a running board run twice.
+        let is_online = board_of(&view.boards, node).is_some_and(|board| board.state.is_some());
         if is_online && matches!(problem, NodeProblem::DownWithPod | NodeProblem::Down) {
             finding.remedy = format!(
                 "that board is online, so wait until its Node is ready; `kubectl describe node {}` \
@@ -97,9 +66,69 @@ pub(in crate::conditions) fn evaluate(
                 shell_word(node)
             );
         }
-        finding
-    });
-    of_nodes.chain(of_pods).collect()
+        findings.push(finding.on(&board_name(view, node)));
+    }
+
+    findings
+}
+
+/// Groups the pods by Node and problem, without those whose wait is expected or reported elsewhere.
+fn pods_to_report<'a>(
+    facts: &'a PodFacts,
+    view: &RolloutView,
+    volumes: &VolumeReport,
+    now: Instant,
+) -> BTreeMap<(&'a String, &'a NodeProblem), Vec<&'a WaitingPod>> {
+    let board_in_rollout = view.rollout.as_ref().and_then(|rollout| rollout.current_node());
+    let is_any_pulling = facts.waiting.iter().any(|pod| pod.cause == WaitCause::Pulling);
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+
+    for pod in &facts.waiting {
+        let WaitCause::Node(node, problem) = &pod.cause else { continue };
+        if waits_for_restore(pod, volumes) {
+            continue;
+        }
+
+        let should_report = match problem {
+            NodeProblem::DownWithPod
+            | NodeProblem::Down
+            | NodeProblem::Removed
+            | NodeProblem::SplitVolumes(_)
+            | NodeProblem::OutOfService => true,
+            // A drain may take long, and the rollout has its own timeouts.
+            NodeProblem::Cordoned => board_in_rollout != Some(&board_name(view, node)),
+            NodeProblem::Unsuitable | NodeProblem::Runtime => is_late(pod, now),
+            NodeProblem::VolumeNotMounted => {
+                is_late(pod, now) && !pod.claims.iter().any(|claim| lacks_directory(claim, volumes))
+            }
+            // local-path and its helper pod may be waiting for their own images.
+            NodeProblem::VolumeNotCreated => is_late(pod, now) && !is_any_pulling,
+        };
+        if should_report {
+            groups.entry((node, problem)).or_default().push(pod);
+        }
+    }
+
+    groups
+}
+
+/// Returns the name of the board that runs `node`, or the Node's name if no board reports it.
+fn board_name(view: &RolloutView, node: &str) -> String {
+    one_line(board_of(&view.boards, node).map_or(node, |board| &board.name))
+}
+
+fn waits_for_restore(pod: &WaitingPod, report: &VolumeReport) -> bool {
+    report
+        .volumes
+        .iter()
+        .any(|volume| volume.note == "restoring" && pod.claims.contains(&volume.claim))
+}
+
+fn lacks_directory(claim: &str, report: &VolumeReport) -> bool {
+    report
+        .conditions
+        .iter()
+        .any(|it| it.is(Kind::VolumeDirectoryMissing) && it.sentence.contains(claim))
 }
 
 fn pressure(node: &str, kind: &str) -> Finding {

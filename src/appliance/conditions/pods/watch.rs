@@ -9,7 +9,7 @@ use super::cause::{self, LocalClaim, NodeProblem, PROGRESS_EVENTS, WaitCause};
 use crate::conditions::kubernetes::{board_of, has_k3s, is_down};
 use crate::node_failure::{NodesSeen, ObjectLookup};
 use crate::rollout::RolloutBoard;
-use k3s_server_k3s::objects::progress::{ObjectEvent, PodProgress};
+use k3s_server_k3s::objects::progress::{ObjectEvent, PodProgress, ProgressStatus};
 use k3s_server_k3s::objects::schema::{NodeObject, PersistentVolume, PersistentVolumeClaim, Pod};
 use k3s_server_k3s::objects::{Object as _, each_stored, range_of};
 use k3s_server_store::mvcc::{KeyRange, ReadTxn, StoreError, StoreView as _};
@@ -145,6 +145,8 @@ impl ClusterState<'_> {
         Ok(Some(KnownPod { revision, node, is_settled, waiting }))
     }
 
+    /// Returns the reason why `pod` waits, and since when. `value` is the pod's stored form, and
+    /// `before` is the result of the last check.
     fn waiting(
         &self,
         pod: Pod,
@@ -154,36 +156,64 @@ impl ClusterState<'_> {
         let status = PodProgress::read(value).unwrap_or_default().status;
         let claims = self.local_claims(&pod)?;
         let node = &pod.spec.node_name;
+
         let cause = if node.is_empty() {
-            let is_of_node = pod.controller().is_some_and(|owner| owner.kind == "DaemonSet");
-            let cause =
-                cause::of_unscheduled(&pod, &status, &claims, &self.nodes, &|it| self.is_ready(it));
-            // Nothing needs the pod of a DaemonSet while its Node is down.
-            cause.filter(|it| !(is_of_node && matches!(it, WaitCause::Node(..))))
+            self.cause_without_node(&pod, &status, &claims)
         } else if !self.is_ready(node) {
-            let get = |key: &[u8]| Some(self.view.get(key, None).ok()??.value);
-            let cause = WaitCause::Node(node.clone(), NodeProblem::DownWithPod);
-            ObjectLookup(&get).waits_for_node(&pod).then_some(cause)
+            self.cause_on_unready_node(&pod)
         } else if board_of(self.boards, node).is_some_and(is_down) {
             // After a power cut, a Node keeps its last status until its kubelet has started.
             None
         } else {
             let event = self.newest_event(&pod)?;
-            let found = cause::of_scheduled(&pod, &status, &claims, event.as_ref());
             let was_pulling = before.as_ref().is_some_and(|it| it.cause == WaitCause::Pulling);
-            // The event of a long pull expires.
-            let is_still_pulling =
-                was_pulling && event.is_none() && matches!(found, Some(WaitCause::Node(..)));
-            if is_still_pulling { Some(WaitCause::Pulling) } else { found }
+            match cause::of_scheduled(&pod, &status, &claims, event.as_ref()) {
+                // The event of a long pull expires.
+                Some(WaitCause::Node(..)) if was_pulling && event.is_none() => {
+                    Some(WaitCause::Pulling)
+                }
+                cause => cause,
+            }
         };
-        Ok(cause.map(|cause| WaitingPod {
-            since: before.filter(|it| it.cause == cause).map_or(self.now, |it| it.since),
+        let Some(cause) = cause else { return Ok(None) };
+
+        let since = match before {
+            Some(before) if before.cause == cause => before.since,
+            _ => self.now,
+        };
+        Ok(Some(WaitingPod {
+            since,
             namespace: pod.metadata.namespace,
             name: pod.metadata.name,
             uid: pod.metadata.uid,
             claims: claims.into_iter().map(|claim| claim.name).collect(),
             cause,
         }))
+    }
+
+    fn cause_without_node(
+        &self,
+        pod: &Pod,
+        status: &ProgressStatus,
+        claims: &[LocalClaim],
+    ) -> Option<WaitCause> {
+        let cause =
+            cause::of_unscheduled(pod, status, claims, &self.nodes, &|node| self.is_ready(node))?;
+
+        // Nothing needs the pod of a DaemonSet while its Node is down.
+        let is_of_daemon_set = pod.controller().is_some_and(|owner| owner.kind == "DaemonSet");
+        if is_of_daemon_set && matches!(cause, WaitCause::Node(..)) {
+            return None;
+        }
+        Some(cause)
+    }
+
+    fn cause_on_unready_node(&self, pod: &Pod) -> Option<WaitCause> {
+        let read_object = |key: &[u8]| Some(self.view.get(key, None).ok()??.value);
+        if !ObjectLookup(&read_object).waits_for_node(pod) {
+            return None;
+        }
+        Some(WaitCause::Node(pod.spec.node_name.clone(), NodeProblem::DownWithPod))
     }
 
     fn local_claims(&self, pod: &Pod) -> Result<Vec<LocalClaim>, StoreError> {
