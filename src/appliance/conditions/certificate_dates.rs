@@ -79,7 +79,8 @@ mod tests {
     #[test]
     fn cas_are_reported_a_year_before_they_expire() {
         let severity = |days: i64| Some(authority_ending(WALL + days * 86_400, WALL)?.severity);
-        let (warning, critical) = (Some(Severity::Warning), Some(Severity::Critical));
+        let warning = Some(Severity::Warning);
+        let critical = Some(Severity::Critical);
         assert_eq!([366, 364, 6, -1].map(severity), [None, warning, critical, critical]);
     }
 
@@ -87,8 +88,8 @@ mod tests {
     fn certificate_or_ca_from_the_future_is_reported_unless_the_clock_is_unset() {
         let remedy = |leaf: i64, authority: i64, now: i64| {
             let mut state = BoardState::default();
-            (state.facts.certificates_start, state.facts.authority_start) =
-                (Some(WALL + leaf), Some(WALL + authority));
+            state.facts.certificates_start = Some(WALL + leaf);
+            state.facts.authority_start = Some(WALL + authority);
             let board = RolloutBoard { state: Some(state), ..RolloutBoard::default() };
             Some(not_yet_valid(&[board], |_| now).pop()?.remedy)
         };

@@ -116,7 +116,8 @@ mod tests {
                 });
             }
         };
-        let (gone, lost) = ("warning server-away", "critical no-quorum");
+        let gone = "warning server-away";
+        let lost = "critical no-quorum";
         assert!(found(3, with_unreachable(0)).is_empty());
         assert_eq!(found(3, with_unreachable(1)), [gone]);
         assert_eq!(found(3, with_unreachable(2)), [lost, gone, gone]);
@@ -133,8 +134,8 @@ mod tests {
         let first = |unreachable_for| {
             found(2, |_, overview| {
                 overview.shared.rollout = Some(rollout(crate::rollout::RolloutState::Running));
-                (overview.boards[1].is_own, overview.boards[1].unreachable_for) =
-                    (false, Some(unreachable_for));
+                overview.boards[1].is_own = false;
+                overview.boards[1].unreachable_for = Some(unreachable_for);
             })
             .remove(0)
         };

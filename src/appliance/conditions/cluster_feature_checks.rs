@@ -125,7 +125,8 @@ impl ClusterOverview {
 /// rollout, and only one can run at a time.
 pub(super) fn waiting(view: &RolloutView) -> Option<Finding> {
     let rollout = view.rollout.as_ref().filter(|rollout| rollout.is_active())?;
-    let (name, limit) = (&rollout.name, Timings::of_process().rollout_step_timeout);
+    let name = &rollout.name;
+    let limit = Timings::of_process().rollout_step_timeout;
     let (how, grace_period, warning_after) = match (rollout.current_node(), &rollout.state) {
         (Some(board), _) => {
             (format!("is stuck on {board}"), limit * STUCK_STEP_FACTOR, Duration::ZERO)
@@ -234,8 +235,8 @@ mod tests {
             [board(1)
                 .with(&RolloutReport { rollout: Some(rollout(state)), ..RolloutReport::default() })]
         };
-        let (running, stopped) =
-            (with(RolloutState::Running), with(RolloutState::Stopped("late".to_owned())));
+        let running = with(RolloutState::Running);
+        let stopped = with(RolloutState::Stopped("late".to_owned()));
         assert!(found(&running).is_empty());
         assert_eq!(found(&stopped), ["warning: The rollout \"reboot\" has stopped: late"]);
         let [running, stopped] = [running, stopped].map(|boards| ClusterOverview::of(&boards));

@@ -33,7 +33,8 @@ pub(crate) fn condition(
     severity: Severity,
     since: i64,
 ) -> Condition {
-    let (id, board) = (kind.id().to_owned(), board.map(str::to_owned));
+    let id = kind.id().to_owned();
+    let board = board.map(str::to_owned);
     Condition { sentence: id.clone(), id, board, severity, since, remedy: String::new() }
 }
 
@@ -57,7 +58,8 @@ pub(crate) fn minute_with(fast: u64, micros: u64) -> CardUsage {
     let histogram = Histogram::new(&MICROS);
     (0..fast).for_each(|_| histogram.observe(3_000));
     histogram.observe(micros);
-    let (seen, mut history) = (histogram.snapshot(), CardHistory::default());
+    let seen = histogram.snapshot();
+    let mut history = CardHistory::default();
     history.record(0, &counters(1, 0));
     history
         .record(0, &IoCounters { fsyncs: seen.buckets, fsync_micros: seen.sum, ..counters(1, 60) });

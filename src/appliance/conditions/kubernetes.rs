@@ -163,7 +163,8 @@ mod tests {
     ) -> Vec<&'static str> {
         let state = |k3s, node: &str| {
             let mut state = BoardState { k3s, ..BoardState::default() };
-            (state.facts.node, state.facts.certificates_end) = (node.parse().ok(), Some(1));
+            state.facts.node = node.parse().ok();
+            state.facts.certificates_end = Some(1);
             state
         };
         let board = |name: &str, is_worker, k3s: Option<K3sState>| RolloutBoard {

@@ -289,7 +289,8 @@ mod tests {
     /// Applies each change to a healthy server and runs the checks, `seconds` apart. Returns the
     /// conditions after each run.
     fn run_checks(seconds: u64, changes: &[Change]) -> Vec<String> {
-        let (mut tracker, mut now) = (FindingTracker::default(), Instant::now());
+        let mut tracker = FindingTracker::default();
+        let mut now = Instant::now();
         let measurements =
             BoardMeasurements { total_bytes: Some(30 << 30), ..BoardMeasurements::default() };
         let mut facts = BoardFacts {
@@ -352,7 +353,8 @@ mod tests {
         let starting: Change = |facts| facts.k3s = Some(K3sState::Starting);
         let ready: Change = |facts| facts.k3s = Some(K3sState::Ready);
         let absent: Change = |facts| facts.k3s = Some(K3sState::Absent);
-        let (notice, warning) = ("notice k3s-not-ready", "warning k3s-not-ready");
+        let notice = "notice k3s-not-ready";
+        let warning = "warning k3s-not-ready";
         assert_eq!(run_checks(100, &[absent, down, starting, ready]), ["", notice, notice, ""]);
         assert_eq!(run_checks(150, &[starting; 3]), [notice, notice, warning]);
         assert_eq!(run_checks(30, &[down, down, starting, ready]), [notice, warning, warning, ""]);

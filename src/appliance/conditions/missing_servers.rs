@@ -61,7 +61,8 @@ mod tests {
         let member = |id| Member { id, name: format!("pi-{id}"), ..Member::default() };
         let reset = Reset { left: (2..=5).map(member).collect(), at_millis: 1, ..Reset::default() };
         let node = |id, name: &str, reason: String| {
-            let (name, retired) = (name.to_owned(), !reason.is_empty());
+            let name = name.to_owned();
+            let retired = !reason.is_empty();
             (
                 NodeId::new(id),
                 NodeRecord { name, retired, retired_reason: reason, ..NodeRecord::default() },

@@ -155,7 +155,8 @@ impl ConditionMonitor {
 
     /// Returns a copy of everything that the status page shows.
     pub fn snapshot(&self) -> MonitorSnapshot {
-        let (overview, minute) = (self.overview(), self.minute());
+        let overview = self.overview();
+        let minute = self.minute();
         let state = self.state();
         MonitorSnapshot {
             overview,
@@ -226,7 +227,8 @@ impl ConditionMonitor {
 
     /// Returns the statistics of a server's card for the last `count` minutes, newest first.
     pub(super) fn minutes(&self, id: NodeId, count: u64) -> Vec<CardUsage> {
-        let (minute, state) = (self.minute(), self.state());
+        let minute = self.minute();
+        let state = self.state();
         let last = state.histories.get(&id).into_iter().flat_map(|one| one.last(minute, count));
         last.map(|(_, usage)| *usage).collect()
     }

@@ -79,7 +79,8 @@ impl GrowthTracker {
         // The last period is not over, so its smallest size is not known yet.
         let last = self.samples.len().checked_sub(2).filter(|last| 2 <= *last)?;
         let time = |from: usize, to: usize| {
-            let ((began, before), (ended, after)) = (self.samples[from], self.samples[to]);
+            let (began, before) = self.samples[from];
+            let (ended, after) = self.samples[to];
             let seconds = u128::from((ended - began).as_secs()) * u128::from(bytes);
             let seconds = seconds.checked_div(after.saturating_sub(before).into())?;
             u64::try_from(seconds).ok().map(Duration::from_secs)
@@ -125,7 +126,8 @@ mod tests {
 
     /// Measures once a minute for two days, and returns the usage at each minute.
     fn run(size_at: impl Fn(u64) -> u64) -> Vec<Option<QuotaUsage>> {
-        let (mut tracker, start) = (GrowthTracker::default(), Instant::now());
+        let mut tracker = GrowthTracker::default();
+        let start = Instant::now();
         // The history adds up to 4 % of the quota between two compactions.
         let size = |minute| size_at(minute) + minute % 5 * QUOTA / 100;
         let at = |minute| tracker.update(start + Duration::from_mins(minute), size(minute), QUOTA);

@@ -130,15 +130,16 @@ mod tests {
         let hot = HealthOverview { conditions: warning(Kind::TooHot), ..well.clone() };
         let mut unreachable =
             HealthOverview { conditions: warning(Kind::ServerAway), ..well.clone() };
-        (unreachable.boards[1].unreachable_for, unreachable.boards[1].measurements) =
-            (Some(crate::boards::silence::UNREACHABLE), None);
+        unreachable.boards[1].unreachable_for = Some(crate::boards::silence::UNREACHABLE);
+        unreachable.boards[1].measurements = None;
         unreachable.boards[0].is_leader = true;
         let backup = |made| HealthOverview {
             backup: Some(BackupSummary { made, bytes: 2_048, ..BackupSummary::default() }),
             ..well.clone()
         };
-        let (old, fresh, alone) =
-            (backup(WALL - 600), backup(WALL + 1), HealthOverview::of(&[board(1)]));
+        let old = backup(WALL - 600);
+        let fresh = backup(WALL + 1);
+        let alone = HealthOverview::of(&[board(1)]);
         let sequence = [&well, &hot, &hot, &unreachable, &hot, &old, &well, &fresh, &alone, &well];
         let events = sequence.windows(2).flat_map(|two| between(two[0], two[1], Instant::now()));
         assert_eq!(

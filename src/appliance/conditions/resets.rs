@@ -81,7 +81,8 @@ pub(super) fn missed(MissingServers { name, .. }: &MissingServers) -> Finding {
 }
 
 pub(super) fn insufficient_space(name: &str, LackOfSpace { needed, free }: LackOfSpace) -> Finding {
-    let (needed, free) = (size(needed), size(free));
+    let needed = size(needed);
+    let free = size(free);
     let sentence = format!(
         "{name} cannot join: the cluster's data needs {needed}, and its card has {free} free"
     );

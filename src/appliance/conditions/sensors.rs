@@ -37,7 +37,8 @@ impl Sensors {
         let hardware::BoardHardware { model, card, .. } =
             blocking(|| hardware::inspect(Path::new("/"), &directory));
         let runtime_dir = run_dir::own().map(PathBuf::from).unwrap_or_default();
-        let (run, started) = (node.env().entropy.next_u64(), node.env().clock.now());
+        let run = node.env().entropy.next_u64();
+        let started = node.env().clock.now();
         let is_volatile = blocking(|| hardware::is_volatile(&directory));
         Self { directory, runtime_dir, model, card, is_volatile, run, started }
     }
@@ -54,7 +55,8 @@ impl Sensors {
     pub(super) fn measurements(&self, node: &Node) -> BoardMeasurements {
         let clock = &node.env().clock;
         let file_system = statvfs(&self.directory).ok();
-        let (fsyncs, seen) = (node.wal().stats().fsync_latency_micros, backups::seen());
+        let fsyncs = node.wal().stats().fsync_latency_micros;
+        let seen = backups::seen();
         let running = clock.now().saturating_duration_since(self.started);
         #[allow(clippy::cast_possible_truncation, reason = "converted from an i32 of millidegrees")]
         let celsius = hardware::temperature(Path::new("/")).map(|celsius| celsius.floor() as i32);

@@ -38,7 +38,8 @@ impl QuotaWatch {
     /// Returns the usage if it is worth a warning. Only then does this read from the card.
     pub(super) fn check(&mut self, node: &Node, config: &Config) -> Option<QuotaUsage> {
         let Quota::Bytes(quota) = config.etcd.quota else { return None };
-        let (now, bytes) = (node.env().clock.now(), node.store().size().ok()?.in_use);
+        let now = node.env().clock.now();
+        let bytes = node.store().size().ok()?.in_use;
         let usage = self.growth.update(now, bytes, quota)?;
         let is_recent = |(at, then): (Instant, u64)| {
             now < at + SCAN_INTERVAL && then.abs_diff(bytes) < quota / 20

@@ -333,7 +333,8 @@ mod tests {
 
     #[test]
     fn counts_restarts_since_the_first_check_within_the_window() {
-        let (mut restarts, start) = (Restarts::default(), Instant::now());
+        let mut restarts = Restarts::default();
+        let start = Instant::now();
         for (minute, count, expected) in [
             (0, None, 0),
             (1, Some(40), 0),

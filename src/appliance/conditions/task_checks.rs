@@ -29,7 +29,8 @@ pub async fn publish_task_conditions(
     boards: &ReportRegistry,
     name: &str,
 ) -> Infallible {
-    let (mut tracker, clock) = (FindingTracker::default(), boards.clock());
+    let mut tracker = FindingTracker::default();
+    let clock = boards.clock();
     loop {
         let found = finding(name, &task_health.failing_tasks()).into_iter().collect();
         boards.publish(&TaskConditions(tracker.update(found, clock.now(), unix(clock.wall()))));

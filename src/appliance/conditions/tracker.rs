@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn start_time_is_stable_follows_clock_steps_and_resets_after_a_gap() {
-        let (mut tracker, start) = (FindingTracker::default(), Instant::now());
+        let mut tracker = FindingTracker::default();
+        let start = Instant::now();
         let finding = Finding {
             grace_period: Duration::from_secs(10),
             ..Finding::new(Kind::TooHot, "hot".to_owned(), "cool")

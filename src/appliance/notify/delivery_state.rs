@@ -295,7 +295,8 @@ mod tests {
     const DELAY: u64 = 30;
 
     fn condition(kind: Kind, severity: Severity) -> Condition {
-        let (id, board) = (kind.id().to_owned(), Some("pi-2".to_owned()));
+        let id = kind.id().to_owned();
+        let board = Some("pi-2".to_owned());
         Condition { id, board, severity, since: 0, sentence: String::new(), remedy: String::new() }
     }
 
@@ -331,7 +332,8 @@ mod tests {
 
     #[test]
     fn start_escalation_and_end_are_notified_once_and_brief_conditions_never() {
-        let (mut run, full) = (Run::new(), |severity| [condition(Kind::CardFull, severity)]);
+        let mut run = Run::new();
+        let full = |severity| [condition(Kind::CardFull, severity)];
         assert_eq!(run.lasts(DELAY - 1, &full(Warning)), NOTHING);
         assert_eq!(run.lasts(DELAY + 1, &[]), NOTHING);
         assert_eq!(run.lasts(DELAY - 1, &full(Warning)), NOTHING);
@@ -344,7 +346,8 @@ mod tests {
     #[test]
     fn node_in_a_rollout_is_not_notified_and_its_earlier_conditions_stay_open() {
         let mut run = Run::new();
-        let (hot, away) = (condition(Kind::TooHot, Warning), Kind::ServerAway);
+        let hot = condition(Kind::TooHot, Warning);
+        let away = Kind::ServerAway;
         assert_eq!(run.lasts(60, &[hot]), ["warning too-hot"]);
         assert_eq!(run.lasts(600, &[condition(away, Notice)]), NOTHING);
         assert_eq!(run.lasts(600, &[condition(away, Warning)]), ["warning server-away"]);
@@ -354,7 +357,8 @@ mod tests {
     #[test]
     fn flapping_at_any_rate_causes_a_bounded_number_of_notifications() {
         for (on, off) in [(2, 2), (20, 20), (40, 40), (60, 300), (120, 1_800), (60, 3_600)] {
-            let (mut run, mut sent) = (Run::new(), Vec::new());
+            let mut run = Run::new();
+            let mut sent = Vec::new();
             for _ in 0..86_400 / (on + off) {
                 sent.extend(run.lasts(on, &[condition(Kind::UnderVoltage, Warning)]));
                 sent.extend(run.lasts(off, &[]));
@@ -369,7 +373,8 @@ mod tests {
 
     #[test]
     fn condition_notified_in_isolation_is_resolved_despite_a_higher_count_elsewhere() {
-        let (mut others, mut alone) = (Run::new(), Run::new());
+        let mut others = Run::new();
+        let mut alone = Run::new();
         let outage = |since| [Condition { since, ..condition(Kind::NoQuorum, Critical) }];
         others.lasts(60, &outage(1));
         others.lasts(60, &[]);
@@ -382,7 +387,8 @@ mod tests {
 
     #[test]
     fn another_server_continues_from_the_shared_delivery_state() {
-        let (mut first, mut second) = (Run::new(), Run::new());
+        let mut first = Run::new();
+        let mut second = Run::new();
         let slow = [condition(Kind::CardSlow, Warning)];
         assert_eq!(first.lasts(60, &slow), ["warning card-slow"]);
         second.0.merge(first.0.delivery_state.clone());
@@ -396,7 +402,8 @@ mod tests {
 
     #[test]
     fn backup_condition_is_not_resolved_while_a_restarted_server_detects_it_again() {
-        let (mut run, late) = (Run::new(), [condition(Kind::BackupOld, Warning)]);
+        let mut run = Run::new();
+        let late = [condition(Kind::BackupOld, Warning)];
         assert_eq!(run.lasts(60, &late), ["warning backup-old"]);
         assert!(run.lasts(25 * 60, &[]).is_empty() && run.lasts(60, &late).is_empty());
         assert_eq!(run.lasts(35 * 60, &[]), ["end backup-old"]);
@@ -439,7 +446,8 @@ mod tests {
     #[test]
     fn one_cause_on_several_boards_is_notified_once_and_ends_with_the_last_board() {
         for kind in [Kind::AddressUnusable, Kind::VolumeDirectoryMissing] {
-            let (mut run, mut all) = (Run::new(), ["pi-1", "pi-2", "pi-3"].map(|it| on(it, kind)));
+            let mut run = Run::new();
+            let mut all = ["pi-1", "pi-2", "pi-3"].map(|it| on(it, kind));
             assert_eq!(run.lasts(7_200, &all), [format!("warning {}", kind.id())]);
             all[2].remedy = "a command for the last board".to_owned();
             assert_eq!(run.lasts(300, &all[2..]), NOTHING);
@@ -449,7 +457,8 @@ mod tests {
 
     #[test]
     fn independent_fault_is_neither_hidden_nor_delayed() {
-        let (away, missing) = (Kind::ServerAway, Kind::VolumeDirectoryMissing);
+        let away = Kind::ServerAway;
+        let missing = Kind::VolumeDirectoryMissing;
         let elsewhere = Kind::ALL.iter().map(|kind| (away, on("pi-3", *kind)));
         for (first, second) in elsewhere.chain([
             (Kind::K3sNotReady, on("pi-2", Kind::CardFull)),
@@ -466,7 +475,8 @@ mod tests {
 
     #[test]
     fn server_that_takes_over_does_not_notify_an_effect() {
-        let (mut first, mut second) = (Run::new(), Run::new());
+        let mut first = Run::new();
+        let mut second = Run::new();
         let failing = [Kind::K3sNotReady, Kind::K3sRestarting].map(|it| on("pi-2", it));
         assert_eq!(first.lasts(60, &failing), ["warning k3s-not-ready"]);
         second.0.merge(first.0.delivery_state.clone());

@@ -29,7 +29,8 @@ pub fn send(config: &Config) -> TestMessagesReply {
     let why = |done: &Option<Result<_, post::DeliveryError>>| {
         done.as_ref().and_then(|done| Some(done.as_ref().err()?.to_string())).unwrap_or_default()
     };
-    let (message_error, heartbeat_error) = (why(&sent), why(&called));
+    let message_error = why(&sent);
+    let heartbeat_error = why(&called);
     let by_ntfy = matches!(sent, Some(Ok(post::DeliveryReceipt { by_ntfy: true })));
     TestMessagesReply { tried: true, message_error, heartbeat_error, by_ntfy }
 }

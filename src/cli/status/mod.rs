@@ -129,7 +129,8 @@ const EXIT_STATUS: &str = "Exit status: 0 the server is serving, 1 it is not, 64
 /// Prints the status, repeatedly with `--watch`. Fails unless the server is serving or, on a
 /// worker, K3s is running.
 pub(super) fn run(args: &StatusArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let (config, connection) = (call.config()?, call.connection(&args.target)?);
+    let config = call.config()?;
+    let connection = call.connection(&args.target)?;
     client::block_on(async {
         loop {
             let page = Page::gather(&config, &connection).await;
@@ -562,7 +563,8 @@ fn backup(seen: &BackupStatus) -> String {
     let mut text = match seen.name.as_str() {
         "" => "none known".to_owned(),
         name => {
-            let (made, servers) = (to_the_minute(seen.made), seen.servers.join(", "));
+            let made = to_the_minute(seen.made);
+            let servers = seen.servers.join(", ");
             format!("{made}, {}: {name} on {servers}", size(seen.bytes))
         }
     };
