@@ -30,30 +30,41 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Exchanges reports with every other member, for as long as the node runs. An unreachable member
 /// does not delay the others.
 pub async fn exchange(boards: ReportRegistry, transport: Arc<dyn Transport>) {
-    let (mut own, mut calls) = (boards.own_changes(), FuturesUnordered::new());
-    // A server is in `due` until it is called, and in `called` until that call completes.
-    let (mut due, mut called) = (BTreeSet::new(), BTreeSet::new());
+    let mut local_changes = boards.own_changes();
     let mut tick = boards.clock().sleep(Duration::ZERO);
+
+    // A server is in `due` until it is called, and in `in_flight` until that call completes.
+    let mut due = BTreeSet::new();
+    let mut in_flight = BTreeSet::new();
+    let mut calls = FuturesUnordered::new();
+
     loop {
-        let is_round = tokio::select! {
+        let are_all_due = tokio::select! {
             () = &mut tick => {
                 tick = boards.clock().sleep(task_health::align_to_tick(INTERVAL));
                 true
             }
-            _ = task_health::idle(own.changed()) => true,
-            Some(id) = calls.next() => !called.remove(&id),
+            _ = task_health::idle(local_changes.changed()) => true,
+            Some(id) = calls.next() => {
+                in_flight.remove(&id);
+                false
+            }
         };
+
         let status = boards.status();
-        let others = || status.members.iter().filter(|member| member.id != status.node);
-        if is_round {
-            let ids: Vec<NodeId> = others().map(|member| member.id).collect();
+        let peers: Vec<_> =
+            status.members.iter().filter(|member| member.id != status.node).collect();
+        if are_all_due {
+            let ids: Vec<NodeId> = peers.iter().map(|peer| peer.id).collect();
             boards.expect(&ids);
             due = ids.into_iter().collect();
         }
-        for member in others() {
-            if !called.contains(&member.id) && due.remove(&member.id) {
-                called.insert(member.id);
-                calls.push(call(&boards, &*transport, member.clone()));
+
+        for peer in peers {
+            if due.contains(&peer.id) && !in_flight.contains(&peer.id) {
+                due.remove(&peer.id);
+                in_flight.insert(peer.id);
+                calls.push(call(&boards, &*transport, peer.clone()));
             }
         }
     }

@@ -103,8 +103,8 @@ pub struct K3sWatch {
 
 impl K3sWatch {
     pub fn new(config: &Config) -> Self {
-        let (is_worker, probe) =
-            (config.boolean("agent"), ReadinessProbe::new(api_address(config)));
+        let is_worker = config.boolean("agent");
+        let probe = ReadinessProbe::new(api_address(config));
         Self {
             is_worker,
             probe,

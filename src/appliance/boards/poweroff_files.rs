@@ -79,10 +79,13 @@ pub fn relay(
 ) -> Option<PoweroffRequest> {
     /// Serializes the tasks of a server that update the file.
     static UPDATE: Mutex<()> = Mutex::new(());
-    let (own, boot) = (run_dir::own()?, boot?);
-    let (_guard, now) = (UPDATE.lock().unwrap_or_else(PoisonError::into_inner), now());
+    let own = run_dir::own()?;
+    let boot = boot?;
+    let _guard = UPDATE.lock().unwrap_or_else(PoisonError::into_inner);
+    let now = now();
     let received = received.into_iter().map(|request| request.shifted(now));
-    let (known, of_root) = (read(own, MERGED), read(run_dir::TURN, MERGED));
+    let known = read(own, MERGED);
+    let of_root = read(run_dir::TURN, MERGED);
     let merged = PoweroffRequest::merged(known.clone(), received.chain(of_root), boot, now);
     if merged != known
         && let Err(error) = write(own, MERGED, merged.as_ref())

@@ -111,13 +111,15 @@ impl PoweroffRequest {
 
     fn with(mut self, other: Self) -> Self {
         if other.deadline < self.deadline {
-            (self.deadline, self.timeout) = (other.deadline, other.timeout);
+            self.deadline = other.deadline;
+            self.timeout = other.timeout;
         }
         for (name, theirs) in other.boards {
             let ours = self.boards.entry(name).or_insert_with(|| theirs.clone());
             ours.is_origin |= theirs.is_origin;
             if ours.stage < theirs.stage {
-                (ours.stage, ours.boot) = (theirs.stage, theirs.boot);
+                ours.stage = theirs.stage;
+                ours.boot = theirs.boot;
             }
         }
         self
@@ -177,7 +179,9 @@ mod tests {
     /// worker. Each board's boot id is its name.
     fn request(stages: [PoweroffStage; 3]) -> PoweroffRequest {
         let board = |(name, stage): (&str, _)| {
-            let (boot, is_worker, is_origin) = (Some(name.to_owned()), name == "w", name == "a");
+            let boot = Some(name.to_owned());
+            let is_worker = name == "w";
+            let is_origin = name == "a";
             (name.to_owned(), PoweroffBoard { boot, is_worker, is_origin, is_down: false, stage })
         };
         let boards = ["a", "b", "w"].into_iter().zip(stages).map(board).collect();

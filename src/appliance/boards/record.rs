@@ -154,8 +154,8 @@ pub async fn swap_both_through<A: ClusterRecord, B: ClusterRecord>(
     first: (i64, &A),
     second: (i64, &B),
 ) -> Result<bool, RecordError> {
-    let (mut request, more) =
-        (swapping(first.0, Some(first.1)), swapping(second.0, Some(second.1)));
+    let mut request = swapping(first.0, Some(first.1));
+    let more = swapping(second.0, Some(second.1));
     request.compare.extend(more.compare);
     request.success.extend(more.success);
     commit(through, request, Some(first.1)).await

@@ -61,7 +61,8 @@ pub struct ReportedBoard {
 impl ReportedBoard {
     /// Creates a member that has just reported, with no sections.
     pub fn new(member: Member, is_own: bool) -> Self {
-        let (silent_for, report) = (Duration::ZERO, Arc::default());
+        let silent_for = Duration::ZERO;
+        let report = Arc::default();
         Self { member, is_own, silent_for, has_reported: true, report }
     }
 
@@ -148,10 +149,13 @@ impl ReportRegistry {
 
     /// Returns every member with its report, sorted by name.
     pub fn all(&self) -> Vec<ReportedBoard> {
-        let (now, status, own) = (self.clock.now(), self.status(), self.own_report());
+        let now = self.clock.now();
+        let status = self.status();
+        let own = self.own_report();
         let others = self.others.borrow();
         let board = |member: &Member| {
-            let (is_own, received) = (member.id == status.node, others.get(&member.id));
+            let is_own = member.id == status.node;
+            let received = others.get(&member.id);
             let report =
                 if is_own { Some(&own) } else { received.and_then(|one| one.report.as_ref()) };
             ReportedBoard {
@@ -247,7 +251,9 @@ mod tests {
     #[test]
     fn delayed_report_is_ignored_but_a_report_from_a_new_run_is_accepted() {
         let clock = Arc::new(ManualClock::new());
-        let (first, second, other) = (boards(1, 7, &clock), boards(2, 8, &clock), NodeId::new(2));
+        let first = boards(1, 7, &clock);
+        let second = boards(2, 8, &clock);
+        let other = NodeId::new(2);
         second.publish(&Fan(1));
         let late = sent(&second);
         second.publish(&Fan(2));
@@ -262,7 +268,8 @@ mod tests {
     #[test]
     fn silence_is_measured_from_the_last_report_or_from_startup() {
         let clock = Arc::new(ManualClock::new());
-        let (first, other) = (boards(1, 7, &clock), NodeId::new(2));
+        let first = boards(1, 7, &clock);
+        let other = NodeId::new(2);
         let seen = || -> Vec<_> {
             first
                 .all()

@@ -85,7 +85,8 @@ impl ArpPacket {
             let (mac, address) = bytes.split_first_chunk::<6>()?;
             Some((MacAddress(*mac), Ipv4Addr::from(*address.first_chunk::<4>()?)))
         };
-        let (sender, target) = (party(parties)?, party(parties.get(10..)?)?);
+        let sender = party(parties)?;
+        let target = party(parties.get(10..)?)?;
         matches!(operation, 1 | 2).then_some(Self { is_reply: *operation == 2, sender, target })
     }
 }
@@ -136,8 +137,8 @@ mod tests {
             (ArpPacket::demand(MAC, ADDRESS), false, true, true),
             (ArpPacket::demand(MAC, OTHER), false, false, false),
         ] {
-            let (packet, mut observed) =
-                (ArpPacket::decode(&packet.encode()).unwrap(), ArpObservations::default());
+            let packet = ArpPacket::decode(&packet.encode()).unwrap();
+            let mut observed = ArpObservations::default();
             packet.note(ADDRESS, &mut observed);
             let found = (
                 observed.claims == [MAC],

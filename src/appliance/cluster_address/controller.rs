@@ -164,7 +164,8 @@ impl<'a> AddressTask<'a> {
 
     /// Runs the election until the daemon is stopping and the address has been released.
     async fn run(mut self) {
-        let (listener, mut waiting) = (listen(), Vec::new());
+        let listener = listen();
+        let mut waiting = Vec::new();
         let mut changes = self.boards.changes();
         loop {
             let view = self.view();
@@ -190,7 +191,9 @@ impl<'a> AddressTask<'a> {
     }
 
     fn view(&self) -> ElectionView {
-        let (now, boards, own) = (self.clock.now(), self.boards, self.node.status().node);
+        let now = self.clock.now();
+        let boards = self.boards;
+        let own = self.node.status().node;
         let is_ready = boards.own::<K3sHealth>().is_some_and(|k3s| k3s.state == K3sState::Ready)
             && !self.node.is_fenced(own)
             && self.k3s_stops.is_none_or(|announced| announced + K3S_STOPPING < now)
@@ -213,21 +216,27 @@ impl<'a> AddressTask<'a> {
     }
 
     async fn step(&mut self, view: &ElectionView) {
-        let (was_holder, before) = (self.election.is_holder(), self.election.report().conflict);
-        let order = self.election.step(self.clock.now(), view);
+        let was_holder = self.election.is_holder();
+        let previous_conflict = self.election.report().conflict;
+
+        let request = self.election.step(self.clock.now(), view);
         if self.election.is_holder() {
             // Publish before the first announcement, so that no server takes the announcement for a
             // withdrawn claim.
             self.boards.publish(self.election.report());
         }
-        let response = self.send_request(&order).await;
+
+        let response = self.send_request(&request).await;
         self.election.handle_response(self.clock.now(), response);
         self.boards.publish(self.election.report());
+
         if was_holder != self.election.is_holder() {
             self.log_move();
         }
-        let (address, conflict) = (self.address, self.election.report().conflict);
-        if let Some(mac) = conflict.filter(|_| conflict != before) {
+        if let Some(mac) = self.election.report().conflict
+            && previous_conflict != Some(mac)
+        {
+            let address = self.address;
             announce!(
                 EventId::ClusterAddressConflict,
                 { fields::ADDRESS } = %address,
@@ -272,7 +281,8 @@ impl<'a> AddressTask<'a> {
     }
 
     fn log_obstacle(&mut self) {
-        let (now, address) = (self.clock.now(), self.address);
+        let now = self.clock.now();
+        let address = self.address;
         let obstacle = self.election.report().obstacle.as_ref();
         // A missing network link affects more than the address, and is logged elsewhere.
         let Some(obstacle) = obstacle.filter(|it| !matches!(it, AddressObstacle::NoCarrier(_)))

@@ -272,8 +272,9 @@ impl AddressElection {
         if !self.is_holder() {
             self.role = self.next_role(now, view);
         } else if let Some(reason) = self.reason_to_give_up(now, view) {
-            (self.role, self.release_reason, self.outranked_since) =
-                (Role::Standby, Some(reason), None);
+            self.role = Role::Standby;
+            self.release_reason = Some(reason);
+            self.outranked_since = None;
         }
         let want = if self.is_holder() { DesiredState::Hold } else { DesiredState::Release };
         if want == DesiredState::Hold {
@@ -286,7 +287,8 @@ impl AddressElection {
     /// Processes the unit's response to the last request, or the error that prevented one.
     pub fn handle_response(&mut self, now: Instant, response: Result<UnitResponse, String>) {
         if response.is_ok() && !self.is_holder() {
-            (self.renewed, self.report.holds) = (None, false);
+            self.renewed = None;
+            self.report.holds = false;
         }
         let (link, observed) = match response {
             Ok(UnitResponse { link, observed }) => (link, observed),
@@ -299,7 +301,8 @@ impl AddressElection {
             Err(AddressObstacle::Own(_)) => self.report.macs.clear(),
             Err(_) => {}
         }
-        (self.link, self.report.obstacle) = (link.clone().ok(), link.err());
+        self.link = link.clone().ok();
+        self.report.obstacle = link.err();
         for mac in observed.claims {
             if self.claims.len() < CLAIMS_MAX || self.claims.contains_key(&mac) {
                 let new = Claim { first: now, last: now, unknown_since: now };
@@ -336,7 +339,9 @@ impl AddressElection {
         }
         self.claims.retain(|_, claim| is_within(now, Some(claim.last), SILENCE));
         for (_, claim) in self.claims.iter_mut().filter(|(mac, _)| view.is_server(**mac)) {
-            (self.served, self.released, claim.unknown_since) = (Some(now), None, claim.last);
+            self.served = Some(now);
+            self.released = None;
+            claim.unknown_since = claim.last;
         }
         // A server's first claim may arrive before its first report, especially after startup.
         let knows_all = view.others.iter().all(|other| other.silent_for < Duration::MAX);
@@ -359,28 +364,49 @@ impl AddressElection {
 
     fn reason_to_give_up(&mut self, now: Instant, view: &ElectionView) -> Option<ReleaseReason> {
         let fitness = self.report.fitness;
-        let Some(link) = self.link.as_ref().filter(|_| fitness != HolderFitness::Unfit) else {
-            return Some(
-                self.report.obstacle.clone().map_or(ReleaseReason::Stops, ReleaseReason::Obstacle),
-            );
+        let local_mac = match &self.link {
+            Some(link) if fitness != HolderFitness::Unfit => link.mac,
+            _ => {
+                let obstacle = self.report.obstacle.clone();
+                return Some(obstacle.map_or(ReleaseReason::Stops, ReleaseReason::Obstacle));
+            }
         };
-        let is_outranked = view.near().any(|other| fitness < other.report.fitness);
-        self.outranked_since = is_outranked.then(|| self.outranked_since.unwrap_or(now));
+
+        let is_outranked = view.near().any(|other| other.report.fitness > fitness);
+        if is_outranked {
+            self.outranked_since.get_or_insert(now);
+        } else {
+            self.outranked_since = None;
+        }
+
         // Servers notice the loss of the majority at different moments.
         let is_early =
             view.fitness == HolderFitness::Ready && is_within(now, self.outranked_since, SILENCE);
-        if is_outranked && !is_early || self.has_better_candidate(now) {
+        if (is_outranked && !is_early) || self.has_better_candidate(now) {
             return Some(ReleaseReason::BetterCandidate);
         }
-        // A single packet from another device, such as a Wi-Fi repeater's proxy ARP reply, must not
-        // move the address.
-        let grace_period = |mac: MacAddress| match (mac < link.mac, view.is_server(mac)) {
-            (true, true) => Duration::ZERO,
-            (true, false) => REPEAT,
-            (false, _) => CONTEST,
-        };
-        let wins = |(mac, claim): &(&MacAddress, &Claim)| grace_period(**mac) <= claim.length();
-        self.claims.iter().find(wins).map(|(mac, _)| ReleaseReason::Claimed(*mac))
+
+        self.winning_claimant(local_mac, view).map(ReleaseReason::Claimed)
+    }
+
+    /// Returns a device that has claimed the address for long enough to take it from this server.
+    fn winning_claimant(&self, local_mac: MacAddress, view: &ElectionView) -> Option<MacAddress> {
+        for (&mac, claim) in &self.claims {
+            let grace_period = if mac >= local_mac {
+                CONTEST
+            } else if view.is_server(mac) {
+                Duration::ZERO
+            } else {
+                // A single packet from another device, such as a Wi-Fi repeater's proxy ARP reply,
+                // must not move the address.
+                REPEAT
+            };
+
+            if claim.length() >= grace_period {
+                return Some(mac);
+            }
+        }
+        None
     }
 
     /// Returns the next role of a server that is not the holder.
@@ -447,7 +473,8 @@ mod tests {
 
     #[test]
     fn claim_by_a_server_that_stops_reporting_its_mac_is_a_conflict_only_if_it_continues() {
-        let (mut election, start) = (AddressElection::new([10, 0, 0, 50].into()), Instant::now());
+        let mut election = AddressElection::new([10, 0, 0, 50].into());
+        let start = Instant::now();
         let mut conflict = |second, macs: &[MacAddress], claims: &[MacAddress]| {
             let now = start + Duration::from_secs(second);
             let report =

@@ -43,7 +43,8 @@ pub(super) fn delete() -> io::Result<()> {
 /// Adds or renews the address for its [`LIFETIME`]. The address is marked as deprecated from the
 /// start.
 pub(super) fn renew(address: Ipv4Addr) -> io::Result<()> {
-    let (mut message, mut life) = (on_interface(address, create()?), CacheInfo::default());
+    let mut message = on_interface(address, create()?);
+    let mut life = CacheInfo::default();
     life.ifa_valid = u32::try_from(LIFETIME.as_secs()).map_err(io::Error::other)?;
     message.attributes.push(AddressAttribute::CacheInfo(life));
     request(RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)

@@ -66,37 +66,66 @@ fn choose(
 /// Inspects the current interfaces, and returns the one to use for `address` or the reason why
 /// there is none.
 pub(super) fn find(address: Ipv4Addr) -> io::Result<Result<ArpInterface, AddressObstacle>> {
-    let counts = |one: &InterfaceAddress| {
-        one.interface_name != INTERFACE && !one.flags.contains(InterfaceFlags::IFF_LOOPBACK)
+    let entries: Vec<InterfaceAddress> = getifaddrs()?.filter(is_candidate).collect();
+    Ok(find_among(address, &entries))
+}
+
+/// Returns whether `entry` is neither of loopback nor of the cluster address's own interface.
+fn is_candidate(entry: &InterfaceAddress) -> bool {
+    entry.interface_name != INTERFACE && !entry.flags.contains(InterfaceFlags::IFF_LOOPBACK)
+}
+
+/// Chooses among the `entries` of getifaddrs(3), which has one for each IP or hardware address.
+fn find_among(
+    address: Ipv4Addr,
+    entries: &[InterfaceAddress],
+) -> Result<ArpInterface, AddressObstacle> {
+    let host_addresses: Vec<_> =
+        entries.iter().filter_map(|entry| host_address(entry, entries)).collect();
+    let (chosen, link) = choose(address, &host_addresses)?;
+
+    let gateway = gateway(&chosen.interface);
+    if gateway == Some(address) {
+        return Err(AddressObstacle::Gateway);
+    }
+
+    let Some(hardware) = hardware_of(&chosen.interface, entries) else {
+        return Err(AddressObstacle::NoArp(chosen.interface.clone()));
     };
-    let all: Vec<InterfaceAddress> = getifaddrs()?.filter(counts).collect();
-    let hardware = |one: &InterfaceAddress| one.address.as_ref()?.as_link_addr().copied();
-    let hardware_of =
-        |name: &str| all.iter().filter(|one| one.interface_name == name).find_map(hardware);
-    let four = |address: Option<SockaddrStorage>| Some(address?.as_sockaddr_in()?.ip());
-    let attachment = |one: &InterfaceAddress| {
-        let (own, mask) = (four(one.address)?, four(one.netmask)?);
-        // An address may have a label, such as `eth0:1`.
-        let interface = one.interface_name.split(':').next()?.to_owned();
-        let has_arp = |hardware: &LinkAddr| {
-            hardware.hatype() == nix::libc::ARPHRD_ETHER
-                && !one.flags.contains(InterfaceFlags::IFF_NOARP)
-        };
-        let mac = hardware_of(&interface).filter(has_arp).and_then(|at| at.addr()).map(MacAddress);
-        let has_carrier = one.flags.contains(InterfaceFlags::IFF_RUNNING);
-        Some(HostAddress { interface, own, mask, mac, has_carrier })
-    };
-    let attachments: Vec<HostAddress> = all.iter().filter_map(attachment).collect();
-    let own_macs = all.iter().filter_map(|one| hardware(one)?.addr()).map(MacAddress).collect();
-    Ok(choose(address, &attachments).and_then(|(chosen, link)| {
-        let interface = &chosen.interface;
-        let gateway = gateway(interface);
-        if gateway == Some(address) {
-            return Err(AddressObstacle::Gateway);
+    let own_macs =
+        entries.iter().filter_map(|entry| as_hardware(entry)?.addr()).map(MacAddress).collect();
+    Ok(ArpInterface { hardware, own: chosen.own, gateway, link, own_macs })
+}
+
+/// Describes `entry` if it is an IPv4 address.
+fn host_address(entry: &InterfaceAddress, entries: &[InterfaceAddress]) -> Option<HostAddress> {
+    let own = as_ipv4(entry.address?)?;
+    let mask = as_ipv4(entry.netmask?)?;
+    // An address may have a label, such as `eth0:1`.
+    let interface = entry.interface_name.split(':').next()?.to_owned();
+
+    let uses_arp = !entry.flags.contains(InterfaceFlags::IFF_NOARP);
+    let mac = match hardware_of(&interface, entries) {
+        Some(hardware) if uses_arp && hardware.hatype() == nix::libc::ARPHRD_ETHER => {
+            hardware.addr().map(MacAddress)
         }
-        let hardware = hardware_of(interface).ok_or(AddressObstacle::NoArp(interface.clone()))?;
-        Ok(ArpInterface { hardware, own: chosen.own, gateway, link, own_macs })
-    }))
+        _ => None,
+    };
+
+    let has_carrier = entry.flags.contains(InterfaceFlags::IFF_RUNNING);
+    Some(HostAddress { interface, own, mask, mac, has_carrier })
+}
+
+fn hardware_of(interface: &str, entries: &[InterfaceAddress]) -> Option<LinkAddr> {
+    entries.iter().filter(|entry| entry.interface_name == interface).find_map(as_hardware)
+}
+
+fn as_hardware(entry: &InterfaceAddress) -> Option<LinkAddr> {
+    entry.address?.as_link_addr().copied()
+}
+
+fn as_ipv4(address: SockaddrStorage) -> Option<Ipv4Addr> {
+    Some(address.as_sockaddr_in()?.ip())
 }
 
 /// Returns a router that is reached through this interface.

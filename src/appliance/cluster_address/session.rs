@@ -55,8 +55,8 @@ impl UnitSession {
 pub async fn probe(address: Ipv4Addr) -> Result<Option<MacAddress>, AddressObstacle> {
     let failed = |error: io::Error| AddressObstacle::Unit(error.to_string());
     let mut session = UnitSession::open(address).await.map_err(failed)?;
-    let (request, mut began) =
-        (UnitRequest { want: DesiredState::Unchanged, send: vec![ArpRequest::Probe] }, None);
+    let request = UnitRequest { want: DesiredState::Unchanged, send: vec![ArpRequest::Probe] };
+    let mut began = None;
     loop {
         let UnitResponse { link, observed } =
             session.send_request(&request).await.map_err(failed)?;

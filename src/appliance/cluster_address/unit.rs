@@ -128,7 +128,8 @@ impl Unit {
 
     fn send(&self, request: ArpRequest) {
         let Some((port, socket)) = &self.wire else { return };
-        let (mac, address) = (port.link.mac, self.address);
+        let mac = port.link.mac;
+        let address = self.address;
         let packet = match request {
             ArpRequest::Probe => Some(ArpPacket::request((mac, Ipv4Addr::UNSPECIFIED), address)),
             ArpRequest::Demand => Some(ArpPacket::demand(mac, address)),

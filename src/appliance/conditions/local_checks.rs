@@ -132,7 +132,8 @@ fn free_space(
     let (free, total) = measurements.free_bytes.zip(measurements.total_bytes)?;
     let limit = (total / 10).min(LOW_SPACE_BYTES);
     (free < if was_active { limit + limit / 4 } else { limit }).then(|| {
-        let (free, total) = (size(free), size(total));
+        let free = size(free);
+        let total = size(total);
         let sentence = format!("The card of {name} is nearly full: {free} of {total} free");
         Finding::new(Kind::CardFull, sentence, remedy)
     })

@@ -5,7 +5,7 @@
 //! containerd add scattered blocks, which distinguish good cards from bad ones. The test files are
 //! unnamed, so nothing is left behind, even after a power cut.
 
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
@@ -85,34 +85,76 @@ pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Vec<DoctorF
     }
 }
 
+/// Returns the latencies of sequential writes, of scattered writes, and of sequential writes beside
+/// a bulk writer.
 fn measure(env: &Env, directory: &Path, length: Duration) -> io::Result<[LatencyStats; 3]> {
-    let mut options = OpenOptions::new();
-    options.write(true).mode(0o600).custom_flags(OFlag::O_TMPFILE.bits());
-    let file = options.open(directory)?;
+    let file = unnamed_file(directory)?;
+    preallocate(&file)?;
+
+    let sequential = timed_series(env, &file, length / 4, sequential_offset)?;
+    let scattered = timed_series(env, &file, length / 4, scattered_offset)?;
+
+    let bulk_file = unnamed_file(directory)?;
+    let contended = beside_writer(env, &bulk_file, length, |number| {
+        timed_write(env, &file, sequential_offset(number))
+    })?;
+
+    Ok([sequential, scattered, LatencyStats::of(contended)])
+}
+
+fn unnamed_file(directory: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).mode(0o600).custom_flags(OFlag::O_TMPFILE.bits()).open(directory)
+}
+
+/// Writes each block of the test once, as the log does: a first write also commits ext4's journal.
+fn preallocate(file: &File) -> io::Result<()> {
     let bytes = (UNITS * UNIT_BYTES).try_into().map_err(io::Error::other)?;
-    fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
-    // Write each block once beforehand, as the log does: a first write also commits ext4's journal.
-    for offset in (0..UNIT_BYTES).step_by(BLOCK_BYTES).chain((1..UNITS).map(|at| at * UNIT_BYTES)) {
+    fallocate(file, FallocateFlags::empty(), 0, bytes)?;
+
+    let first_unit = (0..UNIT_BYTES).step_by(BLOCK_BYTES);
+    for offset in first_unit.chain((1..UNITS).map(scattered_offset)) {
         file.write_all_at(&[0; BLOCK_BYTES], offset)?;
     }
-    sync(&file)?;
-    let write = |offset: u64| {
-        let mut block = [0; BLOCK_BYTES];
-        env.entropy.fill(&mut block);
-        let began = env.clock.now();
-        file.write_all_at(&block, offset)?;
-        sync(&file)?;
-        Ok(env.clock.now() - began)
-    };
-    let series = |offset: &dyn Fn(u64) -> u64| {
-        let end = env.clock.now() + length / 4;
-        let numbers = (0..WRITES_MAX).take_while(|number| *number == 0 || env.clock.now() < end);
-        numbers.map(|number| write(offset(number))).collect::<io::Result<_>>().map(LatencyStats::of)
-    };
-    let in_order = |at| at % WRITES_MAX * BLOCK_BYTES as u64;
-    let quiet = (series(&in_order)?, series(&|at| at % UNITS * UNIT_BYTES)?);
-    let beside = beside_writer(env, &options.open(directory)?, length, |at| write(in_order(at)))?;
-    Ok([quiet.0, quiet.1, LatencyStats::of(beside)])
+    sync(file)
+}
+
+const fn sequential_offset(write_number: u64) -> u64 {
+    write_number % WRITES_MAX * BLOCK_BYTES as u64
+}
+
+const fn scattered_offset(write_number: u64) -> u64 {
+    write_number % UNITS * UNIT_BYTES
+}
+
+/// Measures writes for `length`. It makes at least one, and at most [`WRITES_MAX`].
+fn timed_series(
+    env: &Env,
+    file: &File,
+    length: Duration,
+    offset_of: fn(u64) -> u64,
+) -> io::Result<LatencyStats> {
+    let end = env.clock.now() + length;
+    let mut latencies = Vec::new();
+
+    for number in 0..WRITES_MAX {
+        latencies.push(timed_write(env, file, offset_of(number))?);
+        if env.clock.now() >= end {
+            break;
+        }
+    }
+
+    Ok(LatencyStats::of(latencies))
+}
+
+/// Returns the time that it takes to write and sync one random block.
+fn timed_write(env: &Env, file: &File, offset: u64) -> io::Result<Duration> {
+    let mut block = [0; BLOCK_BYTES];
+    env.entropy.fill(&mut block);
+
+    let began = env.clock.now();
+    file.write_all_at(&block, offset)?;
+    sync(file)?;
+    Ok(env.clock.now() - began)
 }
 
 fn ms(time: Duration) -> String {
@@ -121,7 +163,8 @@ fn ms(time: Duration) -> String {
 
 /// Reports the latency beside a writer as information only. The card settings are checked directly.
 fn shared(LatencyStats { count, median, slowest, .. }: LatencyStats) -> DoctorFinding {
-    let (median, slowest) = (ms(median), ms(slowest));
+    let median = ms(median);
+    let slowest = ms(slowest);
     let found = format!("{count} fsyncs beside a writer: median {median} ms, slowest {slowest} ms");
     DoctorFinding::new("shared card", TestResult::Info, found)
 }

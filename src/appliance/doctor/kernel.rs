@@ -49,29 +49,54 @@ pub(super) fn release(root: &Path) -> String {
 /// file.
 pub(super) fn features(root: &Path) -> DoctorFinding {
     let release = release(root);
-    let (modules, options) = (modules(root, &release), options(root, &release));
+    let modules = modules(root, &release);
+    let options = options(root, &release);
     if modules.is_none() && options.is_none() {
         let found = format!("cannot find the modules or the configuration of kernel {release}");
         return DoctorFinding::new("kernel", TestResult::Untested, found);
     }
-    let (modules, options) = (modules.unwrap_or_default(), options.unwrap_or_default());
-    let lacks = |(module, option): &(&str, &str)| {
-        let built_in = format!("CONFIG_{option}=y");
-        !modules.contains(*module)
-            && !root.join("sys/module").join(module).exists()
-            && !options.lines().any(|line| line == built_in)
-    };
-    let filter = FILTERS.into_iter().find(|pair| !pair.iter().any(lacks)).unwrap_or(FILTERS[0]);
-    let needed = FEATURES.into_iter().chain(filter);
-    let missing: Vec<_> = needed.filter(lacks).map(|(module, _)| module).collect();
+
+    let kernel =
+        Kernel { root, modules: modules.unwrap_or_default(), options: options.unwrap_or_default() };
+    let complete_filter = FILTERS.into_iter().find(|filter| kernel.missing(filter).is_empty());
+    let filter = complete_filter.unwrap_or(FILTERS[0]);
+
+    let missing = [kernel.missing(&FEATURES), kernel.missing(&filter)].concat();
     if missing.is_empty() {
         let found = format!("has the {} modules that K3s needs", FEATURES.len() + filter.len());
         return DoctorFinding::new("kernel", TestResult::Ok, found);
     }
+
     DoctorFinding::new("kernel", TestResult::Failed, format!("lacks {}", missing.join(", "))).fix(
         "reboot if the kernel was upgraded; otherwise install a kernel that has these \
              modules",
     )
+}
+
+/// The installed modules and the build configuration of the running kernel.
+struct Kernel<'a> {
+    root: &'a Path,
+    modules: BTreeSet<String>,
+    options: String,
+}
+
+impl Kernel<'_> {
+    /// Returns the module names of the `features` that this kernel lacks.
+    fn missing(&self, features: &[(&'static str, &str)]) -> Vec<&'static str> {
+        features
+            .iter()
+            .filter(|(module, option)| !self.has(module, option))
+            .map(|(module, _)| *module)
+            .collect()
+    }
+
+    fn has(&self, module: &str, option: &str) -> bool {
+        let built_in = format!("CONFIG_{option}=y");
+
+        self.modules.contains(module)
+            || self.root.join("sys/module").join(module).exists()
+            || self.options.lines().any(|line| line == built_in)
+    }
 }
 
 fn modules(root: &Path, release: &str) -> Option<BTreeSet<String>> {

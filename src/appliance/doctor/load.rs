@@ -29,30 +29,41 @@ pub(super) fn test(
         let supply = DoctorFinding::new("supply", TestResult::Untested, found);
         return vec![supply, temperature(hardware::temperature(root), "now")];
     };
-    let is_hot = || hardware::temperature(root).is_some_and(|now| THROTTLING_CELSIUS <= now);
-    let (mut had_under_voltage, mut celsius) = (false, hardware::temperature(root));
-    let is_loaded = !supply.has_undervoltage() && !is_hot();
-    if is_loaded {
-        let end = env.clock.now() + length;
-        under_load(|| {
-            while !had_under_voltage && !is_hot() && env.clock.now() < end {
-                thread::sleep(SAMPLE);
-                had_under_voltage = alarm.is_raised() == Some(true);
-            }
-            celsius = hardware::temperature(root);
-        });
+
+    if supply.has_undervoltage() || is_hot(root) {
+        let supply = supply_finding(supply.has_undervoltage(), supply.sentence());
+        return vec![supply, temperature(hardware::temperature(root), "now")];
     }
-    let found = match (had_under_voltage, is_loaded) {
-        (true, _) => "UNDER-VOLTAGE with all cores busy".to_owned(),
-        (false, true) => format!("held with all cores busy; {}", supply.sentence()),
-        (false, false) => supply.sentence(),
+
+    let end = env.clock.now() + length;
+    let mut had_under_voltage = false;
+    let mut celsius = None;
+    under_load(|| {
+        while !had_under_voltage && !is_hot(root) && env.clock.now() < end {
+            thread::sleep(SAMPLE);
+            had_under_voltage = alarm.is_raised() == Some(true);
+        }
+        celsius = hardware::temperature(root);
+    });
+
+    let found = if had_under_voltage {
+        "UNDER-VOLTAGE with all cores busy".to_owned()
+    } else {
+        format!("held with all cores busy; {}", supply.sentence())
     };
-    let supply = if had_under_voltage || supply.has_undervoltage() {
+    vec![supply_finding(had_under_voltage, found), temperature(celsius, "with all cores busy")]
+}
+
+fn is_hot(root: &Path) -> bool {
+    hardware::temperature(root).is_some_and(|celsius| celsius >= THROTTLING_CELSIUS)
+}
+
+fn supply_finding(had_under_voltage: bool, found: String) -> DoctorFinding {
+    if had_under_voltage {
         DoctorFinding::new("supply", TestResult::Failed, found).fix(REMEDY)
     } else {
         DoctorFinding::new("supply", TestResult::Ok, found)
-    };
-    vec![supply, temperature(celsius, if is_loaded { "with all cores busy" } else { "now" })]
+    }
 }
 
 fn under_load(watch: impl FnOnce()) {

@@ -61,7 +61,8 @@ pub fn run(
         ("kernel log", Duration::ZERO, |_, _, _| vec![kernel_log()]),
     ];
     for (test, length, step) in steps {
-        let (env, directory) = (env.clone(), PathBuf::from(directory));
+        let env = env.clone();
+        let directory = PathBuf::from(directory);
         let found = within(test, length + GRACE, move || step(&env, &directory, length));
         // The card settings do not apply to a worker, which has no datastore.
         let applies = |finding: &DoctorFinding| !is_worker || finding.test != sharing::SETTINGS;
@@ -87,34 +88,47 @@ fn within(
 /// Returns the findings that only require reading system files.
 fn describe(root: &Path, directory: &Path) -> Vec<DoctorFinding> {
     let board = hardware::inspect(root, directory);
-    let info = |test, found: String| DoctorFinding::new(test, TestResult::Info, found);
-    let k3s = program::version().map_or("no K3s".to_owned(), |version| format!("K3s {version}"));
     let model = board.model.as_deref().unwrap_or("unknown model");
-    let memory = hardware::memory_bytes(root).unwrap_or_default() >> 20;
-    let os = fs::read_to_string(root.join("etc/os-release")).unwrap_or_default();
-    let os = os.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
-    let os = os.unwrap_or("unknown system").trim_matches('"');
-    let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).ok().flatten();
-    let (release, page) = (kernel::release(root), page.unwrap_or_default() >> 10);
-    let memory_fix = board.missing.iter().find(|missing| missing.is_memory_controller());
+    let memory_mib = hardware::memory_bytes(root).unwrap_or_default() >> 20;
+    let k3s = program::version().map_or("no K3s".to_owned(), |version| format!("K3s {version}"));
+    let (of_memory, of_card): (Vec<_>, Vec<_>) =
+        board.missing.iter().partition(|missing| missing.is_memory_controller());
+
     let mut findings = vec![
         info("programs", format!("k3s-server {}, {k3s}", env!("CARGO_PKG_VERSION"))),
-        info("board", format!("{model}, {}, {memory} MiB", std::env::consts::ARCH)),
-        info("system", format!("{os}, Linux {release}, pages of {page} KiB")),
+        info("board", format!("{model}, {}, {memory_mib} MiB", std::env::consts::ARCH)),
+        info("system", operating_system(root)),
         info("card", storage(&board)),
         kernel::features(root),
-        kernel::cgroups(root, memory_fix.map(|missing| missing.fix.as_str())),
+        kernel::cgroups(root, of_memory.first().map(|missing| missing.fix.as_str())),
     ];
-    let others = board.missing.iter().filter(|missing| !missing.is_memory_controller());
-    findings.extend(others.map(|missing| {
+
+    for missing in of_card {
         let is_needed = missing.weight == hardware::Importance::Needed;
         let result = if is_needed { TestResult::Failed } else { TestResult::Warning };
-        DoctorFinding::new("card", result, &missing.what).fix(&missing.fix)
-    }));
+        findings.push(DoctorFinding::new("card", result, &missing.what).fix(&missing.fix));
+    }
+
     findings.extend(memory::reserve(root));
     findings.extend(sharing::settings(root, &board, sharing::is_realtime()));
     findings.extend(sharing::unconfined_priority());
     findings
+}
+
+fn info(test: &'static str, found: String) -> DoctorFinding {
+    DoctorFinding::new(test, TestResult::Info, found)
+}
+
+/// Describes the distribution, the kernel and its page size.
+fn operating_system(root: &Path) -> String {
+    let os_release = fs::read_to_string(root.join("etc/os-release")).unwrap_or_default();
+    let quoted_name = os_release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    let name = quoted_name.unwrap_or("unknown system").trim_matches('"');
+
+    let page_bytes = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).ok().flatten();
+    let page_kib = page_bytes.unwrap_or_default() >> 10;
+
+    format!("{name}, Linux {}, pages of {page_kib} KiB", kernel::release(root))
 }
 
 /// Describes the storage. Omits the card's serial number, and the mount source, which may name a

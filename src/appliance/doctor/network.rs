@@ -45,7 +45,8 @@ fn send_through_a_bridge() -> io::Result<()> {
     let node = enter_new_namespace()?;
     ip("link add cni0 type bridge")?;
     ip("link set cni0 up")?;
-    let (sender, receiver) = (pod(&node, 0)?, pod(&node, 1)?);
+    let sender = pod(&node, 0)?;
+    let receiver = pod(&node, 1)?;
     receiver.set_read_timeout(Some(TRY))?;
     let arrives = |_| {
         let sent = receiver.local_addr().and_then(|to| sender.send_to(b"doctor", to));
@@ -59,7 +60,8 @@ fn send_through_a_bridge() -> io::Result<()> {
 
 /// Returns a socket in a new namespace whose veth is attached to the node's bridge.
 fn pod(node: &File, number: usize) -> io::Result<UdpSocket> {
-    let (own, address) = (enter_new_namespace()?, ADDRESSES[number]);
+    let own = enter_new_namespace()?;
+    let address = ADDRESSES[number];
     let of_node = format!("/proc/{}/fd/{}", std::process::id(), node.as_raw_fd());
     ip(&format!("link add eth0 type veth peer name veth{number} netns {of_node}"))?;
     setns(node, CloneFlags::CLONE_NEWNET)?;

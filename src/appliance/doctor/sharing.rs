@@ -159,7 +159,9 @@ mod tests {
     use super::*;
 
     fn board(medium: Medium, option: &str) -> BoardHardware {
-        let (device, name, identity) = ("mmcblk0".to_owned(), None, None);
+        let device = "mmcblk0".to_owned();
+        let name = None;
+        let identity = None;
         let card = Card { device, medium, name, identity, bytes: None, used: None, spare: None };
         let mount = Mount { options: vec![option.to_owned()], ..Mount::default() };
         BoardHardware { card: Some(card), mount: Some(mount), ..BoardHardware::default() }

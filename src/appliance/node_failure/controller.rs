@@ -84,7 +84,8 @@ pub struct NodeFailureController {
 impl NodeFailureController {
     /// Creates the controller, and publishes its first report.
     pub fn new(node: raft::Node, boards: ReportRegistry) -> Self {
-        let (store, directory) = (FailoverWriter(node.clone()), run_dir::of_handover());
+        let store = FailoverWriter(node.clone());
+        let directory = run_dir::of_handover();
         let controller = Self { node, store, boards, prober: Arc::default(), directory };
         controller.report(BTreeSet::new());
         controller
@@ -154,7 +155,8 @@ impl NodeFailureController {
     }
 
     async fn watch(&self) {
-        let (mut detector, clock) = (FailureDetector::default(), &*self.node.env().clock);
+        let mut detector = FailureDetector::default();
+        let clock = &*self.node.env().clock;
         // Catch up first, so that the leases of the previous K3s run are seen before the next run
         // starts.
         while self.node.catch_up(self.store.deadline()).await.is_err() {
@@ -183,40 +185,23 @@ impl NodeFailureController {
         if poweroff_files::is_powering_off() {
             return None;
         }
+
         let StoredObjects { leases, nodes, fence } = self.stored().await?;
-        let run = self.directory.as_deref().map_or(Ok(String::new()), runs::current).ok()?;
-        let boards = self.boards.all();
-        let servers = boards.iter().map(|board| self.with_reachability(server(board)));
-        let mut servers = join_all(servers).await;
-        let results = self.prober.set_targets(probe_targets(&nodes, &servers));
-        let probed = |node: &str| results.get(node).copied().unwrap_or_default();
-        for server in servers.iter_mut().filter(|server| !server.has_reported) {
-            server.reachability = probed(server.node());
-        }
-        let workers = RolloutView::of(&boards).boards.into_iter().filter_map(|board| board.state);
-        let leaving: Vec<_> =
-            workers.filter(|it| it.is_shutting_down).filter_map(|it| it.facts.node).collect();
-        let status = |(node, kubelet): &(NodeObject, i64)| {
-            let name = node.metadata.name.clone();
-            let (reachability, is_shutting_down) = match server_of(&servers, &name) {
-                Some(server) => (
-                    server.reachability.unless_responding(probed(&name)),
-                    server.report.as_ref().is_some_and(|it| it.is_shutting_down),
-                ),
-                None => (probed(&name), leaving.iter().any(|it| it.as_str() == name)),
-            };
-            (
-                name,
-                ObservedNode {
-                    kubelet: *kubelet,
-                    mark: mark_of(node),
-                    reachability,
-                    is_shutting_down,
-                },
-            )
+        let run = match &self.directory {
+            Some(directory) => runs::current(directory).ok()?,
+            None => String::new(),
         };
-        let (leads, nodes) =
-            (self.node.status().role == Role::Leader, nodes.iter().map(status).collect());
+
+        let reports = self.boards.all();
+        let mut servers =
+            join_all(reports.iter().map(|report| self.with_reachability(server(report)))).await;
+        let probes = self.prober.set_targets(probe_targets(&nodes, &servers));
+        for server in servers.iter_mut().filter(|server| !server.has_reported) {
+            server.reachability = probes.get(server.node()).copied().unwrap_or_default();
+        }
+
+        let nodes = observed_nodes(&nodes, &servers, &probes, &reports);
+        let leads = self.node.status().role == Role::Leader;
         Some(ClusterObservation { leads, servers, nodes, leases, fence, run })
     }
 
@@ -282,21 +267,69 @@ fn probe_targets(
     nodes: &[(NodeObject, i64)],
     servers: &[MemberState],
 ) -> BTreeMap<String, ProbeTarget> {
-    // An address that several Nodes share, such as that of their router, identifies no board.
-    let is_unique = |address: &IpAddr| {
-        nodes.iter().filter(|(node, _)| node.addresses().contains(address)).count() == 1
-    };
-    let target = |(node, kubelet): &(NodeObject, i64)| {
-        let (server, primary) = (server_of(servers, &node.metadata.name), node.address()?);
+    let mut targets = BTreeMap::new();
+    if !has_k3s(servers) {
+        return targets;
+    }
+
+    for (node, kubelet) in nodes {
+        let server = server_of(servers, &node.metadata.name);
         if server.is_some_and(|server| server.is_reporting) {
-            return None;
+            continue;
         }
-        let others = node.addresses().into_iter().filter(|it| *it != primary && is_unique(it));
+
+        let Some(primary) = node.address() else { continue };
+        let others = node
+            .addresses()
+            .into_iter()
+            .filter(|address| *address != primary && is_unique(*address, nodes));
         let addresses = [primary].into_iter().chain(others).collect();
+
         let target = ProbeTarget { addresses, kubelet: *kubelet, is_server: server.is_some() };
-        Some((node.metadata.name.clone(), target))
-    };
-    nodes.iter().filter(|_| has_k3s(servers)).filter_map(target).collect()
+        targets.insert(node.metadata.name.clone(), target);
+    }
+
+    targets
+}
+
+/// Returns whether only one Node has `address`. An address that several Nodes share, such as that
+/// of their router, identifies no board.
+fn is_unique(address: IpAddr, nodes: &[(NodeObject, i64)]) -> bool {
+    nodes.iter().filter(|(node, _)| node.addresses().contains(&address)).count() == 1
+}
+
+/// Combines each stored Node with the result of its probe and with the report of its board.
+fn observed_nodes(
+    nodes: &[(NodeObject, i64)],
+    servers: &[MemberState],
+    probes: &BTreeMap<String, Reachability>,
+    reports: &[ReportedBoard],
+) -> BTreeMap<String, ObservedNode> {
+    let states = RolloutView::of(reports).boards.into_iter().filter_map(|board| board.state);
+    let shutting_down: Vec<_> = states
+        .filter(|state| state.is_shutting_down)
+        .filter_map(|state| state.facts.node)
+        .collect();
+    let mut observed_nodes = BTreeMap::new();
+
+    for (node, kubelet) in nodes {
+        let name = &node.metadata.name;
+        let mut observed = ObservedNode {
+            kubelet: *kubelet,
+            mark: mark_of(node),
+            reachability: probes.get(name).copied().unwrap_or_default(),
+            is_shutting_down: shutting_down.iter().any(|it| it.as_str() == name),
+        };
+
+        if let Some(server) = server_of(servers, name) {
+            observed.reachability = server.reachability.unless_responding(observed.reachability);
+            observed.is_shutting_down =
+                server.report.as_ref().is_some_and(|report| report.is_shutting_down);
+        }
+        observed_nodes.insert(name.clone(), observed);
+    }
+
+    observed_nodes
 }
 
 fn stored(view: &ReadTxn, own: NodeId) -> Result<StoredObjects, StoreError> {

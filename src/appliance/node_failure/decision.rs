@@ -151,6 +151,35 @@ impl ClusterObservation {
         self.all_policies(|policy| !policy.sets_tolerations)
     }
 
+    /// Returns whether this server reaches enough of the cluster to conclude that a board is down.
+    fn is_connected(&self) -> bool {
+        let voters: Vec<_> = self.servers.iter().filter(|server| server.is_voter).collect();
+        let reporting = voters.iter().filter(|voter| voter.is_reporting).count();
+        if reporting < majority(voters.len()) {
+            return false;
+        }
+
+        // A single server is its own quorum even when its cable is out, so it needs another Node to
+        // respond.
+        let local_node = self.own().map(MemberState::node);
+        voters.len() > 1 || self.responding_nodes().any(|node| Some(node) != local_node)
+    }
+
+    fn responding_nodes(&self) -> impl Iterator<Item = &str> {
+        self.nodes
+            .iter()
+            .filter(|(_, status)| status.reachability == Reachability::Responding)
+            .map(|(node, _)| node.as_str())
+    }
+
+    /// Returns whether every other server that is reporting has confirmed that `node` is down.
+    fn is_confirmed_down_by_peers(&self, node: &str) -> bool {
+        self.servers
+            .iter()
+            .filter(|server| !server.is_own && server.is_reporting)
+            .all(|peer| peer.report.as_ref().is_some_and(|report| report.down.contains(node)))
+    }
+
     fn own(&self) -> Option<&MemberState> {
         self.servers.iter().find(|server| server.is_own)
     }
@@ -270,7 +299,8 @@ impl FailureDetector {
         now: Instant,
         observation: &ClusterObservation,
     ) -> Vec<FailoverAction> {
-        self.record(now, observation);
+        self.record_leases(now, observation);
+        self.record_reachability(now, observation);
         let mut actions = Vec::new();
         if let Some((fence, _)) = self.fence.as_ref().filter(|(_, run)| *run != observation.run) {
             actions.push(FailoverAction::Lift { fence: *fence });
@@ -304,40 +334,50 @@ impl FailureDetector {
         self.nodes_down.0.values().any(|(_, since)| now < *since + DELETE_AFTER)
     }
 
-    fn record(&mut self, now: Instant, observation: &ClusterObservation) {
-        let ClusterObservation { servers, nodes, run, .. } = observation;
-        let leases = || observation.leases.iter().map(|(name, lease)| (name.clone(), lease));
-        self.renewed.record(leases().map(|(name, lease)| (name, lease.revision)), &now);
-        self.holders.record(leases().map(|(name, lease)| (name, lease.holder.clone())), run);
-        let before = self.fence.take().filter(|(fence, _)| Some(*fence) == observation.fence);
-        self.fence = before.or_else(|| Some((observation.fence?, run.clone())));
+    /// Records when each lease was last renewed, and in which run of the local K3s its holder and
+    /// the fence last changed.
+    fn record_leases(&mut self, now: Instant, observation: &ClusterObservation) {
+        let ClusterObservation { leases, fence, run, .. } = observation;
+        self.renewed
+            .record(leases.iter().map(|(name, lease)| (name.clone(), lease.revision)), &now);
+        self.holders
+            .record(leases.iter().map(|(name, lease)| (name.clone(), lease.holder.clone())), run);
 
-        let voters = || servers.iter().filter(|server| server.is_voter);
-        let has_quorum =
-            majority(voters().count()) <= voters().filter(|it| it.is_reporting).count();
-        // A single server is its own quorum even when its cable is out, so it needs another Node to
-        // respond.
-        let own_node = observation.own().map(MemberState::node);
-        let responding =
-            || nodes.iter().filter(|(_, status)| status.reachability == Reachability::Responding);
-        let is_connected = has_quorum
-            && (1 < voters().count() || responding().any(|(node, _)| Some(&**node) != own_node));
-        let down = servers
-            .iter()
-            .filter(|server| is_connected && server.reachability == Reachability::Down);
-        self.servers_down.record(down.map(|server| (server.name.clone(), server.id)), &now);
-        let down = nodes
-            .iter()
-            .filter(|(_, status)| is_connected && status.reachability == Reachability::Down);
-        self.nodes_down.record(down.map(|(node, status)| (node.clone(), status.kubelet)), &now);
-        if is_connected {
-            self.had_quorum = Some(now);
-            self.seen.extend(responding().map(|(node, _)| node.clone()));
-        } else if self.had_quorum.is_some_and(|at| at + BLACKOUT <= now) {
-            self.seen.clear();
+        let known_fence = self.fence.as_ref().map(|(fence, _)| *fence);
+        if known_fence != *fence {
+            self.fence = fence.map(|fence| (fence, run.clone()));
         }
     }
 
+    /// Records since when each server and each Node has been down. Nothing counts as down while
+    /// this server may be the one that is cut off.
+    fn record_reachability(&mut self, now: Instant, observation: &ClusterObservation) {
+        if !observation.is_connected() {
+            self.servers_down.0.clear();
+            self.nodes_down.0.clear();
+            if self.had_quorum.is_some_and(|at| now >= at + BLACKOUT) {
+                self.seen.clear();
+            }
+            return;
+        }
+
+        let servers_down =
+            observation.servers.iter().filter(|server| server.reachability == Reachability::Down);
+        self.servers_down.record(servers_down.map(|server| (server.name.clone(), server.id)), &now);
+
+        let nodes_down = observation
+            .nodes
+            .iter()
+            .filter(|(_, status)| status.reachability == Reachability::Down);
+        self.nodes_down
+            .record(nodes_down.map(|(node, status)| (node.clone(), status.kubelet)), &now);
+
+        self.had_quorum = Some(now);
+        self.seen.extend(observation.responding_nodes().map(str::to_owned));
+    }
+
+    /// Releases the stale leases of `server` if it is lost, or if an earlier run of the local K3s
+    /// acquired them. A lost server is also fenced.
     fn release(
         &self,
         now: Instant,
@@ -346,16 +386,25 @@ impl FailureDetector {
     ) -> Option<FailoverAction> {
         let is_lost =
             observation.leads && self.servers_down.has_lasted(&server.name, CONFIRM_AFTER, now);
-        let is_due = |(name, _): &(String, i64)| {
-            let has_ended =
-                server.is_own && self.holders.of(name).is_some_and(|run| *run != observation.run);
-            self.renewed.has_lasted(name, LEASE_STALE_AFTER, now) && (is_lost || has_ended)
-        };
-        let leases: Vec<_> = observation.held_by(server).filter(is_due).collect();
-        let (board, fence) = (server.name.clone(), is_lost.then_some(server.id));
-        (!leases.is_empty()).then_some(FailoverAction::Release { board, leases, fence })
+
+        let mut leases = Vec::new();
+        for (name, revision) in observation.held_by(server) {
+            let is_stale = self.renewed.has_lasted(&name, LEASE_STALE_AFTER, now);
+            let is_of_earlier_run =
+                server.is_own && self.holders.of(&name).is_some_and(|run| *run != observation.run);
+            if is_stale && (is_lost || is_of_earlier_run) {
+                leases.push((name, revision));
+            }
+        }
+        if leases.is_empty() {
+            return None;
+        }
+
+        let fence = if is_lost { Some(server.id) } else { None };
+        Some(FailoverAction::Release { board: server.name.clone(), leases, fence })
     }
 
+    /// Decides whether to taint `node`, to remove its taint, or to evict its pods.
     fn decide_node(
         &self,
         now: Instant,
@@ -363,40 +412,45 @@ impl FailureDetector {
         node: &str,
         status: &ObservedNode,
     ) -> Option<FailoverAction> {
-        let current = status.mark.filter(|(_, at)| *at == status.kubelet).map(|(mark, _)| mark);
-        let agrees = |server: &MemberState| {
-            let has_confirmed =
-                server.report.as_ref().is_some_and(|report| report.down.contains(node));
-            server.is_own || !server.is_reporting || has_confirmed
+        // A taint is outdated once the kubelet has renewed its lease again.
+        let current_taint = match status.mark {
+            Some((reason, kubelet)) if kubelet == status.kubelet => Some(reason),
+            _ => None,
         };
         let is_down = self.nodes_down.has_lasted(node, CONFIRM_AFTER, now)
-            && observation.servers.iter().all(agrees);
-        let mark = |mark| Some(FailoverAction::mark(node, status, mark));
-        if !observation.all_policies(|policy| policy.marks_boards)
-            || !(is_down || status.is_shutting_down)
-        {
-            return mark(None).filter(|_| status.mark.is_some() && current.is_none());
+            && observation.is_confirmed_down_by_peers(node);
+        let needs_taint = observation.all_policies(|policy| policy.marks_boards)
+            && (is_down || status.is_shutting_down);
+
+        if !needs_taint && status.mark.is_some() && current_taint.is_none() {
+            return Some(FailoverAction::mark(node, status, None));
         }
+        if !needs_taint || !observation.leads {
+            return None;
+        }
+
+        // A kubelet that is still running sets its pods to ready again.
+        let must_repeat =
+            status.is_shutting_down && status.reachability == Reachability::Responding;
+        if current_taint.is_none() || must_repeat {
+            let reason =
+                if status.is_shutting_down { TaintReason::ShutDown } else { TaintReason::Off };
+            return Some(FailoverAction::mark(node, status, Some(reason)));
+        }
+
+        if current_taint == Some(TaintReason::Off) && self.may_evict(now, observation, node) {
+            return Some(FailoverAction::Evict { node: node.to_owned(), kubelet: status.kubelet });
+        }
+        None
+    }
+
+    fn may_evict(&self, now: Instant, observation: &ClusterObservation, node: &str) -> bool {
         // Kubernetes also stops evicting when most of its nodes are unreachable.
-        let is_minority = 2 * self.nodes_down.0.len() < observation.nodes.len();
-        match current {
-            _ if !observation.leads => None,
-            // A kubelet that is still running sets its pods to ready again.
-            _ if status.is_shutting_down && status.reachability == Reachability::Responding => {
-                mark(Some(TaintReason::ShutDown))
-            }
-            None => mark(Some(if status.is_shutting_down {
-                TaintReason::ShutDown
-            } else {
-                TaintReason::Off
-            })),
-            Some(TaintReason::Off) if is_minority && self.seen.contains(node) => {
-                let evict =
-                    || FailoverAction::Evict { node: node.to_owned(), kubelet: status.kubelet };
-                self.nodes_down.has_lasted(node, DELETE_AFTER, now).then(evict)
-            }
-            Some(TaintReason::Off | TaintReason::ShutDown) => None,
-        }
+        let is_minority_down = 2 * self.nodes_down.0.len() < observation.nodes.len();
+
+        is_minority_down
+            && self.seen.contains(node)
+            && self.nodes_down.has_lasted(node, DELETE_AFTER, now)
     }
 }
 

@@ -168,8 +168,11 @@ mod tests {
 
     impl Case {
         fn decided(change: fn(&mut Self)) -> (bool, bool) {
-            let (pod, set, nodes) = (read(POD), read(REPLICA_SET), vec![read(WORKER)]);
-            let (deployment, neighbours) = (deployment("RollingUpdate"), BTreeSet::new());
+            let pod = read(POD);
+            let set = read(REPLICA_SET);
+            let nodes = vec![read(WORKER)];
+            let deployment = deployment("RollingUpdate");
+            let neighbours = BTreeSet::new();
             let mut case = Self { pod, set, deployment, volume: VOLUME, nodes, neighbours };
             change(&mut case);
             let set = encoded(&case.set);
@@ -192,12 +195,14 @@ mod tests {
 
         fn claims(&mut self) {
             let files = read::<Pod>(FILES_POD).spec;
-            (self.pod.spec.volumes, self.pod.spec.containers) = (files.volumes, files.containers);
+            self.pod.spec.volumes = files.volumes;
+            self.pod.spec.containers = files.containers;
         }
 
         fn shares(&mut self, replicas: i32) -> &mut PodSpec {
             self.claims();
-            (self.volume, self.set.spec.replicas) = (SHARED_VOLUME, Some(replicas));
+            self.volume = SHARED_VOLUME;
+            self.set.spec.replicas = Some(replicas);
             &mut self.pod.spec
         }
 

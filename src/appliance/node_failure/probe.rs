@@ -77,7 +77,8 @@ impl ProbeState {
         let same_mac = self.mac.iter().filter(|_| !is_server).flat_map(|mac| arp.addresses_of(mac));
         self.aliases = same_mac.filter(|it| !addresses.contains(it)).take(ALIASES_MAX).collect();
         if has_responded {
-            (self.responds_when_up, self.kubelet_at_first_timeout) = (true, None);
+            self.responds_when_up = true;
+            self.kubelet_at_first_timeout = None;
             self.reachability = Reachability::Responding;
             return;
         }
@@ -124,7 +125,8 @@ impl Prober {
             .await;
             if !probed.is_empty() {
                 let arp = std::fs::read_to_string("/proc/net/arp").unwrap_or_default();
-                let (arp, mut states) = (ArpTable::parse(&arp), self.states());
+                let arp = ArpTable::parse(&arp);
+                let mut states = self.states();
                 for ((name, old), has_responded) in probed.iter().zip(results) {
                     let is_same =
                         |it: &&mut ProbeState| it.target.addresses == old.target.addresses;

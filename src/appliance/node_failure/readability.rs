@@ -34,7 +34,8 @@ impl ReportSection for UnreadableObjects {
 /// Checks all Nodes and the first pod. The search for another prefix visits keys of any kind, so it
 /// is made only if the server `has_k3s`.
 pub(super) fn check(view: &ReadTxn, has_k3s: bool) -> Result<UnreadableObjects, StoreError> {
-    let (mut has_nodes, mut is_readable) = (false, true);
+    let mut has_nodes = false;
+    let mut is_readable = true;
     each_stored(view, NodeObject::PREFIX, 0, &mut |node| {
         has_nodes = true;
         is_readable &= NodeObject::read(&node.value).is_some();
@@ -42,16 +43,25 @@ pub(super) fn check(view: &ReadTxn, has_k3s: bool) -> Result<UnreadableObjects, 
     if !is_readable {
         return Ok(UnreadableObjects::Nodes);
     }
-    let is_node = |key: &[u8]| key.windows(NODE_KEYS.len()).any(|part| part == NODE_KEYS);
-    let all_keys = KeyRange::From(Bytes::from_static(b"/"));
-    if !has_nodes && has_k3s && find_stored(view, &all_keys, is_node)?.is_some() {
-        return Ok(UnreadableObjects::OtherPrefix);
+
+    if has_nodes {
+        let first_pod = find_stored(view, &range_of(Pod::PREFIX), |_| true)?;
+        if first_pod.is_some_and(|pod| Pod::read(&pod.value).is_none()) {
+            return Ok(UnreadableObjects::Pods);
+        }
+    } else if has_k3s {
+        let all_keys = KeyRange::From(Bytes::from_static(b"/"));
+        if find_stored(view, &all_keys, is_node_key)?.is_some() {
+            return Ok(UnreadableObjects::OtherPrefix);
+        }
     }
-    let pod = find_stored(view, &range_of(Pod::PREFIX), |_| true)?.filter(|_| has_nodes);
-    Ok(match pod.is_some_and(|pod| Pod::read(&pod.value).is_none()) {
-        true => UnreadableObjects::Pods,
-        false => UnreadableObjects::None,
-    })
+
+    Ok(UnreadableObjects::None)
+}
+
+/// Returns whether `key` is that of a Node, under any prefix.
+fn is_node_key(key: &[u8]) -> bool {
+    key.windows(NODE_KEYS.len()).any(|part| part == NODE_KEYS)
 }
 
 #[cfg(test)]
@@ -66,8 +76,9 @@ mod tests {
     fn objects_in_another_encoding_or_place_are_detected() {
         const JSON: &[u8] = br#"{"kind":"Node"}"#;
         const ENCRYPTED: &[u8] = b"k8s:enc:aescbc:v1:key:xyz";
-        let (node, other, pod) =
-            ("/registry/minions/a", "/registry/minions/b", "/registry/pods/a/b");
+        let node = "/registry/minions/a";
+        let other = "/registry/minions/b";
+        let pod = "/registry/pods/a/b";
         for (rows, expected) in [
             (&[][..], UnreadableObjects::None),
             (&[(node, NODE), (pod, POD)], UnreadableObjects::None),

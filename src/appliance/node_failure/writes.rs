@@ -56,7 +56,8 @@ pub(super) fn mark_of(node: &NodeObject) -> Option<(TaintReason, i64)> {
 
 fn taint(mark: TaintReason, kubelet: i64) -> Option<Taint> {
     let (_, kind) = KINDS.into_iter().find(|(known, _)| *known == mark)?;
-    let (key, value) = (format!("{MARKS}{kind}"), kubelet.to_string());
+    let key = format!("{MARKS}{kind}");
+    let value = kubelet.to_string();
     Some(Taint { key, value, effect: "NoSchedule".to_owned() })
 }
 
@@ -138,25 +139,27 @@ impl FailoverWriter {
         kubelet: i64,
         mark: Option<TaintReason>,
     ) -> Option<()> {
-        let (here, now) = (name.to_owned(), self.now());
-        let (pods, stored) = self
+        let node_name = name.to_owned();
+        let now = self.now();
+        let (pods, stored_node) = self
             .read(move |view| {
-                let mut pods = Vec::new();
-                if mark.is_some() {
-                    each_pod(view, 0, &mut |_, pod, stored| {
-                        let marked = (pod.spec.node_name == here)
-                            .then(|| pod::not_ready(&stored.value, now));
-                        pods.extend(marked.flatten().map(|marked| (stored, marked)));
-                    })?;
-                }
-                Ok((pods, view.get(&NodeObject::key(&here), None)?))
+                let pods = if mark.is_some() {
+                    pods_set_to_not_ready(view, &node_name, now)?
+                } else {
+                    Vec::new()
+                };
+                Ok((pods, view.get(&NodeObject::key(&node_name), None)?))
             })
             .await?;
-        let (count, stored) = (pods.len(), stored?);
+        let stored_node = stored_node?;
+
+        let count = pods.len();
         self.replace(pods, Some((name, kubelet))).await?;
-        let tainted =
-            node::tainted(&stored.value, MARKS, mark.and_then(|it| taint(it, kubelet)).as_ref());
-        self.replace(vec![(stored, tainted?)], Some((name, kubelet))).await?;
+
+        let new_taint = mark.and_then(|reason| taint(reason, kubelet));
+        let changed_node = node::tainted(&stored_node.value, MARKS, new_taint.as_ref())?;
+        self.replace(vec![(stored_node, changed_node)], Some((name, kubelet))).await?;
+
         let why = match mark {
             Some(TaintReason::Off) => "is not responding",
             Some(TaintReason::ShutDown) => "is shutting down",
@@ -174,11 +177,13 @@ impl FailoverWriter {
     }
 
     pub(super) async fn evict(&self, name: &str, kubelet: i64) -> Option<()> {
-        let (here, now) = (name.to_owned(), self.now());
+        let here = name.to_owned();
+        let now = self.now();
         let (names, pods) = self.read(move |view| pods_to_delete(view, &here, now)).await?;
         self.replace(pods, Some((name, kubelet))).await?;
         if !names.is_empty() {
-            let (count, names) = (names.len(), names.join(", "));
+            let count = names.len();
+            let names = names.join(", ");
             announce!(
                 EventId::NodeLost,
                 { fields::COUNT } = count,
@@ -258,21 +263,33 @@ type Changed = Vec<(KeyValue, Vec<u8>)>;
 /// Returns the names of the pods to delete from a Node, and their new values.
 fn pods_to_delete(
     view: &ReadTxn,
-    here: &str,
+    node_name: &str,
     now: i64,
 ) -> Result<(Vec<String>, Changed), StoreError> {
-    let (mut nodes, mut neighbours) = (Vec::new(), BTreeSet::new());
+    let mut untainted_nodes = Vec::new();
     each_stored(view, NodeObject::PREFIX, 0, &mut |stored| {
-        nodes.extend(NodeObject::read(&stored.value).filter(|node| mark_of(node).is_none()));
+        if let Some(node) = NodeObject::read(&stored.value)
+            && mark_of(&node).is_none()
+        {
+            untainted_nodes.push(node);
+        }
     })?;
+
+    // Each placement is a controller, and a Node on which it has a pod.
+    let mut placements = BTreeSet::new();
     each_pod(view, 0, &mut |_, pod, _| {
-        let placement = pod.controller().map(|it| [it.uid.clone(), pod.spec.node_name.clone()]);
-        neighbours.extend(placement.filter(|_| !pod.has_ended()));
+        if let Some(controller) = pod.controller()
+            && !pod.has_ended()
+        {
+            placements.insert([controller.uid.clone(), pod.spec.node_name.clone()]);
+        }
     })?;
-    let (mut names, mut pods) = (Vec::new(), Vec::new());
+
+    let mut names = Vec::new();
+    let mut pods = Vec::new();
     each_pod(view, 0, &mut |objects, pod, stored| {
-        if pod.spec.node_name == here
-            && objects.is_deleted_early(&pod, &nodes, &neighbours)
+        if pod.spec.node_name == node_name
+            && objects.is_deleted_early(&pod, &untainted_nodes, &placements)
             && let Some(deleted) = pod::deleted(&stored.value, now)
         {
             names.push(pod.path_of(&pod.metadata.name));
@@ -280,4 +297,17 @@ fn pods_to_delete(
         }
     })?;
     Ok((names, pods))
+}
+
+/// Returns the pods of a Node, with new values in which they are not ready.
+fn pods_set_to_not_ready(view: &ReadTxn, node_name: &str, now: i64) -> Result<Changed, StoreError> {
+    let mut pods = Vec::new();
+    each_pod(view, 0, &mut |_, pod, stored| {
+        if pod.spec.node_name == node_name
+            && let Some(changed) = pod::not_ready(&stored.value, now)
+        {
+            pods.push((stored, changed));
+        }
+    })?;
+    Ok(pods)
 }

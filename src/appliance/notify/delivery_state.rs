@@ -467,7 +467,8 @@ mod tests {
             (missing, Condition { since: 3_600, ..on("pi-3", missing) }),
             (missing, Condition { remedy: "mount a disk".to_owned(), ..on("pi-3", missing) }),
         ]) {
-            let (mut run, both) = (Run::new(), [on("pi-2", first), second]);
+            let mut run = Run::new();
+            let both = [on("pi-2", first), second];
             run.lasts(60, &both[..1]);
             assert_eq!(run.lasts(DELAY + 1, &both).len(), 1, "{both:?}");
         }

@@ -19,12 +19,14 @@ const POLL: Duration = Duration::from_millis(100);
 /// Starts to power the cluster off. `own_name` names this board if the daemon has not listed it.
 /// Returns whether the daemon has listed any boards; if not, only this one powers off.
 pub fn begin(own_name: &str, timeout: Duration) -> io::Result<bool> {
-    let (mut boards, boot): (BoardList, _) = (read(DAEMON, BOARDS).unwrap_or_default(), boot());
+    let mut boards: BoardList = read(DAEMON, BOARDS).unwrap_or_default();
+    let boot = boot();
     let has_list = !boards.is_empty();
     let listed = boards.iter().find(|(_, board)| board.boot.as_ref() == Some(&boot));
     let name = listed.map_or(own_name, |(name, _)| name).to_owned();
     let own = boards.entry(name).or_default();
-    (own.boot, own.is_origin) = (Some(boot), true);
+    own.boot = Some(boot);
+    own.is_origin = true;
     let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     let request = PoweroffRequest { deadline: now() + i64::from(timeout), timeout, boards };
     fs::create_dir_all(TURN)?;
@@ -39,7 +41,9 @@ pub fn begin(own_name: &str, timeout: Duration) -> io::Result<bool> {
 /// Prints the progress of all boards until this one powers off. Returns the last state, or `None`
 /// if this board has not got that far within `timeout`.
 pub fn follow(timeout: Duration, out: &mut dyn Write) -> io::Result<Option<PoweroffRequest>> {
-    let (boot, began, mut shown) = (boot(), std::time::Instant::now(), BTreeMap::new());
+    let boot = boot();
+    let began = std::time::Instant::now();
+    let mut shown = BTreeMap::new();
     while began.elapsed() < timeout {
         std::thread::sleep(POLL);
         let Some(request) = read::<PoweroffRequest>(TURN, MERGED) else { continue };

@@ -93,43 +93,65 @@ impl Runner {
         }
     }
 
+    /// Stops K3s and the apps, waits until this board may power off, and stops the system's pods.
     async fn stop_everything(&self, data_dir: &Path) {
-        let for_apps = || self.request.borrow().time_for_apps(now());
-        stop_k3s(K3S_TIMEOUT.min(for_apps() / 3)).await;
-        let for_system = || self.request.borrow().time_for_system_pods(&self.boot, now());
-        // If containerd hangs, the containers need the other half for the SIGTERM of the shutdown.
-        let found = timeout(for_system() / 2, RunningPods::find(data_dir)).await;
-        let pods = found.unwrap_or_else(|elapsed| Err(elapsed.into())).unwrap_or_else(|error| {
-            tracing::warn!(
-                "the pods stop with the operating system, because containerd failed: {error}"
-            );
-            None
-        });
+        stop_k3s(K3S_TIMEOUT.min(self.time_for_apps() / 3)).await;
+
+        let pods = self.find_pods(data_dir).await;
         if let Some(pods) = &pods {
-            pods.stop(PodGroup::Apps, &for_apps).await;
+            pods.stop(PodGroup::Apps, &|| self.time_for_apps()).await;
         }
         self.reach(PoweroffStage::AppsStopped);
+
         while !self.request.borrow().may_power_off(&self.boot, now()) {
             sleep(POLL).await;
         }
         if let Some(pods) = pods {
-            pods.stop(PodGroup::System, &for_system).await;
+            pods.stop(PodGroup::System, &|| self.time_for_system_pods()).await;
             // Otherwise that unit would start containerd again during the shutdown.
             drop(systemctl::run(&["stop", "k3s-server-pods.service"]));
         }
+
         tracing::info!("powering this board off");
         self.reach(PoweroffStage::PoweringOff);
+
         let unreached = self.request.borrow().unreached().join(", ");
         if !unreached.is_empty() {
             tracing::warn!("these boards have not confirmed the request to power off: {unreached}");
         }
-        let is_relayed = || {
-            let of_daemon: Option<PoweroffRequest> = read(DAEMON, MERGED);
-            of_daemon.and_then(|it| Some(it.board(&self.boot)?.stage))
-                == Some(PoweroffStage::PoweringOff)
-        };
-        holds_within(RELAY_TIMEOUT, is_relayed).await;
+
+        holds_within(RELAY_TIMEOUT, || self.relayed_stage() == Some(PoweroffStage::PoweringOff))
+            .await;
         sleep(SEND_TIME).await;
+    }
+
+    fn time_for_apps(&self) -> Duration {
+        self.request.borrow().time_for_apps(now())
+    }
+
+    fn time_for_system_pods(&self) -> Duration {
+        self.request.borrow().time_for_system_pods(&self.boot, now())
+    }
+
+    async fn find_pods(&self, data_dir: &Path) -> Option<RunningPods> {
+        // If containerd hangs, the containers need the other half for the SIGTERM of the shutdown.
+        let error =
+            match timeout(self.time_for_system_pods() / 2, RunningPods::find(data_dir)).await {
+                Ok(Ok(pods)) => return pods,
+                Ok(Err(error)) => error,
+                Err(elapsed) => elapsed.into(),
+            };
+
+        tracing::warn!(
+            "the pods stop with the operating system, because containerd failed: {error}"
+        );
+        None
+    }
+
+    /// Returns the stage of this board that the daemon is sending to the other boards.
+    fn relayed_stage(&self) -> Option<PoweroffStage> {
+        let request: PoweroffRequest = read(DAEMON, MERGED)?;
+        Some(request.board(&self.boot)?.stage)
     }
 }
 

@@ -29,36 +29,54 @@ fn is_declared_read_only(fstab: &str, point: &Path) -> bool {
 
 /// Returns the mounts to check.
 pub(super) fn used(request: &ProbeRequest, mounts: &[Mount], fstab: &str) -> Vec<UsedMount> {
-    let mut used = BTreeMap::<&Path, UsedMount>::new();
-    let mut add = |directory: &Path, describe: &dyn Fn(&mut UsedMount)| {
-        let directory = disks::resolve_local(mounts, directory);
-        let Some(mount) = disks::mount_of(mounts, &directory) else { return };
-        let entry = used.entry(&mount.point).or_default();
-        entry.mount.clone_from(mount);
-        entry.usage.point.clone_from(&mount.point);
-        entry.usage.directories.push(directory);
-        describe(entry);
-    };
-    add(&request.datastore, &|entry| {
-        entry.usage.has_datastore = true;
-        entry.is_always_active = true;
-    });
+    let mut table = MountTable { mounts, used: BTreeMap::new() };
+
+    if let Some(used) = table.add(&request.datastore) {
+        used.usage.has_datastore = true;
+        used.is_always_active = true;
+    }
+
     let k3s = &request.k3s;
-    let of_k3s = [k3s.data_dir.clone(), k3s.containerd(), k3s.kubelet.clone()];
-    for directory in of_k3s.into_iter().chain(SYSTEM_DIRECTORIES.map(PathBuf::from)) {
-        add(&directory, &|entry| entry.is_always_active = true);
+    let k3s_directories = [k3s.data_dir.clone(), k3s.containerd(), k3s.kubelet.clone()];
+    for directory in k3s_directories.into_iter().chain(SYSTEM_DIRECTORIES.map(PathBuf::from)) {
+        if let Some(used) = table.add(&directory) {
+            used.is_always_active = true;
+        }
     }
-    add(&request.storage, &|_| ());
+
+    table.add(&request.storage);
     for volumes in &request.volumes {
-        add(&volumes.path, &|entry| {
-            entry.usage.first_volume.get_or_insert_with(|| volumes.name.clone());
-            entry.usage.volume_count += volumes.count;
-        });
+        if let Some(used) = table.add(&volumes.path) {
+            used.usage.first_volume.get_or_insert_with(|| volumes.name.clone());
+            used.usage.volume_count += volumes.count;
+        }
     }
-    let is_checked = |UsedMount { mount, .. }: &UsedMount| {
-        !NOT_CHECKED.contains(&&*mount.kind) && !is_declared_read_only(fstab, &mount.point)
-    };
-    used.into_values().filter(is_checked).collect()
+
+    table.used.into_values().filter(|used| should_be_writable(&used.mount, fstab)).collect()
+}
+
+fn should_be_writable(mount: &Mount, fstab: &str) -> bool {
+    !NOT_CHECKED.contains(&&*mount.kind) && !is_declared_read_only(fstab, &mount.point)
+}
+
+/// The host's mounts, and those of them that are used, by mount point.
+struct MountTable<'a> {
+    mounts: &'a [Mount],
+    used: BTreeMap<&'a Path, UsedMount>,
+}
+
+impl MountTable<'_> {
+    /// Assigns `directory` to the mount that holds it, and returns that mount.
+    fn add(&mut self, directory: &Path) -> Option<&mut UsedMount> {
+        let directory = disks::resolve_local(self.mounts, directory);
+        let mount = disks::mount_of(self.mounts, &directory)?;
+
+        let used = self.used.entry(&mount.point).or_default();
+        used.mount.clone_from(mount);
+        used.usage.point.clone_from(&mount.point);
+        used.usage.directories.push(directory);
+        Some(used)
+    }
 }
 
 #[cfg(test)]

@@ -66,6 +66,7 @@ pub fn run() -> io::Result<()> {
     let mut checks = BTreeMap::<PathBuf, BackgroundCheck<FileSystemState>>::new();
     let mut damage = BackgroundCheck::default();
     let timings = Timings::of_process();
+
     loop {
         let request = match ProbeRequest::read() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -74,11 +75,14 @@ pub fn run() -> io::Result<()> {
             }
             request => request?,
         };
+
         let fstab = fs::read_to_string("/etc/fstab").unwrap_or_default();
-        let all = mounts::used(&request, &hardware::host_mounts(), &fstab);
-        checks.retain(|point, _| all.iter().any(|used| used.mount.point == *point));
+        let used_mounts = mounts::used(&request, &hardware::host_mounts(), &fstab);
+        checks.retain(|point, _| used_mounts.iter().any(|used| used.mount.point == *point));
+
+        // The checks run in the background, because a failing disk can block them.
         let now = Instant::now();
-        for used in all.iter().cloned() {
+        for used in used_mounts.iter().cloned() {
             let check = checks.entry(used.mount.point.clone()).or_default();
             let timeout =
                 if check.latest.is_write_due(&used, now) { WRITE_TIMEOUT } else { CHECK_TIMEOUT };
@@ -86,15 +90,17 @@ pub fn run() -> io::Result<()> {
         }
         damage.start(WRITE_TIMEOUT, move |_| runtime_state::find_damage(&request.k3s))?;
         thread::sleep(RESULT_DELAY);
+
         let damaged_state = damage.result().copied().flatten();
         let mut results = ProbeResults { damaged_state, ..ProbeResults::default() };
-        for used in all {
+        for used in used_mounts {
             let state = checks.get_mut(&used.mount.point).and_then(BackgroundCheck::result);
             add(&mut results, used, state);
         }
         results.low_file_systems.truncate(REPORTED_MAX);
         results.unwritable_file_systems.truncate(REPORTED_MAX);
         results.publish()?;
+
         thread::sleep(timings.pause(INTERVAL));
     }
 }
