@@ -144,15 +144,16 @@ mod tests {
     fn a_key_may_precede_the_subcommand() {
         let matches =
             parser(None).get_matches_from(["k3s-server", "token", "--db-dir=/d", "rotate"]);
-        let (world, out) = (CommandEnvironment::of_process(), &mut io::sink());
+        let world = CommandEnvironment::of_process();
+        let out = &mut io::sink();
         let given = CommandContext::new(&world, &matches, out).given;
         assert_eq!(given.iter().map(|one| one.key.name).collect::<Vec<_>>(), ["db-dir"]);
     }
 
     #[test]
     fn a_server_named_with_its_files_needs_no_configuration() {
-        let (file, line) =
-            ("cluster-cidr: x\n", "member list --endpoint=x:1 --cacert=/a --cert=/c");
+        let file = "cluster-cidr: x\n";
+        let line = "member list --endpoint=x:1 --cacert=/a --cert=/c";
         assert!(selected_target(file, line).is_err());
         assert_eq!(selected_target(file, &format!("{line} --key=/k")).unwrap(), "x:1 /a /c /k\n");
     }

@@ -38,38 +38,45 @@ pub(super) struct DoctorArgs {
 pub(super) fn run(args: &DoctorArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let config = call.config().ok();
     let is_worker = config.as_ref().is_some_and(worker::is_worker);
-    let db_dir = config.map(|config| config.db_dir.clone());
-    let (db_dir, length) =
-        (db_dir.as_deref(), args.seconds.map_or(LENGTH_MAX, Duration::from_secs));
-    let (format, out) = (args.format.output, &mut *call.out);
-    let (mut findings, mut printed) = (Vec::new(), Ok(()));
+    let db_dir = config.as_ref().map_or(Path::new(DEFAULT_DB_DIR), |config| &config.db_dir);
+    let length = args.seconds.map_or(LENGTH_MAX, Duration::from_secs);
+
+    let format = args.format.output;
+    let out = &mut *call.out;
+    let mut findings = Vec::new();
+    let mut printed = Ok(());
     let mut report = |finding: doctor::DoctorFinding| {
         if format == OutputFormat::Text && printed.is_ok() {
             printed = write!(out, "{finding}").and_then(|()| out.flush());
         }
         findings.push(finding);
     };
-    let directory = db_dir.unwrap_or(Path::new(DEFAULT_DB_DIR));
-    doctor::run(&host::env(), directory, is_worker, length, &mut report);
-    if db_dir.is_none() {
-        // The configuration errors are not shown, because they quote the file and the report must
-        // be safe to share.
-        report(doctor::DoctorFinding {
-            test: "settings",
-            result: TestResult::Warning,
-            found:
-                "the configuration is unreadable or has errors, so the default db-dir was tested"
-                    .to_owned(),
-            fix: Some("run `k3s-server check` as root".to_owned()),
-        });
+
+    doctor::run(&host::env(), db_dir, is_worker, length, &mut report);
+    if config.is_none() {
+        report(unusable_configuration());
     }
     printed?;
+
     match format {
         OutputFormat::Text => writeln!(out, "{}", doctor::summary(&findings))?,
         OutputFormat::Json | OutputFormat::Yaml => {
             writeln!(out, "{:#}", serde_json::json!({ "findings": findings }))?
         }
     }
+
     let has_failed = findings.iter().any(|finding| finding.result == TestResult::Failed);
     if has_failed { Err(CommandFailure::failed("")) } else { Ok(()) }
+}
+
+/// Returns the finding for a configuration with errors. It does not show them, because they quote
+/// the file and the report must be safe to share.
+fn unusable_configuration() -> doctor::DoctorFinding {
+    let found = "the configuration is unreadable or has errors, so the default db-dir was tested";
+    doctor::DoctorFinding {
+        test: "settings",
+        result: TestResult::Warning,
+        found: found.to_owned(),
+        fix: Some("run `k3s-server check` as root".to_owned()),
+    }
 }

@@ -86,7 +86,8 @@ fn carry_over(
     request: &ImportRequest,
     call: &mut CommandContext<'_>,
 ) -> Result<Config, CommandFailure> {
-    let (paths, out) = (call.paths(), &mut *call.out);
+    let paths = call.paths();
+    let out = &mut *call.out;
     let Some(carried) = carry::plan(&loaded, &paths) else { return Ok(loaded.config) };
     match request {
         ImportRequest::Back | ImportRequest::AfterStart => return Ok(loaded.config),

@@ -2,6 +2,7 @@
 //! runs it twice: as a dry run before it changes anything, and again after installing the packages.
 
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -68,6 +69,7 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
         environment: EnvVariables::new(),
         ..call.request()
     };
+
     let paths = call.paths();
     let planned =
         plan::plan(&arguments, files.clone(), &paths).map_err(refused(Exit::Configuration))?;
@@ -77,12 +79,15 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
     if let Some(missing) = disks::find_missing(&[&config.db_dir, &data_dir, &storage]) {
         return Err(failed(&missing).fix("mount the disk, and run the installer again"));
     }
+
     let download = plan::download(&arguments, config).map_err(refused(Exit::Failed))?;
     if args.dry_run {
         return Ok(writeln!(call.out, "the installation can proceed; nothing was changed")?);
     }
-    let (path, mut report) = (&call.world.paths.default_file, progress(call.out));
+
+    let mut report = progress(call.out);
     planned.notes.iter().cloned().for_each(&mut report);
+
     // K3s comes first, because a configured board bootstraps or joins a cluster at its next boot.
     let installed = match download {
         Some(request) => block_on(install::install(&host::env(), &request, &mut report))?,
@@ -91,24 +96,13 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
     let change = installed.map_err(|error| refused(Exit::Failed)(error.into()))?;
     companions::create(&paths, worker::is_worker(config), &arguments.k3s_variables, &mut report)
         .map_err(failed)?;
-    if let Some(text) = &planned.file {
-        // The daemon may still be waiting for the cluster that an earlier file named.
-        if systemctl::is_booted() && planned.changed.is_empty() {
-            systemctl::run(&["stop", DATASTORE]).map_err(failed)?;
-        }
-        let written = grant::file(config, path, text);
-        written.map_err(|error| failed(format!("cannot write {}: {error}", path.display())))?;
-        report(format!("wrote {}", path.display()));
-        units::wait_for_handover();
-        // The handover reads K3s' settings anew, but the daemon reads its own only when it starts.
-        if systemctl::is_booted() && planned.changed.iter().any(|it| it.role != KeyRole::Upstream) {
-            systemctl::run(&["--no-block", "try-restart", DATASTORE]).map_err(failed)?;
-        }
-    }
+    write_config_file(&planned, &call.world.paths.default_file, &mut report)?;
+
     let warnings = config::load(&files).map_or_else(|errors| errors, |loaded| loaded.problems);
     warnings.iter().for_each(|problem| report(problem.to_string()));
     drop(report);
     drop(describe(&planned, call));
+
     save_proxy(call)?;
     if systemctl::is_booted() && !(arguments.skips_enable && paths.is_handed_over()) {
         let verb = if arguments.skips_enable { "disable" } else { "enable" };
@@ -117,18 +111,49 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
     if arguments.skips_start {
         return Ok(());
     }
+
     let is_changed = change == BinaryChange::Replaced || !planned.changed.is_empty();
-    let installed = program::version();
+    let version_before_start = program::version();
     start_and_verify(config, arguments.forces_restart || is_changed, call)?;
-    if let Some(version) = program::version().filter(|it| Some(it) != installed.as_ref()) {
+
+    if let Some(version) = program::version()
+        && version_before_start.as_ref() != Some(&version)
+    {
         progress(call.out)(format!("this board has received the cluster's K3s {version}"));
+    }
+    Ok(())
+}
+
+/// Writes the planned file to `path`, if there is one, and has the daemon use it.
+fn write_config_file(
+    planned: &InstallPlan,
+    path: &Path,
+    report: &mut impl FnMut(String),
+) -> Result<(), CommandFailure> {
+    let Some(text) = &planned.file else { return Ok(()) };
+
+    // The daemon may still be waiting for the cluster that an earlier file named.
+    if systemctl::is_booted() && planned.changed.is_empty() {
+        systemctl::run(&["stop", DATASTORE]).map_err(failed)?;
+    }
+
+    grant::file(&planned.config, path, text)
+        .map_err(|error| failed(format!("cannot write {}: {error}", path.display())))?;
+    report(format!("wrote {}", path.display()));
+    units::wait_for_handover();
+
+    // The handover reads K3s' settings anew, but the daemon reads its own only when it starts.
+    if systemctl::is_booted() && planned.changed.iter().any(|key| key.role != KeyRole::Upstream) {
+        systemctl::run(&["--no-block", "try-restart", DATASTORE]).map_err(failed)?;
     }
     Ok(())
 }
 
 /// Prints what the operator may not expect of this installation.
 fn describe(planned: &InstallPlan, call: &mut CommandContext<'_>) -> io::Result<()> {
-    let (config, paths, out) = (&planned.config, call.paths(), &mut *call.out);
+    let config = &planned.config;
+    let paths = call.paths();
+    let out = &mut *call.out;
     planned.carried.iter().try_for_each(|carried| carried.show(out))?;
     if let Some(remark) =
         conflicts::remark(config, &EffectiveConfig::of(config, &paths), &call.world.host)

@@ -32,14 +32,14 @@ pub(super) fn run(
     args: KubeconfigArgs,
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
-    let (config, host) = (&call.config_of_k3s()?, args.host);
-    let out = &mut *call.out;
+    let config = &call.config_of_k3s()?;
     let path = kubeconfig::path(config);
     let text = fs::read_to_string(&path).map_err(|error| {
         CommandFailure::failed(format!("{}: {error}", path.display()))
             .fix("run this as root, on a server where K3s has started")
     })?;
-    let (host, boards) = match host {
+
+    let (host, boards) = match args.host {
         Some(host) => (Some(host), Vec::new()),
         None => block_on(hosts(config))?,
     };
@@ -47,16 +47,17 @@ pub(super) fn run(
         CommandFailure::failed("cannot determine the address of this board")
             .fix("specify the address with --host")
     })?;
+
     let mut file = Kubeconfig::with_server(&text, &server).ok_or_else(|| {
         CommandFailure::failed(format!("{} contains no server URL", path.display()))
     })?;
-    for ReportedBoard { member, is_own, .. } in &boards {
-        let url = member.peer_urls.first().and_then(|url| url.parse::<http::Uri>().ok());
-        let host = url.as_ref().and_then(http::Uri::host).filter(|_| !is_own);
-        if let Some(server) = kubeconfig::server(config, host) {
-            file.add_context(&member.name, &server);
+    for board in &boards {
+        if let Some(server) = api_server_url(board, config) {
+            file.add_context(&board.member.name, &server);
         }
     }
+
+    let out = &mut *call.out;
     if let Some(end) = file.certificate_end() {
         let end = end.strftime("%Y-%m-%d");
         let message = format!("The certificate in this kubeconfig expires on {end}.");
@@ -65,6 +66,15 @@ pub(super) fn run(
         writeln!(out, "# {message}")?;
     }
     Ok(write!(out, "{file}")?)
+}
+
+fn api_server_url(board: &ReportedBoard, config: &Config) -> Option<String> {
+    if board.is_own {
+        return kubeconfig::server(config, None);
+    }
+
+    let peer_url = board.member.peer_urls.first().and_then(|url| url.parse::<http::Uri>().ok());
+    kubeconfig::server(config, peer_url.as_ref().and_then(http::Uri::host))
 }
 
 /// Returns the cluster address if one is set, and otherwise the list of servers. Returns neither if

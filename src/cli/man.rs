@@ -54,40 +54,44 @@ fn man(command: clap::Command, name: &str) -> Man {
 
 /// Renders the page of a command, including its subcommands.
 fn command_page(command: &clap::Command, name: &str) -> io::Result<String> {
-    let spoken = name.replacen("k3s-server-", "k3s-server ", 1);
-    let command = command.clone().bin_name(spoken.clone()).display_name(name.to_owned());
+    let invocation = name.replacen("k3s-server-", "k3s-server ", 1);
+    let command = command.clone().bin_name(invocation.clone()).display_name(name.to_owned());
     let page = man(command.clone(), name);
+
     let mut out = Vec::new();
     page.render_title(&mut out)?;
     page.render_name_section(&mut out)?;
+
     if command.get_name() == "server" {
         out.extend(".SH SYNOPSIS\n\\fBk3s\\-server server\\fR [\\fIOPTIONS\\fR]\n".bytes());
-    } else {
-        page.render_synopsis_section(&mut out)?;
-    }
-    page.render_description_section(&mut out)?;
-    if command.get_name() == "server" {
-        let text = ".SH OPTIONS\nEvery key of \\fBk3s\\-server.yaml\\fR(5) is a long flag: \\fB\\-\\-node\\-name=pi\\-1\\fR.\n";
-        out.extend(text.bytes());
-    } else {
-        page.render_options_section(&mut out)?;
-    }
-    for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
-        let title = format!("{spoken} {}", below.get_name());
-        out.extend(format!(".SH {}\n", escape(&title.to_uppercase())).bytes());
-        let below = below.clone().bin_name(title.clone()).display_name(title);
-        let page = man(below, name);
-        page.render_synopsis_section(&mut out)?;
         page.render_description_section(&mut out)?;
-        page.render_options_section(&mut out)?;
+        let options = ".SH OPTIONS\nEvery key of \\fBk3s\\-server.yaml\\fR(5) is a long flag: \\fB\\-\\-node\\-name=pi\\-1\\fR.\n";
+        out.extend(options.bytes());
+    } else {
+        render_usage(&page, &mut out)?;
     }
+
+    for subcommand in command.get_subcommands().filter(|it| !it.is_hide_set()) {
+        let title = format!("{invocation} {}", subcommand.get_name());
+        out.extend(format!(".SH {}\n", escape(&title.to_uppercase())).bytes());
+        let subcommand = subcommand.clone().bin_name(title.clone()).display_name(title);
+        render_usage(&man(subcommand, name), &mut out)?;
+    }
+
     page.render_extra_section(&mut out)?;
     out.extend(see_also(&["k3s-server(8)", "k3s-server.yaml(5)"]).bytes());
+
     let text = without_subheadings(&String::from_utf8_lossy(&out));
     // The text after the options, if any, describes the exit status.
     Ok(text
         .replace(".SH EXTRA\nExit status: ", ".SH \"EXIT STATUS\"\n")
         .replace(".SH EXTRA\n.SH", ".SH"))
+}
+
+fn render_usage(page: &Man, out: &mut Vec<u8>) -> io::Result<()> {
+    page.render_synopsis_section(out)?;
+    page.render_description_section(out)?;
+    page.render_options_section(out)
 }
 
 /// Demotes the sections of each nested subcommand to subsections.
@@ -180,33 +184,49 @@ struct Introspected<'x> {
 /// Returns the XML elements with this name. The parser relies on our own XML having one element per
 /// line.
 fn introspected<'x>(xml: &'x str, element: &str) -> Vec<Introspected<'x>> {
-    let attribute = |line: &'x str, name: &str| {
-        line.split_once(&format!("{name}=\"")).and_then(|(_, rest)| rest.split('"').next())
-    };
-    let (open, close) = (format!("<{element} "), format!("</{element}>"));
-    let mut found = Vec::new();
+    let start_tag = format!("<{element} ");
+    let end_tag = format!("</{element}>");
+    let mut elements = Vec::new();
+
     let mut lines = xml.lines();
     while let Some(line) = lines.next() {
-        if !line.trim_start().starts_with(&open) {
+        if !line.trim_start().starts_with(&start_tag) {
             continue;
         }
         let Some(name) = attribute(line, "name") else { continue };
+
         let mut detail = attribute(line, "type").unwrap_or_default().to_owned();
-        if !line.trim_end().ends_with("/>") {
-            for inner in lines.by_ref().take_while(|inner| !inner.contains(&close)) {
-                if let Some(kind) = attribute(inner, "type") {
-                    let arrow = if inner.contains("direction=\"out\"") { "-> " } else { "" };
-                    let called = attribute(inner, "name").unwrap_or("");
-                    let _always = write!(detail, " {arrow}{kind} {called}");
-                } else if inner.contains("EmitsChangedSignal") {
-                    let silent = attribute(inner, "value") == Some("false");
-                    detail.push_str(if silent { ", no change signal" } else { ", constant" });
-                }
-            }
+        let has_children = !line.trim_end().ends_with("/>");
+        if has_children {
+            let children = lines.by_ref().take_while(|child| !child.contains(&end_tag));
+            detail.extend(children.map(describe_child));
         }
-        found.push(Introspected { name, detail: detail.trim().to_owned() });
+        elements.push(Introspected { name, detail: detail.trim().to_owned() });
     }
-    found
+
+    elements
+}
+
+/// Describes an argument of a method or an annotation of a property, with a leading separator.
+fn describe_child(line: &str) -> String {
+    if let Some(signature) = attribute(line, "type") {
+        let arrow = if line.contains("direction=\"out\"") { "-> " } else { "" };
+        let name = attribute(line, "name").unwrap_or("");
+        return format!(" {arrow}{signature} {name}");
+    }
+
+    if !line.contains("EmitsChangedSignal") {
+        return String::new();
+    }
+    match attribute(line, "value") {
+        Some("false") => ", no change signal".to_owned(),
+        _ => ", constant".to_owned(),
+    }
+}
+
+fn attribute<'x>(line: &'x str, name: &str) -> Option<&'x str> {
+    let (_, rest) = line.split_once(&format!("{name}=\""))?;
+    rest.split('"').next()
 }
 
 fn bus_page() -> String {

@@ -281,6 +281,7 @@ fn completion(shell: Shell, out: &mut dyn Write) -> Result<(), CommandFailure> {
 /// variable. If the program name contains a hyphen, the script spells the name differently when it
 /// sets the variable and when it reads it, and completes nothing after the first word.
 fn with_one_name(script: &[u8]) -> Vec<u8> {
-    let (set, read) = (NAME.replace('-', "__"), NAME.replace('-', "__subcmd__"));
+    let set = NAME.replace('-', "__");
+    let read = NAME.replace('-', "__subcmd__");
     String::from_utf8_lossy(script).replace(&read, &set).into_bytes()
 }

@@ -34,39 +34,49 @@ const EXIT_STATUS: &str =
 
 /// Tests both URLs, even if the first one fails.
 pub(super) fn test(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let (config, out) = (&call.config()?, &mut *call.out);
-    let (receiver, heartbeat) = (config.receiver(), config.heartbeat_url());
+    let config = &call.config()?;
+    let out = &mut *call.out;
+    let receiver = config.receiver();
+    let heartbeat = config.heartbeat_url();
     if receiver.is_none() && heartbeat.is_none() {
         return Err(CommandFailure::configuration("neither notify-url nor heartbeat-url is set").fix(
             "write `notify-url: https://ntfy.sh/TOPIC` into /etc/k3s/config.yaml, with a topic that is hard to guess",
         ));
     }
-    let reply = client::block_on(send_through_server(config))?;
-    let note = reply.as_ref().map(|reply| match reply.tried {
-        true => "sent by the running server",
-        false => {
-            "sent by this command, because the running server uses different URLs until it is \
-             restarted"
+
+    let (reply, sender_note) = match client::block_on(send_through_server(config))? {
+        Some(reply) if reply.tried => (reply, Some("sent by the running server")),
+        Some(_) => {
+            let note = "sent by this command, because the running server uses different URLs until \
+                        it is restarted";
+            (test_message::send(config), Some(note))
         }
-    });
-    let reply = reply.filter(|reply| reply.tried).unwrap_or_else(|| test_message::send(config));
-    if let Some(receiver) = receiver.filter(|_| reply.message_error.is_empty()) {
+        None => (test_message::send(config), None),
+    };
+
+    let mut errors = Vec::new();
+    if !reply.message_error.is_empty() {
+        errors.push(format!("notify-url: {}", reply.message_error));
+    } else if let Some(receiver) = receiver {
         delivered(&receiver, reply.by_ntfy, config, out)?;
     }
-    if heartbeat.is_some() && reply.heartbeat_error.is_empty() {
+
+    if !reply.heartbeat_error.is_empty() {
+        errors.push(format!("heartbeat-url: {}", reply.heartbeat_error));
+    } else if heartbeat.is_some() {
         writeln!(out, "heartbeat-url: delivered")?;
     }
-    let errors = [("notify-url", reply.message_error), ("heartbeat-url", reply.heartbeat_error)];
-    let failed =
-        errors.iter().filter(|(_, why)| !why.is_empty()).map(|(key, why)| format!("{key}: {why}"));
-    let failed: Vec<String> = failed.collect();
-    if failed.is_empty() {
-        return Ok(note.map_or(Ok(()), |note| writeln!(out, "{note}"))?);
+
+    if !errors.is_empty() {
+        return Err(CommandFailure::failed(errors.join("\n")).fix(
+            "compare the URL with the one that the receiving service shows, including its token \
+             and `https`",
+        ));
     }
-    Err(CommandFailure::failed(failed.join("\n")).fix(
-        "compare the URL with the one that the receiving service shows, including its token and \
-         `https`",
-    ))
+    if let Some(note) = sender_note {
+        writeln!(out, "{note}")?;
+    }
+    Ok(())
 }
 
 async fn send_through_server(config: &Config) -> Option<TestMessagesReply> {

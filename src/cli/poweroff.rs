@@ -1,6 +1,7 @@
 //! The command `poweroff`, and the commands with which the units stop this board's pods.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -104,29 +105,38 @@ pub(super) fn print_seconds(call: &mut CommandContext<'_>) -> Result<(), Command
 pub(super) fn stop_pods(call: &CommandContext<'_>) -> Result<(), CommandFailure> {
     let _logs = logging::init(&LogOptions { debug: false, filter: None }).map_err(failed)?;
     let limit = call.config().ok().and_then(|config| config.duration("pod-shutdown-timeout"));
-    let limit = limit.unwrap_or(POD_TIMEOUT);
+
+    block_on(stop_pod_groups(&data_dir(call), limit.unwrap_or(POD_TIMEOUT)))
+        .flatten()
+        .map_err(|error| failed(format!("cannot stop the pods through containerd: {error}")))
+}
+
+/// Stops the apps and then the system's pods. Each group gets at most `limit`.
+async fn stop_pod_groups(data_dir: &Path, limit: Duration) -> io::Result<()> {
     let began = Instant::now();
     let request = runner::pending();
-    let time_left =
-        || request.as_ref().map_or(TIMEOUT_MAX, |it| it.time_for_remaining_containers(now()));
-    let stopping = async {
-        // If containerd does not start, most of the time must remain for the script's SIGTERM.
-        let data_dir = data_dir(call);
-        let found = tokio::time::timeout(time_left() / 3, RunningPods::find(&data_dir)).await;
-        let Some(pods) = found?? else { return Ok(()) };
-        // The units are not ordered, because the datastore's start would then wait for iSCSI.
-        let is_running = || UnitState::of(DATASTORE).is_some_and(|unit| unit.is_running());
-        while request.is_none() && began.elapsed() < DAEMON_TIMEOUT && is_running() {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        for group in [PodGroup::Apps, PodGroup::System] {
-            let began = Instant::now();
-            pods.stop(group, &|| limit.saturating_sub(began.elapsed()).min(time_left())).await;
-        }
-        Ok(())
+    let time_left = || {
+        request.as_ref().map_or(TIMEOUT_MAX, |request| request.time_for_remaining_containers(now()))
     };
-    let stopped = block_on(stopping).flatten();
-    stopped.map_err(|error| failed(format!("cannot stop the pods through containerd: {error}")))
+
+    // If containerd does not start, most of the time must remain for the script's SIGTERM.
+    let found = tokio::time::timeout(time_left() / 3, RunningPods::find(data_dir)).await?;
+    let Some(pods) = found? else { return Ok(()) };
+
+    // The units are not ordered, because the datastore's start would then wait for iSCSI.
+    while request.is_none() && began.elapsed() < DAEMON_TIMEOUT && is_datastore_running() {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+
+    for group in [PodGroup::Apps, PodGroup::System] {
+        let group_began = Instant::now();
+        pods.stop(group, &|| limit.saturating_sub(group_began.elapsed()).min(time_left())).await;
+    }
+    Ok(())
+}
+
+fn is_datastore_running() -> bool {
+    UnitState::of(DATASTORE).is_some_and(|unit| unit.is_running())
 }
 
 #[cfg(test)]

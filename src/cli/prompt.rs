@@ -10,7 +10,8 @@ use k3s_server_base::env::threads;
 
 /// Asks a yes/no question. Returns false if standard input is not a terminal.
 pub(super) fn confirm(question: &str) -> bool {
-    let (input, mut terminal) = (io::stdin(), io::stderr());
+    let input = io::stdin();
+    let mut terminal = io::stderr();
     if !input.is_terminal() {
         return false;
     }

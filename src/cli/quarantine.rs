@@ -72,46 +72,60 @@ pub(super) fn run(
 fn list(
     call: &mut CommandContext<'_>,
     dir: &Path,
-    all: &[QuarantineDirectory],
+    directories: &[QuarantineDirectory],
     format: OutputFormat,
 ) -> Result<(), CommandFailure> {
-    let (env, scratch) = (host::env(), std::env::temp_dir());
-    let describe = |one: &QuarantineDirectory| {
-        block_on(inventory::describe(&env, &dir.join(&one.name), &scratch))
-    };
-    let ends = all.iter().map(describe).collect::<io::Result<Vec<_>>>()?;
-    let time = |end: &QuarantinedData| Some(end.last_write.cast_signed()).filter(|at| 0 < *at);
+    let env = host::env();
+    let scratch = std::env::temp_dir();
+    let mut contents = Vec::new();
+    for directory in directories {
+        contents.push(block_on(inventory::describe(&env, &dir.join(&directory.name), &scratch))?);
+    }
+
     match format {
         OutputFormat::Json | OutputFormat::Yaml => {
-            let mut json = as_json(all);
-            for (one, end) in json.as_array_mut().into_iter().flatten().zip(&ends) {
-                one["revision"] = json!(end.as_ref().ok().map(|end| end.revision));
-                one["last_write"] = json!(end.as_ref().ok().and_then(time));
+            let mut json = as_json(directories);
+            for (entry, content) in json.as_array_mut().into_iter().flatten().zip(&contents) {
+                let data = content.as_ref().ok();
+                entry["revision"] = json!(data.map(|data| data.revision));
+                entry["last_write"] = json!(data.and_then(last_write));
             }
             writeln!(call.out, "{json:#}")?;
         }
-        OutputFormat::Text if all.is_empty() => writeln!(call.out, "no data is quarantined")?,
+        OutputFormat::Text if directories.is_empty() => {
+            writeln!(call.out, "no data is quarantined")?
+        }
         OutputFormat::Text => {
-            let row = |one: &QuarantineDirectory| {
-                [one_line(&one.name), age(one), size(one.bytes), one.holds.to_owned()]
-            };
-            let rows: Vec<_> = all.iter().map(row).collect();
+            let rows: Vec<_> = directories.iter().map(row).collect();
             table::draw(["NAME", "AGE", "SIZE", "WHAT"], &rows, call.out)?;
+
             // Two more columns would not fit beside the names.
-            for (one, end) in all.iter().zip(&ends) {
-                let end = match end {
-                    Ok(end) => format!(
-                        "last revision {}, written {}",
-                        end.revision,
-                        time(end).map_or("at an unknown time".to_owned(), to_the_minute)
-                    ),
-                    Err(why) => format!("last revision unknown: {why}"),
-                };
-                writeln!(call.out, "{}: {end}", one_line(&one.name))?;
+            for (directory, content) in directories.iter().zip(&contents) {
+                writeln!(call.out, "{}: {}", one_line(&directory.name), last_revision(content))?;
             }
         }
     }
     Ok(())
+}
+
+fn row(directory: &QuarantineDirectory) -> [String; 4] {
+    [one_line(&directory.name), age(directory), size(directory.bytes), directory.holds.to_owned()]
+}
+
+/// Returns the time of the last write in seconds since 1970, if it is known.
+fn last_write(data: &QuarantinedData) -> Option<i64> {
+    let time = data.last_write.cast_signed();
+    if time > 0 { Some(time) } else { None }
+}
+
+fn last_revision(content: &Result<QuarantinedData, String>) -> String {
+    match content {
+        Ok(data) => {
+            let time = last_write(data).map_or("at an unknown time".to_owned(), to_the_minute);
+            format!("last revision {}, written {time}", data.revision)
+        }
+        Err(why) => format!("last revision unknown: {why}"),
+    }
 }
 
 fn delete(

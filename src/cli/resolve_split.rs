@@ -39,7 +39,8 @@ pub(super) fn run(
     args: ResolveSplitArgs,
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
-    let (config, env) = (&call.config()?, &host::env());
+    let config = &call.config()?;
+    let env = &host::env();
     become_owner(&config.db_dir).map_err(failed)?;
     let choice = DataToKeep { keep_local: args.keep_local, other: args.other.as_deref() };
     let prompt = async |resolution: &Resolution| {

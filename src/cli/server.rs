@@ -63,7 +63,8 @@ pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
 
 /// Runs the daemon of a worker, which has pods but no datastore.
 fn run_worker(loaded: &LoadedConfig) -> Result<(), CommandFailure> {
-    let (config, env) = (&loaded.config, host::env());
+    let config = &loaded.config;
+    let env = host::env();
     let identity = Identity::load(&env, &config.db_dir).map_err(failed)?;
     if let Some(problem) = worker::obstacle(config, identity.is_some()) {
         let refusal = CommandFailure::configuration(problem.to_string());
@@ -78,8 +79,8 @@ fn run_worker(loaded: &LoadedConfig) -> Result<(), CommandFailure> {
     // serve.
     drop(Inherited::from_environment());
     Notifier::from_environment().remove_stored_sockets();
-    let (tasks, shutdown) =
-        (rollout::worker::run(config, &env), rollout::worker::report_shutdown(config, &env));
+    let tasks = rollout::worker::run(config, &env);
+    let shutdown = rollout::worker::report_shutdown(config, &env);
     worker::run(loaded, &*env.clock, tasks, shutdown).map_err(failed)
 }
 

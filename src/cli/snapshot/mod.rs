@@ -254,24 +254,38 @@ impl From<EtcdSnapshotCommand> for Task {
             }
             EtcdSnapshotCommand::Prune { flags, name } => {
                 let name = flags.keys.get(NAME).map_or(name, str::to_owned);
-                let count = |text| kinds::integer(text, 0, i64::MAX).ok()?.try_into().ok();
-                let retention = flags.keys.get(RETENTION).and_then(count);
+                let count = flags
+                    .keys
+                    .get(RETENTION)
+                    .and_then(|text| kinds::integer(text, 0, i64::MAX).ok());
+                let retention = count.and_then(|count| count.try_into().ok());
                 ("prune", SnapshotOperation::Prune { name, retention }, flags)
             }
         };
+
         let SnapshotFlags { mut target, keys, etcd_server, etcd_token } = flags;
         target.endpoint.extend(etcd_server);
-        let given = |wanted| {
-            let matching = keys.0.iter().filter(move |(key, _)| effect(key, subcommand) == wanted);
-            matching.map(|(key, text)| (key.name, text))
-        };
-        let needless = given(Effect::Needless).map(|(name, _)| name);
+
+        let mut applied = Vec::new();
+        let mut needless = Vec::new();
+        for (key, text) in &keys.0 {
+            let effect = effect(key, subcommand);
+            if effect == Effect::Applied {
+                applied.push((key.name, text));
+            } else if effect == Effect::Needless {
+                needless.push(key.name);
+            }
+        }
+        if etcd_token.is_some() {
+            needless.push("etcd-token");
+        }
+
         let request = Box::new(SnapshotCommand {
             dir: keys.get(DIR).unwrap_or_default().to_owned(),
             task,
             s3: S3Texts::default(),
-            s3_flags: S3Texts::given(given(Effect::Applied)),
-            needless: needless.chain(etcd_token.map(|_| "etcd-token")).collect(),
+            s3_flags: S3Texts::given(applied),
+            needless,
         });
         Self::Request { request, target, format }
     }

@@ -102,42 +102,62 @@ pub(super) async fn run(
     for flag in &order.needless {
         writeln!(io::stderr(), "warning: --{flag} has no effect on this command")?;
     }
+
     match &order.task {
-        SnapshotOperation::Save { .. } => {
-            let mut server = AdminClient::new(connection.open_for(SAVE_TIMEOUT).await?);
-            let reply = server.backups(order.first_request()).await?.into_inner();
-            if let Some(file) = reply.files.first() {
-                writeln!(out, "Snapshot {} saved.", file.name)?;
-            }
-            if reply.files.iter().any(|file| file.location.starts_with("s3://")) {
-                reply.files.iter().try_for_each(|file| writeln!(out, "  {}", file.location))?;
-            }
-            done(reply.trouble)?;
-        }
-        SnapshotOperation::List => {
-            show(everywhere(connection, order).await?, format, out)?;
-        }
+        SnapshotOperation::Save { .. } => save(connection, order, out).await?,
+        SnapshotOperation::List => show(send_to_all(connection, order).await?, format, out)?,
         SnapshotOperation::Delete(names) => {
-            let CombinedResponses { files, trouble } = everywhere(connection, order).await?;
-            let is_found = |name: &&String| files.iter().any(|file| file.name == **name);
-            for name in names.iter().filter(is_found) {
-                writeln!(out, "Snapshot {name} deleted.")?;
-            }
-            done(trouble)?;
-            let missing: Vec<&str> =
-                names.iter().filter(|name| !is_found(name)).map(String::as_str).collect();
-            if !missing.is_empty() {
-                let text = format!("Snapshot {} not found.", missing.join(", "));
-                return Err(AdminError::Refused(text));
-            }
+            print_deleted(names, send_to_all(connection, order).await?, out)?
         }
         SnapshotOperation::Prune { .. } => {
-            let CombinedResponses { files, trouble } = everywhere(connection, order).await?;
+            let CombinedResponses { files, trouble } = send_to_all(connection, order).await?;
             for file in files {
                 writeln!(out, "Snapshot {} deleted.", file.name)?;
             }
-            done(trouble)?;
+            fail_on_trouble(trouble)?;
         }
+    }
+    Ok(())
+}
+
+async fn save(
+    connection: &ClientTarget,
+    order: &SnapshotCommand,
+    out: &mut dyn Write,
+) -> Result<(), AdminError> {
+    let mut server = AdminClient::new(connection.open_for(SAVE_TIMEOUT).await?);
+    let reply = server.backups(order.first_request()).await?.into_inner();
+
+    if let Some(file) = reply.files.first() {
+        writeln!(out, "Snapshot {} saved.", file.name)?;
+    }
+    if reply.files.iter().any(|file| file.location.starts_with("s3://")) {
+        for file in &reply.files {
+            writeln!(out, "  {}", file.location)?;
+        }
+    }
+
+    fail_on_trouble(reply.trouble)
+}
+
+/// Prints which of `names` the servers have deleted, and fails if no server had one of them.
+fn print_deleted(
+    names: &[String],
+    responses: CombinedResponses,
+    out: &mut dyn Write,
+) -> Result<(), AdminError> {
+    let mut missing = Vec::new();
+    for name in names {
+        if responses.files.iter().any(|file| file.name == *name) {
+            writeln!(out, "Snapshot {name} deleted.")?;
+        } else {
+            missing.push(name.as_str());
+        }
+    }
+
+    fail_on_trouble(responses.trouble)?;
+    if !missing.is_empty() {
+        return Err(AdminError::Refused(format!("Snapshot {} not found.", missing.join(", "))));
     }
     Ok(())
 }
@@ -167,7 +187,7 @@ fn show(
 ) -> Result<(), AdminError> {
     files.sort_by(|a, b| (a.made, &a.name, &a.server).cmp(&(b.made, &b.name, &b.server)));
     print(&files, format, out)?;
-    done(trouble)
+    fail_on_trouble(trouble)
 }
 
 /// The combined responses of all members: the affected files, and any errors.
@@ -176,48 +196,53 @@ struct CombinedResponses {
     trouble: String,
 }
 
-fn done(trouble: String) -> Result<(), AdminError> {
+fn fail_on_trouble(trouble: String) -> Result<(), AdminError> {
     if trouble.is_empty() { Ok(()) } else { Err(AdminError::Refused(trouble)) }
 }
 
 /// Sends the request to all members. The first server must respond; any other that is unreachable
 /// causes only a warning.
-async fn everywhere(
+async fn send_to_all(
     connection: &ClientTarget,
     order: &SnapshotCommand,
 ) -> Result<CombinedResponses, AdminError> {
     let channel = connection.open_for(SAVE_TIMEOUT).await?;
     let first_response = AdminClient::new(channel.clone()).backups(order.first_request()).await?;
     let BackupsReply { mut files, mut trouble, .. } = first_response.into_inner();
+
     let request = pb::MemberListRequest { linearizable: false };
     let list = ClusterClient::new(channel).member_list(request).await?.into_inner();
-    let own = list.header.map_or(0, |header| header.member_id);
-    let others: Vec<_> = list.members.iter().filter(|member| member.id != own).collect();
-    let responses = others.iter().map(|member| async {
-        let channel = connection.to(&member.client_ur_ls).open().await?;
-        let reply = AdminClient::new(channel).backups(order.request()).await?;
-        Ok::<_, AdminError>(reply.into_inner())
-    });
-    for (member, response) in others.iter().zip(join_all(responses).await) {
+    let first_id = list.header.map_or(0, |header| header.member_id);
+    let others: Vec<_> = list.members.iter().filter(|member| member.id != first_id).collect();
+    let responses = join_all(others.iter().map(|member| send_to(member, connection, order))).await;
+
+    for (member, response) in others.iter().zip(responses) {
+        let name = &member.name;
         match response {
-            Ok(theirs) => {
-                let host = format!("file://{}", member.name);
-                let located = |file: BackupFile| BackupFile {
-                    location: file.location.replacen("file://", &host, 1),
-                    ..file
-                };
-                files.extend(theirs.files.into_iter().map(located));
-                trouble.extend(
-                    theirs.trouble.lines().map(|line| format!("\n{}: {line}", member.name)),
-                );
+            Ok(reply) => {
+                for mut file in reply.files {
+                    file.location = file.location.replacen("file://", &format!("file://{name}"), 1);
+                    files.push(file);
+                }
+                trouble.extend(reply.trouble.lines().map(|line| format!("\n{name}: {line}")));
             }
             Err(error) => {
                 let why = error.to_string().replace('\n', " ");
-                writeln!(io::stderr(), "cannot query the backups on {}: {why}", member.name)?;
+                writeln!(io::stderr(), "cannot query the backups on {name}: {why}")?;
             }
         }
     }
+
     Ok(CombinedResponses { files, trouble: trouble.trim_start().to_owned() })
+}
+
+async fn send_to(
+    member: &pb::Member,
+    connection: &ClientTarget,
+    order: &SnapshotCommand,
+) -> Result<BackupsReply, AdminError> {
+    let channel = connection.to(&member.client_ur_ls).open().await?;
+    Ok(AdminClient::new(channel).backups(order.request()).await?.into_inner())
 }
 
 fn print(files: &[BackupFile], format: OutputFormat, out: &mut dyn Write) -> io::Result<()> {
