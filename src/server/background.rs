@@ -68,30 +68,50 @@ impl TaskInputs<'_> {
     fn start_peer_tasks(&self, tasks: &mut Tasks) {
         let CheckedNode { dir, peers, password, peer_records, pki, transport, flags, .. } =
             self.checked;
-        let (path, Identity { cluster, node, .. }) = (|| dir.path.clone(), dir.identity);
-        let incarnation = peers.call_metadata().incarnation;
-        let finder = ProbeClient { cluster, node, incarnation, transport: Arc::clone(transport) };
-        let token = rotation::Follower { dir: path(), pki: pki.clone(), current: password.clone() };
-        let (names, address) = (&self.context.dbus_state.names, &self.context.cluster_address);
-        let renews =
-            certificates::renew_certificates(pki.clone(), names.subscribe(), address.watch());
+
         // Contact the peers so that the leader sends missed entries now, rather than at its next
         // retry.
         peers.greet();
-        let calls =
-            lost_peers::contact_lost_members(self.node(), peers.clone(), password.clone(), path());
-        tasks.spawn("contact reinstalled members", calls);
+        tasks.spawn(
+            "contact reinstalled members",
+            lost_peers::contact_lost_members(
+                self.node(),
+                peers.clone(),
+                password.clone(),
+                dir.path.clone(),
+            ),
+        );
+
+        let Identity { cluster, node, .. } = dir.identity;
+        let incarnation = peers.call_metadata().incarnation;
+        let prober = ProbeClient { cluster, node, incarnation, transport: Arc::clone(transport) };
         tasks.spawn(
             "locate moved servers",
-            lost_peers::find_lost(self.node(), peers.clone(), finder),
+            lost_peers::find_lost(self.node(), peers.clone(), prober),
         );
         tasks.spawn(
             "save member addresses",
-            contacts::keep(self.node(), Arc::clone(peer_records), path()),
+            contacts::keep(self.node(), Arc::clone(peer_records), dir.path.clone()),
         );
-        tasks.spawn("track critical flags", flags::follow(self.node(), (**flags).clone(), path()));
+
+        tasks.spawn(
+            "track critical flags",
+            flags::follow(self.node(), (**flags).clone(), dir.path.clone()),
+        );
+        let token = rotation::Follower {
+            dir: dir.path.clone(),
+            pki: pki.clone(),
+            current: password.clone(),
+        };
         tasks.spawn("track token rotation", token.follow(self.node()));
-        tasks.spawn("renew datastore certificates", renews);
+
+        let names = self.context.dbus_state.names.subscribe();
+        let address = self.context.cluster_address.watch();
+        tasks.spawn(
+            "renew datastore certificates",
+            certificates::renew_certificates(pki.clone(), names, address),
+        );
+
         tasks.spawn_idle(
             "disconnect removed servers",
             lost_peers::forget_removed(self.node(), peers.clone()),
@@ -100,15 +120,15 @@ impl TaskInputs<'_> {
 
     /// Starts the tasks with which the servers jointly manage K3s and the boards.
     fn start_cluster_tasks(&self, tasks: &mut Tasks) {
-        let (config, LiveNode { node, boards, lifecycle, .. }) = (self.config, self.live);
+        let config = self.config;
+        let LiveNode { node, boards, lifecycle, .. } = self.live;
         let CheckedNode { transport, password, worker_endpoint, .. } = self.checked;
+
         let rollouts =
             RolloutCoordinator::new(self.node(), boards.clone()).with_db_dir(config.db_dir.clone());
         worker_endpoint
             .get_or_init(|| Box::new(WorkerEndpoint::new(rollouts.clone(), password.clone())));
-        let (handle, written) = (self.context.cluster_address.clone(), config.cluster_address);
-        let keeper =
-            AddressController { node: self.node(), boards: boards.clone(), handle, written };
+
         tasks.spawn(
             "exchange board reports",
             boards::exchange(boards.clone(), Arc::clone(transport)),
@@ -117,18 +137,28 @@ impl TaskInputs<'_> {
         tasks.spawn("label Nodes", node_sync::members::follow(self.node()));
         tasks.spawn("detect failed boards", lifecycle.clone().run());
         tasks.spawn("monitor Nodes and pods", lifecycle.clone().monitor_pods());
-        tasks.spawn("track the cluster address", keeper.follow());
-        tasks.spawn("hold the cluster address", keeper.run());
+
+        let address = AddressController {
+            node: self.node(),
+            boards: boards.clone(),
+            handle: self.context.cluster_address.clone(),
+            written: config.cluster_address,
+        };
+        tasks.spawn("track the cluster address", address.follow());
+        tasks.spawn("hold the cluster address", address.run());
+
         let clock = Arc::clone(&node.env().clock);
         tasks.spawn("report installed versions", InstalledSoftware::publish(boards.clone(), clock));
         tasks.spawn("finalize upgrades", upgrade::release_format(self.node(), boards.changes()));
         if let Some(schedule) = upgrade::UpgradeScheduler::of(config, node, boards, &rollouts) {
             tasks.spawn("schedule automatic upgrades", schedule.run());
         }
+
         tasks.spawn(
             "relay poweroff requests",
             k3s_server_appliance::poweroff::relay::run(boards.clone()),
         );
+
         let watcher = ConfigWatcher {
             node: self.node(),
             boards: boards.clone(),
@@ -148,9 +178,12 @@ impl TaskInputs<'_> {
         damaged: watch::Sender<u64>,
         stopping: watch::Receiver<bool>,
     ) {
-        let (dir, LiveNode { leases, backups, .. }) = (&self.checked.dir, self.live);
+        let dir = &self.checked.dir;
+        let LiveNode { leases, backups, boards, .. } = self.live;
+
         let stop = stopped(stopping);
         tasks.spawn("expire leases", Arc::clone(leases).run(self.node(), self.settings, stop));
+
         let retention = match self.config.etcd.auto_compaction {
             AutoCompaction::Off => None,
             AutoCompaction::Periodic(time) => Some(Retention::Time(time)),
@@ -159,6 +192,7 @@ impl TaskInputs<'_> {
         if let Some(retention) = retention {
             tasks.spawn("compact history", etcd::keep_history(self.api.clone(), retention));
         }
+
         let scrubber = Scrubber {
             env: self.context.env.clone(),
             store: dir.store.clone(),
@@ -169,14 +203,15 @@ impl TaskInputs<'_> {
             damaged,
         };
         tasks.spawn("verify data on disk", scrub::run(scrubber));
+
         tasks.spawn("create backups", backup::run(backups.clone()));
         tasks.spawn("upload backups", backup::run_upload(backups.clone()));
         tasks.spawn("find backups of a lost cluster", backup::lost_cluster::run(backups.clone()));
-        let (boards, config) = (self.live.boards.clone(), self.config.clone());
         tasks.spawn(
             "monitor volume backups",
-            k3s_server_volumes::monitor::run(self.node(), boards, config),
+            k3s_server_volumes::monitor::run(self.node(), boards.clone(), self.config.clone()),
         );
+
         tasks.spawn(
             "monitor free space",
             space::maintain_space_alarm(self.node(), self.api.clone(), self.settings.quota_bytes),
@@ -184,20 +219,18 @@ impl TaskInputs<'_> {
         tasks.spawn("free unused space", defragment::free_unused_space(self.node()));
         tasks.spawn("resume writes", etcd::resume_writes(self.api.clone()));
         tasks.spawn("clear stale alarms", space::clear_alarms_of_former_members(self.node()));
+
         tasks.spawn(
             "detect storage failures",
-            failures::watch_failures(
-                self.node(),
-                self.live.boards.clone(),
-                self.context.shutdown.clone(),
-            ),
+            failures::watch_failures(self.node(), boards.clone(), self.context.shutdown.clone()),
         );
     }
 
     /// Starts the tasks that report to systemd, the journal and the operator.
     fn start_reporting_tasks(&self, tasks: &mut Tasks, scrubbing: &Arc<scrub::ScrubProgress>) {
         let ProcessContext { env, notifier, repeats, monitor, condition_view, .. } = self.context;
-        let (boards, peer_records) = (&self.live.boards, &self.checked.peer_records);
+        let boards = &self.live.boards;
+        let peer_records = &self.checked.peer_records;
         let scrubbing = Arc::clone(scrubbing);
         let watched = IoCheckInputs {
             node: self.node(),

@@ -69,7 +69,8 @@ impl ProcessContext {
         let dbus_state = Arc::new(DbusState::new(loaded, &env, &phases, &monitor)?);
         let metrics_server = MetricsServer::new(&env, &phases, &monitor);
         let shutdown = Shutdown::new();
-        let (inherited, sockets) = (Inherited::default(), HeldSockets::default());
+        let inherited = Inherited::default();
+        let sockets = HeldSockets::default();
         Ok(Self {
             env,
             timings: Timings::of_process(),

@@ -80,19 +80,26 @@ pub(super) async fn begin(
     let (readiness, [settled, serving_latch]) =
         Readiness::new(*notifier, ["membership", "client port"]);
     let (stop_serving, stopping) = watch::channel(false);
-    let (clock, stops) = (Arc::clone(&env.clock), stopping.clone());
-    let follower = AddressWatcher { config: config.clone(), clock, pause, stopping: stops };
+
+    let follower = AddressWatcher {
+        config: config.clone(),
+        clock: Arc::clone(&env.clock),
+        pause,
+        stopping: stopping.clone(),
+    };
     let mut checked = match enter(config, context, &follower).await? {
         ControlFlow::Continue(checked) => checked,
         ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
     };
     certificates::announce_client_files(&checked.pki);
+
     let live = match LiveNode::start(config, env, &checked, stopping.clone()).await {
         Ok(live) => live,
         Err(error) => return checked.resync_after_error(env, error).await.map(ControlFlow::Break),
     };
     dbus_state.show(Some(live.backups.clone()));
     phases.set(StartupPhase::Settling, "connected to the cluster and catching up");
+
     let settings = settings(config);
     let scrubbing = Arc::new(scrub::ScrubProgress::default());
     metrics_server.show(live.metrics(settings), ScrubMetrics(Arc::clone(&scrubbing)));
@@ -104,14 +111,17 @@ pub(super) async fn begin(
     let damaged = watch::Sender::default();
     let resync = resync(env, &live.node, &checked, damaged.subscribe());
     watch_for_reasons_to_leave(env, &live.node, &mut checked, &stopping);
-    let parts = TaskInputs { config, context, checked: &checked, live: &live, api: &api, settings };
-    let mut background = parts.start(&scrubbing, damaged, stopping.clone());
+
+    let inputs =
+        TaskInputs { config, context, checked: &checked, live: &live, api: &api, settings };
+    let mut background = inputs.start(&scrubbing, damaged, stopping.clone());
+
     let addresses = checked.member.client_urls.join(", ");
     let CheckedNode { dir, clients, peers, mut serving, .. } = checked;
     let incoming =
         clients.accept(ConnectionLimits::CLIENTS, metrics_server.metrics.connections.clone());
-    let serves = serve(api, incoming, metrics_server, stopping.clone());
-    serving.spawn(close_peers_after_drain(serves, peers));
+    let client_server = serve(api, incoming, metrics_server, stopping.clone());
+    serving.spawn(close_peers_after_drain(client_server, peers));
     serving_latch.set();
     serving.spawn(resync::run(resync, stopping).err_into());
 
@@ -119,21 +129,21 @@ pub(super) async fn begin(
     let ready =
         ready::announce_ready(readiness, *notifier, phases.clone(), node.clone(), addresses);
     background.spawn_idle("announce readiness", ready);
-    let (store, lock) = (dir.store, dir.lock);
+
     // The thread ends with the store. Its effects are visible in the store and in the alarm.
-    drop(dir.space.spawn_thread(store.clone())?);
-    let shutdown = context.shutdown.clone();
+    drop(dir.space.spawn_thread(dir.store.clone())?);
+
     let running = RunningInstance {
         node,
         lifecycle,
         boards,
-        shutdown,
+        shutdown: context.shutdown.clone(),
         stop_serving,
         hub,
         serving,
         background,
-        store,
-        lock,
+        store: dir.store,
+        lock: dir.lock,
     };
     Ok(ControlFlow::Continue((running, unsettled)))
 }
@@ -190,7 +200,9 @@ fn resync(
 ) -> ResyncTask {
     let dir = &checked.dir;
     let rejoin = Rejoin::of(env, dir);
-    let (env, node, path) = (env.clone(), node.clone(), dir.path.clone());
+    let env = env.clone();
+    let node = node.clone();
+    let path = dir.path.clone();
     ResyncTask { env, node, rejoin, path, timings: Timings::of_process(), damaged }
 }
 
@@ -227,7 +239,8 @@ fn serve(
     metrics_server: &MetricsServer,
     stopping: watch::Receiver<bool>,
 ) -> impl Future<Output = Result<AfterInstance, RunError>> + use<> {
-    let (counted, pages) = (grpc::CountCalls::new(&metrics_server.metrics), metrics_server.pages());
+    let counted = grpc::CountCalls::new(&metrics_server.metrics);
+    let pages = metrics_server.pages();
     async move {
         let listener = incoming.handle();
         let closed = async move {

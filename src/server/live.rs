@@ -75,8 +75,10 @@ impl LiveNode {
         settings: ApiSettings,
         checked: &CheckedNode,
     ) -> etcd::ApiParts {
-        let (node, boards) = (&self.node, self.boards.clone());
-        let (transport, config) = (Arc::clone(&checked.transport), config.clone());
+        let node = &self.node;
+        let boards = self.boards.clone();
+        let transport = Arc::clone(&checked.transport);
+        let config = config.clone();
         etcd::ApiParts {
             node: node.clone(),
             hub: self.hub.clone(),

@@ -132,15 +132,26 @@ impl MetricsServer {
         let versions =
             Versions { server: etcd::VERSION, cluster: "3.6", daemon: env!("CARGO_PKG_VERSION") };
         let mut metrics = Metrics::new(versions, env.clock.wall());
-        let (node, peers, scrub) = (Slot::default(), Slot::default(), Slot::default());
+
+        let node = Slot::default();
+        let peers = Slot::default();
+        let scrub = Slot::default();
+
         metrics.collect(OfNode(node.clone()));
         metrics.collect(peers.clone());
         metrics.collect(scrub.clone());
         metrics.collect(monitor.clone());
-        let (monitor, phase) = (monitor.clone(), phases.watch());
-        let health = Arc::new(NodeHealth::new(phases.watch()));
-        let (metrics, open) = (Arc::new(metrics), tokio::sync::Mutex::default());
-        Self { metrics, node, peers, scrub, health, monitor, phase, open }
+
+        Self {
+            metrics: Arc::new(metrics),
+            node,
+            peers,
+            scrub,
+            health: Arc::new(NodeHealth::new(phases.watch())),
+            monitor: monitor.clone(),
+            phase: phases.watch(),
+            open: tokio::sync::Mutex::default(),
+        }
     }
 
     /// Binds the configured addresses, unless this process is already serving exactly those.
@@ -151,10 +162,12 @@ impl MetricsServer {
     ) -> Result<(), ListenError> {
         // Clear the conditions left over from the previous instance's start.
         self.monitor.clear();
+
         let mut addresses = config.metrics_listen.addresses(&config.node_ips);
         if config.boolean("status-page") {
             addresses = also_on(addresses, &config.node_ips);
         }
+
         let mut open = self.open.lock().await;
         if open.as_ref().is_some_and(|open| open.addresses == addresses) {
             return Ok(());
@@ -164,29 +177,47 @@ impl MetricsServer {
             // Wait for the task to end, which releases its port.
             drop(previous.serving.await);
         }
-        // A node address may appear after the start, and the page must not delay the datastore.
-        let is_written = config.metrics_listen == ListenAddresses::At(addresses.clone());
-        let presence = if is_written { AddressPresence::Now } else { AddressPresence::Later };
-        let (none, security) = (Inherited::default(), Security::PlainReadOnly);
-        let listeners =
-            Listeners::bind_at(&addresses, &none, presence, security, "metrics and health")?;
-        // A wildcard socket already covers the cluster address.
-        let is_left_out = !covers(&addresses, Ipv4Addr::UNSPECIFIED.into());
-        let listeners = match addresses.first() {
-            Some(first) if config.boolean("status-page") && is_left_out => {
-                listeners.also_at(cluster_address, first.port())
-            }
-            Some(_) | None => listeners,
-        };
+
+        let listeners = Self::bind(&addresses, config, cluster_address)?;
         let incoming =
             listeners.accept(ConnectionLimits::OBSERVERS, self.metrics.connections.clone());
-        let (name, phase) = (config.node_name.clone(), self.phase.clone());
-        let pages = self.pages().merge(status_page::router(name, self.monitor.clone(), phase));
+        let status_page =
+            status_page::router(config.node_name.clone(), self.monitor.clone(), self.phase.clone());
+        let pages = self.pages().merge(status_page);
+
         let (stop, stopped) = oneshot::channel();
         // The server also stops when the sender is dropped together with `self`.
         let serving = tokio::spawn(http::serve(incoming, pages, async { drop(stopped.await) }));
         *open = Some(Open { addresses, _stop: stop, serving });
         Ok(())
+    }
+
+    /// Binds `addresses`, and for the status page also the cluster address.
+    fn bind(
+        addresses: &[SocketAddr],
+        config: &Config,
+        cluster_address: watch::Receiver<Option<IpAddr>>,
+    ) -> Result<Listeners, ListenError> {
+        // A node address may appear after the start, and the page must not delay the datastore.
+        let are_explicit = config.metrics_listen == ListenAddresses::At(addresses.to_vec());
+        let presence = if are_explicit { AddressPresence::Now } else { AddressPresence::Later };
+        let listeners = Listeners::bind_at(
+            addresses,
+            &Inherited::default(),
+            presence,
+            Security::PlainReadOnly,
+            "metrics and health",
+        )?;
+
+        // A wildcard socket already covers the cluster address.
+        let has_wildcard = covers(addresses, Ipv4Addr::UNSPECIFIED.into());
+        if config.boolean("status-page")
+            && !has_wildcard
+            && let Some(first) = addresses.first()
+        {
+            return Ok(listeners.also_at(cluster_address, first.port()));
+        }
+        Ok(listeners)
     }
 
     /// Returns the routes for metrics, health and version, which the client port serves as well.

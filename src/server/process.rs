@@ -26,7 +26,8 @@ use k3s_server_settings::config::LoadedConfig;
 
 /// Runs a server until it is stopped or fails.
 pub fn run(loaded: &LoadedConfig) -> Result<(), ProcessFailure> {
-    let (config, inherited) = (&loaded.config, Inherited::from_environment());
+    let config = &loaded.config;
+    let inherited = Inherited::from_environment();
     let filter = std::env::var("K3S_SERVER_LOG").ok();
     // This is dropped last, which flushes the log entries still queued for the journal.
     let logs = logging::init(&LogOptions { debug: config.debug, filter })
@@ -62,16 +63,21 @@ async fn serve(
     let config = super::host::address::resume(&loaded.config, &env);
     let loaded = &LoadedConfig { config, ..loaded.clone() };
     let config = &loaded.config;
+
     let is_boot = run_dir::own().is_some_and(|own| PhaseReport::read(own).is_none());
-    let (notifier, phases) = (Notifier::from_environment(), Phases::from_environment());
+    let notifier = Notifier::from_environment();
+    let phases = Phases::from_environment();
+
     inherited.keep_only(&config.client_listen.addresses(&config.node_ips));
     // Take the sockets from systemd, so that a failed start does not leave a port open that never
     // responds.
     notifier.remove_stored_sockets();
+
     let context =
         ProcessContext::new(loaded, env, notifier, phases, repeats)?.inheriting(inherited);
     let signals = context.shutdown.on_signals()?;
     stop_at_a_panic(context.shutdown.clone());
+
     announce!(
         EventId::Starting,
         { fields::NODE } = config.node_name.as_str(),
@@ -83,23 +89,31 @@ async fn serve(
     context.phases.set(StartupPhase::Opening, "opening the log and the state");
     liveness::keep(&context)?;
     members::note_own_removal(None);
+
     let tasks = start_process_tasks(config, &context);
     let ended = RestartLoop::new(config, &context).run(is_boot).await;
-    if let Err(RunError::Retired(reason)) = &ended {
-        members::note_own_removal(Some(reason));
-    }
-    match &ended {
-        Ok(()) => context.phases.set(StartupPhase::Stopping, "stopped"),
-        Err(error) => {
-            let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
-            let fix = error.remedy().map(|fix| format!("\n  fix: {fix}")).unwrap_or_default();
-            context.phases.failed(exit.status(), format!("{error}{fix}"));
-        }
-    }
+    record_end(&ended, &context.phases);
+
     drop(tasks);
     super::tasks::wait_for_aborted().await;
     signals.abort();
     ended
+}
+
+/// Records why the process ends, so that `status` can show it afterwards.
+fn record_end(ended: &Result<(), RunError>, phases: &Phases) {
+    let Err(error) = ended else {
+        phases.set(StartupPhase::Stopping, "stopped");
+        return;
+    };
+
+    if let RunError::Retired(reason) = error {
+        members::note_own_removal(Some(reason));
+    }
+
+    let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
+    let fix = error.remedy().map(|fix| format!("\n  fix: {fix}")).unwrap_or_default();
+    phases.failed(exit.status(), format!("{error}{fix}"));
 }
 
 /// Starts the background tasks that outlive node instances.

@@ -69,14 +69,14 @@ impl<'a> RestartLoop<'a> {
             self.move_to(found)?;
         }
         loop {
-            let lived = live(&self).await;
+            let ended = run_instance(&self).await;
             // Release the sockets however the instance ended, because the next one binds its own.
             drop(context.sockets.take());
             let next = tokio::select! {
                 biased;
                 // Prefer the instance's own result, because a failing service also requests a
                 // shutdown.
-                next = self.next(lived) => next,
+                next = self.next(ended) => next,
                 _reason = context.shutdown.begun() => Some(Ok(())),
             };
             if let Some(ended) = next {
@@ -98,11 +98,11 @@ impl<'a> RestartLoop<'a> {
     /// instance.
     async fn next(
         &mut self,
-        lived: Result<AfterInstance, RunError>,
+        ended: Result<AfterInstance, RunError>,
     ) -> Option<Result<(), RunError>> {
         let clock = Arc::clone(&self.context.env.clock);
         let closing = self.closing_until.is_some_and(|until| clock.now() < until);
-        match lived {
+        match ended {
             Ok(AfterInstance::Stop) => return Some(Ok(())),
             Ok(AfterInstance::Done(guidance)) => {
                 tracing::info!("{guidance}");
@@ -149,10 +149,10 @@ impl<'a> RestartLoop<'a> {
 }
 
 /// Runs one node instance, from binding its ports until it has stopped.
-async fn live(lives: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
-    let context = lives.context;
+async fn run_instance(restart_loop: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
+    let context = restart_loop.context;
     let mut running = tokio::select! {
-        started = start(lives) => match started? {
+        started = start(restart_loop) => match started? {
             ControlFlow::Continue(running) => running,
             ControlFlow::Break(next) => return Ok(next),
         },
@@ -172,28 +172,19 @@ async fn live(lives: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
             unreachable!("extends the systemd timeout until it is dropped")
         }
     };
-    let (boards, name) = (running.boards.clone(), &lives.config.node_name);
-    let directory = DirectoryWatch::open(&*context.env.disk, &lives.config.db_dir)?;
+
+    let boards = running.boards.clone();
+    let name = &restart_loop.config.node_name;
+    let directory = DirectoryWatch::open(&*context.env.disk, &restart_loop.config.db_dir)?;
     let end = tokio::select! {
         error = directory.failed(&*context.env.clock) => EndReason::Failed(error.into()),
         end = wait(&mut running) => end,
         // This runs here rather than as a task, because nothing would monitor that task.
         never = conditions::publish_task_conditions(&context.task_status, &boards, name) => match never {},
     };
-    announce_stop(lives, &end);
-    running.node.will_stop(true);
-    context.cluster_address.give_up().await;
-    // Close the duplicates before the port closes, so that no client waits for a process that will
-    // not start.
-    let sockets = context.sockets.take();
-    if matches!(&end, EndReason::Requested(reason) if reason.is_requested()) {
-        context.notifier.keep(&sockets);
-        running.lifecycle.announce_shutdown().await;
-        save(&running).await;
-    }
-    drop(sockets);
-    context.dbus_state.show(None);
-    context.metrics_server.clear();
+
+    announce_stop(restart_loop, &end);
+    prepare_to_stop(context, &running, &end).await;
     let stopped = tokio::select! {
         stopped = stop(running) => stopped,
         () = extend_while_moving(context.notifier, &*context.env.clock, host::written_bytes) => {
@@ -201,6 +192,7 @@ async fn live(lives: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
         }
     };
     directory.check()?;
+
     match end {
         EndReason::Next(next) => Ok(next),
         EndReason::Failed(error) => Err(error),
@@ -213,25 +205,45 @@ async fn live(lives: &RestartLoop<'_>) -> Result<AfterInstance, RunError> {
     }
 }
 
-fn announce_stop(lives: &RestartLoop<'_>, end: &EndReason) {
+/// Gives up the cluster address, the sockets and the published state, while Raft still runs.
+async fn prepare_to_stop(context: &ProcessContext, running: &RunningInstance, end: &EndReason) {
+    running.node.will_stop(true);
+    context.cluster_address.give_up().await;
+
+    // Close the duplicates before the port closes, so that no client waits for a process that will
+    // not start.
+    let sockets = context.sockets.take();
+    if matches!(end, EndReason::Requested(reason) if reason.is_requested()) {
+        context.notifier.keep(&sockets);
+        running.lifecycle.announce_shutdown().await;
+        save(running).await;
+    }
+    drop(sockets);
+
+    context.dbus_state.show(None);
+    context.metrics_server.clear();
+}
+
+fn announce_stop(restart_loop: &RestartLoop<'_>, end: &EndReason) {
     let reason = match end {
         EndReason::Next(_) => return,
         EndReason::Requested(reason) => reason.clone(),
         EndReason::Failed(error) => StopReason::Failed(error.to_string()),
     };
-    lives.context.notifier.stopping();
-    lives.context.phases.set(StartupPhase::Stopping, reason.to_string());
+    restart_loop.context.notifier.stopping();
+    restart_loop.context.phases.set(StartupPhase::Stopping, reason.to_string());
     announce!(EventId::Stopping, { fields::REASON } = %reason, "stopping: {reason}");
 }
 
 async fn start(
-    lives: &RestartLoop<'_>,
+    restart_loop: &RestartLoop<'_>,
 ) -> Result<ControlFlow<AfterInstance, RunningInstance>, RunError> {
-    let pause = lives.moves.pause(lives.context.env.clock.now());
-    let (mut running, unsettled) = match begin(&lives.config, lives.context, pause).await? {
-        ControlFlow::Continue(begun) => begun,
-        ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
-    };
+    let pause = restart_loop.moves.pause(restart_loop.context.env.clock.now());
+    let (mut running, unsettled) =
+        match begin(&restart_loop.config, restart_loop.context, pause).await? {
+            ControlFlow::Continue(begun) => begun,
+            ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
+        };
     let follower = unsettled.follower;
     running.serving.spawn(async move { Ok(follower.run().await) });
     running.serving.spawn(unsettled.settling.run(unsettled.settled, unsettled.stopping));

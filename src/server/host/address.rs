@@ -141,7 +141,8 @@ pub(crate) fn resume(config: &Config, env: &Env) -> Config {
 /// Waits at boot for the host to get an address. Starting without one would only cause an immediate
 /// restart.
 pub(crate) async fn await_dhcp(config: &Config, env: &Env) -> Option<IpAddr> {
-    let (began, previous) = (env.clock.now(), recorded(config, env));
+    let began = env.clock.now();
+    let previous = recorded(config, env);
     loop {
         let network = HostNetwork::read();
         let found = network.choose(config.text("flannel-iface"), previous);

@@ -84,7 +84,8 @@ pub(crate) async fn follow(
             "the clock shows a date before this release was built; continuing anyway"
         );
     }
-    let (wall, began) = (clock.wall(), clock.now());
+    let wall = clock.wall();
+    let began = clock.now();
     let mut pause = POLL_FIRST;
     loop {
         // Query the kernel, not timedated: each query starts that service, which logs five lines.

@@ -171,6 +171,7 @@ fn find<'s>(status: &'s Status, wanted: &str) -> Option<&'s Member> {
 }
 
 impl DbusBackend for DbusState {
+    /// Returns the current values of all properties. Those of the node are empty while it starts.
     fn reading(&self) -> PropertyValues {
         let report = self.phases.watch().borrow().clone();
         let mut reading = PropertyValues {
@@ -182,6 +183,7 @@ impl DbusBackend for DbusState {
             written_today: written_today(self.env.clock.wall()).bytes,
             ..PropertyValues::default()
         };
+
         if let Some(overview) = self.monitor.overview() {
             reading.headline = overview.headline();
             reading.boards_may_fail = overview.tolerated_failures.try_into().unwrap_or(u32::MAX);
@@ -189,6 +191,7 @@ impl DbusBackend for DbusState {
             reading.rollout = overview.shared.rollout_summary().unwrap_or_default();
             reading.conditions = overview.conditions.iter().map(condition_row).collect();
         }
+
         let Some(node) = self.node() else { return reading };
         let (node_status, stored) = NodeStatus::with_store(&node);
         if report.phase == StartupPhase::Ready && node_status.writes() == WriteStatus::Wait {
@@ -197,17 +200,20 @@ impl DbusBackend for DbusState {
                 reading.state_detail = outage.sentence(&*self.env.clock);
             }
         }
+
         let status = &node_status.status;
         status.role.word().clone_into(&mut reading.role);
         reading.node_id = status.node.to_string();
         reading.cluster_id = status.cluster.to_string();
         reading.leader_id = status.leader.map(|id| id.to_string()).unwrap_or_default();
         reading.leader_name = status.leader_name().unwrap_or_default();
+
         reading.term = status.term.get();
         reading.committed_index = status.committed.get();
         reading.applied_index = status.applied.get();
         reading.revision = stored.map_or(0, |stored| stored.revision.get());
-        reading.members = status.members.iter().map(|one| row(one, status.leader)).collect();
+        reading.members = status.members.iter().map(|member| row(member, status.leader)).collect();
+
         reading.barrier_p50 = node_status.barrier_seconds(0.5);
         reading.barrier_p99 = node_status.barrier_seconds(0.99);
         reading.last_backup =

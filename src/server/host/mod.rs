@@ -48,7 +48,8 @@ async fn log_missing_features(dbus_state: &DbusState) {
     let inspected =
         tokio::task::spawn_blocking(move || hardware::inspect(Path::new("/"), &directory));
     for missing in inspected.await.unwrap_or_default().missing {
-        let (what, fix) = (missing.what, missing.fix);
+        let what = missing.what;
+        let fix = missing.fix;
         match missing.weight {
             Importance::Needed => announce!(
                 EventId::PrerequisiteMissing,

@@ -53,26 +53,35 @@ fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
 
 /// Keeps systemd's `STATUS=` up to date, and logs changes of leader and quorum.
 pub(crate) async fn report_status(node: Node, notifier: Notifier) {
-    let (mut status, mut silence) = (node.watch_status(), node.watch_quorum_loss());
-    let (mut status_line, mut logged_leader, mut missed) = (String::new(), None, None);
+    let mut status_changes = node.watch_status();
+    let mut quorum_changes = node.watch_quorum_loss();
+
+    let mut status_line = String::new();
+    let mut logged_leader = None;
+    let mut logged_outage = None;
+
     loop {
-        silence.borrow_and_update();
-        status.borrow_and_update();
-        let (now, node_status) = (node.status(), NodeStatus::of(&node));
+        quorum_changes.borrow_and_update();
+        status_changes.borrow_and_update();
+        let raft_status = node.status();
+        let node_status = NodeStatus::of(&node);
+
         let text = sentence(&node_status, &*node.env().clock);
         if status_line != text {
             notifier.status(&text);
             status_line = text;
         }
-        if needs_logging(&now, logged_leader) {
-            announce_leader(&now, logged_leader.is_some());
-            logged_leader = Some(now.leader);
+
+        if needs_logging(&raft_status, logged_leader) {
+            announce_leader(&raft_status, logged_leader.is_some());
+            logged_leader = Some(raft_status.leader);
         }
-        announce_outage(&node, missed.as_ref(), node_status.outage.as_ref());
-        missed = node_status.outage;
+        announce_outage(&node, logged_outage.as_ref(), node_status.outage.as_ref());
+        logged_outage = node_status.outage;
+
         tokio::select! {
-            changed = status.changed() => if changed.is_err() { return },
-            changed = silence.changed() => if changed.is_err() { return },
+            changed = status_changes.changed() => if changed.is_err() { return },
+            changed = quorum_changes.changed() => if changed.is_err() { return },
             () = task_health::rest(&*node.env().clock, REFRESH_INTERVAL) => {}
         }
     }
@@ -143,7 +152,8 @@ fn announce_alarms(
     now: &BTreeSet<(NodeId, AlarmType)>,
 ) {
     for (member, kind) in now.difference(before) {
-        let (alarm, member) = (kind.as_str_name(), status.name_of(*member));
+        let alarm = kind.as_str_name();
+        let member = status.name_of(*member);
         announce!(
             EventId::AlarmRaised,
             { fields::ALARM } = alarm,
@@ -152,7 +162,8 @@ fn announce_alarms(
         );
     }
     for (member, kind) in before.difference(now) {
-        let (alarm, member) = (kind.as_str_name(), status.name_of(*member));
+        let alarm = kind.as_str_name();
+        let member = status.name_of(*member);
         announce!(
             EventId::AlarmCleared,
             { fields::ALARM } = alarm,
@@ -200,7 +211,8 @@ mod tests {
 
     #[test]
     fn leader_is_logged_once_and_by_name() {
-        let (nobody, pi_2) = (Some(None), Some(Some(NodeId::new(2))));
+        let nobody = Some(None);
+        let pi_2 = Some(Some(NodeId::new(2)));
         let filling = Status { members: [].into(), ..status(Role::Follower, Some(2)) };
         for (status, logged_leader, expected) in [
             (&status(Role::Follower, None), None, true),

@@ -95,8 +95,9 @@ impl FinalStartup {
         settled: Latch,
         stopping: watch::Receiver<bool>,
     ) -> Result<AfterInstance, RunError> {
-        let (env, path, store) =
-            (self.node.env().clone(), self.path.clone(), self.node.store().clone());
+        let env = self.node.env().clone();
+        let path = self.path.clone();
+        let store = self.node.store().clone();
         if let ControlFlow::Break(next) = self.settle().await? {
             return Ok(next);
         }
@@ -159,7 +160,8 @@ impl FinalStartup {
     async fn admitted(&self) -> Result<(), StartupAbort> {
         let own = self.flags.encode(&self.member.name);
         let mut request = admission::request(&self.member, own, self.identity.phase.replaces());
-        let (clock, mut logged) = (Arc::clone(&self.node.env().clock), None);
+        let clock = Arc::clone(&self.node.env().clock);
+        let mut logged = None;
         let begin = clock.now();
         for attempt in 0_u32.. {
             if self.node.status().has_admitted(self.member.id) {
@@ -376,7 +378,8 @@ impl FinalStartup {
             if same {
                 return Ok(());
             }
-            let (learner, replaces) = (known.learner, known.replaces);
+            let learner = known.learner;
+            let replaces = known.replaces;
             let wanted = Member { name: name.to_owned(), learner, replaces, ..self.member.clone() };
             let deadline = self.node.env().clock.now() + PROPOSAL;
             match self.node.update_member(&wanted, deadline).await {
@@ -439,7 +442,8 @@ async fn wait_until_voter(node: &Node, report: impl Fn(&str)) {
 }
 
 fn describe_progress(progress: &SnapshotProgress, left: Duration) -> String {
-    let (percent, rate) = (progress.percent(), progress.bytes_per_second() / 1024);
+    let percent = progress.percent();
+    let rate = progress.bytes_per_second() / 1024;
     format!("joining: {percent} % of the data received, {rate} KiB/s, {} s left", left.as_secs())
 }
 

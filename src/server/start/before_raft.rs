@@ -158,9 +158,11 @@ pub(crate) async fn enter(
             restore::as_reset(config, env, backup).await?,
         )));
     }
+
     // Check this before binding, because the K3s whose data is to be imported may hold the ports.
     bootstrap_checks::wait_for_k3s(config, env)?;
     last_datastore::refuse_outdated_copy(config, env)?;
+
     let flags =
         Arc::new(CriticalFlags::of(config).overruled_by_cluster(was_handed_over_at_start()));
     let ports = Ports::bind(config, context)?;
@@ -169,6 +171,7 @@ pub(crate) async fn enter(
         ControlFlow::Continue(identity) => identity,
         ControlFlow::Break(next) => return Ok(ControlFlow::Break(next)),
     };
+
     let path = locked.path.clone();
     let tuning = tuning(config.storage_medium, medium_of(&path), config.wal_linger);
     let log_modified = last_write::log_modified(env, &path);
@@ -180,8 +183,10 @@ pub(crate) async fn enter(
     };
     dir.announce();
     last_write::save_after_open(env, &dir, log_modified).await;
+
     let hardware_id = HardwareId::of(Path::new("/"), &path);
     hardware_id.log_if_moved(env, &path);
+
     let store = dir.store.clone();
     match connect_and_check(config, context, follower, ports, dir, flags, tuning).await {
         Ok(ControlFlow::Continue(entered)) => {
@@ -207,13 +212,16 @@ async fn connect_and_check(
     flags: Arc<CriticalFlags>,
     tuning: BatchTuning,
 ) -> Result<ControlFlow<AfterInstance, CheckedNode>, RunError> {
-    let (env, identity) = (&context.env, dir.identity);
+    let env = &context.env;
+    let identity = dir.identity;
     let alone = compare_alone(&dir, &flags)?;
+
     let cluster_address = setting::stored(&dir.store);
     context.cluster_address.begin(cluster_address);
     let names = certificates::with_address(names(config)?, cluster_address.map(Into::into));
     let pki = establish_pki(&names, env, &dir.path, identity).await?;
     let token = establish_token(config, env, &dir, &pki).await?;
+
     let clients = secure(config, &pki, ports.clients)?;
     let member = member::of(config, identity, &clients.addresses()?, &ports.peers.addresses()?);
     let contacts = join::contacts(env, &dir.path)?;
@@ -222,17 +230,20 @@ async fn connect_and_check(
         links.refuse_needless_reset(&dir).await?;
         return reset(env, &dir, &member).await.map(ControlFlow::Break);
     }
+
     links.peer_records.set_inspector(Arc::new(Inspector::new(env, &dir.path)));
     let tls = InboundPeers { nodes: pki.accept(Port::Peers)?, joiners: pki.accept(Port::Join)? };
     let incoming =
         ports.peers.accept_peers(tls, context.metrics_server.metrics.connections.clone());
     let password = Current::new(token.password);
     let mut serving = links.serve(env, &dir, &pki, &password, incoming, &follower.stopping);
+
     let card_check = CopiedCardCheck::of(config, env, &dir, alone);
     serving.spawn(copied_card::watch(card_check, follower.stopping.clone()).err_into());
     let list_check = listed_cluster::watch(env.clone(), config.clone(), identity);
     serving.spawn(until_stopped(list_check, follower.stopping.clone()).map(Ok));
     context.metrics_server.add_peer_metrics(&links.peers);
+
     let activity = "checking with the other servers that this one has lost no data";
     context.phases.set(StartupPhase::Meeting, activity);
     let check = links.run_startup_check(context, follower, &dir, &member, contacts.clone());
@@ -247,6 +258,9 @@ async fn connect_and_check(
         }
     };
     last_datastore::refuse_empty(config, env, &dir).await?;
+
+    let contacts =
+        contacts.map(|membership| start_check::others(&membership, member.id)).unwrap_or_default();
     let PeerLinks { peers, transport, peer_records, dispatch, worker_endpoint } = links;
     Ok(ControlFlow::Continue(CheckedNode {
         own,
@@ -257,9 +271,7 @@ async fn connect_and_check(
         transport,
         peer_records,
         dispatch,
-        contacts: contacts
-            .map(|membership| start_check::others(&membership, member.id))
-            .unwrap_or_default(),
+        contacts,
         member,
         flags,
         clients,

@@ -52,7 +52,8 @@ async fn network_errors(config: &Config, env: &Env) -> Problems {
     let needs_ipv6 = config.network.cluster_cidrs.iter().any(|it| it.address().is_ipv6());
     let deadline = env.clock.now() + Timings::of_process().pause(IPV6_TIMEOUT);
     loop {
-        let (address, interfaces) = (config.node_ips.first().copied(), address::of_interfaces());
+        let address = config.node_ips.first().copied();
+        let interfaces = address::of_interfaces();
         let has_ipv6 = interfaces.values().flatten().any(|it| it.is_ipv6() && is_global(it));
         if !needs_ipv6 || has_ipv6 || deadline <= env.clock.now() {
             let host = HostFacts { address, interfaces, ..HostFacts::default() };

@@ -38,36 +38,20 @@ pub(super) async fn identify(
     flags: &CriticalFlags,
     peer_port: &Listeners,
 ) -> Result<ControlFlow<AfterInstance, Identity>, RunError> {
-    let (ProcessContext { env, phases, .. }, path) = (context, &locked.path);
-    if matches!(config.start, StartMode::Reset { .. }) {
-        k3s_server_data::recovery::reset_flag::check(env, path)?;
-    } else {
-        k3s_server_data::recovery::reset_flag::forget(env, path)?;
-    }
-    if let Some(quarantine_dir) = k3s_server_data::restore::replace_files::finish(env, path).await?
-    {
-        announce!(
-            EventId::SetAside,
-            "finished an interrupted restore; the old data is in {}",
-            quarantine_dir.display()
-        );
-    }
-    if join::undo_unfinished(env, path).await? {
-        tracing::info!("rolled back an interrupted join");
-    }
-    if leave_cluster::is_requested(env, path)? {
-        leave(config, env, path).await?;
-    }
-    bootstrap_checks::install_staged_import(config, env, path).await?;
-    let found = locked.identity(env)?;
-    let plan = start_plan(found.as_ref(), config)?;
+    let ProcessContext { env, phases, .. } = context;
+    let path = &locked.path;
+    finish_pending_operations(config, env, path).await?;
+
+    let stored_identity = locked.identity(env)?;
+    let plan = start_plan(stored_identity.as_ref(), config)?;
     if let Some(note) = plan.note() {
         tracing::info!("{note}");
     }
     if matches!(plan, StartPlan::Continue { .. }) {
         early_flags_check::refuse_differing_flags(config, env, flags).await?;
     }
-    let identity = match found {
+
+    let identity = match stored_identity {
         Some(identity) => identity,
         None => {
             let search = find_cluster(config, context, path, peer_port, plan);
@@ -79,6 +63,7 @@ pub(super) async fn identify(
             create_identity(config, env, path, flags, enrolled).await?
         }
     };
+
     waiting::remove_vote(env, path)?;
     let identity = identity.next_epoch(env, path).await?;
     let (identity, quarantine_dir) = quarantine::finish(env, path, identity).await?;
@@ -86,6 +71,38 @@ pub(super) async fn identify(
         announce!(EventId::SetAside, "the old data is in {}", quarantine_dir.display());
     }
     Ok(ControlFlow::Continue(identity))
+}
+
+/// Completes or undoes what a command or an interrupted start has left in the data directory.
+async fn finish_pending_operations(
+    config: &Config,
+    env: &Env,
+    path: &Path,
+) -> Result<(), RunError> {
+    if matches!(config.start, StartMode::Reset { .. }) {
+        k3s_server_data::recovery::reset_flag::check(env, path)?;
+    } else {
+        k3s_server_data::recovery::reset_flag::forget(env, path)?;
+    }
+
+    if let Some(quarantine_dir) = k3s_server_data::restore::replace_files::finish(env, path).await?
+    {
+        announce!(
+            EventId::SetAside,
+            "finished an interrupted restore; the old data is in {}",
+            quarantine_dir.display()
+        );
+    }
+
+    if join::undo_unfinished(env, path).await? {
+        tracing::info!("rolled back an interrupted join");
+    }
+    if leave_cluster::is_requested(env, path)? {
+        leave(config, env, path).await?;
+    }
+
+    bootstrap_checks::install_staged_import(config, env, path).await?;
+    Ok(())
 }
 
 /// Quarantines the old data after `k3s-server join` or on a copied card. Fails if the configuration

@@ -56,25 +56,38 @@ pub(super) fn follow(
     interfaces: fn() -> Interfaces,
     cluster_address: watch::Receiver<Option<IpAddr>>,
 ) -> [watch::Receiver<Option<IpAddr>>; SLOTS] {
-    let published = PUBLISHED_KEYS.iter().flat_map(|key| config.texts(key));
-    let published: Vec<IpAddr> = published.filter_map(|text| text.parse().ok()).collect();
-    let mut served = config.node_ips.clone();
-    served.extend(config.cluster_address.map(IpAddr::from));
-    let (senders, env) = ([(); SLOTS].map(|()| watch::Sender::new(None)), env.clone());
+    let published: Vec<IpAddr> = PUBLISHED_KEYS
+        .iter()
+        .flat_map(|key| config.texts(key))
+        .filter_map(|text| text.parse().ok())
+        .collect();
+    let is_detected = address::is_found(config);
+    let mut always_served = config.node_ips.clone();
+    always_served.extend(config.cluster_address.map(IpAddr::from));
+
+    let senders = [(); SLOTS].map(|()| watch::Sender::new(None));
     let receivers = senders.each_ref().map(watch::Sender::subscribe);
-    let (is_detected, mut slots) = (address::is_found(config), [None; SLOTS]);
+    let clock = env.clock.clone();
+
     tokio::spawn(async move {
+        let mut slots = [None; SLOTS];
         while !senders[0].is_closed() {
-            let served: Vec<_> = served.iter().copied().chain(*cluster_address.borrow()).collect();
+            let served: Vec<_> =
+                always_served.iter().copied().chain(*cluster_address.borrow()).collect();
             let mut wanted = select(&interfaces(), &published, is_detected);
             wanted.retain(|address| !served.contains(address) && !address.is_loopback());
+
             assign(&mut slots, &wanted);
-            for (sender, now) in senders.iter().zip(slots) {
-                sender.send_if_modified(|before| std::mem::replace(before, now) != now);
+            for (sender, address) in senders.iter().zip(slots) {
+                if *sender.borrow() != address {
+                    sender.send_replace(address);
+                }
             }
-            env.clock.sleep(POLL_INTERVAL).await;
+
+            clock.sleep(POLL_INTERVAL).await;
         }
     });
+
     receivers
 }
 

@@ -34,54 +34,74 @@ pub(super) async fn wait(
 ) -> Result<Option<Enrolled>, RunError> {
     let env = &context.env;
     context.phases.set(StartupPhase::Joining, "querying the servers in cluster-servers");
-    let obstacle = async || {
-        let error = bootstrap_checks::permit(config, env, path).await.err()?;
-        let fix = error.remedy().unwrap_or_else(|| "correct the configuration".to_owned());
-        Some(BootstrapObstacle { why: error.to_string(), fix })
-    };
+
     let survey = Survey { env, config, dial: Arc::new(NetworkDialer), token };
-    let server = ListedServer::new(survey, path, obstacle().await);
+    let server = ListedServer::new(survey, path, bootstrap_obstacle(config, context, path).await);
     let has_import = bootstrap_checks::has_import(env, path)?;
     if has_import {
         server.announce_import();
     }
+
     let metrics = context.metrics_server.metrics.connections.clone();
     let (mut serving, port) = server.serve(peer_port, metrics)?;
-    let surveys = async {
-        let timings = context.timings;
-        // A member that is not listed needs this time to find the new card of a lost member.
-        let earliest_bootstrap = env.clock.now() + timings.pause(former_cluster::LISTEN);
-        let mut reported = None;
-        loop {
-            match server.survey().await? {
-                SurveyResult::Join(through, enrolled) => {
-                    announce!(EventId::Joining, "joining through {through}");
-                    return Ok(Some(*enrolled));
-                }
-                SurveyResult::Bootstrap if earliest_bootstrap <= env.clock.now() => {
-                    tracing::info!(
-                        "no server in cluster-servers has a cluster, and all have responded"
-                    );
-                    return Ok(None);
-                }
-                SurveyResult::Wait(wait) if reported.as_ref() != Some(&wait) => {
-                    report(context, reported.insert(wait));
-                }
-                SurveyResult::Bootstrap | SurveyResult::Wait(_) => {}
-            }
-            env.clock.sleep(timings.pause(INTERVAL)).await;
-            if !has_import {
-                server.set_obstacle(obstacle().await);
-            }
-        }
-    };
     let result = tokio::select! {
-        result = surveys => result,
+        result = survey_until_decided(&server, config, context, path, has_import) => result,
         Err(error) = &mut serving => Err(error.into()),
     };
+
     port.close().await;
     context.notifier.status("starting");
     result
+}
+
+/// Queries the listed servers until one has a cluster, or until this server may bootstrap (`None`).
+async fn survey_until_decided(
+    server: &ListedServer<'_>,
+    config: &Config,
+    context: &ProcessContext,
+    path: &Path,
+    has_import: bool,
+) -> Result<Option<Enrolled>, RunError> {
+    let clock = &context.env.clock;
+    // A member that is not listed needs this time to find the new card of a lost member.
+    let earliest_bootstrap = clock.now() + context.timings.pause(former_cluster::LISTEN);
+    let mut reported_wait = None;
+
+    loop {
+        match server.survey().await? {
+            SurveyResult::Join(through, enrolled) => {
+                announce!(EventId::Joining, "joining through {through}");
+                return Ok(Some(*enrolled));
+            }
+            SurveyResult::Bootstrap if clock.now() >= earliest_bootstrap => {
+                tracing::info!(
+                    "no server in cluster-servers has a cluster, and all have responded"
+                );
+                return Ok(None);
+            }
+            SurveyResult::Wait(wait) if reported_wait.as_ref() != Some(&wait) => {
+                report(context, &wait);
+                reported_wait = Some(wait);
+            }
+            SurveyResult::Bootstrap | SurveyResult::Wait(_) => {}
+        }
+
+        clock.sleep(context.timings.pause(INTERVAL)).await;
+        if !has_import {
+            server.set_obstacle(bootstrap_obstacle(config, context, path).await);
+        }
+    }
+}
+
+/// Returns the reason why this server could not bootstrap a cluster now, if there is one.
+async fn bootstrap_obstacle(
+    config: &Config,
+    context: &ProcessContext,
+    path: &Path,
+) -> Option<BootstrapObstacle> {
+    let error = bootstrap_checks::permit(config, &context.env, path).await.err()?;
+    let fix = error.remedy().unwrap_or_else(|| "correct the configuration".to_owned());
+    Some(BootstrapObstacle { why: error.to_string(), fix })
 }
 
 fn report(context: &ProcessContext, Wait { why, fix }: &Wait) {

@@ -77,68 +77,110 @@ impl MissingPeers {
     pub(crate) async fn report_wait(&self, context: &ProcessContext) -> Infallible {
         let clock = &context.env.clock;
         let since = clock.now();
-        let (mut last_logged, mut missed) = (String::new(), None);
-        let mut logged_split = None;
-        let shown = context.condition_view.show(ConditionView::Unknown);
+        let mut reporter =
+            WaitReporter { context, status: String::new(), logged_split: None, logged_peers: None };
+        let condition_view = context.condition_view.show(ConditionView::Unknown);
+
         loop {
             clock.sleep(POLL_INTERVAL).await;
-            let (Self { members, own, .. }, lack) = (self, self.peer_records.lack_of_space());
-            if let Some(LackOfSpace { needed, free }) = lack {
-                let (needed, free) = (needed >> 20, free >> 20);
-                let sentence = format!(
-                    "waiting for disk space: the cluster's data needs {needed} MiB, but only \
-                     {free} MiB are free; `k3s-server quarantine list` shows old data that \
-                     you can delete"
-                );
-                if last_logged.is_empty() {
-                    tracing::warn!("{sentence}");
-                }
-                context.notifier.status(&sentence);
-                context.phases.set(StartupPhase::Meeting, sentence.clone());
-                last_logged = sentence;
+
+            let lack = self.peer_records.lack_of_space();
+            if let Some(lack) = lack {
+                reporter.report_lack_of_space(lack);
             }
-            if clock.now().saturating_duration_since(since) < REPORT_DELAY || members.is_empty() {
+            if clock.now().saturating_duration_since(since) < REPORT_DELAY
+                || self.members.is_empty()
+            {
                 continue;
             }
-            let others = members.iter().filter(|one| one.id != self.own);
-            let silent = others.filter(|one| !self.peers.is_connected(one.id)).map(|one| one.id);
-            let silent: BTreeSet<NodeId> = silent.collect();
-            let outage = Outage::among(members, since, &silent);
-            let (splits, order) =
-                (&self.peer_records.splits.all(clock.now()), self.peer_records.order());
-            let order = order.as_ref();
+
+            let unreachable = self.unreachable_peers();
+            let outage = Outage::among(&self.members, since, &unreachable);
+            let splits = self.peer_records.splits.all(clock.now());
+            let order = self.peer_records.order();
             context.monitor.publish_blocked_startup(&BlockedStartup {
-                members,
-                own: *own,
+                members: &self.members,
+                own: self.own,
                 outage: &outage,
                 lack,
-                splits,
-                order,
+                splits: &splits,
+                order: order.as_ref(),
             });
-            let (sentence, fix) = (outage.sentence(&**clock), outage.remedy());
-            shown.set(ConditionView::waiting(&context.monitor));
-            let split = splits::describe(splits);
-            if let Some(split) = split.as_ref().filter(|_| split != logged_split) {
-                announce!(EventId::SplitCluster, "{split}");
+            condition_view.set(ConditionView::waiting(&context.monitor));
+
+            let split = splits::describe(&splits);
+            reporter.log_split(split.as_deref());
+            if let Some(blocker) = describe_blocker(order.as_ref(), split.as_deref()) {
+                reporter.set_status(blocker);
             }
-            if let Some(sentence) = describe_blocker(order, split.as_deref()) {
-                context.notifier.status(&sentence);
-                context.phases.set(StartupPhase::Meeting, sentence.clone());
-                last_logged = sentence;
+            if lack.is_none() && order.is_none() && split.is_none() {
+                reporter.report_outage(&outage, unreachable);
             }
-            logged_split = split;
-            if lack.is_some() || order.is_some() || logged_split.is_some() {
-                continue;
-            }
-            if last_logged != sentence {
-                context.notifier.status(&sentence);
-                context.phases.set(StartupPhase::Meeting, format!("{sentence}; {fix}"));
-                last_logged.clone_from(&sentence);
-            }
-            if missed.as_ref() != Some(&silent) {
-                announce!(EventId::LeaderLost, fix: fix, "no quorum: {sentence}");
-                missed = Some(silent);
-            }
+        }
+    }
+
+    fn unreachable_peers(&self) -> BTreeSet<NodeId> {
+        self.members
+            .iter()
+            .map(|member| member.id)
+            .filter(|id| *id != self.own && !self.peers.is_connected(*id))
+            .collect()
+    }
+}
+
+/// The reporter of a blocked startup. It remembers its last reports, so that it logs only changes.
+struct WaitReporter<'a> {
+    context: &'a ProcessContext,
+    /// The last status text. It is empty until something has been reported.
+    status: String,
+    logged_split: Option<String>,
+    /// The unreachable peers at the last message about the quorum.
+    logged_peers: Option<BTreeSet<NodeId>>,
+}
+
+impl WaitReporter<'_> {
+    fn set_status(&mut self, sentence: String) {
+        self.context.notifier.status(&sentence);
+        self.context.phases.set(StartupPhase::Meeting, sentence.clone());
+        self.status = sentence;
+    }
+
+    fn report_lack_of_space(&mut self, lack: LackOfSpace) {
+        let sentence = format!(
+            "waiting for disk space: the cluster's data needs {} MiB, but only {} MiB are free; \
+             `k3s-server quarantine list` shows old data that you can delete",
+            lack.needed >> 20,
+            lack.free >> 20
+        );
+
+        if self.status.is_empty() {
+            tracing::warn!("{sentence}");
+        }
+        self.set_status(sentence);
+    }
+
+    fn log_split(&mut self, split: Option<&str>) {
+        if split != self.logged_split.as_deref()
+            && let Some(split) = split
+        {
+            announce!(EventId::SplitCluster, "{split}");
+        }
+        self.logged_split = split.map(str::to_owned);
+    }
+
+    fn report_outage(&mut self, outage: &Outage, unreachable: BTreeSet<NodeId>) {
+        let sentence = outage.sentence(&*self.context.env.clock);
+        let fix = outage.remedy();
+
+        if self.status != sentence {
+            self.context.notifier.status(&sentence);
+            self.context.phases.set(StartupPhase::Meeting, format!("{sentence}; {fix}"));
+            self.status.clone_from(&sentence);
+        }
+
+        if self.logged_peers.as_ref() != Some(&unreachable) {
+            announce!(EventId::LeaderLost, fix: fix, "no quorum: {sentence}");
+            self.logged_peers = Some(unreachable);
         }
     }
 }

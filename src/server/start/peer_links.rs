@@ -115,31 +115,44 @@ impl PeerLinks {
         stopping: &watch::Receiver<bool>,
     ) -> JoinSet<Result<AfterInstance, RunError>> {
         let mut serving = JoinSet::new();
-        let cluster = dir.identity.cluster;
+
         let classifier = PeerClassifier::new(dir.store.clone(), Arc::clone(&self.peer_records));
-        let (peers, handler) = (self.peers.clone(), Arc::clone(&self.dispatch));
+        let peers = self.peers.clone();
+        let handler = Arc::clone(&self.dispatch);
         serving.spawn(async move {
             peers::serve(&peers, handler, Arc::new(classifier), incoming.nodes).await?;
             Ok(AfterInstance::Stop)
         });
-        let state = JoinServiceState {
-            cluster,
-            authority_pem: pki.authority_pem().to_owned().into(),
-            password: password.clone(),
-        };
-        let (store, peer_records) = (dir.store.clone(), Arc::clone(&self.peer_records));
-        let grant = OwnCredentials { cluster, pki: pki.clone(), store, peer_records };
-        let join_service = Arc::new(JoinService::new(env, state, Arc::new(grant)));
-        let routes = Routes::new(join_service.service());
-        let routes = routes
-            .add_service(WorkerListener::service(join_service, Arc::clone(&self.worker_endpoint)));
-        let routes = routes.add_service(FileServer::service());
+
+        let routes = self.join_routes(env, dir, pki, password);
         let stop = Box::pin(stopped(stopping.clone()));
         serving.spawn(async move {
             peers::serve_join(routes, incoming.joiners, stop).await?;
             Ok(AfterInstance::Stop)
         });
+
         serving
+    }
+
+    /// Returns the services for joining servers and for workers.
+    fn join_routes(&self, env: &Env, dir: &DataDir, pki: &Pki, password: &Current) -> Routes {
+        let cluster = dir.identity.cluster;
+        let state = JoinServiceState {
+            cluster,
+            authority_pem: pki.authority_pem().to_owned().into(),
+            password: password.clone(),
+        };
+        let credentials = OwnCredentials {
+            cluster,
+            pki: pki.clone(),
+            store: dir.store.clone(),
+            peer_records: Arc::clone(&self.peer_records),
+        };
+        let join_service = Arc::new(JoinService::new(env, state, Arc::new(credentials)));
+
+        Routes::new(join_service.service())
+            .add_service(WorkerListener::service(join_service, Arc::clone(&self.worker_endpoint)))
+            .add_service(FileServer::service())
     }
 
     /// Refuses a reset if the other members are still reachable.

@@ -22,56 +22,69 @@ const SLOW_BARRIER: Duration = Duration::from_secs(3);
 
 /// Waits for a fatal failure of the node, logs it, and begins the shutdown.
 pub(crate) async fn watch_failures(node: Node, reports: ReportRegistry, shutdown: Shutdown) {
-    let mut raft = node.failure();
-    let store = node.store().failed();
-    tokio::pin!(store);
-    let mut slow = false;
-    loop {
-        tokio::select! {
-            // Check the store first, because a store failure also stops Raft.
-            biased;
-            failure = &mut store => {
-                if resync::is_recoverable_from_peers(&node, &failure) {
-                    return;
-                }
-                announce_failure(&node, &failure);
-                if matches!(failure.fault(), FailureKind::Card) {
-                    CardFailure::report(&reports, failure.to_string()).await;
-                }
-                shutdown.begin(StopReason::Failed(failure.to_string()));
+    let reason = tokio::select! {
+        // Check the store first, because a store failure also stops Raft.
+        biased;
+        failure = node.store().failed() => {
+            if resync::is_recoverable_from_peers(&node, &failure) {
                 return;
             }
-            reason = async { raft.wait_for(Option::is_some).await.ok()?.clone() } => {
-                let reason = match node.wal().failed() {
-                    Some(failed) => {
-                        announce_barrier(&node, &failed);
-                        CardFailure::report(&reports, failed.to_string()).await;
-                        failed.to_string()
-                    }
-                    None => reason.unwrap_or_else(|| "raft stopped".to_owned()),
-                };
-                shutdown.begin(StopReason::Failed(reason));
-                return;
+
+            announce_failure(&node, &failure);
+            if matches!(failure.fault(), FailureKind::Card) {
+                CardFailure::report(&reports, failure.to_string()).await;
             }
-            () = task_health::rest(&*node.env().clock, TICK) => {
-                let stalled = node.wal().stats().stalled_for.unwrap_or_default();
-                if limits::CARD_HUNG_EXIT <= stalled {
-                    let seconds = stalled.as_secs();
-                    let reason = format!("an fsync has not completed for {seconds} s");
-                    announce_barrier(&node, &reason);
-                    CardFailure::report(&reports, reason.clone()).await;
-                    shutdown.begin(StopReason::Failed(reason));
-                    return;
-                }
-                if SLOW_BARRIER <= stalled && !slow {
-                    let seconds = stalled.as_secs();
-                    let millis = u64::try_from(stalled.as_millis()).unwrap_or(u64::MAX);
-                    announce!(EventId::SlowBarrier, { fields::MILLIS } = millis, "an fsync has been waiting for {seconds} s");
-                }
-                slow = SLOW_BARRIER <= stalled;
-            }
+            failure.to_string()
         }
+        reason = raft_failure(&node) => match node.wal().failed() {
+            Some(failure) => report_fsync_failure(&node, &reports, failure.to_string()).await,
+            None => reason.unwrap_or_else(|| "raft stopped".to_owned()),
+        },
+        stalled = hung_fsync(&node) => {
+            let reason = format!("an fsync has not completed for {} s", stalled.as_secs());
+            report_fsync_failure(&node, &reports, reason).await
+        }
+    };
+
+    shutdown.begin(StopReason::Failed(reason));
+}
+
+/// Waits until Raft has stopped, and returns the reason if it gave one.
+async fn raft_failure(node: &Node) -> Option<String> {
+    node.failure().wait_for(Option::is_some).await.ok()?.clone()
+}
+
+/// Waits until an fsync has taken so long that the card counts as hung, and returns that time.
+/// Meanwhile, it logs each slow fsync once.
+async fn hung_fsync(node: &Node) -> Duration {
+    let mut was_slow = false;
+
+    loop {
+        task_health::rest(&*node.env().clock, TICK).await;
+        let stalled = node.wal().stats().stalled_for.unwrap_or_default();
+        if stalled >= limits::CARD_HUNG_EXIT {
+            return stalled;
+        }
+
+        let is_slow = stalled >= SLOW_BARRIER;
+        if is_slow && !was_slow {
+            let seconds = stalled.as_secs();
+            let millis = u64::try_from(stalled.as_millis()).unwrap_or(u64::MAX);
+            announce!(
+                EventId::SlowBarrier,
+                { fields::MILLIS } = millis,
+                "an fsync has been waiting for {seconds} s"
+            );
+        }
+        was_slow = is_slow;
     }
+}
+
+/// Logs `reason`, reports it to the other servers, and returns it.
+async fn report_fsync_failure(node: &Node, reports: &ReportRegistry, reason: String) -> String {
+    announce_barrier(node, &reason);
+    CardFailure::report(reports, reason.clone()).await;
+    reason
 }
 
 fn announce_barrier(node: &Node, reason: &impl Display) {

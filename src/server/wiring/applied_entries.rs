@@ -54,7 +54,8 @@ impl StoreObserver for NextStep {
         if !batch.compacted {
             return;
         }
-        let (store, clock) = (self.store.clone(), Arc::clone(&self.clock));
+        let store = self.store.clone();
+        let clock = Arc::clone(&self.clock);
         tokio::task::spawn_blocking(move || {
             let view = store.read()?;
             view.prefetch_for_compaction(

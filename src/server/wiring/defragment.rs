@@ -36,7 +36,8 @@ const fn is_worthwhile(size: StoreSize, free_bytes: u64) -> bool {
 /// Defragments the state file whenever the card is full and most of the file is unused, for as long
 /// as the node runs.
 pub(crate) async fn free_unused_space(node: Node) {
-    let (env, timings) = (node.env(), Timings::of_process());
+    let env = node.env();
+    let timings = Timings::of_process();
     loop {
         task_health::rest(&*env.clock, timings.pause(POLL_INTERVAL)).await;
         let Some(size) = node.store().size().ok().filter(|_| node.is_full()) else { continue };

@@ -110,7 +110,8 @@ pub(crate) async fn handle_forwarded(api: &Api, request: Bytes) -> Result<Bytes,
         }
     };
     let reply = response.unwrap_or_else(|status| {
-        let (code, message) = (i32::from(status.code()), status.message().to_owned());
+        let code = i32::from(status.code());
+        let message = status.message().to_owned();
         Reply::Error(RpcError { code, message })
     });
     Ok(LeaseReply { reply: Some(reply) }.encode_to_vec().into())
