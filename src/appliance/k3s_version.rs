@@ -27,14 +27,20 @@ pub fn installed(server: &ReportedBoard) -> Option<K3sVersion> {
 /// Returns the newest release of the minor version that most servers have. If two are equally
 /// common, one whose K3s is ready wins, and otherwise the newer one.
 pub fn of_servers<'a>(servers: impl IntoIterator<Item = &'a ReportedBoard>) -> Option<K3sVersion> {
-    let state = |board: &ReportedBoard| {
-        let is_ready = board.section::<K3sHealth>().is_some_and(|it| it.state == K3sState::Ready);
-        Some((installed(board)?, is_ready))
-    };
-    let all: Vec<_> = servers.into_iter().filter_map(state).collect();
-    all.iter().map(|(version, _)| *version).max_by_key(|version| {
-        let alike = || all.iter().filter(|(other, _)| other.has_minor_of(*version));
-        (alike().count(), alike().any(|(_, is_ready)| *is_ready), *version)
+    let mut versions = Vec::new();
+    let mut ready_versions = Vec::new();
+    for server in servers {
+        let Some(version) = installed(server) else { continue };
+        versions.push(version);
+        if server.section::<K3sHealth>().is_some_and(|k3s| k3s.state == K3sState::Ready) {
+            ready_versions.push(version);
+        }
+    }
+
+    versions.iter().copied().max_by_key(|&version| {
+        let count = versions.iter().filter(|other| other.has_minor_of(version)).count();
+        let is_any_ready = ready_versions.iter().any(|other| other.has_minor_of(version));
+        (count, is_any_ready, version)
     })
 }
 

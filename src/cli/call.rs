@@ -68,15 +68,17 @@ impl<'a> CommandContext<'a> {
         let named =
             target.endpoint.iter().flat_map(|text| text.split(',')).filter(|text| !text.is_empty());
         let endpoints: Vec<String> = named.map(without_supervisor).collect();
+
         let files = [&target.cacert, &target.cert, &target.key].map(Clone::clone);
-        if let (false, [Some(authority), Some(certificate), Some(key)]) =
-            (endpoints.is_empty(), files.clone())
+        if !endpoints.is_empty()
+            && let [Some(authority), Some(certificate), Some(key)] = files.clone()
         {
             return Ok(ClientTarget {
                 endpoints,
                 files: ClientPaths { authority, certificate, key },
             });
         }
+
         let mut connection = ClientTarget::of(&self.config()?);
         let ClientPaths { authority, certificate, key } = &mut connection.files;
         for (file, named) in [authority, certificate, key].into_iter().zip(files) {

@@ -36,6 +36,7 @@ impl CommandEnvironment {
             .map(|(name, value)| (text(name), text(value)))
             .filter(|(name, _)| known(name) || name.to_uppercase().ends_with("_PROXY"))
             .collect();
+
         let host = HostFacts {
             name: nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()),
             address: server::address_of_default_route(),
@@ -44,6 +45,7 @@ impl CommandEnvironment {
             token_credential: std::env::var_os("CREDENTIALS_DIRECTORY")
                 .and_then(|directory| token_credential(Path::new(&directory))),
         };
+
         Self {
             arguments: std::env::args_os().collect(),
             variables,

@@ -186,17 +186,20 @@ fn start_and_verify(
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
     let mut report = progress(call.out);
-    if !is_startable(&mut report).map_err(|missing| {
+    let can_start = is_startable(&mut report).map_err(|missing| {
         failed(format!("K3s is installed, but {}", missing.what)).fix(missing.fix)
-    })? {
+    })?;
+    if !can_start {
         return Ok(());
     }
+
     begin_start(restart)?;
     let has_joined = || start::has_joined(config).map_err(failed);
     let mut pending = wait_for_k3s(Some(config), JOIN_TIMEOUT, &mut report)?;
     if pending.is_some() && has_joined()? {
         pending = wait_for_k3s(Some(config), START_TIMEOUT, &mut report)?;
     }
+
     let is_worker = worker::is_worker(config);
     let journal = format!("`journalctl -b -u {}`", units::of_k3s(is_worker));
     match pending {
@@ -217,8 +220,9 @@ fn start_and_verify(
                 )))
         }
         None => {
-            if let Some(link::LinkProblem { why, fix }) =
-                is_worker.then(|| link::wait(&*host::env().clock, REPORT_TIMEOUT)).flatten()
+            if is_worker
+                && let Some(link::LinkProblem { why, fix }) =
+                    link::wait(&*host::env().clock, REPORT_TIMEOUT)
             {
                 report(format!("warning: {why}\n  fix: {fix}"));
             }

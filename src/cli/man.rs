@@ -122,13 +122,16 @@ fn main_page(root: &clap::Command) -> io::Result<String> {
     page.render_title(&mut out)?;
     page.render_name_section(&mut out)?;
     let mut text = String::from_utf8_lossy(&out).into_owned();
+
     text.push_str(".SH SYNOPSIS\n\\fBk3s\\-server\\fR \\fICOMMAND\\fR [\\fIOPTIONS\\fR]\n");
     text.push_str(DESCRIPTION);
+
     text.push_str(".SH COMMANDS\n");
     for command in root.get_subcommands().filter(|command| !command.is_hide_set()) {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         entry(&mut text, &format!("k3s-server-{}(8)", command.get_name()), &about);
     }
+
     text.push_str(SECTIONS);
     text.push_str(&see_also(&[
         "k3s-server.yaml(5)",
@@ -237,6 +240,7 @@ fn bus_page() -> String {
         ".SH NAME\n{NAME} \\- the D\\-Bus object of k3s\\-server\n.SH SYNOPSIS\nname {NAME}, object {PATH}, interface {NAME}, on the system bus\n"
     );
     text.push_str(BUS_DESCRIPTION);
+
     text.push_str(".SH METHODS\n");
     for method in introspected(&xml, "method") {
         let message = METHODS
@@ -245,6 +249,7 @@ fn bus_page() -> String {
             .map_or("", |(_, message)| message);
         entry(&mut text, &format!("{}({})", method.name, method.detail), message);
     }
+
     text.push_str(".SH PROPERTIES\n");
     for property in introspected(&xml, "property") {
         let message = PROPERTIES
@@ -253,6 +258,7 @@ fn bus_page() -> String {
             .map_or("", |(_, message)| message);
         entry(&mut text, &format!("{} ({})", property.name, property.detail), message);
     }
+
     text.push_str(BUS_EXAMPLES);
     text.push_str(&see_also(&["k3s-server(8)", "busctl(1)", "polkit(8)"]));
     text

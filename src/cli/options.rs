@@ -203,27 +203,31 @@ pub(super) fn given(matches: &ArgMatches) -> Vec<CommandLineArgument> {
 /// Rewrites `-cluster-init` to `--cluster-init`, because K3s' flag library accepts both. Only the
 /// full names of configuration keys are rewritten.
 pub(super) fn with_two_dashes(arguments: &[OsString]) -> Vec<OsString> {
-    let mut is_value = false;
-    let mut only_values = false;
-    let one = |argument: &OsString| {
+    let mut rewritten = arguments.to_vec();
+    let mut remaining = rewritten.iter_mut();
+
+    while let Some(argument) = remaining.next() {
         let text = argument.to_str().unwrap_or_default();
-        if is_value || only_values {
-            is_value = false;
-            return argument.clone();
+        if text == "--" {
+            break;
         }
-        only_values = text == "--";
-        let bare = text.trim_start_matches('-');
-        let name = bare.split('=').next().unwrap_or_default();
-        let key = find(name).filter(|_| text.starts_with('-'));
-        is_value = key.is_some_and(|key| key.kind != ValueKind::Bool) && !bare.contains('=');
-        match key {
-            Some(key) if 1 < key.name.len() && !text.starts_with("--") => {
-                OsString::from(format!("-{text}"))
-            }
-            _ => argument.clone(),
+        if !text.starts_with('-') {
+            continue;
         }
-    };
-    arguments.iter().map(one).collect()
+
+        let name = text.trim_start_matches('-').split('=').next().unwrap_or_default();
+        let Some(key) = find(name) else { continue };
+
+        // The flag's value stays as it is, even if it looks like a flag.
+        if key.kind != ValueKind::Bool && !text.contains('=') {
+            remaining.next();
+        }
+        if key.name.len() > 1 && !text.starts_with("--") {
+            *argument = OsString::from(format!("-{text}"));
+        }
+    }
+
+    rewritten
 }
 
 /// A value parser that offers the valid values for shell completion but accepts any text, so that

@@ -144,11 +144,13 @@ fn delete(
             "there is no quarantine directory {name:?} (found: {known}); nothing was deleted"
         )));
     }
+
     let chosen: Vec<_> =
         all.iter().filter(|one| names.iter().any(|name| is_named(name, one))).collect();
     for line in fate_of_writes(config, &chosen)? {
         writeln!(call.out, "{line}").and_then(|()| call.out.flush())?;
     }
+
     let lines: Vec<_> = chosen.iter().map(|one| sentence(one)).collect();
     let question = format!("{}\nThis cannot be undone. Delete?", lines.join("\n"));
     if !yes && !confirm(&question) {
@@ -156,6 +158,7 @@ fn delete(
             failed("not confirmed; nothing was deleted").fix("answer with y, or add `--yes`")
         );
     }
+
     for one in chosen {
         quarantined::delete(dir, one).map_err(|error| failed(format!("{}: {error}", one.name)))?;
         writeln!(call.out, "deleted {}, {}", one.name, size(one.bytes))?;

@@ -71,14 +71,17 @@ fn run_worker(loaded: &LoadedConfig) -> Result<(), CommandFailure> {
         Phases::from_environment().failed(refusal.exit.status(), refusal.text.clone());
         return Err(refusal);
     }
+
     let is_registered = config.db_dir.join(worker::MEMBERSHIP_FILE).exists();
     let name = block_on(worker::node_id::worker_name(&env, config, is_registered))?
         .map_err(|error| failed(format!("cannot write to {}: {error}", config.db_dir.display())))?;
     let config = &config.with_node_name(name);
+
     // If this board was a server until now, it has inherited client sockets that a worker does not
     // serve.
     drop(Inherited::from_environment());
     Notifier::from_environment().remove_stored_sockets();
+
     let tasks = rollout::worker::run(config, &env);
     let shutdown = rollout::worker::report_shutdown(config, &env);
     worker::run(loaded, &*env.clock, tasks, shutdown).map_err(failed)

@@ -244,6 +244,7 @@ impl TaskInputs<'_> {
         };
         tasks.spawn("read alarms and resets", conditions::run_io_checks(watched.clone()));
         tasks.spawn("evaluate conditions", conditions::run(watched, monitor.clone()));
+
         tasks.spawn("report status to systemd", status_text::report_status(self.node(), *notifier));
         tasks.spawn("log alarms", status_text::report_alarms(self.node()));
         tasks.spawn(
@@ -255,6 +256,7 @@ impl TaskInputs<'_> {
             split_brain::log_changes(self.node(), Arc::clone(peer_records)),
         );
         tasks.spawn_idle("publish conditions", condition_view.clone().follow(boards.clone()));
+
         #[cfg(feature = "testkit")]
         tasks.spawn_idle("test the watchdog", super::upkeep::liveness::hang_on_signal(self.node()));
         if self.config.boolean("cluster-init") && self.config.cluster_servers.is_empty() {

@@ -121,10 +121,12 @@ fn start_process_tasks(config: &Config, context: &ProcessContext) -> Tasks {
     let ProcessContext { env, task_status, dbus_state, condition_view, .. } = context;
     let mut tasks = Tasks::new(task_status, &env.clock);
     tasks.spawn_idle("serve D-Bus", super::host::run(Arc::clone(dbus_state), env.clone()));
+
     let clock = Arc::clone(&env.clock);
     tasks.spawn("monitor the power supply", async move { undervoltage::count(&*clock).await });
     let clock = Arc::clone(&env.clock);
     tasks.spawn("monitor K3s' address", async move { own_address::follow(&*clock).await });
+
     let service =
         notify::NotifyService::new(config, Arc::clone(&env.clock), condition_view.clone());
     if let Some(receiver) = config.receiver() {

@@ -25,7 +25,7 @@ use k3s_server_cluster::listen::ListenError;
 use k3s_server_data::data_dir::replaced::DirectoryWatch;
 use k3s_server_data::recovery::instance_end::AfterInstance;
 use k3s_server_settings::config::Config;
-use k3s_server_settings::critical_flags::{FlagMismatch, FlagsError};
+use k3s_server_settings::critical_flags::{FlagMismatch, FlagsError, Mismatches};
 
 /// The time that the previous instance's tasks may take to release its ports.
 const CLOSING_MAX: Duration = Duration::from_secs(10);
@@ -102,6 +102,7 @@ impl<'a> RestartLoop<'a> {
     ) -> Option<Result<(), RunError>> {
         let clock = Arc::clone(&self.context.env.clock);
         let closing = self.closing_until.is_some_and(|until| clock.now() < until);
+
         match ended {
             Ok(AfterInstance::Stop) => return Some(Ok(())),
             Ok(AfterInstance::Done(guidance)) => {
@@ -143,6 +144,7 @@ impl<'a> RestartLoop<'a> {
             }
             Err(error) => return Some(Err(error)),
         }
+
         self.closing_until = Some(clock.now() + CLOSING_MAX);
         None
     }
@@ -253,27 +255,41 @@ async fn start(
 /// Returns the report for the cluster, if the error means that the cluster does not accept this
 /// server.
 fn refusal_of(error: &RunError) -> Option<Refusal> {
-    let is_name_taken = matches!(error, RunError::NameTaken(_));
-    let (reason, fix) = if let RunError::Flags(FlagsError::Differ(all)) = error {
-        let list = |text: fn(&FlagMismatch) -> String| {
-            all.iter().map(text).collect::<Vec<_>>().join(" and ")
-        };
-        let edits = list(|it| match it.cluster.value().is_empty() {
-            true => format!("remove `{}`", it.flag),
-            false => format!("write `{}`", it.line()),
+    if let RunError::Flags(FlagsError::Differ(mismatches)) = error {
+        return Some(refusal_of_flags(mismatches));
+    }
+
+    if let RunError::NameTaken(_) = error {
+        return Some(Refusal {
+            reason: "a running server has the same name".to_owned(),
+            fix: "give that board another `node-name`, and reboot it".to_owned(),
+            is_name_taken: true,
+            ..Refusal::default()
         });
-        let reason =
-            list(|it| format!("{} is {} instead of {}", it.flag, it.here, it.cluster.value()));
-        (reason, format!("in that board's file, {edits}, and reboot the board"))
-    } else if is_name_taken {
-        (
-            "a running server has the same name".to_owned(),
-            "give that board another `node-name`, and reboot it".to_owned(),
-        )
-    } else if let RunError::Incompatible(detail) = error {
-        (detail.clone(), "install the cluster's release of k3s-server on that board".to_owned())
-    } else {
-        return None;
-    };
-    Some(Refusal { reason, fix, is_name_taken, ..Refusal::default() })
+    }
+
+    let RunError::Incompatible(detail) = error else { return None };
+    let fix = "install the cluster's release of k3s-server on that board".to_owned();
+    Some(Refusal { reason: detail.clone(), fix, ..Refusal::default() })
+}
+
+fn refusal_of_flags(mismatches: &Mismatches) -> Refusal {
+    let mut differences = Vec::new();
+    let mut edits = Vec::new();
+
+    for mismatch in mismatches.iter() {
+        let FlagMismatch { flag, here, cluster, .. } = mismatch;
+        differences.push(format!("{flag} is {here} instead of {}", cluster.value()));
+        if cluster.value().is_empty() {
+            edits.push(format!("remove `{flag}`"));
+        } else {
+            edits.push(format!("write `{}`", mismatch.line()));
+        }
+    }
+
+    Refusal {
+        reason: differences.join(" and "),
+        fix: format!("in that board's file, {}, and reboot the board", edits.join(" and ")),
+        ..Refusal::default()
+    }
 }

@@ -58,21 +58,26 @@ impl Refusal {
     /// Returns whether the refusal is recent, and the board has not taken part since.
     pub fn is_current(&self, servers: &[ReportedBoard], now: i64) -> bool {
         let age = now.abs_diff(self.at);
-        let has_address = |url: &String| {
-            self.address.is_some()
-                && ServerUrl::parse(url).is_ok_and(|url| url.host().parse().ok() == self.address)
+        age < REFUSAL_SECONDS && !servers.iter().any(|server| self.is_outdated_by(server, age))
+    }
+
+    /// Returns whether `server` is the refused board, and has reported in the last `age` seconds.
+    fn is_outdated_by(&self, server: &ReportedBoard, age: u64) -> bool {
+        let is_same_board = if server.member.name == self.name {
+            !self.is_name_taken
+        } else {
+            server.member.peer_urls.iter().any(|url| self.came_from(url))
         };
-        let is_back = |board: &ReportedBoard| {
-            let has_name = board.member.name == self.name;
-            let is_same = if has_name {
-                !self.is_name_taken
-            } else {
-                board.member.peer_urls.iter().any(has_address)
-            };
-            // A member may have reported until just before it exited.
-            is_same && board.has_reported && (board.silent_for + silence::REACHABLE).as_secs() < age
-        };
-        age < REFUSAL_SECONDS && !servers.iter().any(is_back)
+
+        // A member may have reported until just before it exited.
+        is_same_board
+            && server.has_reported
+            && (server.silent_for + silence::REACHABLE).as_secs() < age
+    }
+
+    fn came_from(&self, url: &str) -> bool {
+        self.address.is_some()
+            && ServerUrl::parse(url).is_ok_and(|url| url.host().parse().ok() == self.address)
     }
 }
 

@@ -132,10 +132,12 @@ impl K3sWatch {
         let has_run = runs::current(&notes).is_ok_and(|run| !run.is_empty());
         // The unit is already starting while it waits for the first K3s of a new cluster.
         let is_starting = runs::is_starting(&notes);
-        let run = (has_run || is_starting).then_some(is_starting);
-        let serves = if run == Some(true) { None } else { self.serves(has_run).await };
+        let run = if has_run || is_starting { Some(is_starting) } else { None };
+
+        let serves = if is_starting { None } else { self.serves(has_run).await };
         self.has_accepted |= serves.is_some();
         let is_expected = has_run || serves == Some(true) || self.is_expected(now);
+
         let state =
             state(Observations { is_expected, run, serves, has_accepted: self.has_accepted });
         let restarts = runs::restarts(&notes).unwrap_or(self.health.restarts);

@@ -153,20 +153,23 @@ impl ReportRegistry {
         let status = self.status();
         let own = self.own_report();
         let others = self.others.borrow();
-        let board = |member: &Member| {
+
+        let mut all = Vec::new();
+        for member in status.members.iter() {
             let is_own = member.id == status.node;
             let received = others.get(&member.id);
             let report =
-                if is_own { Some(&own) } else { received.and_then(|one| one.report.as_ref()) };
-            ReportedBoard {
+                if is_own { Some(&own) } else { received.and_then(|it| it.report.as_ref()) };
+
+            all.push(ReportedBoard {
                 member: member.clone(),
                 is_own,
-                silent_for: received.map_or(Duration::ZERO, |one| now.duration_since(one.at)),
+                silent_for: received.map_or(Duration::ZERO, |it| now.duration_since(it.at)),
                 has_reported: report.is_some(),
                 report: report.cloned().unwrap_or_default(),
-            }
-        };
-        let mut all: Vec<ReportedBoard> = status.members.iter().map(board).collect();
+            });
+        }
+
         all.sort_by(|a, b| (&a.member.name, a.member.id).cmp(&(&b.member.name, b.member.id)));
         all
     }

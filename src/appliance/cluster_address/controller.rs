@@ -194,25 +194,35 @@ impl<'a> AddressTask<'a> {
         let now = self.clock.now();
         let boards = self.boards;
         let own = self.node.status().node;
+
         let is_ready = boards.own::<K3sHealth>().is_some_and(|k3s| k3s.state == K3sState::Ready)
             && !self.node.is_fenced(own)
             && self.k3s_stops.is_none_or(|announced| announced + K3S_STOPPING < now)
             && !boards.own::<RolloutSection>().is_some_and(|section| section.is_leaving);
-        let fitness = match (*self.stops.borrow(), is_ready) {
-            (true, _) => HolderFitness::Unfit,
-            (false, false) => HolderFitness::Alive,
-            (false, true) => HolderFitness::Ready,
+        let fitness = if *self.stops.borrow() {
+            HolderFitness::Unfit
+        } else if is_ready {
+            HolderFitness::Ready
+        } else {
+            HolderFitness::Alive
         };
-        let other = |board: ReportedBoard| {
-            let report = board.section::<AddressReport>();
-            OtherServer {
-                id: board.member.id,
-                silent_for: if board.has_reported { board.silent_for } else { Duration::MAX },
-                report: report.filter(|it| it.address == Some(self.address)).unwrap_or_default(),
-            }
-        };
-        let others = boards.all().into_iter().filter(|board| !board.is_own).map(other).collect();
+
+        let others = boards
+            .all()
+            .iter()
+            .filter(|board| !board.is_own)
+            .map(|board| self.other_server(board))
+            .collect();
         ElectionView { own, fitness, others }
+    }
+
+    fn other_server(&self, board: &ReportedBoard) -> OtherServer {
+        let report = board.section::<AddressReport>();
+        OtherServer {
+            id: board.member.id,
+            silent_for: if board.has_reported { board.silent_for } else { Duration::MAX },
+            report: report.filter(|it| it.address == Some(self.address)).unwrap_or_default(),
+        }
     }
 
     async fn step(&mut self, view: &ElectionView) {
@@ -258,6 +268,7 @@ impl<'a> AddressTask<'a> {
                 UnitSession::open(self.address).await
             }
         };
+
         let call = async {
             let mut session = session?;
             let seen = session.send_request(order).await?;
@@ -265,6 +276,7 @@ impl<'a> AddressTask<'a> {
             Ok::<_, std::io::Error>(seen)
         };
         let response = call.await.map_err(|error| error.to_string());
+
         if let (Err(error), Some((_, failure))) = (&response, &mut self.started) {
             failure.clone_from(error);
         }

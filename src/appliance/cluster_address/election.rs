@@ -290,6 +290,7 @@ impl AddressElection {
             self.renewed = None;
             self.report.holds = false;
         }
+
         let (link, observed) = match response {
             Ok(UnitResponse { link, observed }) => (link, observed),
             Err(failure) => (Err(AddressObstacle::Unit(failure)), <_>::default()),
@@ -303,14 +304,20 @@ impl AddressElection {
         }
         self.link = link.clone().ok();
         self.report.obstacle = link.err();
+
         for mac in observed.claims {
             if self.claims.len() < CLAIMS_MAX || self.claims.contains_key(&mac) {
                 let new = Claim { first: now, last: now, unknown_since: now };
                 self.claims.entry(mac).or_insert(new).last = now;
             }
         }
-        self.demanded = observed.demand.then_some(now).or(self.demanded);
-        self.observed = observed.anything.then_some(now).or(self.observed);
+
+        if observed.demand {
+            self.demanded = Some(now);
+        }
+        if observed.anything {
+            self.observed = Some(now);
+        }
     }
 
     /// Returns the time to wait before the next step, unless a report changes first.
@@ -337,19 +344,22 @@ impl AddressElection {
         if self.claims.len() < count {
             self.released = Some(now);
         }
+
         self.claims.retain(|_, claim| is_within(now, Some(claim.last), SILENCE));
         for (_, claim) in self.claims.iter_mut().filter(|(mac, _)| view.is_server(**mac)) {
             self.served = Some(now);
             self.released = None;
             claim.unknown_since = claim.last;
         }
+
         // A server's first claim may arrive before its first report, especially after startup.
         let knows_all = view.others.iter().all(|other| other.silent_for < Duration::MAX);
         let grace_period = if knows_all { REPEAT } else { 4 * SILENCE };
-        let is_foreign = |(_, claim): &(&MacAddress, &Claim)| {
-            grace_period <= claim.last.duration_since(claim.unknown_since)
-        };
-        self.report.conflict = self.claims.iter().find(is_foreign).map(|(mac, _)| *mac);
+        let foreign = self
+            .claims
+            .iter()
+            .find(|(_, claim)| claim.last.duration_since(claim.unknown_since) >= grace_period);
+        self.report.conflict = foreign.map(|(mac, _)| *mac);
     }
 
     fn has_better_candidate(&self, now: Instant) -> bool {

@@ -89,9 +89,11 @@ fn request(message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
     message.finalize();
     let mut bytes = vec![0; message.buffer_len()];
     message.serialize(&mut bytes);
+
     let mut socket =
         Socket::new(libc::AF_NETLINK.into(), Type::RAW, Some(libc::NETLINK_ROUTE.into()))?;
     socket.send(&bytes)?;
+
     let mut response = [0; 1024];
     let length = socket.read(&mut response)?;
     let response = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&response[..length]);

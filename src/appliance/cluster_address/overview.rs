@@ -32,10 +32,15 @@ impl AddressOverview {
             let Some(report) = report.filter(|one| one.address == Some(address)) else {
                 continue;
             };
-            let name = || board.member.name.clone();
-            overview.holder = overview.holder.or(report.holds.then(name));
+
+            let name = &board.member.name;
+            if report.holds && overview.holder.is_none() {
+                overview.holder = Some(name.clone());
+            }
             overview.conflict = overview.conflict.or(report.conflict);
-            overview.obstacles.extend(report.obstacle.map(|obstacle| (name(), obstacle)));
+            if let Some(obstacle) = report.obstacle {
+                overview.obstacles.push((name.clone(), obstacle));
+            }
         }
         Some(overview)
     }

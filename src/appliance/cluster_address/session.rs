@@ -56,14 +56,15 @@ pub async fn probe(address: Ipv4Addr) -> Result<Option<MacAddress>, AddressObsta
     let failed = |error: io::Error| AddressObstacle::Unit(error.to_string());
     let mut session = UnitSession::open(address).await.map_err(failed)?;
     let request = UnitRequest { want: DesiredState::Unchanged, send: vec![ArpRequest::Probe] };
-    let mut began = None;
+    let mut first_response = None;
+
     loop {
         let UnitResponse { link, observed } =
             session.send_request(&request).await.map_err(failed)?;
         link?;
-        if !observed.claims.is_empty()
-            || SILENCE <= began.get_or_insert_with(Instant::now).elapsed()
-        {
+
+        let waited = first_response.get_or_insert_with(Instant::now).elapsed();
+        if !observed.claims.is_empty() || waited >= SILENCE {
             return Ok(observed.claims.first().copied());
         }
         sleep(PROBE_INTERVAL).await;

@@ -72,11 +72,12 @@ impl Unit {
                     return Ok(());
                 }
                 line = lines.next_line() => {
+                    let Ok(Some(line)) = line else { return Ok(()) };
                     // A request that was queued while this process was suspended is out of date.
-                    let is_current = lease.is_none_or(|end| Instant::now() < end);
-                    let Some(line) = line.ok().flatten().filter(|_| is_current) else {
+                    if lease.is_some_and(|end| Instant::now() >= end) {
                         return Ok(());
-                    };
+                    }
+
                     let seen = self.handle_request(&serde_json::from_str(&line)?)?;
                     let response = serde_json::to_string(&seen)? + "\n";
                     if lines.get_mut().write_all(response.as_bytes()).await.is_err() {
@@ -84,7 +85,9 @@ impl Unit {
                     }
                 }
                 packet = receive(self.wire.as_ref()) => {
-                    packet.inspect(|packet| self.handle_packet(packet));
+                    if let Some(packet) = packet {
+                        self.handle_packet(&packet);
+                    }
                 }
             }
         }

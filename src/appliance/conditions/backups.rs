@@ -84,10 +84,13 @@ fn late_schedule(overdue: Duration) -> Option<Finding> {
 
 /// Checks that the newest backup has a copy. A missing copy is a warning only if one was expected.
 fn copy(settings: &BackupSettings, overview: &HealthOverview) -> Option<Finding> {
-    let backup = overview.backup.as_ref().filter(|_| !overview.is_backup_in_s3)?;
-    let [server] = backup.servers.as_slice() else { return None };
-    let servers_copy = settings.schedule.is_some() && 0 < settings.copies_quota_bytes;
-    let (severity, remedy) = if servers_copy && 1 < overview.boards.len() {
+    if overview.is_backup_in_s3 {
+        return None;
+    }
+    let [server] = overview.backup.as_ref()?.servers.as_slice() else { return None };
+
+    let servers_copy = settings.schedule.is_some() && settings.copies_quota_bytes > 0;
+    let (severity, remedy) = if servers_copy && overview.boards.len() > 1 {
         let remedy = "free up space on the other servers' cards, and check that `backup-copies` is large \
              enough";
         // If no other server is reachable, no copy can be made, and `server-away` is the warning.
@@ -99,6 +102,7 @@ fn copy(settings: &BackupSettings, overview: &HealthOverview) -> Option<Finding>
     } else {
         (Severity::Notice, "set `etcd-s3`, or `etcd-snapshot-dir` to a directory on another device")
     };
+
     let sentence = format!("The newest backup has no copy: it exists only on {server}");
     let finding = Finding::new(Kind::BackupWithoutCopy, sentence, remedy);
     Some(Finding {

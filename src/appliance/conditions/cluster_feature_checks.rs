@@ -174,28 +174,33 @@ fn ending(what: &str, end: i64, wall: i64, remedy: &str) -> Option<Finding> {
 
 fn address(seen: &cluster_address::AddressOverview) -> Vec<Finding> {
     let address = seen.address;
-    let conflict = seen.conflict.map(|mac| {
+    let mut findings = Vec::new();
+
+    if let Some(mac) = seen.conflict {
         let sentence = format!("Another device ({mac}) is using the cluster address {address}");
-        let remedy = EventId::ClusterAddressConflict.remedy().unwrap_or_default();
-        Finding::new(Kind::AddressConflict, sentence, remedy).with(Severity::Critical)
-    });
-    let obstacles = seen.obstacles.iter().map(|(name, obstacle)| {
+        let fix = EventId::ClusterAddressConflict.remedy().unwrap_or_default();
+        findings.push(Finding::new(Kind::AddressConflict, sentence, fix).with(Severity::Critical));
+    }
+
+    for (name, obstacle) in &seen.obstacles {
         let sentence = format!("{name} cannot hold the cluster address: {address} {obstacle}");
         let finding = Finding::new(Kind::AddressUnusable, one_line(&sentence), obstacle.remedy());
-        Finding { board: Some(one_line(name)), grace_period: OBSTACLE_GRACE_PERIOD, ..finding }
-    });
-    let is_unexplained =
-        seen.holder.is_none() && seen.conflict.is_none() && seen.obstacles.is_empty();
-    let unheld = is_unexplained.then(|| {
-        let sentence = format!("No server holds the cluster address {address}");
-        let remedy =
-            "run `journalctl -u k3s-server` on the servers to see why none claims the address";
-        Finding {
+        findings.push(Finding {
+            board: Some(one_line(name)),
             grace_period: OBSTACLE_GRACE_PERIOD,
-            ..Finding::new(Kind::AddressUnusable, sentence, remedy)
-        }
-    });
-    conflict.into_iter().chain(unheld).chain(obstacles).collect()
+            ..finding
+        });
+    }
+
+    if seen.holder.is_none() && findings.is_empty() {
+        let sentence = format!("No server holds the cluster address {address}");
+        let fix =
+            "run `journalctl -u k3s-server` on the servers to see why none claims the address";
+        let finding = Finding::new(Kind::AddressUnusable, sentence, fix);
+        findings.push(Finding { grace_period: OBSTACLE_GRACE_PERIOD, ..finding });
+    }
+
+    findings
 }
 
 #[cfg(test)]

@@ -107,11 +107,13 @@ fn stored(
     let alarms = view.alarms()?.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
     let mut facts = SlowFacts { alarms: alarms.collect(), ..SlowFacts::default() };
     facts.has_published_token = super::published_token::is_in_use(node.env(), &config.db_dir);
+
     let cluster = RolloutView::of(&boards.all());
     let own_node = cluster.board(&config.node_name).map_or(&*config.node_name, node_of);
     probe::request(config, VolumeDirectories::of_node(&volumes::stored(&view)?, own_node));
     let nodes = boards.own().unwrap_or_default();
     facts.pods = Arc::new(pods.check(&view, &nodes, &cluster.boards, node.env().clock.now())?);
+
     if let Some(reset) = apply::resets(&view)?.pop() {
         // If the record cannot be read, servers that the operator gave up on are reported as
         // missing again.

@@ -129,14 +129,17 @@ fn free_space(
         let sentence = format!("The card of {name} is full");
         return Some(Finding::new(Kind::CardFull, sentence, remedy).with(Severity::Critical));
     }
+
     let (free, total) = measurements.free_bytes.zip(measurements.total_bytes)?;
     let limit = (total / 10).min(LOW_SPACE_BYTES);
-    (free < if was_active { limit + limit / 4 } else { limit }).then(|| {
-        let free = size(free);
-        let total = size(total);
-        let sentence = format!("The card of {name} is nearly full: {free} of {total} free");
-        Finding::new(Kind::CardFull, sentence, remedy)
-    })
+    let hysteresis = if was_active { limit / 4 } else { 0 };
+    if free >= limit + hysteresis {
+        return None;
+    }
+
+    let sentence =
+        format!("The card of {name} is nearly full: {} of {} free", size(free), size(total));
+    Some(Finding::new(Kind::CardFull, sentence, remedy))
 }
 
 fn latency(
@@ -147,9 +150,9 @@ fn latency(
     let paused = minutes.iter().filter(|minute| PAUSE_MICROS < minute.slowest_micros).count();
     let (slow, pauses) =
         if was_active { (SLOW_MICROS / 2, 1) } else { (SLOW_MICROS, PAUSED_MINUTES) };
-    let how = if STUCK_FSYNC <= *stalled {
+    let how = if *stalled >= STUCK_FSYNC {
         format!("an fsync has been stuck for over {}", span(STUCK_FSYNC.as_secs()))
-    } else if SLOW_FSYNCS_MIN <= all.fsyncs && slow <= all.average_micros() {
+    } else if all.fsyncs >= SLOW_FSYNCS_MIN && slow <= all.average_micros() {
         format!("an fsync takes {} on average", micros(all.average_micros()))
     } else if pauses <= paused {
         format!("it stalled for several seconds in {paused} of the last {PACE_MINUTES} minutes")

@@ -30,6 +30,7 @@ fn killed(name: &str, report: &MemoryReport) -> Option<Finding> {
     };
     let Shortage { limit_and_reserve, largest_growth } =
         report.shortage.clone().unwrap_or_default();
+
     let event = match limit_and_reserve {
         Some((limit, reserve)) => format!(
             "The pods on {name} reached their limit of {limit} MiB (memory-reserve: {reserve})"
@@ -42,16 +43,18 @@ fn killed(name: &str, report: &MemoryReport) -> Option<Finding> {
     if report.shortage.is_some() {
         sentence += &format!(". {}", cause(largest_growth.as_ref()));
     }
-    let mut choices = match largest_growth.filter(|it| it.is_leak) {
-        Some(leak) => vec![format!("set `resources.limits.memory` for {}", one_line(&leak.pod))],
-        None => vec![
-            "move an app to another board".to_owned(),
-            "or set `resources.limits.memory` for an app that takes too much".to_owned(),
-        ],
-    };
-    if 1 < choices.len() && limit_and_reserve.is_some() {
-        choices.push("or lower `memory-reserve`, at the risk that K3s stalls".to_owned());
+
+    let mut choices = Vec::new();
+    if let Some(leak) = largest_growth.filter(|growth| growth.is_leak) {
+        choices.push(format!("set `resources.limits.memory` for {}", one_line(&leak.pod)));
+    } else {
+        choices.push("move an app to another board".to_owned());
+        choices.push("or set `resources.limits.memory` for an app that takes too much".to_owned());
+        if limit_and_reserve.is_some() {
+            choices.push("or lower `memory-reserve`, at the risk that K3s stalls".to_owned());
+        }
     }
+
     let fix = fix_steps::numbered(choices) + "; this warning ends an hour after the last kill";
     Some(Finding::new(Kind::OutOfMemory, sentence, &fix).on(name))
 }

@@ -308,15 +308,21 @@ fn position_of_kind(condition: &Condition) -> usize {
 /// Returns how many more voters can fail without losing quorum. A server with a full card counts as
 /// failed, because it responds but cannot store writes.
 fn tolerated_failures(boards: &[BoardOverview], conditions: &[Condition]) -> usize {
-    let is_out = |board: &BoardOverview| {
-        conditions.iter().any(|one| {
-            let is_full = one.is(Kind::CardFull) && one.severity == Severity::Critical;
-            one.is(Kind::NoQuorum) || (is_full && one.board.as_ref() == Some(&board.name))
-        })
-    };
-    let voters = || boards.iter().filter(|board| board.is_voter);
-    let working = voters().filter(|board| board.is_reachable() && !is_out(board)).count();
-    working.saturating_sub(majority(voters().count()))
+    if conditions.iter().any(|condition| condition.is(Kind::NoQuorum)) {
+        return 0;
+    }
+
+    let voters: Vec<_> = boards.iter().filter(|board| board.is_voter).collect();
+    let working =
+        voters.iter().filter(|voter| voter.is_reachable() && !has_full_card(voter, conditions));
+    working.count().saturating_sub(majority(voters.len()))
+}
+
+fn has_full_card(board: &BoardOverview, conditions: &[Condition]) -> bool {
+    conditions
+        .iter()
+        .filter(|condition| condition.board.as_ref() == Some(&board.name))
+        .any(|condition| condition.is(Kind::CardFull) && condition.severity == Severity::Critical)
 }
 
 #[cfg(test)]

@@ -113,7 +113,7 @@ impl QuotaUsage {
             quota.saturating_mul(2)
         );
         let severity =
-            if CRITICAL_PERCENT <= percent { Severity::Critical } else { Severity::Warning };
+            if percent >= CRITICAL_PERCENT { Severity::Critical } else { Severity::Warning };
         Finding::new(Kind::DatastoreNearlyFull, sentence, &remedy).with(severity)
     }
 }

@@ -35,9 +35,12 @@ pub(super) fn explain_orders(found: &mut [Finding], waiting: &[WaitingPeer]) {
          directory on {members}, and restart k3s-server there",
         orders::FILE
     );
+
     for finding in found {
         let peer = waiting.iter().find(|peer| finding.board == Some(one_line(&peer.name)));
-        if let Some(peer) = peer.filter(|_| finding.kind == Kind::ServerAway) {
+        if finding.kind == Kind::ServerAway
+            && let Some(peer) = peer
+        {
             let name = one_line(&peer.name);
             finding.sentence = format!(
                 "{name} is running, but does not serve: it holds an order from a restore or from \

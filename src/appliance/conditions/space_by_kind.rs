@@ -79,12 +79,16 @@ fn largest(view: &ReadTxn, in_use: u64) -> Result<Vec<(String, u64)>, StoreError
         sample: u64,
         next_sample: u64,
     }
+
     let mut kinds = BTreeMap::<String, Tally>::new();
     view.visit(&KeyRange::From(vec![0].into()), view.revision(), &mut |key, entry| {
-        let kind =
-            Some(kind_of(key)).filter(|it| kinds.len() < KINDS_MAX || kinds.contains_key(it));
-        let tally = kinds.entry(kind.unwrap_or_else(|| OTHER.to_owned())).or_default();
-        if tally.next_sample <= tally.objects {
+        let mut kind = kind_of(key);
+        if kinds.len() >= KINDS_MAX && !kinds.contains_key(&kind) {
+            kind = OTHER.to_owned();
+        }
+
+        let tally = kinds.entry(kind).or_default();
+        if tally.objects >= tally.next_sample {
             tally.sample = view.with_value(key, entry, |stored| stored.encoded_len() as u64)?;
             tally.next_sample = tally.objects + 1 + tally.objects / EXACT_OBJECTS;
         }
@@ -92,9 +96,11 @@ fn largest(view: &ReadTxn, in_use: u64) -> Result<Vec<(String, u64)>, StoreError
         tally.bytes += tally.sample;
         Ok(ControlFlow::Continue(()))
     })?;
+
     let mut sizes: Vec<_> = kinds.iter().map(|(kind, it)| (one_line(kind), it.bytes)).collect();
     let current: u64 = sizes.iter().map(|(_, bytes)| bytes).sum();
     sizes.push((HISTORY.to_owned(), in_use.saturating_sub(current)));
+
     sizes.retain(|(_, bytes)| in_use / 20 < *bytes);
     sizes.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
     sizes.truncate(KINDS_SHOWN);

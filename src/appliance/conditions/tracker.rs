@@ -104,15 +104,18 @@ impl FindingTracker {
             if self.0.contains_key(&key) {
                 continue;
             }
+
             let known = before.get(&key);
             let began = known.map_or(now.checked_sub(lasted).unwrap_or(now), |open| open.began);
             let age = now.saturating_duration_since(began);
             let severity = if age < warning_after { Severity::Notice } else { severity };
+
             let computed = wall.saturating_sub_unsigned(age.as_secs());
             let previous = known.map(|open| open.since);
             let since = previous
                 .filter(|previous| previous.abs_diff(computed) <= CLOCK_STEP_SECONDS)
                 .unwrap_or(computed);
+
             self.0.insert(key, OpenFinding { began, severity, since });
             if grace_period <= age {
                 let id = kind.id().to_owned();

@@ -170,24 +170,17 @@ fn shared(LatencyStats { count, median, slowest, .. }: LatencyStats) -> DoctorFi
 }
 
 fn evaluate(in_order: LatencyStats, scattered: LatencyStats) -> DoctorFinding {
-    let row = |name: &str, left: &str, right: &str| format!("\n  {name:<18}{left:>9}{right:>11}");
-    let own =
-        |name, of: fn(LatencyStats) -> Duration| row(name, &ms(of(in_order)), &ms(of(scattered)));
-    let mut table = row("ms for 4 KiB", "in order", "scattered")
-        + &own("here, median", |times| times.median)
-        + &own("here, 99 %", |times| times.p99)
-        + &own("here, slowest", |times| times.slowest);
-    for (name, left, right) in PROFILES {
-        table += &row(name, &ms(Duration::from_micros(left)), &ms(Duration::from_micros(right)));
-    }
+    let table = comparison_table(in_order, scattered);
+
     // Half the latency of the bad card is still five times that of the typical one.
     let [.., (_, _, bad_scattered), (_, worn_in_order, _)] = PROFILES;
-    let is_slow = Duration::from_micros(bad_scattered / 2) < scattered.median
-        || Duration::from_micros(worn_in_order) < in_order.median;
+    let is_slow = scattered.median > Duration::from_micros(bad_scattered / 2)
+        || in_order.median > Duration::from_micros(worn_in_order);
     let slowest = in_order.slowest.max(scattered.slowest);
+
     let problem = if is_slow {
         "as slow as an old or worn card".to_owned()
-    } else if PAUSE_MAX < slowest {
+    } else if slowest > PAUSE_MAX {
         format!("the card paused for {} ms", ms(slowest))
     } else {
         let found = format!("quick enough in {} writes{table}", in_order.count + scattered.count);
@@ -197,6 +190,23 @@ fn evaluate(in_order: LatencyStats, scattered: LatencyStats) -> DoctorFinding {
         "repeat the test while the board is idle; if the result is the same, use an A1 or \
              A2 card",
     )
+}
+
+/// Formats the measured latencies above those of known kinds of card.
+fn comparison_table(in_order: LatencyStats, scattered: LatencyStats) -> String {
+    let mut table = row("ms for 4 KiB", "in order", "scattered");
+    table += &row("here, median", &ms(in_order.median), &ms(scattered.median));
+    table += &row("here, 99 %", &ms(in_order.p99), &ms(scattered.p99));
+    table += &row("here, slowest", &ms(in_order.slowest), &ms(scattered.slowest));
+
+    for (name, left, right) in PROFILES {
+        table += &row(name, &ms(Duration::from_micros(left)), &ms(Duration::from_micros(right)));
+    }
+    table
+}
+
+fn row(name: &str, left: &str, right: &str) -> String {
+    format!("\n  {name:<18}{left:>9}{right:>11}")
 }
 
 #[cfg(test)]

@@ -9,18 +9,15 @@ use k3s_server_k3s::pod_memory::report::PublishedMemory;
 pub(super) fn reserve(root: &Path) -> Option<DoctorFinding> {
     let published = PublishedMemory::read(root)?;
     let state = published.report.reserve;
-    let kept = published.limit.zip(published.accepted_reserve).filter(|_| state.fix().is_none());
-    if let Some((limit, reserve)) = kept {
-        let found = format!(
-            "the pods may use {} MiB, beside a reserve of {} MiB",
-            limit >> 20,
-            reserve >> 20
-        );
-        return Some(DoctorFinding::new("memory", TestResult::Ok, found));
+    let description = format!("this board {state}");
+    if let Some(fix) = state.fix() {
+        return Some(DoctorFinding::new("memory", TestResult::Warning, description).fix(&fix));
     }
-    let finding = |result| DoctorFinding::new("memory", result, format!("this board {state}"));
-    Some(match state.fix() {
-        Some(fix) => finding(TestResult::Warning).fix(&fix),
-        None => finding(TestResult::Info),
-    })
+
+    let Some((limit, reserve)) = published.limit.zip(published.accepted_reserve) else {
+        return Some(DoctorFinding::new("memory", TestResult::Info, description));
+    };
+    let found =
+        format!("the pods may use {} MiB, beside a reserve of {} MiB", limit >> 20, reserve >> 20);
+    Some(DoctorFinding::new("memory", TestResult::Ok, found))
 }

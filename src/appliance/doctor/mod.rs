@@ -60,6 +60,7 @@ pub fn run(
         }),
         ("kernel log", Duration::ZERO, |_, _, _| vec![kernel_log()]),
     ];
+
     for (test, length, step) in steps {
         let env = env.clone();
         let directory = PathBuf::from(directory);

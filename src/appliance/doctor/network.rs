@@ -45,15 +45,16 @@ fn send_through_a_bridge() -> io::Result<()> {
     let node = enter_new_namespace()?;
     ip("link add cni0 type bridge")?;
     ip("link set cni0 up")?;
+
     let sender = pod(&node, 0)?;
     let receiver = pod(&node, 1)?;
     receiver.set_read_timeout(Some(TRY))?;
-    let arrives = |_| {
+
+    for _ in 0..TRIES {
         let sent = receiver.local_addr().and_then(|to| sender.send_to(b"doctor", to));
-        sent.and_then(|_| receiver.recv(&mut [0; 8])).is_ok()
-    };
-    if (0..TRIES).any(arrives) {
-        return Ok(());
+        if sent.is_ok() && receiver.recv(&mut [0; 8]).is_ok() {
+            return Ok(());
+        }
     }
     Err(io::Error::other("no packet passed from one veth through a bridge to another"))
 }

@@ -62,9 +62,12 @@ fn queue_depth(root: &Path, device: &str) -> u64 {
         let text = fs::read_to_string(root.join("sys/block").join(device).join(name));
         text.ok()?.trim().parse::<u64>().ok()
     };
+    if let Some(depth) = number("device/queue_depth") {
+        return depth;
+    }
+
     let is_unqueued_card = device.starts_with("mmcblk") && number("device/cmdq_en") != Some(1);
-    let tags = || number("mq/0/nr_tags").filter(|_| !is_unqueued_card);
-    number("device/queue_depth").or_else(tags).unwrap_or(1)
+    if is_unqueued_card { 1 } else { number("mq/0/nr_tags").unwrap_or(1) }
 }
 
 /// Checks the card settings. Returns `None` for an SSD or a hard disk, which needs none.
@@ -77,6 +80,7 @@ pub(super) fn settings(
     let queue = root.join("sys/block").join(&card.device).join("queue");
     let text = |name| fs::read_to_string(queue.join(name)).unwrap_or_default();
     let number = |name| text(name).trim().parse::<u64>().ok();
+
     let (wanted_requests, requests) = match queue_depth(root, &card.device) {
         ..=SHALLOW_DEPTH_MAX => (REQUESTS_MIN, REQUESTS_MIN..=u64::MAX),
         _ => (DEEP_REQUESTS_MAX, 1..=DEEP_REQUESTS_MAX),
@@ -100,7 +104,9 @@ pub(super) fn settings(
         (number("wbt_lat_usec").is_none_or(|micros| micros == 0), "wbt_lat_usec 0".to_owned()),
         (board.mount.as_ref().is_some_and(|mount| mount.has("lazytime")), "lazytime".to_owned()),
     ];
-    let missing: Vec<_> = wanted.into_iter().filter(|one| !one.0).map(|one| one.1).collect();
+
+    let missing: Vec<_> =
+        wanted.into_iter().filter(|(is_set, _)| !is_set).map(|(_, setting)| setting).collect();
     if missing.is_empty() {
         return Some(DoctorFinding::new(
             SETTINGS,
@@ -108,6 +114,7 @@ pub(super) fn settings(
             "the log's writes have priority",
         ));
     }
+
     let found = format!("an image pull can delay writes; missing: {}", missing.join(", "));
     let fix = "install the package k3s-server-board, and run `systemctl restart k3s-server`";
     Some(DoctorFinding::new(SETTINGS, TestResult::Warning, found).fix(fix))
@@ -127,6 +134,7 @@ pub(super) fn beside_writer(
     for at in 0..length.as_secs().min(WRITER_MIB_MAX) {
         bulk.write_all_at(&bytes, at * MIB)?;
     }
+
     thread::scope(|scope| {
         // The writer starts first, because a thread inherits the I/O class.
         let writer = scope.spawn(|| sync(bulk));
@@ -136,6 +144,7 @@ pub(super) fn beside_writer(
             // If this fails, the latencies are those of an ordinary program.
             drop(ionice.stdin(Stdio::null()).output());
         }
+
         let mut times = Vec::new();
         while times.is_empty() || !writer.is_finished() {
             thread::sleep(PAUSE);

@@ -335,6 +335,7 @@ fn observed_nodes(
 fn stored(view: &ReadTxn, own: NodeId) -> Result<StoredObjects, StoreError> {
     let lease = |path: String| view.get(&schema::KubernetesLease::key(&path), None);
     let mut stored = StoredObjects::default();
+
     for (_, name) in ELECTED {
         let Some(found) = lease(format!("{CONTROLLERS}{name}"))? else { continue };
         if let Some(schema::KubernetesLease { spec }) = schema::KubernetesLease::read(&found.value)
@@ -347,6 +348,7 @@ fn stored(view: &ReadTxn, own: NodeId) -> Result<StoredObjects, StoreError> {
             stored.leases.insert(name.to_owned(), lease);
         }
     }
+
     let mut nodes = Vec::new();
     each_stored(view, NodeObject::PREFIX, 0, &mut |found| {
         nodes.extend(NodeObject::read(&found.value))
@@ -355,6 +357,7 @@ fn stored(view: &ReadTxn, own: NodeId) -> Result<StoredObjects, StoreError> {
         let kubelet = lease(format!("{KUBELETS}{}", node.metadata.name))?;
         stored.nodes.push((node, kubelet.map_or(0, |lease| lease.mod_revision)));
     }
+
     stored.fence = view.get(&fence::key(own), None)?.map(|fence| fence.mod_revision);
     Ok(stored)
 }

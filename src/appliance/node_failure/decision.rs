@@ -185,41 +185,60 @@ impl ClusterObservation {
     }
 
     /// Returns the leases of a server that may be released on its behalf, with their revisions.
-    fn held_by<'a>(&'a self, server: &'a MemberState) -> impl Iterator<Item = (String, i64)> + 'a {
+    fn held_by(&self, server: &MemberState) -> Vec<(String, i64)> {
         // A server that never reported can hold a lease of our duration only if it has our policy.
         let policy = if server.has_reported {
             server.policy()
         } else {
             self.own().and_then(MemberState::policy)
         };
-        // Any other server may lead next, so each must support fences and have a different host
-        // name.
-        let is_distinct = |other: &MemberState| {
+        let Some(policy) = policy else { return Vec::new() };
+        if !self.can_be_fenced(server) {
+            return Vec::new();
+        }
+
+        let mut held = Vec::new();
+        for (name, lease) in &self.leases {
+            let is_holder =
+                lease.holder.rsplit_once('_').is_some_and(|(host, _)| host == server.host());
+            if is_holder && policy.leases.contains(name) && lease.seconds == LEASE_SECONDS {
+                held.push((name.clone(), lease.revision));
+            }
+        }
+        held
+    }
+
+    /// Returns whether every other server supports fences and has another host name than `server`,
+    /// because any of them may lead next.
+    fn can_be_fenced(&self, server: &MemberState) -> bool {
+        self.servers.iter().filter(|other| other.id != server.id).all(|other| {
             let knows_fences = other.report.is_some() || !other.has_reported;
-            other.id == server.id || (knows_fences && other.host() != server.host())
-        };
-        let policy = policy.filter(|_| self.servers.iter().all(is_distinct));
-        let is_its = move |(name, lease): &(&String, &ControllerLease)| {
-            policy.is_some_and(|policy| policy.leases.contains(*name))
-                && lease.seconds == LEASE_SECONDS
-                && lease.holder.rsplit_once('_').is_some_and(|(host, _)| host == server.host())
-        };
-        self.leases.iter().filter(is_its).map(|(name, lease)| (name.clone(), lease.revision))
+            knows_fences && other.host() != server.host()
+        })
     }
 
     /// Returns the actions that a server takes when its board shuts down.
     pub(super) fn shutdown_actions(&self) -> Vec<FailoverAction> {
-        let Some(own) = self.own() else { return Vec::new() };
-        let leases: Vec<_> = self.held_by(own).filter(|_| self.run.is_empty()).collect();
-        let release = FailoverAction::Release {
-            board: own.name.clone(),
-            leases: leases.clone(),
-            fence: None,
-        };
-        let status = self.nodes.get(own.node()).filter(|_| self.all_policies(|it| it.marks_boards));
-        let mark = status
-            .map(|status| FailoverAction::mark(own.node(), status, Some(TaintReason::ShutDown)));
-        mark.into_iter().chain((!leases.is_empty()).then_some(release)).collect()
+        let Some(local) = self.own() else { return Vec::new() };
+        let mut actions = Vec::new();
+
+        if self.all_policies(|policy| policy.marks_boards)
+            && let Some(status) = self.nodes.get(local.node())
+        {
+            actions.push(FailoverAction::mark(local.node(), status, Some(TaintReason::ShutDown)));
+        }
+
+        let has_k3s_stopped = self.run.is_empty();
+        let leases = self.held_by(local);
+        if has_k3s_stopped && !leases.is_empty() {
+            actions.push(FailoverAction::Release {
+                board: local.name.clone(),
+                leases,
+                fence: None,
+            });
+        }
+
+        actions
     }
 }
 

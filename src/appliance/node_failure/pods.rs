@@ -40,17 +40,21 @@ impl ObjectLookup<'_> {
 
     /// Returns whether a pod has a volume that its replacement could not use on another node.
     fn has_node_bound_volume(&self, pod: &Pod) -> bool {
-        let is_shared = |claim: &str| {
-            let name = self.get::<PersistentVolumeClaim>(&pod.path_of(claim))?.spec.volume_name;
-            let spec = self.get::<PersistentVolume>(&name)?.spec;
-            let is_local = spec.affinity.required.is_some() || spec.source != Default::default();
-            Some(!is_local && spec.access_modes.iter().any(|mode| mode.ends_with("Many")))
-        };
-        let ties = |PodVolume { source, .. }: &PodVolume| match &source.claim {
-            Some(claim) => is_shared(&claim.name) != Some(true),
+        pod.spec.volumes.iter().any(|PodVolume { source, .. }| match &source.claim {
+            Some(claim) => !self.is_shared_claim(&pod.path_of(&claim.name)),
             None => *source == Default::default(),
+        })
+    }
+
+    /// Returns whether the claim at `path` is bound to a volume that several nodes can mount.
+    fn is_shared_claim(&self, path: &str) -> bool {
+        let Some(claim) = self.get::<PersistentVolumeClaim>(path) else { return false };
+        let Some(PersistentVolume { spec, .. }) = self.get(&claim.spec.volume_name) else {
+            return false;
         };
-        pod.spec.volumes.iter().any(ties)
+
+        let is_local = spec.affinity.required.is_some() || spec.source != Default::default();
+        !is_local && spec.access_modes.iter().any(|mode| mode.ends_with("Many"))
     }
 
     /// Returns whether two copies of a pod must not overlap. A board that only lost its network
@@ -81,19 +85,24 @@ impl ObjectLookup<'_> {
         let set = self.get::<ReplicaSet>(&pod.path_of(&owner.name));
         let Some(set) = set.filter(|set| set.metadata.uid == owner.uid) else { return false };
         let successor = &set.spec.template.spec;
-        let is_default =
-            |it: &Toleration| matches!(it.seconds, Some(DEFAULT_SECONDS | LEGACY_SECONDS));
-        let has_no_conflict = |node: &NodeObject| {
-            let placement = [owner.uid.clone(), node.metadata.name.clone()];
-            successor.affinity.pod_anti.required.is_empty() || !neighbours.contains(&placement)
-        };
-        !pod.has_ended()
-            && !successor.tolerations.iter().any(tolerates_node_failure)
-            && pod.spec.tolerations.iter().filter(|it| tolerates_node_failure(it)).all(is_default)
-            && !self.has_node_bound_volume(pod)
-            && !self.must_run_once(pod, &set)
-            && successor.affinity.pod.required.is_empty()
-            && nodes.iter().any(|node| node.takes(successor) && has_no_conflict(node))
+
+        let mut tolerations = pod.spec.tolerations.iter().filter(|it| tolerates_node_failure(it));
+        let has_own_timeout = successor.tolerations.iter().any(tolerates_node_failure)
+            || tolerations.any(|it| !matches!(it.seconds, Some(DEFAULT_SECONDS | LEGACY_SECONDS)));
+        if pod.has_ended() || has_own_timeout {
+            return false;
+        }
+
+        let needs_other_pods = !successor.affinity.pod.required.is_empty();
+        if needs_other_pods || self.has_node_bound_volume(pod) || self.must_run_once(pod, &set) {
+            return false;
+        }
+
+        let avoids_other_pods = !successor.affinity.pod_anti.required.is_empty();
+        nodes.iter().filter(|node| node.takes(successor)).any(|node| {
+            let has_replica = neighbours.contains(&[owner.uid.clone(), node.metadata.name.clone()]);
+            !(avoids_other_pods && has_replica)
+        })
     }
 
     /// Returns whether a pod on a failed node never gets a replacement that can run.
@@ -112,18 +121,24 @@ impl ObjectLookup<'_> {
     /// Returns a stored pod with Kubernetes' default tolerations in place of the legacy ones.
     /// Returns `None` if it has none, or if the user chose them.
     pub(super) fn with_default_tolerations(&self, value: &[u8]) -> Option<Vec<u8>> {
-        let is_short = |it: &Toleration| {
-            it.seconds == Some(LEGACY_SECONDS)
-                && it.operator == "Exists"
-                && NODE_FAILURE_TAINTS.contains(&&*it.key)
+        let stored = Pod::read(value)?;
+        if !stored.spec.tolerations.iter().any(Self::is_legacy) {
+            return None;
+        }
+
+        let template = self.template_of(&stored);
+        let annotations = &stored.metadata.annotations;
+        let is_user_defined = |toleration: &Toleration| match &template {
+            Some(template) => template.contains(toleration),
+            None => annotations.values().any(|applied| applied.contains(&toleration.key)),
         };
-        let read = Pod::read(value).filter(|read| read.spec.tolerations.iter().any(is_short))?;
-        let template = self.template_of(&read);
-        let is_user_defined = |it: &Toleration| match &template {
-            Some(template) => template.contains(it),
-            None => read.metadata.annotations.values().any(|applied| applied.contains(&it.key)),
-        };
-        pod::tolerating(value, |it| is_short(it) && !is_user_defined(it), DEFAULT_SECONDS)
+        pod::tolerating(value, |it| Self::is_legacy(it) && !is_user_defined(it), DEFAULT_SECONDS)
+    }
+
+    fn is_legacy(toleration: &Toleration) -> bool {
+        toleration.seconds == Some(LEGACY_SECONDS)
+            && toleration.operator == "Exists"
+            && NODE_FAILURE_TAINTS.contains(&&*toleration.key)
     }
 }
 

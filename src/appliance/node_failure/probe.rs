@@ -73,17 +73,30 @@ impl ProbeState {
     fn record(&mut self, has_responded: bool, arp: &ArpTable) {
         let ProbeTarget { addresses, kubelet, is_server } = &self.target;
         self.mac = arp.mac_of(addresses[0]).or_else(|| self.mac.take());
+
         // The cluster address has the MAC address of a server for a while after that server failed.
-        let same_mac = self.mac.iter().filter(|_| !is_server).flat_map(|mac| arp.addresses_of(mac));
-        self.aliases = same_mac.filter(|it| !addresses.contains(it)).take(ALIASES_MAX).collect();
+        self.aliases = match &self.mac {
+            Some(mac) if !is_server => arp
+                .addresses_of(mac)
+                .filter(|address| !addresses.contains(address))
+                .take(ALIASES_MAX)
+                .collect(),
+            _ => Vec::new(),
+        };
+
         if has_responded {
             self.responds_when_up = true;
             self.kubelet_at_first_timeout = None;
             self.reachability = Reachability::Responding;
             return;
         }
+
         // If the kubelet renews its lease while the probes time out, a firewall is dropping them.
-        self.responds_when_up &= self.kubelet_at_first_timeout.get_or_insert(*kubelet) == kubelet;
+        let first_renewal = *self.kubelet_at_first_timeout.get_or_insert(*kubelet);
+        if first_renewal != *kubelet {
+            self.responds_when_up = false;
+        }
+
         let is_down = self.responds_when_up || arp.is_unresolved(addresses[0]);
         self.reachability = if is_down { Reachability::Down } else { Reachability::Unknown };
     }
@@ -123,18 +136,20 @@ impl Prober {
                 responds(&state.target.addresses).await || responds(&state.aliases).await
             }))
             .await;
+
             if !probed.is_empty() {
                 let arp = std::fs::read_to_string("/proc/net/arp").unwrap_or_default();
                 let arp = ArpTable::parse(&arp);
                 let mut states = self.states();
                 for ((name, old), has_responded) in probed.iter().zip(results) {
-                    let is_same =
-                        |it: &&mut ProbeState| it.target.addresses == old.target.addresses;
-                    if let Some(state) = states.get_mut(name).filter(is_same) {
+                    if let Some(state) = states.get_mut(name)
+                        && state.target.addresses == old.target.addresses
+                    {
                         state.record(has_responded, &arp);
                     }
                 }
             }
+
             interval.await;
         }
     }

@@ -108,6 +108,7 @@ impl FailoverWriter {
             txn.compare.extend(one.compare);
             txn.success.extend(one.success);
         }
+
         if let Some(member) = fence {
             let id = lease_id_from(self.0.env().entropy.next_u64()).get();
             let seconds = FENCE_SECONDS + Timings::of_process().fence_extension.as_secs();
@@ -117,6 +118,7 @@ impl FailoverWriter {
             txn.success.push(RequestOp { request: Some(Request::RequestPut(fence)) });
         }
         self.write(txn).await?;
+
         let why = if fence.is_some() { "is not responding" } else { "has stopped its K3s" };
         let names = leases.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
         announce!(EventId::LeaseReleased, { fields::BY } = %board, "{board} {why}: released its lease of {names}");
@@ -211,7 +213,7 @@ impl FailoverWriter {
             .await?;
         let count = pods.len();
         self.replace(pods, None).await?;
-        if 0 < count {
+        if count > 0 {
             tracing::info!(
                 "changed the node failure tolerations of {count} pods from 12 s back to \
                  Kubernetes' default of 300 s"

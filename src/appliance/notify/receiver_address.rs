@@ -32,6 +32,7 @@ pub(super) async fn remember(
     let bytes = small_file::read(&*env.disk, &path).ok().flatten().unwrap_or_default();
     let mut stored: HostAddresses = serde_json::from_slice(&bytes).unwrap_or_default();
     hosts.addresses().clone_from(&stored);
+
     let mut next_lookup = env.clock.now();
     loop {
         if next_lookup <= env.clock.now() {
@@ -39,6 +40,7 @@ pub(super) async fn remember(
             next_lookup =
                 env.clock.now() + if is_resolved { REFRESH_INTERVAL } else { RETRY_INTERVAL };
         }
+
         let current = hosts.addresses().clone();
         if current != stored && may_write() {
             let bytes = serde_json::to_vec(&current).unwrap_or_default();

@@ -22,11 +22,13 @@ pub fn begin(own_name: &str, timeout: Duration) -> io::Result<bool> {
     let mut boards: BoardList = read(DAEMON, BOARDS).unwrap_or_default();
     let boot = boot();
     let has_list = !boards.is_empty();
+
     let listed = boards.iter().find(|(_, board)| board.boot.as_ref() == Some(&boot));
     let name = listed.map_or(own_name, |(name, _)| name).to_owned();
     let own = boards.entry(name).or_default();
     own.boot = Some(boot);
     own.is_origin = true;
+
     let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     let request = PoweroffRequest { deadline: now() + i64::from(timeout), timeout, boards };
     fs::create_dir_all(TURN)?;

@@ -140,7 +140,7 @@ fn cluster(overview: &HealthOverview, snapshot: &MonitorSnapshot) -> Markup {
                         (condition(one, snapshot.wall))
                     }
                 }
-                @if 0 < unshown { p.quiet { "And " (unshown) " more; run k3s-server status to see all." } }
+                @if unshown > 0 { p.quiet { "And " (unshown) " more; run k3s-server status to see all." } }
             }
         }
         section {
@@ -184,14 +184,14 @@ fn condition(condition: &Condition, wall: i64) -> Markup {
     let tone = SeverityStyle::of(Some(condition.severity));
     let steps = fix_steps::sequence(&condition.remedy);
     let choices = |step: &[&str]| {
-        html! { @for (at, choice) in step.iter().enumerate() { @if 0 < at { br; } (prose(choice)) } }
+        html! { @for (at, choice) in step.iter().enumerate() { @if at > 0 { br; } (prose(choice)) } }
     };
     html! {
         li class={ "panel " (tone.0) } {
             (tone.sign())
             div {
                 p.sentence { (condition.sentence) "." }
-                @if 1 < steps.len() {
+                @if steps.len() > 1 {
                     p { b { "Fix:" } }
                     ol.steps { @for step in &steps { li { (choices(step)) } } }
                 } @else {

@@ -24,7 +24,7 @@ pub(super) fn section(volumes: &[VolumeOverview], wall: i64) -> Markup {
                         @if !volume.has_copy { p { b { "No reachable copy on another device" } } }
                         @if !volume.note.is_empty() { p.quiet { (volume.note) } }
                     }
-                    @if 0 < hidden {
+                    @if hidden > 0 {
                         p.quiet { "And " (hidden) " more; see " code { "k3s-server volume list" } "." }
                     }
                 }

@@ -267,19 +267,22 @@ fn time(made: i64, zone: TimeZone) -> String {
 }
 
 fn table(files: &[BackupFile], out: &mut dyn Write) -> io::Result<()> {
-    let head = ["Name", "Location", "Size", "Created"].map(str::to_owned);
-    let row = |file: &BackupFile| {
+    let mut rows = vec![["Name", "Location", "Size", "Created"].map(str::to_owned)];
+    for file in files {
         let mut created = time(file.made, TimeZone::system());
-        created.extend(
-            file.other_cluster.map(|id| format!(" by another cluster ({})", ClusterId::new(id))),
-        );
-        [file.name.clone(), file.location.clone(), file.bytes.to_string(), created]
-    };
-    let rows: Vec<_> = std::iter::once(head).chain(files.iter().map(row)).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-    let [name, location, size] = [0, 1, 2].map(|column| width(column).unwrap_or(0));
-    for [a, b, c, d] in &rows {
-        writeln!(out, "{a:name$} {b:location$} {c:size$} {d}")?;
+        if let Some(id) = file.other_cluster {
+            created += &format!(" by another cluster ({})", ClusterId::new(id));
+        }
+        rows.push([file.name.clone(), file.location.clone(), file.bytes.to_string(), created]);
+    }
+
+    let [name_width, location_width, size_width] = [0, 1, 2]
+        .map(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
+    for [name, location, size, created] in &rows {
+        writeln!(
+            out,
+            "{name:name_width$} {location:location_width$} {size:size_width$} {created}"
+        )?;
     }
     Ok(())
 }

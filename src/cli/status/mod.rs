@@ -219,6 +219,7 @@ impl Page {
         let has_k3s = installed.is_some();
         let directory = &config.db_dir;
         let identity = Identity::load(&host::env(), directory).map_err(|error| error.to_string());
+
         let worker_of = is_worker(config).then(|| config.named_servers_text());
         let server = match &worker_of {
             Some(_) => Err("a worker has no datastore".to_owned()),
@@ -231,11 +232,13 @@ impl Page {
                 error.to_string()
             }),
         };
+
         let reports = match &server {
             Ok((_, roll)) => reports(connection, roll.as_ref()).await,
             Err(_) => None,
         };
         let volumes = if reports.is_some() { volumes::fetch(connection).await.ok() } else { None };
+
         Self {
             volumes: volumes.unwrap_or_default(),
             worker_of,
@@ -338,11 +341,12 @@ impl Page {
             // Suggest installing K3s only once the datastore is serving.
             line(&mut text, "K3s", NO_K3S);
         }
+
         if let Some(model) = &self.board.model {
             line(&mut text, "board", model);
         }
         if let Some(celsius) = self.celsius {
-            let hot = if THROTTLING_CELSIUS <= celsius { ", TOO HOT for full speed" } else { "" };
+            let hot = if celsius >= THROTTLING_CELSIUS { ", TOO HOT for full speed" } else { "" };
             line(&mut text, "temperature", &format!("{celsius:.0} °C{hot}"));
         }
         if let Some(supply) = &self.supply {
@@ -351,6 +355,7 @@ impl Page {
                 line(&mut text, "fix", undervoltage::REMEDY);
             }
         }
+
         if let Some(card) = &self.board.card {
             line(&mut text, "card", &describe(card));
         }
@@ -360,6 +365,7 @@ impl Page {
         for one in &self.quarantined {
             line(&mut text, "quarantined", &super::quarantine::sentence(one));
         }
+
         line(&mut text, "clock", clock(self.synchronized));
         text
     }

@@ -74,23 +74,28 @@ fn has_copy(volume: &LocalVolume, overview: &HealthOverview) -> bool {
 }
 
 fn shared(shared: &ClusterOverview) -> Vec<(&'static str, String)> {
-    let worker = |(name, reachability): &(String, bool)| {
-        if *reachability { name.clone() } else { format!("{name} (unreachable)") }
-    };
-    let workers: Vec<String> = shared.workers.iter().map(worker).collect();
-    let first = shared.certificates.iter().min_by_key(|(_, end)| **end);
-    let lines = [
-        ("workers", (!workers.is_empty()).then(|| workers.join(", "))),
-        ("address", shared.address.as_ref().map(|address| one_line(&address.to_string()))),
-        ("rollout", shared.rollout_summary()),
-        (
-            "certificates",
-            first.map(|(name, end)| {
-                format!("the first K3s certificate expires on {}, on {name}", day(*end))
-            }),
-        ),
-    ];
-    lines.into_iter().filter_map(|(name, text)| Some((name, text?))).collect()
+    let mut lines = Vec::new();
+
+    let mut workers = Vec::new();
+    for (name, is_reachable) in &shared.workers {
+        workers.push(if *is_reachable { name.clone() } else { format!("{name} (unreachable)") });
+    }
+    if !workers.is_empty() {
+        lines.push(("workers", workers.join(", ")));
+    }
+
+    if let Some(address) = &shared.address {
+        lines.push(("address", one_line(&address.to_string())));
+    }
+    if let Some(summary) = shared.rollout_summary() {
+        lines.push(("rollout", summary));
+    }
+    if let Some((name, end)) = shared.certificates.iter().min_by_key(|(_, end)| **end) {
+        let text = format!("the first K3s certificate expires on {}, on {name}", day(*end));
+        lines.push(("certificates", text));
+    }
+
+    lines
 }
 
 fn row(board: &BoardOverview, roll: Option<&ClusterMembers>) -> [String; 8] {

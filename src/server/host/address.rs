@@ -77,23 +77,22 @@ impl AddressTracker {
 
     /// Records an observation, and returns the new address once it has been stable for long enough.
     fn record_addresses(&mut self, now: Instant, seen: &HostAddresses) -> Option<IpAddr> {
-        let is_better =
-            |found: &IpAddr| found.is_ipv4() && self.current.is_some_and(|ip| ip.is_ipv6());
-        let other = seen
-            .found
-            .filter(|found| Some(*found) != self.current && (!seen.keeps || is_better(found)));
-        let Some(other) = other else {
-            self.instead = None;
+        let previous_candidate = self.instead.take();
+        let found = seen.found?;
+
+        let replaces_ipv6 = found.is_ipv4() && self.current.is_some_and(|ip| ip.is_ipv6());
+        if self.current == Some(found) || (seen.keeps && !replaces_ipv6) {
             return None;
+        }
+
+        let since = match previous_candidate {
+            Some((candidate, since)) if candidate == found => since,
+            _ => now,
         };
-        let since = match self.instead {
-            Some((known, since)) if known == other => since,
-            Some(_) | None => {
-                self.instead = Some((other, now));
-                now
-            }
-        };
-        (self.settle <= now.saturating_duration_since(since)).then_some(other)
+        self.instead = Some((found, since));
+
+        let is_stable = now.saturating_duration_since(since) >= self.settle;
+        if is_stable { Some(found) } else { None }
     }
 }
 

@@ -84,6 +84,7 @@ pub(crate) async fn follow(
             "the clock shows a date before this release was built; continuing anyway"
         );
     }
+
     let wall = clock.wall();
     let began = clock.now();
     let mut pause = POLL_FIRST;
@@ -102,6 +103,7 @@ pub(crate) async fn follow(
             // A certificate that was issued with the wrong date may need renewal.
             names.send_modify(|_names| ());
         }
+
         let settled = state == ClockState::Synchronized
             || (is_synchronized.is_none() && ClockState::Unset < state);
         if settled {

@@ -24,6 +24,7 @@ fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
     let voters = status.voters();
     let servers = if voters == 1 { "server" } else { "servers" };
     let mut status_line = format!("{} of {voters} {servers}", status.role.word());
+
     if let Some(outage) = &node_status.outage {
         status_line.push_str(&format!(", {}", outage.sentence(clock)));
     } else if node_status.writes() == WriteStatus::Wait {
@@ -33,15 +34,17 @@ fn sentence(node_status: &NodeStatus, clock: &dyn Clock) -> String {
         status_line.push_str(&format!(", leader is {leader}"));
     }
     status_line.push_str(&format!(", term {}", status.term));
+
     let lag = status.committed.get().saturating_sub(status.applied.get());
-    if 0 < lag {
+    if lag > 0 {
         let entries = if lag == 1 { "entry" } else { "entries" };
         status_line.push_str(&format!(", {lag} {entries} behind"));
     }
-    if 0 < node_status.log.fsync_latency_micros.count {
+    if node_status.log.fsync_latency_micros.count > 0 {
         let millis = node_status.barrier_seconds(0.99) * 1e3;
         status_line.push_str(&format!(", fsync p99 {millis:.0} ms"));
     }
+
     for broken in node_status.broken_links.iter().filter(|broken| broken.last_seen.is_none()) {
         status_line.push_str(&format!("; {}", broken.link.describe(status)));
     }

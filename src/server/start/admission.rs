@@ -148,7 +148,7 @@ impl FinalStartup {
     }
 
     async fn pause(&self, attempt: u32, what: &str, why: &str) {
-        if attempt.is_multiple_of(LOG_EVERY_ATTEMPTS) && 0 < attempt {
+        if attempt.is_multiple_of(LOG_EVERY_ATTEMPTS) && attempt > 0 {
             tracing::info!("still {what}: {why}");
         }
         let longest = Timings::of_process().pause(PAUSE_LAST);
@@ -371,6 +371,7 @@ impl FinalStartup {
             let Some(known) = members.iter().find(|one| one.id == self.member.id) else {
                 return Ok(());
             };
+
             let name = self.name_to_record(&members, known);
             let same = known.name == name
                 && known.peer_urls == self.member.peer_urls
@@ -378,6 +379,7 @@ impl FinalStartup {
             if same {
                 return Ok(());
             }
+
             let learner = known.learner;
             let replaces = known.replaces;
             let wanted = Member { name: name.to_owned(), learner, replaces, ..self.member.clone() };
@@ -422,6 +424,7 @@ async fn wait_until_voter(node: &Node, report: impl Fn(&str)) {
                 return;
             }
         }
+
         if let Some(progress) = node.stats().receiving
             && let Some(left) = progress.remaining()
         {
@@ -433,6 +436,7 @@ async fn wait_until_voter(node: &Node, report: impl Fn(&str)) {
                 written = Some(now);
             }
         }
+
         let tick = node.env().clock.sleep(Duration::from_secs(1));
         tokio::select! {
             changed = status.changed() => if changed.is_err() { return },

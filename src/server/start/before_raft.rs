@@ -114,6 +114,7 @@ impl Ports {
         // router boots more slowly than the boards.
         let presence =
             if address::is_found(config) { AddressPresence::Now } else { AddressPresence::Later };
+
         let addresses = config.client_listen.addresses(&config.node_ips);
         let security =
             if config.insecure_http { Security::PlainLoopback } else { Security::ClosedUntilTls };
@@ -121,10 +122,12 @@ impl Ports {
         let clients =
             Listeners::bind_at(&addresses, inherited, presence, security, "the etcd API")?;
         context.sockets.hold(clients.duplicates()?);
+
         let addresses = config.peer_listen.addresses(&config.node_ips);
         let security = Security::ClosedUntilTls;
         let peers = Listeners::bind_at(&addresses, inherited, presence, security, "other servers")?;
         address::warn_of_absent_addresses(config);
+
         let with_cluster_address = |listeners: Listeners, listen: &ListenAddresses| match *listen {
             ListenAddresses::Port { port, node_addresses: true } => {
                 listeners.also_at(context.cluster_address.watch(), port)
@@ -133,6 +136,7 @@ impl Ports {
         };
         let clients = with_cluster_address(clients, &config.client_listen);
         let mut peers = with_cluster_address(peers, &config.peer_listen);
+
         if let ListenAddresses::Port { port, .. } = config.peer_listen {
             let shared = context.cluster_address.watch();
             for extra in

@@ -134,6 +134,7 @@ async fn find_cluster(
         Some(source) => token::obtain(env, source),
         None => unreachable!("a plan to join always has a token"),
     };
+
     match plan {
         StartPlan::Join(server) => {
             phases.set(StartupPhase::Joining, format!("requesting to join through {server}"));

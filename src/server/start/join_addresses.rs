@@ -26,15 +26,23 @@ const SLOTS: usize = 8;
 /// Returns the additional addresses that this host has now, the most important first. With
 /// `is_detected`, the operator has not chosen an address, and the host's other private ones count.
 fn select(interfaces: &Interfaces, published: &[IpAddr], is_detected: bool) -> Vec<IpAddr> {
-    let is_present = |address: &&IpAddr| interfaces.values().any(|all| all.contains(address));
-    let is_private = |address: &&IpAddr| match address {
-        IpAddr::V4(four) => four.is_private(),
-        IpAddr::V6(_) => false,
-    };
-    let lan = interfaces.iter().filter(|(name, _)| is_detected && is_lan_interface(name));
-    let lan = lan.flat_map(|(_, addresses)| addresses).filter(is_private);
-    let others = published.iter().filter(is_present).chain(lan).copied();
-    address_of_interface(interfaces, "tailscale0").into_iter().chain(others).collect()
+    let mut selected = Vec::from_iter(address_of_interface(interfaces, "tailscale0"));
+
+    for address in published {
+        if interfaces.values().any(|present| present.contains(address)) {
+            selected.push(*address);
+        }
+    }
+
+    for (name, addresses) in interfaces {
+        if is_detected && is_lan_interface(name) {
+            selected.extend(
+                addresses.iter().filter(|it| matches!(it, IpAddr::V4(ip) if ip.is_private())),
+            );
+        }
+    }
+
+    selected
 }
 
 /// Gives each wanted address a slot. An address keeps its slot, so its listener stays open.

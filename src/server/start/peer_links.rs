@@ -67,15 +67,18 @@ impl PeerLinks {
     ) -> Result<Self, RunError> {
         // No peer may see such a copy, because it would record the copy as the member.
         super::renamed_copy::refuse(config, env, dir, member)?;
+
         let Identity { cluster, node, epoch, .. } = dir.identity;
         let call_metadata = CallMetadata::new(cluster, epoch, &*env.entropy);
         let incarnation = call_metadata.incarnation;
         let peers = Peers::new(pki.clone(), call_metadata, member, Arc::clone(&env.entropy));
+
         let named = config.named_servers();
         let named = named.iter().filter_map(|url| Location::new(url.host(), url.join_port()));
         let known = stored::membership(&dir.store.read()?).map_err(RunError::StartupCheck)?;
         let seen_at = unrecorded_addresses(&start_check::members(&known), contacts);
         peers.hint(named.chain(seen_at).collect());
+
         let peer_records = Arc::new(PeerRecords::default());
         let transport: Arc<dyn Transport> =
             Arc::new(RecordingTransport::new(Arc::new(peers.clone()), Arc::clone(&peer_records)));
@@ -93,6 +96,7 @@ impl PeerLinks {
                 config.etcd.election_timeout,
             )),
         });
+
         let dispatch =
             Arc::new(PeerDispatcher::new(Arc::new(responder.map_err(RunError::StartupCheck)?)));
         Ok(Self {

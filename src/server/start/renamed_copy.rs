@@ -24,10 +24,14 @@ pub(super) fn refuse(
 ) -> Result<(), RunError> {
     let tail = stored::tail(&dir.store.read()?, &dir.wal).map_err(RunError::StartupCheck)?;
     let members = start_check::members(&tail.membership);
-    let recorded = members.iter().find(|one| one.id == member.id && one.name != member.name);
     // `copied_card` handles the copy of a single server, and a reset leaves no other member.
-    let has_peers = 1 < members.len() && !matches!(config.start, StartMode::Reset { .. });
-    let Some(recorded) = recorded.filter(|_| has_peers) else { return Ok(()) };
+    if members.len() <= 1 || matches!(config.start, StartMode::Reset { .. }) {
+        return Ok(());
+    }
+
+    let recorded = members.iter().find(|it| it.id == member.id && it.name != member.name);
+    let Some(recorded) = recorded else { return Ok(()) };
+
     let hardware = HardwareId::of(Path::new("/"), &dir.path);
     // Without serial numbers, the address stands for the board. A new router may change the host
     // name along with it, so only a configured name counts then.

@@ -128,10 +128,12 @@ pub(crate) async fn maintain_space_alarm(node: Node, api: Api, quota_bytes: Opti
     {
         return;
     }
+
     let mut alarm = Alarm::Inherited;
     let mut logged = SpaceState::Free;
     let mut short_since = None;
     let mut wanted = api.quota_alarm_wanted().subscribe();
+
     loop {
         let space = space_state(&node, &mut short_since);
         if space != logged && space != SpaceState::Undecided {
@@ -142,6 +144,7 @@ pub(crate) async fn maintain_space_alarm(node: Node, api: Api, quota_bytes: Opti
         if space == SpaceState::Free {
             trouble::end(EventId::DiskFull);
         }
+
         if alarm == Alarm::Inherited && short_since.is_none() {
             alarm = inherited(&node).await;
         }
@@ -154,12 +157,14 @@ pub(crate) async fn maintain_space_alarm(node: Node, api: Api, quota_bytes: Opti
             }
             Some(_) | None => QuotaState::Free,
         };
+
         if let Some(proposal) = decide(alarm, space, quota) {
             alarm = carry_out(&node, proposal).await;
         }
         if is_exceeded {
             api.quota_alarm_wanted().send_replace(false);
         }
+
         tokio::select! {
             () = task_health::rest(&*node.env().clock, POLL_INTERVAL) => {}
             _ = wanted.wait_for(|wanted| *wanted) => {}

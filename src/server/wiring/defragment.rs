@@ -40,10 +40,15 @@ pub(crate) async fn free_unused_space(node: Node) {
     let timings = Timings::of_process();
     loop {
         task_health::rest(&*env.clock, timings.pause(POLL_INTERVAL)).await;
-        let Some(size) = node.store().size().ok().filter(|_| node.is_full()) else { continue };
+        if !node.is_full() {
+            continue;
+        }
+
+        let Ok(size) = node.store().size() else { continue };
         if !is_worthwhile(size, env.disk.free_bytes(node.store().path()).unwrap_or(0)) {
             continue;
         }
+
         let StoreSize { total, in_use } = size;
         tracing::info!(total, in_use, "the disk is nearly full; defragmenting the state file");
         task_health::allow(Duration::from_hours(1));

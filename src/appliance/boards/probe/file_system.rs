@@ -88,19 +88,23 @@ impl FileSystemState {
             Errno::PERM | Errno::ACCESS if !is_local(mount) => Ok(()),
             _ => Err(error),
         };
+
         self.measure_space(&mount.point).or_else(unless_harmless)?;
         // Since Linux 6.15, an ext4 that an error has made read-only keeps the option `rw`.
         if mount.has("emergency_ro") || mount.has("ro") {
             return Err(Errno::ROFS);
         }
+
         for directory in &usage.directories {
             // No file system has this namespace, so nothing changes. But the kernel first gets
             // write access, which fails for an immutable directory and waits on a frozen disk.
             rustix::fs::lremovexattr(directory, "k3s-server.probe").or_else(unless_harmless)?;
         }
+
         // ext4 and XFS fail this call after an error has shut them down.
         let read = rustix::fs::getxattr(&mount.point, "user.k3s-server", &mut [0_u8; 0]);
         read.map(drop).or_else(unless_harmless)?;
+
         if self.is_write_due(used, now) {
             write_unnamed_file(&mount.point).or_else(unless_harmless)?;
             self.written_at = Some(now);

@@ -47,16 +47,22 @@ impl VolumeDirectories {
     /// Returns the volumes of a Node. Those that a provisioner has created side by side share a
     /// file system and an entry, so the cost of the probe does not grow with their number.
     pub fn of_node(volumes: &[LocalVolume], node: &str) -> Vec<Self> {
-        let is_provisioned = |path: &Path| {
-            path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"pvc-"))
-        };
         let mut entries = BTreeMap::new();
+
         for volume in volumes.iter().filter(|volume| volume.node == node) {
             let path = Path::new(&volume.path);
-            let shared = path.parent().filter(|_| is_provisioned(path)).unwrap_or(path);
-            let first = || Self { path: path.to_owned(), name: volume.to_string(), count: 0 };
-            entries.entry(shared).or_insert_with(first).count += 1;
+            let is_provisioned =
+                path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"pvc-"));
+            let group = if is_provisioned { path.parent().unwrap_or(path) } else { path };
+
+            let entry = entries.entry(group).or_insert_with(|| Self {
+                path: path.to_owned(),
+                name: volume.to_string(),
+                count: 0,
+            });
+            entry.count += 1;
         }
+
         entries.into_values().collect()
     }
 }

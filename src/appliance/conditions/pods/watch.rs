@@ -80,11 +80,13 @@ impl PodWatch {
         if !has_k3s(boards) || seen.0.is_empty() {
             return Ok(PodFacts::default());
         }
+
         let mut nodes = Vec::new();
-        each_stored(view, NodeObject::PREFIX, 0, &mut |it| {
-            nodes.extend(NodeObject::read(&it.value))
+        each_stored(view, NodeObject::PREFIX, 0, &mut |stored| {
+            nodes.extend(NodeObject::read(&stored.value))
         })?;
         let cluster = ClusterState { view, nodes, seen, boards, now };
+
         view.visit(&range_of(Pod::PREFIX), view.revision(), &mut |key, entry| {
             let revision = entry.at.main;
             let pod = match before.remove(key) {
@@ -104,6 +106,7 @@ impl PodWatch {
             self.0.extend(pod.map(|pod| (key.to_vec(), pod)));
             Ok(ControlFlow::Continue(()))
         })?;
+
         let waiting = self.0.values().filter_map(|pod| pod.waiting.clone()).collect();
         Ok(PodFacts { waiting, pressures: cluster.pressures() })
     }
@@ -222,14 +225,18 @@ impl ClusterState<'_> {
             let name = pod.path_of(&used.name);
             let Some(claim) = PersistentVolumeClaim::get(self.view, &name)? else { continue };
             let volume = PersistentVolume::get(self.view, &claim.spec.volume_name)?;
+
             let annotations = &claim.metadata.annotations;
             let is_local_path =
                 annotations.get(PROVISIONER).is_some_and(|it| it.contains("local-path"));
             let node = match &volume {
                 Some(volume) => volume.path().and_then(|_| volume.node(&self.nodes)),
-                None => annotations.get(SELECTED_NODE).filter(|_| is_local_path).cloned(),
+                None if is_local_path => annotations.get(SELECTED_NODE).cloned(),
+                None => None,
             };
-            found.extend(node.map(|node| LocalClaim { name, node, volume }));
+            if let Some(node) = node {
+                found.push(LocalClaim { name, node, volume });
+            }
         }
         Ok(found)
     }
