@@ -504,6 +504,8 @@ mod tests {
         assert_eq!(after(&gradual, TWO), [3, 4]);
         let sawtooth = [900_000, 1, 50_000, 1, 60_000, 1, 1, 1].map(|bytes| (bytes, false));
         assert_eq!(after(&sawtooth, TWO), [1, 5, 7, 8]);
+        let smaller = [4_000_000, 1, 3_000_000, 1, 200_000, 1, 1].map(|bytes| (bytes, false));
+        assert_eq!(after(&smaller, TWO), [1, 3, 5, 6, 7]);
         let regrown = [90_000, 1, 90_000, 90_000, 90_000, 90_000].map(|bytes| (bytes, false));
         assert_eq!(after(&regrown, TWO), [1, 2, 5, 6]);
     }

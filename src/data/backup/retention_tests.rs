@@ -12,6 +12,9 @@ use super::retention::Deletable;
 const SERVERS: usize = 4;
 const BUCKET: &str = "s3://bucket/";
 
+/// The largest loss, and one for each doubling of the model's sizes from 2 to 20 MiB.
+const LOSSES_KEPT_MAX: usize = 5;
+
 /// A rule that loses backups, which shows that the checks can fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -110,6 +113,11 @@ impl Model {
         let shrunk: Vec<_> =
             before.windows(2).filter(|it| 2 * it[1].1 < it[0].1).map(|it| it[0]).collect();
         let mut protected = shrunk.last().into_iter().chain(shrunk.iter().max_by_key(|it| it.1));
+        let has_lost_larger = shrunk.iter().any(|(serial, bytes)| {
+            let mut remaining = shrunk.iter().filter(|(other, _)| !gone.contains(other));
+            !remaining.any(|(other, other_bytes)| other >= serial && 2 * other_bytes >= *bytes)
+        });
+
         let files =
             if place == BUCKET { &mut self.bucket } else { &mut self.servers[server].files };
         files.retain(|file| !gone.contains(&file.serial));
@@ -117,7 +125,9 @@ impl Model {
             Err("one of the newest was deleted")
         } else if protected.any(|it| gone.contains(&it.0)) {
             Err("one before a shrink was deleted")
-        } else if 2 * shrunk.len().min(2)
+        } else if has_lost_larger {
+            Err("a small loss has displaced a larger one")
+        } else if 2 * shrunk.len().min(LOSSES_KEPT_MAX)
             < files.iter().filter(|it| !newest.contains(&it.serial)).count()
         {
             Err("too many are kept")
