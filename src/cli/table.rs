@@ -10,16 +10,25 @@ use k3s_server_base::wrap::{COLUMNS, fold};
 /// The minimum width of a narrowed column, even if the table then does not fit.
 const NARROWEST: usize = 4;
 
+/// The length up to which a word is never split, even if the table then does not fit.
+const WORD_MAX: usize = 14;
+
 /// Draws a table with a header row.
 pub(crate) fn draw<const N: usize>(
     head: [&str; N],
     rows: &[[String; N]],
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    let widths = fit(std::array::from_fn(|column| {
-        let cells = rows.iter().map(|row| row[column].chars().count());
-        cells.chain([head[column].chars().count()]).max().unwrap_or(0)
-    }));
+    let mut widths = [0; N];
+    let mut narrowest = [NARROWEST; N];
+    for column in 0..N {
+        for cell in rows.iter().map(|row| &*row[column]).chain([head[column]]) {
+            widths[column] = widths[column].max(cell.chars().count());
+            narrowest[column] = narrowest[column].max(longest_word(cell));
+        }
+    }
+
+    let widths = fit(widths, narrowest);
     let rule: String = widths.iter().map(|width| format!("+{}", "-".repeat(width + 2))).collect();
     writeln!(out, "{rule}+")?;
     line(head, widths, out)?;
@@ -30,15 +39,19 @@ pub(crate) fn draw<const N: usize>(
     writeln!(out, "{rule}+")
 }
 
-/// Narrows the widest columns until the table fits the terminal.
-fn fit<const N: usize>(mut widths: [usize; N]) -> [usize; N] {
+/// Returns the length of a cell's longest word. Text with digits, such as an address, is no word.
+fn longest_word(cell: &str) -> usize {
+    let words = cell.split_whitespace().filter(|word| !word.contains(char::is_numeric));
+    words.map(|word| word.chars().count()).filter(|length| *length <= WORD_MAX).max().unwrap_or(0)
+}
+
+/// Narrows the widest columns until the table fits the terminal, or all are at their `narrowest`.
+fn fit<const N: usize>(mut widths: [usize; N], narrowest: [usize; N]) -> [usize; N] {
     let available_width = COLUMNS - (3 * N + 1);
-    while available_width < widths.iter().sum() {
-        let Some(widest) = widths.iter_mut().skip(1).max().filter(|width| NARROWEST < **width)
-        else {
-            break;
-        };
-        *widest -= 1;
+    while widths.iter().sum::<usize>() > available_width {
+        let reducible = (1..N).filter(|&column| widths[column] > narrowest[column]);
+        let Some(widest) = reducible.max_by_key(|&column| widths[column]) else { break };
+        widths[widest] -= 1;
     }
     widths
 }
@@ -101,6 +114,14 @@ mod tests {
             +------+------+
         "#]]
         .assert_eq(&drawn(["ID", "B"], &[["pi-1", "é"], ["", "long"]]));
+    }
+
+    #[test]
+    fn words_stay_whole_beside_a_long_first_column() {
+        let claim = "x".repeat(64);
+        let table =
+            drawn(["CLAIM", "COPY ON", "AGE"], &[[&claim, "pi-1 (unreachable)", "12 minutes"]]);
+        assert!(table.contains("| (unreachable) | minutes |"), "{table}");
     }
 
     #[test]

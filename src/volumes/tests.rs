@@ -181,6 +181,21 @@ fn a_volume_without_a_copy_is_a_condition_only_while_backups_are_on() {
 }
 
 #[test]
+fn a_released_volume_without_a_copy_is_not_reported_under_the_name_of_its_claim() {
+    let mut state = cluster();
+    let volume = state.volumes.get_mut("pv").unwrap();
+    volume.is_released = true;
+    volume.is_included = true;
+    state.now += 2 * HOUR;
+
+    let report = report::report(&state);
+
+    let sentence = &report.conditions[0].sentence;
+    assert!(sentence.contains(" pv ") && !sentence.contains("home/data"), "{sentence}");
+    assert!(report.volumes[0].note.contains("released"));
+}
+
+#[test]
 fn the_receiver_stays_through_a_reboot_and_changes_when_it_is_gone_or_full() {
     let mut state = cluster();
     record(&mut state).repository_mut(&server("pi-3")).generations.push(generation(1, NOW));

@@ -72,7 +72,8 @@ pub(super) fn volumes(
     table::draw(["CLAIM", "NODE", "COPY ON", "AGE", "SIZE", "KEPT", "OLD COPIES"], &rows, out)?;
 
     for volume in &report.volumes {
-        if state.is_enabled() && !volume.node.is_empty() && !volume.note.is_empty() {
+        let has_note = !volume.node.is_empty() && !volume.note.is_empty();
+        if has_note && (state.is_enabled() || is_released(state, volume)) {
             writeln!(out, "{}: {}", label(state, &volume.name), volume.note)?;
         }
     }
@@ -108,6 +109,10 @@ fn label(state: &VolumeClusterState, name: &str) -> String {
     }
 }
 
+fn is_released(state: &VolumeClusterState, volume: &VolumeOverview) -> bool {
+    state.volumes.get(&volume.name).is_some_and(|volume| volume.is_released)
+}
+
 fn row(
     state: &VolumeClusterState,
     volume: &VolumeOverview,
@@ -124,7 +129,8 @@ fn row(
     };
     let newest = volume.copies.iter().max_by_key(|copy| copy.time);
     [
-        label,
+        // The name of a PersistentVolume would leave no width for the other columns.
+        if is_released(state, volume) { format!("{} (released)", volume.claim) } else { label },
         if volume.node.is_empty() { "(deleted)" } else { &volume.node }.to_owned(),
         each("none", &VolumeCopy::place),
         each("-", &|it| it.age(state.now) + if it.is_unverified { " (unverified)" } else { "" }),

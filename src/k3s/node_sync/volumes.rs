@@ -67,10 +67,13 @@ pub fn by_node(volumes: &[LocalVolume]) -> Vec<(String, String)> {
 fn volume(value: &[u8], nodes: &[NodeObject]) -> Option<LocalVolume> {
     let object = PersistentVolume::read(value)?;
     let (path, node) = (object.path()?.to_owned(), object.node(nodes)?);
+    let is_released = object.is_released();
     let PersistentVolume { metadata, mut spec, .. } = object;
+    // A released volume still names its deleted claim, and a new claim may have that name.
+    let claim = if is_released { None } else { spec.claim };
     Some(LocalVolume {
         node,
-        claim: spec.claim.map(|it| format!("{}/{}", it.namespace, it.name)).unwrap_or_default(),
+        claim: claim.map(|it| format!("{}/{}", it.namespace, it.name)).unwrap_or_default(),
         name: metadata.name,
         size: spec.capacity.remove("storage")?.name,
         path,

@@ -87,6 +87,10 @@ fn existing_volume(state: &VolumeClusterState, volume: &Volume) -> VolumeOvervie
     if is_restoring(state, volume) {
         overview.note = "restoring".to_owned();
     }
+    if volume.is_released {
+        let separator = if overview.note.is_empty() { "" } else { "; " };
+        overview.note.insert_str(0, &format!("a released volume of {}{separator}", overview.claim));
+    }
     overview
 }
 

@@ -40,7 +40,12 @@ impl Problem {
         let node = Some(&*volume.node).filter(|node| *node != NO_NODE);
         let board = node.map(|node| state.board_of(node).map_or(node, |board| &board.name));
         let place = node.map(|node| format!(" on {node}")).unwrap_or_default();
-        let sentence = format!("The volume {}{place} {cause}", volume.claim);
+        // The claim of a released volume may have another volume by now, which has no problem.
+        let sentence = if volume.is_released {
+            format!("The released volume {}{place} {cause}", volume.name)
+        } else {
+            format!("The volume {}{place} {cause}", volume.claim)
+        };
         Self { volume: Some(volume.name.clone()), ..Self::new(kind, board, sentence, fix) }
     }
 
