@@ -565,6 +565,13 @@ impl VolumeClusterState {
         self.board_of(node).is_some_and(|board| board.is_up)
     }
 
+    /// Returns whether a node is a ready worker that no board of the cluster stands for, as with an
+    /// agent token. Its volumes work, but get no backups.
+    pub fn is_unregistered_worker(&self, node: &str) -> bool {
+        let object = self.nodes.iter().find(|object| object.metadata.name == node);
+        self.board_of(node).is_none() && object.is_some_and(|it| it.is_ready() && !it.is_server())
+    }
+
     /// Returns the member ids of all servers as one number. A restore of the datastore changes it.
     pub fn membership(&self) -> u64 {
         self.boards.iter().fold(0, |all, board| all ^ board.member)

@@ -19,7 +19,7 @@ use k3s_server_appliance::conditions::Severity;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::schema::{NodeObject, Taint};
+use k3s_server_k3s::objects::schema::{NodeObject, ObjectCondition, Taint};
 
 const NOW: i64 = 1_800_000_000;
 const HOUR: i64 = 3_600;
@@ -193,6 +193,27 @@ fn a_released_volume_without_a_copy_is_not_reported_under_the_name_of_its_claim(
     let sentence = &report.conditions[0].sentence;
     assert!(sentence.contains(" pv ") && !sentence.contains("home/data"), "{sentence}");
     assert!(report.volumes[0].note.contains("released"));
+}
+
+#[test]
+fn no_fix_deletes_or_moves_the_claim_of_an_unregistered_worker_that_is_ready() {
+    let mut state = surveyed();
+    state.volumes.get_mut("pv").unwrap().node = "pi-5".to_owned();
+    repository(&mut state, "pi-2").generations.push(generation(1, NOW));
+    assert_eq!(conditions(&state), [("volume-directory-missing".to_owned(), Severity::Warning)]);
+
+    let mut node = NodeObject::default();
+    node.metadata.name = "pi-5".to_owned();
+    node.status.conditions.push(ObjectCondition { kind: "Ready".into(), status: "True".into() });
+    state.nodes.push(node);
+    assert_eq!(conditions(&state), []);
+
+    state.now += 8 * HOUR;
+    assert_eq!(conditions(&state), [("volume-backup-overdue".to_owned(), Severity::Warning)]);
+    let report = report::report(&state);
+    let fix = &report.conditions[0].remedy;
+    assert!(fix.contains("kubectl annotate") && !fix.contains("delete"), "{fix}");
+    assert_eq!(report.volumes[0].move_command, None);
 }
 
 #[test]

@@ -161,6 +161,9 @@ fn targets(state: &VolumeClusterState, volume: &Volume) -> Result<Vec<BackupTarg
     let targets = schedule::targets_now(state, volume);
     match volume.exclusion {
         Some(reason) => Err(VolumeFailure::other(format!("it is {reason}"))),
+        None if state.is_unregistered_worker(&volume.node) => {
+            Err(advice::unregistered_worker(volume))
+        }
         None if !state.is_up(&volume.node) => Err(advice::unreachable(&volume.node)),
         None if targets.is_empty() => {
             Err(VolumeFailure::other("no other server, disk or S3 bucket can receive a copy")

@@ -207,7 +207,8 @@ fn node_without_board(
     candidates: &[Candidate],
 ) -> Option<Problem> {
     // A Node without k3s-server has no board either, and its volumes work.
-    if candidates.is_empty() && apps::node(state, &volume.node).is_some() {
+    let was_never_managed = candidates.is_empty() && apps::node(state, &volume.node).is_some();
+    if was_never_managed || state.is_unregistered_worker(&volume.node) {
         return None;
     }
 

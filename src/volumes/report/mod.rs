@@ -81,7 +81,8 @@ fn existing_volume(state: &VolumeClusterState, volume: &Volume) -> VolumeOvervie
         Some(&*copy.target) != own_board && !copy.is_unverified && !copy.is_unreachable
     });
 
-    if overview.has_copy && !state.is_up(&volume.node) {
+    let is_node_running = state.is_up(&volume.node) || state.is_unregistered_worker(&volume.node);
+    if overview.has_copy && !is_node_running {
         overview.move_command = Some(one_line(&advice::move_command(&volume.node)));
     }
     if is_restoring(state, volume) {
@@ -269,6 +270,11 @@ fn late_copy(
 
     let due_at = due_at.unwrap_or(0).max(policy.enabled_at).max(volume.created_at);
     let grace = i64::from(policy.interval_seconds.min(GRACE_MAX));
+    if state.is_unregistered_worker(&volume.node) {
+        let failure = advice::unregistered_worker(volume);
+        let cause = format!("{cause}, because {}", failure.message);
+        return overdue_after(state, volume, due_at + grace, &cause, &failure.fix?);
+    }
     overdue_after(state, volume, due_at + grace, &cause, &retry(volume))
 }
 

@@ -1,6 +1,7 @@
 //! Words the alternatives of a restore as commands that work as they are printed.
 
 use super::command::RestoreCommand;
+use crate::annotations::BACKUP;
 use crate::apps;
 use crate::choice::{self, Candidate, Choice, Source};
 use crate::failure::{VolumeFailure, VolumeFailureKind};
@@ -22,6 +23,18 @@ pub fn unreachable(node: &str) -> VolumeFailure {
         format!("start {node}, and repeat the command"),
         format!("or move its apps with their last copies: `{}`", move_command(node)),
     ]))
+}
+
+/// Returns the failure of a backup on a worker that runs pods, but is not registered.
+pub fn unregistered_worker(volume: &Volume) -> VolumeFailure {
+    let Volume { node, annotated_object, .. } = volume;
+    let exclude = format!("kubectl annotate --overwrite {annotated_object} {BACKUP}=false");
+    let fix = fix_steps::numbered([
+        format!("run k3s-server on {node} with the servers' token instead of an agent token"),
+        format!("or do without backups of this volume: `{exclude}`"),
+    ]);
+    VolumeFailure::other(format!("the worker {node} is not registered with the servers"))
+        .with_fix(fix)
 }
 
 /// Returns the fix for pods that a restore of several apps has left held. `first` is the fix for
