@@ -320,9 +320,25 @@ pub(super) fn run(
         }
         VolumeSubcommand::Agent { daemon_directory, scratch } => {
             let _logs = start_logging()?;
-            Ok(board::run(&daemon_directory, &scratch)?)
+            run_agent(call, &daemon_directory, &scratch)
         }
     }
+}
+
+fn run_agent(
+    call: &CommandContext<'_>,
+    daemon_directory: &Path,
+    scratch: &Path,
+) -> Result<(), CommandFailure> {
+    match call.config_of_k3s() {
+        Ok(config) => board::protect_data_directories(&config.db_dir, &config.data_dir),
+        // The daemon keeps running after a mistake in the file, and so must the backups.
+        Err(_) => tracing::warn!(
+            "the configuration has errors, so only the default db-dir and data-dir are refused as \
+             volumes; `k3s-server check` lists the errors"
+        ),
+    }
+    Ok(board::run(daemon_directory, scratch)?)
 }
 
 fn operator<'a>(datastore: &'a ClientTarget, out: &'a mut dyn Write) -> Operator<ServerAccess<'a>> {

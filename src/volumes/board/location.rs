@@ -4,13 +4,16 @@
 //! hand-made volume. The directories of the system are refused instead.
 
 use std::fs;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
+use std::sync::OnceLock;
 
 use crate::failure::{Result, VolumeFailure};
 use k3s_server_base::fix_steps;
+use k3s_server_base::layout::{BACKUPS, DAMAGED_LOG, FORMER, LOG, QUARANTINE, RESTORING, TLS};
+use k3s_server_k3s::storage::disks;
 
 /// The directories that hold the system, its keys, or the copies. None is inside a volume.
-const PROTECTED: [&str; 20] = [
+const PROTECTED: [&str; 21] = [
     "/bin",
     "/boot",
     "/dev",
@@ -30,11 +33,55 @@ const PROTECTED: [&str; 20] = [
     "/var/lib/k3s-server",
     "/var/lib/k3s-server-volumes",
     "/var/lib/rancher/k3s/agent",
+    "/var/lib/rancher/k3s/data",
     "/var/lib/rancher/k3s/server",
 ];
 
 /// The directories that hold those of other users or disks. A volume may only be below one.
 const PARENTS: [&str; 5] = ["/home", "/media", "/mnt", "/opt", "/tmp"];
+
+/// The directories in K3s' `data-dir` that hold its keys and its programs.
+const OF_K3S: [&str; 3] = ["agent", "data", "server"];
+
+/// This board's directories, which stay the same for as long as the agent runs.
+static CONFIGURED: OnceLock<DataDirectories> = OnceLock::new();
+
+/// A board's `db-dir` and `data-dir`, without links. Either may be the root of a disk that also
+/// holds volumes, so only the entries of the datastore and of K3s are refused.
+struct DataDirectories {
+    db_dir: PathBuf,
+    data_dir: PathBuf,
+}
+
+impl DataDirectories {
+    fn new(db_dir: &Path, data_dir: &Path) -> Self {
+        Self { db_dir: disks::resolve(db_dir), data_dir: disks::resolve(data_dir) }
+    }
+
+    fn protects(&self, path: &Path) -> bool {
+        if self.db_dir.starts_with(path)
+            || OF_K3S.iter().any(|name| overlap(path, &self.data_dir.join(name)))
+        {
+            return true;
+        }
+
+        let Ok(inside) = path.strip_prefix(&self.db_dir) else { return false };
+        let entry = inside.iter().next().unwrap_or_default().to_string_lossy();
+        [TLS, LOG, BACKUPS, RESTORING].contains(&&*entry)
+            || [QUARANTINE, FORMER, DAMAGED_LOG].iter().any(|prefix| entry.starts_with(prefix))
+    }
+}
+
+/// Makes this process refuse the data in these directories too. They must come from root's
+/// configuration, because the agent does not trust the daemon with them.
+pub fn protect_data_directories(db_dir: &Path, data_dir: &Path) {
+    CONFIGURED.get_or_init(|| DataDirectories::new(db_dir, data_dir));
+}
+
+/// Returns whether one of two directories is, or contains, the other.
+fn overlap(one: &Path, other: &Path) -> bool {
+    one.starts_with(other) || other.starts_with(one)
+}
 
 /// Fails unless the path is absolute, normalized, outside of the system, and a directory or absent.
 pub(super) fn check(path: &Path) -> Result<()> {
@@ -71,11 +118,15 @@ pub(super) fn check(path: &Path) -> Result<()> {
 }
 
 fn is_protected(path: &Path) -> bool {
+    if CONFIGURED.get().is_some_and(|configured| configured.protects(path)) {
+        return true;
+    }
+
     // udisks mounts disks there.
     if path.parent().is_some_and(|parent| parent.starts_with("/run/media")) {
         return false;
     }
-    PROTECTED.map(Path::new).iter().any(|it| path.starts_with(it) || it.starts_with(path))
+    PROTECTED.map(Path::new).iter().any(|it| overlap(path, it))
         || PARENTS.iter().any(|parent| path == Path::new(parent))
 }
 
@@ -101,6 +152,31 @@ mod tests {
         for path in ["/var/lib/rancher/k3s/storage/pvc-0", "/usr/local/storage/pvc-0", "/photos-0"]
         {
             assert_eq!(check(Path::new(path)), Ok(()), "{path}");
+        }
+    }
+
+    #[test]
+    fn moved_data_is_refused_and_volumes_on_the_same_disk_are_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let top = dir.path();
+        fs::create_dir(top.join("ssd")).unwrap();
+        symlink("ssd", top.join("link")).unwrap();
+
+        protect_data_directories(&top.join("link"), &top.join("ssd/k3s"));
+
+        for path in [
+            "ssd",
+            "ssd/tls",
+            "link/former-1-2/tls",
+            "ssd/k3s",
+            "ssd/k3s/server",
+            "ssd/k3s/data/bin",
+        ] {
+            assert!(check(&top.join(path)).is_err(), "{path}");
+        }
+        assert!(check(Path::new("/var/lib/rancher/k3s/data/current")).is_err());
+        for path in ["ssd/wallabag", "ssd/k3s/storage/pvc-1"] {
+            assert_eq!(check(&top.join(path)), Ok(()), "{path}");
         }
     }
 

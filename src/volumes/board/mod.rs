@@ -17,6 +17,8 @@ mod restore;
 mod sandbox;
 mod survey;
 
+pub use location::protect_data_directories;
+
 use std::fs::File;
 use std::path::Path;
 
