@@ -14,6 +14,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::User;
+use sha2::{Digest as _, Sha256};
 
 use super::uninstall::{self, delete};
 use super::{InstallError, companions};
@@ -24,13 +25,16 @@ use crate::{K3sPaths, boot_file};
 use k3s_server_base::env::Env;
 use k3s_server_base::run_dir;
 use k3s_server_host::systemctl::{self, DATASTORE};
-use k3s_server_settings::config::{Config, keys};
+use k3s_server_settings::config::{self, Config, keys};
 
 /// The directories that K3s creates in `data-dir`.
 const K3S_DIRECTORIES: [&str; 4] = ["server", "agent", "storage", "data"];
 
 /// The directory of the volume store. It may hold the last copy of another board's volume.
 const VOLUME_COPIES: &str = "/var/lib/k3s-server-volumes";
+
+/// The mount points at which the board package searches for `k3s-server.yaml`.
+const BOOT_PARTITIONS: [&str; 3] = ["/boot/firmware", "/boot", "/bootfs"];
 
 /// The state and the configuration that are at the same path on every board.
 const FIXED_PATHS: [&str; 13] = [
@@ -73,6 +77,11 @@ pub fn purge(
     uninstall::uninstall(env, &config.data_dir, &[], report)?;
     let runtime_dir = Path::new(run_dir::HANDOVER);
     role::restrict_to(None, runtime_dir).map_err(InstallError::at(runtime_dir))?;
+
+    let checksum_record = Path::new(keys::DEFAULT_FILE).with_file_name(boot_file::RECORDS[0]);
+    for partition in BOOT_PARTITIONS {
+        delete_adopted_file(env, Path::new(partition), &checksum_record, report);
+    }
 
     let mut paths = datastore_files(&config.db_dir, report);
     paths.extend(K3S_DIRECTORIES.map(|name| config.data_dir.join(name)));
@@ -136,6 +145,51 @@ fn script_links() -> Vec<PathBuf> {
     links
 }
 
+/// Deletes the file that this board has adopted from a boot partition. It holds the token, and the
+/// next boot would start a new cluster from it. A file with other settings may be meant for that
+/// boot, so it is only reported.
+fn delete_adopted_file(
+    env: &Env,
+    partition: &Path,
+    checksum_record: &Path,
+    report: &mut dyn FnMut(String),
+) {
+    let adopted_checksum = fs::read_to_string(checksum_record).unwrap_or_default();
+
+    for entry in fs::read_dir(partition).into_iter().flatten().flatten() {
+        if !is_boot_file_name(&entry.file_name().to_string_lossy()) {
+            continue;
+        }
+        let path = entry.path();
+        let Ok(content) = fs::read(&path) else { continue };
+
+        let reason = if adopted_checksum.starts_with(&hex::encode(Sha256::digest(&content))) {
+            let Err(error) = env.disk.remove(&path).and_then(|()| env.disk.sync_dir(partition))
+            else {
+                report(format!("deleted {}", path.display()));
+                continue;
+            };
+            format!("it cannot be deleted ({error})")
+        } else if config::read_layer("", &content).0.assignments.is_empty() {
+            continue;
+        } else {
+            "this board has not adopted it".to_owned()
+        };
+        report(format!(
+            "kept {}, because {reason}; it may hold the token, and the next boot may apply it",
+            path.display()
+        ));
+    }
+}
+
+/// Returns whether `k3s-server-adopt` accepts this name, with the endings that editors add.
+fn is_boot_file_name(name: &str) -> bool {
+    let name = name.to_lowercase().replace(['-', '_', ' '], "");
+    let mut parts = name.split('.');
+    parts.next() == Some("k3sserver")
+        && parts.all(|ending| ["yaml", "yml", "txt"].contains(&ending))
+}
+
 /// Returns the entries of `db-dir` that the daemon's user owns. A disk or share that is mounted
 /// there may hold the only backups, so it stays.
 fn datastore_files(db_dir: &Path, report: &mut dyn FnMut(String)) -> Vec<PathBuf> {
@@ -155,4 +209,39 @@ fn datastore_files(db_dir: &Path, report: &mut dyn FnMut(String)) -> Vec<PathBuf
         }
     }
     deletable
+}
+
+#[cfg(test)]
+mod tests {
+    use k3s_server_base::env::host;
+
+    use super::*;
+
+    #[test]
+    fn only_the_adopted_boot_file_is_deleted_and_another_with_settings_is_named() {
+        const ADOPTED: &str = "token: of-this-cluster\n";
+        let dir = tempfile::tempdir().unwrap();
+        let record = dir.path().join(".adopted");
+        fs::write(&record, format!("{}  -\n", hex::encode(Sha256::digest(ADOPTED)))).unwrap();
+
+        for (name, content, stays, is_named) in [
+            ("k3s-server.yaml", ADOPTED, false, true),
+            ("K3s_server.yaml.txt", ADOPTED, false, true),
+            ("k3s-server.yaml", "token: of-the-next-cluster\n", true, true),
+            ("k3s-server.yaml", "#token: CHANGE-ME\n", true, false),
+            ("my-copy.yaml", ADOPTED, true, false),
+        ] {
+            let file = dir.path().join(name);
+            fs::write(&file, content).unwrap();
+            let mut output = String::new();
+
+            delete_adopted_file(&host::env(), dir.path(), &record, &mut |line| output += &line);
+
+            assert_eq!(
+                (file.exists(), output.contains(name)),
+                (stays, is_named),
+                "{name}: {output}"
+            );
+        }
+    }
 }

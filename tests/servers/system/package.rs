@@ -103,8 +103,14 @@ fn package_follows_the_debian_life_cycle() {
     host.run(&["umount", disk]);
     dpkg(host, "-i", &second);
 
-    // A purge removes everything else.
-    host.run(&["dpkg", "--purge", "k3s-server"]);
+    // A purge removes everything else, and names the secrets that are not its own.
+    host.write(CONFIG, "data-dir: \"/srv/my k3s\" # moved\n");
+    host.write("/srv/my k3s/server/token", "secret");
+    host.write("/var/lib/k3s-server-volumes/PASSWORD", "secret");
+    let output = host.run(&["dpkg", "--purge", "k3s-server"]);
+    for kept in ["kept /srv/my k3s/server,", "kept /var/lib/k3s-server-volumes,"] {
+        assert!(output.contains(kept), "{output}");
+    }
     host.shell("test ! -e /var/lib/k3s-server && test ! -e /etc/k3s");
     let left =
         host.shell("find /etc/systemd /var/lib/systemd -name '*k3s-server*' ! -path '*/timers/*'");
