@@ -68,6 +68,8 @@ pub struct Setup {
     /// A directory with the packages of an earlier release, until `upgrade-packages` replaces them.
     pub earlier_packages: Option<String>,
     pub is_stock: bool,
+    /// Whether the first file has [`upgrade_window`].
+    pub has_upgrade_window: bool,
     /// A directory of image archives with CoreDNS, local-path-provisioner and its helper.
     pub images: Option<String>,
 }
@@ -98,9 +100,10 @@ impl Home {
         let (messages, images) = (clients::phone(), vec![apps::IMAGE.to_owned()]);
         let began = Instant::now();
         publish_names(&lab);
+        let window = if setup.has_upgrade_window { upgrade_window() } else { String::new() };
         for (at, host) in lab.hosts.iter().enumerate() {
             install(host, &setup.first, &setup, &images);
-            configure(host, at, setup.is_stock, &first_lines(at, &setup));
+            configure(host, at, setup.is_stock, &(first_lines(at, &setup) + &window));
             // K3s' etcd takes one new member at a time.
             if setup.is_stock {
                 wait_for_k3s(host, at);
@@ -299,6 +302,13 @@ pub fn copy_packages(host: &Host, earlier: Option<&str>) {
     }
 }
 
+/// Returns the line `auto-upgrade` that the install page recommends, with a day that no run
+/// reaches. An event must remove it again, because automatic restarts wait for that window.
+pub fn upgrade_window() -> String {
+    let day = jiff::Timestamp::now() + Duration::from_hours(3 * 24);
+    format!("auto-upgrade: \"{} 03:00\"\n", day.strftime("%a"))
+}
+
 pub fn first_lines(at: usize, setup: &Setup) -> String {
     let disabled = if setup.images.is_some() { DISABLED_WITH_IMAGES } else { DISABLED };
     let start = match (&setup.earlier_packages, at) {
@@ -306,8 +316,10 @@ pub fn first_lines(at: usize, setup: &Setup) -> String {
         (Some(_), 0) => "cluster-init: true",
         (Some(_), _) => "server: https://10.88.0.1:6443",
     };
-    let one_file =
-        format!("{start}\ncluster-address: {CLUSTER_ADDRESS}\nstatus-page: true\n{disabled}");
+    let one_file = format!(
+        "{start}\ncluster-address: {CLUSTER_ADDRESS}\nstatus-page: true\n\
+         secrets-encryption: true\n{disabled}"
+    );
     let lines = match (at, setup.is_stock) {
         (WORKER, false) if setup.earlier_packages.is_some() => format!("agent: true\n{start}\n"),
         (WORKER, false) => format!("agent: true\n{one_file}"),

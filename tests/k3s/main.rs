@@ -90,6 +90,7 @@ fn main() -> ExitCode {
             earlier_packages: variable("PACKAGES_BEFORE")
                 .filter(|_| event.name == "upgrade-packages"),
             is_stock,
+            has_upgrade_window: event.name == "first-day",
             images,
         };
         let began = Instant::now();

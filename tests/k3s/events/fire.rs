@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use super::notes::Notes;
+use super::one_file::remove_upgrade_window;
 use crate::home::{self, BOARDS, CONFIG, SERVERS, WORKER, eventually, until};
 use crate::scene::Scene;
 use crate::storage::Storage;
@@ -33,8 +34,11 @@ pub fn fire(scene: &mut Scene<'_>) {
     scene.expect_notifications(&["restored", "volume-directory-missing"]);
     let bucket = Storage::at("10.88.0.254:0");
     let before: Vec<_> = scene.lab.hosts.iter().map(|host| host.run(&["cat", CONFIG])).collect();
-    let with_bucket = |file| format!("{file}{}volume-backups: s3\n", bucket.lines());
+    let window = home::upgrade_window();
+    let with_bucket = |file| format!("{file}{window}{}volume-backups: s3\n", bucket.lines());
     let files: Vec<_> = before.iter().map(with_bucket).collect();
+    scene.host(0).shell("kubectl create secret generic safe --from-literal=word=hidden");
+    assert!(scene.host(0).value("/registry/secrets/default/safe").starts_with("k8s:enc:"));
     let notes = Notes::start(scene, "deeds", WORKER);
     reconfigure(scene, &files);
     notes.write(scene, WORKER, "second");
@@ -81,11 +85,19 @@ pub fn fire(scene: &mut Scene<'_>) {
     scene.wait_for_nodes();
     scene.note(format!("all Nodes are back {} s after `restore`", began.elapsed().as_secs()));
 
+    // The empty cluster had another key for its Secrets.
+    for at in SERVERS {
+        let get = ["kubectl", "get", "secret", "safe", "-o=jsonpath={.data.word}"];
+        until("the Secret is decrypted", || scene.host(at).command(&get).1 == "aGlkZGVu");
+    }
+    scene.host(0).shell("kubectl delete secret safe");
+
     notes.restore(scene, &["--restart"], WORKER, "second");
     let pods = scene.host(0).shell("kubectl get pods --all-namespaces -o wide");
     assert!(!pods.contains(OTHER_SUBNET), "{pods}");
     assert!(lost_backups.iter().all(|name| bucket.names().contains(name)));
     reconfigure(scene, &before);
+    remove_upgrade_window(scene.host(WORKER));
     until("the key is gone", || scene.command(&["volume", "enable", "--no-second-target"]).0 == 0);
     scene.run(&["volume", "backup"]);
     notes.remove(scene);

@@ -178,7 +178,7 @@ pub const EVENTS: &[Event] = &[
         settings::restore_with_old_file,
     ),
     ours("fire", "all cards are lost; the file and the bucket are left", fire::fire),
-    ours("encryption", "`flags set secrets-encryption true`", rollouts::encryption),
+    ours("encryption", "`flags set secrets-encryption`, off and on", rollouts::encryption),
     // This event is the last, because its Secrets stay in the history until a compaction.
     ours("large-lists", "all API servers start with 420 MB of Secrets", large_lists::large_lists),
 ];

@@ -2,6 +2,7 @@
 
 use crate::home::{self, BOARDS, CONFIG, SERVERS, WORKER, until};
 use crate::scene::Scene;
+use crate::system::host::Host;
 
 /// Checks the cluster that [`home::Home::bootstrap`] has formed without a command on any board.
 pub fn first_day(scene: &mut Scene<'_>) {
@@ -22,6 +23,16 @@ pub fn first_day(scene: &mut Scene<'_>) {
         BOARDS.iter().all(|board| page.contains(board))
     });
     scene.run(&["notify", "test"]);
+    assert!(
+        scene.host(0).value("/registry/secrets/kube-system/k3s-serving").starts_with("k8s:enc:")
+    );
+
+    scene.lab.hosts.iter().for_each(remove_upgrade_window);
+}
+
+/// Takes [`home::upgrade_window`] out of a board's file.
+pub fn remove_upgrade_window(host: &Host) {
+    host.shell(&format!("sed -i /^auto-upgrade:/d {CONFIG} && systemctl restart k3s-server"));
 }
 
 /// The card of the server that has bootstrapped the cluster dies. The worker boots meanwhile.

@@ -126,6 +126,8 @@ pub fn encryption(scene: &mut Scene<'_>) {
     let secret = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": "one" }, "data": { "word": "aGlkZGVu" } });
     scene.api.apply("/api/v1/namespaces/default/secrets", &secret);
 
+    scene.run(&["flags", "set", "secrets-encryption", "false"]);
+    assert!(scene.host(0).value("/registry/secrets/default/one").contains("hidden"));
     scene.run(&["flags", "set", "secrets-encryption", "true"]);
 
     scene.note_duration();
