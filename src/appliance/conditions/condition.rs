@@ -117,6 +117,8 @@ kinds! {
     BackupWithoutCopy = "backup-without-copy",
     /// The backup directory or the bucket has backups of a cluster that this one may replace.
     BackupsOfOtherCluster = "backups-of-other-cluster",
+    /// Backups with unencrypted Secrets go to a bucket or to another device.
+    BackupSecretsReadable = "backup-secrets-readable",
     /// The last backup of a volume failed.
     VolumeBackupFailed = "volume-backup-failed",
     /// The last backup of a volume was discarded, because it is not the state of one instant.
@@ -173,6 +175,8 @@ kinds! {
     FilesMissing = "files-missing",
     /// apt kept back some updates during the last upgrade.
     UpdatesKeptBack = "updates-kept-back",
+    /// A board that was installed from the image has had no update for a long time.
+    UpdatesOverdue = "updates-overdue",
     /// A backup was restored within the last day.
     Restored = "restored",
     /// A server quarantined its data automatically within the last day.

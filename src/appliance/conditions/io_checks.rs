@@ -107,6 +107,7 @@ fn stored(
     let alarms = view.alarms()?.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
     let mut facts = SlowFacts { alarms: alarms.collect(), ..SlowFacts::default() };
     facts.has_published_token = super::published_token::is_in_use(node.env(), &config.db_dir);
+    facts.exposes_secrets = super::security_advice::exposes_secrets(&view, config)?;
 
     let cluster = RolloutView::of(&boards.all());
     let own_node = cluster.board(&config.node_name).map_or(&*config.node_name, node_of);

@@ -44,6 +44,7 @@ mod quota;
 mod recent;
 mod resets;
 mod sections;
+mod security_advice;
 mod sensors;
 mod server_settings;
 mod servers;

@@ -244,6 +244,12 @@ impl Checker {
         findings.extend(super::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
         findings.extend(setup_checks::evaluate(&view.boards, &nodes));
         findings.extend(probe_checks::evaluate(&view.boards));
+        findings.extend(super::security_advice::evaluate(
+            config,
+            slow.exposes_secrets,
+            &view.boards,
+            self.facts.wall,
+        ));
         findings.extend(pods::evaluate(&slow.pods, view, &boards.own().unwrap_or_default(), now));
         findings.extend(super::memory_checks::evaluate(&view.boards));
 

@@ -150,6 +150,9 @@ pub struct ProbeResults {
     /// Whether the probe has published no recent results.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_probe: bool,
+    /// The last change of a package, in seconds since 1970, if the board runs the image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_updated_at: Option<i64>,
 }
 
 /// Returns the time since the boot, which all processes share and which a time server does not

@@ -1,7 +1,8 @@
 //! The loop of `k3s-server-probe.service`.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -27,6 +28,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The longest list in a report, whose size is limited.
 const REPORTED_MAX: usize = 4;
+
+/// A file that only `image/bake` installs. Other systems have their own way to get updates.
+const IMAGE_MARKER: &str = "/etc/systemd/system-preset/10-k3s-server-first-boot.preset";
 
 /// A repeated check that may hang. It occupies at most one thread.
 #[derive(Default)]
@@ -99,10 +103,19 @@ pub fn run() -> io::Result<()> {
         }
         results.low_file_systems.truncate(REPORTED_MAX);
         results.unwritable_file_systems.truncate(REPORTED_MAX);
+        results.image_updated_at = image_updated_at();
         results.publish()?;
 
         thread::sleep(timings.pause(INTERVAL));
     }
+}
+
+/// Returns when dpkg has last changed a package of the image, so that updates by hand count too.
+fn image_updated_at() -> Option<i64> {
+    if !Path::new(IMAGE_MARKER).exists() {
+        return None;
+    }
+    Some(fs::metadata("/var/lib/dpkg/status").ok()?.mtime())
 }
 
 /// Adds the problems of one mount. `state` is `None` if its check hangs.
