@@ -43,6 +43,7 @@ mod rebooting;
 mod reconfiguring;
 mod remedies;
 mod rollouts;
+mod secrets;
 mod status_page;
 mod stopping;
 mod tools;
