@@ -133,7 +133,7 @@ impl Monitor {
         Some(RememberedVolumes::read(self.node.env(), &self.config.db_dir, cluster))
     }
 
-    /// Returns whether this server remembers a policy, or a server's configuration turns backups on.
+    /// Returns whether this server remembers a policy, or a server's file turns backups on.
     fn are_backups_wanted(&self) -> Result<bool> {
         let servers = VolumeClusterState::new(&[], &self.boards.all(), 0)?.boards;
         let is_configured =

@@ -138,7 +138,7 @@ pub fn for_repository(
     Retention { keep, is_keep_explicit, elsewhere, pinned }
 }
 
-/// Returns a volume's repositories on all cards if `target` is a card, or else on the second target.
+/// Returns a volume's repositories in the place of `target`: all cards, or the second target.
 fn in_same_place<'a>(
     state: &'a VolumeClusterState,
     volume: &Volume,

@@ -149,7 +149,7 @@ impl ReplacedHistory {
         self.revision = self.revision.max(Revision::new(reply.revision));
     }
 
-    /// Returns whether the responder has no data, is on this server's side, or is ordered to join it.
+    /// Returns whether the responder has no data, is on this side, or is ordered to join it.
     fn is_from_same_side(&self, reply: &HelloReply) -> bool {
         if reply.last.is_none() || self.own_resets.contains(&reply.ordered_to) {
             return true;

@@ -169,7 +169,7 @@ fn a_pause_that_skips_idle_entries_has_the_exact_tree_or_does_not_count() {
         captures[0].read(Reading::Live).unwrap();
         let mut expected = BTreeMap::new();
         let paused = search::pause_without_idle(&mut captures, 0, |captures| {
-            assert_eq!(captures[0].entries().0, 3, "only the top, d and d/db are scanned");
+            assert_eq!(captures[0].entry_count(), 3, "only the top, d and d/db are scanned");
             pass.shell(before);
             expected = contents(&pass.live);
             captures[0].scan(Reading::Live)?;

@@ -137,7 +137,7 @@ impl<'a> VolumeRestore<'a> {
         Ok(plan)
     }
 
-    /// Returns the volumes that have got their data, and may still have to move to their destination.
+    /// Returns the volumes that have got their data, and may still have to move.
     fn restored_parts(&self, progress: &'a RestoreProgress) -> Result<Vec<Part<'a>>> {
         let mut parts = Vec::new();
         for (name, node) in &progress.restored {
