@@ -42,7 +42,7 @@ fn ignored_setting(state: &VolumeClusterState, board: &VolumeHost) -> Option<Pro
     let sentence = format!("The key volume-backups of {name} is not in effect");
     if let Some(other) = change.contradicted_by(state) {
         let sentence = format!("{sentence}, because that of {} differs", other.name);
-        let fix = make_equal_fix("`volume-backups` the same value");
+        let fix = make_equal_fix("volume-backups");
         return Some(Problem::new(Kind::VolumeSettingIgnored, Some(name), sentence, fix));
     }
 
@@ -69,12 +69,12 @@ fn unused_bucket(state: &VolumeClusterState, board: &VolumeHost) -> Option<Probl
         "The bucket of {} gets no copies of volumes, because they go to that of {}",
         board.name, uploader.name
     );
-    let fix = make_equal_fix("`etcd-s3-bucket` and `etcd-s3-folder` the same values");
+    let fix = make_equal_fix("etcd-s3-bucket,etcd-s3-folder");
     Some(Problem::new(Kind::VolumeSettingIgnored, Some(&board.name), sentence, fix))
 }
 
 fn make_equal_fix(keys: &str) -> String {
-    format!("give {keys} on all servers with `k3s-server config apply FILE`")
+    format!("run `k3s-server config apply --make-equal={keys}` on the server that is right")
 }
 
 /// Returns the warnings on old copies that are about to fill a target or to burden the datastore.
