@@ -6,7 +6,7 @@
 use super::preview::ClusterSettings;
 use super::preview_request::ApplyRequest;
 use k3s_server_k3s::existing_config::entries::{EntryId, FileOutline};
-use k3s_server_k3s::existing_config::three_way::{self, AppliedFile};
+use k3s_server_k3s::existing_config::three_way::{self, AppliedFile, FileEdits};
 use k3s_server_settings::config::{self, CLUSTER_SERVERS, keys};
 
 pub(super) fn previous_outline(cluster: &ClusterSettings, request: &ApplyRequest) -> FileOutline {
@@ -19,6 +19,39 @@ pub(super) fn previous_outline(cluster: &ClusterSettings, request: &ApplyRequest
         previous.insert(key, id.clone());
     }
     previous
+}
+
+/// Returns the entries for [`AppliedFile::of_some_boards`].
+pub(super) fn entries_of_some_boards(
+    cluster: &ClusterSettings,
+    current: &FileOutline,
+    edits: &FileEdits,
+) -> FileOutline {
+    // A first apply without any edit can only be meant to give the file to the boards that lack it.
+    let has_edits = *edits != FileEdits::default();
+    let mut entries = FileOutline::default();
+
+    for (key, id) in current.entries() {
+        let is_requested = edits.added.get(key).contains(id) || edits.made_equal.contains(key);
+        let is_on_some_boards = match cluster.file_in_force() {
+            Some(file) => file.of_some_boards.get(key).contains(id),
+            None => has_edits && is_missing_on_a_board(cluster, key, id),
+        };
+        if is_on_some_boards && !is_requested {
+            entries.insert(key, id.clone());
+        }
+    }
+
+    entries
+}
+
+fn is_missing_on_a_board(cluster: &ClusterSettings, key: &str, id: &EntryId) -> bool {
+    let is_for_workers = keys::find(key).is_some_and(config::is_used_by_worker);
+    let users = cluster.responding().filter(|(board, _)| is_for_workers || !board.is_worker);
+
+    users
+        .map(|(_, settings)| settings.entries_of(key).editable)
+        .any(|entries| entries.iter().all(|entry| entry.id.slot != id.slot))
 }
 
 fn inferred_outline(cluster: &ClusterSettings, request: &ApplyRequest) -> FileOutline {

@@ -13,6 +13,8 @@ pub enum Effect {
     Activated(String),
     /// The values stay, because they never came from the cluster's file.
     Kept(String),
+    /// The board does not get these values of the file, which only other boards have ever had.
+    Withheld(String),
     /// The values stay even with `--make-equal`.
     Pinned(String),
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::preview::{
     ApplyRefused, CLUSTER_ADDRESS, ClusterSettings, KeyChange, Preview, check_change, check_size,
 };
-use super::preview_base::previous_outline;
+use super::preview_base::{entries_of_some_boards, previous_outline};
 use super::preview_lines::{Effect, SummaryLines, shown};
 use super::preview_request::ApplyRequest;
 use k3s_server_k3s::existing_config::entries::{EntryId, KeyEntries};
@@ -36,6 +36,7 @@ impl ClusterSettings {
         let mut file = request.file.clone();
         file.retired = self.file_in_force().map(|last| last.retired.clone()).unwrap_or_default();
         file.retire(&edits.deleted);
+        file.of_some_boards = entries_of_some_boards(self, &current, &edits);
         check_size(&(&file, &edits))?;
 
         let mut preview = self.compare_exact_values(self.cluster_values(request, &edits))?;
@@ -203,6 +204,10 @@ fn list_effects(
         lines.add(key.name, Effect::GainsPlus, board, &[]);
     }
 
+    if !merge.withheld.is_empty() {
+        let values = shared_values::shown(key, &merge.withheld);
+        lines.add(key.name, Effect::Withheld(values), board, &[]);
+    }
     if !merge.kept.is_empty() {
         lines.add(key.name, Effect::Kept(shown(&merge.kept)), board, &merge.kept);
     }

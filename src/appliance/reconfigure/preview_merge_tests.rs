@@ -205,6 +205,25 @@ fn first_apply_keeps_a_line_that_the_boot_file_or_the_workers_never_had() {
 }
 
 #[test]
+fn edited_copy_of_one_servers_file_spreads_only_the_edit() {
+    let copy = "default-runtime: nvidia\ntls-san: a\n";
+    let edited = format!("{copy}debug: true");
+    let boards = vec![main_file(copy), main_file("tls-san: b")];
+    let mut cluster = TestCluster::new(boards.clone());
+
+    cluster.apply(&edited);
+    assert!(cluster.boards[1] == main_file("tls-san: b\ndebug: true\n"));
+    assert!(cluster.apply(&edited).plan.is_none());
+
+    cluster.roll_out(&request(&edited, &["tls-san"]));
+    assert_eq!(cluster.values("tls-san"), ["a", "a"]);
+
+    let mut unedited = TestCluster::new(boards);
+    unedited.apply(copy);
+    assert_eq!(unedited.values("default-runtime"), ["nvidia", "nvidia"]);
+}
+
+#[test]
 fn file_that_failed_on_the_first_board_is_not_the_previous_version() {
     let mut cluster = TestCluster::new(vec![main_file("v: 1"), main_file("v: 9")]);
     cluster.apply("v: 1");
@@ -345,14 +364,18 @@ impl Generator {
         self.text(&lines, "+")
     }
 
-    /// Returns three servers and a worker. The last two also have own values in their main files.
+    /// Returns three servers and a worker. The third server has edited its copy of the file, and
+    /// the worker's file is no copy of it.
     fn boards(&mut self, file: &Lines) -> Vec<ConfigFiles> {
         let imported = self.dropin();
         let mut boards = Vec::new();
 
         for index in 0..4 {
-            let lines =
-                if index < 2 { file.clone() } else { self.with_more_values(file.clone(), 3) };
+            let lines = match index {
+                0 | 1 => file.clone(),
+                2 => self.with_more_values(file.clone(), 3),
+                _ => self.with_more_values(Lines::new(), 2),
+            };
             let role = if index == 3 { "agent: true\n" } else { "" };
             let main = self.text(&lines, "") + role;
             boards.push(files([&imported, &main, &self.dropin(), &self.dropin()]));
@@ -382,8 +405,12 @@ fn check_edit(
         !is_list(key) && before.layers()[3].assignments.iter().any(|it| it.key.name == key);
     let mut expected: Vec<_> = value(before, key).split_whitespace().map(str::to_owned).collect();
     if is_used && !is_pinned {
-        expected.retain(|value| !old.contains(value) && (is_list(key) || new.is_empty()));
-        expected.extend_from_slice(new);
+        let added: Vec<_> = new.iter().filter(|value| !old.contains(value)).cloned().collect();
+        if !is_list(key) && !added.is_empty() {
+            expected.clear();
+        }
+        expected.retain(|value| new.contains(value) || !old.contains(value));
+        expected.extend(added);
         expected.sort();
     }
     assert_eq!(value(after, key), expected.join(" "), "{key}");

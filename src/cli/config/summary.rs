@@ -50,11 +50,9 @@ fn print_keys(preview: &Preview, out: &mut dyn Write) -> io::Result<()> {
     for key in &preview.kept {
         writeln!(out, "kept     {key}: the file lacks it, but the cluster uses it")?;
     }
-    let (kept, changed): (Vec<_>, Vec<_>) = preview
-        .lines
-        .0
-        .iter()
-        .partition(|line| matches!(line.effect, Effect::Kept(_) | Effect::Pinned(_)));
+    let (kept, changed): (Vec<_>, Vec<_>) = preview.lines.0.iter().partition(|line| {
+        matches!(line.effect, Effect::Kept(_) | Effect::Withheld(_) | Effect::Pinned(_))
+    });
     for line in kept.into_iter().chain(changed) {
         writeln!(out, "{}", text_of(line))?;
     }
@@ -62,15 +60,19 @@ fn print_keys(preview: &Preview, out: &mut dyn Write) -> io::Result<()> {
     if let Some(key) = kept_keys(preview).first() {
         writeln!(
             out,
-            "The kept values did not come from the cluster's file. To replace or remove one, name \
-             its key as in `--make-equal={key}`."
+            "The kept differences did not come from the cluster's file. To end one, name its key \
+             as in `--make-equal={key}`."
         )?;
     }
     Ok(())
 }
 
 fn kept_keys(preview: &Preview) -> Vec<&'static str> {
-    let kept = preview.lines.0.iter().filter(|line| matches!(line.effect, Effect::Kept(_)));
+    let kept = preview
+        .lines
+        .0
+        .iter()
+        .filter(|line| matches!(line.effect, Effect::Kept(_) | Effect::Withheld(_)));
     kept.map(|line| line.key).collect()
 }
 
@@ -83,6 +85,7 @@ fn text_of(line: &SummaryLine) -> String {
         Effect::GainsPlus => format!("changed  {key} -> {key}+, which adds to K3s' own list"),
         Effect::Activated(new) if new.is_empty() => format!("pending  {key}: not set"),
         Effect::Activated(new) => format!("pending  {key}: {new}"),
+        Effect::Withheld(values) => format!("kept     {key}: without {values}"),
         Effect::Kept(values) | Effect::Pinned(values) => format!("kept     {key}: {values}"),
     };
 

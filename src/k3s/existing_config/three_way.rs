@@ -6,7 +6,7 @@
 //! | an entry that | result |
 //! |---|---|
 //! | is new in the file | replaces the board's entries in its slot |
-//! | is unchanged in the file | is added if its slot is empty |
+//! | is unchanged in the file | is added if its slot is empty, unless only some boards ever had it |
 //! | was deleted from the file just now | is removed |
 //! | was deleted earlier, and is in the board's main file | is removed, as the board is outdated |
 //! | was never in the file | stays |
@@ -38,6 +38,9 @@ pub struct AppliedFile {
     pub appended: Vec<String>,
     /// The digests of the entries that only earlier versions of the file had, oldest first.
     pub retired: BTreeMap<String, Vec<String>>,
+    /// The entries that only some boards had before the first apply, and that nobody has edited
+    /// since. They may describe the board from which the file was copied, so they are not spread.
+    pub of_some_boards: FileOutline,
 }
 
 impl AppliedFile {
@@ -50,7 +53,7 @@ impl AppliedFile {
         let mut appended = order.clone();
         appended.retain(|name| settings.is_only_appended(name));
 
-        Self { values, order, appended, retired: BTreeMap::new() }
+        Self { values, order, appended, ..Self::default() }
     }
 
     pub fn get(&self, key: &str) -> &[String] {
@@ -81,6 +84,7 @@ impl AppliedFile {
         self.values.retain(|name, _| names.contains(&name.as_str()));
         self.order.retain(|name| names.contains(&name.as_str()));
         self.appended.retain(|name| names.contains(&name.as_str()));
+        self.of_some_boards.0.retain(|(name, _)| names.contains(&name.as_str()));
         self.retired.retain(|name, _| names.contains(&name.as_str()));
     }
 
@@ -152,6 +156,8 @@ pub struct KeyMerge {
     /// The values that the board gets. They may be secret.
     pub added: Vec<String>,
     pub removed: Vec<Entry>,
+    /// The values in [`AppliedFile::of_some_boards`] that the board lacks. They may be secret.
+    pub withheld: Vec<String>,
     /// The board's own entries, which the file lacks and which stay.
     pub kept: Vec<Entry>,
     /// Whether one of the removed entries never came from the cluster's file.
@@ -210,7 +216,13 @@ pub fn merge_key(
         let is_present = board.editable.iter().any(|entry| entry.id == *id);
         let mut own_entries = merge.kept.iter().chain(&board.of_one_board);
         let is_slot_taken = own_entries.any(|entry| entry.id.slot == id.slot);
-        if !is_present && !is_slot_taken {
+        if is_present || is_slot_taken {
+            continue;
+        }
+
+        if file.of_some_boards.get(name).contains(id) {
+            merge.withheld.push(value.clone());
+        } else {
             merge.added.push(value.clone());
         }
     }
