@@ -122,35 +122,55 @@ fn wanted(args: &UpgradeArgs, config: &Config) -> Result<WantedSoftware, Command
 }
 
 pub(super) fn run(args: &UpgradeArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let (config, env) = (call.config()?, host::env());
+    let config = call.config()?;
+    let env = host::env();
     let wanted = wanted(args, &config)?;
-    let trusts = args.command.is_some();
-    if (trusts || matches!(wanted, WantedSoftware::Files(..))) && !nix::unistd::geteuid().is_root()
-    {
+
+    let uses_keys = args.command.is_some() || matches!(wanted, WantedSoftware::Files(..));
+    if uses_keys && !nix::unistd::geteuid().is_root() {
         return Err(CommandFailure::failed(
             "only root can sign upgrade files or manage trusted keys",
         ));
     }
-    if let Some(UpgradeCommand::Trust { signer: Some(key), .. }) = &args.command {
-        block_on(keys::trust(&env, key))?.map_err(about(keys::TRUSTED))?;
-        return Ok(writeln!(call.out, "this board now accepts upgrade files signed with {key}")?);
-    }
-    if trusts {
-        let own = block_on(keys::own(&env))?.map_err(about("root's signing key"))?;
-        return Ok(writeln!(call.out, "{}", begin::trust_remedy(&own.public()))?);
+    if let Some(UpgradeCommand::Trust { signer, .. }) = &args.command {
+        return trust(&env, signer.as_ref(), call);
     }
     if worker::is_worker(&config) {
         return Err(CommandFailure::failed("this board is a worker; run the upgrade on a server"));
     }
+
     let connection = ClientTarget::of(&config);
     let (plan, backup) = block_on(prepare(&connection, &env, wanted))??;
     writeln!(call.out, "Snapshot {backup} saved.")?;
+
     let plan = RolloutPlan { ignores_budgets: args.budgets.ignore_budgets, ..plan };
     rollout::begin_and_follow(&connection, plan, args.wait.waits(), call.out)?;
-    if !args.wait.waits() {
-        return Ok(());
+    if args.wait.waits() {
+        print_kept_back(&connection, call)?;
     }
-    for board in block_on(command::view(&connection))??.boards {
+    Ok(())
+}
+
+/// Trusts the key of `signer`, or prints how other boards can trust this one.
+fn trust(
+    env: &Env,
+    signer: Option<&PublicKey>,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
+    if let Some(key) = signer {
+        block_on(keys::trust(env, key))?.map_err(about(keys::TRUSTED))?;
+        return Ok(writeln!(call.out, "this board now accepts upgrade files signed with {key}")?);
+    }
+
+    let own = block_on(keys::own(env))?.map_err(about("root's signing key"))?;
+    Ok(writeln!(call.out, "{}", begin::trust_remedy(&own.public()))?)
+}
+
+fn print_kept_back(
+    connection: &ClientTarget,
+    call: &mut CommandContext<'_>,
+) -> Result<(), CommandFailure> {
+    for board in block_on(command::view(connection))??.boards {
         let kept = board.state.map(|state| state.facts.kept_back).unwrap_or_default();
         if !kept.is_empty() {
             writeln!(call.out, "{}: apt has kept back {}", board.name, kept.join(", "))?;
@@ -196,43 +216,76 @@ async fn stage_files(
     paths: &[PathBuf],
     checksums: &[Checksum],
 ) -> Result<(Vec<ReportedBoard>, Upgrade), CommandFailure> {
-    let (mut copies, mut k3s) = (Vec::new(), None);
-    for (at, path) in paths.iter().enumerate() {
-        let origin = path.display().to_string();
-        let copy = IncomingFile::copy(env, path).await.map_err(about(&origin))?;
-        let unfit = |error: InstallError| CommandFailure::failed(error.to_string());
-        let found = copy.checksum();
-        if let Some(expected) = checksums.get(at).filter(|expected| **expected != found).cloned() {
-            return Err(unfit(InstallError::Checksum { origin, found, expected }));
-        }
-        let label = match kind {
-            UpgradeFileKind::Deb => apt::label(copy.path()).map_err(about(&origin))?,
-            UpgradeFileKind::K3s => {
-                let named = install::examine(copy.path(), origin.clone(), None).map_err(unfit)?;
-                k3s = Some(named.parse().map_err(about(format!("{origin} is K3s {named}")))?);
-                format!("K3s {named}")
-            }
-        };
-        copies.push((copy, label));
+    let mut verified = Vec::new();
+    for (index, path) in paths.iter().enumerate() {
+        verified.push(copy_and_verify(env, kind, path, checksums.get(index)).await?);
     }
     if kind == UpgradeFileKind::Deb {
-        let packages: Vec<&Path> = copies.iter().map(|(copy, _)| copy.path()).collect();
+        let packages: Vec<&Path> = verified.iter().map(|file| file.copy.path()).collect();
         apt::would_install(&packages).map_err(about("nothing was upgraded"))?;
     }
+
+    let k3s = verified.last().and_then(|file| file.k3s);
     let own = keys::own(env).await.map_err(about("root's signing key"))?;
     let boards = begin::check(connection, env, k3s, Some(&own.public())).await.map_err(refused)?;
     let here = boards.iter().filter(|board| board.is_own);
     let holder: Vec<String> = here.flat_map(|board| board.member.peer_urls.clone()).collect();
+
     let mut files: Vec<SignedStatement> = Vec::new();
-    for (copy, label) in copies {
-        let (checksum, length, holder) = (copy.checksum(), copy.length(), holder.clone());
-        let file = own.sign(FileStatement { kind, label, checksum, length, holder });
+    for VerifiedFile { copy, label, .. } in verified {
+        let file = own.sign(FileStatement {
+            kind,
+            label,
+            checksum: copy.checksum(),
+            length: copy.length(),
+            holder: holder.clone(),
+        });
         copy.keep(env, &file).map_err(about(&file))?;
         files.push(file);
     }
+
     let upgrade = match k3s {
         Some(version) => Upgrade::K3s(version, K3sSource::File(Box::new(files.remove(0)))),
         None => Upgrade::Packages(files),
     };
     Ok((boards, upgrade))
+}
+
+/// Root's copy of a file that the operator has named.
+struct VerifiedFile {
+    copy: IncomingFile,
+    /// The name and version of the software.
+    label: String,
+    /// The version, if the file is a K3s binary.
+    k3s: Option<K3sVersion>,
+}
+
+async fn copy_and_verify(
+    env: &Env,
+    kind: UpgradeFileKind,
+    path: &Path,
+    expected: Option<&Checksum>,
+) -> Result<VerifiedFile, CommandFailure> {
+    let origin = path.display().to_string();
+    let unfit = |error: InstallError| CommandFailure::failed(error.to_string());
+    let copy = IncomingFile::copy(env, path).await.map_err(about(&origin))?;
+
+    let found = copy.checksum();
+    if let Some(expected) = expected.cloned()
+        && expected != found
+    {
+        return Err(unfit(InstallError::Checksum { origin, found, expected }));
+    }
+
+    match kind {
+        UpgradeFileKind::Deb => {
+            let label = apt::label(copy.path()).map_err(about(&origin))?;
+            Ok(VerifiedFile { copy, label, k3s: None })
+        }
+        UpgradeFileKind::K3s => {
+            let named = install::examine(copy.path(), origin.clone(), None).map_err(unfit)?;
+            let version = named.parse().map_err(about(format!("{origin} is K3s {named}")))?;
+            Ok(VerifiedFile { copy, label: format!("K3s {named}"), k3s: Some(version) })
+        }
+    }
 }

@@ -47,14 +47,20 @@ const INVENTORY: Duration = Duration::from_secs(20);
 /// The interval at which the configuration files are read.
 const SETTINGS: Duration = Duration::from_secs(5);
 
+/// The latest request to the root unit to refresh its facts.
+#[derive(Clone, Copy)]
+struct FactsRequest {
+    at: Instant,
+    /// Whether K3s was ready at the last check since the request.
+    was_ready: bool,
+}
+
 /// The daemon's agent that tracks the local node's state and passes jobs to the root unit.
 pub struct BoardAgent {
     env: Env,
     mailbox: Arc<dyn Mailbox>,
     renews: bool,
-    /// The time at which the root unit last received a request for its facts, and whether K3s has
-    /// been ready since.
-    facts_requested: Option<(Instant, bool)>,
+    facts_requested: Option<FactsRequest>,
     /// The time at which K3s will be restarted outside a rollout, unless its certificates are
     /// renewed first.
     renews_alone: Option<Instant>,
@@ -73,13 +79,12 @@ pub struct BoardAgent {
 impl BoardAgent {
     /// Creates an agent. `renews` is whether automatic renewal of K3s' certificates is enabled.
     pub fn new(env: &Env, mailbox: Arc<dyn Mailbox>, renews: bool) -> Self {
-        let (facts_requested, renews_alone, inventory, missing) = Default::default();
         Self {
             env: env.clone(),
             mailbox,
             renews,
-            facts_requested,
-            renews_alone,
+            facts_requested: None,
+            renews_alone: None,
             repaired: None,
             config: None,
             settings: None,
@@ -87,8 +92,8 @@ impl BoardAgent {
                 let run = run_dir::of_handover().and_then(|it| runs::current(&it).ok());
                 run.is_some_and(|id| !id.is_empty())
             },
-            inventory,
-            missing,
+            inventory: None,
+            missing: None,
         }
     }
 
@@ -102,20 +107,32 @@ impl BoardAgent {
         }
     }
 
-    /// Returns the node's current state. Asks the root unit to refresh its facts daily, whenever
-    /// K3s has become ready, and every few minutes while K3s is down, as they may show the cause.
-    pub(super) fn state(&mut self, k3s: K3sState) -> BoardState {
-        let (now, is_ready) = (self.env.clock.now(), k3s == K3sState::Ready);
+    /// Asks the root unit to refresh its facts daily, whenever K3s has become ready, and every few
+    /// minutes while K3s is down, as they may show the cause.
+    fn refresh_facts(&mut self, k3s: K3sState, now: Instant) {
+        let is_ready = k3s == K3sState::Ready;
         let age_max = if k3s == K3sState::Down { FACTS_AGE_MAX } else { DAILY };
-        let known = self.facts_requested.filter(|(at, was_ready)| {
-            now.saturating_duration_since(*at) < age_max && (*was_ready || !is_ready)
-        });
-        if known.is_none()
-            && let Err(error) = self.mailbox.request_facts()
-        {
+
+        if let Some(request) = &mut self.facts_requested {
+            let has_become_ready = is_ready && !request.was_ready;
+            request.was_ready = is_ready;
+            if now < request.at + age_max && !has_become_ready {
+                return;
+            }
+        }
+
+        if let Err(error) = self.mailbox.request_facts() {
             tracing::debug!(%error, "could not request new facts from the root unit");
         }
-        self.facts_requested = Some((known.map_or(now, |(at, _)| at), is_ready));
+        self.facts_requested = Some(FactsRequest { at: now, was_ready: is_ready });
+    }
+
+    /// Returns the node's current state.
+    pub(super) fn state(&mut self, k3s: K3sState) -> BoardState {
+        let now = self.env.clock.now();
+        let is_ready = k3s == K3sState::Ready;
+        self.refresh_facts(k3s, now);
+
         let root = self.mailbox.state();
         let lacks_root = root.is_none();
         let RootState { facts, job } = root.unwrap_or_default();
@@ -195,33 +212,46 @@ impl BoardAgent {
     /// Restarts K3s outside a rollout if its certificates expire within days, and at once if they
     /// are invalid, as after a step of the clock. The datastore keeps running.
     pub(super) fn renew_if_urgent(&mut self, name: &str, state: &BoardState) {
-        let (now, today) = (self.env.clock.now(), certificate_time(self.env.clock.wall()));
+        let today = certificate_time(self.env.clock.wall());
         let is_synchronized = self.env.clock.is_synchronized() == Some(true);
+
         if self.renews && certificates::are_invalid(&state.facts, today, is_synchronized) {
-            // The facts may be older than K3s' last start, which has renewed the certificates.
-            let is_stale = |(at, _): (Instant, bool)| at + FACTS_AGE_MAX <= now;
-            if self.facts_requested.is_some_and(is_stale) {
-                self.facts_requested = None;
-                return;
-            }
-            let has_settled = |(at, _): (Instant, bool)| at + FACTS_DELAY <= now;
-            if self.facts_requested.is_some_and(has_settled)
-                && self.repaired.is_none_or(|at| at + REPAIR_INTERVAL <= now)
-                && state.working().is_none()
-                && (self.runs_k3s)()
-            {
-                self.repaired = Some(now);
-                self.restart_k3s();
-            }
-            return;
-        }
-        if !state.facts.certificates_end.is_some_and(|end| certificates::is_urgent(end, today)) {
+            self.replace_invalid_certificates(state);
+        } else if state
+            .facts
+            .certificates_end
+            .is_some_and(|end| certificates::is_urgent(end, today))
+        {
+            self.renew_after_delay(name, state);
+        } else {
             self.renews_alone = None;
+        }
+    }
+
+    fn replace_invalid_certificates(&mut self, state: &BoardState) {
+        let now = self.env.clock.now();
+        let Some(request) = self.facts_requested else { return };
+
+        // The facts may be older than K3s' last start, which has renewed the certificates.
+        if now >= request.at + FACTS_AGE_MAX {
+            self.facts_requested = None;
             return;
         }
+
+        let has_fresh_facts = now >= request.at + FACTS_DELAY;
+        let may_repeat = self.repaired.is_none_or(|at| now >= at + REPAIR_INTERVAL);
+        if has_fresh_facts && may_repeat && state.working().is_none() && (self.runs_k3s)() {
+            self.repaired = Some(now);
+            self.restart_k3s();
+        }
+    }
+
+    fn renew_after_delay(&mut self, name: &str, state: &BoardState) {
+        let now = self.env.clock.now();
         let seconds = ALONE_AFTER_SECONDS + crc32c::crc32c(name.as_bytes()) % ALONE_AFTER_SECONDS;
         let at = *self.renews_alone.get_or_insert(now + Duration::from_secs(seconds.into()));
-        if at <= now && state.wants_renewal && state.working().is_none() {
+
+        if now >= at && state.wants_renewal && state.working().is_none() {
             self.renews_alone = Some(now + DAILY);
             let task = JobTask::Act(RolloutAction::RenewCertificates);
             self.order(&JobOrder::new(self.env.entropy.next_u64(), task));

@@ -132,6 +132,7 @@ impl<'a> JobRunner<'a> {
         let unfinished = read::<UnfinishedJob>(UNFINISHED)
             .filter(|job| !has_ended(&job.order))
             .filter(|job| !job.order.task.runs_on_any_server() || job.boot == boot());
+
         let order = match self.files.waiting() {
             Ok(order) => Some(order).filter(|order| !has_ended(order)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -146,11 +147,8 @@ impl<'a> JobRunner<'a> {
                 None
             }
         };
-        let new = |order: JobOrder| {
-            let was_node_ready = !order.task.runs_on_any_server() && self.is_node_ready();
-            UnfinishedJob { order, boot: boot(), performed: None, failed: None, was_node_ready }
-        };
-        let job = unfinished.or_else(|| order.map(new));
+
+        let job = unfinished.or_else(|| order.map(|order| self.new_job(order)));
         if let Some(job) = &job {
             if let Err(error) = self.store(UNFINISHED, job) {
                 return self.refuse(job.order.id, &error);
@@ -159,6 +157,11 @@ impl<'a> JobRunner<'a> {
         }
         self.files.remove_order()?;
         self.resume(job)
+    }
+
+    fn new_job(&self, order: JobOrder) -> UnfinishedJob {
+        let was_node_ready = !order.task.runs_on_any_server() && self.is_node_ready();
+        UnfinishedJob { order, boot: boot(), performed: None, failed: None, was_node_ready }
     }
 
     /// Reports a job as failed because it could not be stored, so that a full card stops the
@@ -260,7 +263,7 @@ impl<'a> JobRunner<'a> {
     fn act(
         &self,
         job: &mut UnfinishedJob,
-        work: &dyn ActionHandler,
+        handler: &dyn ActionHandler,
     ) -> io::Result<Result<JobOutcome, String>> {
         let token = job.order.token.as_deref().and_then(|token| Token::parse(token).ok());
         let token = token.map(|token| token.password.text());
@@ -274,40 +277,68 @@ impl<'a> JobRunner<'a> {
             token: token.as_deref(),
             progress: &|activity| self.progress(activity),
         };
-        let then = match job.performed.map_or_else(|| work.perform(&context), Ok) {
-            Ok(then) => then,
-            Err(why) if work.reverts_any_failure() => {
+
+        let performed = match job.performed {
+            Some(follow_up) => Ok(follow_up),
+            None => handler.perform(&context),
+        };
+        let follow_up = match performed {
+            Ok(follow_up) => follow_up,
+            Err(why) if handler.reverts_any_failure() => {
                 job.failed = Some(why);
                 FollowUp::Nothing
             }
             Err(why) => return Ok(Err(why)),
         };
-        job.performed = Some(then);
+        job.performed = Some(follow_up);
         self.store(UNFINISHED, job)?;
-        let with_node = job.was_node_ready && work.keeps_node_ready(&context);
-        let exits_max =
-            (work.reverts_any_failure() && then == FollowUp::RestartK3s).then_some(EXITS_MAX);
-        let verify =
-            || self.follow(then, with_node, exits_max).and_then(|()| work.check(&context)).err();
-        let Some(why) = job.failed.take().or_else(verify) else {
-            return Ok(Ok(if then == FollowUp::Reboot {
-                JobOutcome::NeedsReboot
-            } else {
-                JobOutcome::Done
-            }));
+
+        let with_node = job.was_node_ready && handler.keeps_node_ready(&context);
+        if job.failed.is_none() {
+            job.failed = self.verify(handler, &context, follow_up, with_node).err();
+        }
+        let Some(why) = &job.failed else {
+            let needs_reboot = follow_up == FollowUp::Reboot;
+            return Ok(Ok(if needs_reboot { JobOutcome::NeedsReboot } else { JobOutcome::Done }));
         };
-        job.failed = Some(why.clone());
+
         self.store(UNFINISHED, job)?;
-        Ok(Err(match work.undo(&context) {
+        Ok(Err(self.revert(handler, &context, why, with_node)))
+    }
+
+    /// Puts a performed action into effect, and checks that the board works with it.
+    fn verify(
+        &self,
+        handler: &dyn ActionHandler,
+        context: &JobContext<'_>,
+        follow_up: FollowUp,
+        with_node: bool,
+    ) -> Result<(), String> {
+        let fails_early = handler.reverts_any_failure() && follow_up == FollowUp::RestartK3s;
+        let exits_max = if fails_early { Some(EXITS_MAX) } else { None };
+
+        self.follow(follow_up, with_node, exits_max)?;
+        handler.check(context)
+    }
+
+    /// Undoes an action that has failed for the reason `why`. Returns the text for the operator.
+    fn revert(
+        &self,
+        handler: &dyn ActionHandler,
+        context: &JobContext<'_>,
+        why: &str,
+        with_node: bool,
+    ) -> String {
+        match handler.undo(context) {
             Ok(FollowUp::RestartK3s) => match self.follow(FollowUp::RestartK3s, with_node, None) {
-                Ok(()) if work.reverts_any_failure() => format!("{why}; {REVERTED}"),
+                Ok(()) if handler.reverts_any_failure() => format!("{why}; {REVERTED}"),
                 Ok(()) => format!("{why}; the change was reverted"),
                 Err(again) => format!("{why}; after reverting the change: {again}"),
             },
-            Ok(FollowUp::Nothing) if work.reverts_any_failure() => format!("{why}; {REVERTED}"),
-            Ok(FollowUp::Nothing | FollowUp::Reboot) => why,
+            Ok(FollowUp::Nothing) if handler.reverts_any_failure() => format!("{why}; {REVERTED}"),
+            Ok(FollowUp::Nothing | FollowUp::Reboot) => why.to_owned(),
             Err(again) => format!("{why}; {again}"),
-        }))
+        }
     }
 
     fn follow(
@@ -316,7 +347,9 @@ impl<'a> JobRunner<'a> {
         with_node: bool,
         exits_max: Option<u32>,
     ) -> Result<(), String> {
-        if let Some(unit) = self.k3s_unit().filter(|_| then == FollowUp::RestartK3s) {
+        if then == FollowUp::RestartK3s
+            && let Some(unit) = self.k3s_unit()
+        {
             // The start limit would refuse the restart that follows an undo.
             drop(systemctl::run(&["reset-failed", unit]));
             // A blocking call would hang on a K3s that never becomes ready.
@@ -412,28 +445,28 @@ impl<'a> JobRunner<'a> {
         let steady = Duration::from_secs(seconds.unwrap_or_default());
         let began = self.env.clock.now();
         let units: Vec<&str> = [systemctl::DATASTORE].into_iter().chain(self.k3s_unit()).collect();
-        let (mut shown, mut restarts_before) = (String::new(), u32::MAX);
+        let mut shown = String::new();
+        let mut restarts_before = u32::MAX;
+
         loop {
-            let mut states = units.iter().map(|unit| {
-                let state = UnitState::of(unit);
-                (unit, state.as_ref().and_then(ready_for), state)
-            });
-            let unready = states.find(|(_, age, _)| age.is_none_or(|age| age < steady));
-            let Some((unit, age, state)) = unready else {
+            let Some(UnsteadyUnit { unit, state, age }) = first_unsteady(&units, steady) else {
                 return Ok(());
             };
-            if let Some(exits) = exits_max.filter(|_| *unit != systemctl::DATASTORE)
+
+            if unit != systemctl::DATASTORE
+                && let Some(exits) = exits_max
                 && let Some(state) = state
             {
                 // systemd resets its counter at some point of a requested restart.
                 restarts_before = restarts_before.min(state.restarts);
                 // systemd gives up by itself on a unit that has reached its start limit.
-                if exits <= state.restarts - restarts_before || state.stays("failed") {
+                if state.restarts - restarts_before >= exits || state.stays("failed") {
                     return Err(format!(
                         "{unit} has exited repeatedly (see `journalctl -u {unit}`)"
                     ));
                 }
             }
+
             let (activity, verb, limit) = match age {
                 None => (format!("is waiting for {unit}"), "become", timings.rollout_step_timeout),
                 Some(_) => (
@@ -445,6 +478,7 @@ impl<'a> JobRunner<'a> {
             if began + limit <= self.env.clock.now() {
                 return Err(format!("{unit} has not {verb} ready in {} s", limit.as_secs()));
             }
+
             if activity != shown {
                 self.progress(&activity);
                 shown = activity;
@@ -452,6 +486,25 @@ impl<'a> JobRunner<'a> {
             std::thread::sleep(timings.pause(POLL));
         }
     }
+}
+
+/// A unit that has not been ready for long enough.
+struct UnsteadyUnit {
+    unit: &'static str,
+    state: Option<UnitState>,
+    /// The time for which the unit has been ready, if it is.
+    age: Option<Duration>,
+}
+
+fn first_unsteady(units: &[&'static str], steady: Duration) -> Option<UnsteadyUnit> {
+    for &unit in units {
+        let state = UnitState::of(unit);
+        let age = state.as_ref().and_then(ready_for);
+        if age.is_none_or(|age| age < steady) {
+            return Some(UnsteadyUnit { unit, state, age });
+        }
+    }
+    None
 }
 
 /// Returns the name of K3s' unit, or `None` if K3s is not installed or the unit is masked.

@@ -91,12 +91,15 @@ pub struct RolloutView {
 impl RolloutView {
     /// Builds the view from the servers' reports.
     pub fn of(boards: &[ReportedBoard]) -> Self {
-        let (mut view, mut known) = (Self::default(), Vec::new());
-        let mut reported = BTreeMap::<String, BoardState>::new();
+        let mut view = Self::default();
+        let mut registered_workers = Vec::new();
+        let mut worker_states = BTreeMap::new();
+
         for board in boards {
-            let is_reachable = board.has_reported && board.silent_for < silence::UNRESPONSIVE;
             let name = board.member.name.clone();
-            let Some(report) = board.section::<RolloutReport>().filter(|_| is_reachable) else {
+            let is_reachable = board.has_reported && board.silent_for < silence::UNRESPONSIVE;
+            let report = if is_reachable { board.section::<RolloutReport>() } else { None };
+            let Some(report) = report else {
                 view.boards.push(RolloutBoard {
                     name,
                     is_older: is_reachable,
@@ -104,32 +107,27 @@ impl RolloutView {
                 });
                 continue;
             };
-            let known_job =
-                report.rollout.as_ref().and_then(|rollout| Some(rollout.job.as_ref()?.id));
-            let RolloutReport { board: state, leads, unreachable_peer, .. } = report;
-            let state = Some(state);
+
+            let job = report.rollout.as_ref().and_then(|rollout| rollout.job.as_ref());
             view.boards.push(RolloutBoard {
                 name,
-                leads,
-                state,
-                unreachable_peer,
-                known_job,
+                leads: report.leads,
+                state: Some(report.board),
+                unreachable_peer: report.unreachable_peer,
+                known_job: job.map(|job| job.id),
                 ..RolloutBoard::default()
             });
+
             if board.is_own {
-                (view.rollout, view.history) = (report.rollout, report.history);
-                known = report.workers.keys().cloned().collect();
+                view.rollout = report.rollout;
+                view.history = report.history;
+                registered_workers = report.workers.keys().cloned().collect();
             }
-            for (name, state) in report.workers {
-                // A worker that switched servers appears in two reports. Use the less healthy
-                // state.
-                if reported.get(&name).is_none_or(|before| before.unhealthy_reason().is_none()) {
-                    reported.extend(state.map(|state| (name, state)));
-                }
-            }
+            merge_worker_states(&mut worker_states, report.workers);
         }
-        for name in known {
-            let state = reported.remove(&name);
+
+        for name in registered_workers {
+            let state = worker_states.remove(&name);
             view.boards.push(RolloutBoard {
                 name,
                 is_worker: true,
@@ -204,6 +202,20 @@ impl RolloutView {
         };
         let (silent, all) = (self.boards.iter().filter(|one| one.state.is_none()), &self.boards);
         silent.chain(all).find_map(lack).or_else(|| all.iter().find_map(link))
+    }
+}
+
+/// Adds the workers of one server's report. A worker that has switched servers appears in two
+/// reports, and keeps the less healthy state.
+fn merge_worker_states(
+    states: &mut BTreeMap<String, BoardState>,
+    reported: BTreeMap<String, Option<BoardState>>,
+) {
+    for (name, state) in reported {
+        let Some(state) = state else { continue };
+        if states.get(&name).is_none_or(|known| known.unhealthy_reason().is_none()) {
+            states.insert(name, state);
+        }
     }
 }
 

@@ -44,28 +44,51 @@ impl ReportSection for InstalledSoftware {
 impl InstalledSoftware {
     /// Keeps this section up to date, for as long as the node runs.
     pub async fn publish(boards: ReportRegistry, clock: Arc<dyn Clock>) {
-        let stamp = |path: &Path| {
-            let file = fs::metadata(path).ok()?;
-            Some((file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
-        };
-        let read_versions =
-            || Self { k3s: k3s::version_of(&program::path()), keys: keys::trusted() };
-        let mut known = [None, None];
         if !blocking(program::is_installed) {
             boards.publish(&Self::default());
         }
-        let mut found = None;
+
+        let mut published_stamps = [None, None];
+        let mut searched_at = clock.now();
+        let mut binary = blocking(program::path);
         loop {
-            found.take_if(|(at, _)| *at + Timings::of_process().pause(SEARCH) <= clock.now());
-            let (_, program) = found.get_or_insert_with(|| (clock.now(), blocking(program::path)));
-            let stamps = blocking(|| [program.as_path(), Path::new(keys::TRUSTED)].map(stamp));
-            if stamps != known
-                && let Ok(installed) = tokio::task::spawn_blocking(read_versions).await
+            if clock.now() >= searched_at + Timings::of_process().pause(SEARCH) {
+                searched_at = clock.now();
+                binary = blocking(program::path);
+            }
+
+            let stamps =
+                blocking(|| [binary.as_path(), Path::new(keys::TRUSTED)].map(FileStamp::of));
+            if stamps != published_stamps
+                && let Ok(installed) = tokio::task::spawn_blocking(Self::read).await
             {
                 boards.publish(&installed);
-                known = stamps;
+                published_stamps = stamps;
             }
             task_health::rest(&*clock, INTERVAL).await;
         }
+    }
+
+    fn read() -> Self {
+        Self { k3s: k3s::version_of(&program::path()), keys: keys::trusted() }
+    }
+}
+
+/// The metadata that changes whenever a file is written or replaced.
+#[derive(PartialEq, Eq)]
+struct FileStamp {
+    inode: u64,
+    length: u64,
+    changed: (i64, i64),
+}
+
+impl FileStamp {
+    fn of(path: &Path) -> Option<Self> {
+        let file = fs::metadata(path).ok()?;
+        Some(Self {
+            inode: file.ino(),
+            length: file.len(),
+            changed: (file.ctime(), file.ctime_nsec()),
+        })
     }
 }
