@@ -13,7 +13,7 @@ use k3s_server_appliance::rollout::certificates::RenewCertificatesHandler;
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_appliance::rollout::job_runner::JobRunner;
 use k3s_server_appliance::rollout::sequencing::{self, OperatorRequest};
-use k3s_server_appliance::rollout::{ActionHandler, FollowUp};
+use k3s_server_appliance::rollout::{ActionHandler, FollowUp, JobTask};
 use k3s_server_appliance::rollout::{
     PassScope, Rollout, RolloutAction, RolloutBoard, RolloutError, RolloutPlan, RolloutState,
     RolloutView, command,
@@ -93,6 +93,11 @@ pub(super) enum RolloutCommand {
     },
     /// Cancel the rollout and any drain; a board that has started its step finishes it
     Cancel(TargetFlags),
+    /// End the job that hangs on this board, and all its processes, including dpkg
+    AbortJob {
+        #[command(flatten)]
+        keys: ConfigFlags,
+    },
     /// Stop waiting for a worker that has been removed permanently
     Forget {
         #[command(flatten)]
@@ -151,6 +156,7 @@ pub(super) fn run(
 ) -> Result<(), CommandFailure> {
     let done = match command {
         RolloutCommand::TakeTurn { .. } => return run_step(&call.config_of_k3s()?),
+        RolloutCommand::AbortJob { .. } => return abort_job(call),
         RolloutCommand::Status { target, format, watch } => {
             block_on(status(&call.connection(&target)?, format.output, watch, call.out))
         }
@@ -233,6 +239,13 @@ fn step_counts(rollout: Option<&Rollout>, board: &RolloutBoard) -> (usize, usize
     (count(*done), count(steps.len()))
 }
 
+fn show_fix(rollout: &Rollout, out: &mut dyn Write) -> io::Result<()> {
+    match rollout.stop_error().and_then(|error| error.remedy()) {
+        Some(remedy) => writeln!(out, "  fix: {remedy}"),
+        None => Ok(()),
+    }
+}
+
 fn show_table(
     rollout: Option<&Rollout>,
     view: &RolloutView,
@@ -241,15 +254,20 @@ fn show_table(
     match rollout {
         Some(rollout) => {
             writeln!(out, "{}", rollout.summary())?;
-            if let RolloutState::Stopped(why) = &rollout.state {
-                let remedy = RolloutError::Stopped(why.clone()).remedy();
-                writeln!(out, "  fix: {}", remedy.unwrap_or_default())?;
-            }
+            show_fix(rollout, out)?;
             sequencing::describe_activity(rollout, view)
                 .iter()
                 .try_for_each(|activity| writeln!(out, "  {activity}"))?;
             if let Some(node) = &rollout.cordoned {
                 writeln!(out, "  the node {node} is temporarily cordoned")?;
+            }
+
+            for deferred in rollout.backlog.deferred.iter().rev() {
+                writeln!(out, "deferred: {}", deferred.summary())?;
+                show_fix(deferred, out)?;
+            }
+            for missed in &rollout.backlog.missed {
+                writeln!(out, "{} has missed {}", missed.board, missed.upgrade)?;
             }
         }
         None => writeln!(out, "no rollout has run in this cluster")?,
@@ -298,10 +316,38 @@ fn show_json(rollout: Option<&Rollout>, view: &RolloutView, out: &mut dyn Write)
             "reason": reason,
             "turn": rollout.current_node(),
             "cordoned": rollout.cordoned,
+            "skipped": rollout.skipped_boards(),
+            "will_retry": rollout.awaits_retry(),
+            "deferred": Vec::from_iter(rollout.backlog.deferred.iter().map(|it| &it.name)),
         })
     });
     let boards: Vec<_> = view.boards.iter().map(board).collect();
     writeln!(out, "{:#}", serde_json::json!({ "rollout": rollout, "boards": boards }))
+}
+
+fn abort_job(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    if !nix::unistd::geteuid().is_root() {
+        return Err(CommandFailure::failed("only root can abort a job").fix("run it with sudo"));
+    }
+
+    let config = call.config()?;
+    let Some(task) = JobRunner::new(&config, &host::env(), &handler_for).abort()? else {
+        return Err(CommandFailure::failed("no job is running on this board")
+            .fix("run this on the board that `k3s-server status` names"));
+    };
+
+    writeln!(
+        call.out,
+        "Aborted the job \"{} {task}\". Its changes were not undone.",
+        config.node_name
+    )?;
+    if matches!(task, JobTask::Act(RolloutAction::Upgrade(upgrade)) if upgrade.uses_apt()) {
+        writeln!(
+            call.out,
+            "The next upgrade, or `dpkg --configure --pending`, finishes the installation."
+        )?;
+    }
+    Ok(())
 }
 
 /// Runs this board's rollout step, as root.

@@ -14,7 +14,7 @@ use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::cluster_address;
 use crate::rollout::certificates::{day, is_overdue};
-use crate::rollout::{Rollout, RolloutState, RolloutView, stopped_remedy};
+use crate::rollout::{Rollout, RolloutState, RolloutView};
 
 /// The grace period for problems with the cluster address: a booting server has neither a network
 /// link nor the address unit for a while.
@@ -23,13 +23,6 @@ const OBSTACLE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The grace period for an unreachable worker. It exceeds the time that a worker needs to boot
 /// after a power cut, or to connect to another server.
 const WORKER_GRACE_PERIOD: Duration = Duration::from_mins(3);
-
-/// The time for which a paused rollout is a notice rather than a warning.
-const PAUSED_WARNING_AFTER: Duration = Duration::from_hours(24);
-
-/// The time after which a rollout step counts as stuck, as a multiple of the step timeout. It
-/// exceeds the longest time that the leader allows any job.
-const STUCK_STEP_FACTOR: u32 = 13;
 
 /// The state of the cluster address, rollout, workers and certificates, according to the reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -88,7 +81,7 @@ impl ClusterOverview {
         self.rollout.as_ref().map(|rollout| one_line(&rollout.summary()))
     }
 
-    /// Returns the problems with the rollout, the cluster address, workers and certificates.
+    /// Returns the problems with the cluster address, workers and certificates.
     ///
     /// `ends` holds the last known [`Self::certificates`], so that the warning persists while a
     /// node is unreachable. `clock` returns the time on the named node, or the cluster's time for
@@ -99,10 +92,6 @@ impl ClusterOverview {
         clock: impl Fn(Option<&str>) -> i64,
     ) -> Vec<Finding> {
         let mut found = Vec::new();
-        if let Some(Rollout { name, state: RolloutState::Stopped(why), .. }) = &self.rollout {
-            let sentence = one_line(&format!("The rollout \"{name}\" has stopped: {why}"));
-            found.push(Finding::new(Kind::RolloutStopped, sentence, stopped_remedy(why)));
-        }
         found.extend(self.address.iter().flat_map(address));
         found.extend(
             self.workers
@@ -119,37 +108,6 @@ impl ClusterOverview {
         found.extend(self.authority_end.and_then(|end| authority_ending(end, clock(None))));
         found
     }
-}
-
-/// Reports a rollout that makes no progress. This matters because certificates are renewed by a
-/// rollout, and only one can run at a time.
-pub(super) fn waiting(view: &RolloutView) -> Option<Finding> {
-    let rollout = view.rollout.as_ref().filter(|rollout| rollout.is_active())?;
-    let name = &rollout.name;
-    let limit = Timings::of_process().rollout_step_timeout;
-    let (how, grace_period, warning_after) = match (rollout.current_node(), &rollout.state) {
-        (Some(board), _) => {
-            (format!("is stuck on {board}"), limit * STUCK_STEP_FACTOR, Duration::ZERO)
-        }
-        (None, RolloutState::Paused) => {
-            ("is paused".to_owned(), Duration::ZERO, PAUSED_WARNING_AFTER)
-        }
-        (None, _) => {
-            let why = view.unhealthy_reason(Some(&rollout.step()?.board));
-            let why = why.unwrap_or_else(|| "a node has not been uncordoned yet".to_owned());
-            (format!("is waiting because {why}"), OBSTACLE_GRACE_PERIOD, limit)
-        }
-    };
-    let sentence = one_line(&format!("The rollout \"{name}\" {how}"));
-    let remedy = "resolve the cause, or run `k3s-server rollout resume` or `k3s-server rollout cancel`: \
-         certificates are not renewed while a rollout is unfinished";
-    let board = rollout.current_node().map(one_line);
-    Some(Finding {
-        board,
-        grace_period,
-        warning_after,
-        ..Finding::new(Kind::RolloutWaiting, sentence, remedy)
-    })
 }
 
 fn unreachable_worker(name: &str) -> Finding {
@@ -235,15 +193,13 @@ mod tests {
     }
 
     #[test]
-    fn stopped_rollout_is_a_condition_and_has_no_current_node() {
+    fn stopped_rollout_has_no_current_node() {
         let with = |state| {
             [board(1)
                 .with(&RolloutReport { rollout: Some(rollout(state)), ..RolloutReport::default() })]
         };
         let running = with(RolloutState::Running);
         let stopped = with(RolloutState::Stopped("late".to_owned()));
-        assert!(found(&running).is_empty());
-        assert_eq!(found(&stopped), ["warning: The rollout \"reboot\" has stopped: late"]);
         let [running, stopped] = [running, stopped].map(|boards| ClusterOverview::of(&boards));
         assert_eq!((running.current_node(), running.rollout_state()), (Some("pi-2"), "running"));
         assert_eq!((stopped.current_node(), stopped.rollout_state()), (None, "stopped"));

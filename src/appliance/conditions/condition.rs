@@ -157,6 +157,14 @@ kinds! {
     RolloutStopped = "rollout-stopped",
     /// A rollout is paused, is waiting for a node, or is stuck in one step.
     RolloutWaiting = "rollout-waiting",
+    /// A board's job hangs, or keeps running after its rollout has ended.
+    JobStuck = "job-stuck",
+    /// An upgrade may have harmed a board, and is kept from the others.
+    UpgradeBarred = "upgrade-barred",
+    /// A board lacks an upgrade that other boards have.
+    UpgradeMissed = "upgrade-missed",
+    /// Two windows of `auto-upgrade` have not updated a board, or could not look for a K3s patch.
+    AutoUpgradeOverdue = "auto-upgrade-overdue",
     /// Another device on the network is using the cluster address.
     AddressConflict = "address-conflict",
     /// A server cannot hold the cluster address, or no server holds it.

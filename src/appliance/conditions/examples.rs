@@ -78,11 +78,7 @@ pub(crate) fn rollout(state: RolloutState) -> Rollout {
         steps: (1..=3).map(step).collect(),
         done: 1,
         stage: StepStage::Rebooting,
-        job: None,
-        delegated_job: None,
-        cordoned: None,
         last_job: 1,
-        ignores_budgets: false,
-        servers: Vec::new(),
+        ..Rollout::default()
     }
 }

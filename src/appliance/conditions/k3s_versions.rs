@@ -7,25 +7,38 @@ use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::k3s_version;
-use crate::rollout::RolloutView;
+use crate::rollout::{Rollout, RolloutView};
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::release::K3sVersion;
 
 /// The time in which a new board normally installs the cluster's release.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Returns a finding for each such board, unless an unfinished rollout explains the difference.
-pub(super) fn evaluate(reports: &[ReportedBoard], view: &RolloutView) -> Vec<Finding> {
-    let cluster = k3s_version::of_servers(reports).filter(|_| view.rollout.is_none());
-    let Some(cluster) = cluster else { return Vec::new() };
-    let servers =
-        reports.iter().filter_map(|it| Some((&it.member.name, k3s_version::installed(it)?, false)));
-    let workers = view.boards.iter().filter(|board| board.is_worker);
-    let workers = workers.filter_map(|it| Some((&it.name, it.state.as_ref()?.facts.k3s?, true)));
-    let differing = servers.chain(workers).filter(|(_, own, _)| !own.has_minor_of(cluster));
-    differing
-        .map(|(name, own, is_worker)| mixed(&one_line(name), own, cluster, is_worker))
-        .collect()
+/// Returns a finding for each such board, unless a running rollout explains the difference.
+pub(crate) fn evaluate(reports: &[ReportedBoard], view: &RolloutView) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let Some(cluster) = k3s_version::of_servers(reports) else { return found };
+    let has_rollout = view.rollout.as_ref().is_some_and(Rollout::is_active);
+
+    for server in reports {
+        if let Some(own) = k3s_version::installed(server)
+            && !own.has_minor_of(cluster)
+            && !has_rollout
+        {
+            found.push(mixed(&one_line(&server.member.name), own, cluster, false));
+        }
+    }
+
+    for worker in view.boards.iter().filter(|board| board.is_worker) {
+        let Some(own) = view.worker_version(&worker.name) else { continue };
+        // A worker that is off catches up by itself, as long as its K3s can still start.
+        let is_expected = has_rollout || worker.state.is_none();
+        let is_tolerated = is_expected && k3s_version::is_supported(own, cluster, true);
+        if !own.has_minor_of(cluster) && !is_tolerated {
+            found.push(mixed(&one_line(&worker.name), own, cluster, true));
+        }
+    }
+    found
 }
 
 fn mixed(name: &str, own: K3sVersion, cluster: K3sVersion, is_worker: bool) -> Finding {
@@ -64,6 +77,21 @@ mod tests {
         let reports: Vec<_> = (1..).zip(servers).map(server).collect();
         let findings = evaluate(&reports, &RolloutView::of(&reports));
         findings.iter().map(|it| format!("{}\n  {}\n", it.sentence, it.remedy)).collect()
+    }
+
+    #[test]
+    fn worker_that_is_off_is_reported_once_it_is_outside_the_version_skew() {
+        for (version, expected) in [("1.37.0+k3s1", 0), ("1.36.9+k3s1", 1)] {
+            let report = RolloutReport {
+                workers: [("pi-4".to_owned(), None)].into(),
+                worker_versions: [("pi-4".to_owned(), version.parse().unwrap())].into(),
+                ..RolloutReport::default()
+            };
+            let installed = k3s_version::InstalledK3s { k3s: "1.40.0+k3s1".parse().ok() };
+            let reports = [board(1).with(&installed).with(&report)];
+
+            assert_eq!(evaluate(&reports, &RolloutView::of(&reports)).len(), expected, "{version}");
+        }
     }
 
     #[test]

@@ -43,6 +43,7 @@ mod published_token;
 mod quota;
 mod recent;
 mod resets;
+pub(crate) mod rollouts;
 mod sections;
 mod security_advice;
 mod sensors;

@@ -19,7 +19,7 @@ use super::sections::MissingServers;
 use super::sensors::Sensors;
 use super::setup_checks;
 use super::tracker::{Finding, FindingTracker};
-use super::{cluster_feature_checks, kubernetes, local_checks, pods, probe_checks, resets};
+use super::{kubernetes, local_checks, pods, probe_checks, resets};
 use crate::boards::{K3sHealth, ReportedBoard};
 use crate::rollout::RolloutView;
 use k3s_server_base::events::trouble;
@@ -231,7 +231,8 @@ impl Checker {
 
         // Rollouts, and what they maintain: versions, settings and certificates.
         findings.extend(overview.shared.evaluate(&self.certificates, time_on));
-        findings.extend(cluster_feature_checks::waiting(view));
+        findings.extend(super::rollouts::evaluate(view));
+        findings.extend(super::rollouts::overdue(reports));
         findings.extend(super::k3s_versions::evaluate(reports, view));
         findings.extend(super::k3s_support::evaluate(reports, &overview.boards, config));
         findings.extend(super::server_settings::evaluate(reports));

@@ -6,7 +6,7 @@ use super::secrets::RemainingSecrets;
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::rollout::settings::{SealedChange, SettingsChange};
 use crate::rollout::{
-    Rollout, RolloutAction, RolloutError, RolloutPlan, RolloutState, StepStage, command, sequencing,
+    Rollout, RolloutAction, RolloutError, RolloutPlan, RolloutState, command, sequencing,
 };
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::FlagsRequest;
@@ -68,30 +68,18 @@ impl<'a> ApplySession<'a> {
         })
     }
 
-    /// Returns the unfinished rollout of an earlier file, if a new file can take its place: it has
-    /// stopped after a failed step, or it waits for a board that is off.
+    /// Returns the unfinished rollout of an earlier file, if `rollout cancel` would end it.
     pub fn superseded(&self) -> Option<&Rollout> {
-        self.rollout.value.as_ref().filter(|it| {
-            let view = &self.cluster.view;
-            let Some(step) = it.step().filter(|step| step.action == RolloutAction::ApplySettings)
-            else {
-                return false;
-            };
-            let is_blocked = view.boards.iter().any(|board| {
-                board.state.is_none() && (!board.is_worker || board.name == step.board)
-            });
-            it.stage == StepStage::Waiting && !it.has_ended() && (!it.is_active() || is_blocked)
-        })
-    }
-
-    fn predecessor(&self) -> Option<Rollout> {
-        let ended = self.superseded().map(|it| Rollout { state: RolloutState::Done, ..it.clone() });
-        ended.or_else(|| self.rollout.value.clone())
+        let rollout = sequencing::addressed_rollout(
+            self.rollout.value.as_ref()?,
+            sequencing::OperatorRequest::Cancel,
+        )?;
+        if rollout.step()?.action == RolloutAction::ApplySettings { Some(rollout) } else { None }
     }
 
     /// Fails if a rollout cannot start now.
     pub fn check_can_start(&self) -> Result<(), RolloutError> {
-        sequencing::check_can_start(self.predecessor().as_ref(), &self.cluster.view).map(drop)
+        sequencing::check_can_start(self.rollout.value.as_ref(), &self.cluster.view).map(drop)
     }
 
     /// Stores a file that changes no board, so that the next one is compared with it.
@@ -114,7 +102,7 @@ impl<'a> ApplySession<'a> {
         change: &SettingsChange,
     ) -> Result<Rollout, RolloutError> {
         let id = env.entropy.next_u64();
-        let rollout = sequencing::begin(self.predecessor().as_ref(), &self.cluster.view, plan, id)?;
+        let rollout = sequencing::begin(self.rollout.value.as_ref(), &self.cluster.view, plan, id)?;
         let sealed = SealedChange::new(&*env.entropy, self.key, id, change);
         let both = record::swap_both_through(
             self.connection,

@@ -72,10 +72,12 @@ pub(super) async fn finish(
         return Ok(());
     }
 
-    match record::get::<Rollout>(node)?.value.filter(|it| !it.has_ended()) {
-        Some(other) if other.name != plans::of_token().name => return Ok(()),
-        Some(_) => {}
-        None => drop(rollouts.begin(plans::of_token()).await?),
+    let last = record::get::<Rollout>(node)?.value;
+    if !last.is_some_and(|it| it.is_active() && it.name == plans::of_token().name) {
+        match rollouts.begin(plans::of_token()).await {
+            Err(RolloutError::Busy(_)) => return Ok(()),
+            begun => drop(begun?),
+        }
     }
     record::swap::<RolloutRequest>(node, request.revision, None).await?;
     Ok(())

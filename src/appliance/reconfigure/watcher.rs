@@ -11,7 +11,7 @@ use super::preview::{CLUSTER_ADDRESS, ClusterSettings};
 use super::rotation;
 use crate::boards::config_report::{FileReport, RefusedServers, UnappliedSetting};
 use crate::boards::{ReportRegistry, record};
-use crate::rollout::RolloutCoordinator;
+use crate::rollout::{RolloutCoordinator, sequencing};
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::layout::TOKEN;
 use k3s_server_base::timings::Timings;
@@ -62,7 +62,7 @@ impl ConfigWatcher {
             return Ok(());
         }
         rotation::finish(&self.node, &self.config, &self.rollouts).await?;
-        if cluster.view.rollout.is_none() {
+        if sequencing::check_can_start(cluster.view.rollout.as_ref(), &cluster.view).is_ok() {
             self.apply_hand_edits(&cluster, &own).await?;
         }
         Ok(())

@@ -56,7 +56,54 @@ pub enum EncryptStep {
     Decrypt,
 }
 
+/// What an action changes, regardless of the version or the value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ActionKind {
+    Restart,
+    Reboot,
+    Certificates,
+    Flags,
+    Settings,
+    Token,
+    Encryption,
+    Updates,
+    Packages,
+    K3s,
+}
+
 impl RolloutAction {
+    pub(crate) const fn kind(&self) -> ActionKind {
+        match self {
+            Self::RestartK3s => ActionKind::Restart,
+            Self::Reboot => ActionKind::Reboot,
+            Self::RenewCertificates => ActionKind::Certificates,
+            Self::ApplyFlags => ActionKind::Flags,
+            Self::ApplySettings => ActionKind::Settings,
+            Self::ApplyToken => ActionKind::Token,
+            Self::SecretsEncrypt(_) => ActionKind::Encryption,
+            Self::Upgrade(Upgrade::Updates) => ActionKind::Updates,
+            Self::Upgrade(Upgrade::Packages(_)) => ActionKind::Packages,
+            Self::Upgrade(Upgrade::K3s(..)) => ActionKind::K3s,
+        }
+    }
+
+    /// Returns the software that the action installs.
+    pub const fn upgrade(&self) -> Option<&Upgrade> {
+        if let Self::Upgrade(upgrade) = self { Some(upgrade) } else { None }
+    }
+
+    /// Returns whether a server's datastore may stop during this action.
+    pub(super) const fn may_stop_datastore(&self) -> bool {
+        match self {
+            Self::Reboot | Self::ApplyFlags | Self::ApplySettings => true,
+            Self::Upgrade(upgrade) => upgrade.uses_apt(),
+            Self::RestartK3s
+            | Self::RenewCertificates
+            | Self::ApplyToken
+            | Self::SecretsEncrypt(_) => false,
+        }
+    }
+
     /// Returns whether a worker needs the cluster's current token to perform this action.
     pub const fn needs_token(&self) -> bool {
         matches!(self, Self::ApplyToken)
@@ -153,6 +200,9 @@ pub struct JobContext<'a> {
     /// A callback that shows a short progress message in `rollout status`. The message follows the
     /// node's name.
     pub progress: &'a dyn Fn(&str),
+    /// A callback with which a failing [`ActionHandler::perform`] states that it has not changed the
+    /// board. The step is then retried without the operator.
+    pub unchanged: &'a dyn Fn(),
 }
 
 /// The implementation of an action in the root unit.

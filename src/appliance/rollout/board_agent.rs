@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use super::action::RolloutAction;
 use super::certificates;
-use super::job::{BoardState, JobOrder, JobState, JobTask, RootState};
+use super::job::{BoardState, JobOrder, JobState, JobTask, RootState, WORK_FACTOR};
 use super::mailbox::{FileMailbox, Mailbox};
 use super::settings::BoardSettings;
+use super::window::LocalWindow;
 use crate::boards::K3sState;
 use crate::boards::probe::ProbeResults;
 use k3s_server_base::announce;
@@ -72,6 +73,9 @@ pub struct BoardAgent {
     /// The time of the last inventory check, and the files that it found missing.
     missing: Option<(Instant, Vec<String>)>,
     config: Option<Config>,
+    window: Option<LocalWindow>,
+    /// The id of the running job, and the time at which this daemon first saw it.
+    running_job: Option<(u64, Instant)>,
     /// The time at which the settings were read, the job that had ended by then, and the settings.
     settings: Option<(Instant, Option<u64>, BoardSettings)>,
 }
@@ -87,6 +91,8 @@ impl BoardAgent {
             renews_alone: None,
             repaired: None,
             config: None,
+            window: None,
+            running_job: None,
             settings: None,
             runs_k3s: || {
                 let run = run_dir::of_handover().and_then(|it| runs::current(&it).ok());
@@ -103,6 +109,7 @@ impl BoardAgent {
         Self {
             inventory: BoardInventory::of_daemon(),
             config: Some(config.clone()),
+            window: LocalWindow::of(config, &*env.clock),
             ..Self::new(env, Arc::new(mailbox), renews)
         }
     }
@@ -154,10 +161,21 @@ impl BoardAgent {
             settings: if lacks_root { None } else { self.settings(job.as_ref(), now) },
             k3s,
             facts,
+            is_job_hung: self.is_hung(job.as_ref(), now),
+            keeps_backlog: true,
+            window: self.window.as_ref().map(|window| window.state(&*self.env.clock)),
             job,
             wants_renewal,
             is_shutting_down,
         }
+    }
+
+    fn is_hung(&mut self, job: Option<&JobState>, now: Instant) -> bool {
+        let Some(job) = job.filter(|job| job.outcome.is_none()) else { return false };
+
+        self.running_job.take_if(|(id, _)| *id != job.id);
+        let (_, since) = *self.running_job.get_or_insert((job.id, now));
+        now >= since + Timings::of_process().rollout_step_timeout * WORK_FACTOR
     }
 
     /// Returns the shared settings. They are read again at once when a job has ended.

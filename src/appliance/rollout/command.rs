@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::time::Duration;
 
+use super::action::ActionKind;
 use super::error::RolloutError;
 use super::plan::{RegisteredWorkers, Rollout, RolloutPlan, RolloutState};
 use super::sequencing::{self, OperatorRequest};
@@ -105,33 +106,14 @@ pub async fn follow(
     };
     loop {
         match fetch_state(connection).await {
-            Ok((Some(mut rollout), view)) if rollout.id == id => {
-                // This server may not have applied a resume yet, so confirm with a quorum read.
-                if !rollout.is_active()
-                    && let Ok(found) = record::get_through::<Rollout>(connection).await
-                {
-                    rollout = found.value.filter(|newer| newer.id == id).unwrap_or(rollout);
-                }
-                match &rollout.state {
-                    RolloutState::Stopped(why) => return Err(RolloutError::Stopped(why.clone())),
-                    RolloutState::Cancelled(why) => {
-                        return Err(RolloutError::Cancelled(why.clone()));
+            Ok((local, view)) => {
+                if let Some(rollout) = find_followed(connection, local, id).await? {
+                    check_not_failed(&rollout)?;
+                    show(0, Some(rollout.summary()))?;
+                    show(1, sequencing::describe_activity(&rollout, &view))?;
+                    if rollout.has_ended() {
+                        return report_skipped(&rollout, out);
                     }
-                    RolloutState::Running | RolloutState::Paused | RolloutState::Done => {}
-                }
-                show(0, Some(rollout.summary()))?;
-                show(1, sequencing::describe_activity(&rollout, &view))?;
-                if rollout.has_ended() {
-                    return Ok(());
-                }
-            }
-            // The server's local state may lag behind its own write, or behind the cluster after a
-            // restart.
-            Ok(_) => {
-                if let Ok(found) = record::get_through::<Rollout>(connection).await
-                    && found.value.is_none_or(|rollout| rollout.id != id)
-                {
-                    return Err(RolloutError::Replaced);
                 }
             }
             Err(_) => {
@@ -140,4 +122,61 @@ pub async fn follow(
         }
         env.clock.sleep(INTERVAL).await;
     }
+}
+
+/// Returns the current state of the rollout `id`, or `None` if that is unknown for now.
+async fn find_followed(
+    connection: &ClientTarget,
+    local: Option<Rollout>,
+    id: u64,
+) -> Result<Option<Rollout>, RolloutError> {
+    let local = local.filter(|rollout| rollout.id == id);
+    if local.as_ref().is_some_and(Rollout::is_active) {
+        return Ok(local);
+    }
+
+    // This server may not have applied the start or a resume yet, so confirm with a quorum read.
+    let Ok(found) = record::get_through::<Rollout>(connection).await else { return Ok(local) };
+    let record = found.value.ok_or(RolloutError::Replaced)?;
+    if record.id == id {
+        return Ok(Some(record));
+    }
+
+    if let Some(deferred) = record.backlog.deferred.iter().find(|rollout| rollout.id == id) {
+        return Err(deferred.stop_error().unwrap_or(RolloutError::Deferred));
+    }
+    match record.backlog.previous {
+        Some(previous) if previous.id == id => Ok(Some(*previous)),
+        Some(_) | None => Err(RolloutError::Replaced),
+    }
+}
+
+fn check_not_failed(rollout: &Rollout) -> Result<(), RolloutError> {
+    if let RolloutState::Cancelled(why) = &rollout.state {
+        return Err(RolloutError::Cancelled(why.clone()));
+    }
+    rollout.stop_error().map_or(Ok(()), Err)
+}
+
+/// Says what happens to the boards that a finished rollout has left behind.
+fn report_skipped(rollout: &Rollout, out: &mut dyn Write) -> Result<(), RolloutError> {
+    let boards = rollout.skipped_boards();
+    let Some(first) = rollout.steps.first().or(rollout.skipped.first()) else { return Ok(()) };
+
+    // A board that was off has restarted anyway, so the cluster does not repeat these.
+    let command = if first.action.kind() == ActionKind::Reboot { "reboot" } else { "restart" };
+    let catches_up = !matches!(first.action.kind(), ActionKind::Restart | ActionKind::Reboot);
+    if !catches_up && rollout.steps.is_empty() {
+        return Err(RolloutError::AllSkipped(boards.join(", ")));
+    }
+
+    for board in boards {
+        writeln!(out, "{board} was skipped, because it does not respond or has a hung job.")?;
+        if catches_up {
+            writeln!(out, "  It catches up when it is back, at the latest in an upgrade window.")?;
+        } else {
+            writeln!(out, "  If necessary, run `k3s-server {command} {board}` when it is back.")?;
+        }
+    }
+    Ok(())
 }

@@ -9,13 +9,15 @@ use std::time::{Duration, Instant};
 use prost::Message as _;
 
 use super::action::RolloutAction;
-use super::board_agent::{BoardAgent, DAILY};
+use super::board_agent::BoardAgent;
 use super::error::RolloutError;
 use super::job::{BoardState, JobOrder, JobTask, RolloutJob};
-use super::plan::{PassScope, RegisteredWorkers, Rollout, RolloutPlan, RolloutState, StepStage};
-use super::sequencing::{self, Stopwatch};
+use super::leader::{self, Leader};
+use super::plan::{RegisteredWorkers, Rollout, RolloutPlan};
+use super::rules::waiting;
+use super::sequencing;
 use super::settings::{BoardSettings, SealedChange, SettingsChange};
-use super::view::{RolloutReport, RolloutView};
+use super::view::{RolloutBoard, RolloutReport, RolloutView};
 use crate::boards::poweroff_files;
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::boards::silence;
@@ -27,11 +29,17 @@ use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::status;
 use k3s_server_k3s::credentials;
+use k3s_server_k3s::objects::Object as _;
+use k3s_server_k3s::objects::schema::NodeObject;
+use k3s_server_k3s::release::K3sVersion;
 use k3s_server_raft::{Node, Role};
 use k3s_server_store::apply;
 
 /// The interval at which the record is read. A changed report triggers an iteration immediately.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval at which the leader reads the workers' Nodes.
+const WORKERS_INTERVAL: Duration = Duration::from_secs(10);
 
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -49,9 +57,9 @@ pub struct RolloutCoordinator {
 /// The state that the loop keeps between iterations.
 struct LoopState {
     local: BoardAgent,
-    stopwatch: Stopwatch,
+    leader: Leader,
     is_leaving: bool,
-    renewal_begun: Option<Instant>,
+    workers_reviewed: Option<Instant>,
     /// The rollout summary that was logged last.
     logged: Option<String>,
 }
@@ -71,6 +79,7 @@ impl RolloutCoordinator {
         let board = BoardState {
             datastore_problem: Some("is starting".to_owned()),
             settings: Some(BoardSettings::default()),
+            keeps_backlog: true,
             ..BoardState::default()
         };
         boards.publish(&RolloutReport { board, ..RolloutReport::default() });
@@ -106,40 +115,13 @@ impl RolloutCoordinator {
         Err(RolloutError::Busy("it has just started".to_owned()))
     }
 
-    /// Cancels the rollout `id` if it is running and no step is in progress. Returns whether it was
-    /// cancelled.
-    pub async fn cancel_between_steps(&self, id: u64) -> bool {
-        let Ok(RevisedRecord { value: Some(mut rollout), revision }) =
-            record::get::<Rollout>(&self.node)
-        else {
-            return false;
-        };
-        if (rollout.id, &rollout.state, rollout.stage)
-            != (id, &RolloutState::Running, StepStage::Waiting)
-        {
-            return false;
-        }
-        sequencing::cancel(&mut rollout, "because its maintenance window has closed");
-        record::swap(&self.node, revision, Some(&rollout)).await.unwrap_or(false)
-    }
-
-    /// Resumes the rollout `id` if a disruption budget has stopped it. Returns whether it did.
-    pub async fn retry_after_budget(&self, id: u64) -> Result<bool, RecordError> {
-        let RevisedRecord { value, revision } = record::get::<Rollout>(&self.node)?;
-        let Some(stopped) = value.filter(|it| it.id == id && it.is_stopped_by_budget()) else {
-            return Ok(false);
-        };
-        let resumed = Rollout { state: RolloutState::Running, ..stopped };
-        record::swap(&self.node, revision, Some(&resumed)).await
-    }
-
     /// Runs this server's part of rollouts, for as long as the node runs.
     pub async fn run(self, local: BoardAgent) {
         let mut loop_state = LoopState {
             local,
-            stopwatch: Stopwatch::default(),
+            leader: Leader::new(self.step_timeout),
             is_leaving: false,
-            renewal_begun: None,
+            workers_reviewed: None,
             logged: None,
         };
         let mut changes = self.boards.changes();
@@ -160,98 +142,124 @@ impl RolloutCoordinator {
     async fn iterate(&self, loop_state: &mut LoopState) -> Result<(), RolloutError> {
         let StoredRecords { rollout, workers, last_reset } = threads::blocking(|| self.stored())?;
         // Reporting and urgent certificate renewal continue even if the record cannot be parsed.
-        let (RevisedRecord { value, revision }, is_readable) = match rollout {
+        let readable = match rollout {
             Err(error @ RecordError::Unreadable(..)) => {
                 task_health::failed(format_args!(
                     "{error}; run `k3s-server rollout cancel` to discard it"
                 ));
-                (RevisedRecord { value: None, revision: 0 }, false)
+                None
             }
-            found => (found?, true),
+            found => Some(found?),
         };
-        loop_state.log_progress(value.as_ref());
-        let rollout = value.filter(|rollout| !rollout.is_over());
+        let record = readable.as_ref().and_then(|found| found.value.as_ref());
+        loop_state.log_progress(record);
+
         let status = status::status(&self.node);
         let Some(name) = status.member(status.node).map(|own| own.name.as_str()) else {
             return Ok(());
         };
-        let report =
-            self.report(loop_state, rollout.clone(), name, workers.value.clone(), &last_reset);
+        let registered = workers.value.unwrap_or_default();
+        let report = self.report(loop_state, record, name, &registered, &last_reset);
         self.boards.publish(&report);
-        let (view, now) = (self.view(), self.node.env().clock.now());
         if report.is_leaving != loop_state.is_leaving {
             self.node.will_stop(report.is_leaving);
             loop_state.is_leaving = report.is_leaving;
         }
+
+        let view = self.view();
+        let now = self.node.env().clock.now();
+        loop_state.leader.observe(&view, now);
         if poweroff_files::is_powering_off() {
             return Ok(());
         }
-        loop_state.end_unwanted_drain(rollout.as_ref(), &report.board, name);
-        if let Some(job) =
-            rollout.as_ref().and_then(|rollout| sequencing::due(rollout, &view, name))
-        {
+
+        let rollout = report.rollout.as_ref();
+        loop_state.end_unwanted_drain(rollout, &report.board, name);
+        if let Some(job) = rollout.and_then(|rollout| sequencing::due(rollout, &view, name)) {
             self.take(loop_state, job).await;
             return Ok(());
         }
-        let mut states = view.boards.iter().filter_map(|board| board.state.as_ref());
-        if states.all(|state| state.working().is_none()) {
+        if waiting::may_renew_alone(&view, name) {
             loop_state.local.renew_if_urgent(name, &report.board);
         }
-        if report.leads {
-            self.forget_promoted(workers).await?;
+
+        if !report.leads {
+            loop_state.leader.step_down();
+            return Ok(());
         }
-        match rollout {
-            Some(rollout) if report.leads => {
-                let waited = loop_state.stopwatch.read(&rollout, revision, &view, now);
-                if let Some(next) = sequencing::step(&rollout, &view, waited, self.step_timeout) {
-                    record::swap(&self.node, revision, Some(&next)).await?;
-                }
+        if let Some(RevisedRecord { revision, .. }) = &readable {
+            let new_id = self.node.env().entropy.next_u64();
+            if let Some(next) = loop_state.leader.decide(record, *revision, &view, now, new_id) {
+                record::swap(&self.node, *revision, Some(&next)).await?;
             }
-            None if report.leads && is_readable => self.renew(loop_state, &view, now).await?,
-            Some(_) | None => loop_state.stopwatch = Stopwatch::default(),
         }
-        Ok(())
+        Ok(self.review_workers(loop_state, &registered, workers.revision, &view).await?)
     }
 
     fn report(
         &self,
         loop_state: &mut LoopState,
-        rollout: Option<Rollout>,
+        record: Option<&Rollout>,
         name: &str,
-        known: Option<RegisteredWorkers>,
+        workers: &RegisteredWorkers,
         last_reset: &[u8],
     ) -> RolloutReport {
         let status = status::status(&self.node);
         let k3s = self.boards.own::<K3sHealth>();
         let mut board = loop_state.local.state(k3s.unwrap_or_default().state);
-        let own_problem = [
-            (k3s.is_none(), "is starting"),
-            (status.leader.is_none(), "has no leader"),
-            (status.member(status.node).is_none_or(|own| own.learner), "is not a voter yet"),
-            (!status.settled, "is waiting for a membership change"),
-        ];
-        let own_problem = own_problem.into_iter().find(|(is_so, _)| *is_so);
-        board.datastore_problem = own_problem.map(|(_, why)| why.to_owned());
-        let job = rollout.as_ref().filter(|one| one.is_active()).and_then(|one| one.job.as_ref());
-        let history = [&status.cluster.get().to_le_bytes()[..], last_reset].concat();
-        let mut known = known.unwrap_or_default();
-        known.keys.retain(|name, _| status.members.iter().all(|member| member.name != *name));
-        let (now, mut worker_reports) = (self.node.env().clock.now(), self.worker_reports());
-        worker_reports
-            .retain(|_, (at, _)| now.saturating_duration_since(*at) < silence::WORKER_UNRESPONSIVE);
-        let worker = |name: String| {
-            let state = worker_reports.get(&name).map(|(_, state)| state.clone());
-            (name, state)
+
+        let problem = if k3s.is_none() {
+            Some("is starting")
+        } else if status.leader.is_none() {
+            Some("has no leader")
+        } else if status.member(status.node).is_none_or(|own| own.learner) {
+            Some("is not a voter yet")
+        } else if !status.settled {
+            Some("is waiting for a membership change")
+        } else {
+            None
         };
+        board.datastore_problem = problem.map(str::to_owned);
+
+        let mut worker_states = self.worker_states(workers);
+        for member in status.members.iter() {
+            worker_states.remove(&member.name);
+        }
+        let versions =
+            workers.nodes.iter().filter_map(|(name, node)| Some((name.clone(), node.k3s?)));
+
+        // Reports are sent every second, and only commands need the previous rollout.
+        let mut rollout = record.cloned();
+        if let Some(rollout) = &mut rollout {
+            rollout.backlog.previous = None;
+        }
+
+        let job = record.filter(|it| it.is_active()).and_then(|it| it.job.as_ref());
+        let history = [&status.cluster.get().to_le_bytes()[..], last_reset].concat();
         RolloutReport {
             board,
             is_leaving: job.is_some_and(|job| job.board == name),
             leads: status.role == Role::Leader,
-            unreachable_peer: self.missed(),
+            unreachable_peer: self.unreachable_peer(),
             history: Some(crc32c::crc32c(&history)),
-            workers: known.keys.into_keys().map(worker).collect(),
-            rollout,
+            workers: worker_states,
+            worker_versions: versions.collect(),
+            backlog: rollout.as_ref().map(|it| it.backlog.clone()).unwrap_or_default(),
+            rollout: rollout.filter(|it| !it.is_over()),
         }
+    }
+
+    /// Returns every registered worker, with its state if it has recently reported to this server.
+    fn worker_states(&self, workers: &RegisteredWorkers) -> BTreeMap<String, Option<BoardState>> {
+        let now = self.node.env().clock.now();
+        let mut reports = self.worker_reports();
+        reports.retain(|_, (at, _)| now < *at + silence::WORKER_UNRESPONSIVE);
+
+        let mut states = BTreeMap::new();
+        for name in workers.keys.keys() {
+            states.insert(name.clone(), reports.get(name).map(|(_, state)| state.clone()));
+        }
+        states
     }
 
     fn stored(&self) -> Result<StoredRecords, RecordError> {
@@ -266,26 +274,77 @@ impl RolloutCoordinator {
         Ok(StoredRecords { rollout: record::get(&self.node), workers, last_reset })
     }
 
-    /// Removes workers that have become servers from the worker record, so that they are not
-    /// counted twice.
-    async fn forget_promoted(
+    /// Carries out [`Leader::review_workers`] from time to time.
+    async fn review_workers(
         &self,
-        known: RevisedRecord<RegisteredWorkers>,
+        loop_state: &mut LoopState,
+        workers: &RegisteredWorkers,
+        revision: i64,
+        view: &RolloutView,
     ) -> Result<(), RecordError> {
-        let RevisedRecord { value: Some(mut workers), revision } = known else { return Ok(()) };
-        let (before, members) = (workers.keys.len(), self.node.status().members);
-        workers.keys.retain(|name, _| members.iter().all(|member| member.name != *name));
-        if workers.keys.len() < before {
-            record::swap(&self.node, revision, Some(&workers)).await?;
+        let now = self.node.env().clock.now();
+        let interval = Timings::of_process().pause(WORKERS_INTERVAL);
+        let is_early = loop_state.workers_reviewed.is_some_and(|at| now < at + interval);
+        if is_early || *workers == RegisteredWorkers::default() {
+            return Ok(());
+        }
+        loop_state.workers_reviewed = Some(now);
+
+        let nodes = threads::blocking(|| self.worker_nodes(workers, view))?;
+        let Some(next) = loop_state.leader.review_workers(workers, view, &nodes, now) else {
+            return Ok(());
+        };
+        if !record::swap(&self.node, revision, Some(&next)).await? {
+            return Ok(());
+        }
+
+        for RolloutBoard { name, is_worker, .. } in &view.boards {
+            if *is_worker && !next.keys.contains_key(name) {
+                announce!(
+                    EventId::RolloutStep,
+                    "forgot the worker {name}, because it is not responding and its Node was \
+                     deleted; it can register again with the cluster's token"
+                );
+            }
         }
         Ok(())
     }
 
-    fn missed(&self) -> Option<String> {
-        let silent =
-            self.view().boards.into_iter().find(|one| !one.is_worker && one.state.is_none());
-        let is_broken = !self.node.broken_links().is_empty();
-        silent.map(|board| board.name).or(is_broken.then(|| "another server".to_owned()))
+    /// Returns the workers' Nodes that exist, even if they cannot be decoded.
+    fn worker_nodes(
+        &self,
+        workers: &RegisteredWorkers,
+        view: &RolloutView,
+    ) -> Result<BTreeMap<String, Option<K3sVersion>>, RecordError> {
+        let store = self.node.store().read()?;
+        let mut nodes = BTreeMap::new();
+
+        for worker in workers.keys.keys() {
+            let name = leader::node_name(worker, workers, view);
+            if let Some(stored) = store.get(&NodeObject::key(name), None)? {
+                let node = NodeObject::read(&stored.value);
+                let version = node.and_then(|it| it.status.node_info.kubelet_version.parse().ok());
+                nodes.insert(name.to_owned(), version);
+            }
+        }
+        Ok(nodes)
+    }
+
+    /// Returns the value of [`RolloutReport::unreachable_peer`].
+    fn unreachable_peer(&self) -> Option<String> {
+        let view = self.view();
+        let status = self.node.status();
+        let broken = self.node.broken_links();
+        let silent: Vec<_> =
+            status.members.iter().filter(|it| view.state(&it.name).is_none()).collect();
+
+        match silent[..] {
+            [] if broken.is_empty() => None,
+            [peer] if broken.iter().all(|it| [it.link.from, it.link.to].contains(&peer.id)) => {
+                Some(peer.name.clone())
+            }
+            _ => Some("another server".to_owned()),
+        }
     }
 
     /// Transfers leadership if necessary, and then passes the job to the root unit. The cluster
@@ -325,29 +384,6 @@ impl RolloutCoordinator {
         sealed.open(&threads::blocking(|| credentials::read(self.db_dir.as_ref()?).ok())?.key)
     }
 
-    /// Starts a rollout to renew certificates if any node needs it. Does so only while all nodes
-    /// are healthy, because a waiting rollout would block the operator's own.
-    async fn renew(
-        &self,
-        loop_state: &mut LoopState,
-        view: &RolloutView,
-        now: Instant,
-    ) -> Result<(), RolloutError> {
-        let wants = |name: &String| view.state(name).is_some_and(|state| state.wants_renewal);
-        let names: Vec<_> = view.boards.iter().map(|one| one.name.clone()).filter(wants).collect();
-        let is_early = loop_state.renewal_begun.is_some_and(|at| now < at + DAILY);
-        if !names.is_empty() && !is_early && view.unhealthy_reason(None).is_none() {
-            let plan = RolloutPlan::one(
-                "certificates",
-                RolloutAction::RenewCertificates,
-                PassScope::Boards(names),
-            );
-            self.begin(plan).await?;
-            loop_state.renewal_begun = Some(now);
-        }
-        Ok(())
-    }
-
     /// Records a worker's report.
     pub(super) fn visited(&self, name: &str, state: BoardState) {
         self.worker_reports().insert(name.to_owned(), (self.node.env().clock.now(), state));
@@ -382,8 +418,8 @@ impl LoopState {
         if self.logged.as_ref() == Some(&summary) {
             return;
         }
-        if let RolloutState::Stopped(why) = &rollout.state {
-            announce!(EventId::RolloutStopped, fix: Some(super::error::stopped_remedy(why)), "rollout {summary}");
+        if let Some(error) = rollout.stop_error() {
+            announce!(EventId::RolloutStopped, fix: error.remedy().as_deref(), "rollout {summary}");
         } else {
             trouble::end(EventId::RolloutStopped);
             announce!(EventId::RolloutStep, "rollout {summary}");

@@ -67,6 +67,18 @@ pub enum RolloutError {
     /// A node's step failed, or the node did not come back.
     #[error("the rollout has stopped: {0}")]
     Stopped(String),
+    /// A step has met an obstacle, and has harmed no board.
+    #[error("the rollout has stopped, and will be retried automatically: {0}")]
+    Postponed(String),
+    /// The first step of an automatic rollout would have to wait.
+    #[error("{0}")]
+    Blocked(String),
+    /// The rollout had to wait, and has yielded to another one.
+    #[error("the rollout had to wait and has let another one go first; it continues later")]
+    Deferred,
+    /// None of the boards to restart or reboot could take its step.
+    #[error("nothing was done, because no job could start on {0}")]
+    AllSkipped(String),
     /// The rollout was cancelled before its last step.
     #[error("the rollout was cancelled {0}")]
     Cancelled(String),
@@ -89,8 +101,20 @@ impl RolloutError {
                 "upgrade that server to this release manually; this is needed only once".to_owned()
             }
             Self::Stopped(why) => stopped_remedy(why).to_owned(),
+            Self::Postponed(why) if why.contains(REFUSED_BY_BUDGET) => {
+                stopped_remedy(why).to_owned()
+            }
+            Self::Postponed(_) => {
+                "remove the cause if it lasts; `k3s-server rollout resume` retries at once, and \
+                 `k3s-server rollout cancel` ends the retries"
+                    .to_owned()
+            }
+            Self::Deferred | Self::AllSkipped(_) => {
+                "run `k3s-server rollout status` to see the state of each board".to_owned()
+            }
             Self::Record(_)
             | Self::Io(_)
+            | Self::Blocked(_)
             | Self::Starting
             | Self::Unknown { .. }
             | Self::Idle

@@ -7,10 +7,15 @@ use serde::{Deserialize, Serialize};
 
 use super::action::{NodeName, RolloutAction};
 use super::settings::{BoardSettings, SettingsChange};
+use super::window::WindowState;
 use crate::boards::K3sState;
 use crate::boards::probe::ProbeResults;
 use k3s_server_k3s::pod_memory::report::MemoryReport;
 use k3s_server_k3s::release::K3sVersion;
+
+/// The multiple of the step timeout after which a running job counts as hung. apt can take an hour
+/// on a slow card.
+pub(super) const WORK_FACTOR: u32 = 12;
 
 /// The work that the root unit is to perform.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,6 +118,16 @@ pub struct JobState {
     pub outcome: Option<JobOutcome>,
 }
 
+/// The details of an action that has failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobFailure {
+    /// The job's id.
+    pub job: u64,
+    pub action: RolloutAction,
+    /// Whether the action may have changed the board, even if it was undone afterwards.
+    pub has_changed: bool,
+}
+
 /// Information about a node that only root can read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -137,6 +152,12 @@ pub struct RootFacts {
     pub authority_end: Option<i64>,
     /// The packages whose updates apt kept back during the last upgrade.
     pub kept_back: Vec<String>,
+    /// The time at which apt's updates were last installed, in Unix seconds of the node's clock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub updated: Option<i64>,
+    /// The failure of the latest finished job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure: Option<JobFailure>,
     /// The node's `drain-timeout` in seconds, if it is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain_seconds: Option<u64>,
@@ -184,6 +205,14 @@ pub struct BoardState {
     pub facts: RootFacts,
     /// The latest job.
     pub job: Option<JobState>,
+    /// Whether that job has been running for longer than any job should.
+    pub is_job_hung: bool,
+    /// Whether the node's release knows the backlog of a rollout. An earlier one drops it when it
+    /// writes the record, and starts a job only while all boards are healthy.
+    pub keeps_backlog: bool,
+    /// The state of the node's `auto-upgrade` window, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub window: Option<WindowState>,
     /// Whether K3s' certificates need renewal, according to the node's own clock and configuration.
     pub wants_renewal: bool,
     /// Whether the host is shutting down.
@@ -195,6 +224,16 @@ impl BoardState {
     /// Returns the job that is currently running.
     pub fn working(&self) -> Option<&JobState> {
         self.job.as_ref().filter(|job| job.outcome.is_none())
+    }
+
+    /// Returns whether a job is running that is expected to end.
+    pub fn is_making_progress(&self) -> bool {
+        self.working().is_some() && !self.is_job_hung
+    }
+
+    /// Returns whether K3s is installed, but does not serve.
+    pub const fn has_broken_k3s(&self) -> bool {
+        matches!(self.k3s, K3sState::Down | K3sState::Starting)
     }
 
     /// Returns whether the root unit has received the job `id`. The job may have finished.
@@ -214,7 +253,6 @@ impl BoardState {
     /// Returns the reason why this node is unhealthy, in which case no other node may be taken
     /// down.
     pub fn unhealthy_reason(&self) -> Option<&str> {
-        let is_missed = matches!(self.k3s, K3sState::Down | K3sState::Starting);
-        self.busy_reason().or(is_missed.then_some("has a K3s that is not ready"))
+        self.busy_reason().or(self.has_broken_k3s().then_some("has a K3s that is not ready"))
     }
 }

@@ -9,7 +9,7 @@
 //!   and a late drain would leave the node cordoned forever.
 //! - A finished job is never run again.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -22,7 +22,8 @@ use super::action::{ActionHandler, FollowUp, JobContext, NodeName, RolloutAction
 use super::certificates;
 use super::cordon::{cordon, uncordon};
 use super::error::REVERTED;
-use super::job::{JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState};
+use super::hung_job;
+use super::job::{JobFailure, JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState};
 use super::mailbox::FileMailbox;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
@@ -42,6 +43,8 @@ use k3s_server_settings::config::Config;
 const DIRECTORY: &str = "/var/lib/k3s-server-turn";
 const UNFINISHED: &str = "unfinished.json";
 const LAST: &str = "last.json";
+
+const UNIT: &str = "k3s-server-turn.service";
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
@@ -80,6 +83,28 @@ struct UnfinishedJob {
     was_node_ready: bool,
 }
 
+/// The stored outcome of the last job.
+#[derive(Serialize, Deserialize)]
+struct FinishedJob {
+    #[serde(flatten)]
+    state: JobState,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    failure: Option<JobFailure>,
+}
+
+impl FinishedJob {
+    fn new(order: &JobOrder, outcome: JobOutcome, has_changed: bool) -> Self {
+        let failure = match (&order.task, &outcome) {
+            (JobTask::Act(action), JobOutcome::Failed(_)) => {
+                Some(JobFailure { job: order.id, action: action.clone(), has_changed })
+            }
+            _ => None,
+        };
+        let state = JobState { id: order.id, activity: String::new(), outcome: Some(outcome) };
+        Self { state, failure }
+    }
+}
+
 /// The handler for [`RolloutAction::RestartK3s`] and [`RolloutAction::Reboot`].
 impl ActionHandler for FollowUp {
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
@@ -97,6 +122,8 @@ pub struct JobRunner<'a> {
     handler_for: &'a dyn Fn(&RolloutAction) -> Box<dyn ActionHandler>,
     files: FileMailbox,
     state: RefCell<RootState>,
+    /// Whether the handler has stated that its failure has left the board unchanged.
+    is_unchanged: Cell<bool>,
 }
 
 fn read<T: DeserializeOwned>(name: &str) -> Option<T> {
@@ -120,7 +147,14 @@ impl<'a> JobRunner<'a> {
         env: &'a Env,
         handler_for: &'a dyn Fn(&RolloutAction) -> Box<dyn ActionHandler>,
     ) -> Self {
-        Self { config, env, handler_for, files: FileMailbox::of_root(), state: RefCell::default() }
+        Self {
+            config,
+            env,
+            handler_for,
+            files: FileMailbox::of_root(),
+            state: RefCell::default(),
+            is_unchanged: Cell::new(false),
+        }
     }
 
     /// Publishes the facts from K3s' files, and runs the pending job if there is one. Must be run
@@ -151,7 +185,7 @@ impl<'a> JobRunner<'a> {
         let job = unfinished.or_else(|| order.map(|order| self.new_job(order)));
         if let Some(job) = &job {
             if let Err(error) = self.store(UNFINISHED, job) {
-                return self.refuse(job.order.id, &error);
+                return self.refuse(job, &error);
             }
             self.publish_started(job)?;
         }
@@ -166,11 +200,12 @@ impl<'a> JobRunner<'a> {
 
     /// Reports a job as failed because it could not be stored, so that a full card stops the
     /// rollout at once.
-    fn refuse(&self, id: u64, error: &io::Error) -> io::Result<()> {
+    fn refuse(&self, job: &UnfinishedJob, error: &io::Error) -> io::Result<()> {
         let why = format!("{DIRECTORY}: {error}");
         tracing::error!("failed: {why}");
-        let job = JobState { id, activity: String::new(), outcome: Some(JobOutcome::Failed(why)) };
-        self.files.show(&RootState { facts: self.facts(), job: Some(job) })?;
+        let finished =
+            FinishedJob::new(&job.order, JobOutcome::Failed(why), job.performed.is_some());
+        self.publish_finished(Some(finished))?;
         self.files.remove_order()
     }
 
@@ -178,7 +213,9 @@ impl<'a> JobRunner<'a> {
         let mut last = read(LAST);
         if let Some(mut job) = job {
             self.publish_started(&job)?;
-            let outcome = match self.execute(&mut job)? {
+            let result =
+                hung_job::keep_certificates_valid(self.config, self.env, || self.execute(&mut job));
+            let outcome = match result? {
                 Ok(outcome) => outcome,
                 Err(why) => JobOutcome::Failed(one_line(&why)),
             };
@@ -186,8 +223,8 @@ impl<'a> JobRunner<'a> {
                 JobOutcome::Failed(why) => tracing::error!("failed: {why}"),
                 JobOutcome::Done | JobOutcome::NeedsReboot => tracing::info!("done"),
             }
-            let ended =
-                JobState { id: job.order.id, activity: String::new(), outcome: Some(outcome) };
+
+            let ended = FinishedJob::new(&job.order, outcome, !self.is_unchanged.get());
             self.store(LAST, &ended)?;
             last = Some(ended);
         }
@@ -195,7 +232,27 @@ impl<'a> JobRunner<'a> {
         if path.exists() {
             small_file::remove(&*self.env.disk, &path)?;
         }
-        self.files.show(&RootState { facts: self.facts(), job: last })
+        self.publish_finished(last)
+    }
+
+    fn publish_finished(&self, last: Option<FinishedJob>) -> io::Result<()> {
+        let mut state = RootState { facts: self.facts(), job: None };
+        if let Some(last) = last {
+            state.facts.failure = last.failure;
+            state.job = Some(last.state);
+        }
+        self.files.show(&state)
+    }
+
+    /// Ends the running job as failed, from outside the unit. Returns its task, if there is a job.
+    pub fn abort(&self) -> io::Result<Option<JobTask>> {
+        let Some(job) = read::<UnfinishedJob>(UNFINISHED) else { return Ok(None) };
+
+        // The outcome is stored first, so that no later run continues the job.
+        let outcome = JobOutcome::Failed("the operator has aborted the job".to_owned());
+        self.store(LAST, &FinishedJob::new(&job.order, outcome, true))?;
+        systemctl::run(&["restart", UNIT]).map_err(io::Error::other)?;
+        Ok(Some(job.order.task))
     }
 
     fn store(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
@@ -225,6 +282,7 @@ impl<'a> JobRunner<'a> {
     fn facts(&self) -> RootFacts {
         let of_host = RootFacts {
             kept_back: super::upgrade::kept_back(),
+            updated: super::upgrade::last_updated(),
             drain_seconds: self.drain_seconds(),
             boot: Some(boot()),
             ..RootFacts::default()
@@ -276,6 +334,7 @@ impl<'a> JobRunner<'a> {
             is_worker: self.config.boolean("agent"),
             token: token.as_deref(),
             progress: &|activity| self.progress(activity),
+            unchanged: &|| self.is_unchanged.set(true),
         };
 
         let performed = match job.performed {

@@ -9,15 +9,18 @@
 //! and a [`worker`] to a server's [`WorkerEndpoint`]. [`job_runner`] executes the job with the
 //! [`ActionHandler`] of its [`RolloutAction`].
 //!
+//! The [`rules`] decide what a step waits for, what a failure blocks, and how a board catches up.
+//! [`leader`] applies them, and starts the rollouts that need no operator.
+//!
 //! Draining or uncordoning a node is a *delegated job*, which any server can run. Workers are not
 //! permitted to drain, and a node that is powered off cannot uncordon itself.
 //!
 //! # Invariants
 //!
-//! - A node starts its job only after every other server has reported that it knows of this job and
-//!   is healthy. Reports from before the step therefore never count.
-//! - A step ends only by succeeding or by an operator's command. A timeout stops the rollout, but
-//!   never skips a step.
+//! - A node starts its job only after every responding server has reported that it knows of this
+//!   job. Reports from before the step therefore never count.
+//! - A step that has started ends only by succeeding or by an operator's command. A timeout stops
+//!   the rollout. Only a board that was absent before its step is skipped.
 //! - The record names a node from before it is cordoned until after it is uncordoned, even if the
 //!   rollout has stopped or was cancelled.
 //! - A record that a restore brought back never starts a step.
@@ -31,15 +34,21 @@ pub mod command;
 mod coordinator;
 mod cordon;
 mod error;
+mod hung_job;
 mod job;
 pub mod job_runner;
+pub mod leader;
 mod mailbox;
 mod plan;
 pub mod refusal;
+pub mod rules;
 pub mod sequencing;
 pub mod settings;
+#[cfg(test)]
+pub(crate) mod test_cluster;
 pub mod upgrade;
 mod view;
+pub mod window;
 pub mod worker;
 mod worker_endpoint;
 mod worker_names;
@@ -49,13 +58,16 @@ pub use board_agent::BoardAgent;
 pub use coordinator::RolloutCoordinator;
 pub use error::{RolloutError, stopped_remedy};
 pub use job::{
-    BoardState, JobOrder, JobOutcome, JobState, JobTask, RolloutJob, RootFacts, RootState,
+    BoardState, JobFailure, JobOrder, JobOutcome, JobState, JobTask, RolloutJob, RootFacts,
+    RootState,
 };
 pub use mailbox::Mailbox;
 pub use plan::{
-    PassScope, PlannedStep, RegisteredWorkers, Rollout, RolloutPass, RolloutPlan, RolloutState,
-    StepStage,
+    AUTO_UPGRADE, Backlog, CATCH_UP, MissCause, MissedUpgrade, PassScope, PlannedStep,
+    RegisteredWorkers, Retry, Rollout, RolloutPass, RolloutPlan, RolloutState, StepResult,
+    StepStage, StopCause, WatchedStep, WorkerNode,
 };
 pub use view::{RolloutBoard, RolloutReport, RolloutView};
+pub use window::WindowState;
 pub use worker_endpoint::WorkerEndpoint;
 pub use worker_names::{RefusedWorkers, name_taken_fix};

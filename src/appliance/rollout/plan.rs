@@ -5,10 +5,18 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::action::{NodeName, RolloutAction};
-use super::error::REFUSED_BY_BUDGET;
+use super::action::{ActionKind, NodeName, RolloutAction};
+use super::error::RolloutError;
 use super::job::RolloutJob;
+use super::upgrade::Upgrade;
 use crate::boards::record::ClusterRecord;
+use k3s_server_k3s::release::K3sVersion;
+
+/// The name of the rollouts that the window of `auto-upgrade` starts.
+pub const AUTO_UPGRADE: &str = "auto-upgrade";
+
+/// The name of the rollouts that give a board what it has missed.
+pub const CATCH_UP: &str = "catch-up";
 
 /// The description of a rollout before it starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +33,13 @@ impl RolloutPlan {
     /// Creates a plan with a single pass.
     pub fn one(name: &str, action: RolloutAction, on: PassScope) -> Self {
         Self::of(name, vec![RolloutPass { action, on }])
+    }
+
+    /// Creates a plan that installs each upgrade on all boards.
+    pub fn of_upgrades(name: &str, upgrades: Vec<Upgrade>) -> Self {
+        let pass =
+            |upgrade| RolloutPass { action: RolloutAction::Upgrade(upgrade), on: PassScope::All };
+        Self::of(name, upgrades.into_iter().map(pass).collect())
     }
 
     /// Creates a plan from several passes.
@@ -64,26 +79,28 @@ pub struct PlannedStep {
 }
 
 /// The overall state of a rollout.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RolloutState {
     /// The rollout starts steps as soon as it is safe.
+    #[default]
     Running,
     /// The current step is finished, but no further step starts.
     Paused,
-    /// The rollout failed for the given reason, and continues only if the operator resumes it.
+    /// The rollout failed for the given reason. Its [`StopCause`] decides how it continues.
     Stopped(String),
     /// The rollout was cancelled for the given reason, and cannot be resumed.
     Cancelled(String),
-    /// Every step succeeded.
+    /// Every step has succeeded, except those that were skipped.
     Done,
 }
 
 /// The progress of the current step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StepStage {
     /// The step has not started.
+    #[default]
     Waiting,
     /// The node has been given the step's action as a job.
     Acting,
@@ -96,7 +113,7 @@ pub enum StepStage {
 }
 
 /// The stored record of a rollout. It remains after the rollout ends, until the next one starts.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
     /// A random id.
     pub id: u64,
@@ -125,6 +142,110 @@ pub struct Rollout {
     /// Whether drains ignore PodDisruptionBudgets, as set by the plan or by a resume.
     #[serde(default)]
     pub ignores_budgets: bool,
+    /// The steps that were taken out of `steps`, because their boards were absent.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<PlannedStep>,
+    /// The cause of the latest stop. Releases before 0.7.0 store none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_cause: Option<StopCause>,
+    /// The step that is being retried, until it has succeeded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retry: Option<Retry>,
+    /// Whether the operator has resumed the rollout since its last stop, so that it needs no window.
+    #[serde(default)]
+    pub is_resumed: bool,
+    #[serde(default)]
+    pub backlog: Backlog,
+}
+
+/// The kind of event that has stopped a rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StopCause {
+    /// The step could not be carried out, and has harmed no board. It is retried automatically.
+    Obstacle,
+    /// A board has failed, hung or fallen silent after the step may have changed it.
+    BoardFailed,
+    /// A server has left the cluster.
+    ServerLeft,
+}
+
+/// A step that has met an obstacle.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retry {
+    pub step: PlannedStep,
+    /// The reason of the latest stop.
+    pub why: String,
+    /// The number of automatic retries so far.
+    pub count: u32,
+}
+
+/// The state that each rollout inherits from its predecessor. It is part of the same record, so
+/// that both change in one write.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Backlog {
+    /// False if a release that knows no backlog has written the record last.
+    pub is_maintained: bool,
+    /// The unfinished rollouts that have yielded to others, oldest first. Their backlogs are empty.
+    pub deferred: Vec<Rollout>,
+    /// The steps after which the board has not yet stayed healthy for long enough.
+    pub watched: Vec<WatchedStep>,
+    /// The upgrades that single boards lack, oldest first.
+    pub missed: Vec<MissedUpgrade>,
+    /// The previous rollout if it has ended, for a command that is still following it.
+    pub previous: Option<Box<Rollout>>,
+}
+
+/// A step that may have harmed its board.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WatchedStep {
+    pub step: PlannedStep,
+    /// The id of the rollout, if it is known.
+    pub rollout: Option<u64>,
+    /// The id of the step's latest job, if it is known.
+    pub job: Option<u64>,
+    pub result: StepResult,
+}
+
+/// What is known about the effect of a step on its board.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StepResult {
+    Started,
+    Succeeded,
+    Failed,
+    /// The board was removed or got a new card, so it can no longer show that the step is harmless.
+    BoardLost,
+}
+
+/// An upgrade that other boards have, and that this board lacks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissedUpgrade {
+    pub board: String,
+    pub upgrade: Upgrade,
+    pub cause: MissCause,
+}
+
+/// The reason why a board lacks an upgrade, which decides how it gets it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MissCause {
+    /// The board catches up when it is back.
+    Absent,
+    /// The next window upgrades the board.
+    WindowClosed,
+    /// Only the operator starts the upgrade again.
+    Cancelled,
+    /// A later upgrade has deleted the uploaded files, so the operator has to provide them again.
+    FilesDeleted,
+}
+
+impl PlannedStep {
+    /// Returns whether both steps change the same thing on the same board.
+    pub(super) fn has_target_of(&self, other: &Self) -> bool {
+        self.board == other.board && self.action.kind() == other.action.kind()
+    }
 }
 
 impl ClusterRecord for Rollout {
@@ -148,10 +269,53 @@ impl Rollout {
         self.has_ended() && self.cordoned.is_none()
     }
 
-    /// Returns whether the rollout has stopped because a disruption budget blocked a drain. No
-    /// board has failed in that case, so it is safe to try again.
-    pub fn is_stopped_by_budget(&self) -> bool {
-        matches!(&self.state, RolloutState::Stopped(why) if why.contains(REFUSED_BY_BUDGET))
+    pub const fn is_stopped(&self) -> bool {
+        matches!(self.state, RolloutState::Stopped(_))
+    }
+
+    /// Returns whether the rollout has stopped, and will be retried without the operator.
+    pub fn awaits_retry(&self) -> bool {
+        self.is_stopped() && self.stop_cause == Some(StopCause::Obstacle)
+    }
+
+    /// Returns the error that describes a stopped rollout and its fix.
+    pub fn stop_error(&self) -> Option<RolloutError> {
+        let RolloutState::Stopped(why) = self.state.clone() else { return None };
+        Some(if self.awaits_retry() {
+            RolloutError::Postponed(why)
+        } else {
+            RolloutError::Stopped(why)
+        })
+    }
+
+    /// Returns whether the cluster has started this rollout by itself.
+    pub fn is_automatic(&self) -> bool {
+        self.name == AUTO_UPGRADE
+            || self.name == CATCH_UP
+            || self.has_step(ActionKind::Certificates)
+    }
+
+    pub(super) fn has_step(&self, kind: ActionKind) -> bool {
+        self.steps.iter().any(|step| step.action.kind() == kind)
+    }
+
+    /// Returns the steps that have not finished.
+    pub fn remaining(&self) -> &[PlannedStep] {
+        self.steps.get(self.done..).unwrap_or_default()
+    }
+
+    /// Returns this rollout unless it has ended, and then the deferred ones, newest first.
+    pub fn unfinished(&self) -> impl Iterator<Item = &Self> {
+        let all = std::iter::once(self).chain(self.backlog.deferred.iter().rev());
+        all.filter(|rollout| !rollout.has_ended())
+    }
+
+    /// Returns the names of the boards whose steps were skipped.
+    pub fn skipped_boards(&self) -> Vec<&str> {
+        let mut names: Vec<&str> = self.skipped.iter().map(|step| step.board.as_str()).collect();
+        names.sort_unstable();
+        names.dedup();
+        names
     }
 
     /// Returns whether the rollout is unfinished and rewrites the boards' files, which are then
@@ -179,7 +343,11 @@ impl Rollout {
 
     /// Returns a one-line summary of the progress.
     pub fn summary(&self) -> String {
-        let progress = format!("{}: {} of {} done", self.name, self.done, self.steps.len());
+        let mut progress = format!("{}: {} of {} done", self.name, self.done, self.steps.len());
+        if !self.skipped.is_empty() {
+            progress = format!("{progress}, without {}", self.skipped_boards().join(" and "));
+        }
+
         match (&self.state, self.current_node()) {
             (RolloutState::Stopped(why), _) => format!("{progress}, stopped: {why}"),
             (RolloutState::Cancelled(why), _) => format!("{progress}, cancelled {why}"),
@@ -202,6 +370,17 @@ pub struct RegisteredWorkers {
     /// The id of each worker's replaced node password, once the previous Secret is deleted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub password_ids: BTreeMap<String, u64>,
+    /// The Node that each worker was last seen to have, by worker name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub nodes: BTreeMap<String, WorkerNode>,
+}
+
+/// What the cluster remembers of a worker's Node while the worker is off.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerNode {
+    pub name: String,
+    /// The version of its kubelet.
+    pub k3s: Option<K3sVersion>,
 }
 
 impl ClusterRecord for RegisteredWorkers {

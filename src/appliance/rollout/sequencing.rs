@@ -1,19 +1,26 @@
 //! Decides how a rollout starts and advances, and when a node may start its job. It does no I/O,
 //! and takes the time as an argument.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::action::RolloutAction;
 use super::error::{LEFT_THE_CLUSTER, RolloutError};
-use super::job::{JobOutcome, JobTask, RolloutJob};
-use super::plan::{PassScope, PlannedStep, Rollout, RolloutPlan, RolloutState, StepStage};
+use super::job::{JobOutcome, JobTask, RolloutJob, WORK_FACTOR};
+use super::plan::{
+    Backlog, MissCause, PassScope, PlannedStep, Rollout, RolloutPlan, RolloutState, StepResult,
+    StepStage, StopCause,
+};
+use super::rules::waiting::{self, current_blocker, is_held_back};
+use super::rules::{barring, failures, missed};
 use super::view::{RolloutBoard, RolloutView};
+use super::window::WindowState;
 use crate::boards::K3sState;
 use k3s_server_base::mutants::{Mutant, is_planted};
 
-/// The multiple of the step timeout that is allowed to a node that is reachable and working. apt
-/// can take an hour on a slow card.
-const WORK_FACTOR: u32 = 12;
+/// The step timeout divided by this is the time for which a board keeps its place in a rollout
+/// although it does not respond. A worker needs some seconds to find another server.
+pub(super) const ABSENT_DIVISOR: u32 = 20;
 
 /// The step timeout divided by this is the delay after which a delegated job is retried or given to
 /// another server.
@@ -21,7 +28,7 @@ const DELEGATED_RETRY_DIVISOR: u32 = 10;
 
 /// Checks that a rollout may start now, and returns the current [`Rollout::history`].
 pub fn check_can_start(before: Option<&Rollout>, view: &RolloutView) -> Result<u32, RolloutError> {
-    if let Some(before) = before.filter(|before| !before.has_ended()) {
+    if let Some(before) = before.filter(|before| !failures::yields(before, view)) {
         return Err(RolloutError::Busy(before.summary()));
     }
     if let Some(older) = view.boards.iter().find(|board| board.is_older) {
@@ -38,52 +45,103 @@ pub fn begin(
     id: u64,
 ) -> Result<Rollout, RolloutError> {
     let history = check_can_start(before, view)?;
+    let steps = planned_steps(plan, view)?;
+    let mut rollout = Rollout {
+        id,
+        name: plan.name.clone(),
+        history,
+        state: if steps.is_empty() { RolloutState::Done } else { RolloutState::Running },
+        servers: view.servers().map(|board| board.name.clone()).collect(),
+        steps,
+        last_job: id,
+        ignores_budgets: plan.ignores_budgets,
+        backlog: Backlog { is_maintained: true, ..Backlog::default() },
+        ..Rollout::default()
+    };
+
+    if let Some(before) = before {
+        let mut before = failures::migrated(before);
+        cancel_if_restored(&mut before, history);
+        rollout = failures::take_over(&before, rollout);
+        failures::drop_corrected(&mut rollout);
+    }
+    barring::review(&mut rollout, view, &BTreeSet::new());
+
+    if rollout.is_automatic() {
+        // The cluster can try again at any time, so it starts nothing that would have to wait.
+        if !waiting::choose_startable(&mut rollout, view)
+            && let Some(why) = current_blocker(&rollout, view)
+        {
+            return Err(RolloutError::Blocked(why));
+        }
+    } else {
+        barring::accept(&mut rollout);
+        if current_bar(&rollout, view).is_some() {
+            waiting::choose_startable(&mut rollout, view);
+        }
+    }
+    Ok(rollout)
+}
+
+/// The position of a board among the servers or among the workers of a pass.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Precedence {
+    /// The board on which a step has failed shows whether the next one is a correction.
+    Failed,
+    /// The step may repair the board.
+    Unhealthy,
+    Healthy,
+    /// Leadership then moves only once.
+    Leader,
+    /// The board may return in the meantime.
+    Silent,
+}
+
+fn precedence(board: &RolloutBoard, view: &RolloutView) -> Precedence {
+    let mut watched = view.backlog.watched.iter();
+    if board.state.is_none() {
+        Precedence::Silent
+    } else if watched.any(|it| it.step.board == board.name && it.result == StepResult::Failed) {
+        Precedence::Failed
+    } else if board.unhealthy_reason().is_some() {
+        Precedence::Unhealthy
+    } else if board.leads {
+        Precedence::Leader
+    } else {
+        Precedence::Healthy
+    }
+}
+
+fn planned_steps(plan: &RolloutPlan, view: &RolloutView) -> Result<Vec<PlannedStep>, RolloutError> {
     let mut boards: Vec<&RolloutBoard> = view.boards.iter().collect();
-    // Unhealthy nodes go first, because they block every step but their own. The leader goes last,
-    // so that leadership moves only once.
-    boards.sort_by_key(|board| (board.is_worker, board.unhealthy_reason().is_none(), board.leads));
-    let servers = || boards.iter().filter(|board| !board.is_worker);
-    let one =
-        servers().min_by_key(|board| board.unhealthy_reason().is_some()).map(|board| &board.name);
+    boards.sort_by_key(|board| (board.is_worker, precedence(board, view)));
+    let one_server = view.servers().min_by_key(|it| (it.unhealthy_reason().is_some(), it.leads));
+
     let mut steps = Vec::new();
     for pass in &plan.passes {
         if let PassScope::Boards(names) = &pass.on
             && let Some(name) = names.iter().find(|name| view.board(name).is_none())
         {
             let known: Vec<&str> = view.boards.iter().map(|board| board.name.as_str()).collect();
-            let (name, known) = (name.clone(), known.join(", "));
-            return Err(RolloutError::Unknown { kind: "board", name, known });
+            return Err(RolloutError::Unknown {
+                kind: "board",
+                name: name.clone(),
+                known: known.join(", "),
+            });
         }
+
         let chosen = boards.iter().filter(|board| match &pass.on {
             PassScope::All => true,
             PassScope::Servers => !board.is_worker,
             PassScope::Workers => board.is_worker,
-            PassScope::OneServer => Some(&board.name) == one,
+            PassScope::OneServer => one_server.is_some_and(|server| server.name == board.name),
             PassScope::Boards(names) => names.contains(&board.name),
         });
-        let step = |board: &RolloutBoard| PlannedStep {
-            board: board.name.clone(),
-            action: pass.action.clone(),
-        };
-        steps.extend(chosen.copied().map(step));
+        for board in chosen {
+            steps.push(PlannedStep { board: board.name.clone(), action: pass.action.clone() });
+        }
     }
-    Ok(Rollout {
-        id,
-        name: plan.name.clone(),
-        history,
-        state: if steps.is_empty() { RolloutState::Done } else { RolloutState::Running },
-        servers: servers().map(|board| board.name.clone()).collect(),
-        steps,
-        done: 0,
-        stage: StepStage::Waiting,
-        job: None,
-        // Inherit a pending uncordon, which may be waiting for a K3s that only this rollout can
-        // repair.
-        delegated_job: before.and_then(|before| before.delegated_job.clone()),
-        cordoned: before.and_then(|before| before.cordoned.clone()),
-        last_job: id,
-        ignores_budgets: plan.ignores_budgets,
-    })
+    Ok(steps)
 }
 
 /// An operator's request concerning the current rollout.
@@ -105,25 +163,78 @@ pub fn apply_request(
     rollout: Option<&Rollout>,
     request: OperatorRequest,
 ) -> Result<Rollout, RolloutError> {
-    let mut next = rollout.filter(|one| !one.has_ended()).ok_or(RolloutError::Idle)?.clone();
+    let record = rollout.ok_or(RolloutError::Idle)?;
+    let addressed = addressed_rollout(record, request).ok_or(RolloutError::Idle)?;
+    let mut next = if addressed.id == record.id {
+        failures::migrated(record)
+    } else {
+        failures::take_over(record, addressed.clone())
+    };
+
     match request {
         OperatorRequest::Pause if next.is_active() => next.state = RolloutState::Paused,
         // The rollout has already stopped; keep the reason.
         OperatorRequest::Pause => {}
-        OperatorRequest::Resume => next.state = RolloutState::Running,
+        OperatorRequest::Resume => resume(&mut next),
         OperatorRequest::ResumePastBudgets => {
-            (next.state, next.ignores_budgets) = (RolloutState::Running, true);
+            resume(&mut next);
+            next.ignores_budgets = true;
             // Restart a drain that is waiting for a disruption budget.
             next.delegated_job
                 .take_if(|delegated_job| matches!(delegated_job.task, JobTask::Drain(_)));
         }
-        OperatorRequest::Cancel => cancel(&mut next, "by the operator"),
+        OperatorRequest::Cancel => cancel(&mut next, MissCause::Cancelled, "by the operator"),
     }
     Ok(next)
 }
 
-pub(super) fn cancel(rollout: &mut Rollout, why: &str) {
-    (rollout.state, rollout.job) = (RolloutState::Cancelled(why.to_owned()), None);
+/// Returns the rollout that a request means: the current one, or else the deferred one that the
+/// condition `rollout-stopped` names, or else the newest deferred one.
+pub(crate) fn addressed_rollout(record: &Rollout, request: OperatorRequest) -> Option<&Rollout> {
+    let is_idle = record.state == RolloutState::Running && record.stage == StepStage::Waiting;
+    let has_no_use_for_request =
+        record.has_ended() || (is_idle && request == OperatorRequest::Resume);
+    if !has_no_use_for_request {
+        return Some(record);
+    }
+    record.unfinished().find(|it| it.is_stopped()).or_else(|| record.unfinished().next())
+}
+
+fn resume(rollout: &mut Rollout) {
+    rollout.state = RolloutState::Running;
+    rollout.is_resumed = true;
+    barring::accept(rollout);
+}
+
+fn cancel(rollout: &mut Rollout, cause: MissCause, why: &str) {
+    missed::record(rollout, cause);
+    rollout.state = RolloutState::Cancelled(why.to_owned());
+    rollout.job = None;
+    rollout.retry = None;
+}
+
+/// Cancels all work in a record that predates a restore or a reset, because the nodes have moved on.
+fn cancel_if_restored(rollout: &mut Rollout, history: u32) {
+    if rollout.history == history {
+        return;
+    }
+
+    for mut deferred in std::mem::take(&mut rollout.backlog.deferred) {
+        deferred.backlog.missed = std::mem::take(&mut rollout.backlog.missed);
+        missed::record(&mut deferred, MissCause::Cancelled);
+        rollout.backlog.missed = deferred.backlog.missed;
+    }
+    for missed in &mut rollout.backlog.missed {
+        missed.cause = MissCause::Cancelled;
+    }
+
+    if !rollout.is_over() {
+        rollout.history = history;
+        rollout.delegated_job = None;
+        // The nodes may already have used the next job ids.
+        rollout.last_job = rollout.last_job.wrapping_add(u64::from(history) << 32);
+        cancel(rollout, MissCause::Cancelled, "by a restore or a reset");
+    }
 }
 
 /// Returns the delegated job, unless it is a drain that the rollout no longer needs.
@@ -140,20 +251,39 @@ pub fn wanted_delegated_job(rollout: &Rollout) -> Option<&RolloutJob> {
 
 /// Returns the job, delegated or not, that the node `name` may start now.
 pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&'r RolloutJob> {
-    let own = view.state(name).filter(|own| own.busy_reason().is_none())?;
+    let own = view.state(name)?;
+    if own.busy_reason().is_some() || view.history != Some(rollout.history) {
+        return None;
+    }
+
     let is_new = |job: &&RolloutJob| job.board == name && !own.has_begun(job.id);
-    let job = rollout.job.as_ref().filter(is_new).filter(|job| {
-        let knows_job = |board: &RolloutBoard| board.is_worker || board.known_job == Some(job.id);
-        let is_safe =
-            view.step_blocker(rollout, name).is_none() && view.boards.iter().all(knows_job);
-        rollout.is_active() && (is_safe || is_planted(Mutant::TurnUnchecked))
-    });
-    rollout
-        .delegated_job
-        .as_ref()
-        .filter(is_new)
-        .or(job)
-        .filter(|_| view.history == Some(rollout.history))
+    if let Some(delegated_job) = rollout.delegated_job.as_ref().filter(is_new) {
+        return Some(delegated_job);
+    }
+
+    let job = rollout.job.as_ref().filter(is_new)?;
+    // A report that names the job is newer than the previous step.
+    let has_fresh_reports =
+        view.servers().all(|it| it.state.is_none() || it.known_job == Some(job.id));
+    let is_safe = has_fresh_reports && current_blocker(rollout, view).is_none();
+    let may_start = rollout.is_active() && !waits_for_window(rollout, view);
+    if may_start && (is_safe || is_planted(Mutant::TurnUnchecked)) { Some(job) } else { None }
+}
+
+/// Returns whether the next step is an upgrade that nobody has asked for at this hour.
+fn waits_for_window(rollout: &Rollout, view: &RolloutView) -> bool {
+    let is_upgrade = rollout.step().is_some_and(|step| step.action.upgrade().is_some());
+    let is_unattended = rollout.is_automatic() && !rollout.is_resumed;
+    is_upgrade && is_unattended && !view.may_disrupt() && waiting::is_between_steps(rollout, view)
+}
+
+/// Returns the reason why a suspect board holds up the current step, which may be its own.
+fn current_bar(rollout: &Rollout, view: &RolloutView) -> Option<String> {
+    let step = rollout.step()?;
+    if barring::is_suspect(rollout, step, view) {
+        return Some(format!("after the same change, {}", view.board(&step.board)?.busy_reason()?));
+    }
+    barring::bar(rollout, step, view)
 }
 
 /// Describes what a running or paused rollout is currently doing or waiting for.
@@ -172,47 +302,48 @@ pub fn describe_activity(rollout: &Rollout, view: &RolloutView) -> Option<String
         StepStage::Returning => view.board(board)?.unhealthy_reason(),
         StepStage::Waiting if rollout.state == RolloutState::Paused => None,
         StepStage::Waiting | StepStage::Acting | StepStage::Draining | StepStage::Rebooting => {
-            view.step_blocker(rollout, board)
+            current_blocker(rollout, view)
         }
     };
     why.map(|why| format!("waiting, because {why}"))
 }
 
-/// Returns whether the node has been assigned its job but has not started it, because that is not
-/// safe yet.
-fn is_held_back(rollout: &Rollout, view: &RolloutView) -> bool {
-    let is_new =
-        |job: &RolloutJob| view.state(&job.board).is_some_and(|own| !own.has_begun(job.id));
-    rollout.job.as_ref().is_some_and(is_new)
-}
-
 /// Returns the problem that will stop the rollout if it lasts for the step timeout.
-fn delay_reason(rollout: &Rollout, view: &RolloutView) -> Option<String> {
-    let board = view.board(rollout.current_node()?)?;
+fn delay_reason(rollout: &Rollout, view: &RolloutView) -> Option<(StopCause, String)> {
+    let step = rollout.step()?;
+    let board = view.board(&step.board)?;
+    let is_silent = board.state.is_none();
+    let obstacle = || Some((StopCause::Obstacle, current_blocker(rollout, view)?));
+
     match rollout.stage {
-        StepStage::Acting | StepStage::Rebooting if board.state.is_none() => {
-            board.unhealthy_reason()
+        _ if !rollout.is_active() => None,
+        StepStage::Waiting if rollout.state == RolloutState::Paused => None,
+        StepStage::Waiting => Some((StopCause::Obstacle, current_bar(rollout, view)?)),
+        // Nothing has been done to the board yet.
+        StepStage::Draining if is_silent && step.action == RolloutAction::Reboot => obstacle(),
+        stage if is_silent || stage == StepStage::Returning => {
+            Some((StopCause::BoardFailed, board.unhealthy_reason()?))
         }
         // The node stays drained during this wait, so the wait must be bounded.
-        StepStage::Rebooting if is_held_back(rollout, view) => {
-            view.unhealthy_reason(Some(&board.name))
+        StepStage::Rebooting if is_held_back(rollout, view) => obstacle(),
+        StepStage::Draining if rollout.delegated_job.is_none() => obstacle(),
+        StepStage::Acting | StepStage::Draining | StepStage::Rebooting | StepStage::Returning => {
+            None
         }
-        StepStage::Returning => board.unhealthy_reason(),
-        StepStage::Draining if board.state.is_none() => board.unhealthy_reason(),
-        StepStage::Draining if rollout.delegated_job.is_none() => {
-            view.unhealthy_reason(Some(&board.name))
-        }
-        StepStage::Waiting | StepStage::Acting | StepStage::Draining | StepStage::Rebooting => None,
     }
 }
 
 /// The times for which the leader has been waiting.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WaitTimes {
     /// The time since the record last changed.
     pub unchanged: Duration,
     /// The time for which the current step has been delayed by an unreachable or unhealthy node.
     pub late: Duration,
+    /// The boards that have been silent or hung for so long that a rollout goes on without them.
+    pub absent: BTreeSet<String>,
+    /// The boards that have been healthy for so long that their last steps count as harmless.
+    pub proven: BTreeSet<String>,
 }
 
 /// A timer that measures [`WaitTimes`]. A new leader starts at zero, which can only lengthen a
@@ -242,6 +373,7 @@ impl Stopwatch {
         WaitTimes {
             unchanged: passed(self.changed.map(|(_, at)| at)),
             late: passed(self.late_since),
+            ..WaitTimes::default()
         }
     }
 }
@@ -250,29 +382,73 @@ impl Stopwatch {
 pub fn step(
     rollout: &Rollout,
     view: &RolloutView,
-    waited: WaitTimes,
+    waited: &WaitTimes,
     step_timeout: Duration,
 ) -> Option<Rollout> {
-    let history = view.history.filter(|_| !rollout.is_over())?;
-    let mut next = rollout.clone();
-    if history != next.history {
-        // The record predates a restore or reset: the nodes have moved on, and may already have
-        // used its next job ids.
-        (next.history, next.delegated_job) = (history, None);
-        next.last_job = next.last_job.wrapping_add(u64::from(history) << 32);
-        cancel(&mut next, "by a restore or a reset");
+    let mut next = failures::migrated(rollout);
+    cancel_if_restored(&mut next, view.history?);
+    barring::review(&mut next, view, &waited.proven);
+    missed::review(&mut next, view);
+
+    if !next.is_over() {
+        follow_delegated_job(&mut next, view, waited, step_timeout);
+        follow_job(&mut next, view);
+        stop_if_server_left(&mut next, view);
+        if next == *rollout {
+            stop_if_overdue(&mut next, view, waited, step_timeout);
+        }
+        if next == *rollout {
+            avoid_waiting(&mut next, view, waited, step_timeout);
+        }
+        if next.is_active() {
+            advance(&mut next, view);
+        }
+        uncordon(&mut next, view);
     }
-    follow_delegated_job(&mut next, view, waited, step_timeout);
-    follow_job(&mut next, view);
-    stop_if_server_left(&mut next, view);
-    if next == *rollout {
-        stop_if_overdue(&mut next, view, waited, step_timeout);
+
+    if next == *rollout { None } else { Some(next) }
+}
+
+/// Handles a step that cannot start: ends the rollout if its window has closed, and otherwise takes
+/// another board first, or skips an absent one.
+fn avoid_waiting(
+    rollout: &mut Rollout,
+    view: &RolloutView,
+    waited: &WaitTimes,
+    step_timeout: Duration,
+) {
+    if rollout.state != RolloutState::Running {
+        return;
     }
-    if next.is_active() {
-        advance(&mut next, view);
+    if waits_for_window(rollout, view) && view.window() == Some(WindowState::Closed) {
+        return close_window(rollout);
     }
-    uncordon(&mut next, view);
-    (next != *rollout).then_some(next)
+
+    let is_absent = rollout.step().is_some_and(|step| waited.absent.contains(&step.board));
+    let has_waited = is_absent || waited.unchanged >= step_timeout / ABSENT_DIVISOR;
+    if rollout.stage != StepStage::Waiting || !has_waited {
+        return;
+    }
+
+    let can_start = waiting::choose_startable(rollout, view);
+    if !can_start && waiting::may_skip(rollout, view, &waited.absent) {
+        let step = rollout.steps.remove(rollout.done);
+        rollout.skipped.push(step);
+        finish_if_complete(rollout);
+    }
+}
+
+fn close_window(rollout: &mut Rollout) {
+    rollout.stage = StepStage::Waiting;
+    rollout.job = None;
+
+    if let Some(retry) = &rollout.retry {
+        // The obstacle stays a condition until the next window.
+        rollout.state = RolloutState::Stopped(retry.why.clone());
+        rollout.stop_cause = Some(StopCause::Obstacle);
+    } else {
+        cancel(rollout, MissCause::WindowClosed, "because its maintenance window has closed");
+    }
 }
 
 fn new_job(rollout: &mut Rollout, board: &str, task: JobTask) -> Option<RolloutJob> {
@@ -280,9 +456,9 @@ fn new_job(rollout: &mut Rollout, board: &str, task: JobTask) -> Option<RolloutJ
     Some(RolloutJob { id: rollout.last_job, board: board.to_owned(), task })
 }
 
-fn stop(rollout: &mut Rollout, why: String) {
+fn stop(rollout: &mut Rollout, cause: StopCause, why: String) {
     if rollout.is_active() {
-        rollout.state = RolloutState::Stopped(why);
+        failures::stop(rollout, cause, why);
     }
 }
 
@@ -291,14 +467,16 @@ fn stop(rollout: &mut Rollout, why: String) {
 fn stop_if_server_left(rollout: &mut Rollout, view: &RolloutView) {
     while let Some(at) = rollout.servers.iter().position(|name| view.board(name).is_none()) {
         let name = rollout.servers.remove(at);
-        stop(rollout, format!("{name} {LEFT_THE_CLUSTER}"));
+        if rollout.is_active() || rollout.awaits_retry() {
+            failures::stop(rollout, StopCause::ServerLeft, format!("{name} {LEFT_THE_CLUSTER}"));
+        }
     }
 }
 
 fn follow_delegated_job(
     rollout: &mut Rollout,
     view: &RolloutView,
-    waited: WaitTimes,
+    waited: &WaitTimes,
     step_timeout: Duration,
 ) {
     let Some(delegated_job) = rollout.delegated_job.clone() else { return };
@@ -309,6 +487,7 @@ fn follow_delegated_job(
             let was_active = rollout.is_active();
             stop(
                 rollout,
+                StopCause::Obstacle,
                 format!("the job \"{} {}\" failed: {why}", delegated_job.board, delegated_job.task),
             );
             was_active || may_retry
@@ -337,58 +516,93 @@ fn follow_delegated_job(
 }
 
 fn order_reboot(rollout: &mut Rollout) {
+    assign_job(rollout, StepStage::Rebooting, JobTask::Reboot);
+}
+
+/// Gives a job to the board of the current step.
+fn assign_job(rollout: &mut Rollout, stage: StepStage, task: JobTask) {
     let Some(PlannedStep { board, .. }) = rollout.step().cloned() else { return };
-    (rollout.stage, rollout.job) =
-        (StepStage::Rebooting, new_job(rollout, &board, JobTask::Reboot));
+    rollout.stage = stage;
+    rollout.job = new_job(rollout, &board, task);
+    barring::watch(rollout, StepResult::Started);
 }
 
 /// Applies the outcome of the node's job. This also runs for a stopped rollout, because the node
 /// may come back late.
 fn follow_job(rollout: &mut Rollout, view: &RolloutView) {
     let Some(job) = rollout.job.clone() else { return };
-    rollout.stage = match view.outcome(&job) {
-        None => return,
-        Some(JobOutcome::Done) => StepStage::Returning,
-        Some(JobOutcome::NeedsReboot) => StepStage::Draining,
-        Some(JobOutcome::Failed(why)) => {
-            rollout.state = RolloutState::Stopped(format!("{}: {why}", job.board));
-            // Do not repeat a failed reboot after the operator has repaired the node.
-            if job.task == JobTask::Reboot { StepStage::Returning } else { StepStage::Waiting }
-        }
-    };
+    let Some(outcome) = view.outcome(&job) else { return };
+
+    if let JobOutcome::Failed(why) = outcome {
+        let failure = view.state(&job.board).and_then(|state| state.facts.failure.as_ref());
+        let is_unchanged = failure.is_some_and(|it| it.job == job.id && !it.has_changed);
+        let cause = if is_unchanged { StopCause::Obstacle } else { StopCause::BoardFailed };
+        failures::stop(rollout, cause, format!("{}: {why}", job.board));
+    } else if let RolloutState::Stopped(why) = rollout.state.clone()
+        && rollout.stop_cause == Some(StopCause::BoardFailed)
+    {
+        // The board was only slow, or had no power.
+        barring::watch(rollout, StepResult::Succeeded);
+        failures::stop(rollout, StopCause::Obstacle, why);
+    }
+
     rollout.job = None;
+    rollout.stage = match outcome {
+        JobOutcome::Done => StepStage::Returning,
+        JobOutcome::NeedsReboot => StepStage::Draining,
+        // Do not repeat a failed reboot after the operator has repaired the node.
+        JobOutcome::Failed(_) if job.task == JobTask::Reboot => StepStage::Returning,
+        JobOutcome::Failed(_) => StepStage::Waiting,
+    };
 }
 
 fn stop_if_overdue(
     rollout: &mut Rollout,
     view: &RolloutView,
-    waited: WaitTimes,
+    waited: &WaitTimes,
     step_timeout: Duration,
 ) {
     let overdue = |why: &str, after: Duration| match after.as_secs() {
         seconds @ ..120 => format!("{why} (timed out after {seconds} s)"),
         seconds => format!("{why} (timed out after {} minutes)", seconds / 60),
     };
-    if let Some(why) = delay_reason(rollout, view).filter(|_| step_timeout <= waited.late) {
+
+    if waited.late >= step_timeout
+        && let Some((cause, why)) = delay_reason(rollout, view)
+    {
         if is_planted(Mutant::TurnExpires) {
             return end_step(rollout);
         }
         if is_held_back(rollout, view) {
             // Stopping uncordons the node, so it has to be drained again.
-            (rollout.stage, rollout.job) = (StepStage::Draining, None);
+            rollout.stage = StepStage::Draining;
+            rollout.job = None;
         }
-        stop(rollout, overdue(&why, step_timeout));
+        stop(rollout, cause, overdue(&why, step_timeout));
     } else if let Some(job) = &rollout.job
-        && step_timeout * WORK_FACTOR <= waited.unchanged
+        && (waited.unchanged >= step_timeout * WORK_FACTOR
+            || view.state(&job.board).is_some_and(|it| it.is_job_hung && it.has_begun(job.id)))
     {
         let why = overdue(&format!("{} {}", job.board, job.task), step_timeout * WORK_FACTOR);
-        stop(rollout, why);
+        stop(rollout, StopCause::BoardFailed, why);
     }
 }
 
 fn end_step(rollout: &mut Rollout) {
-    (rollout.done, rollout.stage, rollout.job) = (rollout.done + 1, StepStage::Waiting, None);
+    if let Some(step) = rollout.steps.get(rollout.done) {
+        rollout.retry.take_if(|retry| retry.step.has_target_of(step));
+    }
+
+    rollout.done += 1;
+    rollout.stage = StepStage::Waiting;
+    rollout.job = None;
+    finish_if_complete(rollout);
+}
+
+fn finish_if_complete(rollout: &mut Rollout) {
     if rollout.step().is_none() {
+        missed::record(rollout, MissCause::Absent);
+        rollout.retry = None;
         rollout.state = RolloutState::Done;
     }
 }
@@ -400,7 +614,8 @@ fn skip_removed_node(rollout: &mut Rollout, view: &RolloutView) {
     match (&mut rollout.steps[rollout.done], substitute) {
         (PlannedStep { board, action: RolloutAction::SecretsEncrypt(_) }, Some(substitute)) => {
             board.clone_from(&substitute.name);
-            (rollout.stage, rollout.job) = (StepStage::Waiting, None);
+            rollout.stage = StepStage::Waiting;
+            rollout.job = None;
         }
         _ => end_step(rollout),
     }
@@ -424,7 +639,8 @@ fn advance(rollout: &mut Rollout, view: &RolloutView) {
         return;
     }
     let Some(board) = view.board(&name) else { return skip_removed_node(rollout, view) };
-    let is_safe = view.step_blocker(rollout, &name).is_none();
+
+    let is_safe = current_blocker(rollout, view).is_none() && !waits_for_window(rollout, view);
     let runner = choose_delegate(rollout, view);
     let is_clear = rollout.cordoned.is_none() || runner.is_none();
     match rollout.stage {
@@ -432,8 +648,7 @@ fn advance(rollout: &mut Rollout, view: &RolloutView) {
             if action == RolloutAction::Reboot {
                 rollout.stage = StepStage::Draining;
             } else {
-                rollout.stage = StepStage::Acting;
-                rollout.job = new_job(rollout, &name, JobTask::Act(action));
+                assign_job(rollout, StepStage::Acting, JobTask::Act(action));
             }
         }
         StepStage::Draining if is_safe && is_clear => {
@@ -446,7 +661,11 @@ fn advance(rollout: &mut Rollout, view: &RolloutView) {
                 None => order_reboot(rollout),
             }
         }
-        StepStage::Returning if is_clear && board.unhealthy_reason().is_none() => end_step(rollout),
+        StepStage::Returning if is_clear && board.unhealthy_reason().is_none() => {
+            barring::watch(rollout, StepResult::Succeeded);
+            missed::settle(rollout);
+            end_step(rollout);
+        }
         StepStage::Waiting
         | StepStage::Acting
         | StepStage::Draining
@@ -456,12 +675,16 @@ fn advance(rollout: &mut Rollout, view: &RolloutView) {
 }
 
 fn uncordon(rollout: &mut Rollout, view: &RolloutView) {
-    let is_kept = match rollout.is_active() {
-        true => rollout.stage == StepStage::Rebooting,
-        false => is_planted(Mutant::CordonLeft),
+    let is_kept = if rollout.is_active() {
+        rollout.stage == StepStage::Rebooting
+    } else {
+        is_planted(Mutant::CordonLeft)
     };
-    if let Some(node) =
-        rollout.cordoned.clone().filter(|_| !is_kept && rollout.delegated_job.is_none())
+    if is_kept || rollout.delegated_job.is_some() {
+        return;
+    }
+
+    if let Some(node) = rollout.cordoned.clone()
         && let Some(server) = choose_delegate(rollout, view)
     {
         rollout.delegated_job = new_job(rollout, server, JobTask::Uncordon(node));

@@ -16,11 +16,20 @@ struct Scenario {
 fn boards() -> RolloutView {
     let board = |name: &str| {
         let facts = RootFacts { node: name.parse().ok(), ..RootFacts::default() };
-        let state = Some(BoardState { k3s: K3sState::Ready, facts, ..BoardState::default() });
+        let state = Some(BoardState {
+            k3s: K3sState::Ready,
+            facts,
+            keeps_backlog: true,
+            ..BoardState::default()
+        });
         let (is_worker, leads) = (name == "w", name == "a");
         RolloutBoard { name: name.to_owned(), is_worker, leads, state, ..RolloutBoard::default() }
     };
-    RolloutView { boards: ["a", "b", "c", "w"].map(board).into(), rollout: None, history: Some(1) }
+    RolloutView {
+        boards: ["a", "b", "c", "w"].map(board).into(),
+        history: Some(1),
+        ..RolloutView::default()
+    }
 }
 
 impl Scenario {
@@ -43,7 +52,8 @@ impl Scenario {
 
     /// Advances the record until it stops changing, and lets all servers learn of it.
     fn settle(&mut self) {
-        while let Some(next) = step(&self.rollout, &self.view, WaitTimes::default(), STEP_TIMEOUT) {
+        while let Some(next) = step(&self.rollout, &self.view, &WaitTimes::default(), STEP_TIMEOUT)
+        {
             self.rollout = next;
         }
         let known_job = self.rollout.job.as_ref().map(|job| job.id);
@@ -54,7 +64,7 @@ impl Scenario {
         let (mut stopwatch, began) = (Stopwatch::default(), Instant::now());
         stopwatch.read(&self.rollout, 1, &self.view, began);
         let waited = stopwatch.read(&self.rollout, 1, &self.view, began + time);
-        if let Some(next) = step(&self.rollout, &self.view, waited, STEP_TIMEOUT) {
+        if let Some(next) = step(&self.rollout, &self.view, &waited, STEP_TIMEOUT) {
             self.rollout = next;
         }
         self.settle();
@@ -156,12 +166,11 @@ fn only_a_reboot_needs_a_drain_and_another_server_runs_it() {
 }
 
 #[test]
-fn job_starts_only_when_all_other_nodes_are_healthy_and_know_of_it() {
-    let faults: [fn(&mut RolloutBoard); 6] = [
+fn job_that_may_stop_the_datastore_needs_a_quorum_that_knows_of_it() {
+    let faults: [fn(&mut RolloutBoard); 5] = [
         |board| board.state = None,
         |board| board.known_job = None,
         |board| board.unreachable_peer = Some("a".into()),
-        |board| board.state.as_mut().unwrap().k3s = K3sState::Starting,
         |board| board.state.as_mut().unwrap().datastore_problem = Some("has no leader".into()),
         |board| {
             let job = JobState { id: 1, activity: "reboots".into(), outcome: None };
@@ -169,7 +178,7 @@ fn job_starts_only_when_all_other_nodes_are_healthy_and_know_of_it() {
         },
     ];
     for (at, fault) in faults.into_iter().enumerate() {
-        let mut scenario = Scenario::of(RolloutAction::RestartK3s);
+        let mut scenario = Scenario::of(RolloutAction::ApplyFlags);
         scenario.board("b").state.as_mut().unwrap().k3s = K3sState::Down;
         assert!(scenario.due().is_some(), "its own K3s may be down");
         fault(scenario.board("c"));
@@ -342,11 +351,11 @@ fn stop_by_a_budget_or_a_removed_server_is_told_from_a_failed_board() {
     removed.settle();
     for (scenario, is_retried, fix) in [
         (failing(budget.to_string()), true, "drain-timeout"),
-        (failing("kubectl: timeout".into()), false, "journalctl"),
+        (failing("kubectl: timeout".into()), true, "journalctl"),
         (removed, false, "remaining boards"),
     ] {
         let why = scenario.stopped();
-        assert_eq!(scenario.rollout.is_stopped_by_budget(), is_retried, "{why}");
+        assert_eq!(scenario.rollout.awaits_retry(), is_retried, "{why}");
         assert!(stopped_remedy(why).contains(fix), "{why}");
     }
 }

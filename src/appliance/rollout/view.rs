@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::action::RolloutAction;
 use super::job::{BoardState, JobOutcome, RolloutJob};
-use super::plan::Rollout;
+use super::plan::{Backlog, Rollout};
+use super::window::WindowState;
 use crate::boards::silence;
-use crate::boards::{K3sState, ReportSection, ReportedBoard};
+use crate::boards::{ReportSection, ReportedBoard};
+use k3s_server_k3s::release::K3sVersion;
 
 /// A server's report section for rollouts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +23,8 @@ pub struct RolloutReport {
     pub is_leaving: bool,
     /// Whether the server is the leader.
     pub leads: bool,
-    /// The name of a server that this one cannot reach.
+    /// The name of a server that this one cannot reach, or a phrase if that is not its only
+    /// broken link.
     #[serde(rename = "misses")]
     pub unreachable_peer: Option<String>,
     /// The current [`Rollout::history`], or `None` until the server has read its store.
@@ -31,6 +33,10 @@ pub struct RolloutReport {
     pub rollout: Option<Rollout>,
     /// Every registered worker, with its state if it recently reported to this server.
     pub workers: BTreeMap<String, Option<BoardState>>,
+    /// The last known version of K3s on each worker.
+    pub worker_versions: BTreeMap<String, K3sVersion>,
+    /// The backlog in the rollout record, even if the rollout is over.
+    pub backlog: Backlog,
 }
 
 impl ReportSection for RolloutReport {
@@ -70,8 +76,7 @@ impl RolloutBoard {
         self.lacks(BoardState::busy_reason)
     }
 
-    /// Returns a sentence that explains why this node is unhealthy, in which case no other node may
-    /// be taken down.
+    /// Returns a sentence that explains why this node is unhealthy.
     pub fn unhealthy_reason(&self) -> Option<String> {
         self.lacks(BoardState::unhealthy_reason)
     }
@@ -86,6 +91,10 @@ pub struct RolloutView {
     pub rollout: Option<Rollout>,
     /// See [`RolloutReport::history`].
     pub history: Option<u32>,
+    /// See [`RolloutReport::worker_versions`].
+    pub worker_versions: BTreeMap<String, K3sVersion>,
+    /// See [`RolloutReport::backlog`].
+    pub backlog: Backlog,
 }
 
 impl RolloutView {
@@ -121,6 +130,8 @@ impl RolloutView {
             if board.is_own {
                 view.rollout = report.rollout;
                 view.history = report.history;
+                view.worker_versions = report.worker_versions;
+                view.backlog = report.backlog;
                 registered_workers = report.workers.keys().cloned().collect();
             }
             merge_worker_states(&mut worker_states, report.workers);
@@ -159,29 +170,34 @@ impl RolloutView {
         self.state(&job.board)?.job.as_ref().filter(|last| last.id == job.id)?.outcome.as_ref()
     }
 
-    /// Returns the reason why the node `name` cannot start the rollout's current step now.
-    pub fn step_blocker(&self, rollout: &Rollout, name: &str) -> Option<String> {
-        if rollout.step().is_none_or(|step| step.action != RolloutAction::ApplySettings) {
-            return self.unhealthy_reason(Some(name));
-        }
-        // A board that was off when the rollout began may turn out to have an older release.
-        if self.state(name).is_some_and(|it| it.busy_reason().is_none() && it.settings.is_none()) {
-            return Some(format!("{name} runs a release that cannot apply settings"));
-        }
-        // New settings move no pods, so another worker is not needed, and may need them to recover.
-        let needed = self.boards.iter().filter(|it| !it.is_worker || it.name == name);
-        let mut needed = Self { boards: needed.cloned().collect(), ..Self::default() };
-        // The step cannot take away a K3s that does not serve, and may repair a setting that all
-        // share.
-        if self.state(name).is_some_and(|it| matches!(it.k3s, K3sState::Down | K3sState::Starting))
-        {
-            needed
-                .boards
-                .iter_mut()
-                .flat_map(|it| &mut it.state)
-                .for_each(|it| it.k3s = K3sState::Absent);
-        }
-        needed.unhealthy_reason(Some(name))
+    pub fn servers(&self) -> impl Iterator<Item = &RolloutBoard> {
+        self.boards.iter().filter(|board| !board.is_worker)
+    }
+
+    /// Returns whether a board responds, runs no job, and has no problem.
+    pub fn is_healthy(&self, name: &str) -> bool {
+        self.state(name).is_some_and(|state| state.unhealthy_reason().is_none())
+    }
+
+    /// Returns the version of K3s that a worker reports, or else the last known one.
+    pub fn worker_version(&self, name: &str) -> Option<K3sVersion> {
+        let reported = self.state(name).and_then(|state| state.facts.k3s);
+        reported.or_else(|| self.worker_versions.get(name).copied())
+    }
+
+    /// Returns the state of the `auto-upgrade` window, if any responding server has one.
+    pub fn window(&self) -> Option<WindowState> {
+        self.servers().filter_map(|server| server.state.as_ref()?.window).max()
+    }
+
+    /// Returns whether the cluster may start a disruptive step by itself now.
+    pub fn may_disrupt(&self) -> bool {
+        self.window().is_none_or(|state| state == WindowState::Open)
+    }
+
+    /// Returns whether every responding server would keep the backlog if it became the leader.
+    pub fn keeps_backlog(&self) -> bool {
+        self.servers().filter_map(|server| server.state.as_ref()).all(|state| state.keeps_backlog)
     }
 
     /// Returns the reason why the node `but` cannot start its step now or, with `None`, why the
@@ -238,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_or_older_server_or_an_unhealthy_worker_blocks_a_rollout() {
+    fn unreachable_or_older_server_or_an_unhealthy_worker_makes_the_cluster_unhealthy() {
         let (ready, down) = (Some(K3sState::Ready), Some(K3sState::Down));
         let mut silent = with_worker("b", ready);
         silent.silent_for = silence::UNRESPONSIVE;

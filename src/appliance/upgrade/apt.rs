@@ -10,7 +10,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::rollout::upgrade::KEPT_BACK;
 use k3s_server_base::timings::Timings;
@@ -47,7 +47,6 @@ const UPDATE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Installs the updates from the host's repositories.
 pub(super) fn install_updates(progress: &dyn Fn(&str)) -> Result<(), String> {
-    begin(progress)?;
     progress("is updating apt's package lists");
     let mut attempts = 1;
     while let Err(why) = run(apt().args(["update", "--error-on=any"]), progress) {
@@ -108,12 +107,18 @@ fn listed_as_kept_back(text: &str) -> String {
 
 /// Installs these package files, and only those updates that they depend on.
 pub(super) fn install_files(packages: &[PathBuf], progress: &dyn Fn(&str)) -> Result<(), String> {
-    begin(progress)?;
     progress("is installing the packages");
     run(apt().args(["install", "--fix-broken"]).args(packages), progress)
 }
 
-fn begin(progress: &dyn Fn(&str)) -> Result<(), String> {
+/// Returns the time at which dpkg last wrote its database, which it does in every installation,
+/// even one that fails.
+pub(super) fn last_dpkg_run() -> Option<SystemTime> {
+    fs::metadata("/var/lib/dpkg/status").ok()?.modified().ok()
+}
+
+/// Notes the booted packages, and finishes an interrupted installation. Call it before installing.
+pub(super) fn prepare(progress: &dyn Fn(&str)) -> Result<(), String> {
     if !Path::new(BOOTED_WITH).exists() {
         fs::write(BOOTED_WITH, at_boot()).map_err(|error| format!("{BOOTED_WITH}: {error}"))?;
     }

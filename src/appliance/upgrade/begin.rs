@@ -15,7 +15,7 @@ use super::installed::{self, InstalledSoftware};
 use super::{hold, k3s};
 use crate::boards::{self, ReportedBoard};
 use crate::rollout::upgrade::{PublicKey, Upgrade};
-use crate::rollout::{PassScope, RolloutAction, RolloutError, RolloutPass, RolloutPlan, command};
+use crate::rollout::{RolloutError, RolloutPlan, command};
 use k3s_server_k3s::release::K3sVersion;
 
 /// The name prefix of the backups taken before an upgrade.
@@ -141,9 +141,7 @@ pub async fn prepare(
     if upgrades.iter().any(Upgrade::uses_apt) {
         hold::hold_format(connection).await.map_err(RolloutError::from)?;
     }
-    let pass =
-        |upgrade| RolloutPass { action: RolloutAction::Upgrade(upgrade), on: PassScope::All };
-    Ok((RolloutPlan::of(name, upgrades.into_iter().map(pass).collect()), backup))
+    Ok((RolloutPlan::of_upgrades(name, upgrades), backup))
 }
 
 async fn backups(

@@ -11,23 +11,17 @@ use k3s_server_k3s::repair::unpacked;
 
 impl ActionHandler for Upgrade {
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
-        files::keep_only(self.files())
-            .map_err(|error| format!("cannot delete the files of earlier upgrades: {error}"))?;
-        match self {
-            Self::Updates => apt::install_updates(context.progress)?,
-            Self::Packages(packages) => {
-                let paths = packages.iter().map(|file| fetch(context, file, UpgradeFileKind::Deb));
-                apt::install_files(&paths.collect::<Result<Vec<_>, _>>()?, context.progress)?;
-            }
-            Self::K3s(version, source) => {
-                let file = || match source {
-                    K3sSource::File(file) => fetch(context, file, UpgradeFileKind::K3s).map(Some),
-                    K3sSource::Release | K3sSource::Patch => Ok(None),
-                };
-                return k3s::replace(context, *version, source, file);
-            }
+        if self.uses_apt() {
+            apt::prepare(context.progress)?;
         }
-        Ok(if apt::needs_reboot() { FollowUp::Reboot } else { FollowUp::Nothing })
+
+        let software = || (apt::last_dpkg_run(), k3s::installed_version());
+        let before = software();
+        let result = install(self, context);
+        if result.is_err() && software() == before {
+            (context.unchanged)();
+        }
+        result
     }
 
     fn check(&self, context: &JobContext<'_>) -> Result<(), String> {
@@ -48,6 +42,26 @@ impl ActionHandler for Upgrade {
             Self::Updates | Self::Packages(_) => Ok(FollowUp::Nothing),
         }
     }
+}
+
+fn install(upgrade: &Upgrade, context: &JobContext<'_>) -> Result<FollowUp, String> {
+    files::keep_only(upgrade.files())
+        .map_err(|error| format!("cannot delete the files of earlier upgrades: {error}"))?;
+    match upgrade {
+        Upgrade::Updates => apt::install_updates(context.progress)?,
+        Upgrade::Packages(packages) => {
+            let paths = packages.iter().map(|file| fetch(context, file, UpgradeFileKind::Deb));
+            apt::install_files(&paths.collect::<Result<Vec<_>, _>>()?, context.progress)?;
+        }
+        Upgrade::K3s(version, source) => {
+            let file = || match source {
+                K3sSource::File(file) => fetch(context, file, UpgradeFileKind::K3s).map(Some),
+                K3sSource::Release | K3sSource::Patch => Ok(None),
+            };
+            return k3s::replace(context, *version, source, file);
+        }
+    }
+    Ok(if apt::needs_reboot() { FollowUp::Reboot } else { FollowUp::Nothing })
 }
 
 fn fetch(

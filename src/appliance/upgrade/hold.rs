@@ -13,7 +13,8 @@ use k3s_server_raft::{Node, Role};
 
 use crate::boards::ReportChanges;
 use crate::boards::record::{self, ClusterRecord, RecordError, RevisedRecord};
-use crate::rollout::{Rollout, RolloutAction, RolloutState};
+use crate::rollout::upgrade::Upgrade;
+use crate::rollout::{Rollout, RolloutState};
 use k3s_server_base::task_health;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -37,13 +38,18 @@ pub(super) async fn hold_format(connection: &ClientTarget) -> Result<(), RecordE
 }
 
 fn releases(rollout: &RevisedRecord<Rollout>, held_at: i64) -> bool {
-    let uses_apt =
-        |action: &RolloutAction| matches!(action, RolloutAction::Upgrade(what) if what.uses_apt());
-    rollout.value.as_ref().is_some_and(|ended| {
-        held_at < rollout.revision
-            && ended.state == RolloutState::Done
-            && ended.steps.iter().any(|step| uses_apt(&step.action))
-    })
+    let Some(record) = &rollout.value else { return false };
+    let uses_apt = |rollout: &Rollout| {
+        rollout.steps.iter().filter_map(|step| step.action.upgrade()).any(Upgrade::uses_apt)
+    };
+
+    let has_succeeded = record.state == RolloutState::Done && uses_apt(record);
+    let mut missed = record.backlog.missed.iter();
+    let server_lags = missed.any(|it| it.upgrade.uses_apt() && record.servers.contains(&it.board));
+    rollout.revision > held_at
+        && has_succeeded
+        && !server_lags
+        && !record.unfinished().any(uses_apt)
 }
 
 /// Deletes the hold record once its upgrade has succeeded, whenever this server is the leader. Runs
@@ -76,8 +82,10 @@ async fn release(node: &Node) -> Result<(), RecordError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rollout::upgrade::{K3sSource, Upgrade};
-    use crate::rollout::{PassScope, RolloutBoard, RolloutPlan, RolloutView, sequencing};
+    use crate::rollout::upgrade::K3sSource;
+    use crate::rollout::{
+        PassScope, RolloutAction, RolloutBoard, RolloutPlan, RolloutView, sequencing,
+    };
     use k3s_server_k3s::release::PINNED;
 
     #[test]

@@ -74,6 +74,10 @@ pub(super) fn version_of(path: &Path) -> Option<K3sVersion> {
     program::version_of(path)?.parse().ok()
 }
 
+pub(super) fn installed_version() -> Option<K3sVersion> {
+    version_of(&program::path())
+}
+
 /// Replaces the binary if needed, with the file that `file` returns or else with a download.
 pub(super) fn replace(
     context: &JobContext<'_>,
@@ -84,7 +88,7 @@ pub(super) fn replace(
     if !program::is_installed() {
         return Ok(FollowUp::Nothing);
     }
-    let present = version_of(&program::path());
+    let present = installed_version();
     match step(to, source, present, previous().exists())? {
         // Delete the binary saved by an earlier upgrade, so that this step cannot revert to it.
         Step::Leave => return delete_previous(context.env).map(|()| FollowUp::Nothing),
@@ -96,7 +100,7 @@ pub(super) fn replace(
     let linked = fs::hard_link(program::path(), previous()).and_then(|()| sync(context.env));
     linked.map_err(|error| format!("{}: {error}", previous().display()))?;
     let installed = install(context, to, file);
-    if installed.is_err() && version_of(&program::path()) == present {
+    if installed.is_err() && installed_version() == present {
         // Ignore a cleanup error, because the installation error is more useful.
         drop(delete_previous(context.env));
     }

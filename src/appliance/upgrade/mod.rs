@@ -11,7 +11,7 @@
 //!
 //! # Invariants
 //!
-//! - No upgrade starts without a backup.
+//! - No upgrade starts without a backup. A board that catches up later needs no second one.
 //! - The data format is pinned from before the first package is installed until a package upgrade
 //!   has succeeded.
 
@@ -25,6 +25,7 @@ mod installed;
 mod k3s;
 pub mod keys;
 mod schedule;
+pub mod window;
 
 pub use self::installed::InstalledSoftware;
 

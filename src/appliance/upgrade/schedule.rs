@@ -2,11 +2,12 @@
 //!
 //! # Invariants
 //!
-//! - Each window is attempted once, by one server, which first claims it in the datastore.
+//! - One server starts the upgrade of a window, and first claims the window in the datastore. The
+//!   leader retries steps that fail.
 //! - Every server that has the setting acts on it, whether or not it is the leader, so the setting
 //!   is never ignored.
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
@@ -14,26 +15,25 @@ use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_cluster::pki::clock_is_unset;
 use k3s_server_raft::Node;
-use k3s_server_settings::config::{Config, UpgradeWindow};
+use k3s_server_settings::config::Config;
 
 use super::begin::{self, BeginError};
 use super::installed::InstalledSoftware;
+use super::window::{self, UpdateLog};
 use crate::boards::ReportRegistry;
 use crate::boards::record::{self, ClusterRecord, RecordError};
+use crate::k3s_version;
 use crate::rollout::upgrade::{K3sSource, Upgrade};
-use crate::rollout::{Rollout, RolloutCoordinator, sequencing};
+use crate::rollout::window::{LocalWindow, OverdueUpgrades, WINDOW_LENGTH, WindowState};
+use crate::rollout::{AUTO_UPGRADE, Rollout, RolloutCoordinator, RolloutState, RolloutView};
 use k3s_server_base::task_health;
-use k3s_server_base::types::unix_seconds;
 use k3s_server_k3s::install::newest_patch;
-use k3s_server_k3s::release::CHANNELS;
+use k3s_server_k3s::release::{CHANNELS, K3sVersion};
 
-/// The configuration key, which is also the name of the rollouts that it starts.
-const NAME: &str = "auto-upgrade";
-
-/// The length of a maintenance window.
-const LENGTH: Duration = Duration::from_hours(4);
+/// The multiple of the step timeout after which a failed backup or request to K3s' release channel
+/// is repeated within a window.
+const RETRY_FACTOR: u32 = 3;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -45,26 +45,28 @@ struct Claim {
 }
 
 impl ClusterRecord for Claim {
-    const NAME: &'static str = NAME;
+    const NAME: &'static str = AUTO_UPGRADE;
 }
 
-/// Returns whether the clock can be trusted. An unsynchronized clock may still show the time of the
-/// last shutdown, so it is trusted only after waiting for a time server.
-fn is_clock_trusted(wall: SystemTime, is_synchronized: Option<bool>, has_waited: bool) -> bool {
-    !clock_is_unset(wall) && (is_synchronized == Some(true) || has_waited)
-}
-
-/// Returns the start of the open window, unless it has been attempted. Overlapping windows of
-/// different servers count as one. A claim further in the future came from a wrong clock and is
-/// ignored.
-fn due(window: &UpgradeWindow, now: SystemTime, claimed: Option<u64>) -> Option<u64> {
-    let opened = unix_seconds(window.opened(now, LENGTH)?);
-    claimed.is_none_or(|claimed| LENGTH.as_secs() <= claimed.abs_diff(opened)).then_some(opened)
+/// What this server has done since the window last opened or closed.
+#[derive(Default)]
+struct WindowProgress {
+    is_open: bool,
+    /// Whether this server has claimed the window.
+    is_claimed: bool,
+    newest_patch: Option<K3sVersion>,
+    started: Vec<Upgrade>,
+    /// The time of the last request to K3s' release channel.
+    last_query: Option<Instant>,
+    /// The time of the last attempt to make the backup and start a rollout.
+    last_attempt: Option<Instant>,
+    /// The reason why a part of the upgrade has not started.
+    obstacle: Option<String>,
 }
 
 /// The task that starts an upgrade when its window opens.
 pub struct UpgradeScheduler {
-    window: UpgradeWindow,
+    window: LocalWindow,
     channels: String,
     connection: ClientTarget,
     node: Node,
@@ -82,7 +84,7 @@ impl UpgradeScheduler {
     ) -> Option<Self> {
         let mirror = Some(config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
         Some(Self {
-            window: UpgradeWindow::parse(config.text(NAME)).ok()?,
+            window: LocalWindow::of(config, &*node.env().clock)?,
             channels: mirror.unwrap_or(CHANNELS).to_owned(),
             connection: ClientTarget::of(config),
             node: node.clone(),
@@ -93,87 +95,158 @@ impl UpgradeScheduler {
 
     /// Watches for windows, for as long as the node runs.
     pub async fn run(self) {
-        let (clock, timings) = (&self.node.env().clock, Timings::of_process());
-        let settled = clock.now() + timings.clock_settle;
-        // The reason why the open window has not been attempted yet.
-        let mut obstacle = None;
+        let clock = &*self.node.env().clock;
+        let mut progress = WindowProgress::default();
         loop {
-            task_health::rest(&**clock, timings.pause(INTERVAL)).await;
+            task_health::rest(clock, Timings::of_process().pause(INTERVAL)).await;
             // An iteration may take long, because an upgrade starts with a backup.
-            task_health::allow(LENGTH);
-            let now = clock.wall();
-            if !is_clock_trusted(now, clock.is_synchronized(), settled <= clock.now()) {
-                continue;
-            }
-            if self.window.opened(now, LENGTH).is_none()
-                && let Some(why) = obstacle.take()
-            {
-                announce!(EventId::AutoUpgradeSkipped, "skipped the upgrade in this window: {why}");
-            }
-            match self.start_if_due(now).await {
-                Ok(found) => obstacle = found,
+            task_health::allow(WINDOW_LENGTH);
+            match self.iterate(&mut progress).await {
+                // A failed proposal means a lost quorum, which has its own condition.
+                Ok(()) | Err(RecordError::Propose(_)) => {}
                 Err(error) => task_health::failed(error),
             }
         }
     }
 
-    /// Starts the upgrade if one is due. Returns the reason if it is due but cannot start yet.
-    async fn start_if_due(&self, now: SystemTime) -> Result<Option<String>, RecordError> {
-        let claim = record::get::<Claim>(&self.node)?;
-        let claimed = claim.value.map(|claim| claim.opened);
-        let (last, view) = (record::get::<Rollout>(&self.node)?.value, self.rollouts.view());
-        // Cancel a waiting upgrade after its window, or it would resume at whatever hour the
-        // missing node comes back.
-        if let Some(waiting) = last.as_ref().filter(|last| last.name == NAME)
-            && claimed
-                .is_some_and(|opened| opened.saturating_add(LENGTH.as_secs()) <= unix_seconds(now))
-            && let Some(why) = view.unhealthy_reason(None)
-            && self.rollouts.cancel_between_steps(waiting.id).await
-        {
-            announce!(
-                EventId::AutoUpgradeSkipped,
-                "cancelled the upgrade, because the window has closed and {why}"
-            );
+    async fn iterate(&self, progress: &mut WindowProgress) -> Result<(), RecordError> {
+        let clock = &*self.node.env().clock;
+        let view = self.rollouts.view();
+        let state = self.window.state(clock);
+        if view.history.is_none() || state == WindowState::Unknown {
+            return Ok(());
         }
-        let Some(opened) = due(&self.window, now, claimed) else { return Ok(None) };
-        if self.boards.own::<InstalledSoftware>().is_none() {
-            return Ok(Some("the installed K3s version is not known yet".to_owned()));
-        }
-        // A disruption budget that outlasted the drain in an earlier window may have been only
-        // slow.
-        if let Some(stopped) =
-            last.as_ref().filter(|it| it.name == NAME && it.is_stopped_by_budget())
-            && view.unhealthy_reason(None).is_none()
-        {
-            if record::swap(&self.node, claim.revision, Some(&Claim { opened })).await?
-                && self.rollouts.retry_after_budget(stopped.id).await?
-            {
-                announce!(
-                    EventId::AutoUpgradeBegun,
-                    "resuming the upgrade that a disruption budget had stopped"
-                );
+
+        let is_open = state == WindowState::Open;
+        if is_open != progress.is_open {
+            if let Some(why) = &progress.obstacle {
+                announce!(EventId::AutoUpgradeSkipped, "skipped the upgrade in this window: {why}");
             }
-            return Ok(None);
+            *progress = WindowProgress { is_open, ..WindowProgress::default() };
         }
-        let refusal =
-            sequencing::check_can_start(last.as_ref(), &view).err().map(|why| why.to_string());
-        if let Some(why) = refusal.or_else(|| view.unhealthy_reason(None)) {
-            return Ok(Some(why));
+        if is_open {
+            self.start_if_due(progress, &view).await?;
         }
-        if record::swap(&self.node, claim.revision, Some(&Claim { opened })).await?
-            && let Err(why) = self.begin().await
-        {
-            announce!(EventId::AutoUpgradeSkipped, "skipped the upgrade in this window: {why}");
+
+        let log = self.update_log(|log| log.observe(&view, clock.wall())).await?;
+        self.boards.publish(&OverdueUpgrades {
+            boards: log.overdue(&self.window.times, &view, clock.wall()),
+            channel_error: log.lasting_channel_error(&self.window.times, clock.wall()),
+        });
+
+        // The condition should end when the channel works again, and not only in the next window.
+        if log.has_channel_error() && !is_open {
+            self.query_channel(progress).await?;
         }
-        Ok(None)
+        Ok(())
     }
 
-    async fn begin(&self) -> Result<(), BeginError> {
-        let upgrades: Vec<_> = [Upgrade::Updates].into_iter().chain(self.patch().await).collect();
-        let what = upgrades.iter().map(Upgrade::to_string).collect::<Vec<_>>().join(" and ");
+    async fn update_log(
+        &self,
+        change: impl FnOnce(&mut UpdateLog),
+    ) -> Result<UpdateLog, RecordError> {
+        let stored = record::get::<UpdateLog>(&self.node)?;
+        let before = stored.value.unwrap_or_default();
+
+        let mut log = before.clone();
+        change(&mut log);
+        if log != before {
+            record::swap(&self.node, stored.revision, Some(&log)).await?;
+        }
+        Ok(log)
+    }
+
+    fn has_waited_since(&self, attempt: Option<Instant>) -> bool {
+        let delay = Timings::of_process().rollout_step_timeout * RETRY_FACTOR;
+        attempt.is_none_or(|at| self.node.env().clock.now() >= at + delay)
+    }
+
+    /// Starts the parts of this window's upgrade that have not started yet, and can.
+    async fn start_if_due(
+        &self,
+        progress: &mut WindowProgress,
+        view: &RolloutView,
+    ) -> Result<(), RecordError> {
+        let clock = &self.node.env().clock;
+        let claim = record::get::<Claim>(&self.node)?;
+        let unclaimed =
+            window::due(&self.window.times, clock.wall(), claim.value.map(|it| it.opened));
+        if unclaimed.is_none() && !progress.is_claimed {
+            progress.obstacle = None;
+            return Ok(());
+        }
+        if !self.has_waited_since(progress.last_attempt)
+            || self.boards.own::<InstalledSoftware>().is_none()
+        {
+            return Ok(());
+        }
+
+        let last = record::get::<Rollout>(&self.node)?.value;
+        // After a cancellation, nothing starts before the next window.
+        if progress.is_claimed
+            && last.as_ref().is_some_and(|it| matches!(it.state, RolloutState::Cancelled(_)))
+        {
+            return Ok(());
+        }
+        let wanted = self.wanted(progress, view).await?;
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        let upgrades = match window::startable(last.as_ref(), view, wanted) {
+            Ok(upgrades) => upgrades,
+            Err(why) => {
+                progress.obstacle = Some(why);
+                return Ok(());
+            }
+        };
+
+        if let Some(opened) = unclaimed {
+            progress.is_claimed =
+                record::swap(&self.node, claim.revision, Some(&Claim { opened })).await?;
+        }
+        if progress.is_claimed {
+            progress.last_attempt = Some(clock.now());
+            progress.obstacle = self.begin(&upgrades).await.err().map(|why| why.to_string());
+            if progress.obstacle.is_none() {
+                progress.started.extend(upgrades);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the upgrades of this window that have not started.
+    async fn wanted(
+        &self,
+        progress: &mut WindowProgress,
+        view: &RolloutView,
+    ) -> Result<Vec<Upgrade>, RecordError> {
+        if progress.newest_patch.is_none() {
+            progress.newest_patch = self.query_channel(progress).await?;
+        }
+
+        let mut wanted = vec![Upgrade::Updates];
+        if let Some(newest) = progress.newest_patch {
+            let boards = self.boards.all();
+            let server_lags =
+                boards.iter().filter_map(k3s_version::installed).any(|it| it < newest);
+            let mut workers = view.boards.iter().filter(|board| board.is_worker);
+            if server_lags || workers.any(|worker| view.worker_version(&worker.name) < Some(newest))
+            {
+                wanted.push(Upgrade::K3s(newest, K3sSource::Patch));
+            }
+        }
+
+        wanted.retain(|upgrade| !progress.started.contains(upgrade));
+        Ok(wanted)
+    }
+
+    async fn begin(&self, upgrades: &[Upgrade]) -> Result<(), BeginError> {
         let boards = self.boards.all();
-        let (plan, backup) = begin::prepare(&self.connection, &boards, NAME, upgrades).await?;
+        let (plan, backup) =
+            begin::prepare(&self.connection, &boards, AUTO_UPGRADE, upgrades.to_vec()).await?;
         self.rollouts.begin(plan).await?;
+
+        let what = upgrades.iter().map(Upgrade::to_string).collect::<Vec<_>>().join(" and ");
         announce!(
             EventId::AutoUpgradeBegun,
             "installing {what}; the backup {backup} was taken first"
@@ -181,69 +254,32 @@ impl UpgradeScheduler {
         Ok(())
     }
 
-    /// Returns the upgrade to the newest patch release of this server's K3s, unless every node is
-    /// known to have it.
-    async fn patch(&self) -> Option<Upgrade> {
-        let (own, channels) = (self.boards.own::<InstalledSoftware>()?.k3s?, self.channels.clone());
-        let call = tokio::task::spawn_blocking(move || newest_patch(&channels, own)).await.ok()?;
-        let newest = call
-            .inspect_err(|why| {
-                announce!(EventId::AutoUpgradeSkipped, "K3s is not being upgraded: {why}")
-            })
-            .ok()?;
-        let boards = self.boards.all();
-        let mut versions =
-            boards.iter().filter_map(|board| board.section::<InstalledSoftware>()?.k3s);
-        let has_workers = self.rollouts.view().boards.iter().any(|board| board.is_worker);
-        // Workers do not report their K3s version.
-        let may_lack = has_workers || versions.any(|version| version < newest);
-        may_lack.then_some(Upgrade::K3s(newest, K3sSource::Patch))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::UNIX_EPOCH;
-
-    use super::*;
-
-    const HOUR: u64 = 3_600;
-    const WEEK: u64 = 7 * 24 * HOUR;
-
-    /// 03:00 UTC on a Sunday in 2065.
-    const OPENS: u64 = 5_000 * WEEK + (3 * 24 + 3) * HOUR;
-
-    fn at(seconds: u64) -> SystemTime {
-        UNIX_EPOCH + Duration::from_secs(seconds)
-    }
-
-    #[test]
-    fn window_is_attempted_once_regardless_of_the_outcome() {
-        let window = UpgradeWindow::parse("Sun 03:00 UTC").unwrap();
-        for (now, claimed, expected) in [
-            (OPENS - 1, None, None),
-            (OPENS, None, Some(OPENS)),
-            (OPENS + 60, Some(OPENS), None),
-            (OPENS + 60, Some(OPENS - HOUR), None),
-            (OPENS + 2 * HOUR, Some(OPENS + HOUR), None),
-            (OPENS + 3 * HOUR, Some(OPENS - WEEK), Some(OPENS)),
-            (OPENS + 4 * HOUR, Some(OPENS - WEEK), None),
-            (OPENS, Some(OPENS + 52 * WEEK), Some(OPENS)),
-        ] {
-            assert_eq!(due(&window, at(now), claimed), expected, "{now} {claimed:?}");
+    /// Returns the newest patch release of this server's K3s, unless the request fails or the last
+    /// one is too recent.
+    async fn query_channel(
+        &self,
+        progress: &mut WindowProgress,
+    ) -> Result<Option<K3sVersion>, RecordError> {
+        let clock = &self.node.env().clock;
+        let Some(own) = self.boards.own::<InstalledSoftware>().and_then(|it| it.k3s) else {
+            return Ok(None);
+        };
+        if !self.has_waited_since(progress.last_query) {
+            return Ok(None);
         }
-    }
+        progress.last_query = Some(clock.now());
 
-    #[test]
-    fn unset_clock_is_never_trusted_and_an_unsynchronized_one_only_after_a_wait() {
-        for (wall, is_synchronized, has_waited, expected) in [
-            (OPENS % WEEK, Some(true), true, false),
-            (OPENS, Some(true), false, true),
-            (OPENS, Some(false), false, false),
-            (OPENS, None, false, false),
-            (OPENS, Some(false), true, true),
-        ] {
-            assert_eq!(is_clock_trusted(at(wall), is_synchronized, has_waited), expected);
+        let channels = self.channels.clone();
+        let request = tokio::task::spawn_blocking(move || newest_patch(&channels, own));
+        let Ok(response) = request.await else { return Ok(None) };
+
+        let error = response.as_ref().err().map(ToString::to_string);
+        if let Some(why) = &error
+            && progress.is_open
+        {
+            announce!(EventId::AutoUpgradeSkipped, "K3s is not being upgraded: {why}");
         }
+        self.update_log(|log| log.note_channel(error, clock.wall())).await?;
+        Ok(response.ok())
     }
 }

@@ -5,7 +5,7 @@ use k3s_server::timings::SMALL;
 use serde_json::Value;
 
 use super::journal::wait_for;
-use crate::support::events::{EventId, assert_mentions, contains_all};
+use crate::support::events::{EventId, assert_mentions};
 use crate::support::fixes::expect_fix;
 use crate::system::fake::{self, Start};
 use crate::system::host::{Host, UNIT, until};
@@ -141,14 +141,17 @@ fn restart_rollout_stops_at_a_k3s_that_never_gets_ready() {
     let errors = format!("journalctl --sync; journalctl -b -o cat -p err -u {TURN}");
     assert_mentions(&second.shell(&errors), &[K3S]);
     assert_eq!(restart_of(worker, AGENT), times[4..]);
-    let (code, output) = follow(second, &["reboot"]);
-    assert!(code == 1 && output.contains("k3s-server rollout status"), "{output}");
+
+    // The failure blocks no other rollout, and can be resumed after it.
+    succeeds(second, &["restart", "pi-3"]);
+    assert_eq!(status(second)["rollout"]["deferred"][0], "restart");
+    let [_, worker_ready] = restart_of(worker, AGENT);
 
     fake::set_start(second, Start::Normal);
     set_step_timeout(second, TURN, 600);
     succeeds(first, &["rollout", "resume", "--no-wait"]);
     succeeds(second, &["rollout", "status", "--watch"]);
-    assert!(times[5] < restart_of(worker, AGENT)[0]);
+    assert!(worker_ready < restart_of(worker, AGENT)[0]);
 
     // The rollout stops only for a Node that was ready before its step.
     worker.write("/var/lib/rancher/k3s/agent/kubelet.kubeconfig", "True");
@@ -160,25 +163,6 @@ fn restart_rollout_stops_at_a_k3s_that_never_gets_ready() {
     assert_stopped(first, &["pi-3", "Node"]);
     set_step_timeout(worker, TURN, 600);
     succeeds(first, &["rollout", "resume"]);
-}
-
-#[test]
-fn unreachable_worker_blocks_a_rollout_until_it_is_forgotten() {
-    let mut lab = cluster(1, 1);
-    let [server, worker] = &mut lab.hosts[..] else { unreachable!("two hosts") };
-    let is_reported = || {
-        let conditions = server.status().json["cluster"]["conditions"].to_string();
-        contains_all(&conditions, &["\"worker-away\"", "k3s-server rollout forget pi-2"])
-    };
-
-    worker.power_cut();
-
-    until("the condition", is_reported);
-    succeeds(server, &["restart", "--no-wait"]);
-    assert_eq!(progress(server), "restart running 0/2");
-    succeeds(server, &["rollout", "forget", "pi-2"]);
-    succeeds(server, &["rollout", "status", "--watch"]);
-    until("its end", || !is_reported());
 }
 
 #[test]
@@ -204,11 +188,11 @@ fn board_that_stays_off_stops_the_rollout_and_is_uncordoned() {
     assert_stopped(other, &["pi-2"]);
     wait_for(other, EventId::RolloutStopped, &["pi-2"]);
 
-    // The next rollout waits for the board, and does not repeat the cancelled reboot.
+    // The next reboot waits for the quorum, and does not repeat the cancelled reboot.
     succeeds(queried_host, &["rollout", "cancel"]);
-    succeeds(queried_host, &["restart", "pi-3", "--no-wait"]);
+    succeeds(queried_host, &["reboot", "pi-3", "--no-wait"]);
     let before = restart_of(other, K3S);
-    assert_eq!(progress(queried_host), "restart running 0/1");
+    assert_eq!(progress(queried_host), "reboot running 0/1");
     assert_mentions(&succeeds(queried_host, &["rollout", "status"]), &["pi-2"]);
     assert!(status(queried_host)["rollout"]["turn"].is_null());
     succeeds(queried_host, &["rollout", "pause"]);
@@ -272,25 +256,4 @@ fn rollouts_on_a_single_server_survive_power_cuts_and_reboots() {
     succeeds(host, &["rollout", "status", "--watch"]);
     assert_eq!(progress(host), "reboot done 1/1");
     assert!(is_cordoned(host, "pi-1"));
-}
-
-#[test]
-fn auto_upgrade_that_a_budget_has_stopped_resumes_in_the_next_window() {
-    let lab = cluster(1, 0);
-    let host = &lab.hosts[0];
-    succeeds(host, &["restart"]);
-    let mut record: Value = serde_json::from_str(&host.value("/k3s-server/rollout")).unwrap();
-    // The text that released versions also store.
-    let why = "the job \"pi-1 is draining pi-1\" failed: the disruption budget db does not allow";
-    record["state"] = serde_json::json!({ "stopped": why });
-    (record["name"], record["done"]) = ("auto-upgrade".into(), 0.into());
-    host.put("/k3s-server/rollout", &record.to_string());
-    assert_eq!(progress(host), "auto-upgrade stopped 0/1");
-
-    host.shell(&format!(
-        "date -ud '1 hour ago' '+auto-upgrade: %a %R UTC' >>{CONFIG}
-         echo K3S_SERVER_TEST_CLOCK_SETTLE=0 >/etc/default/k3s-server; systemctl restart {UNIT}"
-    ));
-
-    until("the rollout has finished", || progress(host) == "auto-upgrade done 1/1");
 }

@@ -103,15 +103,20 @@ impl Model {
     /// Returns the reason why this board must not go down now, if there is one.
     fn reason_to_wait(&self, at: usize) -> Option<String> {
         let is_known = |since: Instant| NOTICED_WITHIN < since.elapsed();
-        let others = self.boards.iter().enumerate().filter(|(other, _)| *other != at);
-        for (_, other) in others {
-            if other.job.as_ref().is_some_and(|(order, _)| !order.task.runs_on_any_server()) {
-                return Some(format!("{} is running its step", other.name));
-            }
-            if other.down.is_some_and(|(since, _)| is_known(since)) {
-                return Some(format!("{} is down", other.name));
-            }
+        let is_unavailable = |board: &Board| {
+            board.job.as_ref().is_some_and(|(order, _)| !order.task.runs_on_any_server())
+                || board.down.is_some_and(|(since, _)| is_known(since))
+        };
+        let others = self.boards.iter().filter(|board| board.name != self.boards[at].name);
+        let unavailable: Vec<_> =
+            others.filter(|it| is_unavailable(it)).map(|it| &it.name).collect();
+
+        // Five servers keep their quorum without this one and one more.
+        let spare = self.boards.len().saturating_sub(3) / 2;
+        if unavailable.len() > spare {
+            return Some(format!("{unavailable:?} are down or run a step"));
         }
+
         let leads = self.boards[at]
             .machine
             .live()
@@ -119,7 +124,10 @@ impl Model {
         if leads && self.is_calm && 1 < self.boards.len() {
             return Some("it is the leader".to_owned());
         }
-        self.cut_since.is_some_and(is_known).then(|| "a link is cut".to_owned())
+        if spare == 0 && self.cut_since.is_some_and(is_known) {
+            return Some("a link is cut".to_owned());
+        }
+        None
     }
 
     fn begin(&mut self, at: usize, order: &JobOrder) {
@@ -359,7 +367,7 @@ impl Scenario {
                 let action = if id.is_multiple_of(2) {
                     RolloutAction::Reboot
                 } else {
-                    RolloutAction::RestartK3s
+                    RolloutAction::ApplyFlags
                 };
                 let (view, plan) = (
                     RolloutView::of(&live.boards.all()),

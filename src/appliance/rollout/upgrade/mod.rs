@@ -9,6 +9,7 @@
 mod signed;
 
 use std::fmt;
+use std::os::unix::fs::MetadataExt as _;
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +25,12 @@ pub(super) fn kept_back() -> Vec<String> {
     let text = std::fs::read_to_string(KEPT_BACK).unwrap_or_default();
     // Limit the list, because every report carries it.
     text.split_whitespace().take(20).map(str::to_owned).collect()
+}
+
+/// Returns the time at which apt's updates were last installed, in Unix seconds. Only a successful
+/// run writes the file.
+pub(super) fn last_updated() -> Option<i64> {
+    Some(std::fs::metadata(KEPT_BACK).ok()?.mtime())
 }
 
 /// The software that every node should install. The format must stay compatible, because the next
@@ -58,6 +65,38 @@ impl Upgrade {
         !matches!(self, Self::K3s(..))
     }
 
+    /// Returns whether a board that gets this upgrade no longer needs the `earlier` one.
+    pub(super) fn includes(&self, earlier: &Self) -> bool {
+        match (self, earlier) {
+            (Self::Updates, Self::Updates) => true,
+            (Self::Packages(files), Self::Packages(earlier_files)) => {
+                let names: Vec<String> = files.iter().map(package_name).collect();
+                earlier_files.iter().all(|file| names.contains(&package_name(file)))
+            }
+            // A minor version cannot be skipped, and a patch does not lead to one.
+            (Self::K3s(version, _), Self::K3s(earlier_version, _)) => {
+                version.has_minor_of(*earlier_version)
+                    && (!self.is_scheduled() || earlier.is_scheduled())
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns whether `auto-upgrade` installs upgrades of this kind.
+    pub const fn is_scheduled(&self) -> bool {
+        matches!(self, Self::Updates | Self::K3s(_, K3sSource::Patch))
+    }
+
+    /// Returns the command that starts this upgrade.
+    pub fn command(&self) -> String {
+        match self {
+            Self::Updates => "k3s-server upgrade".to_owned(),
+            Self::Packages(_) => "k3s-server upgrade --deb FILE".to_owned(),
+            Self::K3s(_, K3sSource::File(_)) => "k3s-server upgrade --k3s FILE".to_owned(),
+            Self::K3s(version, _) => format!("k3s-server upgrade --k3s {version}"),
+        }
+    }
+
     /// Returns the uploaded files that a node needs for this upgrade.
     pub fn files(&self) -> &[SignedStatement] {
         match self {
@@ -66,6 +105,11 @@ impl Upgrade {
             Self::Updates | Self::K3s(_, K3sSource::Release | K3sSource::Patch) => &[],
         }
     }
+}
+
+/// Returns the name in a package's label, which is `NAME VERSION`.
+fn package_name(file: &SignedStatement) -> String {
+    file.to_string().split(' ').next().unwrap_or_default().to_owned()
 }
 
 impl fmt::Display for Upgrade {

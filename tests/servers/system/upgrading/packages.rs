@@ -9,7 +9,9 @@ use crate::support::events::{EventId, Marker};
 use crate::support::fixes::quoted;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::journal::logged;
-use crate::system::rollouts::{cluster, follow, status, succeeds, wait_until_healthy};
+use crate::system::rollouts::{
+    cluster, follow, progress, set_step_timeout, status, succeeds, wait_until_healthy,
+};
 use crate::system::scenario::CONFIG;
 
 /// Returns the version and state of the package `app`.
@@ -152,11 +154,10 @@ fn file_reaches_only_boards_where_root_has_trusted_the_key() {
 }
 
 #[test]
-fn auto_upgrade_runs_once_per_window() {
+fn auto_upgrade_begins_once_per_window_and_outlasts_an_outage() {
     let lab = cluster(1, 0);
     let (host, repository) = (&lab.hosts[0], Repository::of(&lab.hosts));
     install_first(&lab.hosts);
-    repository.publish("app", 2, &[]);
     let names = ["unused", "linux-image-1.1.0-1", "linux-image-1.2.0-1", "linux-image-1.3.0-1"];
     for (version, name) in (1..).zip(names) {
         host.write("/root/unused.deb", package(name, version, &[]));
@@ -168,10 +169,14 @@ fn auto_upgrade_runs_once_per_window() {
     let keys = format!("auto-upgrade: {} UTC\nk3s-mirror: {mirror}\n", opened.trim());
     host.write(CONFIG, host.shell(&format!("cat {CONFIG}")) + &keys);
     host.write("/etc/default/k3s-server", "K3S_SERVER_TEST_CLOCK_SETTLE=0\n");
+    set_step_timeout(host, UNIT, 30);
 
     host.run(&["systemctl", "restart", UNIT]);
 
-    until("the upgrade begins", || status(host)["rollout"]["name"] == "auto-upgrade");
+    // The repository has no package list yet.
+    until("the upgrade stops", || status(host)["rollout"]["will_retry"] == true);
+    repository.publish("app", 2, &[]);
+    until("the upgrade is retried", || status(host)["rollout"]["will_retry"] == false);
     succeeds(host, &["rollout", "status", "--watch"]);
     assert_eq!((installed(host).as_str(), version(host).as_str()), ("2 installed", PATCH));
     host.shell("cd /opt; ls unused linux-image-1.3.0-1; test ! -e linux-image-1.1.0-1");
@@ -181,4 +186,42 @@ fn auto_upgrade_runs_once_per_window() {
     wait_until_healthy(host, 1);
     succeeds(host, &["restart"]);
     assert_eq!(logged(host, EventId::AutoUpgradeBegun).len(), 1);
+}
+
+#[test]
+fn worker_that_is_off_or_hangs_holds_up_no_server() {
+    let lab = cluster(1, 1);
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+    let repository = Repository::of(&lab.hosts);
+    install_first(&lab.hosts);
+    repository.publish(
+        "app",
+        2,
+        &[("postinst", "[ ! -e /hangs ] || { touch /run/asks; sleep 900; }")],
+    );
+    let fix_of = |id: &str| until(id, || Some(server.status().condition(id)?.remedy.clone()));
+
+    worker.shell(&format!("touch /hangs; systemctl stop {UNIT}"));
+    let forget = fix_of("worker-away");
+    assert_eq!(quoted(&forget, "k3s-server rollout"), "k3s-server rollout forget pi-2");
+    assert!(succeeds(server, &["upgrade"]).contains("pi-2"));
+    assert!(progress(server).ends_with("done 1/1"));
+    assert_eq!([server, worker].map(installed), ["2 installed", "1 installed"]);
+    assert_eq!(follow(server, &["restart", "pi-2"]).0, 1);
+
+    // The worker catches up by itself, and its installation hangs.
+    worker.run(&["systemctl", "start", UNIT]);
+    assert_eq!(wait_for_blocked_host(&lab.hosts), 1);
+    succeeds(server, &["rollout", "cancel"]);
+    succeeds(server, &["restart", "pi-1"]);
+
+    worker.shell(quoted(&fix_of("job-stuck"), "k3s-server rollout"));
+    worker.run(&["rm", "/hangs"]);
+    server.shell(quoted(&fix_of("upgrade-barred"), "k3s-server upgrade"));
+
+    assert_eq!(installed(worker), "2 installed");
+    until("the conditions end", || {
+        let status = server.status();
+        !["job-stuck", "upgrade-barred", "upgrade-missed"].iter().any(|id| status.has(id))
+    });
 }

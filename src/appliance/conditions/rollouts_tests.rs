@@ -1,0 +1,83 @@
+//! Tests that what a rollout leaves undone is a condition, and that its fix ends it.
+
+use super::*;
+use crate::conditions::examples::board;
+use crate::rollout::sequencing::OperatorRequest::{Cancel, Resume};
+use crate::rollout::test_cluster::{Fault, TestCluster, UPDATES};
+use crate::rollout::{AUTO_UPGRADE, RolloutAction, WindowState};
+
+fn warnings(cluster: &TestCluster) -> Vec<Kind> {
+    let mut found = evaluate(&cluster.view);
+    found.retain(|it| it.severity == Severity::Warning && it.grace_period.is_zero());
+    found.iter().map(|finding| finding.kind).collect()
+}
+
+#[test]
+fn cancelled_upgrade_is_a_warning_until_its_command_has_run() {
+    let mut cluster = TestCluster::of("aw");
+    cluster.begin("upgrade", UPDATES).unwrap();
+    cluster.run_past("a");
+    cluster.request(Cancel);
+
+    assert_eq!(cluster.run_minutes(60), "");
+    assert_eq!(warnings(&cluster), [Kind::UpgradeMissed]);
+    assert!(evaluate(&cluster.view)[0].remedy.contains("`k3s-server upgrade`"));
+
+    cluster.roll_out("upgrade", UPDATES);
+    assert_eq!(evaluate(&cluster.view), []);
+}
+
+#[test]
+fn failure_stays_a_warning_during_other_rollouts_and_after_a_cancellation() {
+    for (request, expected) in [(Resume, vec![]), (Cancel, vec![Kind::UpgradeBarred])] {
+        let mut cluster = TestCluster::of("aw");
+        cluster.faults.insert("a", Fault::Fails);
+        cluster.roll_out("upgrade", UPDATES);
+        cluster.roll_out("restart", RolloutAction::RestartK3s);
+        assert_eq!(warnings(&cluster), [Kind::RolloutStopped]);
+
+        cluster.faults.clear();
+        cluster.request(request);
+        cluster.run_minutes(5);
+        assert_eq!(warnings(&cluster), expected);
+    }
+}
+
+#[test]
+fn condition_of_an_obstacle_is_not_interrupted_by_the_next_window() {
+    let mut cluster = TestCluster::of("aw");
+    cluster.set_window(WindowState::Open);
+    cluster.faults.insert("w", Fault::NoInternet);
+    cluster.roll_out(AUTO_UPGRADE, UPDATES);
+
+    cluster.begin(AUTO_UPGRADE, UPDATES).unwrap();
+    for board in ["a", "w"] {
+        cluster.run_past(board);
+        assert_eq!(warnings(&cluster), [Kind::RolloutStopped]);
+    }
+
+    cluster.faults.clear();
+    cluster.run_minutes(15);
+    assert_eq!(evaluate(&cluster.view), []);
+}
+
+#[test]
+fn hung_job_of_a_cancelled_rollout_is_a_warning() {
+    let mut cluster = TestCluster::of("a");
+    cluster.faults.insert("a", Fault::Hangs);
+    cluster.roll_out("upgrade", UPDATES);
+    cluster.request(Cancel);
+
+    cluster.state("a").is_job_hung = true;
+    assert_eq!(warnings(&cluster), [Kind::JobStuck]);
+}
+
+#[test]
+fn overdue_updates_are_reported_from_the_freshest_report() {
+    let late = OverdueUpgrades { boards: vec!["pi-4".to_owned()], channel_error: None };
+    let mut silent = board(2).with(&late);
+    silent.silent_for = Duration::from_hours(1);
+
+    assert!(overdue(&[board(1), silent.clone()]).unwrap().sentence.contains("pi-4"));
+    assert_eq!(overdue(&[silent, board(1).with(&OverdueUpgrades::default())]), None);
+}
