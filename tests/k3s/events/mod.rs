@@ -110,6 +110,11 @@ pub const EVENTS: &[Event] = &[
     ours("drain", "`reboot` of a server and the worker", drains::drain),
     with_addons("local-path", "`reboot` of a node with a `local-path` volume", drains::local_path),
     ours("cordoned", "`reboot` of a node that was cordoned by hand", drains::cordoned_by_operator),
+    ours(
+        "absent-worker",
+        "`upgrade` with a worker that is off, and then deleted",
+        rollouts::absent_worker,
+    ),
     ours("certificates", "K3s' certificates are renewed", rollouts::certificates),
     ours(
         "authorities",

@@ -5,7 +5,8 @@ use std::fs;
 use serde_json::{Value as Json, json};
 
 use super::notes::Notes;
-use crate::home::{self, WORKER, eventually, unit, until};
+use super::volumes::ALL_KINDS;
+use crate::home::{self, BOARDS, WORKER, eventually, unit, until};
 use crate::scene::Scene;
 
 fn trust_first_server(scene: &Scene<'_>) {
@@ -58,6 +59,55 @@ pub fn upgrade(scene: &mut Scene<'_>) {
     scene.note_duration();
     for node in scene.api.list("/api/v1/nodes") {
         assert_eq!(node["status"]["nodeInfo"]["kubeletVersion"], version.trim());
+    }
+}
+
+/// Updates and restarts the servers while the worker is off, and again after its Node was deleted.
+pub fn absent_worker(scene: &mut Scene<'_>) {
+    const NO_SOURCES: &str = "/etc/apt/apt.conf.d/90no-sources";
+    let name = BOARDS[WORKER];
+    let status = |scene: &Scene<'_>| {
+        let (_, output) = scene.command(&["rollout", "status", "-o", "json"]);
+        serde_json::from_str::<Json>(&output).unwrap_or_default()
+    };
+    let board_count = |scene: &Scene<'_>| status(scene)["boards"].as_array().map(Vec::len);
+
+    // The lab reaches no repository, so apt runs without one.
+    for host in &scene.lab.hosts {
+        host.write(
+            NO_SOURCES,
+            "Dir::Etc::SourceList /dev/null;\nDir::Etc::SourceParts /dev/null;\n",
+        );
+        host.shell("rm -f /run/reboot-required*");
+    }
+    let no_reboot = "APT::Update::Pre-Invoke { \"rm -f /run/reboot-required*\"; };";
+    scene.host(WORKER).shell(&format!("echo '{no_reboot}' >>{NO_SOURCES}"));
+    scene.may_delete(&ALL_KINDS, WORKER);
+
+    scene.cut_power(WORKER);
+    assert!(scene.run(&["upgrade"]).contains(name));
+    assert_eq!(status(scene)["rollout"]["skipped"], json!([name]));
+    scene.run(&["restart", BOARDS[0]]);
+    until("the missed update is reported", || {
+        scene.conditions().iter().any(|one| one["id"] == "upgrade-missed")
+    });
+
+    scene.power_on(WORKER);
+    until("the worker has caught up", || {
+        let rollout = &status(scene)["rollout"];
+        rollout["name"] == "catch-up" && rollout["state"] == "done"
+    });
+
+    scene.cut_power(WORKER);
+    scene.host(0).run(&["kubectl", "delete", "node", name]);
+    scene.run(&["restart"]);
+    until("the worker is forgotten", || board_count(scene) == Some(BOARDS.len() - 1));
+    scene.run(&["upgrade"]);
+
+    scene.power_on(WORKER);
+    until("the worker has registered again", || board_count(scene) == Some(BOARDS.len()));
+    for host in &scene.lab.hosts {
+        host.run(&["rm", NO_SOURCES]);
     }
 }
 
