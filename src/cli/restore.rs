@@ -15,6 +15,7 @@ use clap::{Args, ValueEnum};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client;
+use k3s_server_cluster::token::{self, Password};
 use k3s_server_data::restore::{
     Restore, RestoreError, RestorePreview, RestoreRequest, RestoreScope, unit,
 };
@@ -113,19 +114,34 @@ fn is_service_directory(config: &Config, environment: &CommandEnvironment) -> bo
     installed.is_ok_and(|loaded| loaded.config.db_dir == config.db_dir) && unit::is_installed()
 }
 
+/// Returns the token that a flag overrides. A new card needs two tokens for a backup from before a
+/// rotation: one opens the backup, and the other servers accept only the other.
+fn token_in_file(call: &CommandContext<'_>) -> Option<Password> {
+    let mut sources = call.request();
+    sources.command_line.retain(|flag| !["token", "token-file"].contains(&flag.key.name));
+    if sources.command_line.len() == call.given.len() {
+        return None;
+    }
+
+    let loaded = config::load_to_run(&sources).ok()?;
+    token::peek(&host::env(), loaded.config.token.as_ref()?)
+}
+
 pub(super) fn run(
     arguments: &RestoreArgs,
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
     let config = &call.config()?;
     let environment = call.world;
+    let token_in_file = token_in_file(call);
     let out = &mut *call.out;
 
     if let Some(step) = arguments.step {
-        let result = as_owner(config, arguments, step, out).unwrap_or_else(|failure| {
-            let CommandFailure { exit, text, fix } = failure;
-            ChildMessage::Failed { is_configuration: exit == Exit::Configuration, text, fix }
-        });
+        let result =
+            as_owner(config, token_in_file, arguments, step, out).unwrap_or_else(|failure| {
+                let CommandFailure { exit, text, fix } = failure;
+                ChildMessage::Failed { is_configuration: exit == Exit::Configuration, text, fix }
+            });
         send(&result, out);
         return Ok(());
     }
@@ -249,6 +265,7 @@ fn send(message: &ChildMessage, out: &mut dyn Write) {
 
 fn as_owner(
     config: &Config,
+    token_in_file: Option<Password>,
     RestoreArgs { backup, trial, replace_data, confirmed, allow_older, .. }: &RestoreArgs,
     step: Step,
     out: &mut dyn Write,
@@ -261,6 +278,7 @@ fn as_owner(
     };
     let mut request = client::block_on(RestoreRequest::open(config, env, backup))??;
     request.confirmed.clone_from(confirmed);
+    request.token_in_file = token_in_file;
     request.allows_older = *allow_older;
     become_owner(&config.db_dir).map_err(failed)?;
     let restore = Restore { config, env, request: &request, scope };

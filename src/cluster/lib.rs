@@ -2,6 +2,7 @@
 //!
 //! Each group of modules below builds on the earlier ones; see docs/internals/architecture.md.
 
+pub mod access;
 pub mod identity;
 pub mod known_resets;
 pub mod pki;

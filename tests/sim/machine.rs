@@ -43,6 +43,8 @@ use k3s_server::start_check::{
     StartupCheckParts, StartupDecision,
 };
 use k3s_server::testkit::{FaultDisk, Random, SeededEntropy};
+use k3s_server::token::rotation::Current;
+use k3s_server::token::{Password, Token};
 use k3s_server::types::{ByteCount, ClusterId, NodeId, Revision, Term, Vote};
 use k3s_server::wal::{self, LogRecord, Urgency, Wal};
 use prost::Message as _;
@@ -149,6 +151,10 @@ impl NodeHandle {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn password() -> Password {
+    Token::parse("the-simulated-token").unwrap().password
 }
 
 impl Machine {
@@ -639,7 +645,11 @@ impl Machine {
     pub(crate) async fn answer(&self, request: HelloRequest) -> Option<HelloReply> {
         const COMMAND: NodeId = NodeId::new(u64::MAX);
         let self_ = Some(raft::wire_member(&Member { id: COMMAND, ..Member::default() }));
-        let request = HelloRequest { cluster: CLUSTER.get(), probe: true, self_, ..request };
+        let credentials =
+            start_check::CommandCredentials { card: None, passwords: vec![password()] };
+        let proof =
+            request.order.as_ref().map(|order| credentials.proof(COMMAND, NodeId::new(order.node)));
+        let request = HelloRequest { cluster: CLUSTER.get(), probe: true, self_, proof, ..request };
         let responder = {
             let state = lock(&self.state);
             state.process.as_ref().and(state.responder.upgrade())?
@@ -690,6 +700,7 @@ impl PeerParts {
         let transport: Arc<dyn Transport> =
             Arc::new(RecordingTransport::new(wire, Arc::clone(&peer_records)));
         let responder = CheckResponder::new(start_check::responder::ResponderParts {
+            password: Current::new(password()),
             cluster: identity.cluster,
             node: identity.node,
             incarnation,

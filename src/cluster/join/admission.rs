@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
+use crate::access::{Request, Requester};
 use crate::start_check::lost_quorum::lost_quorum_message;
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::admit_reply::Result as AdmitResult;
@@ -162,10 +163,10 @@ async fn admit(node: &Node, from: NodeId, request: AdmitRequest) -> Result<Admit
     let deadline = node.env().clock.now() + ADMISSION_TIMEOUT;
     let _fresh = node.read_barrier(deadline).await.map_err(not_ready)?;
     let view = node.store().read().map_err(not_ready)?;
-    let known = apply::node(&view, from).map_err(not_ready)?;
-    if let Some(known) = known
-        && known.retired
-    {
+    let known = apply::node(&view, from).map_err(not_ready)?.unwrap_or_default();
+    let requester =
+        if known.retired { Requester::RemovedMember } else { Requester::CertificateHolder };
+    if !Request::Admission.is_allowed_for(requester) {
         return Ok(reply(AdmitResult::Retired, known.retired_reason));
     }
 

@@ -23,8 +23,8 @@ use super::attempts::{Attempts, LogLimiter, RateLimited, SessionId};
 use super::pake::{self, Confirmed, ExchangeContext, MESSAGE_BYTES, PakeError, Session};
 use crate::pki::{Caller, ChannelBinding, NO_CLUSTER};
 use crate::start_check::discovery_request::{DiscoveryRequest, PreviousMember};
-use crate::token::AuthorityHash;
 use crate::token::rotation::Current;
+use crate::token::{AuthorityHash, Password};
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
@@ -120,8 +120,15 @@ pub struct JoinService {
     state: Mutex<State>,
 }
 
+/// A key exchange that waits for the caller's confirmation.
+struct Exchange {
+    session: Session,
+    /// The cluster's password when the exchange began.
+    password: Password,
+}
+
 struct State {
-    attempts: Attempts<Session>,
+    attempts: Attempts<Exchange>,
     log_limiter: LogLimiter,
 }
 
@@ -192,16 +199,17 @@ impl JoinService {
         })?;
         let entropy = &*self.env.entropy;
         let context = self.context(&caller.binding);
-        let (session, message) = pake::respond(
-            entropy,
-            &self.cluster_info.password.password(),
-            &context,
-            &request.exchange,
-        )
-        .map_err(|error| self.log_rejection(caller, malformed(&error)))?;
+        let password = self.cluster_info.password.password();
+        let (session, message) = pake::respond(entropy, &password, &context, &request.exchange)
+            .map_err(|error| self.log_rejection(caller, malformed(&error)))?;
         let mut id: SessionId = [0; 16];
         entropy.fill(&mut id);
-        self.state().attempts.open(self.env.clock.now(), admitted, id, session);
+        self.state().attempts.open(
+            self.env.clock.now(),
+            admitted,
+            id,
+            Exchange { session, password },
+        );
         Ok(BeginReply { session: Bytes::copy_from_slice(&id), exchange: message })
     }
 
@@ -245,9 +253,14 @@ impl JoinService {
         session: &[u8],
         confirmation: &[u8],
     ) -> Result<(Confirmed, Bytes), JoinRefused> {
-        let session = self.state().attempts.take(self.env.clock.now(), caller.address, session);
-        let session =
-            session.ok_or_else(|| self.log_rejection(caller, JoinRefused::UnknownSession))?;
+        let exchange = self.state().attempts.take(self.env.clock.now(), caller.address, session);
+        // A rotation ends the exchanges that began with the previous token.
+        let current = self.cluster_info.password.password();
+        let Some(Exchange { session, .. }) = exchange.filter(|it| it.password.equals(&current))
+        else {
+            return Err(self.log_rejection(caller, JoinRefused::UnknownSession));
+        };
+
         let confirmed = session
             .confirm(confirmation)
             .map_err(|_| self.log_rejection_of(what, caller, JoinRefused::WrongPassword))?;

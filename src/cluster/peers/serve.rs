@@ -25,6 +25,7 @@ use super::raw_stream;
 use super::service::{PeerStatuses, Service};
 use super::tracked::Tracked;
 use super::transport::Peers;
+use crate::access;
 use crate::listen::IncomingConnections;
 use crate::pki::Caller;
 use k3s_server_base::env::BoxFuture;
@@ -108,30 +109,35 @@ pub fn serve_join(
         .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
         .initial_stream_window_size(JOIN_WINDOW_BYTES)
         .initial_connection_window_size(JOIN_WINDOW_BYTES)
-        .serve_with_incoming_shutdown(SizeLimit(routes.prepare()), incoming, shutdown)
+        .serve_with_incoming_shutdown(JoinGate(routes.prepare()), incoming, shutdown)
         .boxed()
 }
 
-/// A middleware that rejects oversized join requests before they are buffered.
+/// A middleware that rejects RPCs without an access rule, and oversized requests before they are
+/// buffered.
 #[derive(Clone)]
-struct SizeLimit<S>(S);
+struct JoinGate<S>(S);
 
-impl<S> TowerService<Request<Body>> for SizeLimit<S>
+impl<S> TowerService<Request<Body>> for JoinGate<S>
 where
     S: TowerService<Request<Body>, Response = Response<Body>>,
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = S::Future;
+    type Future = future::Either<future::Ready<Result<Response<Body>, S::Error>>, S::Future>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.0.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request<Body>) -> S::Future {
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        if access::Request::of_join_path(request.uri().path()).is_empty() {
+            return future::ok(tonic::Status::unimplemented("").into_http()).left_future();
+        }
+
         // gRPC prefixes each message with a header of five bytes.
         let left = JOIN_BYTES_MAX + 5;
-        self.0.call(request.map(|body| Body::new(LimitedBody { body, left })))
+        self.0.call(request.map(|body| Body::new(LimitedBody { body, left }))).right_future()
     }
 }
 

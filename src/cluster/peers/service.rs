@@ -17,6 +17,7 @@ use super::call_metadata::CallMetadata;
 use super::traffic::Traffic;
 use super::transport::Shared;
 use super::{dial, envelope};
+use crate::access::{self, Requester};
 use crate::pki::{Caller, CertificateRole};
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
@@ -76,32 +77,20 @@ impl<F: Fn(&CallingPeer) -> PeerStatus + Send + Sync + 'static> PeerStatuses for
     }
 }
 
-/// Checks that a caller with this status may use `method`.
-fn admit(peer_status: PeerStatus, method: Method) -> Result<(), Refused> {
-    let is_open_to_all = match method {
-        Method::Hello | Method::Admit => true,
-        Method::Append
-        | Method::Vote
-        | Method::PreVote
-        | Method::TransferLeader
-        | Method::Following
-        | Method::ReadIndex
-        | Method::ChangeMembers
-        | Method::Lease
-        | Method::Ping
-        | Method::Report => false,
-    };
-    if is_open_to_all { Ok(()) } else { require_member(peer_status) }
-}
-
-/// Checks that a caller with this status may use the methods that are reserved for members.
-fn require_member(peer_status: PeerStatus) -> Result<(), Refused> {
-    match peer_status {
-        PeerStatus::Member => Ok(()),
-        PeerStatus::NotAMember => Err(Refused::NotAMember),
-        PeerStatus::Removed(why) => Err(Refused::Removed(why)),
-        PeerStatus::Duplicate(other) => Err(Refused::Duplicate(other)),
+/// Checks that a caller with this status may make `request`.
+fn authorize(peer_status: PeerStatus, request: access::Request) -> Result<(), Refused> {
+    // The leader applies this rule itself, after a linearizable read, and responds with the reason.
+    if request == access::Request::Admission {
+        return Ok(());
     }
+
+    let (requester, refusal) = match peer_status {
+        PeerStatus::Member => (Requester::Member, Refused::NotAMember),
+        PeerStatus::NotAMember => (Requester::CertificateHolder, Refused::NotAMember),
+        PeerStatus::Removed(why) => (Requester::RemovedMember, Refused::Removed(why)),
+        PeerStatus::Duplicate(other) => (Requester::CertificateHolder, Refused::Duplicate(other)),
+    };
+    if request.is_allowed_for(requester) { Ok(()) } else { Err(refusal) }
 }
 
 /// An envelope from the caller's stream, or the error that broke the stream.
@@ -184,7 +173,7 @@ impl Service {
         self.reads(envelope.wire_version)?;
         let method = Method::of_number(envelope.method);
         let method = method.ok_or_else(|| unknown(envelope.method))?;
-        admit(peer_status, method)
+        authorize(peer_status, access::Request::of_call(method))
             .inspect_err(|why| self.statuses.request_refused(&calling_peer, why))?;
         let peer = self.shared.peer(calling_peer.node);
         if let Some(peer) = &peer {
@@ -207,7 +196,7 @@ impl Service {
         self.reads(opening.wire_version)?;
         let method = StreamMethod::of_number(opening.method);
         let method = method.ok_or_else(|| unknown(opening.method))?;
-        require_member(self.statuses.status_of(calling_peer))
+        authorize(self.statuses.status_of(calling_peer), access::Request::of_stream(method))
             .inspect_err(|why| self.statuses.request_refused(calling_peer, why))?;
         let traffic = self.shared.peer(calling_peer.node).map(|peer| Arc::clone(&peer.traffic));
         let incoming = Incoming { requests: Some(requests), traffic: traffic.clone() };
@@ -353,6 +342,10 @@ impl<S: Stream<Item = Arrived> + Unpin> Stream for Incoming<S> {
 mod tests {
     use super::*;
 
+    fn admit(peer_status: PeerStatus, method: Method) -> Result<(), Refused> {
+        authorize(peer_status, access::Request::of_call(method))
+    }
+
     #[test]
     fn non_members_may_only_call_hello_and_admit() {
         let out = [
@@ -366,7 +359,10 @@ mod tests {
                 let expected = if is_open { Ok(()) } else { Err(refused.clone()) };
                 assert_eq!(admit(peer_status.clone(), *method), expected, "{method:?}");
             }
-            assert_eq!(require_member(peer_status), Err(refused));
+            for method in StreamMethod::ALL {
+                let request = access::Request::of_stream(*method);
+                assert_eq!(authorize(peer_status.clone(), request), Err(refused.clone()));
+            }
         }
         for method in Method::ALL {
             assert_eq!(admit(PeerStatus::Member, *method), Ok(()));

@@ -32,14 +32,18 @@ pub fn awaited<'a>(
     left.filter(|one| !has_rejoined(&one.name)).collect()
 }
 
+/// Returns the ids of the missing servers that the operator has removed. An unreadable record
+/// counts as empty.
+pub(crate) fn given_up(view: &ReadTxn) -> Result<BTreeSet<u64>, StoreError> {
+    let stored = view.get(format!("/k3s-server/{GIVEN_UP_RECORD}").as_bytes(), None)?;
+    Ok(stored.and_then(|stored| serde_json::from_slice(&stored.value).ok()).unwrap_or_default())
+}
+
 /// Returns the nodes in this data that a restore must neither name nor wait for.
 pub fn former_members(view: &ReadTxn) -> Result<FormerMembers, StoreError> {
-    let given_up = view.get(format!("/k3s-server/{GIVEN_UP_RECORD}").as_bytes(), None)?;
-    // Without a readable record, the servers that were given up are named again.
-    let given_up = given_up.and_then(|stored| serde_json::from_slice(&stored.value).ok());
     let last = apply::resets(view)?.pop().unwrap_or_default();
     let nodes = apply::nodes(view)?;
-    let awaited = awaited(&last, &nodes, &given_up.unwrap_or_default());
+    let awaited = awaited(&last, &nodes, &given_up(view)?);
     let mut former = FormerMembers::default();
     for (node, record) in nodes.into_iter().filter(|(_, record)| record.retired) {
         let (node, reason) = (node.get(), record.retired_reason);

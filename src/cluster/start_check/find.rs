@@ -11,8 +11,11 @@ use std::time::Duration;
 use prost::Message;
 use tokio::time::Instant;
 
+use super::command_proof::{CommandCredentials, is_removal};
 use super::wire;
-use k3s_server_base::proto::node::{HelloReply, HelloRequest, Inventory, InventoryRequest, Order};
+use k3s_server_base::proto::node::{
+    HelloReply, HelloRequest, Inventory, InventoryRequest, Order, OrderDenial,
+};
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_raft::Member;
 use k3s_server_raft::transport::{CallError, Method, Transport};
@@ -108,11 +111,31 @@ impl ProbeClient {
         self.call_with_retries(to, &request, timeout).await.ok()?.inventory
     }
 
+    /// Returns the reason why the server `to` would refuse this command's order. A server that does
+    /// not respond gives none, and checks the order itself when it arrives.
+    pub async fn order_denial(&self, to: &Member, credentials: &CommandCredentials) -> OrderDenial {
+        let proof = Some(credentials.proof(self.node, to.id));
+        let request = HelloRequest { proof, ..self.request() };
+        match self.call_with_retries(to, &request, RESPONSE_TIMEOUT * 5).await {
+            // A release before 0.7.0 would take the order, but does report the removal.
+            Ok(reply) if is_removal(&reply.retired_reason) => OrderDenial::Removed,
+            Ok(reply) => reply.order_denial(),
+            Err(NoResponse { .. }) => OrderDenial::None,
+        }
+    }
+
     /// Sends an order to replace a server's data. A server whose release predates orders instead
     /// joins the side with the id `side`, if it finds that side within a minute.
-    pub async fn order(&self, to: &Member, order: Order, side: u64) -> OrderResult {
+    pub async fn order(
+        &self,
+        to: &Member,
+        order: Order,
+        side: u64,
+        credentials: &CommandCredentials,
+    ) -> OrderResult {
         let target = order.target;
-        let request = HelloRequest { order: Some(order), yield_to: side, ..self.request() };
+        let proof = Some(credentials.proof(self.node, to.id));
+        let request = HelloRequest { order: Some(order), yield_to: side, proof, ..self.request() };
         // A repeated order changes nothing, and its response shows the result of the first one.
         match self.call_with_retries(to, &request, ORDER_TIMEOUT).await {
             Ok(reply) if reply.ordered_to == target || reply.nonce == 0 && reply.yields => {

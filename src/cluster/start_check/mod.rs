@@ -13,6 +13,7 @@
 //! - [`responder`] responds from the log and the state, so that a whole cluster can start in any
 //!   order.
 //! - [`find`] sends single requests, such as the search for members with new addresses.
+//! - `command_proof` authenticates the commands that send orders.
 //!
 //! # Records
 //!
@@ -31,12 +32,14 @@ pub mod requester;
 pub mod responder;
 pub mod running_check;
 
+mod command_proof;
 mod successor;
 mod wire;
 
 #[cfg(test)]
 mod tests;
 
+pub use command_proof::CommandCredentials;
 pub use decision::{LocalState, LostState, Restored, StartupDecision};
 pub use find::{OrderResult, ProbeClient};
 pub use history::Voters;

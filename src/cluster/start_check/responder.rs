@@ -8,7 +8,7 @@
 //!   own incarnation number. A restarted node is thus not its own duplicate, and a copy cannot
 //!   respond for its original.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,18 +16,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
+use super::command_proof::{KnownCallers, is_removal};
 use super::peer_records::{Incarnation, PeerRecord, PeerRecords};
 use super::wire;
+use crate::access::{Request, Requester};
 use crate::split_brain::left_behind;
 use crate::split_brain::orders::{Inbox, Starts};
+use crate::token::rotation::Current;
 use k3s_server_base::announce;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node::{
-    self, FollowingRequest, HelloReply, HelloRequest, Inventory, InventoryRequest, Reset, Resets,
-    StoredMembership,
+    self, FollowingRequest, HelloReply, HelloRequest, Inventory, InventoryRequest, OrderDenial,
+    Reset, Resets, StoredMembership,
 };
 use k3s_server_base::types::{ClusterId, NodeId, Vote, unix_millis};
 use k3s_server_base::versions;
@@ -56,6 +59,9 @@ pub struct CheckResponder {
     epochs: BTreeMap<NodeId, u64>,
     /// The resets in the log and the state at the start.
     resets: Vec<Reset>,
+    /// The nodes whose removal was in the log, but not yet in the store, at the start.
+    removed: BTreeSet<NodeId>,
+    password: Current,
     inbox: Inbox,
     peer_records: Arc<PeerRecords>,
     transport: Arc<dyn Transport>,
@@ -77,6 +83,8 @@ pub struct ResponderParts {
     pub store: Store,
     /// This node's write-ahead log.
     pub wal: Wal,
+    /// The token that a command must prove.
+    pub password: Current,
     /// The records of the peers.
     pub peer_records: Arc<PeerRecords>,
     /// The transport to the peers.
@@ -92,7 +100,7 @@ impl CheckResponder {
     /// to replace this node's data.
     pub fn new(parts: ResponderParts) -> Result<Self, String> {
         let view = parts.store.read().map_err(|error| error.to_string())?;
-        let stored::Tail { epochs, committed: membership, resets, .. } =
+        let stored::Tail { epochs, committed: membership, resets, retired, .. } =
             stored::tail(&view, &parts.wal)?;
         let ResponderParts { cluster, node, incarnation, epoch, store, wal, .. } = parts;
         let ResponderParts { peer_records, transport, env, leader_silent_max, .. } = parts;
@@ -104,7 +112,10 @@ impl CheckResponder {
             Inbox::open(&env, dir, node, starts, peer_records.order.clone()).map_err(|error| {
                 format!("cannot read the file `order` in {}: {error}", dir.display())
             })?;
+        let removals = retired.into_iter().filter(|(_, reason)| is_removal(reason));
         Ok(Self {
+            removed: removals.map(|(node, _)| node).collect(),
+            password: parts.password,
             inbox,
             cluster,
             node,
@@ -182,7 +193,21 @@ impl CheckResponder {
                 caller.id
             )));
         }
+
         let known = self.peer_records.known(from);
+        let kind = Request::of_hello(request);
+        let mut order_denial = OrderDenial::None;
+        if kind != Request::StartupCheck {
+            let requester = self.identify_command(from, request);
+            order_denial = denial_for(requester);
+            if !kind.is_allowed_for(requester) {
+                tracing::warn!(?requester, "refused a request of `restore` or `resolve-split`");
+                let reply =
+                    self.describe(from, &known, String::new()).map_err(Refused::NotReady)?;
+                return Ok(HelloReply { order_denial: order_denial.into(), ..reply });
+            }
+        }
+
         // A probe must not trigger a probe, or two nodes would query each other for ever.
         let duplicate = if request.probe { None } else { self.duplicate(request, &known).await };
         if let Some(order) = &request.order
@@ -194,18 +219,21 @@ impl CheckResponder {
             Some(wanted) => Some(self.inventory(wanted).await),
             None => None,
         };
+
         let reply = self.describe(from, &known, duplicate.unwrap_or_default());
         let order = self.peer_records.order();
         let reply = HelloReply {
             expects_restore: self.inbox.reserve(&request.restores),
             other_sides: self.peer_records.splits.sides(self.env.clock.now()),
             inventory,
+            order_denial: order_denial.into(),
             reserved_by: self.inbox.reserve_for_split(request),
             yields: order.is_some(),
             nonce: self.inbox.nonce(),
             ordered_to: order.map_or(0, |order| order.target),
             ..reply.map_err(Refused::NotReady)?
         };
+
         log_if_incompatible(&caller, request, &reply);
         if request.ask_back {
             self.peer_records.note_addresses(wire::member(&caller, false));
@@ -220,6 +248,13 @@ impl CheckResponder {
             self.peer_records.note_incarnation(from, request.epoch, incarnation);
         }
         Ok(reply)
+    }
+
+    fn identify_command(&self, from: NodeId, request: &HelloRequest) -> Requester {
+        // A damaged state is a reason for a restore, so the token alone decides then.
+        let mut callers = blocking(|| KnownCallers::read(&self.store)).unwrap_or_default();
+        callers.removed.extend(&self.removed);
+        callers.identify(from, request.proof.as_ref(), self.node, &self.password.password())
     }
 
     /// Collects the requested parts of the inventory. A part that cannot be read is left out.
@@ -337,6 +372,17 @@ impl CheckResponder {
             (known, Some(led)) if super::decision::later(known, led) => Some(led),
             (known, _) => known,
         }
+    }
+}
+
+/// Returns the reason why this caller may send no order, which a command checks before it starts.
+fn denial_for(requester: Requester) -> OrderDenial {
+    if Request::Order.is_allowed_for(requester) {
+        OrderDenial::None
+    } else if requester == Requester::RemovedMember {
+        OrderDenial::Removed
+    } else {
+        OrderDenial::WrongToken
     }
 }
 

@@ -13,6 +13,8 @@ use super::peer_records::{Incarnation, PeerRecords};
 use super::requester::{StartupCheck, StartupCheckParts};
 use super::{CheckResponder, LostState, RecordingTransport, StartupDecision, responder};
 use crate::identity::{Identity, MembershipPhase};
+use crate::token::Password;
+use crate::token::rotation::Current;
 use k3s_server_base::env::{BoxFuture, Env, host};
 use k3s_server_base::limits;
 use k3s_server_base::proto::node::cluster_change::Change;
@@ -171,6 +173,7 @@ impl Card {
     fn answer(&self, network: &Arc<FakeNetwork>, url: &str, incarnation: u64) -> Arc<PeerRecords> {
         let peer_records = Arc::clone(&self.peer_records);
         let parts = responder::ResponderParts {
+            password: Current::new(Password::random(&self.env)),
             cluster: CLUSTER,
             node: NodeId::new(self.id),
             incarnation,

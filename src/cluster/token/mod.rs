@@ -21,6 +21,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use ring::hmac;
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
@@ -119,6 +120,21 @@ impl Password {
     /// Returns the password in plain text, for K3s, which uses the same one. Never log it.
     pub fn text(&self) -> String {
         self.0.expose().to_owned()
+    }
+
+    /// Returns a value that only a holder of the password can compute for `context`. Its receiver can
+    /// guess the password offline, so send it only to an authenticated server of the cluster.
+    pub fn proof(&self, context: &str) -> Vec<u8> {
+        hmac::sign(&self.proof_key(), context.as_bytes()).as_ref().to_vec()
+    }
+
+    /// Checks the output of [`Self::proof`] in constant time.
+    pub fn verifies(&self, context: &str, proof: &[u8]) -> bool {
+        hmac::verify(&self.proof_key(), context.as_bytes(), proof).is_ok()
+    }
+
+    fn proof_key(&self) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, self.expose().as_bytes())
     }
 
     /// Compares two passwords in constant time.
@@ -318,6 +334,18 @@ impl ExistingClusterToken {
     }
 }
 
+/// Returns whether a token's format shows that it can only join a worker. An agent token that is
+/// written as a bare password looks like the servers' token.
+pub fn is_for_agents(text: &str) -> bool {
+    matches!(Token::parse(text), Err(TokenError::Agent | TokenError::Bootstrap))
+}
+
+/// Writes the value of `agent-token` in the format that [`is_for_agents`] recognizes. The result
+/// pins no CA, because no server could update the hash on that worker after a renewal.
+pub fn agent_token(password: &str) -> String {
+    format!("{PREFIX}::{AGENT}:{password}")
+}
+
 /// Returns whether `text` is a kubeadm or K3s bootstrap token: `[a-z0-9]{6}.[a-z0-9]{16}`.
 fn is_bootstrap(text: &str) -> bool {
     let small =
@@ -375,6 +403,18 @@ pub async fn obtain(env: &Env, source: &TokenSource) -> Result<Token, ObtainErro
         TokenSource::File(path) => obtain_file(env, path).await,
         TokenSource::Credential(path) => obtain_credential(env, path),
     }
+}
+
+/// Returns the configured password if it is valid and can be read now, for a command that may not
+/// need it.
+pub fn peek(env: &Env, source: &TokenSource) -> Option<Password> {
+    let token = match source {
+        TokenSource::Inline(secret) => Token::parse(secret.expose()).ok(),
+        TokenSource::File(path) | TokenSource::Credential(path) => {
+            obtain_credential(env, path).ok()
+        }
+    };
+    token.map(|token| token.password)
 }
 
 /// Reads the token from a systemd credential. The file exists before the start, so there is no

@@ -37,6 +37,8 @@ pub struct RestoreRequest {
     pub(super) quarantine_dir: Option<PathBuf>,
     /// The token from the configuration or the command line.
     pub(super) given: Option<Password>,
+    /// The token in the configuration file, if the command line gives another one.
+    pub token_in_file: Option<Password>,
     /// The token that K3s on this board has.
     of_k3s: Option<Secret>,
     /// The incarnations of the servers that the prompt has named. No other server gets an order.
@@ -74,6 +76,7 @@ impl RestoreRequest {
             quarantine_dir,
             given,
             of_k3s,
+            token_in_file: None,
             confirmed: Vec::new(),
             allows_older: false,
         })
@@ -139,7 +142,7 @@ impl RestoreRequest {
     fn passwords(&self, env: &Env, dir: &Path) -> (Vec<Password>, usize) {
         let kept = |dir: &Path| Some(token::load(env, dir).ok()??.password);
         let mut all = Vec::new();
-        add_new(&mut all, self.given.clone().into_iter().chain(kept(dir)));
+        add_new(&mut all, self.given.iter().chain(&self.token_in_file).cloned().chain(kept(dir)));
         let current = all.len();
         add_new(&mut all, token::former(env, dir));
         for path in env.disk.list(dir).unwrap_or_default() {

@@ -53,6 +53,18 @@ pub enum RestoreError {
     /// A restore on the named server is in progress. A second one would cause a split brain.
     #[error("a restore was started on {0} within the last minute; nothing was changed here")]
     Another(String),
+    /// The named server knows this card as that of a removed or replaced member.
+    #[error(
+        "{0} refuses the command, because this card was removed from the cluster or replaced; \
+         nothing was changed"
+    )]
+    Removed(String),
+    /// The named servers have a token that this board does not know.
+    #[error(
+        "replacing the data on {0} needs the token that is valid there, which this board does not \
+         have; nothing was changed"
+    )]
+    UnknownToken(String),
     /// Another `resolve-split` has reserved the named server.
     #[error("another `resolve-split` is sending its orders to {0}; this one has changed nothing")]
     AnotherResolution(String),
@@ -193,6 +205,17 @@ impl RestoreError {
             Self::Another(_) => {
                 "let that restore finish; if it was cancelled, run this one again in a minute"
             }
+            Self::Removed(server) => {
+                return Some(format!(
+                    "to change the cluster's data, run the command on {server}; to try a backup on \
+                     this board, move its data directory away and use `restore --trial`"
+                ));
+            }
+            Self::UnknownToken(_) => {
+                "run the command again with `--token=` and the output of `k3s-server token --show` on \
+                 that server; if the backup needs an older token, put one of the two into this \
+                 board's configuration file"
+            }
             Self::NoSpare(_) => {
                 "run it on a spare board whose configuration has the token, and none of \
                  `cluster-servers`, `server` and `cluster-address`"
@@ -239,6 +262,8 @@ impl RestoreError {
             | Self::OtherToken(_)
             | Self::TokenOfK3s(_)
             | Self::Flags(_)
+            | Self::Removed(_)
+            | Self::UnknownToken(_)
             | Self::NoSpare(_)
             | Self::TrialOverData(_) => true,
             Self::Conversion(error) => !error.is_transient(),

@@ -7,6 +7,7 @@ use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::Credentials;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::known_resets;
+use k3s_server_cluster::start_check::CommandCredentials;
 use k3s_server_cluster::token::{self, Password};
 use k3s_server_cluster::{join, start_check};
 use k3s_server_raft::Member;
@@ -54,6 +55,21 @@ impl LocalData {
             password,
             objects: BoardObjects::default(),
         })
+    }
+
+    /// Returns the credentials of a command on this card, with the tokens that the operator has given.
+    pub(super) fn command_credentials(
+        &self,
+        env: &Env,
+        dir: &Path,
+        given: impl IntoIterator<Item = Password>,
+    ) -> CommandCredentials {
+        let passwords =
+            given.into_iter().chain(self.password.clone()).chain(token::former(env, dir));
+        CommandCredentials {
+            card: self.identity.map(|identity| identity.node),
+            passwords: passwords.collect(),
+        }
     }
 
     /// Also reads the log and the state. Does not count as a start, and releases the lock.

@@ -8,13 +8,15 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use k3s_server_base::env::Env;
-use k3s_server_base::proto::node::{Credentials, HelloReply, Inventory, InventoryRequest, Order};
+use k3s_server_base::proto::node::{
+    Credentials, HelloReply, Inventory, InventoryRequest, Order, OrderDenial,
+};
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_cluster::peers::address::Location;
 use k3s_server_cluster::peers::{CallMetadata, Peers};
 use k3s_server_cluster::pki::{CertificateOwner, Names, Pki, PkiError};
-use k3s_server_cluster::start_check::{OrderResult, ProbeClient};
+use k3s_server_cluster::start_check::{CommandCredentials, OrderResult, ProbeClient};
 use k3s_server_raft::{self as raft, Member};
 
 use super::error::RestoreError;
@@ -224,12 +226,37 @@ impl PeerClient {
         Ok(())
     }
 
+    /// Fails if one of the servers would refuse this command's order. Call it before any change.
+    pub(super) async fn check_permission(
+        &self,
+        recipients: &[RespondingPeer],
+        credentials: &CommandCredentials,
+    ) -> Result<(), RestoreError> {
+        let requests = recipients.iter().map(|(to, _)| self.finder.order_denial(to, credentials));
+        let denials = join_all(requests).await;
+
+        let mut with_other_token = Vec::new();
+        for ((server, _), denial) in recipients.iter().zip(denials) {
+            match denial {
+                OrderDenial::None => {}
+                OrderDenial::Removed => return Err(RestoreError::Removed(server.name.clone())),
+                OrderDenial::WrongToken => with_other_token.push(server.name.as_str()),
+            }
+        }
+
+        if with_other_token.is_empty() {
+            return Ok(());
+        }
+        Err(RestoreError::UnknownToken(with_other_token.join(", ")))
+    }
+
     /// Orders each recipient to take the data `target` from `sources`.
     pub(super) async fn order(
         &self,
         recipients: &[RespondingPeer],
         target: OrderTarget,
         sources: &[Member],
+        credentials: &CommandCredentials,
     ) -> FailedOrders {
         let (target, SideId(side)) = match target {
             OrderTarget::Restore { id, side } => (id, side),
@@ -239,7 +266,7 @@ impl PeerClient {
             let servers = sources.iter().map(raft::wire_member).collect();
             let order =
                 Order { node: server.id.get(), nonce: reply.nonce, target, servers, epoch: 0 };
-            (server.clone(), self.finder.order(server, order, side).await)
+            (server.clone(), self.finder.order(server, order, side, credentials).await)
         };
         let mut failed = FailedOrders::default();
         for (server, result) in join_all(recipients.iter().map(send)).await {

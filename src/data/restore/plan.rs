@@ -10,7 +10,7 @@ use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_cluster::identity::{self, Identity};
 use k3s_server_cluster::pki::{CertificateOwner, Names, Pki};
 use k3s_server_cluster::split_brain::left_behind;
-use k3s_server_cluster::start_check;
+use k3s_server_cluster::start_check::{self, CommandCredentials};
 use k3s_server_raft::Member;
 use k3s_server_settings::config::{Config, StartMode};
 
@@ -72,6 +72,7 @@ pub(super) struct RestorePlan {
     /// This server, with the id that it has after the restore.
     pub(super) server: Member,
     pub(super) others: PeerClient,
+    pub(super) credentials: CommandCredentials,
     /// The servers that get an order. They are reserved for this restore.
     pub(super) recipients: Vec<RespondingPeer>,
     /// The names of the servers that may have quarantined newer data than that to be restored.
@@ -143,6 +144,10 @@ impl Restore<'_> {
             Step::Preview => history.is_on_same_side(member.id),
             Step::Replace => request.confirmed.contains(&reply.incarnation),
         });
+
+        let given = request.given.iter().chain(&request.token_in_file).chain(backup.password());
+        let credentials = here.command_credentials(env, &config.db_dir, given.cloned());
+        others.check_permission(&recipients, &credentials).await?;
         others.reserve(&server.name, &recipients).await?;
 
         Ok(RestorePlan {
@@ -151,6 +156,7 @@ impl Restore<'_> {
             history,
             server,
             others,
+            credentials,
             recipients,
             not_asked,
             is_new_card,

@@ -9,6 +9,8 @@ use k3s_server_base::proto::node::{Inventory, InventoryRequest};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::identity;
 use k3s_server_cluster::split_brain::sides;
+use k3s_server_cluster::start_check::CommandCredentials;
+use k3s_server_cluster::token;
 use k3s_server_raft::{self as raft, Member};
 use k3s_server_settings::config::Config;
 
@@ -55,8 +57,10 @@ pub async fn resolve(
     choice: DataToKeep<'_>,
     confirm: impl AsyncFnOnce(&Resolution) -> bool,
 ) -> Result<Option<String>, RestoreError> {
-    let LocalData { identity, authority, mut history, .. } =
-        LocalData::from_small_files(env, &config.db_dir)?;
+    let local = LocalData::from_small_files(env, &config.db_dir)?;
+    let configured = config.token.as_ref().and_then(|source| token::peek(env, source));
+    let credentials = local.command_credentials(env, &config.db_dir, configured);
+    let LocalData { identity, authority, mut history, .. } = local;
     let (own, authority) = identity.zip(authority).ok_or(RestoreError::NotRunning)?;
 
     with_scratch_dir(env, async |scratch| {
@@ -77,6 +81,7 @@ pub async fn resolve(
             Err(RestoreError::SplitSeenElsewhere(_)) if lists_split => Err(RestoreError::NoSplit),
             divided => divided,
         }?;
+        others.check_permission(&replaced, &credentials).await?;
 
         let servers = [members(&kept), members(&replaced)].concat();
         let wanted = InventoryRequest { last_write: true, ..InventoryRequest::default() };
@@ -89,7 +94,7 @@ pub async fn resolve(
             return Ok(None);
         }
 
-        let sent = send_orders(&others, &servers, &kept, &replaced).await;
+        let sent = send_orders(&others, &servers, &kept, &replaced, &credentials).await;
         // A server that is still storing its order must not count as serving for another command.
         if !matches!(sent, Err(RestoreError::OrderUnconfirmed(_))) {
             others.release(&servers).await;
@@ -139,12 +144,13 @@ async fn send_orders(
     servers: &[Member],
     kept: &[RespondingPeer],
     replaced: &[RespondingPeer],
+    credentials: &CommandCredentials,
 ) -> Result<(), RestoreError> {
     if !still_serves(kept, &others.reserve_for_split(servers).await?) {
         return Err(RestoreError::KeptSideChanged(names(&members(kept))));
     }
     let target = OrderTarget::Side(SideId(sides::id(&kept[0].1)));
-    let failed = others.order(replaced, target, &members(kept)).await;
+    let failed = others.order(replaced, target, &members(kept), credentials).await;
     if !failed.unknown.is_empty() {
         let all = failed.unknown.iter().chain(&failed.not_accepted);
         Err(RestoreError::OrderUnconfirmed(names(all)))

@@ -121,7 +121,8 @@ impl Restore<'_> {
         }
         let Prepared { plan, summary, password, target } = prepared?;
 
-        for password in here.password.iter().chain(&self.request.given) {
+        let RestoreRequest { given, token_in_file, .. } = self.request;
+        for password in here.password.iter().chain(given).chain(token_in_file) {
             // The configuration or a later backup may still use this token.
             token::remember(env, dir, password).await.map_err(RestoreError::io(dir))?;
         }
@@ -136,7 +137,7 @@ impl Restore<'_> {
 
         // Last, so that a restore which fails or is interrupted leaves no order behind.
         let sources = std::slice::from_ref(&plan.server);
-        let failed = plan.others.order(&plan.recipients, target, sources).await;
+        let failed = plan.others.order(&plan.recipients, target, sources, &plan.credentials).await;
 
         Ok(Outcome {
             restored: report::restored(&plan.backup, &summary, quarantine_dir.as_deref())

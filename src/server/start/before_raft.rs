@@ -229,7 +229,8 @@ async fn connect_and_check(
     let clients = secure(config, &pki, ports.clients)?;
     let member = member::of(config, identity, &clients.addresses()?, &ports.peers.addresses()?);
     let contacts = join::contacts(env, &dir.path)?;
-    let links = PeerLinks::new(config, env, &dir, &pki, &member, contacts.as_ref())?;
+    let password = Current::new(token.password);
+    let links = PeerLinks::new(config, env, &dir, &pki, &password, &member, contacts.as_ref())?;
     if matches!(config.start, StartMode::Reset { .. }) {
         links.refuse_needless_reset(&dir).await?;
         return reset(env, &dir, &member).await.map(ControlFlow::Break);
@@ -239,7 +240,6 @@ async fn connect_and_check(
     let tls = InboundPeers { nodes: pki.accept(Port::Peers)?, joiners: pki.accept(Port::Join)? };
     let incoming =
         ports.peers.accept_peers(tls, context.metrics_server.metrics.connections.clone());
-    let password = Current::new(token.password);
     let mut serving = links.serve(env, &dir, &pki, &password, incoming, &follower.stopping);
 
     let card_check = CopiedCardCheck::of(config, env, &dir, alone);

@@ -62,6 +62,7 @@ impl PeerLinks {
         env: &Env,
         dir: &DataDir,
         pki: &Pki,
+        password: &Current,
         member: &Member,
         contacts: Option<&StoredMembership>,
     ) -> Result<Self, RunError> {
@@ -83,6 +84,7 @@ impl PeerLinks {
         let transport: Arc<dyn Transport> =
             Arc::new(RecordingTransport::new(Arc::new(peers.clone()), Arc::clone(&peer_records)));
         let responder = CheckResponder::new(start_check::responder::ResponderParts {
+            password: password.clone(),
             cluster,
             node,
             incarnation,
