@@ -9,7 +9,9 @@ use axum::body::{Body, to_bytes};
 use http::StatusCode;
 use serde::de::DeserializeOwned;
 
-use super::service::{HandlerResult, OpenSession, Rejection, StoreService, blocking, json};
+use super::service::{
+    BoardKey, HandlerResult, OpenSession, Rejection, StoreService, blocking, json,
+};
 use crate::failure::{Result, VolumeFailure};
 use crate::protocol::{
     JobResult, RepositorySession, RequestProgress, SessionRequest, SurveyFinding, VolumeTask,
@@ -23,6 +25,7 @@ use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::env::host;
 use k3s_server_base::fix_steps;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_cluster::access::Request;
 use k3s_server_cluster::token::Password;
 
 const BODY_BYTES_MAX: usize = 2 << 20;
@@ -32,6 +35,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 struct Call<'a> {
     service: &'a StoreService,
     state: VolumeClusterState,
+    owner: BoardKey,
     node: String,
 }
 
@@ -43,8 +47,14 @@ pub(super) async fn respond(
     body: Body,
 ) -> HandlerResult {
     let state = VolumeClusterState::read(&service.datastore, false).await?;
+    service.end_sessions_of_former_boards(&state);
+
+    let owner = BoardKey { name: board.to_owned(), digest: digest(key) };
+    if !Request::VolumeJob.is_allowed_for(owner.requester(&state)) {
+        return Err(Rejection::unknown_board());
+    }
     let node = authenticate(service, &state, board, key)?;
-    let call = Call { service, node, state };
+    let call = Call { service, state, owner, node };
     match path {
         "/next-survey" => Ok(json(&survey::next(&call.state, &call.node))),
         "/repositories" => call.repositories(parse(body).await?).await,
@@ -213,7 +223,13 @@ impl Call<'_> {
             // A survey only lists the snapshots, and must not end a backup.
             service.sessions().retain(|open| open.node != node || open.request != request);
         }
-        service.sessions().push(OpenSession { token, node, request, storage });
+        service.sessions().push(OpenSession {
+            token,
+            owner: self.owner.clone(),
+            node,
+            request,
+            storage,
+        });
         Ok(json(&session))
     }
 }

@@ -24,6 +24,7 @@ use tokio_rustls::TlsAcceptor;
 use super::service::{HandlerResult, Rejection, StoreService, json};
 use super::{control, rest};
 use crate::failure::{Context as _, Result, VolumeFailure};
+use k3s_server_cluster::access::{self, REPOSITORY_PATH};
 use k3s_server_cluster::listen::{ConnectionLimits, ConnectionSlot, ConnectionSlots};
 
 /// The limits of the port. An agent and its restic need three connections at a time.
@@ -35,8 +36,6 @@ const LIMITS: ConnectionLimits = ConnectionLimits {
     handshakes_per_address: 16,
     evictable_after: Some(Duration::from_secs(2)),
 };
-
-const REPOSITORY: &str = "/repository/";
 
 /// The time for a handshake, and for the headers of a connection's next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -127,13 +126,17 @@ async fn admit(
     request: Request<Body>,
 ) -> HandlerResult {
     let path = request.uri().path().to_owned();
-    if path == "/authority" {
+    let Some(kind) = access::Request::of_store_path(&path) else {
+        return Err(Rejection::new(StatusCode::NOT_FOUND, "the store has no such operation"));
+    };
+    if kind == access::Request::Introduction {
         let pem = fs::read(&service.datastore.files.authority).cannot("read the CA certificate")?;
         return Ok(Response::new(pem.into()));
     }
+
     let missing = || Rejection::new(StatusCode::UNAUTHORIZED, "the request has no credentials");
     let (user, password) = credentials(&request).ok_or_else(missing)?;
-    if path.starts_with(REPOSITORY) {
+    if kind == access::Request::Repository {
         rest::session(service, &password)?;
     } else {
         service.check_key(&user, &password).await?;
@@ -143,7 +146,7 @@ async fn admit(
     let service = Arc::clone(service);
     // A task of its own finishes a write, and keeps its lock, even if the client disconnects.
     let reply = tokio::spawn(async move {
-        match path.strip_prefix(REPOSITORY) {
+        match path.strip_prefix(REPOSITORY_PATH) {
             Some(file) => rest::respond(&service, &password, file, request).await,
             None => {
                 control::respond(&service, (&user, &password), &path, request.into_body()).await

@@ -16,6 +16,7 @@ use crate::secrets::{self, ClusterKey};
 use crate::state::VolumeClusterState;
 use k3s_server_appliance::boards::record;
 use k3s_server_appliance::rollout::RegisteredWorkers;
+use k3s_server_cluster::access::{Request, Requester};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::Password;
 
@@ -56,9 +57,30 @@ pub(super) struct TargetQueue {
 #[derive(Clone)]
 pub(super) struct OpenSession {
     pub(super) token: Password,
+    pub(super) owner: BoardKey,
     pub(super) node: String,
     pub(super) request: SessionRequest,
     pub(super) storage: RepositoryStorage,
+}
+
+/// The name and the key with which a board has authenticated.
+#[derive(Clone)]
+pub(super) struct BoardKey {
+    pub(super) name: String,
+    pub(super) digest: String,
+}
+
+impl BoardKey {
+    /// Returns the board's present role in the cluster.
+    pub(super) fn requester(&self, state: &VolumeClusterState) -> Requester {
+        if state.boards.iter().any(|board| board.is_server && board.name == self.name) {
+            Requester::Member
+        } else if state.workers.keys.get(&self.name) == Some(&self.digest) {
+            Requester::Worker
+        } else {
+            Requester::Anonymous
+        }
+    }
 }
 
 /// An error response.
@@ -183,6 +205,12 @@ impl StoreService {
 
     pub(super) fn sessions(&self) -> MutexGuard<'_, Vec<OpenSession>> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Ends the sessions of removed servers and forgotten workers. A session has no time limit, so
+    /// such a board could otherwise go on reading and deleting the files of its repository.
+    pub(super) fn end_sessions_of_former_boards(&self, state: &VolumeClusterState) {
+        self.sessions().retain(|it| Request::Repository.is_allowed_for(it.owner.requester(state)));
     }
 
     /// Ends the session of a repository, if it has one. The caller holds [`TargetQueue::writing`].

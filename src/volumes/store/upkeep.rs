@@ -38,6 +38,7 @@ pub(super) async fn run(service: Arc<StoreService>) {
 
 async fn round(service: &StoreService) -> Result<()> {
     let state = VolumeClusterState::read(&service.datastore, false).await?;
+    service.end_sessions_of_former_boards(&state);
     state.policy()?;
     let round =
         Round { service, state: &state, card: OnceCell::new(), second_target: OnceCell::new() };
