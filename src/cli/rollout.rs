@@ -13,6 +13,7 @@ use k3s_server_appliance::rollout::certificates::RenewCertificatesHandler;
 use k3s_server_appliance::rollout::certificates::day;
 use k3s_server_appliance::rollout::job_runner::JobRunner;
 use k3s_server_appliance::rollout::sequencing::{self, OperatorRequest};
+use k3s_server_appliance::rollout::worker_access::{self, RevocationError};
 use k3s_server_appliance::rollout::{ActionHandler, FollowUp, JobTask};
 use k3s_server_appliance::rollout::{
     PassScope, Rollout, RolloutAction, RolloutBoard, RolloutError, RolloutPlan, RolloutState,
@@ -173,7 +174,7 @@ pub(super) fn run(
         }
         RolloutCommand::Cancel(target) => block_on(cancel(&call.connection(&target)?, call.out)),
         RolloutCommand::Forget { target, worker } => {
-            block_on(command::forget(&call.connection(&target)?, &worker))??;
+            block_on(worker_access::forget(&call.connection(&target)?, &worker))??;
             return Ok(writeln!(call.out, "rollouts no longer wait for {worker}")?);
         }
     };
@@ -369,5 +370,11 @@ fn handler_for(action: &RolloutAction) -> Box<dyn ActionHandler> {
         RolloutAction::ApplyToken => Box::new(reconfigure::ApplyTokenHandler),
         RolloutAction::SecretsEncrypt(step) => Box::new(reconfigure::SecretsEncryptHandler(*step)),
         RolloutAction::Upgrade(what) => Box::new(what.clone()),
+    }
+}
+
+impl From<RevocationError> for CommandFailure {
+    fn from(error: RevocationError) -> Self {
+        Self { fix: error.fix(), ..Self::failed(error.to_string()) }
     }
 }

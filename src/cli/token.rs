@@ -10,12 +10,16 @@ use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::options::ConfigFlags;
 use super::rollout::{self, WaitFlag};
+use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_appliance::reconfigure;
 use k3s_server_appliance::rollout::RolloutError;
+use k3s_server_appliance::rollout::worker_access::{Exclusion, TokenRecipient};
 use k3s_server_base::env::host;
 use k3s_server_base::layout::TOKEN;
 use k3s_server_cluster::client::{self, ClientTarget};
+use k3s_server_cluster::token::Token;
 use k3s_server_k3s::K3sPaths;
+use k3s_server_k3s::credentials;
 use k3s_server_k3s::token::rotate::{self, RotateError};
 use k3s_server_settings::config::Config;
 
@@ -41,22 +45,32 @@ enum TokenCommand {
     ///
     /// Run it as root on a server where K3s is running. A rollout writes the new token into the
     /// configuration of every server and worker and restarts K3s, one board at a time.
-    Rotate {
-        #[command(flatten)]
-        keys: ConfigFlags,
-        /// File that contains the new token [default: generate a random token]
-        #[arg(long, value_name = "FILE")]
-        new_token_file: Option<PathBuf>,
-        #[command(flatten)]
-        wait: WaitFlag,
-    },
+    /// The command first lists these boards, including those that are off.
+    Rotate(RotateArgs),
+}
+
+#[derive(Args)]
+struct RotateArgs {
+    #[command(flatten)]
+    keys: ConfigFlags,
+    /// File that contains the new token [default: generate a random token]
+    #[arg(long, value_name = "FILE")]
+    new_token_file: Option<PathBuf>,
+    /// Give this worker neither the new token nor a later one; may be repeated
+    #[arg(long, value_name = "WORKER")]
+    without: Vec<String>,
+    /// Only list the boards that would get the new token
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    wait: WaitFlag,
 }
 
 pub(super) fn run(args: TokenArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let Some(TokenCommand::Rotate { new_token_file: file, wait, .. }) = args.command else {
+    let Some(TokenCommand::Rotate(rotation)) = args.command else {
         return token(&call.config()?, args.show, call.out);
     };
-    rotate(&call.config_of_k3s()?, &call.paths(), file.as_deref(), wait.waits(), call.out)
+    rotate(&call.config_of_k3s()?, &call.paths(), &rotation, call.out)
 }
 
 /// Prints the path of the token file, or the token itself if `show` is set.
@@ -80,11 +94,10 @@ fn token(config: &Config, show: bool, out: &mut dyn Write) -> Result<(), Command
 fn rotate(
     config: &Config,
     paths: &K3sPaths,
-    file: Option<&Path>,
-    waits: bool,
+    args: &RotateArgs,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
-    let wanted = file.map(read_token_file).transpose()?;
+    let wanted = args.new_token_file.as_deref().map(read_token_file).transpose()?;
     let env = host::env();
     let connection = ClientTarget::of(config);
 
@@ -93,13 +106,17 @@ fn rotate(
         Err(RolloutError::Older(_) | RolloutError::Record(_)) => false,
         found => found?,
     };
+    choose_recipients(config, args, by_rollout, out)?;
+    if args.dry_run {
+        return Ok(writeln!(out, "nothing was changed")?);
+    }
+
     if by_rollout {
         client::block_on(reconfigure::rotation::request_rollout(&connection))??;
     }
 
     let rotated = client::block_on(rotate::rotate(&env, config, paths, wanted.as_deref()))?;
-    let has_changed_k3s =
-        rotated.map_err(|error| CommandFailure::failed(error.to_string()).fix(remedy(&error)))?;
+    let has_changed_k3s = rotated?;
     writeln!(
         out,
         "the cluster has a new token; `k3s-server token --show` will print it in a few seconds"
@@ -112,7 +129,7 @@ fn rotate(
             "workers that do not run k3s-server need the new token in their configuration \
              before their next start"
         )?;
-        return roll_out(&connection, waits, out);
+        return roll_out(&connection, args.wait.waits(), out);
     }
     if has_changed_k3s {
         writeln!(
@@ -124,9 +141,42 @@ fn rotate(
     Ok(())
 }
 
+/// Reads the new token, and checks it before any worker is left out.
 fn read_token_file(path: &Path) -> Result<String, CommandFailure> {
-    fs::read_to_string(path)
-        .map_err(|error| CommandFailure::failed(format!("{}: {error}", path.display())))
+    let text = fs::read_to_string(path)
+        .map_err(|error| CommandFailure::failed(format!("{}: {error}", path.display())))?;
+    Token::parse(&text).map_err(RotateError::from)?;
+    Ok(text)
+}
+
+/// Locks out the workers of `--without`, and prints the boards that get the new token.
+fn choose_recipients(
+    config: &Config,
+    args: &RotateArgs,
+    by_rollout: bool,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
+    let current = credentials::read(&config.db_dir).map_err(RotateError::from)?.password;
+    let exclusion = Exclusion { names: &args.without, current: &current, is_dry_run: args.dry_run };
+    let recipients = client::block_on(exclusion.apply(&ClientTarget::of(config)))??;
+
+    writeln!(out, "these boards get the new token:")?;
+    for TokenRecipient { name, is_worker, is_responding } in recipients {
+        let role = if is_worker { "worker" } else { "server" };
+        let delay = if is_worker && !by_rollout {
+            "; not before a rollout can run"
+        } else if is_responding {
+            ""
+        } else {
+            "; not responding, gets it when it returns"
+        };
+        writeln!(out, "  {} ({role}{delay})", one_line(&name))?;
+    }
+
+    for name in &args.without {
+        writeln!(out, "{name} is left out; switch it off, and run `kubectl delete node {name}`")?;
+    }
+    Ok(out.flush()?)
 }
 
 /// Starts the rollout that writes the new token into the boards' files.
@@ -146,6 +196,12 @@ fn roll_out(
             format!("the token has changed, but not yet in every board's file: {}", failure.text);
         CommandFailure { text, ..failure }
     })
+}
+
+impl From<RotateError> for CommandFailure {
+    fn from(error: RotateError) -> Self {
+        Self::failed(error.to_string()).fix(remedy(&error))
+    }
 }
 
 const fn remedy(error: &RotateError) -> &'static str {

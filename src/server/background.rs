@@ -126,8 +126,9 @@ impl TaskInputs<'_> {
 
         let rollouts =
             RolloutCoordinator::new(self.node(), boards.clone()).with_db_dir(config.db_dir.clone());
-        worker_endpoint
-            .get_or_init(|| Box::new(WorkerEndpoint::new(rollouts.clone(), password.clone())));
+        worker_endpoint.get_or_init(|| {
+            Box::new(WorkerEndpoint::new(rollouts.clone(), password.clone(), self.config))
+        });
 
         tasks.spawn(
             "exchange board reports",

@@ -209,6 +209,8 @@ kinds! {
     AuthorityUnusable = "ca-unusable",
     /// A worker with k3s-server runs pods, but has never reported to a server.
     WorkerNotReporting = "worker-not-reporting",
+    /// A worker has an agent token, so the servers do not manage it.
+    WorkerUnmanaged = "worker-unmanaged",
 }
 
 /// One current problem. The pair of `id` and `board` identifies it, and is the same on every

@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn reports_unready_k3s_and_unready_nodes() {
         use K3sState::{Down, Ready};
-        let node = |is_ready| Some(NodeSeen { is_ready, must_report: false });
+        let node = |is_ready| Some(NodeSeen { is_ready, ..NodeSeen::default() });
         assert_eq!(condition_ids(Some(Ready), true, node(true)), [""; 0]);
         assert_eq!(condition_ids(Some(Down), true, node(false)), ["k3s-not-ready"]);
         assert_eq!(condition_ids(Some(Ready), false, node(false)), ["node-not-ready"]);

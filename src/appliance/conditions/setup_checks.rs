@@ -9,7 +9,7 @@ use crate::node_failure::NodesSeen;
 use crate::rollout::{RefusedWorkers, RolloutBoard, name_taken_fix};
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::existing_config::conflicts;
-use k3s_server_k3s::worker::link::FIREWALL_FIX;
+use k3s_server_k3s::worker::token_kind::WITH_AGENT_TOKEN;
 
 /// The time that a new worker has for its first report.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_mins(1);
@@ -69,11 +69,29 @@ pub(super) fn names_taken(RefusedWorkers(refused): &RefusedWorkers, wall: i64) -
     findings.collect()
 }
 
+/// Returns a notice for each worker with an agent token.
+pub(super) fn unmanaged_workers(NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (node, _) in nodes.iter().filter(|(_, seen)| seen.has_agent_token) {
+        let name = one_line(node);
+        let sentence = format!("The worker {name} {WITH_AGENT_TOKEN}");
+        let fix = "update that board yourself; or give it the `token` line of `k3s-server config \
+                   new-board --worker --server-token`, with which its card gives full access to \
+                   the cluster, and reboot it";
+        let finding = Finding::new(Kind::WorkerUnmanaged, sentence, fix);
+        findings.push(finding.with(Severity::Notice).on(&name));
+    }
+    findings
+}
+
 fn not_reporting(node: &str) -> Finding {
     let name = one_line(node);
     let sentence =
-        format!("The worker {name} runs pods but has never reported, so upgrades skip it");
-    let fix = format!("`k3s-server status` on that board shows the cause; {FIREWALL_FIX}");
+        format!("The worker {name} runs pods but is not registered, so upgrades skip it");
+    let fix = format!(
+        "`k3s-server status` on that board shows the cause and its fix; if you have left the board \
+         out of a token rotation, switch it off, and run `kubectl delete node {name}`"
+    );
     let grace_period = Timings::of_process().pause(FIRST_REPORT_TIMEOUT);
     Finding { grace_period, ..Finding::new(Kind::WorkerNotReporting, sentence, &fix) }.on(&name)
 }
@@ -90,10 +108,22 @@ mod tests {
 
     fn found(boards: &[RolloutBoard], nodes: &[(&str, bool, bool)]) -> Vec<(Kind, String)> {
         let node = |&(name, is_ready, must_report): &(&str, bool, bool)| {
-            (name.to_owned(), NodeSeen { is_ready, must_report })
+            (name.to_owned(), NodeSeen { is_ready, must_report, ..NodeSeen::default() })
         };
         let findings = evaluate(boards, &NodesSeen(nodes.iter().map(node).collect()));
         findings.into_iter().map(|finding| (finding.kind, finding.board.unwrap())).collect()
+    }
+
+    #[test]
+    fn worker_with_an_agent_token_is_only_a_notice() {
+        let seen = NodeSeen { is_ready: true, has_agent_token: true, ..NodeSeen::default() };
+        let nodes =
+            NodesSeen([("pi-4".to_owned(), seen), ("pi-1".to_owned(), NodeSeen::default())].into());
+
+        let findings = [evaluate(&[], &nodes), unmanaged_workers(&nodes)].concat();
+
+        let kinds: Vec<_> = findings.iter().map(|it| (it.kind, it.severity)).collect();
+        assert_eq!(kinds, [(Kind::WorkerUnmanaged, Severity::Notice)]);
     }
 
     #[test]

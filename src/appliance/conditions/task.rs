@@ -244,6 +244,7 @@ impl Checker {
         findings.extend(kubernetes::evaluate(&view.boards, &nodes));
         findings.extend(super::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
         findings.extend(setup_checks::evaluate(&view.boards, &nodes));
+        findings.extend(setup_checks::unmanaged_workers(&nodes));
         findings.extend(probe_checks::evaluate(&view.boards));
         findings.extend(super::security_advice::evaluate(
             config,

@@ -51,6 +51,8 @@ pub struct NodeSeen {
     pub is_ready: bool,
     /// Whether the Node is a worker with k3s-server, whose daemon should report to a server.
     pub must_report: bool,
+    /// Whether the Node is a worker with k3s-server and an agent token, which sends no reports.
+    pub has_agent_token: bool,
 }
 
 /// The Nodes in a server's store, by name.
@@ -233,8 +235,9 @@ impl NodeFailureController {
     fn publish_nodes(&self, stored: &StoredObjects) {
         let seen = |(node, _): &(NodeObject, i64)| {
             let is_ready = node.is_ready() && mark_of(node).is_none();
+            let has_agent_token = k3s_server_k3s::worker::uses_agent_token(node);
             let must_report = k3s_server_k3s::worker::must_report(node);
-            (node.metadata.name.clone(), NodeSeen { is_ready, must_report })
+            (node.metadata.name.clone(), NodeSeen { is_ready, must_report, has_agent_token })
         };
         self.boards.publish(&NodesSeen(stored.nodes.iter().map(seen).collect()));
     }

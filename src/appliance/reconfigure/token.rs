@@ -14,19 +14,31 @@ use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_cluster::token::rotation;
 use k3s_server_k3s::config_editor;
 use k3s_server_k3s::credentials;
+use k3s_server_k3s::worker::{is_worker, token_kind};
 use k3s_server_settings::config::{Config, TokenSource};
 
 /// The paths from which the units' `LoadCredential=` and `LoadCredentialEncrypted=` load the token.
 const PLAIN: &str = "/etc/credstore/k3s-server.token";
 const SEALED: &str = "/etc/credstore.encrypted/k3s-server.token-sealed";
 
+const TOKEN_WITHHELD: &str = "the server has not sent the new token, because it does not recognize \
+    this worker's token; copy the `token` line of `k3s-server config new-board --worker` into the \
+    worker's configuration, and restart k3s-server there";
+
 /// The handler of [`crate::rollout::RolloutAction::ApplyToken`].
 pub struct ApplyTokenHandler;
 
 impl ActionHandler for ApplyTokenHandler {
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
+        // The daemon may still run with the token that the file had before.
+        if token_kind::has_agent_token(context.config) {
+            (context.progress)("keeps its agent token");
+            return Ok(follow_up());
+        }
+
         let password = match context.token {
             Some(password) => password.to_owned(),
+            None if is_worker(context.config) => return Err(TOKEN_WITHHELD.to_owned()),
             None => until(|| of_server(context.config))?,
         };
         let written = write(context, &password);

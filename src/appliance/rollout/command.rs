@@ -71,23 +71,6 @@ async fn change(
     }
 }
 
-/// Excludes a worker from all rollouts. A worker that is running and knows the token registers
-/// again automatically.
-pub async fn forget(connection: &ClientTarget, name: &str) -> Result<(), RolloutError> {
-    loop {
-        let before = record::get_through::<RegisteredWorkers>(connection).await?;
-        let mut workers = before.value.unwrap_or_default();
-        if workers.keys.remove(name).is_none() {
-            let known = workers.keys.into_keys().reduce(|all, one| format!("{all}, {one}"));
-            let known = known.unwrap_or_else(|| "(none)".to_owned());
-            return Err(RolloutError::Unknown { kind: "worker", name: name.to_owned(), known });
-        }
-        if record::swap_through(connection, before.revision, Some(&workers)).await? {
-            return Ok(());
-        }
-    }
-}
-
 /// Prints the progress of the rollout `id` until it has ended or stopped. Tolerates restarts of the
 /// server.
 pub async fn follow(

@@ -50,8 +50,10 @@ pub mod upgrade;
 mod view;
 pub mod window;
 pub mod worker;
+pub mod worker_access;
 mod worker_endpoint;
 mod worker_names;
+mod worker_trust;
 
 pub use action::{ActionHandler, EncryptStep, FollowUp, JobContext, NodeName, RolloutAction};
 pub use board_agent::BoardAgent;

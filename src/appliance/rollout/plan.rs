@@ -370,6 +370,10 @@ pub struct RegisteredWorkers {
     /// The id of each worker's replaced node password, once the previous Secret is deleted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub password_ids: BTreeMap<String, u64>,
+    /// The workers that `token rotate --without` has left out, each with the id of the token with
+    /// which it may not register again.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub excluded: BTreeMap<String, String>,
     /// The Node that each worker was last seen to have, by worker name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<String, WorkerNode>,

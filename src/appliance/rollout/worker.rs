@@ -15,6 +15,7 @@ use super::board_agent::BoardAgent;
 use super::job::BoardState;
 use super::worker_endpoint::{WorkerRequest, WorkerResponse};
 use super::worker_names::{HOLDER_IS_SERVER, NameClaim, name_taken_fix};
+use super::worker_trust;
 use crate::boards::K3sState;
 use crate::boards::K3sWatch;
 use crate::boards::poweroff_files;
@@ -30,8 +31,9 @@ use k3s_server_k3s::node_sync::password;
 use k3s_server_k3s::worker::MEMBERSHIP_FILE;
 use k3s_server_k3s::worker::link::{self, LinkProblem};
 use k3s_server_k3s::worker::reported::ReportedK3s;
+use k3s_server_k3s::worker::token_kind;
 use k3s_server_settings::config::needs_scope;
-use k3s_server_settings::config::{Config, ServerUrl, TokenSource};
+use k3s_server_settings::config::{Config, ServerUrl};
 
 /// The interval between two reports, normally and during a rollout.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -95,17 +97,25 @@ struct Worker<'a> {
     claim: NameClaim,
     /// The reason why the cluster does not give this worker its name.
     name_problem: Option<LinkProblem>,
+    /// The reason why the last proof of the token has failed, if the token was at fault.
+    token_problem: Option<LinkProblem>,
+    has_agent_token: bool,
     volumes_after: Instant,
 }
 
 /// The publisher of the reports' results, for `status` and the journal.
-#[derive(Default)]
 struct LinkPublisher {
+    has_agent_token: bool,
     has_published: bool,
     problem: Option<LinkProblem>,
 }
 
 impl LinkPublisher {
+    fn new(has_agent_token: bool) -> Self {
+        link::publish_token_kind(has_agent_token);
+        Self { has_agent_token, has_published: false, problem: None }
+    }
+
     fn publish(&mut self, problem: Option<LinkProblem>) {
         if self.has_published && self.problem == problem {
             return;
@@ -119,11 +129,15 @@ impl LinkPublisher {
                 Some(LinkProblem { why, .. }) => {
                     tracing::info!("this worker takes no part in rollouts for now: {why}");
                 }
+                None if self.has_agent_token => {
+                    tracing::info!("this worker {}", token_kind::WITH_AGENT_TOKEN);
+                }
                 None => tracing::info!("this worker takes part in rollouts"),
             }
         }
 
-        *self = Self { has_published: true, problem };
+        self.has_published = true;
+        self.problem = problem;
     }
 }
 
@@ -132,7 +146,7 @@ pub async fn run(config: &Config, env: &Env) {
     let mut local = BoardAgent::of_host(env, config);
     let mut worker = Worker::new(config, env);
     let mut k3s = K3sWatch::new(config);
-    let mut link = LinkPublisher::default();
+    let mut link = LinkPublisher::new(worker.has_agent_token);
     probe::request(config, Vec::new());
 
     loop {
@@ -221,13 +235,16 @@ impl<'a> Worker<'a> {
             proof_backoff: PROOF_BACKOFF_MIN,
             claim,
             name_problem: None,
+            token_problem: None,
+            has_agent_token: token_kind::has_agent_token(config),
             volumes_after: env.clock.now(),
         }
     }
 
     /// Returns the problem to show for a report that has failed.
     fn problem(&self, why: &str) -> LinkProblem {
-        self.name_problem.clone().unwrap_or_else(|| LinkProblem::unreachable(why))
+        let refusal = self.name_problem.as_ref().or(self.token_problem.as_ref());
+        refusal.cloned().unwrap_or_else(|| LinkProblem::unreachable(why))
     }
 
     /// Returns the hosts and ports of the configured servers, and then those of the known ones.
@@ -245,9 +262,45 @@ impl<'a> Worker<'a> {
         endpoints
     }
 
+    /// Sends a report. A worker with an agent token only returns the key that it may still have.
+    async fn report(&mut self, state: &BoardState) -> Result<WorkerResponse, String> {
+        if !self.has_agent_token {
+            return self.report_to_any(state).await;
+        }
+
+        if !self.known.key.is_empty() {
+            self.report_to_any(state).await?;
+        }
+        Ok(WorkerResponse::default())
+    }
+
+    /// Makes the servers forget this worker, and deletes its key.
+    async fn return_key(&mut self, session: &WorkerSession) -> Result<(), String> {
+        if self.known.authority == session.authority().to_string() {
+            let request = WorkerRequest {
+                name: self.config.node_name.clone(),
+                returned_key: Some(self.known.key.clone()),
+                ..WorkerRequest::default()
+            };
+            let sent = tokio::time::timeout(REPORT_TIMEOUT, session.send(encode(&request)));
+            match sent.await.map_err(text)? {
+                Ok(_) => {}
+                Err(WorkerRequestError::Refused(status))
+                    if status.code() == Code::Unauthenticated => {}
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+
+        // No report will keep the facts about K3s current. Only the hashes of its CAs stay valid.
+        let authorities = std::mem::take(&mut self.known.k3s.authorities);
+        self.known = Membership::default();
+        self.known.k3s.authorities = authorities;
+        self.keep().await.map_err(text)
+    }
+
     /// Sends a report to the server that responded last, else to the configured one, else to any
     /// other.
-    async fn report(&mut self, state: &BoardState) -> Result<WorkerResponse, String> {
+    async fn report_to_any(&mut self, state: &BoardState) -> Result<WorkerResponse, String> {
         if let Some(address) = self.last.take()
             && let Ok(response) = self.report_to(address, state).await
         {
@@ -285,6 +338,10 @@ impl<'a> Worker<'a> {
     ) -> Result<WorkerResponse, String> {
         let opened = tokio::time::timeout(CONNECT_TIMEOUT, WorkerSession::open(self.env, address));
         let session = opened.await.map_err(|_| "the connection timed out")?.map_err(text)?;
+        if self.has_agent_token {
+            self.return_key(&session).await?;
+            return Ok(WorkerResponse::default());
+        }
 
         let sent = tokio::time::timeout(REPORT_TIMEOUT, self.send_report(&session, state));
         let bytes = sent.await.map_err(text)??;
@@ -293,6 +350,7 @@ impl<'a> Worker<'a> {
         self.update_membership(session.authority().to_string(), &response).await;
         self.last = Some(address);
         self.name_problem = None;
+        self.token_problem = None;
         self.set_refused(false).await;
         Ok(response)
     }
@@ -345,6 +403,9 @@ impl<'a> Worker<'a> {
             request.key.clone_from(&self.known.key);
             request.state = state.clone();
             request.addresses = addresses();
+            let proof =
+                self.token().map(|token| worker_trust::token_proof(&token.password, &request.key));
+            request.token_proof = Some(proof.unwrap_or_default());
         }
         request.poweroff = poweroff_files::relay(request.state.facts.boot.as_deref(), None);
 
@@ -375,10 +436,21 @@ impl<'a> Worker<'a> {
             claim: self.claim,
             ..WorkerRequest::default()
         };
-        match session.prove(self.env, &self.token()?.password, encode(&request)).await {
+        let token = self.token().map_err(|why| self.note_token_problem(why))?;
+        match session.prove(self.env, &token.password, encode(&request)).await {
             Ok(response) => Ok(response),
+            Err(WorkerRequestError::Refused(status)) if status.code() == Code::PermissionDenied => {
+                // The text of a host that has not proved the token is not shown as this program's.
+                Err(self.note_token_problem("the servers refuse this worker's token".to_owned()))
+            }
             Err(error) => Err(self.note_failure(error).await),
         }
+    }
+
+    fn note_token_problem(&mut self, why: String) -> String {
+        self.name_problem = None;
+        self.token_problem = Some(LinkProblem::token_refused(&why));
+        why
     }
 
     /// Records whether a request has failed because of this worker's name. Returns the error's
@@ -431,13 +503,7 @@ impl<'a> Worker<'a> {
     }
 
     fn token_line(&self) -> Result<String, String> {
-        Ok(match &self.config.token {
-            Some(TokenSource::Inline(secret)) => secret.expose().to_owned(),
-            Some(TokenSource::File(path) | TokenSource::Credential(path)) => {
-                fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?
-            }
-            None => String::new(),
-        })
+        token_kind::configured_token(self.config).map_err(text)
     }
 
     fn start_volume_agent(&self) {

@@ -2,6 +2,7 @@
 //! and a worker that reports with its key receives its job.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -19,6 +20,7 @@ use super::worker_names::{
     BOOT_TIME, HOLDER_IS_SERVER, HolderActivity, NameClaim, NameDecision, RefusedWorker,
     RefusedWorkers, WorkerNames,
 };
+use super::worker_trust::{self, AgentToken, TokenEvidence};
 use crate::boards::config_report::{Refusal, RefusedServers};
 use crate::boards::poweroff_files;
 use crate::boards::poweroff_request::{BoardList, PoweroffRequest};
@@ -30,15 +32,18 @@ use k3s_server_base::env::BoxFuture;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::unix_seconds;
+use k3s_server_cluster::access::{Request, Requester};
 use k3s_server_cluster::join::worker_session::WorkerHandler;
-use k3s_server_cluster::token::Password;
 use k3s_server_cluster::token::rotation::Current;
+use k3s_server_cluster::token::{self, Password, Token};
 use k3s_server_k3s::node_sync::address;
 use k3s_server_k3s::node_sync::password;
 use k3s_server_k3s::node_sync::volumes;
 use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject};
 use k3s_server_k3s::release::K3sVersion;
+use k3s_server_k3s::worker::token_kind;
+use k3s_server_settings::config::Config;
 
 /// The maximum number of workers. Every server's report lists all of them, every second.
 const WORKERS_MAX: usize = 64;
@@ -63,6 +68,17 @@ pub(super) struct WorkerRequest {
     pub(super) wants_volumes: bool,
     /// The only content of a request from a server that cannot join or start.
     pub(super) refusal: Option<Refusal>,
+    /// See [`TokenEvidence::proof`]. It is empty if the worker's token is not valid for a server.
+    pub(super) token_proof: Option<String>,
+    /// The key of a worker that now has an agent token. It is not sent as `key`, because a release
+    /// before 0.7.0 would take the request for a report, and might respond with the servers' token.
+    pub(super) returned_key: Option<String>,
+}
+
+impl WorkerRequest {
+    fn token_evidence(&self) -> TokenEvidence<'_> {
+        TokenEvidence { key: &self.key, proof: self.token_proof.as_deref() }
+    }
 }
 
 /// A server's response to a worker.
@@ -93,6 +109,9 @@ pub struct WorkerEndpoint {
     server: RolloutCoordinator,
     /// The password of the cluster's token.
     password: Current,
+    agent_token: AgentToken,
+    /// The data directory, which has the previous tokens.
+    db_dir: PathBuf,
     names: Mutex<WorkerNames>,
 }
 
@@ -107,17 +126,39 @@ fn unavailable(error: RecordError) -> Status {
 /// Returns the name of a worker's Node, to which `with-node-id` appends eight hexadecimal digits.
 /// Any other reported name is ignored, so that a worker cannot act for another Node.
 fn node_of(WorkerRequest { name, state, .. }: &WorkerRequest) -> &str {
-    let has_id = |node: &&str| {
-        node.rsplit_once('-')
-            .is_some_and(|(start, id)| start == name && id.len() == 8 && hex::decode(id).is_ok())
-    };
-    state.facts.node.as_ref().map(NodeName::as_str).filter(has_id).unwrap_or(name)
+    let reported = state.facts.node.as_ref().map(NodeName::as_str);
+    reported.filter(|node| worker_trust::is_name_with_id(node, name)).unwrap_or(name)
+}
+
+/// Returns the error after which a worker tries to register with its token.
+fn not_registered() -> Status {
+    Status::unauthenticated("no worker is registered with this name and key")
+}
+
+fn authorize(request: Request, requester: Requester) -> Result<(), Status> {
+    if request.is_allowed_for(requester) { Ok(()) } else { Err(not_registered()) }
+}
+
+fn read_agent_token(config: &Config) -> AgentToken {
+    match token_kind::agent_password(config.settings()) {
+        Ok(None) => AgentToken::Unset,
+        Ok(Some(text)) => {
+            Token::parse(&text).map_or(AgentToken::Unusable, |it| AgentToken::Known(it.password))
+        }
+        Err(_) => AgentToken::Unusable,
+    }
 }
 
 impl WorkerEndpoint {
-    pub fn new(server: RolloutCoordinator, password: Current) -> Self {
+    pub fn new(server: RolloutCoordinator, password: Current, config: &Config) -> Self {
         let grants_from = server.node.env().clock.now() + Timings::of_process().pause(BOOT_TIME);
-        Self { server, password, names: Mutex::new(WorkerNames::new(grants_from)) }
+        Self {
+            server,
+            password,
+            agent_token: read_agent_token(config),
+            db_dir: config.db_dir.clone(),
+            names: Mutex::new(WorkerNames::new(grants_from)),
+        }
     }
 
     fn names(&self) -> MutexGuard<'_, WorkerNames> {
@@ -187,6 +228,8 @@ impl WorkerEndpoint {
     /// Registers a worker and returns its new key. A reinstalled worker replaces the previous one
     /// of the same name.
     async fn enrol(&self, request: &WorkerRequest) -> Result<WorkerResponse, Status> {
+        // The caller has just proved this token, which a rotation may replace at any moment.
+        let proved = self.password.password();
         let name = &*request.name;
         name.parse::<NodeName>().map_err(Status::invalid_argument)?;
         let node = &self.server.node;
@@ -197,6 +240,13 @@ impl WorkerEndpoint {
         let RevisedRecord { value, revision } =
             record::get::<RegisteredWorkers>(node).map_err(unavailable)?;
         let mut workers = value.unwrap_or_default();
+        if workers.is_excluded(name, &proved) {
+            return Err(Status::permission_denied(
+                "`token rotate --without` has left this worker out",
+            ));
+        }
+        workers.excluded.remove(name);
+
         let key = Password::random(node.env()).text();
         let was_registered = workers.keys.insert(name.to_owned(), digest(&key)).is_some();
         // After `rollout forget`, the previous worker may still be running.
@@ -239,14 +289,62 @@ impl WorkerEndpoint {
         Ok(())
     }
 
-    /// Authenticates a report, and handles its parts that do not concern jobs.
-    async fn handle_report(&self, request: WorkerRequest) -> Result<WorkerResponse, Status> {
-        let WorkerRequest { name, key, state, .. } = &request;
-        let node = &self.server.node;
-        let workers = record::get::<RegisteredWorkers>(node).map_err(unavailable)?;
-        if workers.value.unwrap_or_default().keys.get(name) != Some(&digest(key)) {
-            return Err(Status::unauthenticated("no worker is registered with this name and key"));
+    fn identify(&self, knows_token: bool, request: &WorkerRequest) -> Result<Requester, Status> {
+        if knows_token {
+            return Ok(Requester::TokenHolder);
         }
+
+        let workers = record::get::<RegisteredWorkers>(&self.server.node).map_err(unavailable)?;
+        let key = request.returned_key.as_ref().unwrap_or(&request.key);
+        let is_registered =
+            workers.value.unwrap_or_default().keys.get(&request.name) == Some(&digest(key));
+        Ok(if is_registered { Requester::Worker } else { Requester::Anonymous })
+    }
+
+    /// Deletes the key of a worker that has changed to an agent token.
+    async fn unregister(&self, name: &str) -> Result<(), Status> {
+        let node = &self.server.node;
+        let RevisedRecord { value, revision } =
+            record::get::<RegisteredWorkers>(node).map_err(unavailable)?;
+        let mut workers = value.unwrap_or_default();
+        workers.keys.remove(name);
+
+        if !record::swap(node, revision, Some(&workers)).await.map_err(unavailable)? {
+            return Err(Status::unavailable("another worker registered at the same time"));
+        }
+        tracing::info!("the worker {name} has an agent token, and takes no part in rollouts");
+        Ok(())
+    }
+
+    /// Handles the request of a worker that has authenticated with its key.
+    async fn handle_worker(&self, mut request: WorkerRequest) -> Result<WorkerResponse, Status> {
+        if request.returned_key.is_some() {
+            self.unregister(&request.name).await?;
+            return Ok(WorkerResponse::default());
+        }
+        if request.token_evidence().shows_agent_token(&self.password.password(), &self.agent_token)
+        {
+            self.unregister(&request.name).await?;
+            return Err(not_registered());
+        }
+
+        // Drains, taints and the access to volumes all follow the reported Node.
+        if let Some(node) = &request.state.facts.node
+            && worker_trust::is_node_of_another_board(
+                node.as_str(),
+                &request.name,
+                &self.server.view(),
+            )
+        {
+            request.state.facts.node = request.name.parse().ok();
+        }
+        self.handle_report(request).await
+    }
+
+    /// Handles the parts of a report that do not concern jobs.
+    async fn handle_report(&self, request: WorkerRequest) -> Result<WorkerResponse, Status> {
+        let WorkerRequest { name, state, .. } = &request;
+        let node = &self.server.node;
 
         // Until root has published its facts, the boot and the name of the Node are unknown.
         if let Some(boot) = &state.facts.boot {
@@ -274,9 +372,22 @@ impl WorkerEndpoint {
     }
 
     /// Adds the cluster's token to a job that writes it into the worker's configuration.
-    fn with_token(&self, mut order: JobOrder) -> JobOrder {
-        if matches!(&order.task, JobTask::Act(action) if action.needs_token()) {
-            order.token = Some(self.password.password().text());
+    fn with_token(
+        &self,
+        mut order: JobOrder,
+        worker: &str,
+        evidence: TokenEvidence<'_>,
+    ) -> JobOrder {
+        if !matches!(&order.task, JobTask::Act(action) if action.needs_token()) {
+            return order;
+        }
+
+        let current = self.password.password();
+        let previous = blocking(|| token::former(self.server.node.env(), &self.db_dir));
+        if evidence.allows_delivery(&current, &previous, &self.agent_token) {
+            order.token = Some(current.text());
+        } else {
+            tracing::warn!("withheld the token from {worker}, which may have an agent token");
         }
         order
     }
@@ -284,7 +395,7 @@ impl WorkerEndpoint {
     /// Records a worker's state, and returns what the worker has to do.
     async fn assign_jobs(
         &self,
-        WorkerRequest { name, state, addresses, poweroff, .. }: WorkerRequest,
+        WorkerRequest { name, state, addresses, poweroff, key, token_proof, .. }: WorkerRequest,
     ) -> WorkerResponse {
         let own = self.server.boards.own::<RolloutReport>().unwrap_or_default().board;
         if let Some(poweroff) = poweroff_files::relay(own.facts.boot.as_deref(), poweroff) {
@@ -306,7 +417,8 @@ impl WorkerEndpoint {
         let job = if is_due { self.server.due_now(&name).await } else { None };
         let job = job.filter(|job| state.busy_reason().is_none() && !state.has_begun(job.id));
         self.server.visited(&name, state);
-        let order = job.map(|job| self.with_token(job));
+        let evidence = TokenEvidence { key: &key, proof: token_proof.as_deref() };
+        let order = job.map(|job| self.with_token(job, &name, evidence));
 
         let volume_jobs = self.server.boards.own::<VolumeJobs>().unwrap_or_default();
         let has_volume_jobs = volume_jobs.boards.contains(&name);
@@ -330,17 +442,20 @@ impl WorkerHandler for WorkerEndpoint {
             let request: WorkerRequest = serde_json::from_slice(&message).map_err(|_| {
                 Status::invalid_argument("the request is not a valid worker report")
             })?;
-            if let Some(refusal) = request.refusal.clone()
-                && knows_token
-            {
+            let requester = self.identify(knows_token, &request)?;
+
+            if let Some(refusal) = request.refusal.clone() {
+                authorize(Request::RefusalReport, requester)?;
                 self.record_refusal(refusal);
                 return Ok(Bytes::new());
             }
 
-            let mut response = if knows_token {
+            let mut response = if request.key.is_empty() && request.returned_key.is_none() {
+                authorize(Request::WorkerRegistration, requester)?;
                 self.enrol(&request).await?
             } else {
-                self.handle_report(request).await?
+                authorize(Request::WorkerReport, requester)?;
+                self.handle_worker(request).await?
             };
 
             let members = self.server.node.status().members;

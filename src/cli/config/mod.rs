@@ -22,6 +22,7 @@ use k3s_server_appliance::cluster_address::setting;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_cluster::pki::renewal;
+use k3s_server_cluster::token;
 use k3s_server_k3s::config_editor::problems_of;
 use k3s_server_k3s::credentials;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
@@ -29,6 +30,7 @@ use k3s_server_k3s::existing_config::{redaction, shared};
 use k3s_server_k3s::generated_config::settings::K3sSetting;
 use k3s_server_k3s::node_sync::new_board::NewBoard;
 use k3s_server_k3s::server_file;
+use k3s_server_k3s::worker::token_kind::agent_password;
 use k3s_server_settings::config;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{Config, ConfigKey, KeyRole, REDACTED, ServerUrl, ValueKind};
@@ -76,6 +78,10 @@ pub(super) struct NewBoardArgs {
     /// Configure a worker, which runs pods and has no datastore
     #[arg(long)]
     worker: bool,
+    /// Give the worker the servers' token although `agent-token` is set, so that rollouts and volume
+    /// backups include it
+    #[arg(long, requires = "worker")]
+    server_token: bool,
 }
 
 pub(super) fn run(
@@ -125,6 +131,7 @@ fn new_board(
     // A token that pins the CA could not form a cluster after the loss of all cards.
     let token = if needs_other_authority || has_list { taken.password.text() } else { taken.token };
 
+    let token = agent_token(config, k3s, args).map_err(|error| failed(&error))?.unwrap_or(token);
     let address = client::block_on(setting::fetch(config))?.ok().flatten();
     let contact = if has_list {
         K3sSetting::new(config::CLUSTER_SERVERS, texts(&config.texts(config::CLUSTER_SERVERS)))
@@ -149,6 +156,23 @@ fn new_board(
         )));
     }
     Ok(out.write_all(file.as_bytes())?)
+}
+
+/// Returns the agent token, if the servers have one and the new board is to use it.
+fn agent_token(
+    config: &Config,
+    k3s: &EffectiveConfig,
+    args: &NewBoardArgs,
+) -> std::io::Result<Option<String>> {
+    if !args.worker || args.server_token {
+        return Ok(None);
+    }
+
+    let password = match agent_password(config.settings())? {
+        Some(password) => Some(password),
+        None => agent_password(&k3s.all)?,
+    };
+    Ok(password.as_deref().map(token::agent_token))
 }
 
 /// Returns the `server` URL for the new board: `--host`, or else the cluster address, or else this

@@ -55,6 +55,8 @@ const NO_K3S: &str = "not installed; `k3s-server k3s install` installs and start
 struct Page {
     /// The server URL, if this board is a worker and therefore has no datastore.
     worker_of: Option<String>,
+    /// The cost of a worker's kind of token.
+    token_cost: Option<&'static str>,
     server: Result<(ServerStatus, Option<ClusterMembers>), String>,
     /// The state of all boards, or `None` if the server does not respond or runs an older release.
     overview: Option<HealthOverview>,
@@ -241,6 +243,7 @@ impl Page {
 
         Self {
             volumes: volumes.unwrap_or_default(),
+            token_cost: if worker_of.is_some() { link::token_cost() } else { None },
             worker_of,
             server,
             overview: reports.filter(|all| !all.is_empty()).map(|all| HealthOverview::of(&all)),
@@ -335,6 +338,9 @@ impl Page {
 
     fn surroundings(&self) -> String {
         let mut text = String::new();
+        if let Some(cost) = self.token_cost {
+            line(&mut text, "token", &format!("this worker {cost}"));
+        }
         if let Some(k3s) = &self.k3s {
             line(&mut text, "K3s", &k3s.sentence());
         } else if !self.has_k3s && (self.serves() || self.worker_of.is_some()) {
@@ -781,6 +787,7 @@ mod tests {
         Page {
             quarantined: Vec::new(),
             worker_of: None,
+            token_cost: None,
             server,
             overview: None,
             volumes: Vec::new(),

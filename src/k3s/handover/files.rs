@@ -238,7 +238,7 @@ impl Handover<'_> {
         let is_for_agents =
             matches!(Token::parse(token.trim()), Err(TokenError::Agent | TokenError::Bootstrap));
         let file = self.config.data_dir.join(if is_for_agents {
-            "agent/agent-token"
+            crate::worker::token_kind::AGENT_TOKEN_FILE
         } else {
             settings::JOIN_TOKEN_FILE
         });

@@ -3,6 +3,8 @@
 use std::path::Path;
 
 use crate::generated_config::settings::{self, K3sSetting};
+use crate::worker::token_kind::WITH_AGENT_TOKEN;
+use k3s_server_cluster::token;
 use k3s_server_settings::config::{is_used_by_worker, keys};
 use k3s_server_settings::critical_flags::{ClusterFlags, FlagValue, line};
 
@@ -23,16 +25,33 @@ pub struct NewBoard<'a> {
 }
 
 impl NewBoard<'_> {
+    /// Returns the comment that says what the file is, and what its token allows.
+    fn head(&self) -> Vec<String> {
+        let mut lines = vec![
+            "/etc/k3s/config.yaml, or k3s-server.yaml on the boot partition of a new card."
+                .to_owned(),
+        ];
+        if token::is_for_agents(self.token) {
+            lines.push(format!("This worker {WITH_AGENT_TOKEN}."));
+            lines.push(
+                "With `--server-token` they include it, but its card gives full access.".to_owned(),
+            );
+        } else {
+            lines.push("The token gives full access to the cluster.".to_owned());
+            if self.flags.is_none() {
+                lines.push("An `agent-token` would not, but rollouts and volume backups skip such a worker.".to_owned());
+            }
+        }
+        lines
+    }
+
     /// Returns the text of the file.
     pub fn file(mut self) -> String {
         let one = |key: &str, text: &str| K3sSetting::new(key, vec![text.to_owned()]);
-        let head = [
-            "/etc/k3s/config.yaml, or k3s-server.yaml on the boot partition of a new card.",
-            "The token gives full access to the cluster.",
-        ];
+        let head = self.head();
         let mut first = vec![self.contact, one("token", self.token)];
         first.extend(self.name.map(|name| one("node-name", name)));
-        let mut text = settings::file(&head.map(str::to_owned), &first);
+        let mut text = settings::file(&head, &first);
         if let Some(flags) = self.flags {
             for (flag, side) in flags.sides() {
                 if FlagValue::default_of(flag).as_ref() != Some(side.value()) {

@@ -8,12 +8,17 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::token_kind::{WITH_AGENT_TOKEN, WITH_SERVER_TOKEN};
 use crate::credentials;
 use k3s_server_base::env::{Clock, small_file};
 use k3s_server_base::run_dir;
 
 /// The file in the daemon's runtime directory. It holds the last problem as JSON, or `null`.
 const FILE: &str = "server-link";
+
+/// The file beside [`FILE`] that states whether the daemon has an agent token. `status` cannot read
+/// a token that is a systemd credential.
+const AGENT_TOKEN_FLAG: &str = "has-agent-token";
 
 /// The advice for a board that cannot reach the servers' peer port.
 pub const FIREWALL_FIX: &str = "if a firewall blocks TCP port 2380, open the datastore's ports on \
@@ -31,14 +36,39 @@ impl LinkProblem {
     pub fn unreachable(why: &str) -> Self {
         Self { why: why.to_owned(), fix: FIREWALL_FIX.to_owned() }
     }
+
+    /// Returns the problem of a worker that reaches a server, but cannot register with its token.
+    pub fn token_refused(why: &str) -> Self {
+        let fix = "copy the `token` line of `k3s-server config new-board --worker` on a server into \
+                   this board's configuration, and reboot; write an agent token as \
+                   `K10::node:PASSWORD`";
+        Self { why: why.to_owned(), fix: fix.to_owned() }
+    }
 }
 
 /// Publishes the result of the daemon's latest report to a server.
 pub fn publish(problem: Option<&LinkProblem>) {
-    let Some(path) = run_dir::own().map(|directory| directory.join(FILE)) else { return };
-    if let Err(error) = small_file::publish_json(&path, Some(&problem), 0o600) {
+    publish_file(FILE, &problem);
+}
+
+fn publish_file(name: &str, value: &impl Serialize) {
+    let Some(path) = run_dir::own().map(|directory| directory.join(name)) else { return };
+    if let Err(error) = small_file::publish_json(&path, Some(value), 0o600) {
         tracing::debug!(%error, "cannot write {}", path.display());
     }
+}
+
+/// Publishes whether the daemon has an agent token, with which it sends no reports.
+pub fn publish_token_kind(is_agent_token: bool) {
+    publish_file(AGENT_TOKEN_FLAG, &is_agent_token);
+}
+
+/// Returns the cost of the daemon's kind of token, unless the daemon has a problem or is not running.
+pub fn token_cost() -> Option<&'static str> {
+    state()?.ok()?;
+    let bytes = credentials::read_below(Path::new(run_dir::DAEMON), &[AGENT_TOKEN_FLAG]).ok()?;
+    let is_agent_token: bool = serde_json::from_slice(&bytes).ok()?;
+    Some(if is_agent_token { WITH_AGENT_TOKEN } else { WITH_SERVER_TOKEN })
 }
 
 /// Returns the result of the daemon's latest report, or `None` before its first attempt has ended.

@@ -8,6 +8,7 @@ pub mod link;
 pub mod node_id;
 pub mod reported;
 pub mod server_address;
+pub mod token_kind;
 
 use std::io;
 use std::time::Duration;
@@ -33,8 +34,17 @@ pub const MEMBERSHIP_FILE: &str = "worker.json";
 /// Returns whether a Node is a worker that k3s-server has configured with the cluster's token. K3s
 /// records its arguments in an annotation, and only our workers use this token file.
 pub fn must_report(node: &NodeObject) -> bool {
+    is_worker_with_file(node, JOIN_TOKEN_FILE)
+}
+
+/// Returns whether a Node is a worker that k3s-server has configured with an agent token.
+pub fn uses_agent_token(node: &NodeObject) -> bool {
+    is_worker_with_file(node, token_kind::AGENT_TOKEN_FILE)
+}
+
+fn is_worker_with_file(node: &NodeObject, token_file: &str) -> bool {
     let arguments = node.metadata.annotations.get("k3s.io/node-args");
-    !node.is_server() && arguments.is_some_and(|arguments| arguments.contains(JOIN_TOKEN_FILE))
+    !node.is_server() && arguments.is_some_and(|arguments| arguments.contains(token_file))
 }
 
 /// Returns whether this board is a worker.

@@ -96,7 +96,7 @@ impl Case {
         });
         written.unwrap();
         let seen = |it: &NodeObject| {
-            (it.metadata.name.clone(), NodeSeen { is_ready: it.is_ready(), must_report: false })
+            (it.metadata.name.clone(), NodeSeen { is_ready: it.is_ready(), ..NodeSeen::default() })
         };
         let seen = NodesSeen(self.nodes.iter().map(seen).collect());
         let mut watch = PodWatch::default();
