@@ -135,6 +135,7 @@ impl TaskInputs<'_> {
             boards::exchange(boards.clone(), Arc::clone(transport)),
         );
         tasks.spawn("monitor K3s", K3sWatch::new(config).run(boards.clone()));
+        tasks.spawn_idle("record the first day", boards::joins::mark_first_day(self.node()));
         tasks.spawn("label Nodes", node_sync::members::follow(self.node()));
         tasks.spawn("detect failed boards", lifecycle.clone().run());
         tasks.spawn("monitor Nodes and pods", lifecycle.clone().monitor_pods());

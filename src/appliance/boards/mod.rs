@@ -15,6 +15,7 @@
 pub mod card_failure;
 pub mod config_report;
 mod exchange;
+pub mod joins;
 mod k3s_health;
 mod k3s_probe;
 pub mod poweroff_files;

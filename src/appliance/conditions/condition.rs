@@ -203,6 +203,8 @@ kinds! {
     TokenOutdated = "token-outdated",
     /// The cluster's token was changed within the last day.
     TokenChanged = "token-changed",
+    /// A board has joined an established cluster within the last day.
+    BoardJoined = "board-joined",
     /// The cluster's token is an example from the manual.
     TokenPublished = "token-published",
     /// A CA that the operator has given K3s lacks the key usage `keyCertSign`.
@@ -245,7 +247,10 @@ impl Condition {
     /// Returns whether the condition reports a past event. Such a condition is notified once, and
     /// no "resolved" notification follows.
     pub fn is_past_event(&self) -> bool {
-        self.is(Kind::Restored) || self.is(Kind::DataSetAside) || self.is(Kind::TokenChanged)
+        self.is(Kind::Restored)
+            || self.is(Kind::DataSetAside)
+            || self.is(Kind::TokenChanged)
+            || self.is(Kind::BoardJoined)
     }
 
     /// Returns whether the operator needs to act, which is true for warnings and critical

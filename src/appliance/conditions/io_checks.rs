@@ -22,6 +22,7 @@ use super::quota::QuotaUsage;
 use super::sections::MissingServers;
 use super::space_by_kind::QuotaWatch;
 use crate::boards::ReportRegistry;
+use crate::boards::joins::RecentJoins;
 use crate::boards::probe::{self, VolumeDirectories};
 use crate::boards::{api_address, record};
 use crate::cluster_address;
@@ -63,6 +64,7 @@ pub struct IoCheckInputs {
 pub(super) struct SlowFacts {
     pub(super) alarms: Vec<AlarmType>,
     pub(super) quota: Option<QuotaUsage>,
+    pub(super) joins: RecentJoins,
     pub(super) last_reset: Option<Reset>,
     pub(super) left_behind: Vec<MissingServers>,
     pub(super) last_resync: Option<(String, SystemTime)>,
@@ -106,6 +108,7 @@ fn stored(
     let view = node.store().read()?;
     let alarms = view.alarms()?.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
     let mut facts = SlowFacts { alarms: alarms.collect(), ..SlowFacts::default() };
+    facts.joins = record::get(node).ok().and_then(|found| found.value).unwrap_or_default();
     facts.has_published_token = super::published_token::is_in_use(node.env(), &config.db_dir);
     facts.exposes_secrets = super::security_advice::exposes_secrets(&view, config)?;
 

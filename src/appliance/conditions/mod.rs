@@ -27,6 +27,7 @@ mod condition;
 pub mod formatting;
 mod history;
 mod io_checks;
+mod joins;
 mod k3s_support;
 mod k3s_versions;
 mod kubernetes;

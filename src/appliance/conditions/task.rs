@@ -223,6 +223,7 @@ impl Checker {
         let facts =
             cluster_checks::ClusterFacts { outage: Outage::of(node), alarms: slow.alarms.clone() };
         let mut findings = cluster_checks::evaluate(&facts, overview, now);
+        findings.extend(super::joins::evaluate(&slow.joins, self.facts.wall));
         if slow.has_published_token {
             findings.push(super::published_token::finding());
         }

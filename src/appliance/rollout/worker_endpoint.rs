@@ -22,6 +22,7 @@ use super::worker_names::{
 };
 use super::worker_trust::{self, AgentToken, TokenEvidence};
 use crate::boards::config_report::{Refusal, RefusedServers};
+use crate::boards::joins::JoinedBoard;
 use crate::boards::poweroff_files;
 use crate::boards::poweroff_request::{BoardList, PoweroffRequest};
 use crate::boards::probe::VolumeDirectories;
@@ -269,6 +270,8 @@ impl WorkerEndpoint {
         tracing::info!(
             "the worker {name} has authenticated with the token and now takes part in rollouts"
         );
+        let joined = JoinedBoard { name: name.to_owned(), is_worker: true, previous_id: None };
+        joined.record(node).await;
         Ok(WorkerResponse { key, ..WorkerResponse::default() })
     }
 

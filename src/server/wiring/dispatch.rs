@@ -7,11 +7,15 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::stream;
+use prost::Message as _;
 
 use super::leases;
 use k3s_server_api::etcd::Api;
+use k3s_server_appliance::boards::joins::JoinedBoard;
 use k3s_server_appliance::boards::{self, ReportRegistry};
 use k3s_server_base::env::BoxFuture;
+use k3s_server_base::proto::node::admit_reply::Result as AdmitResult;
+use k3s_server_base::proto::node::{AdmitReply, AdmitRequest};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::join::admission;
 use k3s_server_cluster::peers::{CallingPeer, PeerStatus, PeerStatuses};
@@ -40,6 +44,30 @@ pub(crate) struct PeerDispatcher {
 
 fn starting() -> Refused {
     Refused::NotReady("starting".to_owned())
+}
+
+/// Handles a request for admission, and records a successful one for the operator's notification.
+async fn admit(
+    node: &Node,
+    waiting: &admission::PendingReplacements,
+    from: NodeId,
+    request: Bytes,
+) -> Result<Bytes, Refused> {
+    // A request that is repeated after a lost response finds the node as a learner.
+    let was_voter = node.status().member(from).is_some_and(|member| !member.learner);
+    let reply = admission::handle_request(node, waiting, from, request.clone()).await?;
+
+    let is_admitted =
+        AdmitReply::decode(reply.clone()).is_ok_and(|it| it.result() == AdmitResult::Admitted);
+    if is_admitted
+        && !was_voter
+        && let Ok(AdmitRequest { member: Some(member), replaces, .. }) =
+            AdmitRequest::decode(request)
+    {
+        let previous_id = Some(NodeId::new(replaces)).filter(|id| id.get() != 0);
+        JoinedBoard { name: member.name, is_worker: false, previous_id }.record(node).await;
+    }
+    Ok(reply)
 }
 
 impl PeerDispatcher {
@@ -76,9 +104,7 @@ impl RequestHandler for PeerDispatcher {
         match method {
             Method::Admit => {
                 let waiting = Arc::clone(&self.waiting);
-                Box::pin(
-                    async move { admission::handle_request(&node, &waiting, from, request).await },
-                )
+                Box::pin(async move { admit(&node, &waiting, from, request).await })
             }
             Method::Lease => Box::pin(async move { leases::handle_forwarded(&api, request).await }),
             Method::Report => {
