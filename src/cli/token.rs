@@ -106,7 +106,7 @@ fn rotate(
         Err(RolloutError::Older(_) | RolloutError::Record(_)) => false,
         found => found?,
     };
-    choose_recipients(config, args, by_rollout, out)?;
+    choose_recipients(config, args, out)?;
     if args.dry_run {
         return Ok(writeln!(out, "nothing was changed")?);
     }
@@ -153,7 +153,7 @@ fn read_token_file(path: &Path) -> Result<String, CommandFailure> {
 fn choose_recipients(
     config: &Config,
     args: &RotateArgs,
-    by_rollout: bool,
+
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
     let current = credentials::read(&config.db_dir).map_err(RotateError::from)?.password;
@@ -163,13 +163,7 @@ fn choose_recipients(
     writeln!(out, "these boards get the new token:")?;
     for TokenRecipient { name, is_worker, is_responding } in recipients {
         let role = if is_worker { "worker" } else { "server" };
-        let delay = if is_worker && !by_rollout {
-            "; not before a rollout can run"
-        } else if is_responding {
-            ""
-        } else {
-            "; not responding, gets it when it returns"
-        };
+        let delay = if is_responding { "" } else { "; not responding, gets it when it returns" };
         writeln!(out, "  {} ({role}{delay})", one_line(&name))?;
     }
 

@@ -164,11 +164,33 @@ pub fn authorities(scene: &mut Scene<'_>) {
     scene.host(WORKER).run(&["rm", DROPIN]);
 }
 
+/// Returns whether the K3s on a server accepts a token for the user `server` and for `node`.
+fn k3s_accepts(scene: &Scene<'_>, server: usize, token: &str) -> [bool; 2] {
+    let password = token.trim().rsplit(':').next().unwrap();
+    ["server", "node"].map(|user| {
+        let credentials = format!("{user}:{password}");
+        let path = if user == "server" { "encrypt/status" } else { "config" };
+        let url = format!("https://127.0.0.1:6443/v1-k3s/{path}");
+        let curl =
+            ["curl", "-sk", "-o", "/dev/null", "-w", "%{http_code}", "-u", &credentials, &url];
+        !["401", "403"].contains(&scene.host(server).run(&curl).trim())
+    })
+}
+
+/// Follows the manual's advice for a leaked token.
 pub fn token(scene: &mut Scene<'_>) {
-    let before = scene.run(&["token", "--show"]);
+    let leaked = scene.run(&["token", "--show"]);
+    let recipients = scene.run(&["token", "rotate", "--dry-run"]);
+    assert!(home::BOARDS.iter().all(|board| recipients.contains(board)), "{recipients}");
+
     scene.run(&["token", "rotate"]);
     scene.note_duration();
-    assert_ne!(scene.run(&["token", "--show"]), before);
+
+    let current = scene.run(&["token", "--show"]);
+    for server in 0..WORKER {
+        assert_eq!(k3s_accepts(scene, server, &current), [true; 2], "server {server}");
+        assert_eq!(k3s_accepts(scene, server, &leaked), [false; 2], "server {server}");
+    }
 }
 
 pub fn encryption(scene: &mut Scene<'_>) {

@@ -9,6 +9,7 @@ use std::thread;
 
 use serde_json::Value;
 
+use crate::security::worker_client;
 use crate::support::cluster::Cluster;
 use crate::support::events::{EventId, assert_logged, assert_mentions, contains_all};
 use crate::support::machine::{CONFIGURATION, Machine, until};
@@ -184,4 +185,25 @@ fn notify_test_delivers_or_reports_the_failure() {
             && head.lines().any(|line| line.starts_with("title: ") && line.contains("pi-1"))
     );
     assert!(body.contains("pi-1") && !body.starts_with('{'), "expected plain text: {body}");
+}
+
+#[test]
+fn each_board_that_joins_after_the_first_day_is_notified_once() {
+    let receiver = Receiver::new();
+    let mut cluster = Cluster::of(1, &receiver.lines());
+    worker_client::register(cluster.any(), "early");
+    cluster.any().put("/k3s-server/joins", r#"{"established":1}"#);
+
+    worker_client::register(cluster.any(), "late");
+    cluster.add();
+    let joining = cluster.machines[1].joining(&cluster.machines[0]);
+    cluster.machines[1].configure(&(joining + &receiver.lines()));
+    cluster.machines[1].up();
+
+    for board in ["late", "pi-2"] {
+        until(board, || !receiver.states("board-joined", Some(board)).is_empty());
+    }
+    for (board, count) in [("pi-1", 0), ("early", 0), ("late", 1), ("pi-2", 1)] {
+        assert_eq!(receiver.states("board-joined", Some(board)).len(), count, "{board}");
+    }
 }

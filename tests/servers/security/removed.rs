@@ -13,7 +13,8 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::security::table::every_rpc;
+use crate::security::table::{every_rpc, response_bytes};
+use crate::security::worker_client;
 use crate::support::certificates::{from_files, uri};
 use crate::support::client::{self, serves};
 use crate::support::cluster::Cluster;
@@ -21,12 +22,12 @@ use crate::support::machine::{LONG, Machine};
 
 const SOON: Duration = Duration::from_secs(20);
 
-fn identity(server: &Machine) -> CertificateIdentity {
+pub(super) fn identity(server: &Machine) -> CertificateIdentity {
     uri(&server.tls_dir(), "peer").parse().unwrap()
 }
 
 /// Returns the member record that the other servers have for a server.
-fn member(server: &Machine) -> Member {
+pub(super) fn member(server: &Machine) -> Member {
     Member {
         id: identity(server).node,
         name: server.name.clone(),
@@ -87,6 +88,31 @@ async fn certificates_of_a_removed_server_are_refused() {
 
     serves(first.channel().await, "still").await.unwrap();
     servers.stop();
+}
+
+/// Follows the manual's advice for a lost card: a new cluster with a new token.
+#[tokio::test(flavor = "multi_thread")]
+async fn new_cluster_refuses_the_token_and_the_certificates_of_a_lost_card() {
+    let mut servers = Cluster::of(1, "");
+    let lost_card = servers.dir().join("lost-card");
+    let server = &mut servers.machines[0];
+    let leaked = server.token();
+    server.stop();
+    std::fs::rename(server.db_dir(), &lost_card).unwrap();
+
+    server.configure("cluster-init: true\ntoken: the-token-of-the-new-cluster\n");
+    server.up();
+
+    let registration = serde_json::json!({ "name": "pi-4" });
+    assert_eq!(
+        worker_client::send(server, Some(&leaked), &registration).await,
+        Err(Code::PermissionDenied)
+    );
+    let files = server.endpoint().tls.unwrap();
+    for (role, port) in [("client", 2379), ("peer", 2380)] {
+        let config = client::tls_with(&files, from_files(&lost_card.join("tls"), role));
+        assert!(response_bytes(&server.at(port), config.into(), "/x/y").await.is_empty(), "{role}");
+    }
 }
 
 async fn assert_peers_refuse(removed: &Machine, others: &[Machine]) {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use k3s_server::access;
 use k3s_server::proto::DESCRIPTORS;
 use prost::Message;
 use prost_types::FileDescriptorSet;
@@ -67,6 +68,14 @@ pub fn every_rpc() -> Vec<String> {
     paths
 }
 
+#[test]
+fn every_rpc_without_a_certificate_has_an_access_rule() {
+    for path in every_rpc() {
+        let has_rule = !access::Request::of_join_path(&path).is_empty();
+        assert_eq!(has_rule, is_unauthenticated(&path), "{path}");
+    }
+}
+
 /// Returns all bytes of an HTTP/2 connection with one call.
 fn whole_call(path: &str) -> Vec<u8> {
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice();
@@ -74,7 +83,7 @@ fn whole_call(path: &str) -> Vec<u8> {
 }
 
 /// Returns the first bytes that a server sends inside TLS, or nothing if it closes the connection.
-async fn response_bytes(address: &str, config: Arc<ClientConfig>, path: &str) -> Vec<u8> {
+pub async fn response_bytes(address: &str, config: Arc<ClientConfig>, path: &str) -> Vec<u8> {
     let Ok(mut stream) = client::dial(address, Some(config)).await else { return Vec::new() };
     // The server may have closed the connection already.
     drop(stream.write_all(&whole_call(path)).await);

@@ -116,3 +116,36 @@ fn rotated_token_reaches_a_worker_that_was_off() {
     worker.run(&["systemctl", "start", UNIT]);
     until("the former card's password is deleted", || server.value(PASSWORD).is_empty());
 }
+
+#[test]
+fn worker_gets_no_token_after_it_was_left_out_or_has_changed_to_an_agent_token() {
+    let lab = cluster(1, 1, "");
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+    let is_registered =
+        || server.run(&["k3s-server", "token", "rotate", "--dry-run"]).contains("pi-2");
+    let status_has = |text: &str| worker.command(&["k3s-server", "status"]).1.contains(text);
+    let restart_with = |file: &str| {
+        worker.write(CONFIG, file);
+        worker.run(&["systemctl", "restart", UNIT]);
+    };
+
+    let file = server.run(&["k3s-server", "config", "new-board", "--worker"]);
+    restart_with(&file);
+    until("the registration", is_registered);
+    until("the cost of the servers' token", || status_has("full access"));
+
+    server.run(&["timeout", "300", "k3s-server", "token", "rotate", "--without", "pi-2"]);
+    until("the fix", || status_has("config new-board --worker"));
+    assert!(!status_has("firewall") && !is_registered());
+    assert_eq!(worker.run(&["cat", CONFIG]), file);
+
+    restart_with(&server.run(&["k3s-server", "config", "new-board", "--worker"]));
+    until("the fix has worked", is_registered);
+
+    restart_with(
+        "agent: true\nserver: https://10.88.0.1:6443\ntoken: K10::node:only-for-workers\n",
+    );
+    until("the worker has returned its key", || !is_registered());
+    until("the cost of the agent token", || status_has("has an agent token"));
+    assert!(!status_has("firewall"));
+}

@@ -147,6 +147,10 @@ fn a_board_can_use_only_the_repositories_of_its_own_volumes_and_only_their_files
     assert_eq!(post(&current, "repository/../other/config", "").0, 404);
     assert_eq!(post(&current, &format!("repository/data/{wrong_hash}"), "x").0, 400);
     assert_eq!(fingerprint(&lab.card(RECEIVER).join("store")), before);
+
+    let removed = format!("{:x}", lab.cluster.machines[OWNER].id());
+    lab.cluster.machines[RECEIVER].ctl(&["member", "remove", &removed]);
+    until("the removed board's session ends", || post(&current, "repository/none", "").0 == 401);
 }
 
 #[test]

@@ -108,6 +108,38 @@ fn server_that_was_removed_before_a_restore_stays_removed() {
 }
 
 #[test]
+fn restore_needs_a_card_that_was_not_removed_and_the_current_token() {
+    let mut cluster = Cluster::of(2, "");
+    cluster.machines[0].put("kept", "then");
+    let backup = save(&cluster, "older");
+    let [live, retired] = &mut cluster.machines[..] else { unreachable!("two servers") };
+    let previous = live.token();
+    live.put("kept", "since");
+    until("it is removed", || live.command(&["member", "remove", "pi-2", "--yes"]).0 == 0);
+    retired.ended();
+
+    // The removed card is refused although its token is still the cluster's.
+    let before = retired.contents();
+    let (status, output) = retired.command(&["restore", &backup, "--yes"]);
+    assert_eq!(status, CONFIGURATION, "{output}");
+    expect_fix(&output, &["pi-1", "--trial"]);
+    assert!(retired.contents() == before);
+
+    // An empty card gets the CA key from the backup, but only the previous token.
+    live.run(&["token", "rotate"]);
+    until("the new token", || live.token() != previous);
+    new_card(retired, &format!("cluster-init: true\ntoken: {previous}\n"));
+    let (status, output) = retired.command(&["restore", &backup, "--yes"]);
+    assert_eq!(status, CONFIGURATION, "{output}");
+    expect_fix(&output, &["--token="]);
+    assert_eq!(live.value("kept"), "since");
+
+    retired.run(&["restore", &backup, "--yes", &format!("--token={}", live.token())]);
+    retired.up();
+    wait_for_value(live, "kept", "then");
+}
+
+#[test]
 fn restore_names_no_server_that_was_removed_after_the_backup() {
     let (mut cluster, backup) = three();
     let restore = |cluster: &mut Cluster| {
