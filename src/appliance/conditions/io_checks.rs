@@ -72,6 +72,7 @@ pub(super) struct SlowFacts {
     /// address.
     pub(super) refuses_at: Option<SocketAddr>,
     pub(super) has_published_token: bool,
+    pub(super) exposes_secrets: bool,
     pub(super) pods: Arc<PodFacts>,
 }
 
