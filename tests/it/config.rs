@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use expect_test::{ExpectFile, expect_file};
 use k3s_server::config::keys::{self, KEYS};
 use k3s_server::config::{
-    self, CommandLineArgument, Config, ConfigPaths, ConfigSources, ConfigValues, HelpSection,
-    HostFacts, KeyRole, ListenAddresses, LoadedConfig, Problems, RepeatMode, SourceFile, StartMode,
-    TokenSource, ValueOrigin,
+    self, ChangeNeeds, CommandLineArgument, Config, ConfigPaths, ConfigSources, ConfigValues,
+    HelpSection, HostFacts, KeyRole, KeyScope, ListenAddresses, LoadedConfig, Problems, RepeatMode,
+    SourceFile, StartMode, TokenSource, ValueOrigin,
 };
 use k3s_server::join::start_plan;
 use tempfile::TempDir;
@@ -392,6 +392,9 @@ const EXAMPLE_HEAD: &str = "\
 # Keys marked [same on all servers] are recorded in the cluster and compared at every start. Keys marked [for K3s] are
 # validated and passed to K3s before it starts, so K3s needs no configuration file of its own.
 #
+# `k3s-server config apply` gives a key to all boards, unless it is marked [one board] or [membership]. A change needs
+# only a restart, unless the key's description says more.
+#
 # A minimal configuration, in which only node-name differs between the servers (do not indent the keys):
 #
 #   token: CHANGE-ME
@@ -416,12 +419,18 @@ fn example() -> String {
         if key.critical {
             marks.push_str(" [same on all servers]");
         }
+        if key.scope != KeyScope::Shared {
+            marks.push_str(&format!(" [{}]", key.scope.name()));
+        }
         if key.role == KeyRole::Upstream {
             marks.push_str(" [for K3s]");
         }
         text.push_str(&format!("\n# {}.{marks}\n", key.help));
         if !key.default_note.is_empty() {
             text.push_str(&format!("# Default: {}.\n", key.default_note));
+        }
+        if key.needs != ChangeNeeds::Restart {
+            text.push_str(&format!("# A change needs {}.\n", key.needs));
         }
         if !key.environment.is_empty() {
             text.push_str(&format!("# Environment: {}.\n", key.environment.join(", ")));

@@ -13,6 +13,7 @@ mod config;
 mod config_people;
 mod events;
 mod installing;
+mod key_reference;
 mod pki;
 mod prometheus;
 mod unit_file;
