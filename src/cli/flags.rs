@@ -23,6 +23,7 @@ use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::K3sPaths;
+use k3s_server_settings::config::keys;
 use k3s_server_settings::critical_flags::{
     ChangeRefused, Changeability, ClusterFlags, ClusterSide, Flag, FlagChange, change, day, line,
 };
@@ -261,6 +262,9 @@ async fn record(
         .map_err(AdminError::of_change("flags show"))?
         .into_inner();
     writeln!(out, "{flag} of the cluster changed from {} to {}", reply.old, reply.new)?;
+    if let Some(notice) = keys::find(flag).and_then(|key| key.change_notice(&[reply.new])) {
+        writeln!(out, "{notice}")?;
+    }
     Ok(reply.line)
 }
 

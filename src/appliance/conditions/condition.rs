@@ -193,6 +193,12 @@ kinds! {
     DatastoreVolatile = "datastore-volatile",
     /// A setting in K3s' own configuration contradicts k3s-server's.
     K3sConfigConflict = "k3s-config-conflict",
+    /// A board lacks a file that one of its settings names.
+    InputFileMissing = "input-file-missing",
+    /// A changed setting is fully in effect only after some boards have rebooted.
+    RebootNeeded = "reboot-needed",
+    /// A previous `servicelb-namespace` still has the pods of ServiceLB.
+    OldServiceLb = "old-servicelb-pods",
     /// A setting that changes what the cluster does has different values on the servers.
     SettingsDiffer = "settings-differ",
     /// A server's file has a critical flag or a cluster address that is not the cluster's.

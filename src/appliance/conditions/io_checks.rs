@@ -73,6 +73,7 @@ pub(super) struct SlowFacts {
     pub(super) refuses_at: Option<SocketAddr>,
     pub(super) has_published_token: bool,
     pub(super) exposes_secrets: bool,
+    pub(super) old_servicelb_namespace: Option<String>,
     pub(super) pods: Arc<PodFacts>,
 }
 
@@ -110,6 +111,7 @@ fn stored(
     let alarms = view.alarms()?.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
     let mut facts = SlowFacts { alarms: alarms.collect(), ..SlowFacts::default() };
     facts.joins = record::get(node).ok().and_then(|found| found.value).unwrap_or_default();
+    facts.old_servicelb_namespace = super::setting_needs::old_servicelb_namespace(&view)?;
     facts.has_published_token = super::published_token::is_in_use(node.env(), &config.db_dir);
     facts.exposes_secrets = super::security_advice::exposes_secrets(&view, config)?;
 

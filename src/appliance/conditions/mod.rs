@@ -50,6 +50,7 @@ mod security_advice;
 mod sensors;
 mod server_settings;
 mod servers;
+mod setting_needs;
 mod setup_checks;
 mod space_by_kind;
 mod task;

@@ -247,6 +247,8 @@ impl Checker {
         findings.extend(setup_checks::evaluate(&view.boards, &nodes));
         findings.extend(setup_checks::unmanaged_workers(&nodes));
         findings.extend(probe_checks::evaluate(&view.boards));
+        findings
+            .extend(super::setting_needs::evaluate(view, slow.old_servicelb_namespace.as_deref()));
         findings.extend(super::security_advice::evaluate(
             config,
             slow.exposes_secrets,

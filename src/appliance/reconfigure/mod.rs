@@ -17,6 +17,7 @@
 //!   at any moment, and then uses the cluster's value.
 
 mod apply;
+pub mod file_check;
 mod flags;
 mod hand_edits;
 mod method;

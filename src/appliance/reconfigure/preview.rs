@@ -14,7 +14,7 @@ use crate::rollout::{
 };
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues, digest, is_read_by_k3s};
 use k3s_server_k3s::existing_config::three_way::AppliedFile;
-use k3s_server_settings::config::{self, CLUSTER_SERVERS, ConfigKey};
+use k3s_server_settings::config::{self, CLUSTER_SERVERS, ChangeNeeds, ChangeProcedure, ConfigKey};
 use k3s_server_settings::critical_flags::{self, ChangeRefused, ClusterFlags, Flag, FlagValue};
 
 /// The name of the rollout.
@@ -492,7 +492,10 @@ pub(super) fn check_change(
             ),
         );
     }
-    if board.is_worker && changes_servers && name == "https-listen-port" {
+    if board.is_worker
+        && changes_servers
+        && key.needs == ChangeNeeds::Procedure(ChangeProcedure::JoinPort)
+    {
         return refuse(
             format!(
                 "with another {name}, the worker {} would lose all servers before its step",

@@ -12,6 +12,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
+use super::file_check;
 use super::flags::{self, STATE, fetch_flags, until};
 use super::plans::encrypts;
 use crate::cluster_address::setting;
@@ -123,6 +124,7 @@ impl ActionHandler for ApplySettingsHandler {
         }
         let change = change_of(context)?;
         let edited = change.apply_to(&files)?;
+        file_check::check_step(&files.shared_values(), &edited.shared_values())?;
         let undo = UndoRecord::load(context)
             .map_or_else(|| UndoRecord::create(context, &files, &edited, change), Ok);
         let undo = undo.map_err(|error| format!("{UNDO_FILE}: {error}"))?;
@@ -169,6 +171,14 @@ impl ActionHandler for ApplySettingsHandler {
 
     fn keeps_node_ready(&self, context: &JobContext<'_>) -> bool {
         // The operator installs another network plugin afterwards.
+        if *self == Self::RecordedFlags {
+            let recorded = fetch_flags(context.config)
+                .ok()
+                .and_then(|(record, _)| record.value(Flag::FlannelBackend));
+            let had_flannel = context.config.text(Flag::FlannelBackend.name()) != "none";
+            return !had_flannel || recorded.is_none_or(|backend| backend.text() != "none");
+        }
+
         let mut flags = context.settings.iter().flat_map(|change| &change.flags);
         !flags.any(|(name, value)| name == Flag::FlannelBackend.name() && value.to == "none")
     }

@@ -10,6 +10,7 @@ use super::hand_edits::{self, HandEdits};
 use super::preview::{CLUSTER_ADDRESS, ClusterSettings};
 use super::rotation;
 use crate::boards::config_report::{FileReport, RefusedServers, UnappliedSetting};
+use crate::boards::probe::FileQuery;
 use crate::boards::{ReportRegistry, record};
 use crate::rollout::{RolloutCoordinator, sequencing};
 use k3s_server_base::env::threads::blocking;
@@ -50,6 +51,7 @@ impl ConfigWatcher {
         loop {
             task_health::rest(&*self.node.env().clock, Timings::of_process().pause(INTERVAL)).await;
             self.forget_refusals();
+            self.relay_file_query();
             if let Err(error) = self.iterate().await {
                 task_health::failed(error);
             }
@@ -66,6 +68,11 @@ impl ConfigWatcher {
             self.apply_hand_edits(&cluster, &own).await?;
         }
         Ok(())
+    }
+
+    fn relay_file_query(&self) {
+        let query = record::get::<FileQuery>(&self.node).ok().and_then(|record| record.value);
+        FileQuery::publish(query.as_ref());
     }
 
     fn forget_refusals(&self) {

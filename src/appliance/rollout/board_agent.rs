@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use super::action::RolloutAction;
 use super::certificates;
 use super::job::{BoardState, JobOrder, JobState, JobTask, RootState, WORK_FACTOR};
+use super::leftovers;
 use super::mailbox::{FileMailbox, Mailbox};
 use super::settings::BoardSettings;
 use super::window::LocalWindow;
@@ -155,6 +156,11 @@ impl BoardAgent {
             lacks_root,
             missing,
             conflicts,
+            reboot_keys: self
+                .config
+                .as_ref()
+                .map(|config| leftovers::observe(config, is_ready))
+                .unwrap_or_default(),
             // Like the inventory, the probe exists only beside the package's unit.
             probe: self.inventory.as_ref().map(|_| ProbeResults::read()).unwrap_or_default(),
             memory: MemoryReport::of_daemon(),

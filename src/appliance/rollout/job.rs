@@ -192,6 +192,9 @@ pub struct BoardState {
     /// The settings in K3s' own configuration that contradict k3s-server's.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<String>,
+    /// The changed settings that are fully in effect only after a reboot.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reboot_keys: Vec<String>,
     #[serde(flatten)]
     pub probe: ProbeResults,
     /// The state of the memory reserve, and the pods that were killed for lack of memory.

@@ -38,6 +38,7 @@ mod hung_job;
 mod job;
 pub mod job_runner;
 pub mod leader;
+mod leftovers;
 mod mailbox;
 mod plan;
 pub mod refusal;

@@ -13,6 +13,7 @@ use tonic::Code;
 
 use super::board_agent::BoardAgent;
 use super::job::BoardState;
+use super::leftovers;
 use super::worker_endpoint::{WorkerRequest, WorkerResponse};
 use super::worker_names::{HOLDER_IS_SERVER, NameClaim, name_taken_fix};
 use super::worker_trust;
@@ -164,6 +165,8 @@ pub async fn run(config: &Config, env: &Env) {
         link.publish(response.as_ref().err().map(|why| worker.problem(why)));
 
         let response = response.unwrap_or_default();
+        probe::FileQuery::publish(response.file_query.as_ref());
+        leftovers::receive_from_server(&response.leftovers);
         if let Some(volumes) = response.volumes {
             worker.volumes_after = env.clock.now() + Timings::of_process().pause(VOLUMES_INTERVAL);
             probe::request(config, volumes);

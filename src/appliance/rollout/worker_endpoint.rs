@@ -13,6 +13,7 @@ use tonic::Status;
 use super::action::NodeName;
 use super::coordinator::RolloutCoordinator;
 use super::job::{BoardState, JobOrder, JobTask};
+use super::leftovers;
 use super::plan::RegisteredWorkers;
 use super::sequencing;
 use super::view::RolloutReport;
@@ -25,7 +26,7 @@ use crate::boards::config_report::{Refusal, RefusedServers};
 use crate::boards::joins::JoinedBoard;
 use crate::boards::poweroff_files;
 use crate::boards::poweroff_request::{BoardList, PoweroffRequest};
-use crate::boards::probe::VolumeDirectories;
+use crate::boards::probe::{FileQuery, VolumeDirectories};
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::boards::volume_jobs::VolumeJobs;
 use crate::k3s_version;
@@ -37,6 +38,7 @@ use k3s_server_cluster::access::{Request, Requester};
 use k3s_server_cluster::join::worker_session::WorkerHandler;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, Password, Token};
+use k3s_server_k3s::existing_config::shared_values::Leftovers;
 use k3s_server_k3s::node_sync::address;
 use k3s_server_k3s::node_sync::password;
 use k3s_server_k3s::node_sync::volumes;
@@ -103,6 +105,9 @@ pub(super) struct WorkerResponse {
     pub(super) k3s_version: Option<K3sVersion>,
     /// The hash with which a token pins the CA of this server's K3s.
     pub(super) k3s_authority: Option<String>,
+    pub(super) file_query: Option<FileQuery>,
+    /// See [`leftovers::for_workers`].
+    pub(super) leftovers: Leftovers,
 }
 
 /// The handler of workers' registrations and reports.
@@ -464,6 +469,8 @@ impl WorkerHandler for WorkerEndpoint {
             let members = self.server.node.status().members;
             response.servers = members.iter().flat_map(|one| one.peer_urls.clone()).collect();
             let boards = &self.server.boards;
+            response.file_query = FileQuery::published();
+            response.leftovers = leftovers::for_workers();
             response.k3s_version = k3s_version::of_servers(&boards.all());
             let own = boards.own::<RolloutReport>();
             response.k3s_authority = own.and_then(|report| report.board.facts.authority_hash);

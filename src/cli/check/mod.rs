@@ -29,7 +29,7 @@ use k3s_server_cluster::pki::CertificateOwner;
 use k3s_server_data::data_dir;
 use k3s_server_data::recovery::configured_server::{ServerRelation, closest_relation};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
-use k3s_server_k3s::existing_config::{carry, conflicts, differences};
+use k3s_server_k3s::existing_config::{carry, conflicts, differences, in_force};
 use k3s_server_k3s::handover::own_authority;
 use k3s_server_k3s::install::companions;
 use k3s_server_k3s::{K3sPaths, worker};
@@ -123,6 +123,16 @@ pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(),
 fn k3s_warnings(config: &Config, effective: &EffectiveConfig) -> Vec<Problem> {
     let mut warnings = config::refused_labels(&effective.all, "so K3s will not start");
     warnings.extend(config::refused_taints(&effective.all));
+
+    for file in in_force::missing_files(config.settings(), effective) {
+        let warning = Problem::warning(
+            ProblemKind::Host,
+            config.origin(&file.key),
+            format!("this host lacks {file}"),
+        );
+        warnings
+            .push(warning.about(&file.key).fix("copy the file to this host, or correct its path"));
+    }
 
     for path in own_authority::unusable(&config.data_dir) {
         let what = format!("the CA {} {}", path.display(), own_authority::UNUSABLE);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::doubt::{self, Doubt};
-use super::{request, summary, wrong_file};
+use super::{needs, request, summary, wrong_file};
 use crate::cli::admin::{AdminError, majority};
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
@@ -23,7 +23,7 @@ use k3s_server_cluster::token::{self, Password, Token};
 use k3s_server_k3s::credentials;
 use k3s_server_k3s::existing_config::{entries, shared_values};
 use k3s_server_settings::config::{
-    self, CLUSTER_SERVERS, Config, LoadedConfig, Problem, Problems, REDACTED, SourceFile,
+    self, CLUSTER_SERVERS, Config, LoadedConfig, ProblemKind, Problems, REDACTED, SourceFile,
     ValueKind, ValueOrigin, kinds,
 };
 use k3s_server_settings::critical_flags::{Changeability, CriticalFlags};
@@ -92,12 +92,12 @@ pub(super) fn run(args: &ApplyArgs, call: &mut CommandContext<'_>) -> Result<(),
         wanted.map_err(|it| CommandFailure::configuration(format!("{it}\nnothing was changed")))?;
     wanted.problems.iter().try_for_each(|problem| writeln!(call.out, "{problem}"))?;
     check_is_for_servers(&wanted.config)?;
-    check_ignored_lines(&wanted, &own)?;
 
     let taken = credentials::read(&own.config.db_dir).map_err(|error| {
         failed(error).fix("run this as root, on a server where k3s-server is running")
     })?;
     check_token(&wanted.config, &own.config, &taken.password)?;
+    check_warnings(&wanted, &own, args.force, call.out)?;
 
     let text = source.as_ref().and_then(|source| config::decode_text(&source.bytes).ok());
     block_on(apply(args, text.as_deref(), &wanted.config, &own.config, &taken.key, call.out))?
@@ -142,30 +142,23 @@ fn check_is_for_servers(config: &Config) -> Result<(), CommandFailure> {
     Ok(())
 }
 
-/// Refuses a line about which a start only warns. Here a misspelled key would remove the real one.
-fn check_ignored_lines(wanted: &LoadedConfig, own: &LoadedConfig) -> Result<(), CommandFailure> {
-    for problem in wanted.problems.iter().filter(|problem| is_ignored_line(problem)) {
-        let is_new = own.problems.iter().all(|known| known.what != problem.what);
-        if is_new || misspells_missing_key(problem, &wanted.config) {
-            return Err(refused(
-                format!("the line at {} would have no effect", problem.origin),
-                "correct or remove that line",
-            ));
-        }
+/// Refuses the lines about which a start only warns, but which would replace a working value here.
+fn check_warnings(
+    wanted: &LoadedConfig,
+    own: &LoadedConfig,
+    is_forced: bool,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
+    let mut doubts = Vec::new();
+    for problem in config::harmful_problems(wanted, own) {
+        let origin = problem.origin.clone();
+        doubts.push(if problem.kind == ProblemKind::LineIgnored {
+            Doubt::IgnoredLine(origin)
+        } else {
+            Doubt::SuspiciousValue(origin)
+        });
     }
-    Ok(())
-}
-
-fn is_ignored_line(problem: &Problem) -> bool {
-    problem.what.starts_with("unknown key")
-        || problem.what.contains("is ignored")
-        || problem.what.contains("wrong type")
-}
-
-fn misspells_missing_key(problem: &Problem, config: &Config) -> bool {
-    let meant = problem.fix.as_ref().and_then(|fix| fix.split('`').nth(1));
-    problem.what.starts_with("unknown key")
-        && shared_values::keys(false).any(|key| Some(key.name) == meant && !sets(config, key.name))
+    doubt::refuse_unless_forced(&doubts, is_forced, out)
 }
 
 /// Refuses a file with which a lost cluster could not be restored.
@@ -255,12 +248,14 @@ async fn apply(
     let request = request::build(&mut session.cluster, text, wanted, own, made_equal);
     let preview = session.cluster.preview_file(&request).map_err(|it| refused(it.why, it.fix))?;
     check_values(&preview.keys)?;
+    needs::check_input_files(&connection, &preview.keys, out).await?;
     if let Some(new) = preview.change.address.as_ref().and_then(|it| it.to) {
         address::refuse_if_taken(new).await?;
     }
 
     summary::print_skipped(wanted, own, out)?;
     summary::print(&preview, &session.cluster.view, out)?;
+    needs::print_notices(&preview.keys, &session.cluster.view, out)?;
 
     let mut doubts = Vec::new();
     if is_complete(own) && !is_complete(wanted) {

@@ -6,6 +6,7 @@
 use std::io::Write;
 
 use crate::cli::failure::CommandFailure;
+use k3s_server_settings::config::ValueOrigin;
 
 const COMPLETE_FILE_FIX: &str =
     "apply the servers' complete file; `k3s-server config new-board` prints one";
@@ -13,6 +14,10 @@ const COMPLETE_FILE_FIX: &str =
 /// A reason for a refusal that `--force` overrides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Doubt {
+    /// The file has text that is not read as a setting, or that a later line overrides.
+    IgnoredLine(ValueOrigin),
+    /// A value looks like a mistake, such as a variable that was not expanded.
+    SuspiciousValue(ValueOrigin),
     /// The file does not say which cluster it belongs to.
     PartOfFile,
     /// The file lacks these keys, which were most of the cluster's file, or its keys for servers.
@@ -26,6 +31,10 @@ pub(super) enum Doubt {
 impl Doubt {
     fn why(&self) -> String {
         match self {
+            Self::IgnoredLine(origin) => {
+                format!("a setting would have no effect; see the warning for {origin}")
+            }
+            Self::SuspiciousValue(origin) => format!("the value at {origin} seems to be a mistake"),
             Self::AnotherFile { missing } => format!(
                 "this does not seem to be the cluster's whole file, because it lacks {}",
                 missing.join(", ")
@@ -44,6 +53,9 @@ impl Doubt {
 
     fn fix(&self) -> String {
         match self {
+            Self::IgnoredLine(_) | Self::SuspiciousValue(_) => {
+                "correct that line as its warning says".to_owned()
+            }
             Self::PartOfFile
             | Self::AnotherFile { .. }
             | Self::CutOff { .. }

@@ -3,6 +3,7 @@
 
 mod apply;
 mod doubt;
+mod needs;
 mod request;
 mod summary;
 mod wrong_file;
@@ -28,7 +29,7 @@ use k3s_server_k3s::credentials;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{redaction, shared};
 use k3s_server_k3s::generated_config::settings::K3sSetting;
-use k3s_server_k3s::node_sync::new_board::NewBoard;
+use k3s_server_k3s::node_sync::new_board::{NewBoard, implicit_files};
 use k3s_server_k3s::server_file;
 use k3s_server_k3s::worker::token_kind::agent_password;
 use k3s_server_settings::config;
@@ -147,6 +148,7 @@ fn new_board(
         flags: if args.worker { None } else { Some(&known.record) },
         shared: address.into_iter().chain(shared::settings(config, k3s)).collect(),
         local_keys: shared::local_keys(config),
+        implicit_files: implicit_files(config, args.worker),
     }
     .file();
 

@@ -14,6 +14,7 @@ pub mod carry;
 pub mod conflicts;
 pub mod differences;
 pub mod entries;
+pub mod in_force;
 pub(crate) mod membership;
 pub mod redaction;
 pub mod shared;

@@ -189,10 +189,34 @@ pub fn shown(key: &ConfigKey, values: &[String]) -> String {
     texts.join(", ")
 }
 
+/// The results of [`leftover_digest`], by key.
+pub type Leftovers = BTreeMap<String, Option<String>>;
+
+/// Returns the digest of what K3s sets up with these values and only a reboot removes.
+pub fn leftover_digest(key: &ConfigKey, values: &[String]) -> Option<String> {
+    digest(&[key.leftover(values)?])
+}
+
+fn leftovers(dropin: &[u8], k3s: &super::effective::EffectiveConfig) -> Leftovers {
+    let ours =
+        MergedSettings::merge(&[config::read_layer("", dropin).0], &[], &EnvVariables::new());
+
+    let mut leftovers = Leftovers::new();
+    for key in KEYS {
+        let digest = leftover_digest(key, &super::in_force::values(key, &ours, k3s));
+        if digest != leftover_digest(key, &[]) {
+            leftovers.insert(key.name.to_owned(), digest);
+        }
+    }
+    leftovers
+}
+
 /// The digests of the settings at the last start of K3s.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct K3sStart {
+    /// The leftovers that differ from those of the defaults. Release 0.6.0 records none.
+    pub leftovers: Option<Leftovers>,
     /// The settings that K3s got, which include the cluster's critical flags.
     pub given: SettingDigests,
     /// The critical flags in the board's files.
@@ -231,7 +255,11 @@ pub(super) fn publish_start(directory: &Path, config: &Config) -> io::Result<()>
     let mut given = of(config.settings(), is_worker);
     given.retain(|name, _| find(name).is_some_and(|key| is_read_by_k3s(key, is_worker)));
     given.extend(flags(&MergedSettings::merge(&[layer], &arguments, &EnvVariables::new())));
-    let start = K3sStart { given: digests(&given), written: digests(&flags(config.settings())) };
+    let start = K3sStart {
+        leftovers: Some(leftovers(&dropin, &effective)),
+        given: digests(&given),
+        written: digests(&flags(config.settings())),
+    };
     publish_next(&directory.join(STARTED_VALUES), &serde_json::to_vec(&given)?, 0o600)?;
     publish_next(&directory.join(STARTED_DIGESTS), &serde_json::to_vec(&start)?, 0o644)
 }

@@ -1,11 +1,13 @@
 //! Generates the configuration file with which a new board, or a new SD card, joins this cluster.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
 
 use crate::generated_config::settings::{self, K3sSetting};
 use crate::worker::token_kind::WITH_AGENT_TOKEN;
 use k3s_server_cluster::token;
-use k3s_server_settings::config::{is_used_by_worker, keys};
+use k3s_server_settings::config::{Config, input_files, is_used_by_worker, keys};
 use k3s_server_settings::critical_flags::{ClusterFlags, FlagValue, line};
 
 /// The settings of the generated file.
@@ -22,6 +24,28 @@ pub struct NewBoard<'a> {
     pub shared: Vec<K3sSetting>,
     /// The keys that are left out, because they describe one board.
     pub local_keys: Vec<&'static str>,
+    /// See [`implicit_files`].
+    pub implicit_files: Vec<PathBuf>,
+}
+
+/// Returns this server's files that K3s reads although no setting names them: the registries and,
+/// for another server, the operator's manifests.
+pub fn implicit_files(config: &Config, is_for_worker: bool) -> Vec<PathBuf> {
+    let mut files = vec![PathBuf::from(config.text("private-registry"))];
+    files.retain(|path| path.is_file());
+
+    if !is_for_worker {
+        let manifests =
+            fs::read_dir(config.data_dir.join("server/manifests")).into_iter().flatten().flatten();
+        files.extend(manifests.map(|entry| entry.path()).filter(|path| !is_packaged(path)));
+    }
+
+    files
+}
+
+fn is_packaged(manifest: &Path) -> bool {
+    let name = manifest.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
+    name == "rolebindings" || keys::COMPONENTS.contains(&name)
 }
 
 impl NewBoard<'_> {
@@ -45,11 +69,19 @@ impl NewBoard<'_> {
         lines
     }
 
+    fn input_files(&self) -> BTreeSet<PathBuf> {
+        let named = self
+            .shared
+            .iter()
+            .filter_map(|it| Some(input_files::named_by(keys::find(&it.key)?, &it.values)));
+        named.flatten().map(|file| file.path).chain(self.implicit_files.iter().cloned()).collect()
+    }
+
     /// Returns the text of the file.
     pub fn file(mut self) -> String {
         let one = |key: &str, text: &str| K3sSetting::new(key, vec![text.to_owned()]);
         let head = self.head();
-        let mut first = vec![self.contact, one("token", self.token)];
+        let mut first = vec![self.contact.clone(), one("token", self.token)];
         first.extend(self.name.map(|name| one("node-name", name)));
         let mut text = settings::file(&head, &first);
         if let Some(flags) = self.flags {
@@ -63,10 +95,7 @@ impl NewBoard<'_> {
             self.shared.retain(|it| keys::find(&it.key).is_some_and(is_used_by_worker));
         }
         text += &settings::file(&[], &self.shared);
-        let values =
-            self.shared.iter().filter(|it| !["log", "write-kubeconfig"].contains(&&*it.key));
-        let paths = values.flat_map(|it| &it.values).filter_map(|value| value.rsplit('=').next());
-        for file in paths.map(Path::new).filter(|path| path.is_absolute() && path.is_file()) {
+        for file in self.input_files() {
             text += &format!("# The new board also needs the file {file:?}.\n");
         }
         if !self.local_keys.is_empty() {

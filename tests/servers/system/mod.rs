@@ -44,6 +44,7 @@ mod reconfiguring;
 mod remedies;
 mod rollouts;
 mod secrets;
+mod setting_needs;
 mod status_page;
 mod stopping;
 mod tools;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::input_files::MissingFiles;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
 use k3s_server_k3s::K3sPaths;
@@ -147,6 +148,9 @@ pub struct ProbeResults {
     pub unwritable_file_systems: Vec<UnwritableFileSystem>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damaged_state: Option<DamagedState>,
+    /// The missing input files, or `None` if the check hangs or the release has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing_files: Option<MissingFiles>,
     /// Whether the probe has published no recent results.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_probe: bool,

@@ -11,12 +11,14 @@
 //!
 //! # Invariants
 //!
-//! - A file system without any of the named directories, such as a backup disk, is never accessed.
+//! - A file system without any of the named directories or input files, such as a backup disk, is
+//!   never accessed.
 //! - No check creates a visible file, changes an existing one, or writes to an idle disk of
 //!   volumes.
 
 mod file_system;
 mod files;
+mod input_files;
 mod mounts;
 mod service;
 
@@ -24,4 +26,5 @@ pub use files::{
     FileSystemUse, LowFileSystem, ProbeResults, UnwritableFileSystem, VolumeDirectories,
     WriteFault, request,
 };
+pub use input_files::{FileQuery, MissingFiles};
 pub use service::run;

@@ -11,6 +11,7 @@ use super::file_system::{FileSystemState, Shortage};
 use super::files::{
     FileSystemUse, LowFileSystem, ProbeRequest, ProbeResults, UnwritableFileSystem, WriteFault,
 };
+use super::input_files::MissingFiles;
 use super::mounts::{self, UsedMount};
 use k3s_server_base::hardware;
 use k3s_server_base::timings::Timings;
@@ -69,6 +70,7 @@ impl<T: Clone + Send + 'static> BackgroundCheck<T> {
 pub fn run() -> io::Result<()> {
     let mut checks = BTreeMap::<PathBuf, BackgroundCheck<FileSystemState>>::new();
     let mut damage = BackgroundCheck::default();
+    let mut input_files = BackgroundCheck::default();
     let timings = Timings::of_process();
 
     loop {
@@ -92,11 +94,13 @@ pub fn run() -> io::Result<()> {
                 if check.latest.is_write_due(&used, now) { WRITE_TIMEOUT } else { CHECK_TIMEOUT };
             check.start(timeout, move |state| state.check(&used, now))?;
         }
+        input_files.start(CHECK_TIMEOUT, |_| MissingFiles::find())?;
         damage.start(WRITE_TIMEOUT, move |_| runtime_state::find_damage(&request.k3s))?;
         thread::sleep(RESULT_DELAY);
 
         let damaged_state = damage.result().copied().flatten();
-        let mut results = ProbeResults { damaged_state, ..ProbeResults::default() };
+        let missing_files = input_files.result().cloned();
+        let mut results = ProbeResults { damaged_state, missing_files, ..ProbeResults::default() };
         for used in used_mounts {
             let state = checks.get_mut(&used.mount.point).and_then(BackgroundCheck::result);
             add(&mut results, used, state);
