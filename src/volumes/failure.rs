@@ -3,7 +3,6 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use k3s_server_appliance::conditions::own_fixes::CONNECT_DISK;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -118,7 +117,7 @@ impl VolumeFailure {
         let point = mount_point.display();
         let failure = VolumeFailureKind::Unmounted.because(format!("{point} is not mounted"));
         failure.with_fix(format!(
-            "{CONNECT_DISK} {node}, and run `mount {point}` there. If the disk is gone for \
+            "connect the disk to {node}, and run `mount {point}` there. If the disk is gone for \
              good, remove it from /etc/fstab, and run `k3s-server volume restore`"
         ))
     }

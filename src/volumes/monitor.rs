@@ -282,6 +282,7 @@ fn unmounted_storage(boards: &ReportRegistry, config: &Config) -> Option<Conditi
         since: since.unwrap_or_else(|| unix(host::env().clock.wall())),
         sentence: format!("The volumes on {name} cannot be used, because {missing}"),
         remedy: VolumeFailure::unmounted(&name, missing.mount_point()).fix?,
+        is_independent: true,
         board: Some(name),
     })
 }

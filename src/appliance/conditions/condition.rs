@@ -238,6 +238,9 @@ pub struct Condition {
     pub sentence: String,
     /// The suggested fix.
     pub remedy: String,
+    /// Whether a board's return cannot end this fault, although a lost board raises the same id.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_independent: bool,
 }
 
 impl Condition {

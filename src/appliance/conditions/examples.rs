@@ -35,7 +35,15 @@ pub(crate) fn condition(
 ) -> Condition {
     let id = kind.id().to_owned();
     let board = board.map(str::to_owned);
-    Condition { sentence: id.clone(), id, board, severity, since, remedy: String::new() }
+    Condition {
+        sentence: id.clone(),
+        id,
+        board,
+        severity,
+        since,
+        remedy: String::new(),
+        is_independent: false,
+    }
 }
 
 /// Returns the counters of a card that, every second, writes one datastore block in 3 ms and 1,000

@@ -37,7 +37,6 @@ mod metrics;
 pub mod missing_servers;
 mod monitor;
 mod overview;
-pub mod own_fixes;
 mod pods;
 mod probe_checks;
 mod published_token;

@@ -21,6 +21,8 @@ pub struct Finding {
     pub sentence: String,
     /// The fix.
     pub remedy: String,
+    /// See [`Condition::is_independent`].
+    pub is_independent: bool,
     /// The time for which the problem already existed when it was detected.
     pub(super) lasted: Duration,
     /// The time for which the problem must persist before it becomes a condition.
@@ -38,6 +40,7 @@ impl Finding {
             severity: Severity::Warning,
             sentence,
             remedy: remedy.to_owned(),
+            is_independent: false,
             lasted: Duration::ZERO,
             grace_period: Duration::ZERO,
             warning_after: Duration::ZERO,
@@ -51,9 +54,17 @@ impl Finding {
     /// Converts the finding directly into a condition, without tracking it. `wall` is the current
     /// time.
     pub fn at(self, wall: i64) -> Condition {
-        let Self { kind, board, severity, sentence, remedy, lasted, .. } = self;
+        let Self { kind, board, severity, sentence, remedy, is_independent, lasted, .. } = self;
         let since = wall.saturating_sub_unsigned(lasted.as_secs());
-        Condition { id: kind.id().to_owned(), board, severity, since, sentence, remedy }
+        Condition {
+            id: kind.id().to_owned(),
+            board,
+            severity,
+            since,
+            sentence,
+            remedy,
+            is_independent,
+        }
     }
 
     pub(super) fn with(self, severity: Severity) -> Self {
@@ -95,6 +106,7 @@ impl FindingTracker {
             severity,
             sentence,
             remedy,
+            is_independent,
             lasted,
             grace_period,
             warning_after,
@@ -119,7 +131,15 @@ impl FindingTracker {
             self.0.insert(key, OpenFinding { began, severity, since });
             if grace_period <= age {
                 let id = kind.id().to_owned();
-                conditions.push(Condition { id, board, severity, since, sentence, remedy });
+                conditions.push(Condition {
+                    id,
+                    board,
+                    severity,
+                    since,
+                    sentence,
+                    remedy,
+                    is_independent,
+                });
             }
         }
         conditions

@@ -54,6 +54,9 @@ pub struct VolumeOverview {
     pub node: String,
     /// Whether a reachable copy would survive the loss of that node's card.
     pub has_copy: bool,
+    /// Whether the condition `volume-directory-missing` covers this volume.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_directory: bool,
     /// The copies.
     pub copies: Vec<VolumeCopy>,
     /// The reason why it is not backed up, or the job that is running; otherwise empty.

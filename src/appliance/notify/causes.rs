@@ -1,6 +1,6 @@
 //! Decides which conditions follow from another, so that one cause gives one notification.
 
-use crate::conditions::{Condition, Kind, own_fixes};
+use crate::conditions::{Condition, Kind};
 
 /// Each cause, and the conditions that it raises on the same board.
 const EFFECTS: [(Kind, &[Kind]); 6] = [
@@ -46,5 +46,5 @@ pub(super) fn explains(cause: &Condition, effect: &Condition) -> bool {
 /// their own grace periods after a boot, so a warning about them is a new fault.
 pub(super) fn outlasts_its_cause(effect: &Condition) -> bool {
     let is_of_k3s = effect.is(Kind::K3sNotReady) || effect.is(Kind::NodeNotReady);
-    !effect.is_alarm() || !(is_of_k3s || own_fixes::contains(&effect.remedy))
+    !effect.is_alarm() || !(is_of_k3s || effect.is_independent)
 }

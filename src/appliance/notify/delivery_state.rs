@@ -297,7 +297,15 @@ mod tests {
     fn condition(kind: Kind, severity: Severity) -> Condition {
         let id = kind.id().to_owned();
         let board = Some("pi-2".to_owned());
-        Condition { id, board, severity, since: 0, sentence: String::new(), remedy: String::new() }
+        Condition {
+            id,
+            board,
+            severity,
+            since: 0,
+            sentence: String::new(),
+            remedy: String::new(),
+            is_independent: false,
+        }
     }
 
     /// A notifier whose receiver accepts every notification.
@@ -429,14 +437,14 @@ mod tests {
 
     #[test]
     fn effect_that_stays_after_its_cause_gets_its_own_notification() {
-        for (kind, fix, seconds) in [
-            (Kind::VolumeDirectoryMissing, "restore it", 1_000),
-            (Kind::VolumeDirectoryMissing, crate::conditions::own_fixes::CONNECT_DISK, 31),
-            (Kind::K3sNotReady, "", 31),
+        for (kind, is_independent, seconds) in [
+            (Kind::VolumeDirectoryMissing, false, 1_000),
+            (Kind::VolumeDirectoryMissing, true, 31),
+            (Kind::K3sNotReady, false, 31),
         ] {
             let mut run = Run::new();
             run.lasts(60, &[on("pi-2", Kind::ServerAway)]);
-            let effect = Condition { remedy: fix.to_owned(), ..on("pi-2", kind) };
+            let effect = Condition { is_independent, ..on("pi-2", kind) };
             let mut sent = run.lasts(seconds, &[effect]);
             sent.sort();
             assert_eq!(sent, ["end server-away".to_owned(), format!("warning {}", kind.id())]);

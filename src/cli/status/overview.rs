@@ -204,6 +204,7 @@ mod tests {
                 named("pi-3"),
             ],
             conditions: vec![Condition {
+                is_independent: false,
                 id: "server-away".to_owned(),
                 board: Some("pi-2".to_owned()),
                 severity: Severity::Warning,

@@ -160,7 +160,7 @@ fn row(member: &Member, leader: Option<NodeId>) -> MemberRow {
 }
 
 fn condition_row(condition: &Condition) -> ConditionRow {
-    let Condition { id, board, severity, since, sentence, remedy } = condition.clone();
+    let Condition { id, board, severity, since, sentence, remedy, .. } = condition.clone();
     (id, board.unwrap_or_default(), severity.word().to_owned(), since, sentence, remedy)
 }
 

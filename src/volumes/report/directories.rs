@@ -179,7 +179,10 @@ fn wrong_directory(state: &VolumeClusterState, volume: &Volume) -> Option<Proble
             DirectoryState::Unmounted(point) => {
                 let failure = VolumeFailure::unmounted(&volume.node, point);
                 let cause = format!("cannot be used, because {failure}");
-                Problem::of(state, volume, Kind::VolumeDirectoryMissing, &cause, failure.fix?)
+                let mut problem =
+                    Problem::of(state, volume, Kind::VolumeDirectoryMissing, &cause, failure.fix?);
+                problem.finding.is_independent = true;
+                problem
             }
             DirectoryState::Missing => missing_directory(state, volume, &candidates),
             DirectoryState::Empty => emptied_directory(state, volume, &candidates)?,

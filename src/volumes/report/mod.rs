@@ -55,10 +55,15 @@ pub fn report(state: &VolumeClusterState) -> VolumeReport {
     });
 
     let old = old_copies::freeable(state);
+    let problems = problems(state, &old);
+    for volume in &mut volumes {
+        volume.lacks_directory = problems.iter().any(|it| it.is_missing_directory_of(&volume.name));
+    }
+
     let old_sizes = old.iter().filter(|copy| !copy.is_adopted).map(|copy| copy.bytes);
     VolumeReport {
         volumes,
-        conditions: problem::conditions(state, &problems(state, &old)),
+        conditions: problem::conditions(state, &problems),
         old_copies_bytes: old_sizes.reduce(u64::saturating_add),
         is_unchecked: state.is_enabled() && state.bound_volumes().any(|it| is_unchecked(state, it)),
     }

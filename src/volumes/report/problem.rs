@@ -54,6 +54,10 @@ impl Problem {
         matches!(self.finding.kind, Kind::VolumeDirectoryMissing | Kind::VolumeDirectoryStale)
     }
 
+    pub(super) fn is_missing_directory_of(&self, volume: &str) -> bool {
+        self.finding.kind == Kind::VolumeDirectoryMissing && self.volume.as_deref() == Some(volume)
+    }
+
     pub(super) fn since(self, time: i64) -> Self {
         Self { since: Some(time), ..self }
     }

@@ -209,6 +209,7 @@ fn missing_directory_is_one_condition_since_its_discovery_and_offers_nothing_unr
     let report = report::report(&owner.world.state);
     let [only] = &report.conditions[..] else { panic!("{:?}", report.conditions) };
     assert!(report.is_unchecked && only.is(Kind::VolumeDirectoryMissing));
+    assert!(report.volumes[0].lacks_directory && !only.is_independent);
     assert!((found_at..found_at + 60).contains(&only.since));
     assert_eq!(only.remedy.matches('`').count(), 2, "{}", only.remedy);
     owner.run(first_command(&only.remedy).unwrap());

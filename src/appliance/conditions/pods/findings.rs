@@ -9,7 +9,6 @@ use super::watch::{PodFacts, WaitingPod};
 use crate::conditions::condition::Kind;
 use crate::conditions::formatting::{one_line, shell_word};
 use crate::conditions::kubernetes::board_of;
-use crate::conditions::own_fixes::{REMOVE_TAINT, UNCORDON};
 use crate::conditions::tracker::Finding;
 use crate::conditions::volumes::VolumeReport;
 use crate::rollout::RolloutView;
@@ -56,6 +55,8 @@ pub(in crate::conditions) fn evaluate(
 
     for ((node, problem), pods) in pods_to_report(facts, view, volumes, now) {
         let mut finding = describe(&shell_word(node), problem, &pods, volumes);
+        finding.is_independent =
+            matches!(problem, NodeProblem::Cordoned | NodeProblem::OutOfService);
 
         // The taint for a lost board would let the pods of a running board run twice.
         let is_online = board_of(&view.boards, node).is_some_and(|board| board.state.is_some());
@@ -125,10 +126,7 @@ fn waits_for_restore(pod: &WaitingPod, report: &VolumeReport) -> bool {
 }
 
 fn lacks_directory(claim: &str, report: &VolumeReport) -> bool {
-    report
-        .conditions
-        .iter()
-        .any(|it| it.is(Kind::VolumeDirectoryMissing) && it.sentence.contains(claim))
+    report.volumes.iter().any(|volume| volume.lacks_directory && volume.claim == claim)
 }
 
 fn pressure(node: &str, kind: &str) -> Finding {
@@ -159,11 +157,11 @@ fn describe(
         ),
         NodeProblem::Cordoned => (
             format!("Pods can run only on {node}, which is cordoned"),
-            vec![format!("{UNCORDON} {node}`")],
+            vec![format!("run `kubectl uncordon {node}`")],
         ),
         NodeProblem::OutOfService => (
             format!("Pods can run only on {node}, which is still marked as out of service"),
-            vec![format!("{REMOVE_TAINT} {node} {OUT_OF_SERVICE}-`")],
+            vec![format!("run `kubectl taint node {node} {OUT_OF_SERVICE}-`")],
         ),
         NodeProblem::Unsuitable => (
             format!("Pods can run only on {node}, but the scheduler does not place them there"),
