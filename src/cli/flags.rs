@@ -14,7 +14,7 @@ use super::options::{AFTER_HELP, AnyText, OutputFormat, TableJsonOrYaml, TargetF
 use super::rollout::WaitFlag;
 use super::table;
 use k3s_server_appliance::boards;
-use k3s_server_appliance::reconfigure::{self, RemainingSecrets, plans};
+use k3s_server_appliance::reconfigure::{self, EncryptionState, RemainingSecrets, plans};
 use k3s_server_appliance::rollout::{RolloutError, RolloutState, command};
 use k3s_server_base::env::host;
 use k3s_server_base::proto::node::admin_client::AdminClient;
@@ -330,13 +330,18 @@ async fn is_unfinished(
     record: &ClusterFlags,
     flag: Flag,
 ) -> Result<bool, AdminError> {
-    let (last, _) = command::fetch_state(connection).await?;
+    let (last, view) = command::fetch_state(connection).await?;
     if last.is_some_and(|last| last.name == plans::name(flag) && last.state != RolloutState::Done) {
         return Ok(true);
     }
-    if plans::records_itself(flag) && remaining_secrets(connection, record).await?.plain > 0 {
-        return Ok(true);
+
+    if flag == Flag::SecretsEncryption && plans::encrypts(record) {
+        let has_plain_secrets = remaining_secrets(connection, record).await?.plain > 0;
+        if has_plain_secrets || EncryptionState::of(&view).is_unfinished() {
+            return Ok(true);
+        }
     }
+
     for board in boards::fetch_reports(connection).await.map_err(RolloutError::from)? {
         // A board that is down is checked when the command is run again.
         let Ok(channel) = connection.to(&board.member.client_urls).open().await else { continue };

@@ -19,8 +19,6 @@ const REFUSAL_SECONDS: u64 = 24 * 60 * 60;
 pub struct FileReport {
     /// The settings for which the cluster's value is in force instead of the file's.
     pub unapplied: Vec<UnappliedSetting>,
-    /// Whether the file's token is not the cluster's.
-    pub has_other_token: bool,
     /// The time at which this server got a new token, in Unix seconds, if that was in the last day.
     pub token_changed: Option<i64>,
 }

@@ -14,6 +14,7 @@
 
 pub mod card_failure;
 pub mod config_report;
+pub mod differences;
 mod exchange;
 pub mod joins;
 mod k3s_health;

@@ -205,7 +205,13 @@ kinds! {
     EditNotApplied = "edit-not-applied",
     /// A server that has proved the token cannot join or start.
     ServerRefused = "server-refused",
-    /// A server's file has a token that is not the cluster's.
+    /// A board's files lack settings that `config apply` has given to the cluster.
+    SettingsOutdated = "settings-outdated",
+    /// A worker's K3s has not restarted since a critical flag that it uses was changed.
+    WorkerFlagsOutdated = "worker-flags-outdated",
+    /// A server lacks an encryption key, or Secrets are unencrypted although the flag is on.
+    EncryptionUnfinished = "encryption-unfinished",
+    /// A board's file or its running K3s has a token that is not the cluster's.
     TokenOutdated = "token-outdated",
     /// The cluster's token was changed within the last day.
     TokenChanged = "token-changed",

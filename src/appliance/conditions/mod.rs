@@ -34,6 +34,7 @@ mod kubernetes;
 mod local_checks;
 mod memory_checks;
 mod metrics;
+pub(crate) mod missed_changes;
 pub mod missing_servers;
 mod monitor;
 mod overview;

@@ -8,10 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use super::condition::{Kind, Severity};
 use super::formatting::one_line;
+use super::missed_changes;
 use super::tracker::Finding;
 use crate::boards::config_report::{FileReport, Refusal, RefusedServers, UnappliedSetting};
+use crate::boards::differences::{Difference, Differences, Lack};
 use crate::boards::{ReportSection, ReportedBoard};
-use crate::rollout::{Rollout, RolloutView};
+use crate::rollout::settled::Subject;
+use crate::rollout::{RolloutState, RolloutView};
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::existing_config::entries;
@@ -107,12 +110,13 @@ pub(super) fn evaluate(reports: &[ReportedBoard]) -> Vec<Finding> {
         reports.iter().filter_map(|it| Some((one_line(&it.member.name), it.section()?))).collect();
     let mut found = Vec::from_iter(unusable_authority(&servers));
 
+    let own_report = reports.iter().find(|report| report.is_own);
+    let Differences(missed) = own_report.and_then(ReportedBoard::section).unwrap_or_default();
+    found.extend(missed_changes::evaluate(&missed));
+
     let mut differing = Vec::from_iter(differences(&servers));
     differing.extend(files.iter().filter_map(|(name, file)| unapplied(name, &file.unapplied)));
-    differing.extend(outdated_token(&files));
-    if !differing.is_empty()
-        && !RolloutView::of(reports).rollout.as_ref().is_some_and(changes_servers)
-    {
+    if !differing.is_empty() && !are_servers_changing(&missed, &RolloutView::of(reports)) {
         found.extend(differing);
     }
 
@@ -125,11 +129,20 @@ pub(super) fn evaluate(reports: &[ReportedBoard]) -> Vec<Finding> {
     found
 }
 
-/// Returns whether a rollout has yet to change a server's files. It may wait for months for a
-/// worker that is off.
-fn changes_servers(rollout: &Rollout) -> bool {
-    let mut remaining = rollout.steps.iter().skip(rollout.done);
-    rollout.is_reconfiguring() && remaining.any(|step| rollout.servers.contains(&step.board))
+/// Returns whether the servers get new settings one after another, now or in a catch-up that is
+/// due. They are then expected to differ.
+fn are_servers_changing(missed: &[Difference], view: &RolloutView) -> bool {
+    let is_rolling_out = view.rollout.as_ref().is_some_and(|rollout| {
+        rollout.state == RolloutState::Running && rollout.subjects().contains(&Subject::Flags)
+    });
+    let is_catching_up = missed.iter().any(|difference| {
+        let is_server = view.board(&difference.board).is_some_and(|board| !board.is_worker);
+        is_server
+            && matches!(difference.lack, Lack::Settings(_))
+            && difference.resolution.is_automatic()
+    });
+
+    is_rolling_out || is_catching_up
 }
 
 fn unusable_authority(servers: &BTreeMap<&str, ServerSettings>) -> Option<Finding> {
@@ -170,23 +183,6 @@ fn unapplied(name: &str, settings: &[UnappliedSetting]) -> Option<Finding> {
 
     let warning_after = Timings::of_process().pause(EDIT_WARNING_AFTER);
     Some(Finding { warning_after, ..Finding::new(Kind::EditNotApplied, sentence, &fix) }.on(name))
-}
-
-fn outdated_token(files: &[(String, FileReport)]) -> Option<Finding> {
-    let names: Vec<_> =
-        files.iter().filter(|(_, it)| it.has_other_token).map(|(name, _)| &**name).collect();
-    names.first()?;
-    let sentence = format!(
-        "The token in the file on {} is not the cluster's, and cannot open new backups",
-        names.join(" and ")
-    );
-    let fix = "run `k3s-server token --show | k3s-server token rotate --new-token-file /dev/stdin` \
-               as root, which writes the cluster's token into every board's file, and put that \
-               token into your own copy too";
-    Some(Finding {
-        warning_after: EDIT_WARNING_AFTER,
-        ..Finding::new(Kind::TokenOutdated, sentence, fix)
-    })
 }
 
 fn changed_token() -> Finding {

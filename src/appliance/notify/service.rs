@@ -12,6 +12,7 @@ use super::delivery_state::{ConditionNotifier, DeliveryState, SentNotification};
 use super::message::Notification;
 use super::post::{self, DeliveryError, DeliveryReceipt};
 use super::receiver_address;
+use crate::boards::differences::Differences;
 use crate::boards::{K3sHealth, ReportRegistry, ReportSection, ReportedBoard, poweroff_files};
 use crate::conditions::{self, Condition, ConditionMonitor, Kind};
 use k3s_server_base::announce;
@@ -136,11 +137,21 @@ impl ReportSection for HeartbeatSection {
 }
 
 /// Returns whether this server should send, which is the case if it has the lowest rank among the
-/// reachable servers.
-fn is_sender(all: &[ReportedBoard], rank: impl Fn(&ReportedBoard) -> Option<u32>) -> bool {
+/// reachable servers. Among equals, one that has missed the applied value of `url_key` comes last.
+fn is_sender(
+    all: &[ReportedBoard],
+    url_key: &str,
+    rank: impl Fn(&ReportedBoard) -> Option<u32>,
+) -> bool {
+    let has_old_url = |board: &ReportedBoard| {
+        let differences: Differences = board.section().unwrap_or_default();
+        differences.has_missed(&board.member.name, url_key)
+    };
+
     let present = all.iter().filter(|board| board.silent_for < SILENT_MAX);
     let ranked = present.filter_map(|board| Some((rank(board)?, board)));
-    ranked.min_by_key(|(rank, _)| *rank).is_some_and(|(_, board)| board.is_own)
+    let sender = ranked.min_by_key(|(rank, board)| (*rank, has_old_url(board)));
+    sender.is_some_and(|(_, board)| board.is_own)
 }
 
 fn notification_rank(board: &ReportedBoard) -> Option<u32> {
@@ -355,7 +366,7 @@ impl NotifyService {
         state.notifier.observe(now, &conditions::list(&reports));
         state.missing_url.observe(now, self.timings.pause(DELAY), &without_receiver(&reports));
 
-        is_sender(&reports, notification_rank)
+        is_sender(&reports, "notify-url", notification_rank)
     }
 
     fn backoff(&self, why: &DeliveryError, retries: u32) -> Duration {
@@ -376,7 +387,8 @@ impl NotifyService {
             boards.publish(&HeartbeatSection { failures });
 
             let reports = boards.all();
-            let is_due = is_sender(&reports, heartbeat_rank) && self.clock.now() >= not_before;
+            let is_due = is_sender(&reports, "heartbeat-url", heartbeat_rank)
+                && self.clock.now() >= not_before;
             if !is_due || conditions::list(&reports).iter().any(Condition::is_alarm) {
                 continue;
             }

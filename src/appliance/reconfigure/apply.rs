@@ -1,12 +1,15 @@
 //! Reads the cluster's settings through the local server, and starts the rollout that changes them.
 
+use super::encryption_state::EncryptionState;
 use super::plans::encrypts;
-use super::preview::{ClusterSettings, NAME};
+use super::preview::ClusterSettings;
 use super::secrets::RemainingSecrets;
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::rollout::settings::{SealedChange, SettingsChange};
+use crate::rollout::settled::Subject;
 use crate::rollout::{
-    Rollout, RolloutAction, RolloutError, RolloutPlan, RolloutState, command, sequencing,
+    JobOutcome, Rollout, RolloutAction, RolloutError, RolloutPlan, RolloutState, RolloutView,
+    command, sequencing,
 };
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::FlagsRequest;
@@ -32,6 +35,33 @@ async fn fetch_record(connection: &ClientTarget) -> Result<ClusterFlags, RecordE
         .map_err(|it| tonic::Status::internal(it.to_string()))?)
 }
 
+/// Returns the rollout `id` if the record still has it, and it has not succeeded.
+fn unfinished_apply(record: &Rollout, id: u64) -> Option<&Rollout> {
+    let earlier = record.backlog.deferred.iter().chain(record.backlog.previous.as_deref());
+    earlier.chain([record]).find(|it| it.id == id && it.state != RolloutState::Done)
+}
+
+/// Returns whether a board has the rollout's change. A job continues after a cancellation.
+fn has_reached_a_board(rollout: &Rollout, view: &RolloutView) -> bool {
+    let mut jobs = view.boards.iter().filter_map(|board| board.state.as_ref()?.job.as_ref());
+    rollout.done > 0
+        || jobs.any(|job| {
+            rollout.has_issued(job.id) && !matches!(job.outcome, Some(JobOutcome::Failed(_)))
+        })
+}
+
+async fn is_encryption_unfinished(
+    connection: &ClientTarget,
+    flags: &ClusterFlags,
+    view: &RolloutView,
+) -> bool {
+    if !encrypts(flags) {
+        return false;
+    }
+    EncryptionState::of(view).is_unfinished()
+        || RemainingSecrets::of(connection, flags).await.is_ok_and(|left| left.plain > 0)
+}
+
 impl<'a> ApplySession<'a> {
     /// Reads the state. `key` is the contents of `ca.key`.
     pub async fn open(connection: &'a ClientTarget, key: &'a [u8]) -> Result<Self, RolloutError> {
@@ -41,21 +71,17 @@ impl<'a> ApplySession<'a> {
         let flags = fetch_record(connection).await?;
         let sealed_rollout = sealed.value.as_ref().map_or(0, |change| change.rollout);
         let last = sealed.value.and_then(|it| it.open(key)).unwrap_or_default();
-        let is_partial = |it: &Rollout| {
-            it.name == NAME
-                && (0 < it.done || last.follows_partial)
-                && it.state != RolloutState::Done
-        };
+        let view = command::view(connection).await?;
+
+        let unfinished = rollout.value.as_ref().and_then(|it| unfinished_apply(it, sealed_rollout));
+        let has_reached_a_board = unfinished.is_some_and(|it| has_reached_a_board(it, &view));
         let cluster = ClusterSettings {
-            has_plain_secrets: encrypts(&flags)
-                && RemainingSecrets::of(connection, &flags).await.is_ok_and(|left| 0 < left.plain),
+            is_encryption_unfinished: is_encryption_unfinished(connection, &flags, &view).await,
             address: record::get_through(connection).await?.value.unwrap_or_default(),
-            is_last_reverted: rollout.value.as_ref().is_some_and(|it| {
-                it.name == NAME && it.done == 0 && it.state != RolloutState::Done
-            }),
-            is_last_partial: rollout.value.as_ref().is_some_and(is_partial),
+            is_last_reverted: unfinished.is_some() && !has_reached_a_board,
+            is_last_partial: has_reached_a_board || (unfinished.is_some() && last.follows_partial),
             last,
-            view: command::view(connection).await?,
+            view,
             flags,
         };
         Ok(Self {
@@ -94,6 +120,22 @@ impl<'a> ApplySession<'a> {
         }
     }
 
+    /// Reads the rollout record again, in which the leader also keeps notes. Fails if a rollout, or
+    /// the job of a cancelled one, has changed the cluster while the operator read the summary.
+    async fn confirm_state(&self) -> Result<RevisedRecord<Rollout>, RolloutError> {
+        let current = record::get_through::<Rollout>(self.connection).await?;
+        let progress = |rollout: &Rollout| (rollout.id, rollout.last_job);
+        if current.value.as_ref().map(progress) != self.rollout.value.as_ref().map(progress) {
+            return Err(RolloutError::Busy("it has just started".to_owned()));
+        }
+
+        if fetch_record(self.connection).await? != self.cluster.flags {
+            let why = "it has just changed a critical flag, so run this command again";
+            return Err(RolloutError::Busy(why.to_owned()));
+        }
+        Ok(current)
+    }
+
     /// Stores the change and its rollout in one transaction.
     pub async fn begin(
         &self,
@@ -101,13 +143,20 @@ impl<'a> ApplySession<'a> {
         plan: &RolloutPlan,
         change: &SettingsChange,
     ) -> Result<Rollout, RolloutError> {
+        let before = self.confirm_state().await?;
         let id = env.entropy.next_u64();
-        let rollout = sequencing::begin(self.rollout.value.as_ref(), &self.cluster.view, plan, id)?;
+        let mut rollout = sequencing::begin(before.value.as_ref(), &self.cluster.view, plan, id)?;
+
+        // A change that merges no file does not make up for a cancelled one that did.
+        if change.edits.is_none() && !rollout.subjects().contains(&Subject::Encryption) {
+            rollout.limit_to(Subject::Flags, before.value.as_ref());
+        }
+
         let sealed = SealedChange::new(&*env.entropy, self.key, id, change);
         let both = record::swap_both_through(
             self.connection,
             (self.sealed_revision, &sealed),
-            (self.rollout.revision, &rollout),
+            (before.revision, &rollout),
         );
         both.await?
             .then_some(rollout)

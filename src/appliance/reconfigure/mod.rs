@@ -6,8 +6,8 @@
 //! rollout. [`plans`] determines the passes for one flag or a token. In each node's step, the root
 //! unit does the work: [`ApplySettingsHandler`] and [`ApplyTokenHandler`] rewrite the
 //! configuration, and [`SecretsEncryptHandler`] performs the additional steps that
-//! `secrets-encryption` needs. [`ConfigWatcher`] follows edits by hand, and finishes a [`rotation`]
-//! of the token.
+//! `secrets-encryption` needs. [`ConfigWatcher`] follows edits by hand, finishes a [`rotation`] of
+//! the token, and lets a board [`catch_up`] on what it has missed.
 //!
 //! # Invariants
 //!
@@ -17,6 +17,9 @@
 //!   at any moment, and then uses the cluster's value.
 
 mod apply;
+pub mod catch_up;
+mod encryption_state;
+mod exit_reason;
 pub mod file_check;
 mod flags;
 mod hand_edits;
@@ -27,6 +30,7 @@ mod preview_base;
 mod preview_lines;
 mod preview_merge;
 mod preview_request;
+mod records;
 pub mod rotation;
 mod secrets;
 mod step;
@@ -34,10 +38,12 @@ mod token;
 mod watcher;
 
 pub use apply::ApplySession;
+pub use encryption_state::EncryptionState;
 pub use method::is_by_rollout;
 pub use preview::{ApplyRefused, ClusterSettings, KeyChange, Preview};
 pub use preview_lines::{Effect, SummaryLine};
 pub use preview_request::ApplyRequest;
+pub use records::next_address;
 pub use secrets::{RemainingSecrets, SecretsEncryptHandler};
 pub use step::ApplySettingsHandler;
 pub use token::ApplyTokenHandler;

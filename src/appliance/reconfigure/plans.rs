@@ -1,5 +1,6 @@
 //! Builds the rollout plan for a changed flag or token.
 
+use super::encryption_state::EncryptionState;
 use crate::rollout::{
     EncryptStep, PassScope, RolloutAction, RolloutPass, RolloutPlan, RolloutView,
 };
@@ -10,7 +11,7 @@ pub const CONTINUES_NOTICE: &str =
     "the change is applied to one node at a time, and continues after Ctrl-C";
 
 /// Returns whether these flags enable the encryption of Secrets.
-pub(super) fn encrypts(record: &ClusterFlags) -> bool {
+pub fn encrypts(record: &ClusterFlags) -> bool {
     record.value(Flag::SecretsEncryption) == Some(FlagValue::Switch(true))
 }
 
@@ -46,7 +47,7 @@ pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &RolloutView) -> Rollout
     let apply = RolloutPass { action: RolloutAction::ApplyFlags, on: PassScope::Servers };
 
     let passes = if flag == Flag::SecretsEncryption && encrypts(wanted) {
-        [vec![on_one_server(EncryptStep::Enable), apply], new_key(view)].concat()
+        remaining_encryption(apply, view)
     } else if flag == Flag::SecretsEncryption {
         vec![
             on_one_server(EncryptStep::Disable),
@@ -63,6 +64,22 @@ pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &RolloutView) -> Rollout
         vec![apply, restart(PassScope::Workers)]
     };
     RolloutPlan::of(&name(flag), passes)
+}
+
+/// Returns the passes that turn encryption on, from wherever an earlier rollout has left it.
+fn remaining_encryption(apply: RolloutPass, view: &RolloutView) -> Vec<RolloutPass> {
+    let state = EncryptionState::of(view);
+    let without_key = state.servers_without_key();
+    let mut enable = on_one_server(EncryptStep::Enable);
+
+    if let Some(server) = state.disabled_server() {
+        // A server that has not restarted since `disable` would find nothing to enable.
+        enable.on = PassScope::Boards(vec![server.to_owned()]);
+    } else if !without_key.is_empty() {
+        return vec![restart(PassScope::Boards(without_key)), on_one_server(EncryptStep::Encrypt)];
+    }
+
+    [vec![enable, apply], new_key(view)].concat()
 }
 
 /// Returns the passes that encrypt all Secrets with a new key.

@@ -40,8 +40,8 @@ pub struct ClusterSettings {
     pub is_last_partial: bool,
     /// Whether the last change has not been completed on any board.
     pub is_last_reverted: bool,
-    /// Whether Secrets are stored unencrypted although the cluster's flag is on.
-    pub has_plain_secrets: bool,
+    /// Whether a server lacks a key, or Secrets are unencrypted, although the cluster's flag is on.
+    pub is_encryption_unfinished: bool,
 }
 
 /// The reason why none of the settings is applied.
@@ -92,8 +92,6 @@ pub struct Preview {
     /// The boards on which k3s-server restarts, and those on which K3s restarts too.
     pub daemon_restarts: BTreeSet<String>,
     pub k3s_restarts: BTreeSet<String>,
-    /// Whether a rollout of the same values only waits for boards that are off.
-    pub is_under_way: bool,
     pub change: SettingsChange,
     /// The rollout, or `None` if nothing changes.
     pub plan: Option<RolloutPlan>,
@@ -165,9 +163,13 @@ impl ClusterSettings {
     /// Completes a preview with the rollout that its changes need.
     pub(super) fn with_plan(&self, mut preview: Preview) -> Result<Preview, ApplyRefused> {
         let starts_encrypting = self.starts_encrypting(&preview.change.values)?;
-        let is_running = self.view.rollout.as_ref().is_some_and(|it| it.is_active());
-        if is_running && preview.keys.is_empty() && self.last.has_same_values(&preview.change) {
-            return Ok(Preview { is_under_way: true, ..preview });
+
+        // The job of a cancelled rollout may still take back what its board now reports.
+        for board in &self.view.boards {
+            let is_working = board.state.as_ref().is_some_and(|state| state.working().is_some());
+            if self.is_last_partial && is_working {
+                preview.daemon_restarts.insert(board.name.clone());
+            }
         }
 
         if preview.change.restarts_workers {
@@ -238,7 +240,9 @@ impl ClusterSettings {
                 "write `secrets-encryption: true` into the file; or turn it off first with \
                  `k3s-server flags set secrets-encryption false`",
             ),
-            (wanted, is_on) => Ok(wanted == Some(true) && (!is_on || self.has_plain_secrets)),
+            (wanted, is_on) => {
+                Ok(wanted == Some(true) && (!is_on || self.is_encryption_unfinished))
+            }
         }
     }
 

@@ -15,7 +15,8 @@ fn values(text: &str) -> SharedValues {
 fn cluster(files: &[&str]) -> ClusterSettings {
     let board = |(at, text): (usize, &&str)| {
         let files = digests(&values(text));
-        let k3s = Some(K3sStart { leftovers: None, given: files.clone(), written: files.clone() });
+        let k3s =
+            Some(K3sStart { given: files.clone(), written: files.clone(), ..K3sStart::default() });
         let settings = Some(BoardSettings {
             daemon: files.clone(),
             files,

@@ -8,11 +8,11 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use serde_json::Value as Json;
 use sha2::{Digest as _, Sha256};
 
 use super::flags::{self, STATE, call, fetch_flags, until};
 use super::plans::encrypts;
+use crate::rollout::encryption_keys::{EncryptionKeys, IDENTITY, KEY_FILE};
 use crate::rollout::{ActionHandler, EncryptStep, FollowUp, JobContext};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
@@ -24,12 +24,6 @@ use k3s_server_k3s::service::program;
 use k3s_server_k3s::{K3sPaths, objects, server_file};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
-
-/// The provider that encrypts nothing.
-const IDENTITY: &str = "identity";
-
-/// K3s' encryption key file.
-const KEYS: &str = "cred/encryption-config.json";
 
 /// The number of minutes for which K3s may continue a rotation after its command has timed out.
 const ROTATION_MINUTES: u32 = 10;
@@ -128,10 +122,7 @@ fn stop_encrypting(config: &Config, cipher: Option<&str>) -> Result<(), String> 
 
 /// Returns the providers in the local K3s' key file. K3s writes Secrets with the first one.
 fn providers(config: &Config) -> Vec<String> {
-    let bytes = fs::read(server_file(&config.data_dir, KEYS)).unwrap_or_default();
-    let file: Json = serde_json::from_slice(&bytes).unwrap_or_default();
-    let all = file["resources"][0]["providers"].as_array().into_iter().flatten();
-    all.filter_map(|one| one.as_object()?.keys().next().cloned()).collect()
+    EncryptionKeys::read(&config.data_dir).providers()
 }
 
 /// Waits for a key rotation to finish, and returns whether it did. A K3s that restarts during a
@@ -140,7 +131,7 @@ fn has_rotated(context: &JobContext<'_>) -> bool {
     (context.progress)("is waiting for K3s to rewrite all Secrets");
     let read = |name| fs::read(server_file(&context.config.data_dir, name)).unwrap_or_default();
     let is_over = || {
-        let hash = String::from(Checksum::from(Sha256::new_with_prefix(read(KEYS))));
+        let hash = String::from(Checksum::from(Sha256::new_with_prefix(read(KEY_FILE))));
         let is_over = read(STATE) == format!("reencrypt_finished-{hash}").as_bytes();
         is_over.then_some(()).ok_or_else(String::new)
     };

@@ -15,16 +15,19 @@ use serde::{Deserialize, Serialize};
 use super::file_check;
 use super::flags::{self, STATE, fetch_flags, until};
 use super::plans::encrypts;
-use crate::cluster_address::setting;
-use crate::rollout::settings::{SettingsChange, Transition};
-use crate::rollout::{ActionHandler, FollowUp, JobContext};
+use super::preview::CLUSTER_ADDRESS;
+use super::{exit_reason, records};
+use crate::rollout::settings::SettingsChange;
+use crate::rollout::{ActionHandler, FollowUp, JobContext, baseline};
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
-use k3s_server_cluster::client::{ClientTarget, block_on};
+use k3s_server_base::types::unix_seconds;
+use k3s_server_cluster::client::block_on;
 use k3s_server_host::systemctl::{self, DATASTORE, UnitState};
 use k3s_server_k3s::config_editor::ConfigFiles;
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
+use k3s_server_k3s::existing_config::three_way;
 use k3s_server_k3s::server_file;
 use k3s_server_k3s::service::units;
 use k3s_server_settings::config::keys::find;
@@ -90,6 +93,7 @@ impl UndoRecord {
             find(name).is_some_and(|key| shared_values::is_read_by_k3s(key, is_worker))
                 && wanted.get(name).is_some_and(|wanted| wanted != values)
         });
+
         // The servers share one certificate, which gains the address when one of them starts.
         let adds_address =
             change.is_first_step && change.address.as_ref().is_some_and(|it| it.to.is_some());
@@ -100,6 +104,7 @@ impl UndoRecord {
             } else {
                 adds_address || !change.flags.is_empty()
             };
+
         // The operator may have made the edit in this board's file, which K3s has then not tried.
         let files = files.with_shared(&started, &[]).unwrap_or_else(|_| files.clone());
         let record = Self {
@@ -122,15 +127,17 @@ impl ActionHandler for ApplySettingsHandler {
         if *self == Self::RecordedFlags {
             return apply_recorded_flags(context, &files);
         }
+
         let change = change_of(context)?;
         let edited = change.apply_to(&files)?;
         file_check::check_step(&files.shared_values(), &edited.shared_values())?;
         let undo = UndoRecord::load(context)
             .map_or_else(|| UndoRecord::create(context, &files, &edited, change), Ok);
         let undo = undo.map_err(|error| format!("{UNDO_FILE}: {error}"))?;
+
         if !context.is_worker {
             wait_for_daemon(context)?;
-            change_records(context, change)?;
+            records::store_before_restart(context, change)?;
         }
         write(context, &files, &edited, PREVIOUS)?;
         restart_daemon(context)?;
@@ -138,28 +145,39 @@ impl ActionHandler for ApplySettingsHandler {
     }
 
     fn check(&self, context: &JobContext<'_>) -> Result<(), String> {
-        if context.is_worker {
-            return Ok(());
+        if !context.is_worker {
+            check_flags(context)?;
+            if let Some(change) = context.settings {
+                records::store_after_restart(context.config, change)?;
+            }
         }
-        let (record, running) = until(|| fetch_flags(context.config))?;
-        let differing = record.agrees_with(&running).err().into_iter().flatten().map(Flag::name);
-        let is_written =
-            |name: &&str| context.settings.is_none_or(|it| it.values.contains_key(*name));
-        match differing.filter(is_written).collect::<Vec<_>>().join(", ") {
-            names if names.is_empty() => Ok(()),
-            names => Err(format!("the command line of {DATASTORE} overrides {names}")),
-        }
+
+        baseline::accept(context.env, context.config, |key| writes_key(context, key));
+        Ok(())
+    }
+
+    fn explain_failure(&self, context: &JobContext<'_>, why: &str) -> String {
+        let mut parts = vec![why.to_owned()];
+        parts.extend(k3s_exit_reason(context).map(|reason| format!("K3s logged: {reason}")));
+        parts.extend(context.settings.and_then(records::describe_remainder));
+        parts.join("; ")
     }
 
     fn undo(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         let Some(undo) = UndoRecord::load(context) else { return Ok(FollowUp::Nothing) };
         let change = change_of(context)?;
         (context.progress)("is returning to its previous configuration");
+
+        records::forget_next_address()?;
         let files = ConfigFiles::read(context.config).map_err(text)?;
         let restored =
             write(context, &files, &undo.files, REJECTED).and_then(|()| restart_daemon(context));
-        if change.is_first_step && !context.is_worker {
-            change_records(context, &reversed(change))?;
+
+        if change.is_first_step
+            && !context.is_worker
+            && !records::is_superseded(context.config, context.job)?
+        {
+            records::revert(context.config, change)?;
             units::wait_for_handover();
         }
         restored.map(|()| undo.then)
@@ -198,11 +216,14 @@ fn apply_recorded_flags(context: &JobContext<'_>, files: &ConfigFiles) -> Result
     }
 
     let differing = CriticalFlags::of(config).matches(&record).err();
-    let values: SharedValues = differing
+    let mut values: SharedValues = differing
         .iter()
         .flat_map(|all| all.iter())
         .map(|one| (one.flag.name().to_owned(), flags::written_out(one.cluster.value())))
         .collect();
+    if let Some(address) = records::address_for_outdated_file(config)? {
+        values.insert(CLUSTER_ADDRESS.to_owned(), address);
+    }
     write(context, files, &files.with_shared(&values, &[])?, PREVIOUS)?;
 
     flags::wait_until_saved(config)?;
@@ -225,36 +246,32 @@ fn write(
     Ok(())
 }
 
-/// Returns the change that returns the cluster's records to their previous values.
-fn reversed(change: &SettingsChange) -> SettingsChange {
-    fn back<T: Clone>(it: &Transition<T>) -> Transition<T> {
-        Transition { from: it.to.clone(), to: it.from.clone() }
+/// Fails if the daemon does not run with a critical flag that the step has written.
+fn check_flags(context: &JobContext<'_>) -> Result<(), String> {
+    let (record, running) = until(|| fetch_flags(context.config))?;
+    let differing = record.agrees_with(&running).err().into_iter().flatten().map(Flag::name);
+    let overridden: Vec<_> = differing.filter(|name| writes_key(context, name)).collect();
+
+    if overridden.is_empty() {
+        return Ok(());
     }
-    let flags =
-        change.flags.iter().rev().map(|(name, value)| (name.clone(), back(value))).collect();
-    SettingsChange {
-        flags,
-        address: change.address.as_ref().map(back),
-        ..SettingsChange::default()
-    }
+    Err(format!("the command line of {DATASTORE} overrides {}", overridden.join(", ")))
 }
 
-/// Stores the critical flags and the cluster address, unless an earlier step has done so.
-fn change_records(context: &JobContext<'_>, change: &SettingsChange) -> Result<(), String> {
-    let config = context.config;
-    for (name, value) in &change.flags {
-        let flag =
-            Flag::of_name(name).ok_or_else(|| format!("this release does not know {name}"))?;
-        until(|| flags::record(config, flag, &value.to))?;
-    }
-    if let Some(Transition { from, to }) = change.address {
-        until(|| {
-            block_on(setting::replace(&ClientTarget::of(config), from, to))
-                .map_err(text)?
-                .map_err(text)
-        })?;
-    }
-    flags::wait_until_saved(config)
+/// Returns whether the step brings a key in line with the cluster.
+fn writes_key(context: &JobContext<'_>, name: &str) -> bool {
+    let Some(change) = context.settings else { return Flag::of_name(name).is_some() };
+    let is_merged =
+        change.edits.is_some() && three_way::merged_keys(false).any(|key| key.name == name);
+    is_merged || change.values.contains_key(name)
+}
+
+/// Returns the reason that K3s has logged for an exit during this step.
+fn k3s_exit_reason(context: &JobContext<'_>) -> Option<String> {
+    UndoRecord::load(context)?;
+    let began = fs::metadata(UNDO_FILE).ok()?.modified().ok()?;
+    let secrets = exit_reason::secrets(&shared_values::read_again(context.config));
+    exit_reason::since(unix_seconds(began), &secrets)
 }
 
 fn restart_daemon(context: &JobContext<'_>) -> Result<(), String> {

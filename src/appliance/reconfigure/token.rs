@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::flags::{call, follow_up, until};
-use crate::rollout::{ActionHandler, FollowUp, JobContext};
+use crate::rollout::{ActionHandler, FollowUp, JobContext, baseline};
 use k3s_server_base::env::small_file;
 use k3s_server_base::proto::etcdserverpb::RangeRequest;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
@@ -43,6 +43,7 @@ impl ActionHandler for ApplyTokenHandler {
         };
         let written = write(context, &password);
         written.map_err(|error| format!("cannot write the token: {error}"))?;
+        baseline::accept(context.env, context.config, |key| key == baseline::TOKEN);
         Ok(follow_up())
     }
 }

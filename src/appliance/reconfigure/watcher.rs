@@ -1,37 +1,43 @@
 //! The task that compares a server's files with the cluster's records. On the leader, it also
-//! applies edits that all servers have, and finishes token rotations.
+//! applies edits that all servers have, finishes token rotations, and starts catch-ups.
 
 use std::error::Error;
 use std::fs;
 use std::time::Duration;
 
 use super::apply::ApplySession;
+use super::catch_up::CatchUpTask;
 use super::hand_edits::{self, HandEdits};
 use super::preview::{CLUSTER_ADDRESS, ClusterSettings};
-use super::rotation;
+use super::{records, rotation};
 use crate::boards::config_report::{FileReport, RefusedServers, UnappliedSetting};
 use crate::boards::probe::FileQuery;
 use crate::boards::{ReportRegistry, record};
+use crate::rollout::settings::{SealedChange, SettingsChange};
 use crate::rollout::{RolloutCoordinator, sequencing};
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::layout::TOKEN;
+use k3s_server_base::proto::node::ChangeFlagRequest;
+use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::unix_seconds;
 use k3s_server_base::{run_dir, task_health};
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_cluster::token::Token;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_k3s::credentials;
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
 use k3s_server_raft::{Node, Role};
-use k3s_server_settings::config::{Config, MergedSettings};
-use k3s_server_settings::critical_flags::ClusterFlags;
+use k3s_server_settings::config::Config;
+use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
 use k3s_server_store::apply;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// The time for which a change of the token is reported.
 const TOKEN_NOTICE: Duration = Duration::from_hours(24);
+
+const RETRY_FIX: &str = "the cluster's critical flags have changed since, so run \
+    `systemctl restart k3s-server` on that board, or switch it off and on";
 
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -48,21 +54,31 @@ pub struct ConfigWatcher {
 impl ConfigWatcher {
     /// Runs for as long as the node runs.
     pub async fn run(self) {
+        let mut catch_up = CatchUpTask::new(
+            self.node.clone(),
+            self.boards.clone(),
+            ClientTarget::of(&self.config),
+        );
+
         loop {
             task_health::rest(&*self.node.env().clock, Timings::of_process().pause(INTERVAL)).await;
             self.forget_refusals();
             self.relay_file_query();
-            if let Err(error) = self.iterate().await {
+            if let Err(error) = self.iterate(&mut catch_up).await {
                 task_health::failed(error);
             }
         }
     }
 
-    async fn iterate(&self) -> Fallible<()> {
+    async fn iterate(&self, catch_up: &mut CatchUpTask) -> Fallible<()> {
         let Some((cluster, own)) = blocking(|| self.compare())? else { return Ok(()) };
+        self.correct_refusals(&cluster.flags);
+        catch_up.iterate(&cluster, &self.password.password()).await?;
         if self.node.status().role != Role::Leader {
             return Ok(());
         }
+
+        self.record_flags_early(&cluster).await?;
         rotation::finish(&self.node, &self.config, &self.rollouts).await?;
         if sequencing::check_can_start(cluster.view.rollout.as_ref(), &cluster.view).is_ok() {
             self.apply_hand_edits(&cluster, &own).await?;
@@ -89,6 +105,24 @@ impl ConfigWatcher {
         self.boards.publish(&RefusedServers(refused));
     }
 
+    /// Replaces the fix of a refusal that is older than a change of the flags. It may name a value
+    /// that the cluster no longer has.
+    fn correct_refusals(&self, flags: &ClusterFlags) {
+        let Some(RefusedServers(mut refused)) = self.boards.own() else { return };
+        let changes = Flag::ALL.into_iter().filter_map(|flag| flags.recorded(flag));
+        let Some(changed_at) = changes.map(|it| unix_seconds(it.since).cast_signed()).max() else {
+            return;
+        };
+        let now = unix_seconds(self.node.env().clock.wall()).cast_signed();
+
+        for refusal in refused.values_mut() {
+            if refusal.at < changed_at && changed_at <= now {
+                refusal.fix = RETRY_FIX.to_owned();
+            }
+        }
+        self.boards.publish(&RefusedServers(refused));
+    }
+
     /// Publishes how the files differ from the records, and returns both.
     fn compare(&self) -> Fallible<Option<(ClusterSettings, SharedValues)>> {
         let Some(flags) = apply::flags(&self.node.store().read()?)? else { return Ok(None) };
@@ -96,6 +130,7 @@ impl ConfigWatcher {
             view: self.rollouts.view(),
             flags: ClusterFlags::decode(&flags)?,
             address: record::get(&self.node)?.value.unwrap_or_default(),
+            last: self.last_change(|_| true)?.unwrap_or_default(),
             ..ClusterSettings::default()
         };
         let files = shared_values::read_again(&self.config);
@@ -106,19 +141,41 @@ impl ConfigWatcher {
         if run_dir::own().is_some() {
             report.unapplied =
                 own.iter().filter_map(|(key, values)| unapplied(&cluster, key, values)).collect();
-            report.has_other_token = self.has_other_token(&files);
         }
         self.boards.publish(&report);
         Ok(Some((cluster, own)))
     }
 
-    fn has_other_token(&self, files: &MergedSettings) -> bool {
-        let text = match files.one("token-file") {
-            Some(path) => fs::read_to_string(&path.text).ok(),
-            None => files.one("token").map(|it| it.text.clone()),
+    /// Returns the change that was applied last, if its record `is_wanted` and can be decrypted.
+    fn last_change(
+        &self,
+        is_wanted: impl Fn(&SealedChange) -> bool,
+    ) -> Fallible<Option<SettingsChange>> {
+        let Some(sealed) = record::get::<SealedChange>(&self.node)?.value.filter(is_wanted) else {
+            return Ok(None);
         };
-        let token = text.and_then(|text| Token::parse(text.trim()).ok());
-        token.is_some_and(|it| !it.password.equals(&self.password.password()))
+        let credentials = blocking(|| credentials::read(&self.config.db_dir))?;
+        Ok(sealed.open(&credentials.key))
+    }
+
+    /// Stores the critical flags of a `config apply` that waits for a server's new card.
+    async fn record_flags_early(&self, cluster: &ClusterSettings) -> Fallible<()> {
+        let Some(rollout) = &cluster.view.rollout else { return Ok(()) };
+        if !records::are_needed_early(rollout, &cluster.view) {
+            return Ok(());
+        }
+        let Some(change) = self.last_change(|sealed| sealed.rollout == rollout.id)? else {
+            return Ok(());
+        };
+
+        for (name, value) in change.flags {
+            let stored = Flag::of_name(&name).and_then(|flag| cluster.flags.value(flag));
+            if stored.is_some_and(|stored| stored.text() == value.from) {
+                let mut client = AdminClient::new(ClientTarget::of(&self.config).open().await?);
+                client.change_flag(ChangeFlagRequest { flag: name, value: value.to }).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the time of a recent rotation. A join or a restore also writes the token file, but

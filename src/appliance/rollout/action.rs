@@ -229,6 +229,11 @@ pub trait ActionHandler {
         true
     }
 
+    /// Adds to the reason for a failure what only the handler knows. Called before [`Self::undo`].
+    fn explain_failure(&self, _context: &JobContext<'_>, why: &str) -> String {
+        why.to_owned()
+    }
+
     /// Reverts the action after the node failed to become ready or [`Self::check`] failed. The
     /// rollout stops regardless.
     fn undo(&self, _context: &JobContext<'_>) -> Result<FollowUp, String> {

@@ -377,11 +377,14 @@ impl RolloutCoordinator {
     }
 
     fn settings(&self, rollout: &Rollout) -> Option<SettingsChange> {
-        let sealed = record::get::<SealedChange>(&self.node)
-            .ok()?
-            .value
-            .filter(|it| it.rollout == rollout.id)?;
-        sealed.open(&threads::blocking(|| credentials::read(self.db_dir.as_ref()?).ok())?.key)
+        let sealed = record::get::<SealedChange>(&self.node).ok()?.value?;
+        let key = threads::blocking(|| credentials::read(self.db_dir.as_ref()?).ok())?.key;
+        let change = sealed.open(&key)?;
+
+        if rollout.name == super::plan::CATCH_UP {
+            return Some(change.catching_up());
+        }
+        if sealed.rollout == rollout.id { Some(change) } else { None }
     }
 
     /// Records a worker's report.

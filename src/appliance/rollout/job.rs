@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::action::{NodeName, RolloutAction};
+use super::encryption_keys::EncryptionKeys;
 use super::settings::{BoardSettings, SettingsChange};
 use super::window::WindowState;
 use crate::boards::K3sState;
@@ -150,6 +151,9 @@ pub struct RootFacts {
     pub certificates_end: Option<i64>,
     /// The earliest expiry of a K3s CA certificate, in Unix seconds.
     pub authority_end: Option<i64>,
+    /// The names of the keys with which a server's K3s encrypts Secrets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encryption_keys: Option<EncryptionKeys>,
     /// The packages whose updates apt kept back during the last upgrade.
     pub kept_back: Vec<String>,
     /// The time at which apt's updates were last installed, in Unix seconds of the node's clock.

@@ -19,8 +19,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::action::{ActionHandler, FollowUp, JobContext, NodeName, RolloutAction};
+use super::baseline;
 use super::certificates;
 use super::cordon::{cordon, uncordon};
+use super::encryption_keys::EncryptionKeys;
 use super::error::REVERTED;
 use super::hung_job;
 use super::job::{JobFailure, JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState};
@@ -62,7 +64,7 @@ const KUBECTL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The length limit of a progress or failure text, which goes into the rollout record and into
 /// every report.
-const TEXT_CHARACTERS_MAX: usize = 500;
+const TEXT_CHARACTERS_MAX: usize = 1000;
 
 /// The number of exits after which K3s counts as unable to start with new settings. A busy board
 /// can make it exit once or twice.
@@ -161,6 +163,8 @@ impl<'a> JobRunner<'a> {
     /// again after an error.
     pub fn run(&self) -> io::Result<()> {
         RootRequest::ReadCertificates.take()?;
+        baseline::publish(self.env, self.config);
+
         let last: Option<JobState> = read(LAST);
         let has_ended = |order: &JobOrder| last.as_ref().is_some_and(|last| last.id == order.id);
         let unfinished = read::<UnfinishedJob>(UNFINISHED)
@@ -297,6 +301,7 @@ impl<'a> JobRunner<'a> {
         RootFacts {
             node: node.filter(|_| !self.config.boolean("disable-agent")),
             k3s: program::version().and_then(|version| version.parse().ok()),
+            encryption_keys: Some(EncryptionKeys::read(&self.config.data_dir)),
             ..certificates::with_dates(self.config, of_host)
         }
     }
@@ -388,6 +393,8 @@ impl<'a> JobRunner<'a> {
         why: &str,
         with_node: bool,
     ) -> String {
+        let why = handler.explain_failure(context, why);
+
         match handler.undo(context) {
             Ok(FollowUp::RestartK3s) => match self.follow(FollowUp::RestartK3s, with_node, None) {
                 Ok(()) if handler.reverts_any_failure() => format!("{why}; {REVERTED}"),
@@ -395,7 +402,7 @@ impl<'a> JobRunner<'a> {
                 Err(again) => format!("{why}; after reverting the change: {again}"),
             },
             Ok(FollowUp::Nothing) if handler.reverts_any_failure() => format!("{why}; {REVERTED}"),
-            Ok(FollowUp::Nothing | FollowUp::Reboot) => why.to_owned(),
+            Ok(FollowUp::Nothing | FollowUp::Reboot) => why,
             Err(again) => format!("{why}; {again}"),
         }
     }

@@ -28,12 +28,15 @@
 //!   [`settings`] and, on a worker, the token.
 
 mod action;
+pub mod baseline;
 mod board_agent;
 pub mod certificates;
 pub mod command;
 mod coordinator;
 mod cordon;
+pub mod encryption_keys;
 mod error;
+pub mod fetched_flags;
 mod hung_job;
 mod job;
 pub mod job_runner;
@@ -45,6 +48,8 @@ pub mod refusal;
 pub mod rules;
 pub mod sequencing;
 pub mod settings;
+pub mod settled;
+mod settling;
 #[cfg(test)]
 pub(crate) mod test_cluster;
 pub mod upgrade;

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::action::{ActionKind, NodeName, RolloutAction};
 use super::error::RolloutError;
 use super::job::RolloutJob;
+use super::settled::SettledChanges;
 use super::upgrade::Upgrade;
 use crate::boards::record::ClusterRecord;
 use k3s_server_k3s::release::K3sVersion;
@@ -156,6 +157,8 @@ pub struct Rollout {
     pub is_resumed: bool,
     #[serde(default)]
     pub backlog: Backlog,
+    #[serde(default)]
+    pub settled: SettledChanges,
 }
 
 /// The kind of event that has stopped a rollout.
@@ -318,15 +321,9 @@ impl Rollout {
         names
     }
 
-    /// Returns whether the rollout is unfinished and rewrites the boards' files, which are then
-    /// expected to differ.
-    pub fn is_reconfiguring(&self) -> bool {
-        use RolloutAction::{ApplyFlags, ApplySettings, ApplyToken};
-        !self.has_ended()
-            && self
-                .steps
-                .iter()
-                .any(|it| matches!(it.action, ApplyFlags | ApplySettings | ApplyToken))
+    /// Returns whether a job belongs to this rollout, which numbers its jobs upwards from its id.
+    pub const fn has_issued(&self, job: u64) -> bool {
+        job.wrapping_sub(self.id) <= self.last_job.wrapping_sub(self.id)
     }
 
     /// Returns the step that is in progress or comes next.

@@ -64,6 +64,8 @@ pub fn begin(
         cancel_if_restored(&mut before, history);
         rollout = failures::take_over(&before, rollout);
         failures::drop_corrected(&mut rollout);
+    } else {
+        rollout.inherit_settled(None);
     }
     barring::review(&mut rollout, view, &BTreeSet::new());
 

@@ -5,11 +5,12 @@
 //! - The datastore holds the values only encrypted with the CA key, and a report no secret.
 //! - A worker receives only the keys that a worker uses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
+use super::{baseline, fetched_flags};
 use crate::boards::record::ClusterRecord;
 use k3s_server_base::env::Entropy;
 use k3s_server_base::run_dir;
@@ -83,12 +84,6 @@ impl SettingsChange {
         if let Some(edits) = &mut self.edits {
             edits.retain_keys(names);
         }
-    }
-
-    /// Returns whether both changes ask for the same settings.
-    pub fn has_same_values(&self, other: &Self) -> bool {
-        let file_values = self.file.as_ref().map(|file| &file.values);
-        self.values == other.values && file_values == other.file.as_ref().map(|file| &file.values)
     }
 
     /// Returns a board's files after this change.
@@ -187,6 +182,12 @@ pub struct BoardSettings {
     pub k3s: Option<K3sStart>,
     /// Whether k3s-server configures K3s on this board.
     pub configures_k3s: bool,
+    /// The token in the board's files.
+    pub token: Option<String>,
+    /// The keys that were edited by hand, if that is known; see [`baseline`].
+    pub edited: Option<BTreeSet<String>>,
+    /// The critical flags that a worker's running K3s has fetched, if they are known.
+    pub fetched_flags: Option<SettingDigests>,
 }
 
 impl BoardSettings {
@@ -204,6 +205,9 @@ impl BoardSettings {
             daemon: digests(config.settings()),
             configures_k3s: k3s.is_some() || config_owner::was_handed_over_at_start(),
             k3s,
+            token: baseline::token_digest(&files),
+            edited: baseline::edited_keys(&files),
+            fetched_flags: fetched_flags::read(),
         }
     }
 

@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::fetched_flags;
 use super::job::{BoardState, JobOutcome, RolloutJob};
 use super::plan::{Backlog, Rollout};
+use super::settings::BoardSettings;
 use super::window::WindowState;
 use crate::boards::silence;
 use crate::boards::{ReportSection, ReportedBoard};
+use k3s_server_k3s::existing_config::shared_values::SettingDigests;
 use k3s_server_k3s::release::K3sVersion;
 
 /// A server's report section for rollouts.
@@ -62,6 +65,11 @@ pub struct RolloutBoard {
 }
 
 impl RolloutBoard {
+    /// Returns the settings that the node reports, if it is responding.
+    pub fn settings(&self) -> Option<&BoardSettings> {
+        self.state.as_ref()?.settings.as_ref()
+    }
+
     fn lacks(&self, reason_of: fn(&BoardState) -> Option<&str>) -> Option<String> {
         let why = match &self.state {
             Some(state) => reason_of(state)?,
@@ -157,6 +165,20 @@ impl RolloutView {
     /// Returns the state that a node reports, if it is responding.
     pub fn state(&self, name: &str) -> Option<&BoardState> {
         self.board(name)?.state.as_ref()
+    }
+
+    /// Returns the settings of the responding servers.
+    pub fn server_settings(&self) -> impl Iterator<Item = &BoardSettings> {
+        self.servers().filter_map(RolloutBoard::settings)
+    }
+
+    /// Returns the flags that a worker's K3s would fetch now, unless the servers disagree.
+    pub fn flags_for_workers(&self) -> Option<SettingDigests> {
+        let starts = self.server_settings().filter_map(|settings| settings.k3s.as_ref());
+        let mut served = starts.map(|start| fetched_flags::among(&start.given));
+
+        let first = served.next()?;
+        if served.all(|other| other == first) { Some(first) } else { None }
     }
 
     /// Returns the longest `drain-timeout` that a server reports, in seconds.

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tonic::Code;
 
 use super::board_agent::BoardAgent;
+use super::fetched_flags;
 use super::job::BoardState;
 use super::leftovers;
 use super::worker_endpoint::{WorkerRequest, WorkerResponse};
@@ -167,6 +168,9 @@ pub async fn run(config: &Config, env: &Env) {
         let response = response.unwrap_or_default();
         probe::FileQuery::publish(response.file_query.as_ref());
         leftovers::receive_from_server(&response.leftovers);
+        if let Some(flags) = &response.k3s_flags {
+            fetched_flags::note(flags);
+        }
         if let Some(volumes) = response.volumes {
             worker.volumes_after = env.clock.now() + Timings::of_process().pause(VOLUMES_INTERVAL);
             probe::request(config, volumes);

@@ -38,7 +38,7 @@ use k3s_server_cluster::access::{Request, Requester};
 use k3s_server_cluster::join::worker_session::WorkerHandler;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, Password, Token};
-use k3s_server_k3s::existing_config::shared_values::Leftovers;
+use k3s_server_k3s::existing_config::shared_values::{Leftovers, SettingDigests};
 use k3s_server_k3s::node_sync::address;
 use k3s_server_k3s::node_sync::password;
 use k3s_server_k3s::node_sync::volumes;
@@ -101,6 +101,8 @@ pub(super) struct WorkerResponse {
     /// The boards of the cluster, for a `poweroff` that is run on the worker.
     pub(super) boards: BoardList,
     pub(super) poweroff: Option<PoweroffRequest>,
+    /// The critical flags that a worker's K3s fetches, if all servers have the same.
+    pub(super) k3s_flags: Option<SettingDigests>,
     /// The release of K3s that the servers run.
     pub(super) k3s_version: Option<K3sVersion>,
     /// The hash with which a token pins the CA of this server's K3s.
@@ -434,6 +436,7 @@ impl WorkerEndpoint {
             order,
             has_volume_jobs,
             boards: poweroff_files::published_boards(),
+            k3s_flags: view.flags_for_workers(),
             is_busy: view.rollout.is_some(),
             ..WorkerResponse::default()
         }

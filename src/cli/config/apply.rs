@@ -271,13 +271,11 @@ async fn apply(
     }
 
     let Some(plan) = &preview.plan else {
-        if session.superseded().is_some() && !preview.is_under_way {
+        if session.superseded().is_some() {
             command::send_request(&connection, OperatorRequest::Cancel).await?;
             writeln!(out, "The unfinished rollout of an earlier file is cancelled.")?;
         }
-        if !preview.is_under_way {
-            session.remember(&host::env(), &preview.change).await?;
-        }
+        session.remember(&host::env(), &preview.change).await?;
         return Ok(());
     };
 

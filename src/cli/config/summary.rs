@@ -165,10 +165,9 @@ fn print_absent_boards(
 ) -> io::Result<()> {
     for board in view.boards.iter().filter(|board| board.state.is_none()) {
         let effect = match &preview.plan {
-            None if preview.is_under_way => "the running rollout waits for it",
             None => "its file was not compared",
             Some(_) if board.is_worker => "it gets the change when it is back",
-            Some(_) => "the rollout starts when it is back, so that the quorum is safe",
+            Some(_) => "the rollout waits for it if the quorum needs it; give a new card this file",
         };
         writeln!(out, "{} is not responding; {effect}.", board.name)?;
     }

@@ -3,6 +3,7 @@
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use k3s_server_appliance::cluster_address::setting;
+use k3s_server_appliance::reconfigure;
 use k3s_server_cluster::client::block_on;
 use k3s_server_data::import;
 use k3s_server_k3s::handover::sequence::{self, HandoverSequence};
@@ -23,13 +24,14 @@ pub(super) fn run(starts_k3s: bool, call: &mut CommandContext<'_>) -> Result<(),
             .map_err(|error| failed(format!("cannot find the server's address: {error}")))?;
         resolved_server.iter().try_for_each(|server| writeln!(call.out, "{server}"))?;
     }
+    let stored_address = block_on(setting::fetch(&config))?.unwrap_or(config.cluster_address);
     let handover = HandoverSequence {
         config: &config,
         sources: &sources,
         paths: &paths,
         resolved_server: resolved_server.as_ref(),
         // If the datastore does not respond, the handover itself reports that.
-        cluster_address: block_on(setting::fetch(&config))?.unwrap_or(config.cluster_address),
+        cluster_address: reconfigure::next_address(&config).or(stored_address),
         starts_k3s,
     };
     handover

@@ -13,6 +13,7 @@ use super::redaction::redacted;
 use crate::K3sPaths;
 use crate::generated_config::settings;
 use k3s_server_base::env::small_file;
+use k3s_server_cluster::token::Token;
 use k3s_server_settings::config::keys::{KEYS, find};
 use k3s_server_settings::config::{
     self, CommandLineArgument, Config, ConfigItem, ConfigKey, ConfigPaths, ConfigSources,
@@ -169,6 +170,11 @@ pub fn digest(values: &[String]) -> Option<String> {
     (!values.is_empty()).then(|| hex::encode(&Sha256::digest(values.join("\n"))[..3]))
 }
 
+/// Returns the digest of a token's password, or `None` if the text is not a token for servers.
+pub fn token_digest(text: &str) -> Option<String> {
+    digest(&[Token::parse(text.trim()).ok()?.password.text()])
+}
+
 /// Returns the digests of the keys that have a value.
 pub fn digests(values: &SharedValues) -> SettingDigests {
     values.iter().filter_map(|(key, values)| Some((key.clone(), digest(values)?))).collect()
@@ -221,6 +227,9 @@ pub struct K3sStart {
     pub given: SettingDigests,
     /// The critical flags in the board's files.
     pub written: SettingDigests,
+    /// The token. K3s reads it only when it starts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
 }
 
 impl K3sStart {
@@ -255,7 +264,15 @@ pub(super) fn publish_start(directory: &Path, config: &Config) -> io::Result<()>
     let mut given = of(config.settings(), is_worker);
     given.retain(|name, _| find(name).is_some_and(|key| is_read_by_k3s(key, is_worker)));
     given.extend(flags(&MergedSettings::merge(&[layer], &arguments, &EnvVariables::new())));
+
+    let token_file = if is_worker {
+        config.data_dir.join(settings::JOIN_TOKEN_FILE)
+    } else {
+        crate::server_file(&config.data_dir, "token")
+    };
+    let token = fs::read_to_string(token_file).ok().and_then(|text| token_digest(&text));
     let start = K3sStart {
+        token,
         leftovers: Some(leftovers(&dropin, &effective)),
         given: digests(&given),
         written: digests(&flags(config.settings())),

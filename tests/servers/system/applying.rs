@@ -46,7 +46,7 @@ fn disabled(host: &Host) -> String {
     last.map_or("not started", |(_, value)| value.trim()).to_owned()
 }
 
-fn wait_for_condition(host: &Host, id: &str) -> (String, String) {
+pub fn wait_for_condition(host: &Host, id: &str) -> (String, String) {
     let mut found = None;
     until(id, || {
         found = host.status().condition(id).map(|it| (it.sentence.clone(), it.remedy.clone()));
@@ -57,7 +57,8 @@ fn wait_for_condition(host: &Host, id: &str) -> (String, String) {
 
 /// Makes K3s exit at once if its configuration contains `no-such-flag`.
 fn reject_unknown_flag(host: &Host) {
-    let check = format!("server* | agent*)\n    ! grep -q no-such-flag {DROPIN} || exit 1");
+    let exit = "echo 'Error: unknown flag: --no-such-flag'; sleep 0.2; exit 1";
+    let check = format!("server* | agent*)\n    if grep -q no-such-flag {DROPIN}; then {exit}; fi");
     fake::install(host, WRAPPER.replace("server* | agent*)", &check));
     host.write("/etc/systemd/system/k3s.service.d/zz-soon.conf", "[Service]\nRestartSec=0.2\n");
     host.run(&["systemctl", "daemon-reload"]);
@@ -111,14 +112,24 @@ fn file_reaches_servers_and_a_worker_that_was_off_and_restarts_only_what_it_must
     let output =
         applies(first, &format!("{kept}disable: traefik\nkubelet-arg+: v=2\n"), "--yes --no-wait");
     assert_mentions(&output, &["WARNING", "etcd-s3-secret-key", "pi-3"]);
-    until("the servers are done", || progress(first) == "config apply running 2/3");
+    until("the servers are done", || progress(first).starts_with("config apply done"));
     assert_eq!([first, second].map(disabled), ["[traefik]"; 2]);
-    // The same file again leaves the waiting rollout alone.
-    succeeds(first, &["config", "apply", KEPT]);
+
+    // Another rollout replaces the record before the worker returns.
+    succeeds(first, &["restart", "pi-2"]);
     worker.run(&["systemctl", "start", UNIT]);
-    until("the worker is done", || progress(first) == "config apply done 3/3");
+    until("the worker has caught up", || progress(first) == "catch-up done 1/1");
     worker.shell(&format!("grep -q v=2 {DROPIN} && ! grep disable {CONFIG}"));
     assert!(file(second).contains("kubelet-arg+:") && !file(second).contains(SECRET));
+
+    // A line that is deleted by hand comes back only by a command.
+    until("the difference ends", || first.status().condition("settings-outdated").is_none());
+    second.shell(&format!("sed -i /kubelet-arg/d {CONFIG}"));
+    let (sentence, fix) = wait_for_condition(first, "settings-outdated");
+    assert_mentions(&sentence, &["pi-2", "kubelet-arg"]);
+    assert!(fix.starts_with("run "), "{fix}");
+    first.shell(&format!("{} --yes", quoted(&fix, "k3s-server config").replace("FILE", KEPT)));
+    until("the difference ends", || first.status().condition("settings-outdated").is_none());
 }
 
 #[test]
@@ -167,7 +178,7 @@ fn first_board_whose_k3s_cannot_start_takes_everything_back() {
 
     assert_eq!(apply(host, &format!("{good}kubelet-arg: no-such-flag=1\n"), "--yes").0, 1);
 
-    assert_stopped(host, &["has exited", "previous settings"]);
+    assert_stopped(host, &["has exited", "unknown flag: --no-such-flag", "previous settings"]);
     assert_eq!(files(), before);
     assert!(lab.hosts.iter().all(|host| disabled(host).is_empty()));
     assert!(!host.shell("k3s-server address").contains("10.88.0.50"));
@@ -175,6 +186,74 @@ fn first_board_whose_k3s_cannot_start_takes_everything_back() {
     applies(host, &good, "--yes");
     assert!(lab.hosts.iter().all(|host| disabled(host) == "[traefik]"));
     until("the address is held", || follow(host, &["address"]).1.contains("10.88.0.50"));
+
+    // Only the first K3s accepts the next address, and notes which one the cluster has meanwhile.
+    let start = format!(
+        r#"server* | agent*)
+    if grep -q 10.88.0.51 {DROPIN} && grep -q v=3 {DROPIN}; then
+        accepted=$(ctl get --print-value-only /accepted)
+        [ -z "$accepted" ] || [ -e /accepted ] || exit 1
+        touch /accepted
+        ctl put /accepted "$(ctl get --print-value-only /k3s-server/cluster-address)"
+    fi"#
+    );
+    for board in &lab.hosts {
+        board.write("/usr/local/bin/k3s", WRAPPER.replace("server* | agent*)", &start));
+    }
+    let moved = format!("{}kubelet-arg: v=3\n", good.replace("10.88.0.50", "10.88.0.51"));
+
+    assert_eq!(apply(host, &moved, "--yes").0, 1);
+
+    assert_mentions(&host.value("/accepted"), &[r#""address":"10.88.0.50""#]);
+    assert_mentions(&host.value("/k3s-server/cluster-address"), &[r#""address":"10.88.0.51""#]);
+    assert_stopped(host, &["keeps the new cluster-address", "previous settings"]);
+}
+
+#[test]
+fn cancelled_job_does_not_undo_its_correction() {
+    let lab = cluster(1, 0);
+    let host = &lab.hosts[0];
+    reject_unknown_flag(host);
+    let hold = format!(
+        "while [ \"$*\" = 'reset-failed {K3S}' ] && [ ! -e /go ]; do touch /held; sleep 1; done"
+    );
+    host.write(
+        "/usr/local/sbin/systemctl",
+        format!("#!/bin/sh\n{hold}\nexec /usr/bin/systemctl \"$@\"\n"),
+    );
+    host.shell("chmod +x /usr/local/sbin/systemctl");
+    let good = format!("{}disable: traefik\n", file(host));
+
+    applies(host, &format!("{good}kubelet-arg: no-such-flag=1\n"), "--yes --no-wait");
+    until("the step is held", || host.command(&["test", "-e", "/held"]).0 == 0);
+    until("the daemon reports again", || {
+        status(host)["boards"][0]["trouble"] != "pi-1 is starting"
+    });
+    succeeds(host, &["rollout", "cancel"]);
+    applies(host, &good, "--yes --no-wait");
+    host.write("/go", "");
+
+    succeeds(host, &["rollout", "status", "--watch"]);
+    assert_eq!(disabled(host), "[traefik]");
+}
+
+#[test]
+fn new_card_joins_with_the_flag_of_an_apply_that_waits_for_it() {
+    let lab = cluster(3, 0);
+    let [first, _, dead] = &lab.hosts[..] else { unreachable!("three hosts") };
+    first.put("/registry/object", "1");
+    dead.shell(&format!("systemctl stop {K3S} {UNIT}; rm -r /var/lib/k3s-server/*"));
+    until("the server is missed", || {
+        status(first)["boards"][2]["trouble"] == "pi-3 is not responding"
+    });
+
+    applies(first, &format!("{}disable: traefik\n", file(first)), "--yes --no-wait");
+    until("the flag is recorded", || follow(first, &["flags", "show"]).1.contains("traefik"));
+    dead.write(CONFIG, format!("{}disable: traefik\n", file(dead)));
+    dead.run(&["systemctl", "start", UNIT, K3S]);
+
+    succeeds(first, &["rollout", "status", "--watch"]);
+    assert!(lab.hosts.iter().all(|host| disabled(host) == "[traefik]"));
 }
 
 #[test]
@@ -325,6 +404,7 @@ fn servers_finish_a_rotation_whose_command_has_failed_and_report_an_old_token() 
     assert!(file(host).contains(NEW));
     wait_for_condition(host, "token-changed");
     assert_mentions(&apply(host, &old, "--yes").1, &["previous token"]);
+    until("the difference ends", || host.status().condition("token-outdated").is_none());
     host.write(CONFIG, old);
     let (_, fix) = wait_for_condition(host, "token-outdated");
     host.shell(quoted(&fix, "k3s-server token"));

@@ -1,12 +1,17 @@
 //! `flags set` and `token rotate` reconfigure every board, and the operator edits no file.
 
 use crate::support::events::contains_all;
+use crate::support::fixes::quoted;
+use crate::system::applying::wait_for_condition;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, journal, ready};
 use crate::system::nodes::{cluster, done};
+use crate::system::rollouts::{TURN, progress};
 use crate::system::scenario::CONFIG;
 
 const SECRET: &str = "/registry/secrets/default/password";
+const KEY_FILE: &str = "/var/lib/rancher/k3s/server/cred/encryption-config.json";
+const UNFINISHED: &str = "encryption-unfinished";
 
 fn set(host: &Host, flag: &str, value: &str) -> (i32, String) {
     host.command(&["timeout", "300", "k3s-server", "flags", "set", flag, value])
@@ -53,6 +58,16 @@ fn encryption_is_switched_on_and_off_in_the_order_of_k3s() {
     assert!(status == 1 && contains_all(&output, &["secrets-encryption", "false"]), "{output}");
     let (status, output) = set(first, "secrets-encryption", "true");
     assert!(status == 1 && contains_all(&output, &["secrets-encryption", "true"]), "{output}");
+
+    // A cancellation after `rotate-keys` leaves the other servers with this key file.
+    until("the encryption is complete", || first.status().condition(UNFINISHED).is_none());
+    lab.hosts[1].write(KEY_FILE, r#"{"resources":[{"providers":[{"identity":{}}]}]}"#);
+    lab.hosts[1].run(&["systemctl", "start", TURN]);
+    let (sentence, fix) = wait_for_condition(first, UNFINISHED);
+    assert!(sentence.contains("pi-2"), "{sentence}");
+    first.shell(quoted(&fix, "k3s-server flags"));
+    until("the key is loaded", || first.status().condition(UNFINISHED).is_none());
+
     rolls(first, "secrets-encryption", "false");
     assert_eq!(first.value(SECRET), "plain");
     let steps = ["enable", "rotate-keys", "disable"].map(|step| format!("secrets-encrypt {step}"));
@@ -102,10 +117,13 @@ fn rotated_token_reaches_a_worker_that_was_off() {
     server.shell(
         "systemd-run --quiet --unit=rotate k3s-server token rotate --new-token-file /run/new",
     );
-    until("the rollout begins", || server.value("/k3s-server/rollout").contains("token rotate"));
+    until("the rollout ends without the worker", || {
+        progress(server).starts_with("token rotate done")
+    });
+    until("K3s has the token", || server.status().condition("token-outdated").is_none());
     worker.run(&["systemctl", "start", UNIT]);
 
-    until("the rollout ends", || super::rollouts::progress(server) == "token rotate done 2/2");
+    until("the worker has caught up", || progress(server) == "catch-up done 1/1");
     assert!(server.run(&["cat", CONFIG]).contains(&format!("token: {NEW}\n")));
     assert!(journal(worker, AGENT).contains(&format!("with {NEW}")));
     worker.shell(&format!("! grep -r {NEW} /etc/k3s /etc/credstore*"));

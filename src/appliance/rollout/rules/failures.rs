@@ -90,6 +90,8 @@ pub fn yields(rollout: &Rollout, view: &RolloutView) -> bool {
 
 /// Returns the record in which `next`, a new or a deferred rollout, has taken the place of `before`.
 pub fn take_over(before: &Rollout, mut next: Rollout) -> Rollout {
+    next.inherit_settled(Some(before));
+
     let mut before = migrated(before);
     next.backlog = Backlog { is_maintained: true, ..std::mem::take(&mut before.backlog) };
     next.backlog.deferred.retain(|deferred| deferred.id != next.id);
