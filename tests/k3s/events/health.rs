@@ -68,7 +68,7 @@ fn delete_pod(scene: &Scene<'_>, pod: &str) {
     scene.api.delete(PODS, &format!("{pod}?gracePeriodSeconds=0"));
 }
 
-fn wait_until_pods_start(scene: &Scene<'_>, at: usize) {
+pub fn wait_until_pods_start(scene: &Scene<'_>, at: usize) {
     until("a new pod runs", || {
         // The taint of a board that is not ready evicts the pod.
         let pod = scene.api.get(&format!("{PODS}/new"));

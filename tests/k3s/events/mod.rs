@@ -1,6 +1,7 @@
 //! The list of events: failures and maintenance that a cluster meets in a year.
 
 mod boards;
+mod catching_up;
 mod drains;
 mod false_alarms;
 mod fire;
@@ -182,7 +183,22 @@ pub const EVENTS: &[Event] = &[
         "`restore` with a file from before `flags set`",
         settings::restore_with_old_file,
     ),
+    ours(
+        "token-worker-off",
+        "`token rotate` while the worker is off",
+        catching_up::token_with_worker_off,
+    ),
+    ours(
+        "old-file-new-card",
+        "new cards get the file from before an apply",
+        catching_up::new_cards_with_old_file,
+    ),
     ours("fire", "all cards are lost; the file and the bucket are left", fire::fire),
+    ours(
+        "encryption-interrupted",
+        "the encryption is cancelled when one server has the key",
+        catching_up::interrupted_encryption,
+    ),
     ours("encryption", "`flags set secrets-encryption`, off and on", rollouts::encryption),
     // This event is the last, because its Secrets stay in the history until a compaction.
     ours("large-lists", "all API servers start with 420 MB of Secrets", large_lists::large_lists),

@@ -8,11 +8,11 @@ use crate::scene::Scene;
 
 const KEPT: &str = "/root/kept.yaml";
 
-fn files(scene: &Scene<'_>) -> Vec<String> {
+pub fn files(scene: &Scene<'_>) -> Vec<String> {
     scene.lab.hosts.iter().map(|host| host.run(&["cat", CONFIG])).collect()
 }
 
-fn apply(scene: &Scene<'_>, text: &str) -> (i32, String) {
+pub fn apply(scene: &Scene<'_>, text: &str) -> (i32, String) {
     scene.host(0).write(KEPT, text);
     let result = scene.command(&["config", "apply", "--yes", KEPT]);
     print!("{}", result.1);
