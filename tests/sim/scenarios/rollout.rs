@@ -314,15 +314,17 @@ impl Scenario {
         model.in_seconds(20, 70)
     }
 
-    /// Checks that, without faults, the current rollout and then a complete new one finish.
+    /// Checks that, without faults, the current rollout and then a complete new one finish. The
+    /// operator helps only the first, and only if it asks for that.
     async fn run_without_faults(&self, model: &Shared) -> Result<(), String> {
         self.cluster.sim.network.heal();
         (model.lock().cut_since, model.lock().jobs_fail) = (None, false);
         let (began, mut first_over) = (Instant::now(), None);
         while began.elapsed() < OVER_WITHIN && !self.world.is_violated() {
-            let found = self
-                .act_as_operator(model, Some(OperatorRequest::Resume), first_over.is_none())
-                .await?;
+            let found = self.act_as_operator(model, None, first_over.is_none()).await?;
+            if first_over.is_none() && found.as_ref().is_some_and(needs_operator) {
+                self.act_as_operator(model, Some(OperatorRequest::Resume), false).await?;
+            }
             match found.filter(Rollout::is_over) {
                 Some(over) if first_over.is_none_or(|id| id == over.id) => {
                     (first_over, model.lock().is_calm) =
@@ -390,6 +392,10 @@ impl Scenario {
         }
         Ok(found.value)
     }
+}
+
+fn needs_operator(rollout: &Rollout) -> bool {
+    rollout.state == RolloutState::Paused || (rollout.is_stopped() && !rollout.awaits_retry())
 }
 
 impl Model {
