@@ -20,3 +20,6 @@ pub mod notify;
 pub mod reconfigure;
 pub mod status_page;
 pub mod upgrade;
+
+#[cfg(test)]
+mod simulation_tests;

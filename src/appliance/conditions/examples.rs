@@ -7,8 +7,10 @@ use k3s_server_raft::Member;
 use super::condition::{Condition, Kind, Severity};
 use super::history::{CardHistory, CardUsage};
 use super::sections::{BoardMeasurements, ConditionsSection, IoCounters};
+use super::tracker::Finding;
 use crate::boards::ReportedBoard;
-use crate::rollout::{PlannedStep, Rollout, RolloutAction, RolloutState, StepStage};
+use crate::boards::differences::Difference;
+use crate::rollout::{PlannedStep, Rollout, RolloutAction, RolloutState, RolloutView, StepStage};
 
 /// The wall-clock time used in tests, in Unix seconds.
 pub(crate) const WALL: i64 = 1_800_000_000;
@@ -89,4 +91,18 @@ pub(crate) fn rollout(state: RolloutState) -> Rollout {
         last_job: 1,
         ..Rollout::default()
     }
+}
+
+/// Returns the findings about rollouts, and about what they have left undone.
+pub(crate) fn rollout_findings(
+    reports: &[ReportedBoard],
+    view: &RolloutView,
+    differences: &[Difference],
+) -> Vec<Finding> {
+    let mut findings = super::rollouts::evaluate(view);
+    findings.extend(super::rollouts::overdue(reports));
+    findings.extend(super::k3s_versions::evaluate(reports, view));
+    findings.extend(super::missed_changes::evaluate(differences));
+    findings.extend(super::server_settings::evaluate(reports));
+    findings
 }

@@ -1,0 +1,179 @@
+//! The true state of a simulated board.
+
+use std::collections::BTreeSet;
+use std::ops::{Index, IndexMut};
+
+use super::script::{Seconds, Topic};
+use crate::boards::K3sState;
+use crate::rollout::upgrade::Upgrade;
+use crate::rollout::{JobFailure, JobState, JobTask, RolloutAction};
+use k3s_server_k3s::release::K3sVersion;
+
+pub(super) const NEVER: Seconds = Seconds::MAX;
+
+/// The versions of [`Topic::Encryption`]: K3s' key file without a key, and with one.
+pub(super) const KEY_FILE: u64 = 1;
+pub(super) const KEY: u64 = 2;
+
+/// The distance between two minor versions of [`Topic::K3s`]. 3602 stands for 1.36.2.
+pub(super) const MINOR: u64 = 100;
+
+/// A number for each topic, which grows with every new version.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Versions([u64; Topic::ALL.len()]);
+
+impl Versions {
+    pub(super) fn of_first_day() -> Self {
+        let mut versions = Self::default();
+        versions[Topic::K3s] = 36 * MINOR;
+        versions
+    }
+
+    pub(super) fn raise(&mut self, topic: Topic, version: u64) {
+        self[topic] = self[topic].max(version);
+    }
+}
+
+impl Index<Topic> for Versions {
+    type Output = u64;
+
+    fn index(&self, topic: Topic) -> &u64 {
+        &self.0[topic as usize]
+    }
+}
+
+impl IndexMut<Topic> for Versions {
+    fn index_mut(&mut self, topic: Topic) -> &mut u64 {
+        &mut self.0[topic as usize]
+    }
+}
+
+pub(super) fn k3s_release(version: u64) -> K3sVersion {
+    format!("v1.{}.{}+k3s1", version / MINOR, version % MINOR).parse().unwrap()
+}
+
+pub(super) fn k3s_number(release: &str) -> u64 {
+    let parts: Vec<_> = release.split(['.', '+']).collect();
+    parts[1].parse::<u64>().unwrap() * MINOR + parts[2].parse::<u64>().unwrap()
+}
+
+/// Returns whether Kubernetes allows this change of version.
+pub(super) const fn is_k3s_upgrade(from: u64, to: u64) -> bool {
+    to >= from && to / MINOR <= from / MINOR + 1
+}
+
+pub(super) const fn topic_of(action: &RolloutAction) -> Topic {
+    match action {
+        RolloutAction::RestartK3s => Topic::Restart,
+        RolloutAction::Reboot => Topic::Reboot,
+        RolloutAction::RenewCertificates => Topic::Certificates,
+        RolloutAction::ApplyFlags => Topic::Flags,
+        RolloutAction::ApplySettings => Topic::Settings,
+        RolloutAction::ApplyToken => Topic::Token,
+        RolloutAction::SecretsEncrypt(_) => Topic::Encryption,
+        RolloutAction::Upgrade(Upgrade::Updates) => Topic::Updates,
+        RolloutAction::Upgrade(Upgrade::Packages(_)) => Topic::Package,
+        RolloutAction::Upgrade(Upgrade::K3s(..)) => Topic::K3s,
+    }
+}
+
+/// One version of one topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Change {
+    pub(super) topic: Topic,
+    pub(super) version: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct RunningJob {
+    pub(super) id: u64,
+    pub(super) task: JobTask,
+    /// The change that the job makes. It is `None` for a drain, an uncordon and a job that fails
+    /// before it changes anything.
+    pub(super) change: Option<Change>,
+    pub(super) ends_at: Seconds,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum JobFault {
+    Fails,
+    Hangs,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Board {
+    pub(super) name: String,
+    pub(super) is_worker: bool,
+    /// Whether the server was removed, or the worker's Node was deleted.
+    pub(super) is_removed: bool,
+
+    pub(super) off_until: Option<Seconds>,
+    pub(super) booted_at: Seconds,
+    /// The time at which a bad change will stop the board.
+    pub(super) dies: Option<(Seconds, Change)>,
+
+    pub(super) on_card: Versions,
+    pub(super) updated_at: Option<Seconds>,
+    pub(super) needs_reboot: bool,
+    /// The restart, reboot or renewal of certificates that is due.
+    pub(super) due: BTreeSet<Topic>,
+
+    pub(super) k3s: K3sState,
+    /// The versions with which K3s was started.
+    pub(super) in_k3s: Versions,
+    /// The topic whose bad version keeps K3s from starting.
+    pub(super) broken_by: Option<Topic>,
+    pub(super) is_cordoned: bool,
+    pub(super) is_drained: bool,
+
+    pub(super) job: Option<RunningJob>,
+    /// The time at which the daemon will report the running job as hung.
+    pub(super) reports_hang_at: Option<Seconds>,
+    pub(super) last_job: Option<JobState>,
+    pub(super) last_failure: Option<JobFailure>,
+    pub(super) next_job_fault: Option<JobFault>,
+}
+
+impl Board {
+    pub(super) fn new(name: String, is_worker: bool, versions: Versions) -> Self {
+        Self {
+            name,
+            is_worker,
+            on_card: versions,
+            in_k3s: versions,
+            k3s: K3sState::Ready,
+            ..Self::default()
+        }
+    }
+
+    pub(super) const fn is_on(&self) -> bool {
+        self.off_until.is_none()
+    }
+
+    pub(super) fn is_dead(&self) -> bool {
+        self.off_until == Some(NEVER)
+    }
+
+    pub(super) fn serves(&self) -> bool {
+        self.is_on() && self.k3s == K3sState::Ready
+    }
+
+    pub(super) fn hangs(&self) -> bool {
+        self.job.as_ref().is_some_and(|job| job.ends_at == NEVER)
+    }
+
+    pub(super) fn job_topic(&self) -> Option<Topic> {
+        Some(self.job.as_ref()?.change?.topic)
+    }
+
+    /// Returns the next time at which the board changes by itself.
+    pub(super) fn next_timer(&self) -> Seconds {
+        if let Some(until) = self.off_until {
+            return until;
+        }
+
+        let job_ends = self.job.as_ref().map_or(NEVER, |job| job.ends_at);
+        let dies = self.dies.map_or(NEVER, |(time, _)| time);
+        job_ends.min(dies).min(self.reports_hang_at.unwrap_or(NEVER))
+    }
+}

@@ -1,0 +1,168 @@
+//! Carries out the events of a script.
+
+use super::board::{Board, Change, JobFault, NEVER};
+use super::script::{Defect, Event, MINUTE, Target, Topic};
+use super::world::{STEP_TIMEOUT, World};
+use crate::boards::K3sState;
+use crate::rollout::leader::Leader;
+
+impl World {
+    pub(super) fn handle(&mut self, event: Event) {
+        self.log(format_args!("{event:?}"));
+        self.notes.failures.clear();
+        let now = self.now;
+
+        match event {
+            Event::Command(command) => self.run_command(command),
+            Event::NewUpdates { needs_reboot, defect } => {
+                let version = self.publish(Topic::Updates, defect);
+                if needs_reboot {
+                    self.outside.kernel = version;
+                }
+            }
+            Event::NewK3sPatch(defect) => {
+                self.publish(Topic::K3s, defect);
+            }
+            Event::CertificatesDue(target) => {
+                self.target_mut(target).due.insert(Topic::Certificates);
+            }
+            Event::Off(target, length) => self.switch_off(self.resolve(target), now + length),
+            Event::OffForGood(target) => self.switch_off(self.resolve(target), NEVER),
+            Event::RemoveDeadBoards => self.remove_dead_boards(),
+            Event::NewCard(target) => self.replace_card(self.resolve(target)),
+            Event::PowerCut(length) => {
+                for at in 0..self.boards.len() {
+                    self.switch_off(at, now + length + 20 * at as u64);
+                }
+            }
+            Event::K3sFails(target) => {
+                self.excuse_recent_steps(self.resolve(target));
+                self.target_mut(target).k3s = K3sState::Down;
+            }
+            Event::NextJobFails(target) => {
+                self.target_mut(target).next_job_fault = Some(JobFault::Fails)
+            }
+            Event::NextJobHangs(target) => {
+                self.target_mut(target).next_job_fault = Some(JobFault::Hangs)
+            }
+            Event::NoInternet(length) => self.outside.offline_until = now + length,
+            Event::BudgetRefuses(length) => self.outside.budget_refuses_until = now + length,
+            Event::Backup => self.backup = self.store.clone(),
+            Event::Restore => self.restore(),
+        }
+    }
+
+    pub(super) const fn resolve(&self, target: Target) -> usize {
+        match target {
+            Target::Board(at) => at,
+            Target::Latest => self.latest,
+        }
+    }
+
+    fn target_mut(&mut self, target: Target) -> &mut Board {
+        self.board_mut(self.resolve(target))
+    }
+
+    /// Creates the next version of a topic, and returns it.
+    pub(super) fn publish(&mut self, topic: Topic, defect: Option<Defect>) -> u64 {
+        self.outside.newest[topic] += 1;
+        let version = self.outside.newest[topic];
+
+        if let Some(defect) = defect {
+            self.outside.defects.insert(Change { topic, version }, defect);
+        }
+        version
+    }
+
+    fn remove_dead_boards(&mut self) {
+        if !self.has_quorum() {
+            return;
+        }
+
+        for at in 0..self.boards.len() {
+            if !self.boards[at].is_dead() {
+                continue;
+            }
+
+            self.board_mut(at).is_removed = true;
+            if !self.boards[at].is_worker {
+                self.excuse_unfinished_rollouts();
+            }
+        }
+    }
+
+    /// Gives a board a card with current packages and the first day's file. In order to join, it
+    /// needs the cluster's token and flags, and it installs the servers' K3s.
+    pub(super) fn replace_card(&mut self, at: usize) {
+        if self.boards[at].is_removed {
+            return;
+        }
+        self.excuse_recent_steps(at);
+
+        let mut versions = self.store.wanted;
+        versions[Topic::Settings] = 0;
+        versions[Topic::K3s] = self.on_servers(Topic::K3s);
+
+        let old = &self.boards[at];
+        self.notes.cancelled_steps.retain(|step| step.board != old.name);
+        *self.board_mut(at) = Board {
+            off_until: Some(self.now + 15 * MINUTE),
+            is_cordoned: old.is_cordoned,
+            is_drained: old.is_drained,
+            ..Board::new(old.name.clone(), old.is_worker, versions)
+        };
+    }
+
+    /// Goes back to the backup. The cluster keeps its token, and the boards keep their cards.
+    fn restore(&mut self) {
+        let token = self.store.wanted[Topic::Token];
+        self.store = self.backup.clone();
+        self.store.wanted[Topic::Token] = token;
+        self.store.cancelled.extend(Topic::ALL);
+
+        self.history += 1;
+        self.revision += 1;
+        self.leader = Leader::new(STEP_TIMEOUT);
+        self.refresh_record();
+
+        let cordoned = self.store.rollout.as_ref().and_then(|rollout| rollout.cordoned.clone());
+        for at in 0..self.boards.len() {
+            let board = self.board_mut(at);
+            board.due.retain(|topic| *topic == Topic::Certificates);
+            board.is_cordoned = cordoned.as_ref().is_some_and(|node| node.as_str() == board.name);
+            // The backup cannot know what an update has done since.
+            board.dies = None;
+            if !board.is_worker {
+                self.start_k3s(at);
+            }
+        }
+
+        self.outside.defects.clear();
+        self.notes.victims.clear();
+        self.notes.cancelled_steps.clear();
+        self.notes.excused.extend(Topic::ALL);
+    }
+
+    /// Lets the temporary faults pass, and withdraws the bad versions. Dead boards, hung jobs and
+    /// failed K3s stay as they are.
+    pub(super) fn end_faults(&mut self) {
+        let returns =
+            self.boards.iter().filter(|board| !board.is_dead()).filter_map(|board| board.off_until);
+        let outages = [self.outside.offline_until, self.outside.budget_refuses_until];
+        let end = returns.chain(outages).fold(self.now, u64::max);
+        self.run_until(end + 30 * MINUTE);
+
+        // A bad version gets another window in which it could spread.
+        if self.has_window && !self.outside.defects.is_empty() {
+            self.run_one_day();
+        }
+
+        self.log(format_args!("the faults end"));
+        self.outside.defects.clear();
+        self.notes.victims.clear();
+        for board in &mut self.boards {
+            board.next_job_fault = None;
+            board.dies = None;
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! Models what a board does by itself: it boots, starts K3s, and runs its job.
+
+use super::board::{
+    Change, JobFault, KEY, KEY_FILE, MINOR, NEVER, RunningJob, is_k3s_upgrade, k3s_number, topic_of,
+};
+use super::script::{Defect, HOUR, MINUTE, Seconds, Topic};
+use super::world::{STEP_TIMEOUT, World};
+use crate::boards::K3sState;
+use crate::rollout::leader::Leader;
+use crate::rollout::upgrade::{K3sSource, Upgrade};
+use crate::rollout::{
+    EncryptStep, JobFailure, JobOutcome, JobState, JobTask, RolloutAction, RolloutJob,
+};
+
+const JOB_TIME: Seconds = 40;
+const REBOOT_TIME: Seconds = MINUTE;
+const HUNG_AFTER: Seconds = 2 * HOUR;
+
+type JobResult = Result<(), &'static str>;
+
+impl World {
+    pub(super) fn advance_board(&mut self, at: usize) {
+        let now = self.now;
+        let board = &self.boards[at];
+        if now < board.next_timer() {
+            return;
+        }
+
+        if !board.is_on() {
+            self.boot(at);
+        } else if let Some((time, change)) = board.dies
+            && now >= time
+        {
+            self.kill(at, change);
+        } else if board.hangs() {
+            self.board_mut(at).reports_hang_at = None;
+        } else if let Some(job) = board.job.clone() {
+            let result = self.perform(at, &job);
+            self.end_job(at, result);
+        }
+    }
+
+    pub(super) fn switch_off(&mut self, at: usize, until: Seconds) {
+        self.excuse_recent_steps(at);
+
+        let board = self.board_mut(at);
+        board.off_until = board.off_until.max(Some(until));
+        // Any other job is stored on the card, and continues after the boot.
+        board.job.take_if(|job| job.task.runs_on_any_server());
+    }
+
+    fn kill(&mut self, at: usize, change: Change) {
+        self.log(format_args!("board {at} dies of {change:?}"));
+        self.note_victim(at, change);
+        self.switch_off(at, NEVER);
+    }
+
+    fn boot(&mut self, at: usize) {
+        let now = self.now;
+        if at == self.leading_board {
+            self.leader = Leader::new(STEP_TIMEOUT);
+        }
+
+        let board = self.board_mut(at);
+        board.off_until = None;
+        board.booted_at = now;
+        board.needs_reboot = false;
+        board.due.remove(&Topic::Reboot);
+
+        board.reports_hang_at = None;
+        if let Some(job) = &mut board.job {
+            job.ends_at = now + JOB_TIME;
+        }
+        self.start_k3s(at);
+    }
+
+    pub(super) fn start_k3s(&mut self, at: usize) {
+        let wanted = self.store.wanted;
+        let api_server =
+            self.servers().find(|server| server.serves()).map_or(wanted, |server| server.in_k3s);
+
+        let board = self.board_mut(at);
+        board.due.retain(|topic| *topic == Topic::Reboot);
+        board.in_k3s = board.on_card;
+        if board.is_worker {
+            board.in_k3s[Topic::Flags] = api_server[Topic::Flags];
+        } else {
+            // A server's K3s gets these from the datastore, whatever its file says.
+            for topic in [Topic::Flags, Topic::Token, Topic::Encryption] {
+                board.in_k3s[topic] = wanted[topic];
+            }
+        }
+
+        let is_token_refused =
+            board.is_worker && board.on_card[Topic::Token] < api_server[Topic::Token];
+        board.k3s = if board.broken_by.is_some() {
+            K3sState::Down
+        } else if is_token_refused {
+            K3sState::Starting
+        } else {
+            K3sState::Ready
+        };
+    }
+
+    pub(super) fn start_job(
+        &mut self,
+        at: usize,
+        RolloutJob { id, board: name, task }: RolloutJob,
+    ) {
+        self.log(format_args!("{name} {task}"));
+        let change = match &task {
+            JobTask::Act(action) => self.change_by(action, at),
+            JobTask::Reboot => Some(Change { topic: Topic::Reboot, version: 0 }),
+            JobTask::Drain(_) | JobTask::Uncordon(_) => None,
+        };
+        let now = self.now;
+        let mut job = RunningJob { id, task, change, ends_at: now + JOB_TIME };
+        self.check_job_is_harmless(at, &job);
+
+        if !job.task.runs_on_any_server() {
+            self.latest = at;
+            self.note_step(at);
+        }
+
+        let topic = change.map(|change| change.topic);
+        let board = self.board_mut(at);
+        if let JobTask::Drain(node) = &job.task {
+            self.board_mut(self.position(node.as_str())).is_cordoned = true;
+        } else if job.task == JobTask::Reboot {
+            board.off_until = Some(now + REBOOT_TIME);
+        } else if topic.is_some() && board.next_job_fault == Some(JobFault::Hangs) {
+            job.ends_at = NEVER;
+            board.next_job_fault = None;
+            board.reports_hang_at = Some(now + HUNG_AFTER);
+            self.excuse_recent_steps(at);
+        } else if topic.is_some_and(restarts_k3s) {
+            board.k3s = K3sState::Starting;
+        }
+
+        let board = self.board_mut(at);
+        board.job = Some(job);
+        board.last_failure = None;
+    }
+
+    /// Returns the change that `action` makes on a board, or `None` if it cannot begin.
+    fn change_by(&self, action: &RolloutAction, at: usize) -> Option<Change> {
+        let topic = topic_of(action);
+        let present = self.boards[at].on_card[topic];
+        if matches!(topic, Topic::Updates | Topic::K3s) && self.now < self.outside.offline_until {
+            return None;
+        }
+
+        let version = match action.upgrade() {
+            None => self.store.wanted[topic],
+            Some(Upgrade::Updates) => self.outside.newest[topic],
+            Some(Upgrade::Packages(files)) => {
+                files[0].to_string().split(' ').nth(1)?.parse().ok()?
+            }
+            Some(Upgrade::K3s(release, source)) => {
+                let version = k3s_number(&release.to_string());
+                let is_newer_patch = version > present && version / MINOR == present / MINOR;
+                if *source == K3sSource::Patch && !is_newer_patch { present } else { version }
+            }
+        };
+
+        if topic == Topic::K3s && !is_k3s_upgrade(present, version) {
+            return None;
+        }
+        Some(Change { topic, version })
+    }
+
+    fn perform(&mut self, at: usize, job: &RunningJob) -> JobResult {
+        match &job.task {
+            JobTask::Drain(node) => return self.drain(self.position(node.as_str())),
+            JobTask::Uncordon(node) => {
+                let board = self.board_mut(self.position(node.as_str()));
+                board.is_cordoned = false;
+                board.is_drained = false;
+                return Ok(());
+            }
+            JobTask::Reboot => {}
+            JobTask::Act(RolloutAction::SecretsEncrypt(step)) => self.encrypt(at, *step)?,
+            JobTask::Act(_) => {
+                let change = job.change.ok_or("cannot get that version")?;
+                let result = self.install(at, change);
+                if restarts_k3s(change.topic) {
+                    self.start_k3s(at);
+                }
+                result?;
+            }
+        }
+
+        if self.boards[at].serves() { Ok(()) } else { Err("K3s has not become ready") }
+    }
+
+    fn drain(&mut self, at: usize) -> JobResult {
+        if self.now < self.outside.budget_refuses_until {
+            return Err("the disruption budget shop/db refuses");
+        }
+        self.board_mut(at).is_drained = true;
+        Ok(())
+    }
+
+    fn install(&mut self, at: usize, change: Change) -> JobResult {
+        let Change { topic, version } = change;
+        let now = self.now;
+        if self.boards[at].next_job_fault == Some(JobFault::Fails) {
+            self.board_mut(at).next_job_fault = None;
+            self.excuse_recent_steps(at);
+            return Err("the job has failed halfway");
+        }
+
+        match self.outside.defects.get(&change).copied() {
+            Some(Defect::Reverted) => {
+                self.note_victim(at, change);
+                return Err("the change was reverted");
+            }
+            Some(Defect::BreaksK3s) => {
+                self.note_victim(at, change);
+                self.board_mut(at).broken_by = Some(topic);
+                self.start_k3s(at);
+            }
+            Some(Defect::KillsBoard(0)) => self.kill(at, change),
+            Some(Defect::KillsBoard(delay)) => {
+                self.board_mut(at).dies = Some((now + delay, change))
+            }
+            None if self.boards[at].broken_by == Some(topic) => {
+                self.board_mut(at).broken_by = None;
+                self.start_k3s(at);
+            }
+            None => {}
+        }
+
+        let kernel = self.outside.kernel;
+        let flags = self.store.wanted[Topic::Flags];
+        let board = self.board_mut(at);
+        if topic == Topic::Updates {
+            board.updated_at = Some(now);
+            board.needs_reboot |= board.on_card[topic] < kernel;
+        } else if topic == Topic::Settings {
+            board.on_card[Topic::Flags] = flags;
+        }
+        board.on_card[topic] = version;
+        Ok(())
+    }
+
+    fn encrypt(&mut self, at: usize, step: EncryptStep) -> JobResult {
+        let key_file = match step {
+            EncryptStep::Enable => KEY_FILE,
+            EncryptStep::RotateKeys => KEY,
+            EncryptStep::Encrypt if self.boards[at].in_k3s[Topic::Encryption] == KEY => {
+                self.store.has_plain_secrets = false;
+                return Ok(());
+            }
+            EncryptStep::Encrypt => return Err("the Secrets could not be rewritten"),
+            EncryptStep::Disable | EncryptStep::Decrypt => unreachable!("no script decrypts"),
+        };
+
+        self.store.encrypts = true;
+        self.store.wanted.raise(Topic::Encryption, key_file);
+        self.board_mut(at).in_k3s.raise(Topic::Encryption, key_file);
+        Ok(())
+    }
+
+    pub(super) fn abort_job(&mut self, at: usize) {
+        self.end_job(at, Err("the job was aborted"));
+        self.notes.failures.clear();
+    }
+
+    fn end_job(&mut self, at: usize, result: JobResult) {
+        let board = self.board_mut(at);
+        let Some(job) = board.job.take() else { return };
+        board.reports_hang_at = None;
+
+        let uses_apt =
+            job.change.is_some_and(|it| matches!(it.topic, Topic::Updates | Topic::Package));
+        let outcome = match result {
+            Ok(()) if uses_apt && board.needs_reboot => JobOutcome::NeedsReboot,
+            Ok(()) => JobOutcome::Done,
+            Err(why) => JobOutcome::Failed(why.to_owned()),
+        };
+        board.last_job =
+            Some(JobState { id: job.id, activity: String::new(), outcome: Some(outcome) });
+
+        if result.is_err() {
+            if let JobTask::Act(action) = job.task {
+                board.last_failure =
+                    Some(JobFailure { job: job.id, action, has_changed: job.change.is_some() });
+            }
+            self.check_failure_is_quiet(at);
+        } else if let Some(change) = job.change {
+            self.store.installed.raise(change.topic, change.version);
+            self.notes.completed.insert(change.topic);
+            self.notes.failures.clear();
+        }
+    }
+}
+
+const fn restarts_k3s(topic: Topic) -> bool {
+    !matches!(topic, Topic::Updates | Topic::Package | Topic::Encryption)
+}

@@ -1,0 +1,109 @@
+//! Simulates days of rollouts around the product's decisions, and checks two properties: no job does
+//! harm ([`harms`]), and every board gets what was asked for ([`outcome`]).
+//!
+//! `ROLLOUT_SEED=7` repeats one run, and `ROLLOUT_SEEDS=10000` makes more of them.
+//! docs/internals/rollout-simulation.md says what is real, and what is a model.
+
+mod board;
+mod daemons;
+mod events;
+mod harms;
+mod jobs;
+mod operator;
+mod outcome;
+mod reports;
+mod script;
+mod world;
+
+use std::collections::BTreeSet;
+
+use self::script::{Script, Topic};
+use self::world::{Violation, World, WrongRule};
+
+const SEEDS: u64 = 500;
+
+/// The number of failing runs after which the test ends.
+const FAILURES_MAX: usize = 40;
+
+fn play(script: &Script, mut world: World) -> World {
+    world.refresh_record();
+    for (time, event) in &script.events {
+        world.run_until(*time);
+        if world.violation.is_some() {
+            return world;
+        }
+        world.handle(*event);
+    }
+
+    world.end_faults();
+    if world.violation.is_none() {
+        world.check_outcome();
+    }
+    world
+}
+
+fn violation_of(script: &Script, wrong_rule: Option<WrongRule>) -> Option<Violation> {
+    play(script, World::new(script, wrong_rule)).violation
+}
+
+/// Leaves out the events that a violation does not need, and returns the log of the remaining run.
+fn explain(mut script: Script, violation: Violation) -> String {
+    for position in (0..script.events.len()).rev() {
+        let mut shorter = script.clone();
+        shorter.events.remove(position);
+        if violation_of(&shorter, None) == Some(violation) {
+            script = shorter;
+        }
+    }
+
+    let mut world = World::new(&script, None);
+    world.log = Some(Vec::new());
+    let log = play(&script, world).log.unwrap_or_default();
+    format!("{violation:?} in {script:?}\n  {}", log.join("\n  "))
+}
+
+fn number_in(variable: &str) -> Option<u64> {
+    Some(std::env::var(variable).ok()?.parse().unwrap())
+}
+
+#[test]
+fn rollouts_do_no_harm_and_leave_no_board_behind() {
+    let first = number_in("ROLLOUT_SEED");
+    let count = number_in("ROLLOUT_SEEDS").unwrap_or(if first.is_some() { 1 } else { SEEDS });
+    let first = first.unwrap_or(0);
+
+    let mut failures = Vec::new();
+    let mut completed = BTreeSet::new();
+    for seed in first..first + count {
+        let script = Script::draw(seed);
+        let world = play(&script, World::new(&script, None));
+        completed.extend(world.notes.completed);
+
+        if let Some(violation) = world.violation {
+            failures.push(format!("ROLLOUT_SEED={seed}: {}", explain(script, violation)));
+        }
+        if failures.len() == FAILURES_MAX {
+            break;
+        }
+    }
+
+    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
+    assert!(count < SEEDS || completed == Topic::ALL.into(), "only {completed:?} were rolled out");
+}
+
+#[test]
+fn each_wrong_rule_violates_a_property() {
+    for (rule, expected) in [
+        (WrongRule::WaitsForEveryBoard, Violation::OperatorNeeded),
+        (WrongRule::StopBlocksEverything, Violation::OperatorNeeded),
+        (WrongRule::ForgetsMissedChanges, Violation::DifferenceUnreported),
+        (WrongRule::ForgetsHarmedBoards, Violation::BadChangeSpread),
+        (WrongRule::OverlooksAbsentServers, Violation::QuorumLost),
+    ] {
+        let is_detected = (0..SEEDS).map(Script::draw).any(|script| {
+            violation_of(&script, Some(rule)) == Some(expected)
+                && violation_of(&script, None).is_none()
+        });
+        assert!(is_detected, "{rule:?} has not caused {expected:?}");
+    }
+}
