@@ -47,6 +47,11 @@ impl<'a> EncryptionState<'a> {
         self.0.iter().find(|(_, keys)| keys.is_disabled()).map(|(name, _)| *name)
     }
 
+    /// Returns a server that encrypts the Secrets which it writes.
+    pub(super) fn encrypting_server(&self) -> Option<&'a str> {
+        self.0.iter().find(|(_, keys)| keys.active().is_some()).map(|(name, _)| *name)
+    }
+
     /// Returns whether a server lacks a step that `secrets-encryption: true` needs.
     pub fn is_unfinished(&self) -> bool {
         self.0.keys().any(|name| self.lacks_key(name) || self.writes_unencrypted(name))

@@ -50,7 +50,7 @@ pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &RolloutView) -> Rollout
         remaining_encryption(apply, view)
     } else if flag == Flag::SecretsEncryption {
         vec![
-            on_one_server(EncryptStep::Disable),
+            preferably_on(EncryptionState::of(view).encrypting_server(), EncryptStep::Disable),
             restart(PassScope::Servers),
             on_one_server(EncryptStep::Decrypt),
             apply,
@@ -70,15 +70,12 @@ pub fn of_flag(flag: Flag, wanted: &ClusterFlags, view: &RolloutView) -> Rollout
 fn remaining_encryption(apply: RolloutPass, view: &RolloutView) -> Vec<RolloutPass> {
     let state = EncryptionState::of(view);
     let without_key = state.servers_without_key();
-    let mut enable = on_one_server(EncryptStep::Enable);
-
-    if let Some(server) = state.disabled_server() {
-        // A server that has not restarted since `disable` would find nothing to enable.
-        enable.on = PassScope::Boards(vec![server.to_owned()]);
-    } else if !without_key.is_empty() {
+    let disabled = state.disabled_server();
+    if disabled.is_none() && !without_key.is_empty() {
         return vec![restart(PassScope::Boards(without_key)), on_one_server(EncryptStep::Encrypt)];
     }
 
+    let enable = preferably_on(disabled, EncryptStep::Enable);
     [vec![enable, apply], new_key(view)].concat()
 }
 
@@ -93,6 +90,13 @@ fn new_key(view: &RolloutView) -> Vec<RolloutPass> {
     }
 
     vec![create_key, restart(PassScope::Servers), on_one_server(EncryptStep::Encrypt)]
+}
+
+/// Returns a pass for the server whose key file needs the step. After a cancellation, a server that
+/// has not restarted would find nothing to do.
+fn preferably_on(server: Option<&str>, step: EncryptStep) -> RolloutPass {
+    let on = server.map_or(PassScope::OneServer, |name| PassScope::Boards(vec![name.to_owned()]));
+    RolloutPass { on, ..on_one_server(step) }
 }
 
 const fn on_one_server(step: EncryptStep) -> RolloutPass {

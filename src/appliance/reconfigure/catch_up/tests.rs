@@ -305,6 +305,10 @@ fn interrupted_encryption_is_reported_and_continues_where_it_was() {
     assert_eq!(first.action, RolloutAction::RestartK3s);
     assert_eq!(first.on, PassScope::Boards(vec!["pi-2".to_owned()]));
 
+    let turning_off =
+        plans::of_flag(Flag::SecretsEncryption, &ClusterFlags::default(), &cluster.view);
+    assert_eq!(turning_off.passes[0].on, PassScope::Boards(vec!["pi-1".to_owned()]));
+
     cluster.set_keys(SERVER, &["aescbc:key", "identity"]);
     assert_eq!(cluster.differences(), []);
 
