@@ -61,13 +61,10 @@ pub fn token_with_worker_off(scene: &mut Scene<'_>) {
     until("the difference ends", || !has_condition(scene, "token-outdated"));
 }
 
-/// Cancels the encryption when only one server has the key, while the worker is off.
+/// Cancels the encryption when only one server uses the key, while the worker is off.
 pub fn interrupted_encryption(scene: &mut Scene<'_>) {
     const READ: &str = "k3s kubectl get secret interrupted -o jsonpath={.data.word}";
-    let was_on = scene.run(&["flags", "show", "-o", "yaml"]).contains("secrets-encryption: true");
-    if was_on {
-        scene.run(&["flags", "set", "secrets-encryption", "false"]);
-    }
+    scene.run(&["flags", "set", "secrets-encryption", "false"]);
     let metadata = json!({ "name": "interrupted" });
     let data = json!({ "word": "aGlkZGVu" });
     let secret =
@@ -78,7 +75,7 @@ pub fn interrupted_encryption(scene: &mut Scene<'_>) {
 
     scene.run(&["flags", "set", "secrets-encryption", "true", "--no-wait"]);
     scene.cut_power(WORKER);
-    // A key that is left from an earlier encryption is used from the first step on.
+    // The key that is left from the earlier encryption is used from the first step on.
     until("a server has a key in use", || {
         let first_provider = "grep -q 'providers.:..\"aescbc' /var/lib/rancher/k3s/server/cred/encryption-config.json";
         SERVERS.iter().any(|at| scene.host(*at).command(&["sh", "-c", first_provider]).0 == 0)
@@ -101,9 +98,6 @@ pub fn interrupted_encryption(scene: &mut Scene<'_>) {
     }
     until("the difference ends", || !has_condition(scene, "encryption-unfinished"));
 
-    if !was_on {
-        scene.run(&["flags", "set", "secrets-encryption", "false"]);
-    }
     scene.power_on(WORKER);
 }
 

@@ -196,7 +196,7 @@ pub const EVENTS: &[Event] = &[
     ours("fire", "all cards are lost; the file and the bucket are left", fire::fire),
     ours(
         "encryption-interrupted",
-        "the encryption is cancelled when one server has the key",
+        "the encryption is cancelled when one server uses the key",
         catching_up::interrupted_encryption,
     ),
     ours("encryption", "`flags set secrets-encryption`, off and on", rollouts::encryption),
