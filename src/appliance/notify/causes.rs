@@ -3,12 +3,13 @@
 use crate::conditions::{Condition, Kind};
 
 /// Each cause, and the conditions that it raises on the same board.
-const EFFECTS: [(Kind, &[Kind]); 6] = [
+const EFFECTS: [(Kind, &[Kind]); 7] = [
     (Kind::ServerAway, OF_A_LOST_BOARD),
     (Kind::WorkerAway, OF_A_LOST_BOARD),
     (Kind::K3sStateDamaged, OF_A_FAILED_K3S),
     (Kind::K3sNotReady, OF_A_FAILED_K3S),
     (Kind::K3sRestarting, OF_A_FAILED_K3S),
+    (Kind::RolloutStopped, &[Kind::SettingsOutdated, Kind::SettingsDiffer]),
     (Kind::NodeNotReady, &[Kind::PodsWaiting]),
 ];
 
