@@ -41,7 +41,8 @@ pub(crate) fn evaluate(view: &RolloutView) -> Vec<Finding> {
     found.extend(view.boards.iter().filter_map(|board| stuck_job(board, view)));
     found.extend(view.backlog.watched.iter().filter_map(|watched| barred(watched, view)));
 
-    let mut lacking: Vec<_> = view.backlog.missed.iter().map(|it| missed(it, view)).collect();
+    let unplanned = view.backlog.missed.iter().filter(|it| !is_planned(it, view));
+    let mut lacking: Vec<_> = unplanned.map(|it| missed(it, view)).collect();
     lacking.sort_by_key(|finding| finding.severity == Severity::Notice);
     found.extend(lacking);
     found
@@ -182,6 +183,13 @@ fn barred(watched: &WatchedStep, view: &RolloutView) -> Option<Finding> {
         finding.grace_period = Timings::of_process().rollout_step_timeout;
     }
     Some(finding)
+}
+
+/// Returns whether an unfinished rollout is going to handle the missed upgrade.
+fn is_planned(missed: &MissedUpgrade, view: &RolloutView) -> bool {
+    let steps = unfinished(view).flat_map(|it| it.remaining().iter().chain(&it.skipped));
+    let own_steps = steps.filter(|step| step.board == missed.board);
+    own_steps.filter_map(|step| step.action.upgrade()).any(|it| it.includes(&missed.upgrade))
 }
 
 fn missed(missed: &MissedUpgrade, view: &RolloutView) -> Finding {

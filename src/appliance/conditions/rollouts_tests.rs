@@ -4,7 +4,7 @@ use super::*;
 use crate::conditions::examples::board;
 use crate::rollout::sequencing::OperatorRequest::{Cancel, Resume};
 use crate::rollout::test_cluster::{Fault, TestCluster, UPDATES};
-use crate::rollout::{AUTO_UPGRADE, RolloutAction, WindowState};
+use crate::rollout::{AUTO_UPGRADE, JobOutcome, RolloutAction, WindowState};
 
 fn warnings(cluster: &TestCluster) -> Vec<Kind> {
     let mut found = evaluate(&cluster.view);
@@ -63,13 +63,18 @@ fn condition_of_an_obstacle_is_not_interrupted_by_the_next_window() {
 
 #[test]
 fn hung_job_of_a_cancelled_rollout_is_a_warning() {
-    let mut cluster = TestCluster::of("a");
+    let mut cluster = TestCluster::of("aw");
     cluster.faults.insert("a", Fault::Hangs);
     cluster.roll_out("upgrade", UPDATES);
     cluster.request(Cancel);
 
     cluster.state("a").is_job_hung = true;
-    assert_eq!(warnings(&cluster), [Kind::JobStuck]);
+    assert_eq!(warnings(&cluster), [Kind::JobStuck, Kind::UpgradeMissed, Kind::UpgradeMissed]);
+
+    cluster.state("a").job.as_mut().unwrap().outcome = Some(JobOutcome::Done);
+    cluster.run_minutes(1);
+    let boards: Vec<_> = evaluate(&cluster.view).into_iter().filter_map(|it| it.board).collect();
+    assert_eq!(boards, ["w"]);
 }
 
 #[test]

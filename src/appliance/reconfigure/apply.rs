@@ -5,6 +5,7 @@ use super::plans::encrypts;
 use super::preview::ClusterSettings;
 use super::secrets::RemainingSecrets;
 use crate::boards::record::{self, RecordError, RevisedRecord};
+use crate::rollout::rules::barring;
 use crate::rollout::settings::{SealedChange, SettingsChange};
 use crate::rollout::settled::Subject;
 use crate::rollout::{
@@ -150,6 +151,13 @@ impl<'a> ApplySession<'a> {
         // A change that merges no file does not make up for a cancelled one that did.
         if change.edits.is_none() && !rollout.subjects().contains(&Subject::Encryption) {
             rollout.limit_to(Subject::Flags, before.value.as_ref());
+        }
+
+        if let (Some(file), Some(last_file)) = (&change.file, &self.cluster.last.file)
+            && change.edits.is_some()
+            && file.values == last_file.values
+        {
+            barring::keep_for_same_settings(&mut rollout, &self.cluster.view);
         }
 
         let sealed = SealedChange::new(&*env.entropy, self.key, id, change);

@@ -154,7 +154,7 @@ fn report_skipped(rollout: &Rollout, out: &mut dyn Write) -> Result<(), RolloutE
     }
 
     for board in boards {
-        writeln!(out, "{board} was skipped, because it does not respond or has a hung job.")?;
+        writeln!(out, "{board} was skipped, because it was not available.")?;
         if catches_up {
             writeln!(out, "  It catches up when it is back, at the latest in an upgrade window.")?;
         } else {

@@ -125,7 +125,12 @@ impl Leader {
             {
                 return Some(next);
             }
-            plans.extend(missed::catch_up_plans(record, view));
+
+            // A board first gets time to catch up on the token, without which K3s cannot restart.
+            let delay = self.step_timeout / ABSENT_DIVISOR;
+            let mut steady: Vec<&str> = self.presence.keys().map(String::as_str).collect();
+            steady.retain(|name| self.has_been(name, Presence::Healthy, delay, now));
+            plans.extend(missed::catch_up_plans(record, view, &steady));
         }
 
         plans.iter().find_map(|plan| sequencing::begin(record, view, plan, new_id).ok())

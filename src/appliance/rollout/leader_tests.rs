@@ -3,8 +3,10 @@
 use super::*;
 use crate::boards::K3sState;
 use crate::rollout::RolloutAction::{ApplyToken, Reboot, RestartK3s, SecretsEncrypt};
+use crate::rollout::rules::barring;
 use crate::rollout::rules::waiting::may_renew_alone;
 use crate::rollout::sequencing::OperatorRequest::{Cancel, Resume};
+use crate::rollout::settings::BoardSettings;
 use crate::rollout::test_cluster::{Fault, TestCluster, UPDATES, k3s};
 use crate::rollout::{
     AUTO_UPGRADE, EncryptStep, JobOutcome, RolloutError, RolloutPass, RolloutState, WindowState,
@@ -159,6 +161,50 @@ fn hung_job_bars_its_update_but_not_certificates_or_restarts() {
     assert_eq!(cluster.run_minutes(5), "a");
     assert_eq!(cluster.roll_out("restart", RestartK3s), "ax");
     assert_updates_barred(&mut cluster);
+}
+
+#[test]
+fn node_is_not_rebooted_while_no_server_can_drain_it() {
+    let mut cluster = TestCluster::of("aw");
+    cluster.faults.insert("a", Fault::Hangs);
+    cluster.roll_out("upgrade", UPDATES);
+    cluster.state("a").is_job_hung = true;
+    cluster.run_minutes(1);
+
+    assert_eq!(cluster.roll_out("reboot", Reboot), "");
+}
+
+#[test]
+fn automatic_upgrade_skips_a_broken_board_until_it_is_repaired() {
+    let mut cluster = in_window("awx");
+    cluster.state("w").k3s = K3sState::Down;
+    assert_eq!(cluster.roll_out(AUTO_UPGRADE, UPDATES), "ax");
+    assert_eq!(cluster.summary(), "auto-upgrade: 2 of 2 done, without w");
+
+    cluster.state("w").k3s = K3sState::Ready;
+    assert_eq!(cluster.run_minutes(5), "w");
+}
+
+#[test]
+fn settings_after_which_a_board_fell_silent_spread_only_once_corrected() {
+    for (is_corrected, expected) in [(false, ""), (true, "ax")] {
+        let mut cluster = TestCluster::of("awx");
+        for name in ["a", "w", "x"] {
+            cluster.state(name).settings = Some(BoardSettings::default());
+        }
+        let plan = RolloutPlan::one("config apply", RolloutAction::ApplySettings, PassScope::All);
+        cluster.begin_plan(&plan).unwrap();
+        cluster.run_past("w");
+        cluster.switch_off("w");
+
+        let mut again =
+            sequencing::begin(cluster.record.as_ref(), &cluster.view, &plan, 1).unwrap();
+        if !is_corrected {
+            barring::keep_for_same_settings(&mut again, &cluster.view);
+        }
+        cluster.store(again);
+        assert_eq!(cluster.run_minutes(5), expected);
+    }
 }
 
 #[test]

@@ -298,6 +298,12 @@ impl Rollout {
             || self.has_step(ActionKind::Certificates)
     }
 
+    /// Returns whether the current step is an upgrade that the operator has not asked for just now.
+    pub(super) fn is_unattended_upgrade(&self) -> bool {
+        let is_upgrade = self.step().is_some_and(|step| step.action.upgrade().is_some());
+        is_upgrade && self.is_automatic() && !self.is_resumed
+    }
+
     pub(super) fn has_step(&self, kind: ActionKind) -> bool {
         self.steps.iter().any(|step| step.action.kind() == kind)
     }

@@ -221,10 +221,8 @@ fn cancel_if_restored(rollout: &mut Rollout, history: u32) {
         return;
     }
 
-    for mut deferred in std::mem::take(&mut rollout.backlog.deferred) {
-        deferred.backlog.missed = std::mem::take(&mut rollout.backlog.missed);
-        missed::record(&mut deferred, MissCause::Cancelled);
-        rollout.backlog.missed = deferred.backlog.missed;
+    for deferred in std::mem::take(&mut rollout.backlog.deferred) {
+        missed::record_dropped(rollout, deferred, MissCause::Cancelled);
     }
     for missed in &mut rollout.backlog.missed {
         missed.cause = MissCause::Cancelled;
@@ -274,9 +272,9 @@ pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&
 
 /// Returns whether the next step is an upgrade that nobody has asked for at this hour.
 fn waits_for_window(rollout: &Rollout, view: &RolloutView) -> bool {
-    let is_upgrade = rollout.step().is_some_and(|step| step.action.upgrade().is_some());
-    let is_unattended = rollout.is_automatic() && !rollout.is_resumed;
-    is_upgrade && is_unattended && !view.may_disrupt() && waiting::is_between_steps(rollout, view)
+    rollout.is_unattended_upgrade()
+        && !view.may_disrupt()
+        && waiting::is_between_steps(rollout, view)
 }
 
 /// Returns the reason why a suspect board holds up the current step, which may be its own.

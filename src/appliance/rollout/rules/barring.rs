@@ -108,6 +108,23 @@ pub fn accept(rollout: &mut Rollout) {
     });
 }
 
+/// Keeps the bars of silent boards for a new rollout that applies the same settings again, which is
+/// no correction. `view` still has the backlog from before that rollout.
+pub fn keep_for_same_settings(rollout: &mut Rollout, view: &RolloutView) {
+    for watched in &view.backlog.watched {
+        let is_silent = view.board(&watched.step.board).is_some_and(|board| board.state.is_none());
+        if is_silent && watched.step.action == RolloutAction::ApplySettings {
+            // The board lifts the bar by returning healthy.
+            let kept = WatchedStep {
+                rollout: Some(rollout.id),
+                result: StepResult::Started,
+                ..watched.clone()
+            };
+            rollout.backlog.watched.push(kept);
+        }
+    }
+}
+
 /// Updates the watched steps from the boards' reports. `proven` names the boards that have stayed
 /// healthy for long enough.
 pub fn review(rollout: &mut Rollout, view: &RolloutView, proven: &BTreeSet<String>) {

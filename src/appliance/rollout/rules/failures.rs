@@ -7,12 +7,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{barring, waiting};
+use super::{barring, missed, waiting};
 use crate::rollout::action::{ActionKind, RolloutAction};
 use crate::rollout::error::{LEFT_THE_CLUSTER, REFUSED_BY_BUDGET};
 use crate::rollout::plan::{
-    AUTO_UPGRADE, Backlog, CATCH_UP, Retry, Rollout, RolloutState, StepResult, StepStage,
-    StopCause, WatchedStep,
+    AUTO_UPGRADE, Backlog, CATCH_UP, MissCause, Retry, Rollout, RolloutState, StepResult,
+    StepStage, StopCause, WatchedStep,
 };
 use crate::rollout::upgrade::Upgrade;
 use crate::rollout::view::RolloutView;
@@ -121,10 +121,17 @@ pub fn drop_corrected(rollout: &mut Rollout) {
     for earlier in std::mem::take(&mut rollout.backlog.deferred) {
         if !corrects(rollout, &earlier) {
             rollout.backlog.deferred.push(earlier);
-        } else if rollout.is_automatic() {
-            // The condition lasts from one window to the next, so that it is notified only once.
-            rollout.retry = earlier.retry.map(|retry| Retry { count: 0, ..retry });
+            continue;
         }
+
+        if rollout.is_automatic() {
+            // The condition lasts from one window to the next, so that it is notified only once.
+            rollout.retry = earlier.retry.clone().map(|retry| Retry { count: 0, ..retry });
+        }
+        // The boards still differ if the new rollout is cancelled before its first step.
+        let cause =
+            if earlier.is_automatic() { MissCause::WindowClosed } else { MissCause::Cancelled };
+        missed::record_dropped(rollout, earlier, cause);
     }
 }
 

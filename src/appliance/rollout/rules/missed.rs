@@ -1,8 +1,10 @@
 //! Rule 3 for upgrades: what a board has missed is not forgotten.
 
 use crate::rollout::action::RolloutAction;
+use crate::rollout::job::JobOutcome;
 use crate::rollout::plan::{
-    CATCH_UP, MissCause, MissedUpgrade, PassScope, PlannedStep, Rollout, RolloutPlan,
+    CATCH_UP, MissCause, MissedUpgrade, PassScope, PlannedStep, Rollout, RolloutPlan, StepStage,
+    WatchedStep,
 };
 use crate::rollout::upgrade::Upgrade;
 use crate::rollout::view::RolloutView;
@@ -14,16 +16,26 @@ pub fn record(rollout: &mut Rollout, cause: MissCause) {
         return;
     }
 
+    // A job that has started is finished even after a cancellation.
+    let started = if rollout.stage == StepStage::Waiting { rollout.done } else { rollout.done + 1 };
+
     for PlannedStep { board, action } in [&rollout.skipped[..], rollout.remaining()].concat() {
         // An upgrade that has reached no board leaves no difference.
         let has_reached_a_board = rollout.name == CATCH_UP
-            || rollout.steps.iter().take(rollout.done).any(|step| step.action == action);
+            || rollout.steps.iter().take(started).any(|step| step.action == action);
         if has_reached_a_board && let RolloutAction::Upgrade(upgrade) = action {
             let missed = &mut rollout.backlog.missed;
             missed.retain(|earlier| earlier.board != board || !upgrade.includes(&earlier.upgrade));
             missed.push(MissedUpgrade { board, upgrade, cause });
         }
     }
+}
+
+/// Records the upgrades that a deferred rollout leaves undone as `current` drops it.
+pub fn record_dropped(current: &mut Rollout, mut dropped: Rollout, cause: MissCause) {
+    dropped.backlog.missed = std::mem::take(&mut current.backlog.missed);
+    record(&mut dropped, cause);
+    current.backlog.missed = dropped.backlog.missed;
 }
 
 /// Updates the missed upgrades after the current step has succeeded.
@@ -44,18 +56,30 @@ pub fn settle(rollout: &mut Rollout) {
     }
 }
 
-/// Drops the entries of boards that have left, or that report the version of K3s.
+/// Drops the entries of boards that have left, or that report that they have the upgrade.
 pub fn review(rollout: &mut Rollout, view: &RolloutView) {
     rollout.backlog.missed.retain(|missed| {
         let installed = view.state(&missed.board).and_then(|state| state.facts.k3s);
         let is_installed =
             matches!(missed.upgrade, Upgrade::K3s(version, _) if installed >= Some(version));
-        view.board(&missed.board).is_some() && !is_installed
+        let has_finished = rollout.backlog.watched.iter().any(|it| has_supplied(it, missed, view));
+        view.board(&missed.board).is_some() && !is_installed && !has_finished
     });
 }
 
-/// Returns a plan for each upgrade that a board which has returned should get now.
-pub fn catch_up_plans(record: &Rollout, view: &RolloutView) -> Vec<RolloutPlan> {
+/// Returns whether a job that was running at the cancellation has installed the upgrade.
+fn has_supplied(watched: &WatchedStep, missed: &MissedUpgrade, view: &RolloutView) -> bool {
+    let Some(job) = view.state(&missed.board).and_then(|state| state.job.as_ref()) else {
+        return false;
+    };
+    watched.job == Some(job.id)
+        && watched.step.action.upgrade() == Some(&missed.upgrade)
+        && job.outcome == Some(JobOutcome::Done)
+}
+
+/// Returns a plan for each upgrade that a board which has returned should get now. `steady`
+/// names the boards that are ready for one.
+pub fn catch_up_plans(record: &Rollout, view: &RolloutView, steady: &[&str]) -> Vec<RolloutPlan> {
     let mut plans = Vec::new();
     if !view.may_disrupt() {
         return plans;
@@ -72,7 +96,7 @@ pub fn catch_up_plans(record: &Rollout, view: &RolloutView) -> Vec<RolloutPlan> 
 
         // A board gets the minor versions of K3s in order.
         let is_next = !earlier_steps.iter().any(|earlier| earlier.has_target_of(&step));
-        if is_next && missed.cause == MissCause::Absent && view.state(&missed.board).is_some() {
+        if is_next && missed.cause == MissCause::Absent && steady.contains(&missed.board.as_str()) {
             plans.push(RolloutPlan::one(
                 CATCH_UP,
                 action,

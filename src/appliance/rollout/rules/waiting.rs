@@ -24,6 +24,10 @@ fn step_blocker(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Op
     }
     let state = board.state.as_ref()?;
 
+    if is_unfit_for_upgrade(rollout, step, view) {
+        return board.unhealthy_reason();
+    }
+
     let reboots = step.action == RolloutAction::Reboot
         || matches!(rollout.stage, StepStage::Draining | StepStage::Rebooting);
     let mut reasons = vec![
@@ -44,9 +48,18 @@ fn step_blocker(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Op
         reasons.push(no_other_api_server(board, view));
         if reboots && state.facts.node.is_some() {
             reasons.push(no_node_for_pods(board, view));
+            reasons.push(no_server_to_drain(view));
         }
     }
     reasons.into_iter().flatten().next()
+}
+
+/// Returns whether an automatic upgrade should leave the board alone. With a K3s that is already
+/// broken, the step would fail and bar a harmless upgrade from all other boards.
+fn is_unfit_for_upgrade(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> bool {
+    rollout.is_unattended_upgrade()
+        && is_between_steps(rollout, view)
+        && view.state(&step.board).is_some_and(BoardState::has_broken_k3s)
 }
 
 fn other_servers<'v>(
@@ -133,6 +146,15 @@ fn no_node_for_pods(board: &RolloutBoard, view: &RolloutView) -> Option<String> 
     Some(format!("no node can take the pods of {}: {}", board.name, reason?))
 }
 
+/// Returns the reason why no server could run the drain, without which a reboot would ignore the
+/// disruption budgets.
+fn no_server_to_drain(view: &RolloutView) -> Option<String> {
+    if view.servers().any(|server| is_serving(server) && server.busy_reason().is_none()) {
+        return None;
+    }
+    view.servers().find_map(RolloutBoard::unhealthy_reason)
+}
+
 fn is_serving(board: &RolloutBoard) -> bool {
     let Some(state) = &board.state else { return false };
     state.k3s == K3sState::Ready && state.datastore_problem.is_none() && !state.is_shutting_down
@@ -204,7 +226,7 @@ pub fn may_skip(rollout: &Rollout, view: &RolloutView, absent: &BTreeSet<String>
     // While other steps have to wait anyway, the board may still return in time.
     let mut same_role =
         rest_of_pass(rollout).iter().filter(|step| is_on_worker(step, view) == on_worker);
-    same_role.all(|step| absent.contains(&step.board))
+    same_role.all(|step| absent.contains(&step.board) || is_unfit_for_upgrade(rollout, step, view))
 }
 
 /// Returns whether the rollout would advance if it were running.

@@ -66,7 +66,7 @@ impl Upgrade {
     }
 
     /// Returns whether a board that gets this upgrade no longer needs the `earlier` one.
-    pub(super) fn includes(&self, earlier: &Self) -> bool {
+    pub(crate) fn includes(&self, earlier: &Self) -> bool {
         match (self, earlier) {
             (Self::Updates, Self::Updates) => true,
             (Self::Packages(files), Self::Packages(earlier_files)) => {
