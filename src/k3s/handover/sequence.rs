@@ -14,8 +14,7 @@ use std::time::{Duration, Instant};
 use thiserror::Error;
 
 use super::files::{Handover, HandoverError, HandoverOutcome};
-use super::{finalizers, own_authority};
-use crate::K3sPaths;
+use super::{finalizers, own_authority, watched_files};
 use crate::existing_config::{conflicts, differences, shared};
 use crate::generated_config::{lease_policy, settings, variables};
 use crate::network::address_choice::HostNetwork;
@@ -24,6 +23,7 @@ use crate::node_sync::{address, password};
 use crate::service::effective::EffectiveConfig;
 use crate::service::{program, role, units};
 use crate::worker::server_address::{self, ResolvedServer};
+use crate::{K3sPaths, server_file};
 use k3s_server_base::env::host;
 use k3s_server_base::run_dir;
 use k3s_server_cluster::client::{ClientTarget, block_on};
@@ -101,6 +101,9 @@ impl HandoverSequence<'_> {
             units::start_next(runtime_dir).map_err(at(runtime_dir))?;
         }
         if starts_k3s {
+            let token = server_file(&config.data_dir, "token");
+            watched_files::record(runtime_dir, &[&token, &paths.k3s_file])
+                .map_err(at(runtime_dir))?;
             self.prepare_password(runtime_dir, out).map_err(at(Path::new(password::DIRECTORY)))?;
         }
 

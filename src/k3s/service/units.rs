@@ -62,7 +62,9 @@ pub fn start(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
         return if is_due { Err(std::io::Error::other(reason)) } else { Ok(()) };
     }
     if is_due && needs_start(unit)? {
-        systemctl::run(&["--no-block", "start", unit])?;
+        // K3s' unit wants the datastore, so the default mode would cancel a queued stop of either.
+        // After a refusal systemd repeats the handover, unless the datastore has stopped.
+        systemctl::run(&["--no-block", "--job-mode=fail", "start", unit])?;
     }
     cancel_start(runtime_dir)
 }

@@ -218,6 +218,63 @@ fn k3s_starts_after_a_restart_of_the_datastore_during_the_handover() {
     ready(host, K3S);
 }
 
+/// Delays the handover's start of K3s until the datastore is stopping.
+const LATE_SYSTEMCTL: &str = r#"#!/bin/sh
+case $* in --no-block*" start k3s.service") ;; *) exec /usr/bin/systemctl "$@" ;; esac
+touch /run/began
+until [ -e /run/stopping ]; do sleep 0.1; done
+/usr/bin/systemctl "$@"
+touch /run/requested
+"#;
+
+#[test]
+fn handover_does_not_cancel_a_stop_of_the_datastore() {
+    let lab = boot(1);
+    let host = &lab.hosts[0];
+    host.write("/usr/local/bin/systemctl", LATE_SYSTEMCTL);
+    host.write(
+        &format!("/etc/systemd/system/{UNIT}.d/order.conf"),
+        "[Service]\nExecStop=\n\
+         ExecStop=+/bin/sh -c 'touch /run/stopping; until [ -e /run/requested ]; do sleep 0.1; done'\n\
+         ExecStop=+/usr/libexec/k3s-server-stop-k3s\n",
+    );
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    host.shell("chmod +x /usr/local/bin/systemctl; systemctl daemon-reload");
+    host.run(&["systemctl", "start", UNIT]);
+    until("K3s is about to start", || host.command(&["test", "-e", "/run/began"]).0 == 0);
+
+    host.run(&["systemctl", "stop", UNIT]);
+
+    for unit in [UNIT, K3S] {
+        assert_eq!(property(host, unit, "Job"), "", "{unit}");
+        assert_eq!(property(host, unit, "ActiveState"), "inactive", "{unit}");
+    }
+    host.run(&["systemctl", "start", UNIT]);
+    ready(host, K3S);
+}
+
+#[test]
+fn token_that_changes_at_the_end_of_a_handover_reaches_the_datastore() {
+    const HANDOVER: &str = "k3s-server-handover.service";
+    let lab = one();
+    let host = &lab.hosts[0];
+    host.write(
+        &format!("/etc/systemd/system/{HANDOVER}.d/slow.conf"),
+        "[Service]\nExecStartPost=/bin/sh -c 'until [ -e /run/rotated ]; do sleep 0.1; done'\n",
+    );
+    host.run(&["systemctl", "daemon-reload"]);
+    until("the path unit has started a handover, which is about to end", || {
+        host.run(&["touch", "/var/lib/rancher/k3s/server/token"]);
+        property(host, HANDOVER, "SubState") == "start-post"
+    });
+
+    host.shell("k3s token rotate another-long-secret-text; touch /run/rotated");
+
+    until("the datastore has the token", || {
+        host.run(&["k3s-server", "token", "--show"]).ends_with(":another-long-secret-text\n")
+    });
+}
+
 /// A K3s that kept starting would start the datastore again.
 #[test]
 fn starting_k3s_stops_with_the_datastore() {
@@ -438,8 +495,6 @@ fn token_rotated_by_k3s_reaches_every_server() {
     for host in &lab.hosts {
         ready(host, K3S);
     }
-    // K3s writes its token when it starts, and systemd ignores another change during that handover.
-    handed_over(first);
 
     first.run(&["k3s", "token", "rotate", "another-long-secret-text"]);
 

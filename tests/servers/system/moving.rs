@@ -4,7 +4,7 @@ use super::journal::{logged, wait_for_voters};
 use crate::support::events::{EventId, assert_mentions};
 use crate::support::fixes::quoted;
 use crate::system::host::{Host, UNIT, until};
-use crate::system::k3s::{K3S, TOKEN, boot, handed_over, ready};
+use crate::system::k3s::{K3S, TOKEN, boot, ready};
 use crate::system::lab::Lab;
 use crate::system::scenario::CONFIG;
 
@@ -77,13 +77,10 @@ fn server_without_its_data_starts_only_with_that_data_or_on_request() {
     host.shell("mv /srv/away/* /var/lib/k3s-server/");
     host.write(CONFIG, "cluster-init: true\ndb-dir: /srv/elsewhere\n");
     start(host, quoted(&refusal(host), "db-dir: "));
-    // The handover's start of K3s would cancel the next stop.
-    handed_over(host);
     assert_eq!(host.value("kept"), "yes");
 
     host.shell(STOP_AND_WIPE);
     start(host, quoted(&refusal(host), "cluster-init-empty"));
-    handed_over(host);
     assert_eq!(host.value("kept"), "");
 
     // The key is still in the file, but that request has been carried out.

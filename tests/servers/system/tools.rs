@@ -1,7 +1,7 @@
 //! The installer as playbooks use it, and data directories on a separate disk.
 
 use crate::system::host::{Host, UNIT, until};
-use crate::system::k3s::{K3S, boot, handed_over, property, ready};
+use crate::system::k3s::{K3S, boot, property, ready};
 use crate::system::lab::Lab;
 
 const TOKEN: &str = "a-long-secret-text";
@@ -63,11 +63,8 @@ fn playbook_configures_k3s_after_the_installer_and_uninstalls_it_again() {
         }
     }
     assert!(!first.status().has(CONFLICT));
-    // systemd ignores a change of the file while the handover runs.
-    handed_over(second);
     second.write(K3S_FILE, shared.replace("none", "host-gw"));
     until("the conflict is reported", || first.status().has(CONFLICT));
-    handed_over(second);
     second.write(K3S_FILE, &shared);
     until("the conflict has ended", || !first.status().has(CONFLICT));
 

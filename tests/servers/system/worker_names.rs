@@ -69,8 +69,6 @@ fn secret_is_deleted_once_after_a_worker_has_lost_its_node_password() {
         until("the new password is recorded", || server.value(WORKERS) != before);
         assert_eq!(server.value(SECRET), "");
         worker.run(&["test", "-s", PASSWORD]);
-        // The handover's start of K3s would cancel the next stop.
-        ready(worker, "k3s-agent.service");
     }
 
     server.put(SECRET, "new-hash");

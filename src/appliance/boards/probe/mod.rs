@@ -8,6 +8,7 @@
 //!
 //! The daemon names the directories, and reads the results (`files`). `service` assigns the
 //! directories to their mounts (`mounts`), and checks each mount on its own thread (`file_system`).
+//! Its loop also repeats a handover that has missed a change of K3s' files.
 //!
 //! # Invariants
 //!

@@ -14,7 +14,9 @@ use super::files::{
 use super::input_files::MissingFiles;
 use super::mounts::{self, UsedMount};
 use k3s_server_base::hardware;
+use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
+use k3s_server_k3s::handover::watched_files;
 use k3s_server_k3s::repair::runtime_state;
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -71,6 +73,7 @@ pub fn run() -> io::Result<()> {
     let mut checks = BTreeMap::<PathBuf, BackgroundCheck<FileSystemState>>::new();
     let mut damage = BackgroundCheck::default();
     let mut input_files = BackgroundCheck::default();
+    let mut handover = BackgroundCheck::default();
     let timings = Timings::of_process();
 
     loop {
@@ -95,9 +98,12 @@ pub fn run() -> io::Result<()> {
             check.start(timeout, move |state| state.check(&used, now))?;
         }
         input_files.start(CHECK_TIMEOUT, |_| MissingFiles::find())?;
+        handover.start(CHECK_TIMEOUT, |()| repeat_outdated_handover())?;
         damage.start(WRITE_TIMEOUT, move |_| runtime_state::find_damage(&request.k3s))?;
         thread::sleep(RESULT_DELAY);
 
+        // Taking the result allows the next run.
+        handover.result();
         let damaged_state = damage.result().copied().flatten();
         let missing_files = input_files.result().cloned();
         let mut results = ProbeResults { damaged_state, missing_files, ..ProbeResults::default() };
@@ -120,6 +126,12 @@ fn image_updated_at() -> Option<i64> {
         return None;
     }
     Some(fs::metadata("/var/lib/dpkg/status").ok()?.mtime())
+}
+
+fn repeat_outdated_handover() {
+    if let Err(error) = watched_files::hand_over_if_changed(Path::new(run_dir::HANDOVER)) {
+        tracing::warn!("cannot repeat the handover after a change of K3s' files: {error}");
+    }
 }
 
 /// Adds the problems of one mount. `state` is `None` if its check hangs.

@@ -19,8 +19,6 @@ fn form(lab: &Lab, lines: &str) {
         host.run(&["systemctl", "enable", "--now", "--no-block", UNIT]);
     }
     lab.hosts.iter().for_each(|host| ready(host, K3S));
-    // systemd ignores a change of the token during the handover that K3s' start has triggered.
-    lab.hosts.iter().for_each(super::handed_over);
 }
 
 fn save(host: &Host) {
