@@ -1,5 +1,5 @@
-//! `k3s before-start`: checks K3s' certificates and version, invalidates flannel's previous subnet,
-//! and waits for the first K3s of a new cluster. It runs in K3s' own unit.
+//! `k3s before-start`: checks K3s' certificates, passwords and version, invalidates flannel's
+//! previous subnet, and waits for the first K3s of a new cluster. It runs in K3s' own unit.
 //!
 //! The handover cannot do this: it has no network access, and cannot replace the binary.
 
@@ -16,6 +16,7 @@ use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::handover::first_start;
+use k3s_server_k3s::pki::password_file;
 use k3s_server_k3s::repair::flannel_subnet;
 use k3s_server_k3s::service::program;
 use k3s_server_settings::config;
@@ -43,6 +44,11 @@ pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     })?;
 
     certificates::repair(&env, &config, report);
+    match block_on(password_file::backdate_if_changed(&config))? {
+        Ok(true) => report("backdated cred/passwd, so that K3s accepts a new agent-token".into()),
+        Ok(false) => {}
+        Err(error) => report(format!("cannot backdate K3s' cred/passwd: {error}")),
+    }
     if let Err(error) =
         flannel_subnet::invalidate(Path::new(flannel_subnet::FILE), &config.data_dir)
     {

@@ -132,6 +132,12 @@ fn renewed(
     Ok((value.ok_or("cannot encrypt K3s' bootstrap data")?, names))
 }
 
+/// Returns the content of one file in K3s' encrypted bootstrap data.
+pub(super) fn bootstrap_file(value: &[u8], password: &str, name: &str) -> Option<Vec<u8>> {
+    let files: Json = serde_json::from_slice(&decrypt(password, value)?).ok()?;
+    BASE64.decode(files[name]["Content"].as_str()?).ok()
+}
+
 fn cipher(password: &str, salt: &str) -> Option<LessSafeKey> {
     let (mut key, salt) = ([0; 32], salt.as_bytes());
     pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA1, ROUNDS, salt, password.as_bytes(), &mut key);
