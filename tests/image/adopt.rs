@@ -412,3 +412,54 @@ fn no_example_in_the_manual_has_a_usable_token() {
     let usable: Vec<_> = found.lines().filter(|text| Token::parse(text).is_ok()).collect();
     assert!(usable.is_empty(), "{usable:?}");
 }
+
+#[test]
+fn registries_are_copied_when_they_are_new_or_edited_and_valid() {
+    const ON_CARD: &str = "boot/firmware/registries.yaml";
+    const ON_BOARD: &str = "etc/rancher/k3s/registries.yaml";
+    let board = Board::new();
+    board.write("cluster-init: true\n");
+
+    board.put(ON_CARD, "\u{feff}mirrors:\r\n  first.lan:\r\n");
+    board.start();
+    assert_eq!(board.read(ON_BOARD), "mirrors:\n  first.lan:\n");
+    assert_eq!(board.status(), adopted() + "registries.yaml was adopted.\n");
+
+    board.put(ON_BOARD, "# edited on the board\n");
+    board.start();
+    assert!(board.status().contains("registries.yaml is NOT in force"), "{}", board.status());
+
+    board.put(ON_CARD, "mirrors:\n\tsecond.lan:\n");
+    board.start();
+    assert!(board.status().contains("NOT adopted: line 2"), "{}", board.status());
+
+    board.put(ON_CARD, "mirrors:\n  second.lan:\n");
+    board.start();
+    assert_eq!(board.read(ON_BOARD), board.read(ON_CARD));
+    assert_eq!(board.read(&format!("{ON_BOARD}.before-boot-file")), "# edited on the board\n");
+}
+
+#[test]
+fn report_begins_with_the_headline_and_drops_a_warning_that_has_ended() {
+    let board = Board::new();
+    fs::create_dir(board.path("bin")).unwrap();
+    for program in ["systemctl", "journalctl", "ip"] {
+        std::os::unix::fs::symlink("/bin/false", board.path("bin").join(program)).unwrap();
+    }
+    board.put("etc/k3s/config.yaml.d/own.yaml", "ended-key: 1\n");
+    board.write("cluster-init: true\nlasting-key: 1\n");
+    board.start();
+    assert!(board.status().contains("ended-key"), "{}", board.status());
+
+    board.put("etc/k3s/config.yaml.d/own.yaml", "");
+    board.run("report", &[]);
+
+    let status = board.status();
+    assert!(status.starts_with("k3s-server is not serving.\n"), "{status}");
+    assert!(status.contains("lasting-key") && !status.contains("ended-key"), "{status}");
+
+    let earlier = status.replace("-- as of 2", "-- as of 1");
+    board.put("boot/firmware/k3s-server.status.txt", &earlier);
+    board.run("report", &[]);
+    assert_eq!(board.status(), earlier, "an unchanged status is not written again");
+}

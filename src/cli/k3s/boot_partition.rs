@@ -9,10 +9,14 @@ use clap::Subcommand;
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::options::ConfigFlags;
+use crate::cli::status;
+use k3s_server_appliance::conditions;
 use k3s_server_base::run_dir;
 use k3s_server_base::systemd::phase::{PhaseReport, StartupPhase};
 use k3s_server_k3s::boot_file;
+use k3s_server_k3s::service::registries;
 use k3s_server_k3s::worker::{is_worker, link};
+use k3s_server_settings::config::Config;
 
 #[derive(Subcommand)]
 pub(in crate::cli) enum BootPartitionCommand {
@@ -28,6 +32,10 @@ pub(in crate::cli) enum BootPartitionCommand {
     },
     /// Print why the daemon does not take part in its cluster, with the fix
     Cause,
+    /// Print why K3s could not use FILE as its registries.yaml, if there is a reason
+    Registries { file: PathBuf },
+    /// Print the headline of `status`, and then the current warnings
+    Health,
 }
 
 pub(super) fn run(
@@ -46,6 +54,10 @@ pub(super) fn run(
             Some(list(boot_file::overridden_keys(&read(file)?, &call.config()?)))
         }
         BootPartitionCommand::Cause => Some(cause(call).unwrap_or_default()),
+        BootPartitionCommand::Registries { file } => {
+            Some(registries::problem(&read(file)?).unwrap_or_default())
+        }
+        BootPartitionCommand::Health => Some(health(&call.config()?)),
     };
     let text = text.ok_or_else(|| failed("a file has errors, or cannot be edited by line"))?;
     Ok(write!(call.out, "{text}")?)
@@ -63,4 +75,43 @@ fn cause(call: &CommandContext<'_>) -> Option<String> {
     call.config().ok().filter(is_worker)?;
     let link::LinkProblem { why, fix } = link::state()?.err()?;
     Some(format!("This worker cannot take part in the cluster: {why}\n  fix: {fix}\n"))
+}
+
+fn health(config: &Config) -> String {
+    if is_worker(config) {
+        return health_of_worker(config);
+    }
+    let Some(overview) = status::fetch_overview(config) else {
+        return "k3s-server is not responding.\n".to_owned();
+    };
+
+    let mut text = format!("{}\n", overview.headline());
+    for condition in overview.conditions.iter().filter(|condition| condition.is_alarm()) {
+        let title = match &condition.board {
+            Some(board) => format!("{} on {board}", condition.id),
+            None => condition.id.clone(),
+        };
+        text += &warning(&title, &condition.sentence, &condition.remedy);
+    }
+    text
+}
+
+/// Describes only the worker itself, which does not receive the cluster's conditions.
+fn health_of_worker(config: &Config) -> String {
+    let problems = conditions::of_local_probe(&config.node_name);
+    let headline = match link::state() {
+        _ if !problems.is_empty() => "This worker needs attention.",
+        Some(Ok(())) => "This worker reports to the servers, which have the cluster's status.",
+        Some(Err(_)) | None => "This worker does not report to a server.",
+    };
+
+    let mut text = format!("{headline}\n");
+    for (sentence, fix) in problems {
+        text += &warning("on this worker", &sentence, &fix);
+    }
+    text
+}
+
+fn warning(title: &str, sentence: &str, fix: &str) -> String {
+    format!("warning    {title}\n  {sentence}\n  fix: {}\n", fix.replace('\n', "\n       "))
 }

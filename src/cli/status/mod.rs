@@ -48,6 +48,7 @@ use k3s_server_k3s::worker::{is_worker, link};
 use k3s_server_settings::config::{Config, FIRST_STEPS};
 
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
+const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
 const NO_K3S: &str = "not installed; `k3s-server k3s install` installs and starts it";
 
@@ -182,6 +183,17 @@ async fn reports(
         one.silent_for = one.silent_for.max(silence::UNREACHABLE);
     }
     Some(all)
+}
+
+/// Returns the cluster's state as this board's server sees it, or `None` if it does not respond.
+pub(super) fn fetch_overview(config: &Config) -> Option<HealthOverview> {
+    let connection = ClientTarget::of(config);
+    let fetch = async {
+        tokio::time::timeout(OVERVIEW_TIMEOUT, boards::fetch_reports(&connection)).await.ok()?.ok()
+    };
+
+    let reports = client::block_on(fetch).ok()??;
+    if reports.is_empty() { None } else { Some(HealthOverview::of(&reports)) }
 }
 
 /// Runs a check of K3s' directories. Returns `None` if their disk hangs, which is a condition.

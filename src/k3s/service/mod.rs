@@ -11,6 +11,7 @@ pub mod inventory;
 pub mod kubeconfig;
 pub mod kubectl;
 pub mod program;
+pub mod registries;
 pub mod role;
 pub mod runs;
 pub mod units;

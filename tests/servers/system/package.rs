@@ -176,6 +176,8 @@ fn board_package_upgrades_an_old_card_reversibly() {
     host.shell("systemctl is-active k3s-server-adopt && systemctl is-active k3s-server-name");
     host.shell("grep -q mine /etc/k3s/config.yaml; systemctl start k3s-server-report");
     host.shell("grep -q '^server     active' /boot/firmware/k3s-server.status.txt");
+    let headline = host.shell("head -n 1 /boot/firmware/k3s-server.status.txt");
+    assert!(headline.contains("No redundancy"), "{headline}");
     let realtime = "cd /proc/$(systemctl show --value --property=MainPID k3s-server)/task; \
         for id in *; do ionice -p $id 2>&1 | grep -q ^realtime && cat $id/comm; done | grep -v client-io | sort";
     assert_eq!(host.shell(realtime), "io-priority\nwal-filler\nwal-writer\n");

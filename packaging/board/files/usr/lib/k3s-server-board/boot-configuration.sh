@@ -12,6 +12,7 @@ ADOPTED=$ROOT/etc/k3s/.adopted
 ADOPTED_COPY=$ADOPTED.yaml
 # The result of the last attempt, after a line that identifies the two files to which it applies.
 RESULT=$ADOPTED.txt
+ADDRESS_WARNING="warning: a cluster that already has a cluster-address keeps it"
 
 has_content() {
     why_not_text "$1" >/dev/null || clean "$1" | grep -a -q -v -E '^[[:space:]]*(#.*|---)?$'
@@ -49,7 +50,7 @@ merge() {
     [ -e "$CONFIG" ] && ! cmp -s "$CONFIG" "$WORK/config.yaml" || return 0
     changed=$(boot_partition differences "$CONFIG" "$WORK/config.yaml")
     case $changed in *cluster-address*)
-        say "  warning: a cluster that already has a cluster-address keeps it"
+        say "  $ADDRESS_WARNING"
         say "    fix: run \`k3s-server config apply\` on this board"
         ;;
     esac
@@ -102,7 +103,18 @@ take_configuration() {
     fi
 }
 
+# Removes each warning of the adoption from $WORK/details, with its fix, if `check` no longer prints it.
+drop_ended_warnings() {
+    grep -q 'warning: ' "$WORK/details" || return 0
+    timeout 60 "$PROGRAM" check --would-start --config "$CONFIG" >"$WORK/said" 2>&1 || return 0
+    # `check` does not know the warning of `merge`, which applies until the board's file changes.
+    CURRENT="$(sed -e "s|$CONFIG\\([^.]\\)|$SOURCE\\1|g" "$WORK/said") $ADDRESS_WARNING" awk '
+        !/^   / { at = index($0, "warning: "); has_ended = at && !index(ENVIRON["CURRENT"], substr($0, at)) }
+        !has_ended' "$WORK/details" >"$WORK/current" && mv "$WORK/current" "$WORK/details"
+}
+
 describe_adopted() {
+    [ -z "${CHECKS_WARNINGS:-}" ] || drop_ended_warnings
     clean "$BOOT/$SOURCE" >"$WORK/edited"
     if ! overridden=$(overridden_keys); then
         say "$SOURCE is NOT in force: the files in /etc/k3s were changed on the board, and have errors."

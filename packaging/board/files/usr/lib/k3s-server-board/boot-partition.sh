@@ -6,6 +6,8 @@
 . "$LIBRARY/boot-configuration.sh"
 # shellcheck source=packaging/board/files/usr/lib/k3s-server-board/boot-keys.sh
 . "$LIBRARY/boot-keys.sh"
+# shellcheck source=packaging/board/files/usr/lib/k3s-server-board/boot-registries.sh
+. "$LIBRARY/boot-registries.sh"
 
 # The files may be in any encoding, so the tools must treat them as bytes.
 export LC_ALL=C
@@ -50,7 +52,7 @@ why_not_text() {
 
 describe_unused() { # name
     case $(say "$1" | tr '[:upper:]' '[:lower:]') in
-    registries.y*) fix="log in, and move it to /etc/rancher/k3s/registries.yaml." ;;
+    registries*) fix="rename it to registries.yaml. Your PC may hide the ending of a name." ;;
     userconf* | custom.toml) fix="to log in as root, save your public ssh key as authorized_keys." ;;
     .ssh) fix="save your public key as authorized_keys beside this folder, and delete the folder." ;;
     wpa_supplicant*) fix="connect a network cable." ;;
@@ -71,7 +73,7 @@ describe_unused() { # name
 inspect_files() {
     : >"$WORK/problems"
     find_source
-    operator_files | grep -a -v -x -F -e "$SOURCE" | grep -a -v -i -x -E -e 'k3s-server\.yaml' -e "$KEY_NAMES" |
+    operator_files | grep -a -v -x -F -e "$SOURCE" | grep -a -v -i -x -E -e '(k3s-server|registries)\.yaml' -e "$KEY_NAMES" |
         while IFS= read -r unused; do describe_unused "$unused"; done >"$WORK/unused"
-    { describe_configuration && inspect_keys && cat "$WORK/unused"; } >"$WORK/notes"
+    { describe_configuration && describe_registries && inspect_keys && cat "$WORK/unused"; } >"$WORK/notes"
 }
