@@ -9,7 +9,7 @@
 //! | find and control the installed K3s | [`service`], [`release`] |
 //! | prepare the board | [`network`], [`storage`], [`repair`] |
 //! | share the token and the CA with the datastore | [`credentials`], [`token`], [`pki`] |
-//! | look after Nodes and pods | [`objects`], [`node_sync`], [`pod_memory`], [`pod_stop`] |
+//! | look after Nodes and pods | [`objects`], [`node_sync`], [`pod_memory`], [`pod_stop`], [`test_pod`] |
 //! | run a board that has no datastore | [`worker`] |
 //! | compare and edit the operator's settings | [`existing_config`], [`config_editor`], [`boot_file`] |
 //! | configure K3s before each start | [`generated_config`], [`handover`] |
@@ -41,6 +41,7 @@ pub mod token;
 pub mod node_sync;
 pub mod pki;
 pub mod pod_stop;
+pub mod test_pod;
 
 pub mod worker;
 
