@@ -8,6 +8,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::k3s_probe::ReadinessProbe;
+use super::kubelet_uptime::{KUBELET_HEALTH_PORT, KubeletUptime};
 use super::reports::{ReportRegistry, ReportSection};
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::run_dir;
@@ -26,9 +27,6 @@ const ABSENT_INTERVAL: Duration = Duration::from_secs(5);
 /// The probe timeout. An API server that takes longer to reject a request cannot serve clients
 /// either.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The loopback port of the kubelet's `/healthz` endpoint.
-const KUBELET_HEALTH_PORT: u16 = 10248;
 
 /// The state of K3s on one host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,6 +97,7 @@ pub struct K3sWatch {
     /// The time and result of the last lookup of K3s' installation.
     installed: Option<(Instant, Option<K3sInstallation>)>,
     health: K3sHealth,
+    kubelet: KubeletUptime,
 }
 
 impl K3sWatch {
@@ -110,6 +109,7 @@ impl K3sWatch {
             probe,
             has_accepted: false,
             installed: None,
+            kubelet: KubeletUptime::default(),
             health: K3sHealth::default(),
         }
     }
@@ -131,7 +131,11 @@ impl K3sWatch {
         let notes = run_dir::of_handover().unwrap_or_default();
         let has_run = runs::current(&notes).is_ok_and(|run| !run.is_empty());
         // The unit is already starting while it waits for the first K3s of a new cluster.
-        let is_starting = runs::is_starting(&notes);
+        let mut is_starting = runs::is_starting(&notes);
+        if is_starting && self.is_worker {
+            is_starting = blocking(|| self.kubelet.ready_for(&notes, now)).is_none();
+        }
+
         let run = if has_run || is_starting { Some(is_starting) } else { None };
 
         let serves = if is_starting { None } else { self.serves(has_run).await };

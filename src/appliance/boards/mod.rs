@@ -19,6 +19,7 @@ mod exchange;
 pub mod joins;
 mod k3s_health;
 mod k3s_probe;
+pub(crate) mod kubelet_uptime;
 pub mod poweroff_files;
 pub mod poweroff_request;
 pub mod probe;

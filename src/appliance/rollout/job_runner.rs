@@ -27,7 +27,9 @@ use super::error::REVERTED;
 use super::hung_job;
 use super::job::{JobFailure, JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState};
 use super::mailbox::FileMailbox;
+use crate::boards::kubelet_uptime::KubeletUptime;
 use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::token::Token;
@@ -513,11 +515,19 @@ impl<'a> JobRunner<'a> {
         let units: Vec<&str> = [systemctl::DATASTORE].into_iter().chain(self.k3s_unit()).collect();
         let mut shown = String::new();
         let mut restarts_before = u32::MAX;
+        let mut kubelet = KubeletUptime::default();
 
         loop {
             let Some(UnsteadyUnit { unit, state, age }) = first_unsteady(&units, steady) else {
                 return Ok(());
             };
+
+            if unit == systemctl::K3S_AGENT {
+                let age = kubelet.ready_for(Path::new(run_dir::HANDOVER), self.env.clock.now());
+                if age.is_some_and(|age| age >= steady) {
+                    return Ok(());
+                }
+            }
 
             if unit != systemctl::DATASTORE
                 && let Some(exits) = exits_max
