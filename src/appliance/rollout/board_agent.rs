@@ -225,12 +225,15 @@ impl BoardAgent {
         }
     }
 
-    /// Orders a restart of K3s outside a rollout, unless K3s is stopped.
-    pub(super) fn restart_k3s(&self) {
-        if (self.runs_k3s)() {
-            let task = JobTask::Act(RolloutAction::RestartK3s);
-            self.order(&JobOrder::new(self.env.entropy.next_u64(), task));
+    /// Orders a restart of K3s outside a rollout, unless K3s is stopped. Returns whether it did.
+    pub(super) fn restart_k3s(&self) -> bool {
+        if !(self.runs_k3s)() {
+            return false;
         }
+
+        let task = JobTask::Act(RolloutAction::RestartK3s);
+        self.order(&JobOrder::new(self.env.entropy.next_u64(), task));
+        true
     }
 
     /// Restarts K3s outside a rollout if its certificates expire within days, and at once if they

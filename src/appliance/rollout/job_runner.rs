@@ -41,6 +41,7 @@ use k3s_server_k3s::node_sync::drain::Drain;
 use k3s_server_k3s::node_sync::drain::DrainError;
 use k3s_server_k3s::service::kubectl::Kubectl;
 use k3s_server_k3s::service::program;
+use k3s_server_k3s::worker::agent_password;
 use k3s_server_settings::config::Config;
 
 /// Root's state directory, which holds the running job and the outcome of the last one.
@@ -238,7 +239,13 @@ impl<'a> JobRunner<'a> {
         if path.exists() {
             small_file::remove(&*self.env.disk, &path)?;
         }
-        self.publish_finished(last)
+        self.publish_finished(last)?;
+
+        // The daemon starts this unit whenever K3s has become ready.
+        if let Err(error) = agent_password::publish(self.config) {
+            tracing::warn!("cannot publish the agent-token for new workers: {error}");
+        }
+        Ok(())
     }
 
     fn publish_finished(&self, last: Option<FinishedJob>) -> io::Result<()> {

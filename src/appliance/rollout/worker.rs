@@ -31,6 +31,7 @@ use k3s_server_cluster::token::Token;
 use k3s_server_k3s::network::own_address;
 use k3s_server_k3s::node_sync::password;
 use k3s_server_k3s::worker::MEMBERSHIP_FILE;
+use k3s_server_k3s::worker::agent_password::AgentPassword;
 use k3s_server_k3s::worker::link::{self, LinkProblem};
 use k3s_server_k3s::worker::reported::ReportedK3s;
 use k3s_server_k3s::worker::token_kind;
@@ -149,6 +150,7 @@ pub async fn run(config: &Config, env: &Env) {
     let mut worker = Worker::new(config, env);
     let mut k3s = K3sWatch::new(config);
     let mut link = LinkPublisher::new(worker.has_agent_token);
+    let mut has_outdated_token = false;
     probe::request(config, Vec::new());
 
     loop {
@@ -159,9 +161,13 @@ pub async fn run(config: &Config, env: &Env) {
 
         // The cluster has lost this worker's key in a restore, and with it the Node or K3s' CA.
         let is_registered_again = had_key && response.as_ref().is_ok_and(|it| !it.key.is_empty());
-        // K3s' agent reads its token once, and retries forever if the hash in it is outdated.
-        if is_registered_again || (state.k3s != K3sState::Ready && worker.has_new_token(&before)) {
-            local.restart_k3s();
+        // K3s' agent reads its token once, and retries forever if that token is outdated. The
+        // handover may have written it for a K3s that does not run yet.
+        has_outdated_token =
+            state.k3s != K3sState::Ready && (has_outdated_token || worker.has_new_token(&before));
+        if is_registered_again || (has_outdated_token && state.working().is_none()) {
+            let is_ordered = local.restart_k3s();
+            has_outdated_token &= !is_ordered;
         }
         link.publish(response.as_ref().err().map(|why| worker.problem(why)));
 
@@ -376,6 +382,11 @@ impl<'a> Worker<'a> {
         }
         known.authority = authority;
         known.k3s.version = response.k3s_version;
+        if let Some(password) = &response.k3s_agent_password
+            && let Ok(token) = self.token_line()
+        {
+            known.k3s.agent_password = AgentPassword::received(password, &token);
+        }
         if let Some(hash) = &response.k3s_authority {
             known.k3s.set_authority(hash);
         }

@@ -45,6 +45,7 @@ use k3s_server_k3s::node_sync::volumes;
 use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject};
 use k3s_server_k3s::release::K3sVersion;
+use k3s_server_k3s::worker::agent_password;
 use k3s_server_k3s::worker::token_kind;
 use k3s_server_settings::config::Config;
 
@@ -110,6 +111,8 @@ pub(super) struct WorkerResponse {
     pub(super) file_query: Option<FileQuery>,
     /// See [`leftovers::for_workers`].
     pub(super) leftovers: Leftovers,
+    /// See [`agent_password::published`].
+    pub(super) k3s_agent_password: Option<String>,
 }
 
 /// The handler of workers' registrations and reports.
@@ -474,6 +477,7 @@ impl WorkerHandler for WorkerEndpoint {
             let boards = &self.server.boards;
             response.file_query = FileQuery::published();
             response.leftovers = leftovers::for_workers();
+            response.k3s_agent_password = agent_password::published();
             response.k3s_version = k3s_version::of_servers(&boards.all());
             let own = boards.own::<RolloutReport>();
             response.k3s_authority = own.and_then(|report| report.board.facts.authority_hash);

@@ -4,6 +4,7 @@
 //! A worker has no datastore. Its unit is active nevertheless, so that `systemctl start`, `stop`
 //! and `status k3s-server` behave the same on every board.
 
+pub mod agent_password;
 pub mod link;
 pub mod node_id;
 pub mod reported;

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::agent_password::AgentPassword;
 use crate::credentials;
 use crate::release::K3sVersion;
 use crate::worker::MEMBERSHIP_FILE;
@@ -20,6 +21,9 @@ pub struct ReportedK3s {
     pub version: Option<K3sVersion>,
     /// The hashes that the CA of this cluster's K3s has had, with the current one last.
     pub authorities: Vec<String>,
+    /// The servers' `agent-token`, if they have one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub agent_password: Option<AgentPassword>,
 }
 
 impl ReportedK3s {
@@ -46,6 +50,9 @@ impl ReportedK3s {
     /// Returns the token to give to K3s. K3s' agent compares the hash in a token with the server's
     /// CA file, so the hash from before a renewal is replaced. Any other hash is left as it is.
     pub fn current_token(&self, token: &str) -> String {
+        let for_agents = self.agent_password.as_ref().and_then(|it| it.replace_in(token));
+        let token = for_agents.as_deref().unwrap_or(token);
+
         let is_hash = |text: &&String| text.len() == 64 && hex::decode(text).is_ok();
         let parts = token.trim().strip_prefix("K10").and_then(|rest| rest.split_once("::"));
         match parts.zip(self.authorities.last().filter(is_hash)) {

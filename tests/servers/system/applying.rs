@@ -410,3 +410,25 @@ fn servers_finish_a_rotation_whose_command_has_failed_and_report_an_old_token() 
     host.shell(quoted(&fix, "k3s-server token"));
     assert!(file(host).contains(NEW));
 }
+
+#[test]
+fn worker_that_k3s_refuses_gets_the_servers_agent_token() {
+    const PASSWORDS: &str = "/var/lib/rancher/k3s/server/cred/passwd";
+    let lab = cluster(1, 1);
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+    let login = "server* | agent*)\n    \
+        grep -q node:for-agents /var/lib/rancher/k3s/agent/join-token || exec sleep 600";
+    fake::install(worker, WRAPPER.replace("server* | agent*)", login));
+    worker.run(&["systemctl", "--no-block", "restart", AGENT]);
+    until("the worker's K3s waits", || !status(server)["boards"][1]["trouble"].is_null());
+
+    server.write(PASSWORDS, "for-agents,node,node,k3s:agent\nother,server,server,k3s:server\n");
+    server.run(&["systemctl", "restart", crate::system::rollouts::TURN]);
+
+    ready(worker, AGENT);
+    let access = server.shell("stat -c '%a %G' /run/k3s-server-turn/agent-password");
+    assert_eq!(access, "640 k3s-server\n");
+
+    server.run(&["k3s-server", "k3s", "before-start"]);
+    assert_eq!(server.run(&["stat", "-c", "%Y", PASSWORDS]), "0\n", "K3s exits if it is newer");
+}
