@@ -256,6 +256,9 @@ fn show_table(
         Some(rollout) => {
             writeln!(out, "{}", rollout.summary())?;
             show_fix(rollout, out)?;
+            for note in rollout.unchecked_pods_notes() {
+                writeln!(out, "  {note}")?;
+            }
             sequencing::describe_activity(rollout, view)
                 .iter()
                 .try_for_each(|activity| writeln!(out, "  {activity}"))?;
@@ -317,6 +320,7 @@ fn show_json(rollout: Option<&Rollout>, view: &RolloutView, out: &mut dyn Write)
             "reason": reason,
             "turn": rollout.current_node(),
             "cordoned": rollout.cordoned,
+            "unchecked_pods": rollout.unchecked_pods,
             "skipped": rollout.skipped_boards(),
             "will_retry": rollout.awaits_retry(),
             "deferred": Vec::from_iter(rollout.backlog.deferred.iter().map(|it| &it.name)),

@@ -38,6 +38,7 @@ fn board_findings(board: &RolloutBoard, NodesSeen(nodes): &NodesSeen) -> Vec<Fin
     findings.extend(unknown(name, state));
     findings.extend(files_missing(name, state));
     findings.extend(kept_back(name, state));
+    findings.extend(test_pod_failed(name, state));
 
     let should_have_node = state.k3s == K3sState::Ready && !nodes.is_empty();
     if should_have_node
@@ -126,6 +127,19 @@ fn files_missing(name: &str, state: &BoardState) -> Option<Finding> {
         // The units are briefly absent during a package upgrade, and the files while K3s starts.
         let grace_period = Timings::of_process().task_failure_timeout;
         Finding { grace_period, ..Finding::new(Kind::FilesMissing, sentence, remedy) }
+    })
+}
+
+fn test_pod_failed(name: &str, state: &BoardState) -> Option<Finding> {
+    let sentence =
+        one_line(&format!("A test pod did not start on {name}: {}", state.facts.pod_failure()?));
+    let fix = format!(
+        "correct that cause; the test is repeated every five minutes, and at once by \
+         `sudo systemctl start k3s-server-turn` on {name}"
+    );
+    Some(Finding {
+        warning_after: NODE_WARNING_AFTER,
+        ..Finding::new(Kind::PodsNotStarting, sentence, &fix)
     })
 }
 

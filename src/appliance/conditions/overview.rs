@@ -95,7 +95,9 @@ impl HealthOverview {
 
     /// Returns the severity of the headline, or `None` if all is well.
     pub fn severity(&self) -> Option<Severity> {
-        let is_degraded = !self.is_healthy() || !self.unready_boards().is_empty();
+        let is_degraded = !self.is_healthy()
+            || !self.unready_boards().is_empty()
+            || !self.boards_not_starting_pods().is_empty();
         self.alarm().or(is_degraded.then_some(Severity::Notice))
     }
 
@@ -129,6 +131,15 @@ impl HealthOverview {
         self.conditions.iter().filter(is_unready).filter_map(|it| it.board.as_deref()).collect()
     }
 
+    /// Returns the boards that do not start their pods, even within the grace period.
+    fn boards_not_starting_pods(&self) -> BTreeSet<&str> {
+        self.conditions
+            .iter()
+            .filter(|it| it.is(Kind::PodsNotStarting))
+            .filter_map(|it| it.board.as_deref())
+            .collect()
+    }
+
     pub fn has_quorum(&self) -> bool {
         !self.conditions.iter().any(|condition| condition.is(Kind::NoQuorum))
     }
@@ -144,10 +155,14 @@ impl HealthOverview {
             Severity::Critical => "The cluster needs attention now.",
         });
         let unready = Vec::from_iter(self.unready_boards()).join(", ");
+        let not_starting = Vec::from_iter(self.boards_not_starting_pods()).join(", ");
         let state = match (self.kubernetes_outage(), attention) {
             (Some(outage), Some(attention)) => return format!("{outage} {attention}"),
             (Some(outage), None) => return format!("{outage} The datastore is serving."),
             (None, Some(attention)) => attention,
+            (None, None) if !not_starting.is_empty() => {
+                &format!("Pods do not start on {not_starting}.")
+            }
             (None, None) if self.has_unchecked_volumes => "The volumes have not been checked yet.",
             (None, None) if unready.is_empty() => "All is well.",
             (None, None) => &format!("Kubernetes is not ready on {unready}."),
@@ -335,6 +350,17 @@ mod tests {
     fn condition_lines(overview: &HealthOverview) -> Vec<String> {
         let line = |one: &Condition| format!("{} {:?} {}", one.id, one.board, one.since);
         overview.conditions.iter().map(line).collect()
+    }
+
+    #[test]
+    fn headline_names_boards_that_start_no_pods_before_that_is_a_warning() {
+        let own = vec![condition(Kind::PodsNotStarting, Some("pi-1"), Severity::Notice, 0)];
+        let section = ConditionsSection { own, ..ConditionsSection::default() };
+
+        let overview = HealthOverview::of(&[board(1).with(&section)]);
+
+        assert!(overview.headline().starts_with("Pods do not start on pi-1."));
+        assert_eq!(overview.severity(), Some(Severity::Notice));
     }
 
     #[test]

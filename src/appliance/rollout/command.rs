@@ -95,6 +95,9 @@ pub async fn follow(
                     show(0, Some(rollout.summary()))?;
                     show(1, sequencing::describe_activity(&rollout, &view))?;
                     if rollout.has_ended() {
+                        for note in rollout.unchecked_pods_notes() {
+                            writeln!(out, "{note}")?;
+                        }
                         return report_skipped(&rollout, out);
                     }
                 }

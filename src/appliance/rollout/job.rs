@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::action::{NodeName, RolloutAction};
 use super::encryption_keys::EncryptionKeys;
+use super::pod_check::PodCheckState;
 use super::settings::{BoardSettings, SettingsChange};
 use super::window::WindowState;
 use crate::boards::K3sState;
@@ -168,6 +169,16 @@ pub struct RootFacts {
     /// The id of the current boot. A request to power off is valid only for the boot that it names.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub boot: Option<String>,
+    /// The latest check that a new pod starts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pod_check: Option<PodCheckState>,
+}
+
+impl RootFacts {
+    /// Returns the reason why the latest test pod has not started, if it has not.
+    pub fn pod_failure(&self) -> Option<&str> {
+        self.pod_check.as_ref()?.failure.as_deref()
+    }
 }
 
 /// The state that the root unit publishes to the daemon.

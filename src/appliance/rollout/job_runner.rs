@@ -27,6 +27,7 @@ use super::error::REVERTED;
 use super::hung_job;
 use super::job::{JobFailure, JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState};
 use super::mailbox::FileMailbox;
+use super::pod_check::{self, ExpectedNode, PodCheck};
 use crate::boards::kubelet_uptime::KubeletUptime;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::run_dir;
@@ -41,6 +42,7 @@ use k3s_server_k3s::node_sync::drain::Drain;
 use k3s_server_k3s::node_sync::drain::DrainError;
 use k3s_server_k3s::service::kubectl::Kubectl;
 use k3s_server_k3s::service::program;
+use k3s_server_k3s::test_pod;
 use k3s_server_k3s::worker::agent_password;
 use k3s_server_settings::config::Config;
 
@@ -217,6 +219,10 @@ impl<'a> JobRunner<'a> {
     }
 
     fn resume(&self, job: Option<UnfinishedJob>) -> io::Result<()> {
+        // A power cut or an abort may have interrupted a test.
+        test_pod::remove(&self.config.data_dir);
+
+        let is_idle = job.is_none();
         let mut last = read(LAST);
         if let Some(mut job) = job {
             self.publish_started(&job)?;
@@ -244,6 +250,13 @@ impl<'a> JobRunner<'a> {
         // The daemon starts this unit whenever K3s has become ready.
         if let Err(error) = agent_password::publish(self.config) {
             tracing::warn!("cannot publish the agent-token for new workers: {error}");
+        }
+
+        if is_idle {
+            let has_recovered = self.pod_check().repeat_if_failed()?;
+            if has_recovered {
+                self.publish_finished(read(LAST))?;
+            }
         }
         Ok(())
     }
@@ -311,6 +324,7 @@ impl<'a> JobRunner<'a> {
             node: node.filter(|_| !self.config.boolean("disable-agent")),
             k3s: program::version().and_then(|version| version.parse().ok()),
             encryption_keys: Some(EncryptionKeys::read(&self.config.data_dir)),
+            pod_check: self.pod_check().state(),
             ..certificates::with_dates(self.config, of_host)
         }
     }
@@ -323,13 +337,35 @@ impl<'a> JobRunner<'a> {
     fn execute(&self, job: &mut UnfinishedJob) -> io::Result<Result<JobOutcome, String>> {
         self.progress(&job.order.task.to_string());
         let done = match job.order.task.clone() {
-            JobTask::Act(action) => return self.act(job, &*(self.handler_for)(&action)),
+            JobTask::Act(action) => return self.act_with_pod_check(job, &action),
             JobTask::Reboot if job.boot == boot() => self.reboot(),
             JobTask::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready, None),
             JobTask::Drain(node) => self.drain(&job.order, &node),
             JobTask::Uncordon(node) => self.with_retries(uncordon, &node),
         };
         Ok(done.map(|()| JobOutcome::Done))
+    }
+
+    fn pod_check(&self) -> PodCheck<'_> {
+        let file = Path::new(DIRECTORY).join(pod_check::FILE);
+        PodCheck { config: self.config, env: self.env, file }
+    }
+
+    fn act_with_pod_check(
+        &self,
+        job: &mut UnfinishedJob,
+        action: &RolloutAction,
+    ) -> io::Result<Result<JobOutcome, String>> {
+        if pod_check::applies_to(action) && self.k3s_unit().is_some() {
+            self.pod_check().before_change(job.order.id, job.was_node_ready)?;
+        }
+
+        let result = self.act(job, &*(self.handler_for)(action))?;
+        if result.is_err() {
+            // Pods should start again if the change was reverted.
+            self.pod_check().repeat_if_failed()?;
+        }
+        Ok(result)
     }
 
     fn act(
@@ -391,6 +427,19 @@ impl<'a> JobRunner<'a> {
         let exits_max = if fails_early { Some(EXITS_MAX) } else { None };
 
         self.follow(follow_up, with_node, exits_max)?;
+
+        if follow_up == FollowUp::RestartK3s {
+            let node = if with_node {
+                ExpectedNode::Ready
+            } else if handler.keeps_node_ready(context) {
+                ExpectedNode::NotReady
+            } else {
+                ExpectedNode::WithoutNetwork
+            };
+            self.pod_check().after_change(context.job, node, context.progress)?;
+        }
+
+        // This comes last, because an upgrade's check deletes the previous K3s.
         handler.check(context)
     }
 

@@ -44,6 +44,7 @@ pub mod leader;
 mod leftovers;
 mod mailbox;
 mod plan;
+mod pod_check;
 pub mod refusal;
 pub mod rules;
 pub mod sequencing;
@@ -75,6 +76,7 @@ pub use plan::{
     RegisteredWorkers, Retry, Rollout, RolloutPass, RolloutPlan, RolloutState, StepResult,
     StepStage, StopCause, WatchedStep, WorkerNode,
 };
+pub use pod_check::PodCheckState;
 pub use view::{RolloutBoard, RolloutReport, RolloutView};
 pub use window::WindowState;
 pub use worker_endpoint::WorkerEndpoint;

@@ -159,6 +159,9 @@ pub struct Rollout {
     pub backlog: Backlog,
     #[serde(default)]
     pub settled: SettledChanges,
+    /// The boards whose steps have ended although no new pod was seen starting, with the reasons.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unchecked_pods: BTreeMap<String, String>,
 }
 
 /// The kind of event that has stopped a rollout.
@@ -342,6 +345,21 @@ impl Rollout {
     pub fn current_node(&self) -> Option<&str> {
         let step = self.step().filter(|_| self.is_active() && self.stage != StepStage::Waiting)?;
         Some(&step.board)
+    }
+
+    /// Returns one sentence for each reason in [`Self::unchecked_pods`].
+    pub fn unchecked_pods_notes(&self) -> Vec<String> {
+        let mut boards_by_reason = BTreeMap::<_, Vec<&str>>::new();
+        for (board, reason) in &self.unchecked_pods {
+            boards_by_reason.entry(reason).or_default().push(board);
+        }
+
+        let mut notes = Vec::new();
+        for (reason, boards) in boards_by_reason {
+            let boards = boards.join(", ");
+            notes.push(format!("It was not checked that a new pod starts on {boards}: {reason}."));
+        }
+        notes
     }
 
     /// Returns a one-line summary of the progress.

@@ -546,6 +546,13 @@ fn follow_job(rollout: &mut Rollout, view: &RolloutView) {
         failures::stop(rollout, StopCause::Obstacle, why);
     }
 
+    if let Some(check) = view.state(&job.board).and_then(|state| state.facts.pod_check.as_ref())
+        && check.job == job.id
+        && let Some(reason) = check.printable_reason()
+    {
+        rollout.unchecked_pods.insert(job.board.clone(), reason);
+    }
+
     rollout.job = None;
     rollout.stage = match outcome {
         JobOutcome::Done => StepStage::Returning,

@@ -38,6 +38,7 @@ mod nodes;
 mod notifying;
 mod one_line;
 mod package;
+mod pod_check;
 mod real_k3s;
 mod rebooting;
 mod reconfiguring;

@@ -175,7 +175,7 @@ fn describe(
         NodeProblem::Runtime => (
             format!("{node} does not start its pods"),
             vec![
-                look,
+                format!("{look}; if it names a file or a setting, correct that and stop here"),
                 format!(
                     "if other pods start there, run `kubectl delete {first}`; otherwise reboot {node}"
                 ),

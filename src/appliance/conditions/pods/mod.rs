@@ -2,7 +2,7 @@
 //! fault. The other ones are only counted.
 //!
 //! `watch` reads the pods from the local store, `cause` decides why each one waits, and `findings`
-//! groups them by Node. No test pod is started, because that would write to every card.
+//! groups them by Node. Only rollouts start test pods, because each one writes to every card.
 
 mod cause;
 mod findings;
