@@ -103,6 +103,8 @@ kinds! {
     PodsWaiting = "pods-waiting",
     /// A Node is ready, but does not start its pods.
     PodsNotStarting = "pods-not-starting",
+    /// A board has no `registries.yaml`, although another board has one.
+    RegistriesMissing = "registries-missing",
     /// systemd keeps restarting K3s.
     K3sRestarting = "k3s-restarting",
     /// A board's K3s has another minor version than the cluster, outside a rollout.

@@ -43,6 +43,7 @@ mod probe_checks;
 mod published_token;
 mod quota;
 mod recent;
+mod registries;
 mod resets;
 pub(crate) mod rollouts;
 mod sections;

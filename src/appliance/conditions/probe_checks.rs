@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::condition::Kind;
 use super::formatting::{one_line, shell_word};
+use super::registries;
 use super::tracker::Finding;
 use crate::boards::probe::{
     FileSystemUse, LowFileSystem, ProbeResults, UnwritableFileSystem, WriteFault,
@@ -15,7 +16,7 @@ use k3s_server_base::timings::Timings;
 const MOUNT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 pub(super) fn evaluate(boards: &[RolloutBoard]) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut found = registries::evaluate(boards);
     for board in boards {
         let Some(state) = &board.state else { continue };
         let name = &one_line(&board.name);

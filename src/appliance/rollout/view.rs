@@ -14,6 +14,7 @@ use crate::boards::silence;
 use crate::boards::{ReportSection, ReportedBoard};
 use k3s_server_k3s::existing_config::shared_values::SettingDigests;
 use k3s_server_k3s::release::K3sVersion;
+use k3s_server_k3s::service::registries::RegistriesFile;
 
 /// A server's report section for rollouts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +69,11 @@ impl RolloutBoard {
     /// Returns the settings that the node reports, if it is responding.
     pub fn settings(&self) -> Option<&BoardSettings> {
         self.state.as_ref()?.settings.as_ref()
+    }
+
+    /// Returns whether the board reports this state of its `registries.yaml`.
+    pub fn has_registries(&self, file: RegistriesFile) -> bool {
+        self.state.as_ref().is_some_and(|state| state.probe.registries == Some(file))
     }
 
     fn lacks(&self, reason_of: fn(&BoardState) -> Option<&str>) -> Option<String> {

@@ -382,6 +382,7 @@ impl<'a> Worker<'a> {
         }
         known.authority = authority;
         known.k3s.version = response.k3s_version;
+        known.k3s.uses_registries = response.uses_registries;
         if let Some(password) = &response.k3s_agent_password
             && let Ok(token) = self.token_line()
         {

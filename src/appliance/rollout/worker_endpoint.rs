@@ -45,6 +45,7 @@ use k3s_server_k3s::node_sync::volumes;
 use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject};
 use k3s_server_k3s::release::K3sVersion;
+use k3s_server_k3s::service::registries::RegistriesFile;
 use k3s_server_k3s::worker::agent_password;
 use k3s_server_k3s::worker::token_kind;
 use k3s_server_settings::config::Config;
@@ -113,6 +114,8 @@ pub(super) struct WorkerResponse {
     pub(super) leftovers: Leftovers,
     /// See [`agent_password::published`].
     pub(super) k3s_agent_password: Option<String>,
+    /// Whether any board has settings in its `registries.yaml`.
+    pub(super) uses_registries: bool,
 }
 
 /// The handler of workers' registrations and reports.
@@ -478,6 +481,12 @@ impl WorkerHandler for WorkerEndpoint {
             response.file_query = FileQuery::published();
             response.leftovers = leftovers::for_workers();
             response.k3s_agent_password = agent_password::published();
+            response.uses_registries = self
+                .server
+                .view()
+                .boards
+                .iter()
+                .any(|it| it.has_registries(RegistriesFile::Configured));
             response.k3s_version = k3s_version::of_servers(&boards.all());
             let own = boards.own::<RolloutReport>();
             response.k3s_authority = own.and_then(|report| report.board.facts.authority_hash);

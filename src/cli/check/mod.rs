@@ -5,6 +5,7 @@
 //! result.
 
 mod outcome;
+mod registries;
 mod report;
 mod rights;
 
@@ -87,6 +88,9 @@ pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(),
         problems.extend(worker_problem(&config, &paths));
     }
     problems.extend(k3s_warnings(&config, &effective));
+    if !args.would_start {
+        problems.extend(registries::warning(&config, &paths));
+    }
 
     // A worker has no datastore, and its K3s gets the critical flags from a server.
     let outcome = if is_worker || problems.has_errors() {

@@ -24,6 +24,9 @@ pub struct ReportedK3s {
     /// The servers' `agent-token`, if they have one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent_password: Option<AgentPassword>,
+    /// Whether any board has settings in its `registries.yaml`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub uses_registries: bool,
 }
 
 impl ReportedK3s {

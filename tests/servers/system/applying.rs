@@ -432,3 +432,22 @@ fn worker_that_k3s_refuses_gets_the_servers_agent_token() {
     server.run(&["k3s-server", "k3s", "before-start"]);
     assert_eq!(server.run(&["stat", "-c", "%Y", PASSWORDS]), "0\n", "K3s exits if it is newer");
 }
+
+#[test]
+fn registries_that_only_another_board_has_are_named_by_status_and_check() {
+    const FILE: &str = "/etc/rancher/k3s/registries.yaml";
+    let lab = cluster(1, 1);
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+
+    for (having, lacking) in [(server, worker), (worker, server)] {
+        having.write(FILE, "mirrors:\n  nas.lan:\n");
+        lacking.run(&["rm", "-f", FILE]);
+
+        let (sentence, _) = wait_for_condition(server, "registries-missing");
+        assert!(sentence.starts_with(lacking.name()), "{sentence}");
+        until("`check` names the file", || follow(lacking, &["check"]).1.contains(FILE));
+
+        lacking.write(FILE, "");
+        until("an empty file ends the notice", || !server.status().has("registries-missing"));
+    }
+}

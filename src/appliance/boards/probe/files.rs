@@ -16,6 +16,7 @@ use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::credentials::read_below;
 use k3s_server_k3s::node_sync::volumes::LocalVolume;
 use k3s_server_k3s::repair::runtime_state::{DamagedState, StateDirectories};
+use k3s_server_k3s::service::registries::RegistriesFile;
 use k3s_server_settings::config::Config;
 
 const REQUEST: &str = "probe.json";
@@ -157,6 +158,8 @@ pub struct ProbeResults {
     /// The last change of a package, in seconds since 1970, if the board runs the image.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_updated_at: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub registries: Option<RegistriesFile>,
 }
 
 /// Returns the time since the boot, which all processes share and which a time server does not

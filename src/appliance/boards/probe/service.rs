@@ -16,8 +16,10 @@ use super::mounts::{self, UsedMount};
 use k3s_server_base::hardware;
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
+use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::handover::watched_files;
 use k3s_server_k3s::repair::runtime_state;
+use k3s_server_k3s::service::registries::RegistriesFile;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -74,6 +76,7 @@ pub fn run() -> io::Result<()> {
     let mut damage = BackgroundCheck::default();
     let mut input_files = BackgroundCheck::default();
     let mut handover = BackgroundCheck::default();
+    let mut registries = BackgroundCheck::default();
     let timings = Timings::of_process();
 
     loop {
@@ -99,6 +102,7 @@ pub fn run() -> io::Result<()> {
         }
         input_files.start(CHECK_TIMEOUT, |_| MissingFiles::find())?;
         handover.start(CHECK_TIMEOUT, |()| repeat_outdated_handover())?;
+        registries.start(CHECK_TIMEOUT, |_| RegistriesFile::of_board(&K3sPaths::default()))?;
         damage.start(WRITE_TIMEOUT, move |_| runtime_state::find_damage(&request.k3s))?;
         thread::sleep(RESULT_DELAY);
 
@@ -106,7 +110,12 @@ pub fn run() -> io::Result<()> {
         handover.result();
         let damaged_state = damage.result().copied().flatten();
         let missing_files = input_files.result().cloned();
-        let mut results = ProbeResults { damaged_state, missing_files, ..ProbeResults::default() };
+        let mut results = ProbeResults {
+            damaged_state,
+            missing_files,
+            registries: registries.result().copied().flatten(),
+            ..ProbeResults::default()
+        };
         for used in used_mounts {
             let state = checks.get_mut(&used.mount.point).and_then(BackgroundCheck::result);
             add(&mut results, used, state);

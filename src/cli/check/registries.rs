@@ -1,0 +1,26 @@
+//! Warns if this board lacks a `registries.yaml` that other boards have.
+
+use crate::cli::status;
+use k3s_server_appliance::conditions::Kind;
+use k3s_server_k3s::service::registries::{MISSING_FIX, RegistriesFile};
+use k3s_server_k3s::worker::reported::ReportedK3s;
+use k3s_server_k3s::{K3sPaths, worker};
+use k3s_server_settings::config::{Config, Problem, ProblemKind, ValueOrigin};
+
+pub(super) fn warning(config: &Config, paths: &K3sPaths) -> Option<Problem> {
+    if RegistriesFile::of_board(paths)? != RegistriesFile::Missing || !is_used_elsewhere(config) {
+        return None;
+    }
+
+    let what = "this board lacks the registries.yaml that another board has";
+    Some(Problem::warning(ProblemKind::Host, ValueOrigin::Default, what).fix(MISSING_FIX))
+}
+
+fn is_used_elsewhere(config: &Config) -> bool {
+    if worker::is_worker(config) {
+        return ReportedK3s::stored(&config.db_dir).uses_registries;
+    }
+
+    let overview = status::fetch_overview(config).unwrap_or_default();
+    overview.conditions.iter().any(|condition| condition.is(Kind::RegistriesMissing))
+}
