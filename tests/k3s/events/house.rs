@@ -17,7 +17,7 @@ pub fn switch_off(scene: &mut Scene<'_>) {
     }
 }
 
-fn cut_all(scene: &mut Scene<'_>) {
+pub(super) fn cut_all(scene: &mut Scene<'_>) {
     (0..BOARDS.len()).for_each(|at| scene.lab.unplug(at));
     (0..BOARDS.len()).for_each(|at| scene.cut_power(at));
     scene.began = Instant::now();

@@ -5,6 +5,7 @@ mod catching_up;
 mod drains;
 mod false_alarms;
 mod fire;
+mod harmful_settings;
 mod health;
 mod house;
 mod jobs;
@@ -176,6 +177,16 @@ pub const EVENTS: &[Event] = &[
     with_addons("volume-recreated", "`restore` to before a claim", volume_apps::recreated),
     ours("apply", "`config apply` of a new `notify-url`", settings::notify_url),
     ours("apply-rejected", "`config apply` of a setting that stops K3s", settings::rejected),
+    ours(
+        "apply-resolv-conf",
+        "`config apply` of a setting with which no pod starts",
+        harmful_settings::resolv_conf,
+    ),
+    ours(
+        "apply-agent-token",
+        "`config apply` of an `agent-token`; a new worker",
+        harmful_settings::agent_token,
+    ),
     ours("edit-by-hand", "`disable` is edited on every card", settings::by_hand),
     ours("token-interrupted", "`token rotate` gets no answer", settings::interrupted_rotation),
     ours(
