@@ -356,7 +356,7 @@ impl<'a> JobRunner<'a> {
         job: &mut UnfinishedJob,
         action: &RolloutAction,
     ) -> io::Result<Result<JobOutcome, String>> {
-        if pod_check::applies_to(action) && self.k3s_unit().is_some() {
+        if pod_check::applies_to(action, job.was_node_ready) && self.k3s_unit().is_some() {
             self.pod_check().before_change(job.order.id, job.was_node_ready)?;
         }
 

@@ -73,7 +73,11 @@ impl PodCheckState {
 }
 
 /// Returns whether an action may change K3s' settings or version.
-pub(super) const fn applies_to(action: &RolloutAction) -> bool {
+pub(super) fn applies_to(action: &RolloutAction, is_node_ready: bool) -> bool {
+    // A plain restart gives a worker the servers' new flags, and any board its edits by hand.
+    if *action == RolloutAction::RestartK3s {
+        return is_node_ready;
+    }
     matches!(
         action,
         RolloutAction::ApplyFlags
