@@ -38,7 +38,10 @@ impl ActionHandler for ApplyTokenHandler {
 
         let password = match context.token {
             Some(password) => password.to_owned(),
-            None if is_worker(context.config) => return Err(TOKEN_WITHHELD.to_owned()),
+            None if is_worker(context.config) => {
+                (context.unchanged)();
+                return Err(TOKEN_WITHHELD.to_owned());
+            }
             None => until(|| of_server(context.config))?,
         };
         let written = write(context, &password);

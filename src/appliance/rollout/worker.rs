@@ -80,6 +80,8 @@ struct Membership {
     /// The hash of the cluster's CA.
     authority: String,
     key: String,
+    /// The proof of the last token that a server has confirmed as the current one.
+    confirmed_proof: Option<String>,
     /// The peer URLs of all servers, for use while the configured server is off.
     servers: Vec<String>,
     /// The value of `server` when this state was stored. Another value may belong to another
@@ -374,6 +376,9 @@ impl<'a> Worker<'a> {
         if !response.key.is_empty() {
             known.key.clone_from(&response.key);
         }
+        if response.confirmed_proof.is_some() {
+            known.confirmed_proof.clone_from(&response.confirmed_proof);
+        }
         known.servers.clone_from(&response.servers);
         known.configured = self.config.named_servers_text();
 
@@ -425,6 +430,7 @@ impl<'a> Worker<'a> {
             let proof =
                 self.token().map(|token| worker_trust::token_proof(&token.password, &request.key));
             request.token_proof = Some(proof.unwrap_or_default());
+            request.was_token_confirmed = request.token_proof == self.known.confirmed_proof;
         }
         request.poweroff = poweroff_files::relay(request.state.facts.boot.as_deref(), None);
 

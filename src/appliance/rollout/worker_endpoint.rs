@@ -2,7 +2,6 @@
 //! and a worker that reports with its key receives its job.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -47,7 +46,6 @@ use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject};
 use k3s_server_k3s::release::K3sVersion;
 use k3s_server_k3s::service::registries::RegistriesFile;
 use k3s_server_k3s::worker::agent_password;
-use k3s_server_k3s::worker::token_kind;
 use k3s_server_settings::config::Config;
 
 /// The maximum number of workers. Every server's report lists all of them, every second.
@@ -75,6 +73,8 @@ pub(super) struct WorkerRequest {
     pub(super) refusal: Option<Refusal>,
     /// See [`TokenEvidence::proof`]. It is empty if the worker's token is not valid for a server.
     pub(super) token_proof: Option<String>,
+    /// See [`TokenEvidence::was_confirmed`].
+    pub(super) was_token_confirmed: bool,
     /// The key of a worker that now has an agent token. It is not sent as `key`, because a release
     /// before 0.7.0 would take the request for a report, and might respond with the servers' token.
     pub(super) returned_key: Option<String>,
@@ -82,7 +82,11 @@ pub(super) struct WorkerRequest {
 
 impl WorkerRequest {
     fn token_evidence(&self) -> TokenEvidence<'_> {
-        TokenEvidence { key: &self.key, proof: self.token_proof.as_deref() }
+        TokenEvidence {
+            key: &self.key,
+            proof: self.token_proof.as_deref(),
+            was_confirmed: self.was_token_confirmed,
+        }
     }
 }
 
@@ -92,6 +96,8 @@ impl WorkerRequest {
 pub(super) struct WorkerResponse {
     /// The worker's new key, if it has just registered with the token.
     pub(super) key: String,
+    /// The request's `token_proof`, if it shows the current token.
+    pub(super) confirmed_proof: Option<String>,
     /// The peer URLs of all servers.
     pub(super) servers: Vec<String>,
     /// Whether a rollout is in progress, in which case the worker should report more often.
@@ -123,9 +129,7 @@ pub struct WorkerEndpoint {
     server: RolloutCoordinator,
     /// The password of the cluster's token.
     password: Current,
-    agent_token: AgentToken,
-    /// The data directory, which has the previous tokens.
-    db_dir: PathBuf,
+    config: Config,
     names: Mutex<WorkerNames>,
 }
 
@@ -153,11 +157,16 @@ fn authorize(request: Request, requester: Requester) -> Result<(), Status> {
     if request.is_allowed_for(requester) { Ok(()) } else { Err(not_registered()) }
 }
 
+/// Returns the agent token of the running K3s, or else the configured one. It reads nothing from
+/// the card, because every report needs it.
 fn read_agent_token(config: &Config) -> AgentToken {
-    match token_kind::agent_password(config.settings()) {
-        Ok(None) => AgentToken::Unset,
-        Ok(Some(text)) => {
-            Token::parse(&text).map_or(AgentToken::Unusable, |it| AgentToken::Known(it.password))
+    let of_k3s = agent_password::published().unwrap_or_default();
+    let text = if of_k3s.is_empty() { config.text("agent-token") } else { &of_k3s };
+
+    match Token::parse(text) {
+        Ok(token) => AgentToken::Known(token.password),
+        Err(_) if text.is_empty() && config.text("agent-token-file").is_empty() => {
+            AgentToken::Unset
         }
         Err(_) => AgentToken::Unusable,
     }
@@ -169,8 +178,7 @@ impl WorkerEndpoint {
         Self {
             server,
             password,
-            agent_token: read_agent_token(config),
-            db_dir: config.db_dir.clone(),
+            config: config.clone(),
             names: Mutex::new(WorkerNames::new(grants_from)),
         }
     }
@@ -338,7 +346,9 @@ impl WorkerEndpoint {
             self.unregister(&request.name).await?;
             return Ok(WorkerResponse::default());
         }
-        if request.token_evidence().shows_agent_token(&self.password.password(), &self.agent_token)
+        if request
+            .token_evidence()
+            .shows_agent_token(&self.password.password(), &read_agent_token(&self.config))
         {
             self.unregister(&request.name).await?;
             return Err(not_registered());
@@ -354,23 +364,31 @@ impl WorkerEndpoint {
         {
             request.state.facts.node = request.name.parse().ok();
         }
-        self.handle_report(request).await
+
+        let mut response = self.handle_report(&request).await?;
+        let evidence = request.token_evidence();
+        response.order =
+            response.order.map(|order| self.with_token(order, &request.name, evidence));
+        if evidence.shows(&self.password.password()) {
+            response.confirmed_proof = request.token_proof;
+        }
+        Ok(response)
     }
 
     /// Handles the parts of a report that do not concern jobs.
-    async fn handle_report(&self, request: WorkerRequest) -> Result<WorkerResponse, Status> {
-        let WorkerRequest { name, state, .. } = &request;
+    async fn handle_report(&self, request: &WorkerRequest) -> Result<WorkerResponse, Status> {
+        let WorkerRequest { name, state, .. } = request;
         let node = &self.server.node;
 
         // Until root has published its facts, the boot and the name of the Node are unknown.
         if let Some(boot) = &state.facts.boot {
             if self.names().is_clone(name, boot, self.server.view().state(name).is_some()) {
-                return Err(self.refuse(&request, "a worker with a clone of this SD card"));
+                return Err(self.refuse(request, "a worker with a clone of this SD card"));
             }
             // A `poweroff` must not wait for a quorum. The next report repeats the id.
             if let Some(id) = request.password_id
                 && node.status().leader.is_some()
-                && let Err(error) = self.forget_lost_password(&request, id).await
+                && let Err(error) = self.forget_lost_password(request, id).await
             {
                 tracing::info!("cannot delete the previous node password of {name} yet: {error}");
             }
@@ -399,8 +417,8 @@ impl WorkerEndpoint {
         }
 
         let current = self.password.password();
-        let previous = blocking(|| token::former(self.server.node.env(), &self.db_dir));
-        if evidence.allows_delivery(&current, &previous, &self.agent_token) {
+        let previous = blocking(|| token::former(self.server.node.env(), &self.config.db_dir));
+        if evidence.allows_delivery(&current, &previous, &read_agent_token(&self.config)) {
             order.token = Some(current.text());
         } else {
             tracing::warn!("withheld the token from {worker}, which may have an agent token");
@@ -409,35 +427,31 @@ impl WorkerEndpoint {
     }
 
     /// Records a worker's state, and returns what the worker has to do.
-    async fn assign_jobs(
-        &self,
-        WorkerRequest { name, state, addresses, poweroff, key, token_proof, .. }: WorkerRequest,
-    ) -> WorkerResponse {
+    async fn assign_jobs(&self, request: &WorkerRequest) -> WorkerResponse {
+        let WorkerRequest { name, state, addresses, poweroff, .. } = request;
         let own = self.server.boards.own::<RolloutReport>().unwrap_or_default().board;
-        if let Some(poweroff) = poweroff_files::relay(own.facts.boot.as_deref(), poweroff) {
+        if let Some(poweroff) = poweroff_files::relay(own.facts.boot.as_deref(), poweroff.clone()) {
             // The rest may wait for a quorum, and no job is to start now.
-            self.server.visited(&name, state);
+            self.server.visited(name, state.clone());
             return WorkerResponse { poweroff: Some(poweroff), ..WorkerResponse::default() };
         }
 
         if let Some(node) = &state.facts.node
             && !addresses.is_empty()
         {
-            address::forget_of_worker(&self.server.node, node.as_str(), &addresses).await;
+            address::forget_of_worker(&self.server.node, node.as_str(), addresses).await;
         }
 
         let view = self.server.view();
         let is_due =
-            view.rollout.as_ref().and_then(|one| sequencing::due(one, &view, &name)).is_some();
+            view.rollout.as_ref().and_then(|one| sequencing::due(one, &view, name)).is_some();
         // Check the job against this report too, because the view may not include it yet.
-        let job = if is_due { self.server.due_now(&name).await } else { None };
-        let job = job.filter(|job| state.busy_reason().is_none() && !state.has_begun(job.id));
-        self.server.visited(&name, state);
-        let evidence = TokenEvidence { key: &key, proof: token_proof.as_deref() };
-        let order = job.map(|job| self.with_token(job, &name, evidence));
+        let job = if is_due { self.server.due_now(name).await } else { None };
+        let order = job.filter(|job| state.busy_reason().is_none() && !state.has_begun(job.id));
+        self.server.visited(name, state.clone());
 
         let volume_jobs = self.server.boards.own::<VolumeJobs>().unwrap_or_default();
-        let has_volume_jobs = volume_jobs.boards.contains(&name);
+        let has_volume_jobs = volume_jobs.boards.contains(name);
         WorkerResponse {
             order,
             has_volume_jobs,

@@ -40,6 +40,9 @@ pub(super) struct TokenEvidence<'a> {
     pub(super) key: &'a str,
     /// The output of [`token_proof`], or `None` from a release before 0.7.0.
     pub(super) proof: Option<&'a str>,
+    /// Whether a server has once confirmed this token as the current one. A server that has joined
+    /// after a rotation does not know the previous tokens.
+    pub(super) was_confirmed: bool,
 }
 
 /// Returns the proof that the worker with this key is configured with `password`.
@@ -60,7 +63,8 @@ pub(super) enum AgentToken {
 }
 
 impl TokenEvidence<'_> {
-    fn shows(self, password: &Password) -> bool {
+    /// Returns whether the worker is configured with this password.
+    pub(super) fn shows(self, password: &Password) -> bool {
         let proof = self.proof.and_then(|text| hex::decode(text).ok());
         proof.is_some_and(|proof| password.verifies(&proof_context(self.key), &proof))
     }
@@ -83,7 +87,9 @@ impl TokenEvidence<'_> {
         if self.shows_agent_token(current, agent) {
             return false;
         }
-        self.shows(current) || previous.iter().any(|password| self.shows(password))
+        self.was_confirmed
+            || self.shows(current)
+            || previous.iter().any(|password| self.shows(password))
     }
 }
 
@@ -131,9 +137,20 @@ mod tests {
             ("older release beside an agent token", None, &known, false),
         ] {
             let proof = configured.map(|password| token_proof(password, "key"));
-            let evidence = TokenEvidence { key: "key", proof: proof.as_deref() };
+            let evidence =
+                TokenEvidence { key: "key", proof: proof.as_deref(), was_confirmed: false };
             let allows = evidence.allows_delivery(&current, std::slice::from_ref(&previous), agent);
             assert_eq!(allows, expected, "{case}");
         }
+    }
+
+    #[test]
+    fn server_that_never_had_the_previous_token_relies_on_an_earlier_confirmation() {
+        let [current, previous] = [(); 2].map(|()| Password::random(&host::env()));
+        let proof = token_proof(&previous, "key");
+        let evidence = TokenEvidence { key: "key", proof: Some(&proof), was_confirmed: true };
+
+        assert!(evidence.allows_delivery(&current, &[], &AgentToken::Unset));
+        assert!(!evidence.allows_delivery(&current, &[], &AgentToken::Known(previous)));
     }
 }
