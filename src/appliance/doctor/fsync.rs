@@ -12,12 +12,23 @@ use std::path::Path;
 use std::time::Duration;
 
 use k3s_server_base::env::Env;
-use nix::fcntl::{FallocateFlags, OFlag, fallocate};
+use nix::fcntl::{FallocateFlags, FcntlArg, OFlag, fallocate, fcntl};
 
 use super::finding::{DoctorFinding, TestResult};
 use super::sharing::{beside_writer, sync};
 
+/// The name of the finding that says whether writes bypass the page cache.
+pub(super) const WRITE_MODE: &str = "log writes";
+
 const BLOCK_BYTES: usize = 4096;
+
+/// A buffer with the alignment that a direct write requires.
+#[repr(align(4096))]
+struct AlignedBlock([u8; BLOCK_BYTES]);
+
+impl AlignedBlock {
+    const ZEROS: Self = Self([0; BLOCK_BYTES]);
+}
 
 /// The size of a card's erase unit. The test cycles through more units than any card keeps open.
 const UNIT_BYTES: u64 = 4 << 20;
@@ -70,7 +81,7 @@ pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Vec<DoctorF
         return untested(&format!("needs {} MiB of free space", FREE_BYTES_MIN >> 20));
     }
     match measure(env, directory, length) {
-        Ok([in_order, scattered, beside]) => vec![evaluate(in_order, scattered), shared(beside)],
+        Ok(findings) => findings,
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => untested("needs root"),
         Err(error) if error.kind() == io::ErrorKind::Unsupported => {
             untested("the file system cannot create or preallocate an unnamed file")
@@ -85,11 +96,11 @@ pub(super) fn test(env: &Env, directory: &Path, length: Duration) -> Vec<DoctorF
     }
 }
 
-/// Returns the latencies of sequential writes, of scattered writes, and of sequential writes beside
-/// a bulk writer.
-fn measure(env: &Env, directory: &Path, length: Duration) -> io::Result<[LatencyStats; 3]> {
+/// Measures sequential writes, scattered writes, and sequential writes beside a bulk writer.
+fn measure(env: &Env, directory: &Path, length: Duration) -> io::Result<Vec<DoctorFinding>> {
     let file = unnamed_file(directory)?;
     preallocate(&file)?;
+    let write_mode = bypass_page_cache(&file)?;
 
     let sequential = timed_series(env, &file, length / 4, sequential_offset)?;
     let scattered = timed_series(env, &file, length / 4, scattered_offset)?;
@@ -99,7 +110,20 @@ fn measure(env: &Env, directory: &Path, length: Duration) -> io::Result<[Latency
         timed_write(env, &file, sequential_offset(number))
     })?;
 
-    Ok([sequential, scattered, LatencyStats::of(contended)])
+    Ok(vec![evaluate(sequential, scattered), shared(LatencyStats::of(contended)), write_mode])
+}
+
+/// Turns on direct writes if the file system supports them, as the log does, and reports the mode.
+fn bypass_page_cache(file: &File) -> io::Result<DoctorFinding> {
+    let is_direct = fcntl(file, FcntlArg::F_SETFL(OFlag::O_DIRECT)).is_ok()
+        && file.write_all_at(&AlignedBlock::ZEROS.0, 0).is_ok();
+    if is_direct {
+        return Ok(DoctorFinding::new(WRITE_MODE, TestResult::Ok, "direct"));
+    }
+
+    fcntl(file, FcntlArg::F_SETFL(OFlag::empty()))?;
+    let found = "through the page cache, so an image pull can delay them";
+    Ok(DoctorFinding::new(WRITE_MODE, TestResult::Info, found))
 }
 
 fn unnamed_file(directory: &Path) -> io::Result<File> {
@@ -148,11 +172,11 @@ fn timed_series(
 
 /// Returns the time that it takes to write and sync one random block.
 fn timed_write(env: &Env, file: &File, offset: u64) -> io::Result<Duration> {
-    let mut block = [0; BLOCK_BYTES];
-    env.entropy.fill(&mut block);
+    let mut block = AlignedBlock::ZEROS;
+    env.entropy.fill(&mut block.0);
 
     let began = env.clock.now();
-    file.write_all_at(&block, offset)?;
+    file.write_all_at(&block.0, offset)?;
     sync(file)?;
     Ok(env.clock.now() - began)
 }

@@ -8,6 +8,7 @@
 //! - The run takes at most two minutes. A test that hangs, for example on a failing card, is
 //!   reported as failed.
 
+mod file_system;
 mod finding;
 mod fsync;
 mod kernel;
@@ -34,6 +35,9 @@ pub const LENGTH_MAX: Duration = Duration::from_secs(20);
 
 /// The extra time that each of the six steps may take before it counts as hung.
 const GRACE: Duration = Duration::from_secs(12);
+
+/// The tests that do not apply to a worker, which has no datastore.
+const DATASTORE_TESTS: [&str; 3] = [sharing::SETTINGS, file_system::TEST, fsync::WRITE_MODE];
 
 /// Tests this board for a datastore in `directory`, and passes each finding to `report` as soon as
 /// it is made.
@@ -65,8 +69,7 @@ pub fn run(
         let env = env.clone();
         let directory = PathBuf::from(directory);
         let found = within(test, length + GRACE, move || step(&env, &directory, length));
-        // The card settings do not apply to a worker, which has no datastore.
-        let applies = |finding: &DoctorFinding| !is_worker || finding.test != sharing::SETTINGS;
+        let applies = |it: &DoctorFinding| !is_worker || !DATASTORE_TESTS.contains(&it.test);
         found.into_iter().filter(applies).for_each(&mut *report);
     }
 }
@@ -110,6 +113,7 @@ fn describe(root: &Path, directory: &Path) -> Vec<DoctorFinding> {
         findings.push(DoctorFinding::new("card", result, &missing.what).fix(&missing.fix));
     }
 
+    findings.extend(board.mount.as_ref().and_then(file_system::write_amplification));
     findings.extend(memory::reserve(root));
     findings.extend(sharing::settings(root, &board, sharing::is_realtime()));
     findings.extend(sharing::unconfined_priority());
