@@ -3,7 +3,7 @@
 #   make demo     bootstrap a cluster of three servers on loopback, kill its leader, bring it back, and leave it running
 #   make run      build, and start one server on loopback with its data under ./demo
 #   make check    after an edit: format, clippy, tidy, unit tests and a short simulation
-#   make test     install what the tests need, and run all three tiers; needs root
+#   make test     install what the tests need, and run all three tiers; needs root or sudo
 #
 # To run one tier, use `cargo test`, `make test-servers` or, as root, `make test-system`.
 
