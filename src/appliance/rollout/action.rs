@@ -200,8 +200,8 @@ pub struct JobContext<'a> {
     /// A callback that shows a short progress message in `rollout status`. The message follows the
     /// node's name.
     pub progress: &'a dyn Fn(&str),
-    /// A callback with which a failing [`ActionHandler::perform`] states that it has not changed the
-    /// board. The step is then retried without the operator.
+    /// A callback with which a failing [`ActionHandler::perform`] states that it has not changed
+    /// the board. The step is then retried without the operator.
     pub unchanged: &'a dyn Fn(),
 }
 

@@ -1,5 +1,5 @@
-//! Makes all decisions of the leader about the rollout record and the registered workers. It does no
-//! I/O, and takes the time as an argument.
+//! Makes all decisions of the leader about the rollout record and the registered workers. It does
+//! no I/O, and takes the time as an argument.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,8 +15,8 @@ use k3s_server_k3s::release::K3sVersion;
 /// The multiple of the step timeout for which a board must stay healthy after its step.
 const PROVEN_FACTOR: u32 = 3;
 
-/// The step timeout divided by this is the silence after which a worker without a Node is forgotten.
-/// It exceeds the time of a reboot.
+/// The step timeout divided by this is the silence after which a worker without a Node is
+/// forgotten. It exceeds the time of a reboot.
 const FORGET_DIVISOR: u32 = 3;
 
 /// The step timeout divided by this is the time for which a record stays before the leader starts

@@ -152,7 +152,8 @@ pub struct Rollout {
     /// The step that is being retried, until it has succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry: Option<Retry>,
-    /// Whether the operator has resumed the rollout since its last stop, so that it needs no window.
+    /// Whether the operator has resumed the rollout since its last stop, so that it needs no
+    /// window.
     #[serde(default)]
     pub is_resumed: bool,
     #[serde(default)]

@@ -215,7 +215,8 @@ fn cancel(rollout: &mut Rollout, cause: MissCause, why: &str) {
     rollout.retry = None;
 }
 
-/// Cancels all work in a record that predates a restore or a reset, because the nodes have moved on.
+/// Cancels all work in a record that predates a restore or a reset, because the nodes have moved
+/// on.
 fn cancel_if_restored(rollout: &mut Rollout, history: u32) {
     if rollout.history == history {
         return;
@@ -270,7 +271,7 @@ pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&
     if may_start && (is_safe || is_planted(Mutant::TurnUnchecked)) { Some(job) } else { None }
 }
 
-/// Returns whether the next step is an upgrade that nobody has asked for at this hour.
+/// Returns whether the next step is an automatic upgrade, and the window is not open.
 fn waits_for_window(rollout: &Rollout, view: &RolloutView) -> bool {
     rollout.is_unattended_upgrade()
         && !view.may_disrupt()

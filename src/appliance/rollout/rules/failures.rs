@@ -88,7 +88,8 @@ pub fn yields(rollout: &Rollout, view: &RolloutView) -> bool {
     }
 }
 
-/// Returns the record in which `next`, a new or a deferred rollout, has taken the place of `before`.
+/// Returns the record in which `next`, a new or a deferred rollout, has taken the place of
+/// `before`.
 pub fn take_over(before: &Rollout, mut next: Rollout) -> Rollout {
     next.inherit_settled(Some(before));
 

@@ -121,8 +121,8 @@ fn danger_to_quorum(board: &RolloutBoard, view: &RolloutView) -> Option<String> 
     None
 }
 
-/// Returns the reason why no other server's API serves, unless no other server has a K3s. A worker's
-/// K3s also needs one in order to start.
+/// Returns the reason why no other server's API serves, unless no other server has a K3s. A
+/// worker's K3s also needs one in order to start.
 fn no_other_api_server(board: &RolloutBoard, view: &RolloutView) -> Option<String> {
     if other_servers(board, view).any(is_serving) {
         return None;
