@@ -10,6 +10,9 @@
 # Keys marked [same on all servers] are recorded in the cluster and compared at every start. Keys marked [for K3s] are
 # validated and passed to K3s before it starts, so K3s needs no configuration file of its own.
 #
+# `k3s-server config apply` gives a key to all boards, unless it is marked [one board] or [membership]. A change needs
+# only a restart, unless the key's description says more.
+#
 # A minimal configuration, in which only node-name differs between the servers (do not indent the keys):
 #
 #   token: CHANGE-ME
@@ -20,26 +23,27 @@
 
 # ===== Store (k3s-server only) =====
 
-# Directory for this server's write-ahead log and datastore.
+# Directory for this server's write-ahead log and datastore. [one board]
+# A change needs a procedure: stop the board's services, and move the directory first.
 # Environment: K3S_DB_DIR, STATE_DIRECTORY.
 #db-dir: /var/lib/k3s-server
 
-# Type of storage: `sd` batches writes to reduce SD card wear, `ssd` favours latency, and `auto` detects the type.
+# Type of storage: `sd` batches writes to reduce SD card wear, `ssd` favours latency, and `auto` detects the type. [one board]
 #storage-medium: auto
 
-# Maximum time that a lease renewal may be delayed so that it is batched with other writes; at most 700ms.
+# Maximum time that a lease renewal may be delayed so that it is batched with other writes; at most 700ms. [one board]
 # Default: 700ms on an SD card, 50ms on other drives, 250ms if the type is unknown.
 #wal-linger:
 
-# Listen addresses for the etcd client API.
+# Listen addresses for the etcd client API. [one board]
 # Default: port 2379 on loopback and on every node-ip.
 #client-listen: []
 
-# Listen addresses for traffic from other servers, including joining ones.
+# Listen addresses for traffic from other servers, including joining ones. [one board]
 # Default: port 2380 on loopback and on every node-ip.
 #peer-listen: []
 
-# Listen addresses for metrics, health checks and the status page, over plain HTTP.
+# Listen addresses for metrics, health checks and the status page, over plain HTTP. [one board]
 # Default: port 2381 on loopback, and on every node-ip if etcd-expose-metrics is set.
 #metrics-listen: []
 
@@ -61,7 +65,7 @@
 # Disk space in MiB that this server uses for copies of the other servers' backups; 0 disables copies.
 #backup-copies: 512
 
-# Serve the etcd client API without TLS, on loopback addresses only; for tests and demonstrations.
+# Serve the etcd client API without TLS, on loopback addresses only; for tests and demonstrations. [one board]
 #insecure-http: false
 
 # URL that is notified when a problem needs attention and when it is resolved: ntfy, Discord, Slack, Mattermost, Telegram, Gotify, Home Assistant, or any JSON webhook.
@@ -73,39 +77,47 @@
 # URL that is requested every minute while the cluster is healthy, for a monitoring service that alerts you when the requests stop.
 #heartbeat-url:
 
+# Notices that `k3s-server status` and the status page leave out: backup-secrets-readable, updates-overdue.
+#silence-notices: []
+
 # ===== Cluster =====
 
-# Shared secret that servers and agents use to join the cluster.
+# Shared secret that servers and agents use to join the cluster. [membership]
+# A change needs a procedure: run `k3s-server token rotate`.
 # Environment: K3S_TOKEN.
 #token:
 
-# File that contains the token; takes precedence over token.
+# File that contains the token; takes precedence over token. [membership]
+# A change needs a procedure: run `k3s-server token rotate`.
 # Environment: K3S_TOKEN_FILE.
 #token-file:
 
 # Shared secret that lets agents, but not servers, join the cluster. [for K3s]
+# A change needs a procedure: write the new token into the file of each worker that has the previous agent token.
 # Environment: K3S_AGENT_TOKEN.
 #agent-token:
 
 # File that contains the agent token; takes precedence over agent-token. [for K3s]
+# A change needs a procedure: write the new token into the file of each worker that has the previous agent token.
 # Environment: K3S_AGENT_TOKEN_FILE.
 #agent-token-file:
 
 # Names or addresses of all servers, the same on every board. A new board joins through any of them, and a cluster is initialized only when all of them report that they have no data.
 #cluster-servers: []
 
-# URL of a server to join; if the port is 6443 or omitted, the datastore joins through port 2380.
+# URL of a server to join; if the port is 6443 or omitted, the datastore joins through port 2380. [membership]
 # Environment: K3S_URL.
 #server:
 
-# Initialize a new cluster with this server as its first member. Imports this host's K3s data, if any.
+# Initialize a new cluster with this server as its first member. Imports this host's K3s data, if any. [membership]
 # Environment: K3S_CLUSTER_INIT.
 #cluster-init: false
 
-# Initialize an empty cluster even if this host has K3s data, which is left unchanged.
+# Initialize an empty cluster even if this host has K3s data, which is left unchanged. [membership]
 #cluster-init-empty: false
 
-# Join the cluster as a worker, which runs pods and has no datastore.
+# Join the cluster as a worker, which runs pods and has no datastore. [membership]
+# A change needs a procedure: remove the board from the cluster, and let it join again.
 #agent: false
 
 # Floating IPv4 address for the cluster, held by one healthy server at a time; must be unused and in the servers' network. The cluster stores it.
@@ -127,43 +139,52 @@
 # Default: 128 on a server, 96 on a worker.
 #memory-reserve:
 
-# Remove all other servers from the cluster and continue as a single server with this server's data.
+# Remove all other servers from the cluster and continue as a single server with this server's data. [membership]
 # Environment: K3S_CLUSTER_RESET.
 #cluster-reset: false
 
-# Backup to restore during cluster-reset: a path, or a file name in etcd-snapshot-dir.
+# Backup to restore during cluster-reset: a path, or a file name in etcd-snapshot-dir. [membership]
 #cluster-reset-restore-path:
 
 # Encrypt Secrets at rest in the API server. [same on all servers] [for K3s]
+# A change needs a procedure: `k3s-server flags set` runs it, and so does `config apply` to turn encryption on.
 #secrets-encryption: false
 
 # Cipher for secrets-encryption. [same on all servers] [for K3s]
+# A change needs a procedure: turn secrets-encryption off, change the cipher, and turn it on again.
 #secrets-encryption-provider: aescbc
 
 # ===== Networking =====
 
 # Networks for pod addresses, at most one per IP family. [same on all servers] [for K3s]
 # Default: 10.42.0.0/16, or fd00:42::/56 if the first node-ip is IPv6.
+# A change needs a new cluster, because every node keeps the pod network it was given when it registered.
 #cluster-cidr: [10.42.0.0/16]
 
 # Networks for service addresses, at most one per IP family. [same on all servers] [for K3s]
 # Default: 10.43.0.0/16, or fd00:43::/112 if the first node-ip is IPv6.
+# A change needs a new cluster, because existing services keep addresses of the old network.
 #service-cidr: [10.43.0.0/16]
 
 # Port range for services of type NodePort. [same on all servers] [for K3s]
+# A change needs a restart, and applies only to new Services.
 #service-node-port-range: 30000-32767
 
 # Addresses of the cluster's DNS service, within service-cidr. [same on all servers] [for K3s]
 # Default: the tenth address of each service-cidr, 10.43.0.10.
+# A change needs a new cluster, because running pods keep the old DNS address, and so does the DNS service.
 #cluster-dns: []
 
 # DNS domain of the cluster. [same on all servers] [for K3s]
+# A change needs a new cluster, because running pods and certificates keep the old domain.
 #cluster-domain: cluster.local
 
 # Backend that flannel uses for pod traffic between nodes; choose none to install your own network plugin. [same on all servers] [for K3s]
+# A change needs a reboot, because the interfaces and routes of the previous pod network stay in use.
 #flannel-backend: vxlan
 
 # Masquerade IPv6 traffic of pods. [same on all servers] [for K3s]
+# A change needs a restart, or a reboot if it becomes false.
 #flannel-ipv6-masq: false
 
 # Send flannel traffic to the nodes' external addresses. [same on all servers] [for K3s]
@@ -173,6 +194,7 @@
 #egress-selector-mode: agent
 
 # Namespace of the service load balancer's pods. [same on all servers] [for K3s]
+# A change needs a procedure: delete the `svclb-` DaemonSets in the previous namespace, whose pods keep the ports; `k3s-server status` then prints the command.
 #servicelb-namespace: kube-system
 
 # ===== Components =====
@@ -180,31 +202,34 @@
 # Packaged components to skip, and to remove if they are deployed: coredns, servicelb, traefik, local-storage, metrics-server, runtimes, ccm, or your own add-ons. [same on all servers] [for K3s]
 #disable: []
 
-# Disable the scheduler on this server. [for K3s]
+# Disable the scheduler on this server. [one board] [for K3s]
 #disable-scheduler: false
 
 # Disable the cloud controller manager. [same on all servers] [for K3s]
 #disable-cloud-controller: false
 
 # Disable kube-proxy. [same on all servers] [for K3s]
+# A change needs a restart, or a reboot if it becomes true.
 #disable-kube-proxy: false
 
 # Disable the network policy controller. [same on all servers] [for K3s]
+# A change needs a restart, or a reboot if it becomes true.
 #disable-network-policy: false
 
 # Disable the Helm controller. [same on all servers] [for K3s]
 #disable-helm-controller: false
 
-# Disable the API server on this server. [for K3s]
+# Disable the API server on this server. [one board] [for K3s]
 #disable-apiserver: false
 
-# Disable the controller manager on this server. [for K3s]
+# Disable the controller manager on this server. [one board] [for K3s]
 #disable-controller-manager: false
 
-# Not supported, because k3s-server is the datastore on this server.
+# Not supported, because k3s-server is the datastore on this server. [one board]
 #disable-etcd: false
 
-# Disable the kubelet on this server. [for K3s]
+# Disable the kubelet on this server. [one board] [for K3s]
+# A change needs a procedure: remove the board from the cluster, and let it join again.
 #disable-agent: false
 
 # Let nodes pull container images from each other. [same on all servers] [for K3s]
@@ -233,7 +258,7 @@
 # Number of scheduled backups that each server keeps; 0 keeps all.
 #etcd-snapshot-retention: 5
 
-# Directory for backups; must be writable by the user k3s-server.
+# Directory for backups; must be writable by the user k3s-server. [one board]
 # Default: backups in db-dir.
 #etcd-snapshot-dir:
 
@@ -291,19 +316,19 @@
 # Timeout for one S3 request; a large backup takes several requests.
 #etcd-s3-timeout: 5m
 
-# Datastore URLs for K3s; they must point at k3s-server, and any other datastore is rejected.
+# Datastore URLs for K3s; they must point at k3s-server, and any other datastore is rejected. [membership]
 # Environment: K3S_DATASTORE_ENDPOINT.
 #datastore-endpoint:
 
-# CA certificate that K3s uses to verify the datastore.
+# CA certificate that K3s uses to verify the datastore. [membership]
 # Environment: K3S_DATASTORE_CAFILE.
 #datastore-cafile:
 
-# Client certificate that K3s uses for the datastore.
+# Client certificate that K3s uses for the datastore. [membership]
 # Environment: K3S_DATASTORE_CERTFILE.
 #datastore-certfile:
 
-# Client key that K3s uses for the datastore.
+# Client key that K3s uses for the datastore. [membership]
 # Environment: K3S_DATASTORE_KEYFILE.
 #datastore-keyfile:
 
@@ -312,20 +337,23 @@
 
 # ===== Data =====
 
-# Data directory of K3s.
+# Data directory of K3s. [one board]
+# A change needs a procedure: stop the board's services, and move the directory first.
 # Environment: K3S_DATA_DIR.
 #data-dir: /var/lib/rancher/k3s
 
 # ===== Listener =====
 
-# Address that K3s listens on. [for K3s]
+# Address that K3s listens on. [one board] [for K3s]
 # Default: all addresses.
 #bind-address:
 
 # Port of the API server. [for K3s]
+# A change needs a procedure: correct the port in your kubeconfigs and `server` URLs; in a cluster with workers, edit the file on every board, and reboot all of them.
 #https-listen-port: 6443
 
 # Port of K3s' supervisor. [for K3s]
+# A change needs a procedure: correct the port in your kubeconfigs and `server` URLs; in a cluster with workers, edit the file on every board, and reboot all of them.
 # Environment: K3S_SUPERVISOR_PORT.
 #supervisor-port:
 
@@ -333,11 +361,11 @@
 # Environment: K3S_APISERVER_PORT.
 #apiserver-port:
 
-# Internal address of the API server. [for K3s]
+# Internal address of the API server. [one board] [for K3s]
 # Environment: K3S_APISERVER_BIND_ADDRESS.
 #apiserver-bind-address:
 
-# Address that the API server advertises to the cluster. [for K3s]
+# Address that the API server advertises to the cluster. [one board] [for K3s]
 # Default: node-external-ip or node-ip.
 #advertise-address:
 
@@ -375,6 +403,7 @@
 # ===== Storage =====
 
 # Directory of the local-path storage class. [for K3s]
+# A change needs a restart, and applies only to new volumes.
 #default-local-storage-path:
 
 # ===== Flags for components =====
@@ -399,18 +428,22 @@
 
 # ===== Agent: node =====
 
-# Name of this node.
+# Name of this node. [one board]
 # Default: the host name.
+# A change needs a procedure: remove the board from the cluster, and let it join again.
 # Environment: K3S_NODE_NAME.
 #node-name:
 
-# Append an id to the node name. [for K3s]
+# Append an id to the node name. [one board] [for K3s]
+# A change needs a procedure: remove the board from the cluster, and let it join again.
 #with-node-id: false
 
-# Label to add to the node when it registers. [for K3s]
+# Label to add to the node when it registers. [one board] [for K3s]
+# A change needs a procedure: also use `kubectl label` or `kubectl taint`, because K3s removes no label, and sets taints only on a new Node.
 #node-label: []
 
-# Taint to add to the node when it registers. [for K3s]
+# Taint to add to the node when it registers. [one board] [for K3s]
+# A change needs a procedure: also use `kubectl label` or `kubectl taint`, because K3s removes no label, and sets taints only on a new Node.
 #node-taint: []
 
 # Directory of the kubelet's credential provider plugins. [for K3s]
@@ -420,6 +453,7 @@
 #image-credential-provider-config: /var/lib/rancher/credentialprovider/config.yaml
 
 # Enable SELinux in containerd. [for K3s]
+# A change needs a reboot, because the running containers keep the previous runtime settings.
 # Environment: K3S_SELINUX.
 #selinux: false
 
@@ -432,25 +466,30 @@
 
 # ===== Agent: runtime =====
 
-# Socket of an external container runtime. [for K3s]
+# Socket of an external container runtime. [one board] [for K3s]
+# A change needs a reboot, because the running containers keep the previous runtime settings.
 #container-runtime-endpoint:
 
 # Runtime that containerd uses for pods that specify none. [for K3s]
+# A change needs a restart, and applies only to new pods.
 #default-runtime:
 
-# Socket of an external image service. [for K3s]
+# Socket of an external image service. [one board] [for K3s]
 #image-service-endpoint:
 
 # Pull images only from the configured mirrors. [for K3s]
 #disable-default-registry-endpoint: false
 
 # Let non-root pods access the devices assigned to them. [for K3s]
+# A change needs a restart, and applies only to new pods.
 #nonroot-devices: false
 
 # Image of the pods' pause container. [for K3s]
+# A change needs a restart, and applies only to new pods.
 #pause-image: rancher/mirrored-pause:3.6
 
 # Snapshotter that containerd uses. [for K3s]
+# A change needs a reboot, because the running containers keep the previous runtime settings.
 #snapshotter: overlayfs
 
 # Configuration file for image registries. [for K3s]
@@ -465,37 +504,43 @@
 
 # ===== Agent: networking =====
 
-# Addresses of this node; the first one determines the IP family.
+# Addresses of this node; the first one determines the IP family. [one board]
 # Default: the address of flannel-iface, or else of the default route's interface.
 #node-ip: []
 
-# External addresses of this node.
+# External addresses of this node. [one board]
 #node-external-ip: []
 
-# Internal DNS names of this node. [for K3s]
+# Internal DNS names of this node. [one board] [for K3s]
 #node-internal-dns: []
 
-# External DNS names of this node. [for K3s]
+# External DNS names of this node. [one board] [for K3s]
 #node-external-dns: []
 
 # resolv.conf for the kubelet. [for K3s]
+# A change needs a restart, and applies only to new pods.
 # Environment: K3S_RESOLV_CONF.
 #resolv-conf:
 
-# Network interface for flannel.
+# Network interface for flannel. [one board]
+# A change needs a reboot, because the interfaces and routes of the previous pod network stay in use.
 #flannel-iface:
 
 # flannel's configuration file. [for K3s]
+# A change needs a reboot, because the interfaces and routes of the previous pod network stay in use.
 #flannel-conf:
 
 # flannel's CNI configuration file. [for K3s]
+# A change needs a reboot, because the interfaces and routes of the previous pod network stay in use.
 #flannel-cni-conf:
 
 # Credentials of a VPN provider. [for K3s]
+# A change needs a reboot, because the interfaces and routes of the previous pod network stay in use.
 # Environment: K3S_VPN_AUTH.
 #vpn-auth:
 
 # File that contains the credentials of a VPN provider. [for K3s]
+# A change needs a reboot, because the interfaces and routes of the previous pod network stay in use.
 # Environment: K3S_VPN_AUTH_FILE.
 #vpn-auth-file:
 
@@ -505,6 +550,7 @@
 #kubelet-arg: []
 
 # Flag for kube-proxy. [for K3s]
+# A change needs a restart, or a reboot for `proxy-mode`.
 #kube-proxy-arg: []
 
 # ===== Configuration and logging =====
@@ -530,13 +576,14 @@
 # Serve Go profiles on the supervisor port. [for K3s]
 #enable-pprof: false
 
-# Run K3s without root. [for K3s]
+# Run K3s without root. [one board] [for K3s]
 #rootless: false
 
 # Prefer the binaries bundled with K3s to those of the host. [for K3s]
 #prefer-bundled-bin: false
 
-# Use Docker instead of containerd. [for K3s]
+# Use Docker instead of containerd. [one board] [for K3s]
+# A change needs a reboot, because the running containers keep the previous runtime settings.
 #docker: false
 
 # Arbitrary text that must be equal on all servers. [same on all servers] [for K3s]
