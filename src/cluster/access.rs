@@ -24,8 +24,8 @@ pub enum Requester {
     TokenHolder,
     /// A registered worker, with its key.
     Worker,
-    /// A caller that has proved nothing. A previous token, an agent token and the key of a forgotten
-    /// worker prove nothing.
+    /// A caller that has proved nothing. A previous token, an agent token and the key of a
+    /// forgotten worker prove nothing.
     Anonymous,
 }
 
@@ -89,7 +89,8 @@ impl Request {
                 matches!(requester, Member | CertificateHolder | Operator)
             }
             Self::Replication => matches!(requester, Member),
-            // A certificate is not enough, because a removed board and an old backup have the CA key.
+            // A certificate is not enough, because a removed board and an old backup have the CA
+            // key.
             Self::Order => matches!(requester, Operator),
             Self::Credentials | Self::WorkerRegistration | Self::RefusalReport => {
                 matches!(requester, TokenHolder)

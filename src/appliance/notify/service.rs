@@ -290,7 +290,8 @@ impl NotifyService {
                 state.not_before = self.clock.now() + self.backoff(&why, state.retries);
                 state.retries = state.retries.saturating_add(1);
 
-                // A rate limit applies to all servers, so it is no reason to let another server try.
+                // A rate limit applies to all servers, so it is no reason to let another server
+                // try.
                 if !matches!(why, DeliveryError::TooMany(_)) {
                     state.failures += 1;
                 }
@@ -323,8 +324,8 @@ impl NotifyService {
         }
     }
 
-    /// Observes while this server is receiving its initial data, and returns whether it should send.
-    /// As long as there is a leader, the existing members send the notifications.
+    /// Observes while this server is receiving its initial data, and returns whether it should
+    /// send. As long as there is a leader, the existing members send the notifications.
     fn observe_while_joining(
         &self,
         boards: &ReportRegistry,

@@ -337,7 +337,8 @@ impl ClusterSettings {
         Ok(())
     }
 
-    /// Describes how an exact value differs from the cluster's record, or else from a board's files.
+    /// Describes how an exact value differs from the cluster's record, or else from a board's
+    /// files.
     fn effect_on(&self, board: &BoardSettings, key: &ConfigKey, values: &[String]) -> Effect {
         let new = shared_values::shown(key, values);
         let in_files = board.files.get(key.name);

@@ -1,7 +1,8 @@
 //! Takes a worker's key away, for `rollout forget` and `token rotate --without`.
 //!
-//! The key lets a worker report and receive the next token, and the current token gets it a new key.
-//! A running worker therefore loses its access only if the token changes while it cannot register.
+//! The key lets a worker report and receive the next token, and the current token gets it a new
+//! key. A running worker therefore loses its access only if the token changes while it cannot
+//! register.
 
 use thiserror::Error;
 
@@ -156,7 +157,8 @@ impl Exclusion<'_> {
     }
 }
 
-/// Lists the members and the registered workers. The view may lack a worker that has just registered.
+/// Lists the members and the registered workers. The view may lack a worker that has just
+/// registered.
 fn recipients(view: &RolloutView, workers: &RegisteredWorkers) -> Vec<TokenRecipient> {
     let servers =
         view.boards.iter().filter(|board| !board.is_worker).map(|server| TokenRecipient {

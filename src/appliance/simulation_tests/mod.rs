@@ -1,5 +1,5 @@
-//! Simulates days of rollouts around the product's decisions, and checks two properties: no job does
-//! harm ([`harms`]), and every board gets what was asked for ([`outcome`]).
+//! Simulates days of rollouts around the product's decisions, and checks two properties: no job
+//! does harm ([`harms`]), and every board gets what was asked for ([`outcome`]).
 //!
 //! `ROLLOUT_SEED=7` repeats one run, and `ROLLOUT_SEEDS=10000` makes more of them.
 //! docs/internals/rollout-simulation.md says what is real, and what is a model.

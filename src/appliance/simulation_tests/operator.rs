@@ -171,7 +171,8 @@ impl World {
             .extend_from_slice(self.store.rollout.as_ref().unwrap().remaining());
     }
 
-    /// Follows the fixes of `server-away`, `worker-away` and `k3s-not-ready`, which are manual work.
+    /// Follows the fixes of `server-away`, `worker-away` and `k3s-not-ready`, which are manual
+    /// work.
     pub(super) fn repair(&mut self, at: usize) {
         let board = &self.boards[at];
         if board.is_removed || board.serves() {

@@ -75,7 +75,8 @@ pub(super) struct Notes {
     /// The rollouts that the operator has started or resumed.
     pub(super) requested: BTreeSet<u64>,
     pub(super) cancelled_steps: Vec<PlannedStep>,
-    /// The time and the rollout of each failed job since the last event, command or successful step.
+    /// The time and the rollout of each failed job since the last event, command or successful
+    /// step.
     pub(super) failures: Vec<(Seconds, u64)>,
     /// The topics of all steps that have succeeded.
     pub(super) completed: BTreeSet<Topic>,

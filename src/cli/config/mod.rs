@@ -79,8 +79,8 @@ pub(super) struct NewBoardArgs {
     /// Configure a worker, which runs pods and has no datastore
     #[arg(long)]
     worker: bool,
-    /// Give the worker the servers' token although `agent-token` is set, so that rollouts and volume
-    /// backups include it
+    /// Give the worker the servers' token although `agent-token` is set, so that rollouts and
+    /// volume backups include it
     #[arg(long, requires = "worker")]
     server_token: bool,
 }

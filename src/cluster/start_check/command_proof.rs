@@ -1,8 +1,8 @@
 //! Proves to a server that `restore` or `resolve-split` may replace its data, and checks the proof.
 //!
-//! A command issues its own certificate with the CA key, which a removed board still has. So it also
-//! names the card that it runs on, which stops an accident, and proves the server's current token,
-//! which a board that was removed before a rotation does not know.
+//! A command issues its own certificate with the CA key, which a removed board still has. So it
+//! also names the card that it runs on, which stops an accident, and proves the server's current
+//! token, which a board that was removed before a rotation does not know.
 
 use std::collections::BTreeSet;
 

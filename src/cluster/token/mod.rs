@@ -122,8 +122,8 @@ impl Password {
         self.0.expose().to_owned()
     }
 
-    /// Returns a value that only a holder of the password can compute for `context`. Its receiver can
-    /// guess the password offline, so send it only to an authenticated server of the cluster.
+    /// Returns a value that only a holder of the password can compute for `context`. Its receiver
+    /// can guess the password offline, so send it only to an authenticated server of the cluster.
     pub fn proof(&self, context: &str) -> Vec<u8> {
         hmac::sign(&self.proof_key(), context.as_bytes()).as_ref().to_vec()
     }

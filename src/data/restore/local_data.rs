@@ -57,7 +57,8 @@ impl LocalData {
         })
     }
 
-    /// Returns the credentials of a command on this card, with the tokens that the operator has given.
+    /// Returns the credentials of a command on this card, with the tokens that the operator has
+    /// given.
     pub(super) fn command_credentials(
         &self,
         env: &Env,

@@ -85,7 +85,8 @@ pub fn is_of_one_board(key: &ConfigKey, item: &str) -> bool {
         || (takes_local_address && value.split(',').any(names_one_host))
 }
 
-/// Returns whether a text is the address of one host, also with a scheme, a port or a prefix length.
+/// Returns whether a text is the address of one host, also with a scheme, a port or a prefix
+/// length.
 fn names_one_host(text: &str) -> bool {
     let text = text.split_once("://").map_or(text, |(_, rest)| rest).trim();
     let (host, prefix_length) = text.split_once('/').unwrap_or((text, ""));

@@ -63,7 +63,8 @@ pub fn publish_token_kind(is_agent_token: bool) {
     publish_file(AGENT_TOKEN_FLAG, &is_agent_token);
 }
 
-/// Returns the cost of the daemon's kind of token, unless the daemon has a problem or is not running.
+/// Returns the cost of the daemon's kind of token, unless the daemon has a problem or is not
+/// running.
 pub fn token_cost() -> Option<&'static str> {
     state()?.ok()?;
     let bytes = credentials::read_below(Path::new(run_dir::DAEMON), &[AGENT_TOKEN_FLAG]).ok()?;

@@ -1,4 +1,5 @@
-//! Reads a worker's token and the servers' agent token, and describes what each kind of token costs.
+//! Reads a worker's token and the servers' agent token, and describes what each kind of token
+//! costs.
 
 use std::fs;
 use std::io;

@@ -36,7 +36,8 @@ pub struct InputFile {
 }
 
 impl InputFile {
-    /// Returns whether this host lacks the file. A path that this user cannot inspect is not missing.
+    /// Returns whether this host lacks the file. A path that this user cannot inspect is not
+    /// missing.
     pub fn is_missing(&self) -> bool {
         match fs::metadata(&self.path) {
             Ok(found) => found.is_dir() && !self.may_be_directory,

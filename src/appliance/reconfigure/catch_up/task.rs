@@ -17,8 +17,9 @@ use k3s_server_cluster::token::Password;
 use k3s_server_k3s::existing_config::shared_values;
 use k3s_server_raft::{Node, Role};
 
-/// The time for which the differences and the rollout record must not have changed before the leader
-/// acts. Reports lag by seconds, and a command must first read the result of its own rollout.
+/// The time for which the differences and the rollout record must not have changed before the
+/// leader acts. Reports lag by seconds, and a command must first read the result of its own
+/// rollout.
 const STEADY_TIME: Duration = Duration::from_secs(10);
 
 /// The interval between two searches for unencrypted Secrets, each of which reads all Secrets.
