@@ -425,7 +425,7 @@ fn registries_are_copied_when_they_are_new_or_edited_and_valid() {
     assert_eq!(board.read(ON_BOARD), "mirrors:\n  first.lan:\n");
     assert_eq!(board.status(), adopted() + "registries.yaml was adopted.\n");
 
-    board.put(ON_BOARD, "# edited on the board\n");
+    board.put(ON_BOARD, "# local edit\n");
     board.start();
     assert!(board.status().contains("registries.yaml is NOT in force"), "{}", board.status());
 
@@ -436,7 +436,7 @@ fn registries_are_copied_when_they_are_new_or_edited_and_valid() {
     board.put(ON_CARD, "mirrors:\n  second.lan:\n");
     board.start();
     assert_eq!(board.read(ON_BOARD), board.read(ON_CARD));
-    assert_eq!(board.read(&format!("{ON_BOARD}.before-boot-file")), "# edited on the board\n");
+    assert_eq!(board.read(&format!("{ON_BOARD}.before-boot-file")), "# local edit\n");
 }
 
 #[test]

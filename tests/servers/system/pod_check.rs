@@ -63,7 +63,7 @@ fn setting_with_which_no_pod_starts_is_reverted_even_after_a_power_cut() {
     let host = &lab.hosts[0];
     until("the setting is reverted", || host.run(&["cat", CONFIG]) == before);
     until("the rollout stops", || status(host)["rollout"]["state"] == "stopped");
-    assert_stopped(host, &["no new pod starts", "no sandbox"]);
+    assert_stopped(host, &["pi-1", "no sandbox"]);
     assert_eq!(host.shell(&format!("ls -A {AGENT}/pod-manifests")), "");
     until("pods start again", || !host.status().has("pods-not-starting"));
 }
@@ -77,7 +77,8 @@ fn board_that_started_no_pod_before_gets_the_setting_and_is_reported_until_one_s
 
     let output = succeeds(host, &["config", "apply", "--yes", KEPT]);
 
-    assert_mentions(&output, &["not checked that a new pod starts on pi-1"]);
+    let reason = &status(host)["rollout"]["unchecked_pods"]["pi-1"];
+    assert_mentions(&output, &["not checked", reason.as_str().unwrap()]);
     until("the failure is reported", || host.status().has("pods-not-starting"));
 
     host.shell("rm /pods-fail");
