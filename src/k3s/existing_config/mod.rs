@@ -8,6 +8,7 @@
 //! [`shared`] selects from both configurations what all servers should have, and
 //! [`shared_values`] what `config apply` gives them. [`entries`] describes those values in one
 //! board's files, [`three_way`] decides which of them change, and [`redaction`] hides secrets.
+//! [`new_board`] derives the configuration of a new board from this one's.
 
 pub mod adopt;
 pub mod carry;
@@ -16,6 +17,7 @@ pub mod differences;
 pub mod entries;
 pub mod in_force;
 pub(crate) mod membership;
+pub mod new_board;
 pub mod redaction;
 pub mod shared;
 pub mod shared_values;

@@ -6,8 +6,7 @@
 //! previous address ([`address`]) and the node password of its previous SD card ([`password`]).
 //! Once K3s runs, each server labels its Node with its member id, and deletes the Nodes of removed
 //! members ([`members`]). [`drain`] evicts a Node's pods, and [`departure`] handles the Node during
-//! `member remove`. [`volumes`] lists the data that would be lost with a board, and [`new_board`]
-//! generates the configuration of a new board.
+//! `member remove`. [`volumes`] lists the data that would be lost with a board.
 //!
 //! # Invariants
 //!
@@ -19,6 +18,5 @@ pub mod departure;
 pub mod drain;
 mod drain_plan;
 pub mod members;
-pub mod new_board;
 pub mod password;
 pub mod volumes;
