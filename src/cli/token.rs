@@ -170,6 +170,14 @@ fn choose_recipients(
     for name in &args.without {
         writeln!(out, "{name} is left out; switch it off, and run `kubectl delete node {name}`")?;
     }
+    let has_agent_token =
+        ["agent-token", "agent-token-file"].iter().any(|key| !config.text(key).is_empty());
+    if has_agent_token && !args.without.is_empty() {
+        writeln!(
+            out,
+            "also change `agent-token` in your file and apply it: every worker knows it"
+        )?;
+    }
     Ok(out.flush()?)
 }
 
