@@ -505,7 +505,7 @@ mod tests {
         let sawtooth = [900_000, 1, 50_000, 1, 60_000, 1, 1, 1].map(|bytes| (bytes, false));
         assert_eq!(after(&sawtooth, TWO), [1, 5, 7, 8]);
         let smaller = [4_000_000, 1, 3_000_000, 1, 200_000, 1, 1].map(|bytes| (bytes, false));
-        assert_eq!(after(&smaller, TWO), [1, 3, 5, 6, 7]);
+        assert_eq!(after(&smaller, TWO), [1, 2, 3, 5, 6, 7], "only 2 shows that 1 was lost");
         let regrown = [90_000, 1, 90_000, 90_000, 90_000, 90_000].map(|bytes| (bytes, false));
         assert_eq!(after(&regrown, TWO), [1, 2, 5, 6]);
     }

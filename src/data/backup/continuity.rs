@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn repeated_loss_keeps_only_the_largest_and_the_latest() {
-        let losses = [3_000_000, 4_000_000, 200_000, 3_500_000, 3_100_000];
+        let losses = [3_000_000, 4_000_000, 3_500_000, 200_000, 3_100_000];
         assert_eq!(kept_after_losses(losses), [4_000_000, 3_100_000]);
     }
 

@@ -209,7 +209,10 @@ fn missing_directory_is_one_condition_since_its_discovery_and_offers_nothing_unr
     let report = report::report(&owner.world.state);
     let [only] = &report.conditions[..] else { panic!("{:?}", report.conditions) };
     assert!(report.is_unchecked && only.is(Kind::VolumeDirectoryMissing));
-    assert!(report.volumes[0].lacks_directory && !only.is_independent);
+    assert!(!only.is_independent);
+    for volume in &report.volumes {
+        assert_eq!(volume.lacks_directory, volume.node == "pi-1", "{}", volume.claim);
+    }
     assert!((found_at..found_at + 60).contains(&only.since));
     assert_eq!(only.remedy.matches('`').count(), 2, "{}", only.remedy);
     owner.run(first_command(&only.remedy).unwrap());
