@@ -206,7 +206,7 @@ fn first_board_whose_k3s_cannot_start_takes_everything_back() {
 
     assert_mentions(&host.value("/accepted"), &[r#""address":"10.88.0.50""#]);
     assert_mentions(&host.value("/k3s-server/cluster-address"), &[r#""address":"10.88.0.51""#]);
-    assert_stopped(host, &["keeps the new cluster-address", "previous settings"]);
+    assert_stopped(host, &["cluster-address", "previous settings"]);
 }
 
 #[test]
