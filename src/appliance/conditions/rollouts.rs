@@ -211,7 +211,9 @@ fn missed(missed: &MissedUpgrade, view: &RolloutView) -> Finding {
         Upgrade::K3s(version, _) if newest > Some(version) => {
             format!("run `{}` on {name}", crate::k3s_version::install_command(version))
         }
-        _ => format!("while {name} is on, run `{}`", missed.upgrade.command()),
+        Upgrade::Updates | Upgrade::Packages(_) | Upgrade::K3s(..) => {
+            format!("while {name} is on, run `{}`", missed.upgrade.command())
+        }
     };
     Finding::new(Kind::UpgradeMissed, sentence, &remedy).with(severity).on(&name)
 }
