@@ -8,6 +8,7 @@ use crate::rollout::{RolloutError, RolloutView, command};
 use k3s_server_base::env::Env;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::existing_config::shared_values::SharedValues;
+use k3s_server_settings::config::ConfigKey;
 use k3s_server_settings::config::input_files::{InputFile, named_by};
 use k3s_server_settings::config::keys::find;
 
@@ -31,6 +32,21 @@ pub struct FileCheck {
     pub awaited: Vec<String>,
     /// The boards that cannot respond: they are off, or run no probe of this release.
     pub unchecked: Vec<String>,
+}
+
+/// Notes that a board needs the input files in these values.
+pub(super) fn add_needed(
+    needed: &mut Vec<FileOnBoards>,
+    key: &ConfigKey,
+    values: &[String],
+    board: &str,
+) {
+    for file in named_by(key, values) {
+        match needed.iter_mut().find(|known| known.file == file) {
+            Some(known) => known.boards.push(board.to_owned()),
+            None => needed.push(FileOnBoards { file, boards: vec![board.to_owned()] }),
+        }
+    }
 }
 
 /// Queries the boards for the files that they need.

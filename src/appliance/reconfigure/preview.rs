@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::UNIX_EPOCH;
 
+use super::file_check::FileOnBoards;
 use super::plans::{self, encrypts};
 use super::preview_lines::{self, Effect, SummaryLines};
 use crate::boards::K3sState;
@@ -83,6 +84,8 @@ struct KeyDifference {
 pub struct Preview {
     pub keys: Vec<KeyChange>,
     pub lines: SummaryLines,
+    /// The files that the changed keys name, with the boards on which those values take effect.
+    pub input_files: Vec<FileOnBoards>,
     /// The boards on which a new line of the file replaces a value of their own, by key.
     pub replaced_own_values: BTreeMap<&'static str, Vec<String>>,
     /// The shared keys of the file's previous version, in the order of their lines.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use super::file_check;
 use super::preview::{
     ApplyRefused, CLUSTER_ADDRESS, ClusterSettings, KeyChange, Preview, check_change, check_size,
 };
@@ -173,6 +174,8 @@ impl ClusterSettings {
 
             if merge.is_change() || is_requested {
                 check_change(key, board, settings, self.is_server(boards.first()))?;
+                let effective = values_taking_effect(key, &values, &merge, &entries);
+                file_check::add_needed(&mut preview.input_files, key, &effective, &board.name);
                 old_digests.insert(settings.daemon.get(name).cloned());
                 boards.push(board.name.clone());
             }
@@ -186,6 +189,24 @@ impl ClusterSettings {
         }
         Ok(())
     }
+}
+
+/// Returns those of the file's values that a board uses after the merge.
+fn values_taking_effect(
+    key: &ConfigKey,
+    values: &[String],
+    merge: &KeyMerge,
+    entries: &KeyEntries,
+) -> Vec<String> {
+    if entries.is_overridden {
+        return Vec::new();
+    }
+
+    let present: Vec<_> = entries.editable.iter().map(|entry| entry.id.clone()).collect();
+    let mut effective = values.to_vec();
+    effective
+        .retain(|value| merge.added.contains(value) || present.contains(&EntryId::of(key, value)));
+    effective
 }
 
 fn list_effects(

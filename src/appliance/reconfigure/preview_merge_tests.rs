@@ -167,6 +167,18 @@ fn new_argument_replaces_only_one_that_it_contradicts() {
 }
 
 #[test]
+fn input_file_is_needed_only_where_its_value_takes_effect() {
+    let boards =
+        vec![main_file(""), files(["", "", "", "resolv-conf: /own"]), main_file("agent: true")];
+
+    let preview =
+        TestCluster::new(boards).apply("kube-apiserver-arg: audit-policy-file=/a\nresolv-conf: /b");
+
+    let boards: Vec<_> = preview.input_files.iter().map(|it| it.boards.clone()).collect();
+    assert_eq!(boards, [["0", "1"], ["0", "2"]]);
+}
+
+#[test]
 fn new_plus_is_a_change_that_restarts_k3s() {
     let before = main_file("kubelet-arg: v=2");
     let mut cluster = TestCluster::new(vec![before.clone()]);

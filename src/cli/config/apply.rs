@@ -248,7 +248,7 @@ async fn apply(
     let request = request::build(&mut session.cluster, text, wanted, own, made_equal);
     let preview = session.cluster.preview_file(&request).map_err(|it| refused(it.why, it.fix))?;
     check_values(&preview.keys)?;
-    needs::check_input_files(&connection, &preview.keys, out).await?;
+    needs::check_input_files(&connection, &preview.input_files, out).await?;
     if let Some(new) = preview.change.address.as_ref().and_then(|it| it.to) {
         address::refuse_if_taken(new).await?;
     }

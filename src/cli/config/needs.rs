@@ -9,27 +9,21 @@ use k3s_server_appliance::rollout::RolloutView;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::existing_config::shared_values::leftover_digest;
-use k3s_server_settings::config::{ChangeNeeds, input_files};
+use k3s_server_settings::config::ChangeNeeds;
 
 /// Refuses changes that name a file which one of their boards lacks.
 pub(super) async fn check_input_files(
     connection: &ClientTarget,
-    changes: &[KeyChange],
+    needed: &[FileOnBoards],
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
-    let mut needed = Vec::new();
-    for change in changes {
-        for file in input_files::named_by(change.key, &change.values) {
-            needed.push(FileOnBoards { file, boards: change.boards.clone() });
-        }
-    }
     if needed.is_empty() {
         return Ok(());
     }
 
     writeln!(out, "Checking that the boards have the files that the settings name.")?;
     out.flush()?;
-    let check = file_check::query(connection, &host::env(), &needed).await?;
+    let check = file_check::query(connection, &host::env(), needed).await?;
 
     if !check.missing.is_empty() {
         let reasons: Vec<_> = check
