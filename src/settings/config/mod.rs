@@ -52,6 +52,7 @@ mod scalar;
 mod schedule;
 mod secret;
 mod server_list;
+mod severity;
 mod suggest;
 mod suspicious_text;
 mod syntax_hints;

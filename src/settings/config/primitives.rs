@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::problem::ProblemSeverity;
+use super::severity::ProblemSeverity;
 
 /// The reason why a text is not a valid value. The caller adds the key and the origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
