@@ -6,7 +6,7 @@ use std::process::Command;
 
 use expect_test::expect_file;
 use k3s_server::config::keys::{self, KEYS};
-use k3s_server::config::{ConfigKey, KeyRole, ValueKind};
+use k3s_server::config::{ConfigKey, KeyRole, KeyScope, ValueKind};
 use serde_json::{Map, Value, json};
 
 const PAGE_HEAD: &str = "\
@@ -18,7 +18,7 @@ apply one.
 
 | Scope | Meaning |
 |---|---|
-| all boards | The key belongs in the cluster's file, and `config apply` gives it to each board that uses it. |
+| all boards, all servers | The key belongs in the cluster's file, and `config apply` gives it to each board that uses it. |
 | one board | The key describes one board. Edit that board's `/etc/k3s/config.yaml`. |
 | membership | The key determines how a board finds its cluster or its datastore. `config apply` leaves it alone. |
 | critical | A server with another value cannot join. |
@@ -69,6 +69,8 @@ fn scope(key: &ConfigKey) -> String {
     let mut scope = key.scope.name().to_owned();
     if key.critical {
         scope += ", critical";
+    } else if !key.worker && key.scope == KeyScope::Shared {
+        scope = "all servers".to_owned();
     } else if !key.worker {
         scope += ", servers only";
     }
