@@ -177,11 +177,14 @@ impl ClusterSettings {
                 let effective = values_taking_effect(key, &values, &merge, &entries);
                 file_check::add_needed(&mut preview.input_files, key, &effective, &board.name);
                 old_digests.insert(settings.daemon.get(name).cloned());
-                boards.push(board.name.clone());
+                // A board that overrides the key needs nothing that the new value needs.
+                if !entries.is_overridden {
+                    boards.push(board.name.clone());
+                }
             }
         }
 
-        if !boards.is_empty() {
+        if !old_digests.is_empty() {
             let replaced = self.last.replaced.get(name);
             let was_replaced = replaced.is_some_and(|digests| digests.contains(&digest(&values)));
             let takes_back = was_replaced && edits.touches(name);

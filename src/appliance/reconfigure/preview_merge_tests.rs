@@ -152,6 +152,7 @@ fn make_equal_spares_only_the_boards_dropin() {
     let preview = cluster.apply("v: 4");
     assert_eq!(cluster.values("v"), ["4", "4", "3"]);
     assert!(!preview.k3s_restarts.contains("2"));
+    assert_eq!(preview.keys[0].boards, ["0", "1"]);
 }
 
 #[test]
