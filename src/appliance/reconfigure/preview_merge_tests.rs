@@ -11,7 +11,7 @@ use crate::rollout::settings::{BoardSettings, SettingsChange};
 use crate::rollout::{BoardState, RolloutBoard};
 use k3s_server_base::testkit::Random;
 use k3s_server_k3s::config_editor::ConfigFiles;
-use k3s_server_k3s::existing_config::entries::BoardEntries;
+use k3s_server_k3s::existing_config::entries::{BoardEntries, FileOutline};
 use k3s_server_k3s::existing_config::shared_values::K3sStart;
 use k3s_server_settings::critical_flags;
 
@@ -61,11 +61,13 @@ fn value(files: &ConfigFiles, key: &str) -> String {
 struct TestCluster {
     boards: Vec<ConfigFiles>,
     state: ClusterSettings,
+    /// The main file with which all daemons were started, if it has been edited since.
+    main_at_start: Option<FileOutline>,
 }
 
 impl TestCluster {
     fn new(boards: Vec<ConfigFiles>) -> Self {
-        Self { boards, state: ClusterSettings::default() }
+        Self { boards, state: ClusterSettings::default(), main_at_start: None }
     }
 
     fn set_flag(&mut self, flag: &str, text: &str) {
@@ -76,7 +78,12 @@ impl TestCluster {
     fn preview(&mut self, request: &ApplyRequest) -> Preview {
         self.state.view.boards.clear();
         for (index, files) in self.boards.iter().enumerate() {
-            let settings = Some(report(files));
+            let mut settings = report(files);
+            if let Some(outline) = &self.main_at_start {
+                settings.entries.as_mut().unwrap().main_at_start = outline.clone();
+            }
+
+            let settings = Some(settings);
             self.state.view.boards.push(RolloutBoard {
                 name: index.to_string(),
                 is_worker: is_worker(files),
@@ -283,6 +290,7 @@ fn server_spreads_its_main_file_but_not_its_dropins() {
     let request =
         ApplyRequest::of_server(&edited.layers(), &edited.merged(), &at_start, None, [].into());
     let mut cluster = TestCluster::new(vec![edited, started]);
+    cluster.main_at_start = Some(at_start);
 
     cluster.roll_out(&request);
 

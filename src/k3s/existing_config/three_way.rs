@@ -38,7 +38,7 @@ pub struct AppliedFile {
     pub appended: Vec<String>,
     /// The digests of the entries that only earlier versions of the file had, oldest first.
     pub retired: BTreeMap<String, Vec<String>>,
-    /// The entries that only some boards had before the first apply, and that nobody has edited
+    /// The entries that only some boards had before the first apply, and that were not edited
     /// since. They may describe the board from which the file was copied, so they are not spread.
     pub of_some_boards: FileOutline,
 }

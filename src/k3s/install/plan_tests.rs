@@ -240,7 +240,9 @@ fn later_run_changes_the_settings_of_this_board_and_removes_none() {
         server: "https://pi-0:6443"
         token: a-long-random-text
         # The rack
-        node-label+: ["disk=ssd", "zone=b"]
+        node-label+:
+          - "zone=b"
+          - disk=ssd
         snapshotter: native
         kubelet-arg+: ["max-pods=50"]
         changed server
