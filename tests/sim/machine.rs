@@ -154,7 +154,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn password() -> Password {
-    Token::parse("the-simulated-token").unwrap().password
+    let Ok(token) = Token::parse("the-simulated-token") else { unreachable!("a valid token") };
+    token.password
 }
 
 impl Machine {
