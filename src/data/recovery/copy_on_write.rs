@@ -149,7 +149,7 @@ impl DiskFile for CopyOnWriteFile {
         while !buffer.is_empty() {
             let (part, rest) = buffer.split_at_mut(buffer.len().min(BLOCK - locate(offset).1));
             self.read_part(&layout, part, offset)?;
-            offset = offset + part.len() as u64;
+            offset += part.len() as u64;
             buffer = rest;
         }
         Ok(())
@@ -160,7 +160,7 @@ impl DiskFile for CopyOnWriteFile {
         while !bytes.is_empty() {
             let (part, rest) = bytes.split_at(bytes.len().min(BLOCK - locate(offset).1));
             self.write_part(&mut layout, part, offset)?;
-            offset = offset + part.len() as u64;
+            offset += part.len() as u64;
             bytes = rest;
             layout.len = layout.len.max(offset);
         }
