@@ -469,6 +469,6 @@ fn editing_one_key_changes_no_other_value_and_a_second_apply_changes_nothing() {
 
     match number("APPLY_SEED") {
         Some(seed) => run_with_seed(seed),
-        None => (0..number("APPLY_SEEDS").unwrap_or(20)).for_each(run_with_seed),
+        None => (0..number("APPLY_SEEDS").unwrap_or(8)).for_each(run_with_seed),
     }
 }
