@@ -105,7 +105,7 @@ fn package_follows_the_debian_life_cycle() {
 
     // A purge removes everything else, and names the secrets that are not its own.
     host.write(CONFIG, "data-dir: \"/srv/my k3s\" # moved\n");
-    host.write("/srv/my k3s/server/token", "secret");
+    host.shell("mkdir -p '/srv/my k3s/server'; echo secret >'/srv/my k3s/server/token'");
     host.write("/var/lib/k3s-server-volumes/PASSWORD", "secret");
     let output = host.run(&["dpkg", "--purge", "k3s-server"]);
     for kept in ["kept /srv/my k3s/server,", "kept /var/lib/k3s-server-volumes,"] {
