@@ -36,7 +36,7 @@ fn flags_set_finishes_a_cancelled_change() {
     rolls(host, "disable", "traefik");
 
     let file = host.run(&["cat", CONFIG]);
-    assert!(file.ends_with("# mine\ndisable: [traefik]\ndebug: false\n"), "{file}");
+    assert!(file.ends_with("# mine\ndisable:\n  - traefik\ndebug: false\n"), "{file}");
     host.shell("grep -q '^disable: ..traefik..$' /run/k3s-started-with");
     // The current value, and a typing mistake.
     for value in ["traefik", "treafik"] {
