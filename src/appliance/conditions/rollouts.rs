@@ -107,7 +107,13 @@ fn waiting(rollout: &Rollout, view: &RolloutView) -> Option<Finding> {
     }
 
     let with_backlog = Rollout { backlog: view.backlog.clone(), ..rollout.clone() };
+    let is_barred = barring::bar(&with_backlog, rollout.step()?, view).is_some();
     let blocked = match waiting::current_blocker(&with_backlog, view) {
+        // The bar of a board that was removed or replaced ends only by a command.
+        Some(why) if is_barred => finding(
+            &format!("is waiting because {why}"),
+            "repair or remove that board if it is still down, then run `k3s-server rollout resume`",
+        ),
         Some(why) => finding(&format!("is waiting because {why}"), "resolve that"),
         None if rollout.cordoned.is_some() => {
             finding("is waiting because a node has not been uncordoned yet", "resolve that")

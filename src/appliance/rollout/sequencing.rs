@@ -259,6 +259,12 @@ pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&
 
     let is_new = |job: &&RolloutJob| job.board == name && !own.has_begun(job.id);
     if let Some(delegated_job) = rollout.delegated_job.as_ref().filter(is_new) {
+        // A drain starts again after a power cut, when the other boards may still be off.
+        let evicts = matches!(delegated_job.task, JobTask::Drain(_))
+            && wanted_delegated_job(rollout).is_some();
+        if evicts && waiting::would_strand_pods(rollout, view) {
+            return None;
+        }
         return Some(delegated_job);
     }
 
@@ -267,7 +273,8 @@ pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&
     let has_fresh_reports =
         view.servers().all(|it| it.state.is_none() || it.known_job == Some(job.id));
     let is_safe = has_fresh_reports && current_blocker(rollout, view).is_none();
-    let may_start = rollout.is_active() && !waits_for_window(rollout, view);
+    let may_start =
+        rollout.is_active() && !waits_for_window(rollout, view) && !needs_new_drain(rollout, view);
     if may_start && (is_safe || is_planted(Mutant::TurnUnchecked)) { Some(job) } else { None }
 }
 
@@ -276,6 +283,21 @@ fn waits_for_window(rollout: &Rollout, view: &RolloutView) -> bool {
     rollout.is_unattended_upgrade()
         && !view.may_disrupt()
         && waiting::is_between_steps(rollout, view)
+}
+
+/// Returns whether a reboot has not started, and its node may have pods again. A stop uncordons the
+/// node, but has to keep the job of a silent board, which may be rebooting.
+fn needs_new_drain(rollout: &Rollout, view: &RolloutView) -> bool {
+    if rollout.stage != StepStage::Rebooting || !is_held_back(rollout, view) {
+        return false;
+    }
+
+    let state = rollout.step().and_then(|step| view.state(&step.board));
+    let has_node = state.is_some_and(|state| state.facts.node.is_some());
+    let can_drain = has_node && choose_delegate(rollout, view).is_some();
+    let is_being_uncordoned = rollout.delegated_job.is_some();
+
+    is_being_uncordoned || (rollout.cordoned.is_none() && can_drain)
 }
 
 /// Returns the reason why a suspect board holds up the current step, which may be its own.
@@ -324,6 +346,11 @@ fn delay_reason(rollout: &Rollout, view: &RolloutView) -> Option<(StopCause, Str
         StepStage::Draining if is_silent && step.action == RolloutAction::Reboot => obstacle(),
         stage if is_silent || stage == StepStage::Returning => {
             Some((StopCause::BoardFailed, board.unhealthy_reason()?))
+        }
+        StepStage::Acting
+            if rollout.state == RolloutState::Running && is_held_back(rollout, view) =>
+        {
+            Some((StopCause::Obstacle, barring::bar(rollout, step, view)?))
         }
         // The node stays drained during this wait, so the wait must be bounded.
         StepStage::Rebooting if is_held_back(rollout, view) => obstacle(),
@@ -394,6 +421,10 @@ pub fn step(
     if !next.is_over() {
         follow_delegated_job(&mut next, view, waited, step_timeout);
         follow_job(&mut next, view);
+        if needs_new_drain(&next, view) {
+            next.stage = StepStage::Draining;
+            next.job = None;
+        }
         stop_if_server_left(&mut next, view);
         if next == *rollout {
             stop_if_overdue(&mut next, view, waited, step_timeout);
@@ -583,7 +614,8 @@ fn stop_if_overdue(
         }
         if is_held_back(rollout, view) {
             // Stopping uncordons the node, so it has to be drained again.
-            rollout.stage = StepStage::Draining;
+            let was_drained = rollout.stage == StepStage::Rebooting;
+            rollout.stage = if was_drained { StepStage::Draining } else { StepStage::Waiting };
             rollout.job = None;
         }
         stop(rollout, cause, overdue(&why, step_timeout));

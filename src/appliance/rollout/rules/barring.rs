@@ -15,7 +15,10 @@ use crate::rollout::view::RolloutView;
 /// Returns a sentence that says why the board of a watched step is suspect.
 pub fn suspicion(watched: &WatchedStep, view: &RolloutView) -> Option<String> {
     let name = &watched.step.board;
-    match watched.result {
+    // A board with an assigned job may see the new card before the leader has recorded it.
+    let result = if has_new_card(watched, view) { StepResult::BoardLost } else { watched.result };
+
+    match result {
         StepResult::Failed => Some(format!("the same change has failed on {name}")),
         StepResult::BoardLost => {
             Some(format!("{name} was removed or replaced after the same change"))
@@ -24,6 +27,14 @@ pub fn suspicion(watched: &WatchedStep, view: &RolloutView) -> Option<String> {
             Some(format!("after the same change, {}", view.board(name)?.unhealthy_reason()?))
         }
     }
+}
+
+/// Returns whether the board has got another SD card since its step. Root keeps the outcome of its
+/// last job on the card.
+fn has_new_card(watched: &WatchedStep, view: &RolloutView) -> bool {
+    let name = &watched.step.board;
+    let has_no_job = view.is_healthy(name) && view.state(name).is_some_and(|it| it.job.is_none());
+    has_no_job && watched.result == StepResult::Succeeded
 }
 
 /// Returns whether `action` in this rollout could do the same harm as the watched step.
@@ -158,10 +169,7 @@ fn reviewed_result(
         return None;
     }
 
-    // Root keeps the outcome of its last job on the card.
-    let has_no_job = view.is_healthy(name) && view.state(name).is_some_and(|it| it.job.is_none());
-    let has_new_card = has_no_job && watched.result == StepResult::Succeeded;
-    if is_gone || has_new_card || watched.result == StepResult::BoardLost {
+    if is_gone || has_new_card(watched, view) || watched.result == StepResult::BoardLost {
         let is_unfinished = rollout.unfinished().any(|it| watched.rollout == Some(it.id));
         let may_be_repeated = is_unfinished || watched.step.action.upgrade().is_some();
         return if may_be_repeated { Some(StepResult::BoardLost) } else { None };

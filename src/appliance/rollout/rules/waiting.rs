@@ -146,6 +146,12 @@ fn no_node_for_pods(board: &RolloutBoard, view: &RolloutView) -> Option<String> 
     Some(format!("no node can take the pods of {}: {}", board.name, reason?))
 }
 
+/// Returns whether a drain for the current step would evict running pods that no node can take.
+pub fn would_strand_pods(rollout: &Rollout, view: &RolloutView) -> bool {
+    let Some(board) = rollout.step().and_then(|step| view.board(&step.board)) else { return false };
+    is_serving(board) && no_node_for_pods(board, view).is_some()
+}
+
 /// Returns the reason why no server could run the drain, without which a reboot would ignore the
 /// disruption budgets.
 fn no_server_to_drain(view: &RolloutView) -> Option<String> {
@@ -217,6 +223,11 @@ pub fn may_skip(rollout: &Rollout, view: &RolloutView, absent: &BTreeSet<String>
 
     // A server that misses a phase of the encryption cannot read the Secrets.
     if !on_worker && rollout.has_step(ActionKind::Encryption) {
+        return false;
+    }
+    // Without any server, the upgrade would be forgotten, or put the workers' K3s ahead.
+    let is_requested_upgrade = current.action.upgrade().is_some() && !rollout.is_automatic();
+    if is_requested_upgrade && view.servers().all(|server| absent.contains(&server.name)) {
         return false;
     }
     if barring::is_suspect(rollout, current, view) {
