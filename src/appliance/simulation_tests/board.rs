@@ -162,6 +162,10 @@ impl Board {
         self.job.as_ref().is_some_and(|job| job.ends_at == NEVER)
     }
 
+    pub(super) fn is_working(&self) -> bool {
+        self.is_on() && self.job.is_some() && !self.hangs()
+    }
+
     pub(super) fn job_topic(&self) -> Option<Topic> {
         Some(self.job.as_ref()?.change?.topic)
     }

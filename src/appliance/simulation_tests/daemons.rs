@@ -76,10 +76,7 @@ impl World {
         {
             self.write_unattended(next);
         } else if self.now >= self.changed_at + STEADY_TIME
-            && self
-                .boards
-                .iter()
-                .all(|board| board.job.is_none() || board.hangs() || !board.is_on())
+            && !self.boards.iter().any(Board::is_working)
         {
             self.schedule_upgrades();
             self.catch_up();
@@ -212,12 +209,7 @@ impl World {
     fn review_workers(&mut self) {
         let workers = self.boards.iter().filter(|board| board.is_worker && !board.is_removed);
         let nodes = workers
-            .map(|worker| {
-                (
-                    worker.name.clone(),
-                    Some(k3s_release(worker.in_k3s[Topic::K3s].min(worker.on_card[Topic::K3s]))),
-                )
-            })
+            .map(|worker| (worker.name.clone(), Some(k3s_release(worker.in_k3s[Topic::K3s]))))
             .collect();
 
         if let Some(next) =

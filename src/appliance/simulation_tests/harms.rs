@@ -3,7 +3,7 @@
 
 use super::board::{Board, Change, RunningJob, topic_of};
 use super::script::{HOUR, Topic};
-use super::world::{Violation, World};
+use super::world::{IDS_PER_ROLLOUT, Violation, World};
 use crate::conditions::{Kind, rollouts};
 use crate::rollout::{CATCH_UP, JobTask, PlannedStep, RolloutAction, sequencing};
 
@@ -110,19 +110,16 @@ impl World {
 
     /// Checks that failures are rare, and that their condition lasts through each retry. One that
     /// ended in between would be notified again.
-    pub(super) fn check_failure_is_quiet(&mut self, at: usize) {
-        let is_retry = self
-            .notes
-            .failures
-            .last()
-            .is_some_and(|(_, rollout)| Some(*rollout) == self.current_id());
+    pub(super) fn check_failure_is_quiet(&mut self, job: u64) {
+        let rollout = job / IDS_PER_ROLLOUT;
+        let is_retry = self.notes.failures.last().is_some_and(|(_, earlier)| *earlier == rollout);
         if is_retry
             && !rollouts::evaluate(&self.view).iter().any(|it| it.kind == Kind::RolloutStopped)
         {
-            self.violate(Violation::ConditionFlapped, at);
+            self.violate(Violation::ConditionFlapped, job);
         }
 
-        self.notes.failures.push((self.now, self.current_id().unwrap_or_default()));
+        self.notes.failures.push((self.now, rollout));
         let in_last_hour =
             self.notes.failures.iter().filter(|(time, _)| self.now < time + HOUR).count();
         if in_last_hour > FAILURES_PER_HOUR_MAX {

@@ -287,7 +287,7 @@ impl World {
                 board.last_failure =
                     Some(JobFailure { job: job.id, action, has_changed: job.change.is_some() });
             }
-            self.check_failure_is_quiet(at);
+            self.check_failure_is_quiet(job.id);
         } else if let Some(change) = job.change {
             self.store.installed.raise(change.topic, change.version);
             self.notes.completed.insert(change.topic);

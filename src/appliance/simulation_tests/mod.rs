@@ -20,10 +20,10 @@ use std::collections::BTreeSet;
 use self::script::{Script, Topic};
 use self::world::{Violation, World, WrongRule};
 
-const SEEDS: u64 = 500;
+const SEEDS: u64 = 2_000;
 
 /// The number of failing runs after which the test ends.
-const FAILURES_MAX: usize = 40;
+const FAILURES_MAX: usize = 10;
 
 fn play(script: &Script, mut world: World) -> World {
     world.refresh_record();
@@ -89,6 +89,21 @@ fn rollouts_do_no_harm_and_leave_no_board_behind() {
 
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
     assert!(count < SEEDS || completed == Topic::ALL.into(), "only {completed:?} were rolled out");
+}
+
+/// The seeds keep their meaning only as long as [`Script::draw`] does not change.
+#[test]
+fn runs_that_have_found_a_bug_pass() {
+    for (seed, bug) in [
+        (50, "a job starts before the leader has noticed the new card of a killed board"),
+        (2_463, "a resumed reboot skips its drain"),
+        (2_619, "a drain starts again after a power cut, before another node is up"),
+        (2_683, "the fix for a deferred rollout that a lost board bars has no command"),
+        (6_244, "a job that is barred after its assignment waits forever"),
+        (6_813, "an upgrade that skips every board is forgotten"),
+    ] {
+        assert_eq!(violation_of(&Script::draw(seed), None), None, "seed {seed}: {bug}");
+    }
 }
 
 #[test]

@@ -131,14 +131,20 @@ impl World {
         let excused = &self.notes.excused;
         let is_excused = excused.contains(&topic)
             // The cluster's file includes the flags.
-            || (topic == Topic::Flags && excused.contains(&Topic::Settings))
-            // A worker's K3s does not start with an old token.
-            || (board.is_worker && excused.contains(&Topic::Token) && self.lacks(board, Topic::Token));
+            || (topic == Topic::Flags && excused.contains(&Topic::Settings));
 
         is_excused
             || board.hangs()
-            || board.k3s == K3sState::Down
+            || self.k3s_needs_operator(board)
             || self.would_endanger_cluster(topic)
+    }
+
+    /// Returns whether the board's K3s has failed, or cannot start because the rollout of the token
+    /// was cancelled or has failed.
+    fn k3s_needs_operator(&self, board: &Board) -> bool {
+        let is_left_without_token =
+            self.notes.excused.contains(&Topic::Token) && self.lacks(board, Topic::Token);
+        board.k3s == K3sState::Down || (board.is_worker && is_left_without_token)
     }
 
     /// Returns whether too few boards work for the steps of `topic`.
@@ -228,7 +234,7 @@ impl World {
         }
 
         // The step may fail because of a K3s that had failed before.
-        if self.boards[at].k3s == K3sState::Down {
+        if self.k3s_needs_operator(&self.boards[at]) {
             self.excuse_recent_steps(at);
         }
     }

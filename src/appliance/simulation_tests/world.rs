@@ -15,6 +15,9 @@ use crate::upgrade::window::UpdateLog;
 
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_mins(10);
 
+/// The distance between the ids of two rollouts. The ids of a rollout's jobs follow its own.
+pub(super) const IDS_PER_ROLLOUT: u64 = 1 << 16;
+
 /// The day on which a run starts, counted from 1970.
 const FIRST_DAY: u64 = 21_000;
 
@@ -148,6 +151,7 @@ impl World {
         if script.has_stored_worker {
             let mut stored = Board::new("worker-stored".to_owned(), true, versions);
             stored.on_card[Topic::K3s] -= 3 * MINOR;
+            stored.in_k3s = stored.on_card;
             stored.off_until = Some(NEVER);
             boards.push(stored);
         }
@@ -233,9 +237,9 @@ impl World {
         self.servers().map(|server| server.on_card[topic]).max().unwrap()
     }
 
-    /// Returns an id for a rollout, which leaves room for the ids of its jobs.
+    /// Returns an id for a new rollout.
     pub(super) const fn new_id(&self) -> u64 {
-        self.revision.unsigned_abs() << 16
+        self.revision.unsigned_abs() * IDS_PER_ROLLOUT
     }
 
     /// Returns the topics of the current rollout.
