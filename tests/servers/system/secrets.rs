@@ -35,7 +35,7 @@ const COMMANDS: [&str; 12] = [
 fn file_with_markers() -> String {
     let mut file = format!(
         "cluster-init: true\netcd-s3: true\netcd-s3-endpoint: {CLOSED}\netcd-s3-bucket: home\n\
-         kubelet-arg: [provider-id={MARKER}]\n"
+         kube-apiserver-arg: [oidc-client-secret={MARKER}]\n"
     );
 
     for name in KEYS.iter().filter(|key| key.is_secret()).map(|key| key.name) {
