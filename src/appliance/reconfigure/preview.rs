@@ -192,10 +192,6 @@ impl ClusterSettings {
         Ok(preview)
     }
 
-    pub(super) fn is_server(&self, name: Option<&String>) -> bool {
-        name.and_then(|it| self.view.board(it)).is_some_and(|it| !it.is_worker)
-    }
-
     fn check_boards(&self) -> Result<(), ApplyRefused> {
         for RolloutBoard { name, state, is_older, .. } in &self.view.boards {
             let state = state.as_ref();
@@ -395,7 +391,7 @@ impl ClusterSettings {
                 continue;
             }
 
-            check_change(key, board, settings, self.is_server(difference.boards.first()))?;
+            check_change(key, board, settings, &self.view)?;
             difference.old_digests.extend(found.into_iter().map(|it| it.cloned()));
             difference.boards.push(board.name.clone());
         }
@@ -481,7 +477,7 @@ pub(super) fn check_change(
     key: &ConfigKey,
     board: &RolloutBoard,
     settings: &BoardSettings,
-    changes_servers: bool,
+    view: &RolloutView,
 ) -> Result<(), ApplyRefused> {
     let name = key.name;
     let has_k3s = board.state.as_ref().is_some_and(|it| it.k3s != K3sState::Absent);
@@ -500,15 +496,14 @@ pub(super) fn check_change(
             ),
         );
     }
-    if board.is_worker
-        && changes_servers
-        && key.needs == ChangeNeeds::Procedure(ChangeProcedure::JoinPort)
+
+    // A worker depends on the servers' port even if it is off, or does not have the key itself.
+    if key.needs == ChangeNeeds::Procedure(ChangeProcedure::JoinPort)
+        && !board.is_worker
+        && let Some(worker) = view.boards.iter().find(|it| it.is_worker)
     {
         return refuse(
-            format!(
-                "with another {name}, the worker {} would lose all servers before its step",
-                board.name
-            ),
+            format!("with another {name}, the worker {} would lose all servers", worker.name),
             "keep the port; or edit the file on every board, and reboot all of them",
         );
     }

@@ -173,7 +173,7 @@ impl ClusterSettings {
             }
 
             if merge.is_change() || is_requested {
-                check_change(key, board, settings, self.is_server(boards.first()))?;
+                check_change(key, board, settings, &self.view)?;
                 let effective = values_taking_effect(key, &values, &merge, &entries);
                 file_check::add_needed(&mut preview.input_files, key, &effective, &board.name);
                 old_digests.insert(settings.daemon.get(name).cloned());

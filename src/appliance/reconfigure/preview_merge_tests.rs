@@ -187,6 +187,17 @@ fn input_file_is_needed_only_where_its_value_takes_effect() {
 }
 
 #[test]
+fn port_through_which_workers_join_changes_only_without_workers() {
+    for line in ["https-listen-port: 7443", "supervisor-port: 9345"] {
+        let mut cluster = TestCluster::new(vec![main_file("")]);
+        assert!(cluster.preview(&request(line, &[])).plan.is_some(), "{line}");
+
+        cluster.state.view.boards.push(RolloutBoard { is_worker: true, ..RolloutBoard::default() });
+        assert!(cluster.state.preview_file(&request(line, &[])).is_err(), "{line}");
+    }
+}
+
+#[test]
 fn new_plus_is_a_change_that_restarts_k3s() {
     let before = main_file("kubelet-arg: v=2");
     let mut cluster = TestCluster::new(vec![before.clone()]);
