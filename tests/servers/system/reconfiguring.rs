@@ -152,8 +152,19 @@ fn worker_gets_no_token_after_it_was_left_out_or_has_changed_to_an_agent_token()
     until("the registration", is_registered);
     until("the cost of the servers' token", || status_has("full access"));
 
-    server.run(&["timeout", "300", "k3s-server", "token", "rotate", "--without", "pi-2"]);
-    until("the fix", || status_has("config new-board --worker"));
+    // The fake K3s does not take the command's request, so the leader finishes the rotation.
+    let new = "another-long-secret-text";
+    server.write("/run/new", new);
+    server.command(&[
+        "k3s-server",
+        "token",
+        "rotate",
+        "--without=pi-2",
+        "--new-token-file=/run/new",
+    ]);
+    until("the refusal of a token that is still current", || status_has("new-board --worker"));
+    server.run(&["k3s", "token", "rotate", new]);
+    until("the rollout ends", || progress(server) == "token rotate done 1/1");
     assert!(!status_has("firewall") && !is_registered());
     assert_eq!(worker.run(&["cat", CONFIG]), file);
 
