@@ -110,6 +110,9 @@ fn rotated_token_reaches_a_worker_that_was_off() {
     until("the server knows the worker", || server.value("/k3s-server/workers").contains("pi-2"));
     ready(worker, AGENT);
     worker.run(&["systemctl", "stop", UNIT]);
+    until("the worker is missed", || {
+        super::rollouts::status(server)["boards"][1]["trouble"] == "pi-2 is not responding"
+    });
 
     // K3s already has the new token, as after a command that was interrupted before its rollout.
     server.run(&["k3s", "token", "rotate", NEW]);
