@@ -37,7 +37,8 @@ pub struct RestoreRequest {
     pub(super) quarantine_dir: Option<PathBuf>,
     /// The token from the configuration or the command line.
     pub(super) given: Option<Password>,
-    /// The token in the configuration file, if the command line gives another one.
+    /// The token in the configuration file, if the command line gives another one. It is proved to
+    /// the other servers, but opens no backup, so that a mistyped `--token` is refused.
     pub token_in_file: Option<Password>,
     /// The token that K3s on this board has.
     of_k3s: Option<Secret>,
@@ -142,7 +143,7 @@ impl RestoreRequest {
     fn passwords(&self, env: &Env, dir: &Path) -> (Vec<Password>, usize) {
         let kept = |dir: &Path| Some(token::load(env, dir).ok()??.password);
         let mut all = Vec::new();
-        add_new(&mut all, self.given.iter().chain(&self.token_in_file).cloned().chain(kept(dir)));
+        add_new(&mut all, self.given.iter().cloned().chain(kept(dir)));
         let current = all.len();
         add_new(&mut all, token::former(env, dir));
         for path in env.disk.list(dir).unwrap_or_default() {

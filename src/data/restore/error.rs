@@ -213,8 +213,8 @@ impl RestoreError {
             }
             Self::UnknownToken(_) => {
                 "run the command again with `--token=` and the output of `k3s-server token --show` on \
-                 that server; if the backup needs an older token, put one of the two into this \
-                 board's configuration file"
+                 that server; if the backup needs an older token, put that output into this \
+                 board's configuration file instead, and give the older one with `--token=`"
             }
             Self::NoSpare(_) => {
                 "run it on a spare board whose configuration has the token, and none of \
