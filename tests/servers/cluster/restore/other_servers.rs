@@ -134,7 +134,8 @@ fn restore_needs_a_card_that_was_not_removed_and_the_current_token() {
     expect_fix(&output, &["--token="]);
     assert_eq!(live.value("kept"), "since");
 
-    retired.run(&["restore", &backup, "--yes", &format!("--token={}", live.token())]);
+    retired.configure(&format!("cluster-init: true\ntoken: {}\n", live.token()));
+    retired.run(&["restore", &backup, "--yes", &format!("--token={previous}")]);
     retired.up();
     wait_for_value(live, "kept", "then");
 }
