@@ -48,6 +48,25 @@ struct Board {
     last: Option<JobState>,
 }
 
+impl Board {
+    /// Returns whether K3s has been down for so long that the rollout must know it.
+    fn lacks_k3s(&self) -> bool {
+        self.down.is_some_and(|(since, _)| is_known(since))
+    }
+
+    /// Returns whether the rollout must not count this board for the quorum. Its datastore is back
+    /// some seconds before its K3s.
+    fn lacks_datastore(&self) -> bool {
+        let runs_step =
+            self.job.as_ref().is_some_and(|(order, _)| !order.task.runs_on_any_server());
+        runs_step || (self.off_until.is_some() && self.lacks_k3s())
+    }
+}
+
+fn is_known(fault_since: Instant) -> bool {
+    fault_since.elapsed() > NOTICED_WITHIN
+}
+
 struct Model {
     world: World,
     random: Random,
@@ -102,14 +121,14 @@ impl Model {
 
     /// Returns the reason why this board must not go down now, if there is one.
     fn reason_to_wait(&self, at: usize) -> Option<String> {
-        let is_known = |since: Instant| NOTICED_WITHIN < since.elapsed();
-        let is_unavailable = |board: &Board| {
-            board.job.as_ref().is_some_and(|(order, _)| !order.task.runs_on_any_server())
-                || board.down.is_some_and(|(since, _)| is_known(since))
-        };
-        let others = self.boards.iter().filter(|board| board.name != self.boards[at].name);
+        let board = &self.boards[at];
+        let others: Vec<_> = self.boards.iter().filter(|it| it.name != board.name).collect();
+        if board.down.is_none() && !others.is_empty() && others.iter().all(|it| it.lacks_k3s()) {
+            return Some("it has the last API server".to_owned());
+        }
+
         let unavailable: Vec<_> =
-            others.filter(|it| is_unavailable(it)).map(|it| &it.name).collect();
+            others.iter().filter(|it| it.lacks_datastore()).map(|it| &it.name).collect();
 
         // Five servers keep their quorum without this one and one more.
         let spare = self.boards.len().saturating_sub(3) / 2;
