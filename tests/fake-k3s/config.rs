@@ -31,8 +31,16 @@ pub const SERVER_KEYS: &[&str] = &[
     "token",
     "token-file",
 ];
-pub const AGENT_KEYS: &[&str] =
-    &["kubelet-arg", "node-label", "node-name", "server", "token", "token-file", "with-node-id"];
+pub const AGENT_KEYS: &[&str] = &[
+    "kubelet-arg",
+    "node-label",
+    "node-name",
+    "resolv-conf",
+    "server",
+    "token",
+    "token-file",
+    "with-node-id",
+];
 
 /// The last value of each key, without quotes.
 pub struct Config(BTreeMap<String, String>);
