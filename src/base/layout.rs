@@ -11,6 +11,7 @@
 //!          state.redb        the state at the last checkpoint
 //!          ballast           reserved space, which is freed when the card is full
 //!          backups/          backups, unless `etcd-snapshot-dir` is set
+//!          backup-retention  the state of the backups' retention
 //!          uploading/        a backup that exists only until it is in S3
 //!
 //!          contacts          the peers' addresses, for a server without a membership

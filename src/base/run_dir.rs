@@ -13,11 +13,14 @@
 //!     probe.json             the directories that `k3s-server-probe.service` checks
 //!     volume-jobs, volume-store             the agent's work, and the store's settings
 //!     boards, poweroff       the cluster's boards, and the request that starts the shutdown
+//!     file-query.json        the input files that `config apply` wants the probe to look for
 //!     removed                the reason why the cluster has removed this server
 //! /run/k3s-server-handover/  written by root, when K3s starts and stops
 //!     terms.json             what the datastore may do when this board is lost
 //!     conflicts              the settings of K3s that contradict those of k3s-server
 //!     start-refused          the error in K3s' configuration that keeps a new board from starting
+//!     k3s-settings, k3s-settings-digests    the shared settings with which K3s was started
+//!     watched-files          the state of K3s' token and file that the last handover has read
 //!     k3s-lease.env          environment variables for K3s' unit
 //!     k3s.run, k3s.starting, k3s.restarts   links that K3s' unit maintains
 //!     own-address, server-address           the addresses with which K3s was started

@@ -92,7 +92,7 @@ impl OldCopy {
             return false;
         }
         match &self.data {
-            OldData::Generations(..) if !state.is_protected(&self.volume) => true,
+            OldData::Generations(..) if !state.gets_new_copies(&self.volume) => true,
             OldData::Generations(_, ids) => {
                 needed.generation().is_some_and(|it| ids.contains(&it.id))
             }
@@ -163,7 +163,7 @@ pub fn of_volume(state: &VolumeClusterState, name: &str) -> Vec<OldCopy> {
     let mut copies = Vec::new();
 
     for repository in &record.repositories {
-        if !state.is_protected(name) {
+        if !state.gets_new_copies(name) {
             copies.push(OldCopy::in_repository(name, repository, |_| true));
         } else if state.has_target(&repository.target) {
             let rule = retention::for_repository(state, &state.volumes[name], &repository.target);
@@ -247,10 +247,10 @@ pub fn tidied(
     name: &str,
     record: &VolumeRecord,
 ) -> Option<VolumeRecord> {
-    let is_protected = state.is_protected(name);
+    let gets_new_copies = state.gets_new_copies(name);
     let mut tidied = record.clone();
 
-    if is_protected {
+    if gets_new_copies {
         tidied.expires_at = None;
     } else if record.expires_at != Some(FOUND_WITHOUT_VOLUME) {
         tidied.expires_at = Some(NEVER);
@@ -274,7 +274,7 @@ pub fn tidied(
 
         let is_carried_out = repository.generations.iter().all(|it| !ids.contains(&it.id));
         // Including a volume again cancels the order to delete its copies.
-        let is_cancelled = is_protected
+        let is_cancelled = gets_new_copies
             && newest_in_place(record, repository).is_some_and(|it| ids.contains(&it.id));
         if is_carried_out || is_cancelled {
             repository.forgotten = None;
@@ -310,7 +310,7 @@ pub fn is_crowded(
     old: u64,
     space: TargetSpace,
 ) -> bool {
-    let used = state.volumes.keys().filter(|name| state.is_protected(name));
+    let used = state.volumes.keys().filter(|name| state.gets_new_copies(name));
     let largest = used.filter_map(|name| Some(state.record(name).last_generation()?.bytes)).max();
     let margin = largest.unwrap_or(0).min(old).max(space.capacity / 10);
     // The warning ends only well above the margin, because each backup changes the free space.

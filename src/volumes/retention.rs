@@ -230,7 +230,7 @@ fn forgotten_generations(
     let Some(forgotten) = &repository.forgotten else { return BTreeSet::new() };
 
     // The store deletes a wholly forgotten repository, as a `DeletableRepository`.
-    let is_being_written = state.is_protected(name) && repository.is_running;
+    let is_being_written = state.gets_new_copies(name) && repository.is_running;
     if is_being_written || is_wholly_forgotten(state, name, repository) {
         return BTreeSet::new();
     }
@@ -244,7 +244,7 @@ fn forgotten_generations(
 fn may_be_thinned(state: &VolumeClusterState, name: &str, repository: &Repository) -> bool {
     let Some(last) = state.record(name).last_generation() else { return false };
     let is_long_unused =
-        !state.is_protected(name) && state.now.saturating_sub(last.time) > THINNED_AFTER;
+        !state.gets_new_copies(name) && state.now.saturating_sub(last.time) > THINNED_AFTER;
 
     is_long_unused
         && repository.generations.len() > 1
@@ -273,7 +273,7 @@ fn continued_generations(
 fn last_instants(state: &VolumeClusterState) -> BTreeSet<(&String, i64)> {
     let mut instants = BTreeSet::new();
     for (name, (record, _)) in &state.records {
-        if state.is_protected(name) {
+        if state.gets_new_copies(name) {
             continue;
         }
 
@@ -365,7 +365,7 @@ impl DeletableRepository {
         receiver: Option<&BackupTarget>,
     ) -> Option<Self> {
         let Repository { generations, listing, unreadable, .. } = repository;
-        let is_deletable = if state.is_protected(name) {
+        let is_deletable = if state.gets_new_copies(name) {
             is_superseded(state, &state.volumes[name], repository, receiver?)
         } else {
             // The first backup has failed, and may have left data without a snapshot.
@@ -397,7 +397,8 @@ pub fn is_wholly_forgotten(
     repository: &Repository,
 ) -> bool {
     let Some(forgotten) = &repository.forgotten else { return false };
-    !state.is_protected(name) && repository.generations.iter().all(|it| forgotten.contains(&it.id))
+    !state.gets_new_copies(name)
+        && repository.generations.iter().all(|it| forgotten.contains(&it.id))
 }
 
 /// Returns whether the repository of a previous receiver can be deleted: none of its generations is

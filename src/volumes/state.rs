@@ -490,7 +490,7 @@ impl VolumeClusterState {
     }
 
     /// Returns whether a volume exists and is not excluded, so that it gets new copies.
-    pub fn is_protected(&self, name: &str) -> bool {
+    pub fn gets_new_copies(&self, name: &str) -> bool {
         self.volumes.get(name).is_some_and(|volume| volume.exclusion.is_none())
     }
 

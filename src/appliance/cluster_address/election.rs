@@ -105,7 +105,7 @@ impl ReportSection for AddressReport {
 #[derive(Clone, Debug)]
 pub struct OtherServer {
     pub id: NodeId,
-    /// The time since the member's last report.
+    /// The time since the member's last report, or `Duration::MAX` if it has never reported.
     pub silent_for: Duration,
     /// The member's election state, or the default if its report does not cover this address.
     pub report: AddressReport,

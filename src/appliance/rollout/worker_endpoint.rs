@@ -273,6 +273,7 @@ impl WorkerEndpoint {
         let was_registered = workers.keys.insert(name.to_owned(), digest(&key)).is_some();
         // After `rollout forget`, the previous worker may still be running.
         if was_registered || request.claim.was_refused {
+            // A refused board stays refused until `rollout forget` has freed the name.
             let was_refused = was_registered && request.claim.was_refused;
             self.check_claim(request, NameClaim { was_refused, ..request.claim })?;
             // K3s would reject the node password of the new card.

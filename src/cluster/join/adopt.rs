@@ -69,7 +69,8 @@ fn failed(path: PathBuf) -> impl FnOnce(io::Error) -> AdoptError {
 }
 
 /// Stores the credentials received from a member, and creates a new node id. This is the first
-/// write of a join. On return, the node is ready to request admission.
+/// write of a join. On return, the node is ready to request admission. `_flags` proves that the
+/// critical flags matched before anything is written.
 pub async fn adopt(
     env: &Env,
     dir: &Path,

@@ -135,7 +135,9 @@ impl ConfigFiles {
 
     fn edit_shared(&self, wanted: &SharedValues, appended: &[String]) -> Result<Self, String> {
         let merged = self.merged();
-        let current = shared_values::of(&merged, false);
+        // A server's shared keys include all those of a worker.
+        let is_worker = false;
+        let current = shared_values::of(&merged, is_worker);
         let mut edited = self.clone();
 
         for (name, values) in wanted {

@@ -6,7 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - No call outlives the timeout that openraft sets for it.
+//! - No call outlives the timeout that openraft sets for it, except that opening a lasting stream
+//!   may take as long as that stream may be idle.
 //! - A pre-vote without a response counts as not granted. With openraft's default, a partitioned
 //!   node would assume that it has a quorum.
 //! - A refused call is retried with exponential backoff, and an interrupted call is retried
@@ -173,13 +174,13 @@ impl Peer {
         let is_lasting = !matches!(input.as_mut().peek().now_or_never(), Some(None));
         let input = notice::thinned(input, self.to.id, self.peers.follower_activity());
         let input = Box::pin(stream::once(std::future::ready(first)).chain(input));
-        let least = if is_lasting { pipeline::IDLE_TIMEOUT } else { Duration::ZERO };
-        let setup = option.soft_ttl().max(least);
+        let timeout_min = if is_lasting { pipeline::IDLE_TIMEOUT } else { Duration::ZERO };
+        let timeout = option.soft_ttl().max(timeout_min);
         let (transport, delivery) =
             (&*self.peers.transport, self.peers.deliveries.stream(self.to.id));
-        let open = pipeline::open(transport, &self.to, input, delivery, is_lasting, setup);
-        let timed_out = self.timed_out(RPCTypes::AppendEntries, setup);
-        match tokio::time::timeout(setup, open).await {
+        let open = pipeline::open(transport, &self.to, input, delivery, is_lasting, timeout);
+        let timed_out = self.timed_out(RPCTypes::AppendEntries, timeout);
+        match tokio::time::timeout(timeout, open).await {
             Ok(replies) => replies.map_err(rpc_error),
             Err(_elapsed) => Err(timed_out),
         }

@@ -329,6 +329,7 @@ impl SpaceGuard {
                     Err(error) if backend::is_full(&error) => {}
                     taken => {
                         taken?;
+                        // Only update the state, so that puts resume as soon as possible.
                         let _: BallastStep = self.rule.step(self.observe(starved)?);
                     }
                 }

@@ -187,14 +187,14 @@ impl Batcher {
     }
 
     /// Records that a majority has stored everything appended so far, except the records that
-    /// arrived at or after `rest`. If the followers alone form that majority, the local write may
-    /// be deferred.
-    pub fn committed(&mut self, now: Instant, rest: Option<Instant>) {
+    /// arrived at or after `uncommitted_since`. If the followers alone form that majority, the
+    /// local write may be deferred.
+    pub fn committed(&mut self, now: Instant, uncommitted_since: Option<Instant>) {
         if let Some(pending) = self.pending.as_mut().filter(|_| self.backed)
             && let Some(since) = pending.waiting_since
-            && rest.is_none_or(|rest| since < rest)
+            && uncommitted_since.is_none_or(|uncommitted| since < uncommitted)
         {
-            pending.waiting_since = rest;
+            pending.waiting_since = uncommitted_since;
             pending.deferred_since.get_or_insert(now);
         }
     }

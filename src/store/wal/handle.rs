@@ -428,8 +428,8 @@ impl Shared {
 
             match record {
                 LogRecord::Committed(id) => {
-                    let rest = state.view.accepted_after(id.index);
-                    state.batcher.committed(now, rest);
+                    let uncommitted_since = state.view.accepted_after(id.index);
+                    state.batcher.committed(now, uncommitted_since);
                 }
                 LogRecord::Vote(_) => state.batcher.set_backed(false),
                 LogRecord::Entry { .. } | LogRecord::TruncateAfter(_) | LogRecord::Purge(_) => {}
@@ -716,8 +716,8 @@ impl State {
         let Some(mut batch) = self.queue.pop_front() else {
             unreachable!("a batch is ready, but nothing is queued");
         };
-        let rest = self.queue.iter().map(|batch| batch.frame.raw_bytes() as u64).sum();
-        self.batcher.started(now, batch.last, rest);
+        let queued_bytes = self.queue.iter().map(|batch| batch.frame.raw_bytes() as u64).sum();
+        self.batcher.started(now, batch.last, queued_bytes);
         self.in_flight_done = mem::take(&mut batch.done);
         batch.started = now;
         batch

@@ -29,7 +29,7 @@ struct Planned {
 }
 
 /// Backs up volumes at one instant, and returns the result of each. A volume that cannot be backed
-/// up does not keep the others from it.
+/// up does not keep the others from it, but an I/O error while they are staged fails all of them.
 pub(super) fn run(volumes: &[(JobLink<'_>, &BackupTask)]) -> Vec<JobResult> {
     let mut results = Vec::new();
     let mut copies = Vec::new();

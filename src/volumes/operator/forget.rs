@@ -37,12 +37,12 @@ impl ForgetCommand {
             return old_copies::generation(state, &command::resolve(state, text)?, number);
         }
         let names = command::named(state, text)?;
-        if names == [text] && !state.is_protected(text) {
+        if names == [text] && !state.gets_new_copies(text) {
             return Ok(old_copies::of_volume(state, text));
         }
         let mut all = old_copies::all(state);
         all.retain(|it| names.contains(&&*it.volume));
-        if all.is_empty() && state.is_protected(names[0]) {
+        if all.is_empty() && state.gets_new_copies(names[0]) {
             let fix = format!(
                 "to delete its present copies, first exclude the claim, or delete it and its PersistentVolume {}",
                 names[0]

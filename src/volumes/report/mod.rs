@@ -162,7 +162,7 @@ fn overview(state: &VolumeClusterState, name: &str, note: Option<&str>) -> Volum
         (Some("deleted"), Some(FOUND_WITHOUT_VOLUME)) => {
             "found without a volume in this cluster; copies kept until `volume forget`".to_owned()
         }
-        (Some(note), _) if !state.is_protected(name) && !copies.is_empty() => {
+        (Some(note), _) if !state.gets_new_copies(name) && !copies.is_empty() => {
             format!("{note}; copies kept until `volume forget`")
         }
         (Some(note), _) => note.to_owned(),

@@ -306,7 +306,7 @@ impl<'a> VolumeRestore<'a> {
                 GenerationChoice::Id(id) => it.id == format!("{id:08x}"),
             })
         });
-        // A number that two generations have names neither, even if one has superseded the other.
+
         if let GenerationChoice::NotAfter(_) = at {
             found = Vec::from_iter(found.into_iter().max_by_key(|it| it.time));
         } else if found.iter().any(|it| it.volume != found[0].volume) {
@@ -314,6 +314,8 @@ impl<'a> VolumeRestore<'a> {
             let message = "several volumes of the claim have a generation with that number";
             return Err(self.offer(message.to_owned(), None, &found));
         }
+
+        // This refuses a number that two generations have, even if one has superseded the other.
         self.one_of(name, found, "generation that matches --at")
     }
 

@@ -387,7 +387,7 @@ impl World {
             let has_enough = self.fault == Some(Fault::ReceiversCountAlone)
                 && usize::from(self.state.policy.as_ref().unwrap().keep) <= received;
             let has_expired = self.fault == Some(Fault::CopiesExpire)
-                && !self.state.is_protected(&name)
+                && !self.state.gets_new_copies(&name)
                 && record.last_generation().is_some_and(|it| it.time + 30 * DAY < self.state.now);
             record.repositories.retain(|repository| {
                 let target = &repository.target;

@@ -67,13 +67,15 @@ pub(super) async fn run(service: Arc<StoreService>) {
     }
 }
 
-/// Does the next step. Returns the time until another is due even if the keyring is unchanged.
+/// Merges the keyrings of the files and the datastore, and then converts the repositories.
+/// Returns the time until another is due even if the keyring is unchanged.
 async fn update_passwords(
     service: &StoreService,
     backup: &mut KeyringBackup,
 ) -> Result<Option<Duration>> {
     let state = VolumeClusterState::read(&service.datastore, false).await?;
     let key = ClusterKey::beside(&service.datastore)?;
+    // The policy keeps a plaintext password for older releases until the keyring is encrypted.
     let is_encrypted = state.policy()?.password.is_empty();
 
     let in_files = read_files(&service.directory);

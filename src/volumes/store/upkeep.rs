@@ -114,11 +114,13 @@ impl Round<'_> {
             );
             return Ok(false);
         }
-        if !state.is_protected(name) && repository.stored_bytes().is_none() {
+        if !state.gets_new_copies(name) && repository.stored_bytes().is_none() {
             let storage = open().await?;
             repository.measured =
                 Some((repository.listing.clone(), blocking(move || storage.bytes()).await?));
-        } else if state.is_protected(name) && target.is_card() && !repository.generations.is_empty()
+        } else if state.gets_new_copies(name)
+            && target.is_card()
+            && !repository.generations.is_empty()
         {
             // This server may have a new card, and then the record promises copies that are lost.
             let storage = open().await?;
@@ -126,7 +128,7 @@ impl Round<'_> {
                 .await?
                 .is_empty());
         }
-        Ok(state.is_protected(name)
+        Ok(state.gets_new_copies(name)
             || repository.stored_bytes() != Some(0)
             || !repository.generations.is_empty())
     }
