@@ -486,7 +486,8 @@ pub fn choose(
     let mut all = all.to_vec();
     if gives_up_own && let Some(index) = all.iter().position(|it| it.is_live_directory_of(volume)) {
         let own = all.remove(index);
-        // The directories that the operator gave up for it stay given up.
+        // The directories that the operator gave up for `own` stay given up. They are those that
+        // `own` covers, and that do not cover it in turn. Generations remain candidates.
         all.retain(|it| it.generation().is_some() || it.covers(&own) || !own.covers(it));
     }
 
@@ -512,6 +513,7 @@ pub fn choose(
         {
             Choice::Newest(Box::new(one.clone()))
         }
+        // Either there are only unknown places, or each candidate is covered by another one.
         [] => Choice::among(all.clone(), &all, unknown),
         [..] => Choice::among(newest_states, &all, unknown),
     }

@@ -154,7 +154,8 @@ fn restore_job(state: &VolumeClusterState, request_id: u64, node: &str) -> Optio
                 return Some(job_of(state, moved.volume, node, VolumeTask::Verify));
             }
             Some(_) => return None,
-            // The old board failed before it could verify, so a repeated result completes the move.
+            // The old board failed before it could verify. The destinations get their jobs again,
+            // because it takes a job's result to complete the move.
             None => to_install.extend(&parts),
         }
     }

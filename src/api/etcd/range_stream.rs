@@ -104,6 +104,7 @@ impl Cursor {
             None => self.api.counts().counting(&request),
             Some(_) => Counting::Skipped,
         };
+        // The store encodes a long list in two halves, and applies the size limit to each.
         let (range, half_max) = (Arc::clone(&request), self.pieces.bytes_max);
         let read =
             move |view: &_, meter: &_| apply::list_within(view, &range, counting, half_max, meter);
@@ -117,6 +118,8 @@ impl Cursor {
         if self.request.revision <= 0 {
             self.request.revision = begun.revision.get();
         }
+        // The selected keys reach the end of the range or the client's limit. Another chunk still
+        // follows if the size limit has cut some of them off.
         let is_last = !list.more || self.request.limit == keys;
         if list.is_cut || !is_last {
             self.advance(&list);

@@ -286,6 +286,8 @@ impl AddressElection {
 
     /// Processes the unit's response to the last request, or the error that prevented one.
     pub fn handle_response(&mut self, now: Instant, response: Result<UnitResponse, String>) {
+        // Unless this server is the holder, it has requested a release. Any response confirms that
+        // release, even one that reports an obstacle.
         if response.is_ok() && !self.is_holder() {
             self.renewed = None;
             self.report.holds = false;

@@ -65,11 +65,14 @@ impl ServerSettings {
         let unusable_authorities = handover.iter().flat_map(|it| own_authority::published(it));
         let digests = shared::in_force(config, handover.as_deref());
         let digest = |key: &str| shared_values::digest(&[config.text(key).to_owned()]);
+        // Values are compared only within a group. For the retention, the servers that set
+        // `etcd-snapshot-dir` form one group, and the remaining servers form another.
         let mut grouped = BTreeMap::from([(
             RETENTION.to_owned(),
             (config.backups.dir.is_some().to_string(), digest(RETENTION)),
         )]);
         if let Some(bucket) = digests.get("etcd-s3-bucket") {
+            // Servers with `cluster-servers` share one file, so their credentials must be equal.
             // Servers with files of their own may have credentials of their own.
             let keys = OF_ONE_BUCKET
                 .iter()
@@ -80,11 +83,13 @@ impl ServerSettings {
             let flags = Flag::NAMES
                 .iter()
                 .filter_map(|name| Some(format!("{name}{}", start.given.get(*name)?)));
+            // The group with the empty name is common to all servers.
             grouped.insert(
                 K3S_FLAGS.to_owned(),
                 (String::new(), shared_values::digest(&flags.collect::<Vec<_>>())),
             );
         }
+        // The argument selects the keys of a server rather than those of a worker.
         let compared = shared_values::keys(false)
             .filter(|key| digests.contains_key(key.name) || grouped.contains_key(key.name));
         let shown = compared.filter(|key| !key.is_secret()).map(|key| {

@@ -251,6 +251,7 @@ impl ClusterSettings {
         for flag in Flag::ALL.into_iter().filter(|flag| !plans::records_itself(*flag)) {
             let is_new = |values: &&Vec<String>| self.stored(flag.name()).as_ref() != Some(values);
             let Some(values) = change.values.get(flag.name()).filter(is_new) else { continue };
+            // This copy of the record is never stored, so its time and author are placeholders.
             match critical_flags::change(&record, flag.name(), &values.join(","), UNIX_EPOCH, "") {
                 Ok(one) if flag == Flag::SecretsEncryptionProvider && encrypts(&record) => {
                     return refuse(
@@ -277,6 +278,7 @@ impl ClusterSettings {
         }
         change.restarts_workers =
             !change.flags.is_empty() || (self.is_last_partial && self.last.restarts_workers);
+        // `None` leaves the address unchanged, and `Some(None)` removes it.
         let wanted = change.values.get(CLUSTER_ADDRESS).map(|it| it.first()?.parse().ok());
         let from = self.address.address;
         change.address = wanted.filter(|to| *to != from).map(|to| Transition { from, to });

@@ -79,6 +79,7 @@ impl UndoRecord {
             .filter(|it: &Self| it.job == context.job)
     }
 
+    /// Decides whether the step must restart K3s, and stores that with the files to return to.
     fn create(
         context: &JobContext<'_>,
         files: &ConfigFiles,
@@ -89,6 +90,7 @@ impl UndoRecord {
         let mut started = shared_values::started_with(Path::new(run_dir::HANDOVER))
             .unwrap_or_else(|| shared_values::of(context.config.settings(), is_worker));
         let wanted = change.values_on(edited);
+        // Of the values with which K3s has started, only those that this step replaces remain.
         started.retain(|name, values| {
             find(name).is_some_and(|key| shared_values::is_read_by_k3s(key, is_worker))
                 && wanted.get(name).is_some_and(|wanted| wanted != values)
@@ -97,6 +99,7 @@ impl UndoRecord {
         // The servers share one certificate, which gains the address when one of them starts.
         let adds_address =
             change.is_first_step && change.address.as_ref().is_some_and(|it| it.to.is_some());
+        // K3s also restarts if a list that replaced the one in its own files now extends it.
         let restarts = !started.is_empty()
             || edited.extends_more_lists_than(files)
             || if is_worker {

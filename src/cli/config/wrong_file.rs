@@ -24,6 +24,7 @@ const NEEDED_FOR_S3: [&str; 3] = ["etcd-s3-access-key", "etcd-s3-bucket", "etcd-
 /// version in their order, and `own` are the settings of the local server.
 pub(super) fn doubt(text: &str, previous_keys: &[String], own: &MergedSettings) -> Option<Doubt> {
     let layer = config::read_layer("", text.as_bytes()).0;
+    // `config apply` refuses a file without settings in a separate check.
     let last_key = layer.assignments.last()?.key.name;
     let named: Vec<_> = layer.assignments.iter().map(|it| it.key.name).collect();
     let file = MergedSettings::merge(&[layer], &[], &EnvVariables::new());

@@ -61,9 +61,11 @@ pub fn find(
             "server" => names_another_cluster(last, config, host),
             "token" => current_token(config).is_some_and(|ours| password(&ours) != password(last)),
             _ if worker::is_worker(config) && !key.agent => false,
+            // An endpoint on the loopback address is assumed to be this server's datastore.
             "datastore-endpoint" => !last.contains("127.0.0.1") && !last.contains("localhost"),
             name if UNSUPPORTED.contains(&name) => kinds::boolean(last) == Ok(true),
-            // The certificate may have been copied in place of its path.
+            // Our value may be the certificate itself where K3s has its path, so the values are not
+            // compared. There is a conflict only if we have no value.
             "etcd-s3-endpoint-ca" => config.settings().one(key.name).is_none(),
             _ => value_differs(key, &theirs, config, effective),
         }

@@ -176,8 +176,9 @@ pub fn confirm(found: &ResolvedServer) -> io::Result<()> {
     found.note(Path::new(run_dir::HANDOVER))
 }
 
-/// Resolves the name periodically until the future is dropped. A new address triggers handovers
-/// until one of them confirms it.
+/// Resolves the name periodically until the future is dropped. While K3s has no confirmed address
+/// that accepts connections, this requests handovers to the server's new address. If there is no
+/// new address and K3s reaches no server, it requests them to a listed server that runs.
 pub async fn follow(config: &Config, clock: &dyn Clock) {
     let servers = Server::all(config);
     let (Some(first), Some(runtime_dir)) = (servers.first(), run_dir::own()) else { return };

@@ -53,7 +53,8 @@ async fn admit(
     from: NodeId,
     request: Bytes,
 ) -> Result<Bytes, Refused> {
-    // A request that is repeated after a lost response finds the node as a learner.
+    // A request that is repeated after a lost response finds the node as a learner, and still
+    // counts as a join. The record ignores a repetition within an hour.
     let was_voter = node.status().member(from).is_some_and(|member| !member.learner);
     let reply = admission::handle_request(node, waiting, from, request.clone()).await?;
 

@@ -542,6 +542,7 @@ impl Core {
     pub(super) fn replayed(&mut self, replay: &Replay, read: Replayed) -> Result<(), Stuck> {
         let Some(watcher) = self.watchers.get_mut(&replay.watcher) else { return Ok(()) };
         watcher.known = true;
+        // The result applies only if the watcher still waits at the revision where the read began.
         if watcher.live || watcher.next != replay.from {
             return Ok(());
         }

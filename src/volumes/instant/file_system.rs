@@ -33,7 +33,7 @@ fn in_sysfs(device: u64) -> PathBuf {
 }
 
 /// Returns a text that changes at each boot, and whenever the file system of a path is mounted
-/// anew.
+/// anew. A new mount of ZFS or overlayfs is not detected.
 ///
 /// Stamps can be compared only while it stays the same: a file system that was not unmounted
 /// cleanly may have stored a file's new content without its new ctime, above all with `lazytime`.
@@ -48,6 +48,8 @@ pub fn mount_identity(path: &Path) -> Result<String> {
             ["ext4", "xfs", "f2fs"].map(|kind| Path::new("/sys/fs").join(kind).join(name)).into()
         }
         Err(_) => {
+            // Btrfs reports a device number that sysfs does not list, so all mounted Btrfs file
+            // systems count.
             let all = fs::read_dir("/sys/fs/btrfs").into_iter().flatten().flatten();
             all.map(|entry| entry.path()).collect()
         }

@@ -199,6 +199,7 @@ fn find(file: &dyn DiskFile) -> Result<Option<Found>, StateOpenError> {
 /// Returns the newest copy of the map. A copy whose write was interrupted by a power cut is one
 /// epoch behind.
 fn find_map(file: &dyn DiskFile, len: u64, root: &Root) -> Result<Map, StateOpenError> {
+    // The first root of a new file names no zones, because it is written before any map.
     let [first, _] = &root.zones;
     if first.is_empty() {
         return Ok(Map::default());
