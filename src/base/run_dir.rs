@@ -7,6 +7,7 @@
 //!     hand-over-address      a socket on which K3s' unit requests a cluster address move
 //!     server-address         on a worker, the address of its server's `.local` name
 //!     server-link            on a worker, the result of its last report to a server
+//!     has-agent-token        on a worker, marks that its token is an agent token
 //!     members                this node's id, and the ids of removed members
 //!     handover, role, look   requests to root; see `k3s_server_host::root_requests`
 //!     order, abort           a job for root, and the id of a drain to abort
