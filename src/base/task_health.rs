@@ -54,7 +54,9 @@ impl TaskStatus {
     }
 
     fn failure(&self) -> Option<TaskFailure> {
-        let (state, now) = (self.state(), self.clock.now());
+        let state = self.state();
+        let now = self.clock.now();
+
         let failing = state.failing.as_ref().filter(|(since, _)| *since + self.timeout <= now);
         let why = failing.map(|(_, why)| why.clone());
         let hangs = state.due.is_some_and(|due| due <= now);
@@ -94,9 +96,11 @@ impl TaskHealth {
         clock: &Arc<dyn Clock>,
         work: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        let (clock, timeout) = (Arc::clone(clock), Timings::of_process().task_failure_timeout);
+        let clock = Arc::clone(clock);
+        let timeout = Timings::of_process().task_failure_timeout;
         let origin = self.all().iter().find_map(Weak::upgrade).map_or(clock.now(), |it| it.origin);
         let status = Arc::new(TaskStatus { name, clock, timeout, origin, state: Mutex::default() });
+
         drop(IdleGuard::begin(&status));
         self.all().push(Arc::downgrade(&status));
         CURRENT_TASK.scope(status, work)

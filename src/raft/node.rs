@@ -309,7 +309,8 @@ impl Node {
     }
 
     fn spawn_background_tasks(&self, options: &NodeOptions) {
-        let (node, clock) = (Arc::downgrade(&self.shared), Arc::clone(&self.shared.env.clock));
+        let node = Arc::downgrade(&self.shared);
+        let clock = Arc::clone(&self.shared.env.clock);
         if !self.vote_guard().is_over() {
             tokio::spawn(vote_guard::run(node.clone(), Arc::clone(&clock)));
         }

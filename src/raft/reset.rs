@@ -163,7 +163,8 @@ pub fn on(server: &Member, left: &[Member], reset: Reset) -> Reset {
 
 /// Returns the reason with which a reset retires the other nodes.
 pub fn reason(reset: &Reset) -> String {
-    let (id, name) = (NodeId::new(reset.node), reset.name.clone());
+    let id = NodeId::new(reset.node);
+    let name = reset.name.clone();
     RetirementReason::by_reset(&Member { id, name, ..Member::default() })
 }
 

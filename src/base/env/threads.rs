@@ -95,7 +95,8 @@ pub fn within<T: Send + 'static>(
 /// Polls a future in [`blocking`]. Each poll holds a permit of `turns`; between polls the future
 /// holds none.
 pub async fn blocking_steps<T>(turns: &Semaphore, work: impl Future<Output = T>) -> T {
-    let (mut work, mut turn) = (pin!(work), pin!(turns.acquire()));
+    let mut work = pin!(work);
+    let mut turn = pin!(turns.acquire());
     poll_fn(|cx| {
         let _turn = ready!(turn.as_mut().poll(cx));
         turn.set(turns.acquire());

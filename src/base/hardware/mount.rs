@@ -56,9 +56,13 @@ fn find(table: &str, directory: &Path) -> Option<Mount> {
 fn parse(line: &str) -> Option<Mount> {
     let (mount, system) = line.split_once(" - ")?;
     let mut mount = mount.split(' ').skip(4);
-    let (point, options) = (unescape(mount.next()?), mount.next()?);
+    let point = unescape(mount.next()?);
+    let options = mount.next()?;
+
     let mut system = system.split(' ');
-    let (kind, source) = (system.next()?.to_owned(), unescape(system.next()?));
+    let kind = system.next()?.to_owned();
+    let source = unescape(system.next()?);
+
     let options = options.split(',').chain(system.next().unwrap_or_default().split(','));
     let options = options.filter(|one| !one.is_empty()).map(str::to_owned).collect();
     Some(Mount { source, point: PathBuf::from(point), kind, options })

@@ -337,7 +337,9 @@ impl CallTimer {
         }
         self.finished = true;
         let handles = &self.method.0;
-        let (elapsed, mut planned) = (self.started.elapsed(), Duration::ZERO);
+
+        let elapsed = self.started.elapsed();
+        let mut planned = Duration::ZERO;
         if self.is_batched {
             // The wait happens on the followers, whose `wal-linger` may be longer than ours.
             planned = elapsed.min(WAL_LINGER_MAX);

@@ -127,8 +127,12 @@ impl Phases {
 
     /// Publishes that the server is exiting with this status, and the reason.
     pub fn failed(&self, exit: u8, detail: impl Into<String>) {
-        let (phase, pid) = (StartupPhase::Failed, std::process::id());
-        self.publish(PhaseReport { phase, detail: detail.into(), pid, exit: Some(exit) });
+        self.publish(PhaseReport {
+            phase: StartupPhase::Failed,
+            detail: detail.into(),
+            pid: std::process::id(),
+            exit: Some(exit),
+        });
     }
 
     /// Returns a receiver for the current phase and its changes.

@@ -315,7 +315,9 @@ async fn emit_changes(
     before: &PropertyValues,
     now: &PropertyValues,
 ) -> zbus::Result<()> {
-    let (server, emitter): (_, &SignalEmitter<'_>) = (object.get().await, object.signal_emitter());
+    let server = object.get().await;
+    let emitter: &SignalEmitter<'_> = object.signal_emitter();
+
     macro_rules! emit {
         ($($field:ident => $signal:ident,)+) => {
             $(if before.$field != now.$field {

@@ -124,9 +124,11 @@ impl<Below: Transport> Connector<Below> for Handshake {
         socket.set_timeout(details.timeout);
         let mut tls = ClientConnection::new(Arc::clone(&self.0), name)?;
         tls.complete_io(&mut socket)?;
-        let (input, output) =
-            (details.config.input_buffer_size(), details.config.output_buffer_size());
-        let (stream, buffers) = (StreamOwned::new(tls, socket), LazyBuffers::new(input, output));
+
+        let input = details.config.input_buffer_size();
+        let output = details.config.output_buffer_size();
+        let stream = StreamOwned::new(tls, socket);
+        let buffers = LazyBuffers::new(input, output);
         Ok(Some(Either::B(Encrypted { stream, buffers })))
     }
 }

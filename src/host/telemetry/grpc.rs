@@ -73,7 +73,9 @@ where
         let Some(method) = self.counts.grpc.method(request.uri().path()) else {
             return Box::pin(self.inner.call(request));
         };
-        let (method, mut call) = (method.clone(), method.call());
+        let method = method.clone();
+        let mut call = method.call();
+
         let bytes = self.counts.received_bytes.clone();
         let request = request.map(|body| {
             let received = move |messages| method.received(messages);

@@ -181,7 +181,9 @@ impl RepeatFilter {
 }
 
 fn log_suppressed(level: Level, text: &Text, count: u32, time: Duration) {
-    let (message, id, seconds) = (&text.message, text.id.as_deref(), time.as_secs().max(1));
+    let message = &text.message;
+    let id = text.id.as_deref();
+    let seconds = time.as_secs().max(1);
     macro_rules! at {
         ($level:ident) => {
             tracing::event!(

@@ -247,7 +247,8 @@ fn plan_replacement(
     new: NodeId,
     roster: &Roster,
 ) -> Result<Option<Plan>, ChangeError> {
-    let (leaving, coming) = (roster.find(old).ok(), roster.find(new)?);
+    let leaving = roster.find(old).ok();
+    let coming = roster.find(new)?;
     let retires = Some((old, format!("{REPLACED_BY}{new}")));
     match leaving {
         None if coming.learner => plan(&Change::Promote(new), roster),

@@ -153,7 +153,9 @@ impl Node {
         last: &mut ChangeError,
     ) -> Result<(), ChangeError> {
         let mut locator = LeaderLocator::new(self.watch_status());
-        let (mut attempt, mut may_be_done, mut is_unknown) = (0, false, false);
+        let mut attempt = 0;
+        let mut may_be_done = false;
+        let mut is_unknown = false;
         loop {
             let mut named = None;
             let result = match locator.target() {

@@ -320,16 +320,20 @@ impl Node {
         request: &RaftVoteRequest,
     ) -> Result<Bytes, Refused> {
         let (own, _members, _sets) = self.voter().await?;
-        let (wants, last) = (types::vote(&request.vote), request.last_log_id.as_ref());
+        let wants = types::vote(&request.vote);
+        let last = request.last_log_id.as_ref();
         let granted = elects(&own, self.failover().lost(), wants, last.map(types::log_id));
-        let (vote, end) = (types::raft_vote(own.vote), own.last.map(types::raft_log_id));
+
+        let vote = types::raft_vote(own.vote);
+        let end = own.last.map(types::raft_log_id);
         Ok(wire::encode_vote_reply(&RaftVoteResponse::new(vote, end, granted)))
     }
 
     /// Returns this node's election state, the voting members, and the voter sets of the
     /// membership.
     async fn voter(&self) -> Result<(Voter, Vec<Member>, Vec<BTreeSet<NodeId>>), Refused> {
-        let (id, is_eligible) = (self.id(), self.vote_guard().is_over());
+        let id = self.id();
+        let is_eligible = self.vote_guard().is_over();
         let query = self.raft().with_raft_state(move |state| {
             let membership = state.membership_state.effective();
             let sets = membership.membership().get_joint_config().iter();

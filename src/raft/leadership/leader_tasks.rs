@@ -245,8 +245,12 @@ pub(crate) fn is_backed(view: &View) -> bool {
 pub(crate) fn successor(view: &View) -> Option<NodeId> {
     let voters = || view.peers.iter().filter(|peer| !peer.learner);
     let healthy = |peer: &&Peer| peer.can_lead(view.last_index) && !(view.full && peer.full);
-    let (all, able) = (voters().count() + 1, voters().filter(healthy).count());
-    if limits::HAND_OVER_STALL_MIN <= view.stalled && able < crate::quorum::majority(all) {
+
+    let voter_count = voters().count() + 1;
+    let healthy_count = voters().filter(healthy).count();
+    if limits::HAND_OVER_STALL_MIN <= view.stalled
+        && healthy_count < crate::quorum::majority(voter_count)
+    {
         return None;
     }
     voters()

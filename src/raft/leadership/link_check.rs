@@ -83,7 +83,8 @@ const fn observed(fails: bool) -> Observed {
 impl Node {
     /// Returns the broken links to and from this server.
     pub fn broken_links(&self) -> Vec<BrokenLink> {
-        let (status, mut broken) = (self.status(), self.link_check().lock().0.broken());
+        let status = self.status();
+        let mut broken = self.link_check().lock().0.broken();
         broken.retain(|one| {
             [one.link.from, one.link.to].iter().all(|id| status.member(*id).is_some())
         });
@@ -196,7 +197,8 @@ impl Node {
             );
         }
         for link in changes.recovered {
-            let (from, to) = (status.name_of(link.from), status.name_of(link.to));
+            let from = status.name_of(link.from);
+            let to = status.name_of(link.to);
             tracing::info!("the link from {from} to {to} works again");
         }
     }
@@ -208,7 +210,8 @@ impl Node {
         roster: &Roster,
         alive: &BTreeMap<NodeId, Health>,
     ) -> bool {
-        let (own, voters) = (self.id(), roster.voters());
+        let own = self.id();
+        let voters = roster.voters();
         let responding: BTreeSet<NodeId> =
             voters.iter().copied().filter(|id| *id != own && alive.contains_key(id)).collect();
         let those = |wanted: &dyn Fn(NodeId) -> bool| -> BTreeSet<NodeId> {

@@ -64,7 +64,8 @@ impl Link {
 
     /// Describes the fault, using the names and addresses in `status`.
     pub fn describe(&self, status: &Status) -> String {
-        let (from, to) = (status.name_of(self.from), status.name_of(self.to));
+        let from = status.name_of(self.from);
+        let to = status.name_of(self.to);
         let url = status.member(self.to).and_then(|member| member.peer_urls.first());
         let address = url.map(|url| format!(" ({})", url.trim_start_matches("https://")));
         let address = address.unwrap_or_default();
@@ -215,8 +216,8 @@ impl Followers {
     fn need_another_leader(&self) -> bool {
         let is_served =
             |id: &&NodeId| !self.cut_off.contains(id) && !self.needing_snapshot.contains(id);
-        let (served, quorum) =
-            (self.responding.iter().filter(is_served).count(), majority(self.voters));
+        let served = self.responding.iter().filter(is_served).count();
+        let quorum = majority(self.voters);
         !self.cut_off.is_empty() && served + 1 < quorum && quorum <= self.responding.len()
     }
 }

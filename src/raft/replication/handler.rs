@@ -103,8 +103,10 @@ impl Node {
     /// responses from a quorum suspends its heartbeats.
     async fn handle_append(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refused> {
         let request = read_append(from, request)?;
-        let (vote, is_heartbeat) = (request.vote, request.entries.is_empty());
+        let vote = request.vote;
+        let is_heartbeat = request.entries.is_empty();
         let promise = Promise { vote: Some(vote), upto: request.prev_log_id };
+
         let mut replies = Box::pin(self.raft().stream_append(stream::iter([request])));
         let reply = match tokio::time::timeout(HEARTBEAT_FSYNC_WAIT, replies.next()).await {
             Ok(reply) => reply,

@@ -65,8 +65,14 @@ impl Peers {
         counters: Arc<Counters>,
         check_quorum: CheckQuorum,
     ) -> Self {
-        let (follower_activity, deliveries) = (FollowerActivity::default(), Deliveries::default());
-        Self { transport, id, counters, check_quorum, follower_activity, deliveries }
+        Self {
+            transport,
+            id,
+            counters,
+            check_quorum,
+            follower_activity: FollowerActivity::default(),
+            deliveries: Deliveries::default(),
+        }
     }
 
     /// Returns the tracker of the data in flight on these connections.
@@ -121,7 +127,8 @@ impl Peer {
     }
 
     fn timed_out(&self, action: RPCTypes, timeout: Duration) -> RpcError {
-        let (id, target) = (self.peers.id.get(), self.to.id.get());
+        let id = self.peers.id.get();
+        let target = self.to.id.get();
         RPCError::Timeout(Timeout { action, id, target, timeout })
     }
 
@@ -176,8 +183,9 @@ impl Peer {
         let input = Box::pin(stream::once(std::future::ready(first)).chain(input));
         let timeout_min = if is_lasting { pipeline::IDLE_TIMEOUT } else { Duration::ZERO };
         let timeout = option.soft_ttl().max(timeout_min);
-        let (transport, delivery) =
-            (&*self.peers.transport, self.peers.deliveries.stream(self.to.id));
+
+        let transport = &*self.peers.transport;
+        let delivery = self.peers.deliveries.stream(self.to.id);
         let open = pipeline::open(transport, &self.to, input, delivery, is_lasting, timeout);
         let timed_out = self.timed_out(RPCTypes::AppendEntries, timeout);
         match tokio::time::timeout(timeout, open).await {

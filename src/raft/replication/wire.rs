@@ -301,7 +301,8 @@ pub(crate) fn decode_following(message: Bytes) -> Result<(RaftVote, ProbeFlags),
 /// Encodes a leader's probe. `leader` is the sender's own member record, which gives the follower
 /// the leader's addresses.
 pub(crate) fn encode_following(vote: Vote, leader: Option<&Member>, flags: ProbeFlags) -> Bytes {
-    let (leader, ProbeFlags { has_space: room, resigns }) = (leader.map(types::wire_member), flags);
+    let leader = leader.map(types::wire_member);
+    let ProbeFlags { has_space: room, resigns } = flags;
     bytes(&wire::FollowingRequest { vote: Some(vote_to_wire(vote)), leader, room, resigns })
 }
 

@@ -439,8 +439,10 @@ impl Node {
         if index <= *self.counters().applied.borrow() {
             return Ok(());
         }
+
         let mut applied = std::pin::pin!(self.wait_applied(index));
-        let (clock, begin) = (&self.env().clock, self.env().clock.now());
+        let clock = &self.env().clock;
+        let begin = clock.now();
         while !is_delayed_by_card(self.wal().stalled_for(), clock.now() - begin) {
             if let Ok(result) = tokio::time::timeout(LOCAL_STALL_POLL, &mut applied).await {
                 return result;

@@ -111,7 +111,8 @@ impl Relayed {
         self.node.follower_activity().note(self.from);
         let mut rejected = Vec::new();
         for wire::Proposal { number, command } in proposals {
-            let (encoded, node) = (Encoded::from_log(command), &self.node);
+            let encoded = Encoded::from_log(command);
+            let node = &self.node;
             let may_append = node.may_append(self.from, &encoded).await;
             match if may_append { self.admit(&encoded) } else { Err(ProposeError::NoLeader) } {
                 Ok(guard) => {
@@ -140,7 +141,10 @@ impl Relayed {
         // The outcomes of one batch arrive one by one, possibly from another thread. Yield to
         // collect them all.
         yield_now().await;
-        let (mut responses, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+
+        let mut responses = Vec::new();
+        let mut bytes = 0;
+        let mut next = Some(first);
         while let Some((number, written)) = next {
             let attempt = written.map_or(Attempt::Failed(ProposeError::Stopped), Attempt::of);
             let response = within_a_message(proposed(number, attempt));

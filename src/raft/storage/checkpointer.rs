@@ -61,7 +61,8 @@ impl Checkpointer {
                 () = self.env.clock.sleep(TICK) => {}
             }
             let pending = self.mark.pending(*self.counters.applied.borrow());
-            let (now, log_bytes) = (self.env.clock.now(), bytes_written(&self.wal));
+            let now = self.env.clock.now();
+            let log_bytes = bytes_written(&self.wal);
             if self.schedule.due(now, log_bytes, pending, self.is_in_slot())
                 && let Err(error) = self.checkpoint(false).await
             {

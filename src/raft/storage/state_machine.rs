@@ -122,7 +122,8 @@ impl StateMachine {
     /// Throttles the store's background writes while the load is low, to leave the card free for
     /// the log.
     fn throttle_store(&mut self, bytes: usize) {
-        let (now, (began, applied)) = (self.counters.now(), self.window);
+        let now = self.counters.now();
+        let (began, applied) = self.window;
         if now.saturating_duration_since(began) < LOAD_WINDOW {
             self.window.1 += bytes;
             return;
@@ -207,7 +208,9 @@ impl StateMachine {
         let blocked = io_priority::BlockedClient::enter();
         self.store.write_ready().await?;
         drop(blocked);
-        let (start, entries) = (self.counters.now(), batch.len() as u64);
+
+        let start = self.counters.now();
+        let entries = batch.len() as u64;
         let done = self.write(batch)?;
         if done.cluster {
             self.note_format()?;

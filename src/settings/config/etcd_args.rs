@@ -309,7 +309,8 @@ impl<'a> Reading<'a> {
         item: &ConfigItem,
         limits: RangeInclusive<u64>,
     ) -> Result<u64, ParseProblem> {
-        let (min, max) = (*limits.start(), *limits.end());
+        let min = *limits.start();
+        let max = *limits.end();
         let requested = kinds::integer(value, 1, i64::MAX)
             .map_err(|wrong| ParseProblem {
                 expected: format!("a number from {min} to {max}"),
@@ -361,8 +362,9 @@ impl<'a> Reading<'a> {
                 }
             }
         }
-        let (heartbeat, election) =
-            (self.options.heartbeat_interval, self.options.election_timeout);
+
+        let heartbeat = self.options.heartbeat_interval;
+        let election = self.options.election_timeout;
         match self.election {
             // A longer heartbeat interval raises the default election timeout in proportion.
             None => self.options.election_timeout = election.max(limits::election_min(heartbeat)),

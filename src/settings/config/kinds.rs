@@ -146,7 +146,8 @@ fn parse_port_range(text: &str) -> Option<(u16, u16)> {
         return Some((first, first.checked_add(port(more)?)?));
     }
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (port(first)?, port(last)?);
+    let first = port(first)?;
+    let last = port(last)?;
     (first <= last).then_some((first, last))
 }
 

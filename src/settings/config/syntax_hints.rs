@@ -90,7 +90,8 @@ const KNOWN: &[fn(&str) -> Option<LineMistake>] = &[
 /// Turns a parser error into a description of the mistake and its fix.
 pub(super) fn explain(text: &str, parser_error: &ParserError) -> SyntaxHint {
     let lines: Vec<&str> = text.lines().collect();
-    let (first, last) = (parser_error.since.0.min(parser_error.at.0), parser_error.at.0);
+    let first = parser_error.since.0.min(parser_error.at.0);
+    let last = parser_error.at.0;
     let before = lines.iter().take(last - 1).rposition(|line| has_content(line));
     let before = before.map(|index| index + 1);
     // A key without a colon swallows the following lines. Every other mistake is on the line that

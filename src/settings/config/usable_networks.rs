@@ -126,7 +126,9 @@ impl Rules<'_> {
         let first = |key| Some((key, *self.addresses(key).first()?));
         let keys = ["advertise-address", "node-external-ip", "node-ip"];
         let (key, address) = keys.into_iter().find_map(first)?;
-        let (network, family) = (self.networks.cluster_cidrs.first()?, IpFamily::of(address));
+
+        let network = self.networks.cluster_cidrs.first()?;
+        let family = IpFamily::of(address);
         if family == network.family() || self.has_argument(&["kube-apiserver-arg"], is_overridden) {
             return None;
         }

@@ -169,14 +169,17 @@ fn put_value(bytes: &mut Vec<u8>, value: &FlagValue) {
 
 fn decode_body(bytes: &[u8]) -> Result<RecordedFlag, FlagsDecodeError> {
     let mut rest = RemainingBytes(bytes);
-    let (since, set_by, value) = (rest.time()?, rest.text()?, rest.value()?);
+    let since = rest.time()?;
+    let set_by = rest.text()?;
+    let value = rest.value()?;
     rest.end()?;
     Ok(RecordedFlag { value, since, set_by })
 }
 
 fn decode_previous(bytes: &[u8]) -> Result<PreviousValues, FlagsDecodeError> {
     let mut rest = RemainingBytes(bytes);
-    let (until, count) = (rest.time()?, rest.byte()?);
+    let until = rest.time()?;
+    let count = rest.byte()?;
     if count == 0 {
         return Err(damaged("former values"));
     }

@@ -133,7 +133,8 @@ impl Mismatches {
             }
         }
         for mismatch in self.0.iter().filter(|mismatch| !in_files(mismatch)) {
-            let (name, value) = (mismatch.flag.name(), mismatch.cluster.value());
+            let name = mismatch.flag.name();
+            let value = mismatch.cluster.value();
             match (&mismatch.origin, value.is_empty()) {
                 (ValueOrigin::Environment(variable), true) => {
                     writeln!(f, "  fix: unset {variable}")?

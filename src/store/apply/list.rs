@@ -97,7 +97,8 @@ fn encode(
     bytes_max: usize,
     budget: &impl ResponseBudget,
 ) -> Step<Encoded> {
-    let (mut pieces, mut bytes_left) = (Vec::new(), bytes_max);
+    let mut pieces = Vec::new();
+    let mut bytes_left = bytes_max;
     for (keys, SelectedKey { key, entry, .. }) in found.iter().enumerate() {
         let mut add = |stored: &StoredValue<'_>| {
             let length = stored.encoded_len();

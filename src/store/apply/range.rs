@@ -133,8 +133,11 @@ fn collect(
     if let Some(count) = known.filter(|_| most == 0) {
         return Ok((Vec::new(), count));
     }
+
     let by_value = sort_target(request) == Some(SortTarget::Value);
-    let (mut found, mut count, mut full) = (Vec::new(), 0_i64, false);
+    let mut found = Vec::new();
+    let mut count = 0_i64;
+    let mut full = false;
     view.visit(keys, at, &mut |key, entry| {
         count += 1;
         if found.len() < most && passes(request, entry) {

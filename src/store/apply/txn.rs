@@ -133,7 +133,8 @@ impl<'a> Path<'a> {
         for op in &self.ops {
             let response = match op {
                 Op::Range(request) => {
-                    let (view, budget) = (target.view(), target.budget());
+                    let view = target.view();
+                    let budget = target.budget();
                     Response::ResponseRange(range::range(view, request, None, budget)?)
                 }
                 Op::Put(request) => Response::ResponsePut(target.put(request)?),
@@ -169,19 +170,21 @@ fn check_range(view: &impl StoreView, request: &pb::RangeRequest) -> Step<()> {
 fn holds(view: &impl StoreView, compare: &pb::Compare) -> Result<bool, StoreError> {
     let keys = KeyRange::new(compare.key.clone(), compare.range_end.clone());
     let by_value = compare.target == CompareTarget::Value as i32;
-    let (mut any, mut all) = (false, true);
+
+    let mut has_keys = false;
+    let mut all_match = true;
     view.visit(&keys, view.revision(), &mut |key, entry| {
-        any = true;
-        all = if by_value {
+        has_keys = true;
+        all_match = if by_value {
             let KeyValue { value, .. } = view.load(key, entry)?;
             satisfies(compare, value.as_ref().cmp(operand_value(compare)))
         } else {
             satisfies(compare, ordering(compare, entry))
         };
-        Ok(if all { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        Ok(if all_match { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
-    if any {
-        return Ok(all);
+    if has_keys {
+        return Ok(all_match);
     }
     let nothing = KeyEntry { at: Default::default(), create: 0, version: 0, lease: 0 };
     Ok(!by_value && satisfies(compare, ordering(compare, &nothing)))

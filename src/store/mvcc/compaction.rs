@@ -51,7 +51,8 @@ fn obsolete(
     most: usize,
 ) -> Result<Vec<Obsolete>, StoreError> {
     let mut step = Vec::new();
-    let (start, end) = (from.to_key(), RevisionPosition::new(to, u32::MAX).to_key());
+    let start = from.to_key();
+    let end = RevisionPosition::new(to, u32::MAX).to_key();
     for item in rev.range(&start..&end)?.take(most) {
         let (key, bytes) = item?;
         let at = RevisionPosition::from_key(key.value());

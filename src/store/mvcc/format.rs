@@ -162,7 +162,9 @@ impl RevRecord<'_> {
         let mut payload = Payload::open(Table::Rev, &key, bytes)?;
         let flags = payload.u8()?;
         let previous = RevisionPosition::new(payload.i64()?, payload.u32()?);
-        let (create, version, lease) = (payload.i64()?, payload.i64()?, payload.i64()?);
+        let create = payload.i64()?;
+        let version = payload.i64()?;
+        let lease = payload.i64()?;
         let key_len = payload.u32()? as usize;
         let key = payload.take(key_len)?;
         Ok(RevRecord {

@@ -85,7 +85,10 @@ impl ReadTxn {
             Ok(upto) => upto,
             Err(error) => return Ok(Err(error)),
         };
-        let (mut crc, mut buffer, mut last) = (crc32c::crc32c(ETCD_BUCKET), Vec::new(), None);
+
+        let mut crc = crc32c::crc32c(ETCD_BUCKET);
+        let mut buffer = Vec::new();
+        let mut last = None;
         loop {
             let live = self.next_live(upto, last)?;
             for position in &live {

@@ -122,7 +122,10 @@ impl ReadTxn {
         bytes_max: usize,
     ) -> Result<(Vec<RevisionEvents>, Revision), StoreError> {
         let mut found: Vec<RevisionEvents> = Vec::new();
-        let (mut bytes_read, mut last_read, mut looked_at) = (0_usize, None, self.revision());
+        let mut bytes_read = 0_usize;
+        let mut last_read = None;
+        let mut looked_at = self.revision();
+
         self.changes(RevisionPosition::new(from.get().max(0), 0), &mut |change| {
             let revision = Revision::new(change.at.main);
             if let Some(last) = last_read.filter(|last| *last < revision && bytes_max <= bytes_read)

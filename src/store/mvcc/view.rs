@@ -223,7 +223,8 @@ where
         until: Revision,
         changes_max: usize,
     ) -> Result<Option<i64>, StoreError> {
-        let (since, until) = (since.get(), until.get());
+        let since = since.get();
+        let until = until.get();
         let is_short = usize::try_from(until - since).is_ok_and(|changes| changes <= changes_max);
         if since < self.compacted || !is_short {
             return Ok(None);

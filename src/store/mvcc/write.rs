@@ -164,7 +164,8 @@ impl<'txn> WriteTxn<'txn> {
 
     /// Deletes every key of the range, in key order, and returns their number.
     pub fn delete_range(&mut self, range: &KeyRange) -> Result<u64, StoreError> {
-        let (mut rest, before) = (range.clone(), self.changes.count);
+        let mut rest = range.clone();
+        let before = self.changes.count;
         loop {
             let mut matched = Vec::new();
             StoreView::visit(self, &rest, StoreView::revision(self), &mut |key, _| {

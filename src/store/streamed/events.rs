@@ -38,7 +38,8 @@ impl EventCursor {
         view: &ReadTxn,
         portion: &mut Portion,
     ) -> Result<bool, StoreError> {
-        let (main, mut stopped_at) = (self.next.main, None);
+        let main = self.next.main;
+        let mut stopped_at = None;
         view.changes(self.next, &mut |change| {
             if main < change.at.main {
                 return Ok(ControlFlow::Break(()));

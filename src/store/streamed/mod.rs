@@ -138,8 +138,11 @@ impl Streamed {
     ) {
         self.push_encoded(outline);
         if request.prev_kv && 0 < outline.deleted {
-            let (key, range_end) = (request.key.clone(), request.range_end.clone());
-            let deleted = pb::RangeRequest { key, range_end, ..Default::default() };
+            let deleted = pb::RangeRequest {
+                key: request.key.clone(),
+                range_end: request.range_end.clone(),
+                ..Default::default()
+            };
             self.push_keys(deleted, now, DELETE_PREV_KVS);
         }
     }

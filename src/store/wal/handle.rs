@@ -279,7 +279,8 @@ impl Wal {
         let now = self.shared.env.clock.now();
         let state = self.shared.lock();
         let stalled_for = state.batcher.stalled_since().map(|since| now.duration_since(since));
-        let (live_segments, spare_slots) = (state.segments.len(), state.spares.len());
+        let live_segments = state.segments.len();
+        let spare_slots = state.spares.len();
         drop(state);
         WalStats { stalled_for, live_segments, spare_slots, ..self.shared.counters.snapshot() }
     }

@@ -496,7 +496,8 @@ impl Replay {
         let Some(segment) = self.segments.get(&header.segment).cloned() else {
             unreachable!("replaying segment {} before entering it", header.segment);
         };
-        let (mut buffer, mut raw) = (Vec::new(), Vec::new());
+        let mut buffer = Vec::new();
+        let mut raw = Vec::new();
         self.stopped = None;
         while self.frame(&segment, newest, &mut buffer, &mut raw)? {}
         Ok(())

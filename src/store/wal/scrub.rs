@@ -114,7 +114,8 @@ impl Scrub {
 
     /// Verifies frames up to the offset `end`. Returns whether the segment has more of them.
     fn walk(&self, walk: &mut Walk, end: u64) -> Result<bool, WalOpenError> {
-        let (mut buffer, mut raw) = (Vec::new(), Vec::new());
+        let mut buffer = Vec::new();
+        let mut raw = Vec::new();
         let Some((on_card, _)) = walk.replay.entered() else { return Ok(false) };
         let on_card = on_card.clone();
         while walk.offset() < end {

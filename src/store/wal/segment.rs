@@ -173,7 +173,8 @@ impl Slot {
         buffer: &mut Vec<u8>,
         raw: &mut Vec<u8>,
     ) -> Result<(), ReadError> {
-        let (block, blocks) = (header.block, header.blocks());
+        let block = header.block;
+        let blocks = header.blocks();
         if self.blocks.saturating_sub(block) < blocks {
             return Err(Defect::Length {
                 found: header.payload_bytes,

@@ -469,16 +469,18 @@ impl Core {
     /// Takes the queued messages that fit into `bytes_max`, and at least one.
     fn pop(&mut self, key: StreamKey, bytes_max: u64) -> Vec<WatchMessage> {
         let Some(stream) = self.streams.get_mut(&key) else { return Vec::new() };
-        let (mut messages, mut sum) = (Vec::new(), 0);
-        while let Some((message, bytes)) =
-            stream.queue.pop_front_if(|(_, bytes)| messages.is_empty() || sum + *bytes <= bytes_max)
+        let mut messages = Vec::new();
+        let mut total_bytes = 0;
+        while let Some((message, bytes)) = stream
+            .queue
+            .pop_front_if(|(_, bytes)| messages.is_empty() || total_bytes + *bytes <= bytes_max)
         {
-            sum += bytes;
+            total_bytes += bytes;
             self.events_sent += message.body.event_count();
             messages.push(message);
         }
-        stream.bytes -= sum;
-        self.queued_bytes -= sum;
+        stream.bytes -= total_bytes;
+        self.queued_bytes -= total_bytes;
         messages
     }
 
@@ -511,7 +513,8 @@ impl Core {
             if !(known && self.replay_from_ring(watcher))
                 && let Some(state) = self.watchers.get(&watcher)
             {
-                let (range, options) = (state.range.clone(), state.options);
+                let range = state.range.clone();
+                let options = state.options;
                 return Step::Replay(Replay { watcher, range, from: state.next, options });
             }
         }
@@ -581,7 +584,9 @@ impl Core {
         if !parts.is_empty() {
             watcher.active = true;
             let bytes = MESSAGE_BYTES + parts.iter().map(Part::bytes).sum::<u64>();
-            let (stream, id, options) = (watcher.stream, watcher.id, watcher.options);
+            let stream = watcher.stream;
+            let id = watcher.id;
+            let options = watcher.options;
             let revision = current.max(self.published);
             let body = Body::Events { parts, options };
             self.enqueue(stream, WatchMessage { id, revision, body }, bytes);

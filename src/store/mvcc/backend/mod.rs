@@ -462,7 +462,8 @@ impl Backend {
     /// waits as a task, whereas inside the write it would block its thread and redb's readers. This
     /// also returns if waiting is pointless, and the write then reports the error.
     pub fn write_ready(&self) -> impl Future<Output = ()> + Send + 'static {
-        let (shared, mut progress) = (Arc::clone(&self.shared), self.shared.progress.subscribe());
+        let shared = Arc::clone(&self.shared);
+        let mut progress = self.shared.progress.subscribe();
         async move {
             loop {
                 let cannot_progress = {

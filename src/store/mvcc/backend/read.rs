@@ -46,8 +46,10 @@ pub struct BlockReadError {
 /// smaller units.
 fn read_sectors(file: &dyn DiskFile, from: From, sectors: &Range<u32>) -> io::Result<Vec<u8>> {
     let block_bytes = BLOCK_BYTES as u64;
-    let (start, end) = (sector_offset(sectors.start), sector_offset(sectors.end));
+    let start = sector_offset(sectors.start);
+    let end = sector_offset(sectors.end);
     let offset = start - start % block_bytes;
+
     let mut bytes = vec![0; index(end.next_multiple_of(block_bytes) - offset)];
     from.read(file, &mut bytes, offset)?;
     bytes.truncate(index(end - offset));
