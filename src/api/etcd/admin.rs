@@ -165,7 +165,8 @@ fn broken_link(broken: &raft::BrokenLink, status: &raft::Status, clock: &dyn Clo
 }
 
 fn backup_status(seen: BackupsSeen) -> BackupStatus {
-    let (overdue_secs, trouble) = (seen.overdue.as_secs(), seen.trouble.unwrap_or_default());
+    let overdue_secs = seen.overdue.as_secs();
+    let trouble = seen.trouble.unwrap_or_default();
     let Some(newest) = seen.newest else {
         return BackupStatus { overdue_secs, trouble, ..BackupStatus::default() };
     };
@@ -209,7 +210,8 @@ impl Admin for AdminService {
             result
         });
         let FlagChange { flag, old, new, .. } = changed.await?;
-        let (old, line) = (old.to_string(), line(flag, &new));
+        let old = old.to_string();
+        let line = line(flag, &new);
         Ok(Response::new(ChangeFlagReply { old, new: new.to_string(), line }))
     }
 
@@ -223,7 +225,8 @@ impl Admin for AdminService {
         let process = process::read();
         let alarm =
             |(member, kind): &(NodeId, AlarmType)| format!("{} ({member})", kind.as_str_name());
-        let (status, outage) = (&node_status.status, node_status.outage.as_ref());
+        let status = &node_status.status;
+        let outage = node_status.outage.as_ref();
         let link = |broken| broken_link(broken, status, &*parts.env.clock);
         Ok(Response::new(ServerStatus {
             cluster: status.cluster.get(),

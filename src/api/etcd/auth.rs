@@ -31,9 +31,10 @@ fn refuse_new(name: &str, empty: EtcdError) -> Status {
 
 fn check_permission(request: &pb::AuthRoleGrantPermissionRequest) -> EtcdError {
     let Some(permission) = &request.perm else { return EtcdError::PermissionNotGiven };
-    let (key, end) = (permission.key.as_ref(), permission.range_end.as_ref());
-    let sound = !key.is_empty() && (end.is_empty() || end == [0] || key < end);
-    if sound { EtcdError::RoleNotFound } else { EtcdError::InvalidAuthManagement }
+    let key = permission.key.as_ref();
+    let end = permission.range_end.as_ref();
+    let is_valid = !key.is_empty() && (end.is_empty() || end == [0] || key < end);
+    if is_valid { EtcdError::RoleNotFound } else { EtcdError::InvalidAuthManagement }
 }
 
 #[tonic::async_trait]

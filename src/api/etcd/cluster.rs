@@ -161,7 +161,8 @@ impl Cluster for ClusterService {
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
         let deadline = self.0.deadline(request.metadata());
         self.0.remove_member(NodeId::new(request.into_inner().id), deadline).await?;
-        let (header, members) = (self.0.member_header(), self.0.members());
+        let header = self.0.member_header();
+        let members = self.0.members();
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }
 
@@ -172,7 +173,8 @@ impl Cluster for ClusterService {
         let deadline = self.0.deadline(request.metadata());
         let request = request.into_inner();
         self.0.update_member(NodeId::new(request.id), request.peer_ur_ls, deadline).await?;
-        let (header, members) = (self.0.member_header(), self.0.members());
+        let header = self.0.member_header();
+        let members = self.0.members();
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -184,7 +186,8 @@ impl Cluster for ClusterService {
             let deadline = self.0.deadline(request.metadata());
             self.0.barrier(deadline).await?;
         }
-        let (header, members) = (self.0.member_header(), self.0.members());
+        let header = self.0.member_header();
+        let members = self.0.members();
         Ok(Response::new(pb::MemberListResponse { header, members }))
     }
 
@@ -194,7 +197,8 @@ impl Cluster for ClusterService {
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
         let deadline = self.0.deadline(request.metadata());
         self.0.promote_member(NodeId::new(request.into_inner().id), deadline).await?;
-        let (header, members) = (self.0.member_header(), self.0.members());
+        let header = self.0.member_header();
+        let members = self.0.members();
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }

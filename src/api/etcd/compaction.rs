@@ -49,8 +49,10 @@ impl Api {
     ) -> Result<pb::CompactionResponse, Status> {
         // The pauses between the steps are intentional, so keep them out of the latency metrics.
         k3s_server_base::metrics::grpc::mark_batched();
-        let (api, (begun, begins)) = (self.clone(), oneshot::channel());
+        let api = self.clone();
+        let (begun, begins) = oneshot::channel();
         let compacting = tokio::spawn(async move { api.compact_in_steps(request, begun).await });
+
         let clock = &self.parts().env.clock;
         let long_enough = async {
             let ((), begins) = tokio::join!(clock.sleep(EARLY_REPLY_AFTER), begins);

@@ -167,7 +167,8 @@ impl Api {
         loop {
             let last = self.range(queue.last_until(created), &self.own_call(caller)).await?.payload;
             let Some(before) = last.kvs.first() else { return Ok(()) };
-            let (key, since) = (before.key.clone(), revision_of(last.header.as_ref()));
+            let key = before.key.clone();
+            let since = revision_of(last.header.as_ref());
             // Release the response's memory before a wait that may be long.
             drop(last);
             self.wait_for_delete(key, since + 1, caller).await?;
@@ -271,7 +272,8 @@ impl Drop for Waiting {
         if let Some(entry) = self.entry.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let (api, caller) = (self.api.clone(), self.caller.clone());
+            let api = self.api.clone();
+            let caller = self.caller.clone();
             runtime.spawn(async move { api.leave(entry, &caller).await });
         }
     }

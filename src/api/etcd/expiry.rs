@@ -401,8 +401,12 @@ impl<L: Leadership> ExpiryTask<L> {
     }
 
     fn decided(&self, term: Term) -> Decided<L> {
-        let (node, leases) = (self.node.clone(), Arc::clone(&self.leases));
-        Decided { node, leases, term, deadline: self.deadline() }
+        Decided {
+            node: self.node.clone(),
+            leases: Arc::clone(&self.leases),
+            term,
+            deadline: self.deadline(),
+        }
     }
 
     fn deadline(&self) -> Instant {

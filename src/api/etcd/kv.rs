@@ -39,7 +39,8 @@ impl Api {
         call: &Call,
     ) -> Result<MeteredResponse<pb::RangeResponse>, Status> {
         let freshness = self.begin_range(&request, call).await?;
-        let (extent, request) = (Extent::of(&request), Arc::new(request));
+        let extent = Extent::of(&request);
+        let request = Arc::new(request);
         let read =
             move |view: &_, meter: &_| apply::range_within(view, &request, Counting::Whole, meter);
         let read = self.read(call, &freshness, extent, read).await?;
@@ -106,7 +107,8 @@ impl Api {
         + 'static,
     ) -> Result<AnySize<T>, Status> {
         let slot = self.scan_slot(call).await?;
-        let (api, view) = (self.clone(), self.view(freshness)?);
+        let api = self.clone();
+        let view = self.view(freshness)?;
         let read = move || (io_priority::for_client(|| outline(&api, &view)), view);
         let (response, view) = scan(slot, read).await?;
         let response = response.map_err(|error| store_failed(&error))?.map_err(EtcdError::from)?;
@@ -149,7 +151,8 @@ impl Api {
             }
             Ok(Ok(()))
         };
-        let (freshness, limit) = (Freshness::Serializable, SizeLimit::RELAYED);
+        let freshness = Freshness::Serializable;
+        let limit = SizeLimit::RELAYED;
         let read = self.read_within(call, &freshness, extent, limit, measure).await?;
         Ok(Reserved { is_too_large: read.is_none(), permit: read.map(|((), _, permit)| permit) })
     }

@@ -68,8 +68,14 @@ pub(super) struct LargeResponse {
 impl LargeResponse {
     /// Prepares to send `response`, for which `view` must have the history.
     pub(super) fn new(api: &Api, call: &Call, view: ReadTxn, response: Streamed) -> Self {
-        let (api, call, opened) = (api.clone(), call.clone(), api.now());
-        Self { api, call, response, view: Arc::new(view), opened, sorting: None }
+        Self {
+            api: api.clone(),
+            call: call.clone(),
+            response,
+            view: Arc::new(view),
+            opened: api.now(),
+            sorting: None,
+        }
     }
 
     /// Measures the response, and returns the tonic response of a unary call that sends it.
@@ -147,7 +153,8 @@ impl LargeResponse {
     }
 
     async fn send_portions(&mut self, length: usize, outbox: &Outbox) -> Result<(), Status> {
-        let (mut start, mut sent) = (Some(prefix(length).to_vec()), 0);
+        let mut start = Some(prefix(length).to_vec());
+        let mut sent = 0;
         while !self.response.has_ended() {
             let (mut pieces, permit) = self.read().await?;
             sent += pieces.iter().map(Vec::len).sum::<usize>();
@@ -189,12 +196,16 @@ impl LargeResponse {
         &mut self,
         advance: impl FnOnce(&mut Streamed, &ReadTxn) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Status> {
-        let (api, call) = (self.api.clone(), self.call.clone());
+        let api = self.api.clone();
+        let call = self.call.clone();
         let slot = self.wait_for(api.scan_slot(&call)).await??;
-        let (mut response, view) = (std::mem::take(&mut self.response), Arc::clone(&self.view));
+
+        let mut response = std::mem::take(&mut self.response);
+        let view = Arc::clone(&self.view);
         let work = move || (io_priority::for_client(|| advance(&mut response, &view)), response);
         let result;
         (result, self.response) = scan(slot, work).await?;
+
         // A client that waits for the server must not count as one that does not read.
         self.sorting.iter().for_each(Permit::delivered);
         result.map_err(|error| store_failed(&error))
@@ -202,7 +213,8 @@ impl LargeResponse {
 
     /// Waits for `future`, and keeps the view recent meanwhile.
     async fn wait_for<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Status> {
-        let (mut future, clock) = (pin!(future), Arc::clone(&self.api.parts().env.clock));
+        let mut future = pin!(future);
+        let clock = Arc::clone(&self.api.parts().env.clock);
         loop {
             self.renew_view()?;
             tokio::select! {

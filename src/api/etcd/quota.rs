@@ -90,8 +90,11 @@ impl Api {
         let view = self.view(&Freshness::Serializable)?;
         let key =
             view.get(KUBERNETES_COMPACTION_KEY, None).map_err(|error| store_failed(&error))?;
-        let (now, newest, compacted) = (self.now(), view.revision(), view.compacted());
+        let now = self.now();
+        let newest = view.revision();
+        let compacted = view.compacted();
         drop(view);
+
         let (since, revision) = *seen.get_or_insert((now, newest));
         if now < since + Timings::of_process().pause(KUBERNETES_RETENTION) {
             return Ok(());

@@ -105,7 +105,8 @@ impl Cursor {
             Some(_) => Counting::Skipped,
         };
         // The store encodes a long list in two halves, and applies the size limit to each.
-        let (range, half_max) = (Arc::clone(&request), self.pieces.bytes_max);
+        let range = Arc::clone(&request);
+        let half_max = self.pieces.bytes_max;
         let read =
             move |view: &_, meter: &_| apply::list_within(view, &range, counting, half_max, meter);
         let read = self.api.read(&call, &self.freshness, Extent::of(&request), read).await?;

@@ -55,8 +55,12 @@ pub(super) struct Meter {
 impl Meter {
     /// Creates a meter for a permit that was reserved for `granted` bytes, and may grow to `limit`.
     pub(super) const fn new(permit: Permit, granted: u64, limit: u64) -> Self {
-        let (granted, used) = (AtomicU64::new(granted), AtomicU64::new(0));
-        Self { permit: Mutex::new(permit), granted, used, limit }
+        Self {
+            permit: Mutex::new(permit),
+            granted: AtomicU64::new(granted),
+            used: AtomicU64::new(0),
+            limit,
+        }
     }
 
     /// Returns the number of bytes requested, whether or not they were granted.

@@ -10,10 +10,12 @@ pub(super) fn client_timeout(headers: &http::HeaderMap) -> Option<Duration> {
 /// Parses a gRPC timeout, which consists of up to eight digits and a unit.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let unit_at = text.len().checked_sub(1)?;
-    let (digits, unit) = (text.get(..unit_at)?, text.get(unit_at..)?);
+    let digits = text.get(..unit_at)?;
+    let unit = text.get(unit_at..)?;
     if digits.is_empty() || 8 < digits.len() || !digits.bytes().all(|b| b.is_ascii_digit()) {
         return None;
     }
+
     let count: u64 = digits.parse().ok()?;
     Some(match unit {
         "H" => Duration::from_secs(count * 3600),

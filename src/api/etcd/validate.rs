@@ -167,7 +167,8 @@ impl<'a> Deletes<'a> {
         while let Some((inside, inside_end)) = self.0.range(start..).next()
             && *inside < end
         {
-            let (inside, inside_end) = (*inside, *inside_end);
+            let inside = *inside;
+            let inside_end = *inside_end;
             end = end.max(inside_end);
             self.0.remove(inside);
         }
@@ -262,8 +263,11 @@ impl Previous {
 
     fn add_delete(&mut self, request: &pb::DeleteRangeRequest) {
         if request.prev_kv {
-            let (key, range_end) = (request.key.clone(), request.range_end.clone());
-            self.ranges.push(pb::RangeRequest { key, range_end, ..Default::default() });
+            self.ranges.push(pb::RangeRequest {
+                key: request.key.clone(),
+                range_end: request.range_end.clone(),
+                ..Default::default()
+            });
         }
     }
 

@@ -236,7 +236,9 @@ pub async fn request_admission(
 ) -> AdmissionAttempt {
     let bytes = Bytes::from(request.encode_to_vec());
     let mut left: Vec<&Member> = contacts.iter().collect();
-    let (mut last, mut responding) = ("no other server is known".to_owned(), BTreeSet::new());
+    let mut last = "no other server is known".to_owned();
+    let mut responding = BTreeSet::new();
+
     while let Some(to) = left.pop() {
         let timeout = ADMISSION_TIMEOUT + Duration::from_secs(2);
         match transport.call(to, Method::Admit, bytes.clone(), timeout).await {

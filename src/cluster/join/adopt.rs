@@ -81,10 +81,13 @@ pub async fn adopt(
     small_file::replace(env, &marker, b"a join has begun; see node.json\n")
         .await
         .map_err(failed(marker.clone()))?;
-    let (certificate, key) = (&enrolled.authority_pem, &enrolled.authority_key_pem);
+
+    let certificate = &enrolled.authority_pem;
+    let key = &enrolled.authority_key_pem;
     Pki::adopt(env, &dir.join(TLS), enrolled.cluster, certificate, key).await?;
     token::store(env, dir, &enrolled.token).await?;
     store_contacts(env, dir, &enrolled.membership).await?;
+
     let phase = MembershipPhase::Joining { replaces: None };
     let node = identity::random_node(env);
     let identity = Identity { cluster: enrolled.cluster, node, epoch: 0, phase };

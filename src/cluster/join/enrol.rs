@@ -454,7 +454,8 @@ impl Enrolment {
 
     /// Maps a gRPC status of the Join service to an error; see [`super::service`].
     fn refusal(&self, status: &Status) -> JoinError {
-        let (server, found) = (self.server(), quoted(status.message()));
+        let server = self.server();
+        let found = quoted(status.message());
         match status.code() {
             Code::PermissionDenied => JoinError::WrongPassword { server },
             Code::FailedPrecondition => JoinError::Incompatible { server, found },

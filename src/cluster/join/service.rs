@@ -151,8 +151,11 @@ impl JoinService {
     }
 
     fn context(&self, binding: &ChannelBinding) -> ExchangeContext {
-        let (authority, cluster) = (self.authority, self.cluster_info.cluster);
-        ExchangeContext { authority, cluster, exporter: *binding.bytes() }
+        ExchangeContext {
+            authority: self.authority,
+            cluster: self.cluster_info.cluster,
+            exporter: *binding.bytes(),
+        }
     }
 
     fn introduction(&self, request: &IntroduceRequest) -> Result<IntroduceReply, JoinRefused> {
@@ -169,7 +172,9 @@ impl JoinService {
                 versions::format_range(&theirs)
             )));
         }
-        let (cluster, reads) = (self.grant.format(), versions::announced(request.format));
+
+        let cluster = self.grant.format();
+        let reads = versions::announced(request.format);
         if reads < cluster {
             return Err(JoinRefused::Incompatible(format!(
                 "the cluster's data is in format {cluster}, but the joining release {name} \

@@ -22,7 +22,8 @@ const RANGES: [(&str, &str, StoredData); 4] = [
 /// Returns what this view of the store contains.
 pub fn in_store(view: &ReadTxn) -> Result<StoredData, StoreError> {
     for (start, end, stored) in RANGES {
-        let (range, mut is_used) = (KeyRange::new(start.into(), end.into()), false);
+        let range = KeyRange::new(start.into(), end.into());
+        let mut is_used = false;
         view.visit(&range, view.revision(), &mut |_, _| {
             is_used = true;
             Ok(std::ops::ControlFlow::Break(()))

@@ -239,7 +239,9 @@ impl ConnectionSlot {
         if self.stage != Stage::Handshake {
             return true;
         }
-        let (caps, address) = (self.slots.caps, self.address);
+
+        let caps = self.slots.caps;
+        let address = self.address;
         let mut counts = self.slots.lock();
         counts.failures.succeeded(address);
         match counts.capacity(caps, address, now) {

@@ -328,10 +328,19 @@ impl Listeners {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let slots = ConnectionSlots::new(caps);
         let signing = Arc::new(Semaphore::new(SIGNING_MAX));
-        let (purpose, is_floating) = (self.purpose, false);
-        let acceptor =
-            Acceptor { slots, signing, metrics, tls, for_joiners, is_floating, purpose, sender };
-        let (handle, mut loops) = (ListenerHandle::default(), JoinSet::new());
+        let acceptor = Acceptor {
+            slots,
+            signing,
+            metrics,
+            tls,
+            for_joiners,
+            is_floating: false,
+            purpose: self.purpose,
+            sender,
+        };
+
+        let handle = ListenerHandle::default();
+        let mut loops = JoinSet::new();
         for listener in self.listeners {
             loops.spawn(acceptor.clone().run(listener, handle.closing.subscribe()));
         }
@@ -495,7 +504,8 @@ impl Acceptor {
                     |source| tracing::warn!("{}", listen_error(self.purpose, at, source));
                 listen_on(at, AddressPresence::Later).map_err(log_error).ok()
             });
-            let (acceptor, mut closing) = (self.clone(), closing.clone());
+            let acceptor = self.clone();
+            let mut closing = closing.clone();
             let accepts = async move {
                 match listener {
                     Some(listener) => acceptor.run(listener, closing).await,

@@ -209,7 +209,9 @@ impl AddressBook {
         let all = self.good.map(Location::Address).into_iter();
         let all = all.chain(self.learned.iter().cloned()).chain(self.recorded.iter().cloned());
         let all = all.chain(self.hints.iter().cloned()).chain(names.into_iter().flatten());
-        let (mut likely, mut unlikely) = (Vec::new(), Vec::new());
+
+        let mut likely = Vec::new();
+        let mut unlikely = Vec::new();
         for location in all {
             let list = if self.is_wrong_server(&location) { &mut unlikely } else { &mut likely };
             if !list.contains(&location) {

@@ -80,7 +80,9 @@ impl CallMetadata {
         if self.wire.contains(&version) {
             return Ok(());
         }
-        let (release, reads) = (&self.release, versions::format_range(&self.wire));
+
+        let release = &self.release;
+        let reads = versions::format_range(&self.wire);
         let text = format!(
             "received a message in version {version}, but release {release} supports {reads}"
         );

@@ -275,10 +275,13 @@ impl Peer {
         }
         match dialed {
             Ok(link) => {
-                let (link, failures) = (Arc::new(link), std::mem::take(&mut lane.failures));
+                let link = Arc::new(link);
+                let failures = std::mem::take(&mut lane.failures);
                 lane.state = State::Up(Arc::clone(&link));
                 if purpose == LanePurpose::Calls {
-                    let (name, address, version) = (self.name(), link.address, link.version);
+                    let name = self.name();
+                    let address = link.address;
+                    let version = link.version;
                     tracing::info!(node = %self.node, %address, failures, version, "connected to {name}");
                     tokio::spawn(probe(Arc::downgrade(self), Arc::downgrade(&link)));
                 }

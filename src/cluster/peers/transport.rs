@@ -332,7 +332,8 @@ impl Transport for Peers {
     }
 
     fn runs(&self, member: &Member, incarnation: u64) -> BoxFuture<'static, bool> {
-        let (peer, locations) = (self.0.peer(member.id), address::locations(member));
+        let peer = self.0.peer(member.id);
+        let locations = address::locations(member);
         Box::pin(async move {
             match peer {
                 Some(peer) => {

@@ -120,7 +120,9 @@ pub(super) fn date(seconds: i64) -> OffsetDateTime {
 pub(super) fn facts(certificate: &CertificateDer<'_>) -> Result<CertificateFacts, String> {
     let (_, parsed) = X509Certificate::from_der(certificate).map_err(|error| error.to_string())?;
     let extension = parsed.subject_alternative_name().map_err(|error| error.to_string())?;
-    let (mut hosts, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+
+    let mut hosts = BTreeSet::new();
+    let mut addresses = BTreeSet::new();
     for name in extension.iter().flat_map(|extension| &extension.value.general_names) {
         if let GeneralName::DNSName(host) = name {
             hosts.insert((*host).to_owned());

@@ -46,7 +46,9 @@ pub fn original(file: &[u8]) -> &[u8] {
         let (first, rest) = text.strip_prefix(BEGIN)?.split_once(END)?;
         let first = BASE64.decode(first.replace('\n', "")).ok()?;
         let second = CertificateDer::from_pem_slice(rest.as_bytes()).ok()?;
-        let (new, old) = (parse(&first)?, parse(&second)?);
+
+        let new = parse(&first)?;
+        let old = parse(&second)?;
         let is_renewal = new.public_key().raw == old.public_key().raw
             && new.subject().as_raw() == old.subject().as_raw()
             && old.validity().not_after < new.validity().not_after;
@@ -112,7 +114,8 @@ fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
 
 /// Loads the private key that belongs to `public`. k3s-server writes PKCS #8, and K3s writes SEC 1.
 fn signing_key(file: &[u8], public: &[u8]) -> Option<EcdsaKeyPair> {
-    let (algorithm, random) = (&ECDSA_P256_SHA256_ASN1_SIGNING, SystemRandom::new());
+    let algorithm = &ECDSA_P256_SHA256_ASN1_SIGNING;
+    let random = SystemRandom::new();
     let key = PrivateKeyDer::from_pem_slice(file).ok()?;
     let key = if matches!(key, PrivateKeyDer::Sec1(_)) {
         // RFC 5915, section 3: the private key follows the version.
@@ -126,13 +129,14 @@ fn signing_key(file: &[u8], public: &[u8]) -> Option<EcdsaKeyPair> {
 
 /// Splits a DER sequence into its encoded elements.
 fn elements(sequence: &[u8]) -> Option<Vec<&[u8]>> {
-    let (mut rest, mut all) = (Any::from_der(sequence).ok()?.1.data, Vec::new());
+    let mut rest = Any::from_der(sequence).ok()?.1.data;
+    let mut encoded = Vec::new();
     while !rest.is_empty() {
         let (after, _) = Any::from_der(rest).ok()?;
-        all.push(&rest[..rest.len() - after.len()]);
+        encoded.push(&rest[..rest.len() - after.len()]);
         rest = after;
     }
-    Some(all)
+    Some(encoded)
 }
 
 /// Encodes one DER element.

@@ -86,8 +86,10 @@ impl Pki {
         if authority.ends() <= dir.now() {
             dir.renew_authority(&authority).await?;
         }
+
         let mut live = Vec::new();
-        let (mut pairs, mut all_issued) = (Vec::new(), Vec::new());
+        let mut pairs = Vec::new();
+        let mut all_issued = Vec::new();
         for role in CertificateRole::ALL {
             let (certified, facts, issued) = dir.establish_pair(&authority, role, names).await?;
             let certificate = Arc::new(LiveCertificate::new(certified));
@@ -174,9 +176,11 @@ impl Pki {
         mut names: watch::Receiver<Names>,
         report: impl Fn(Result<IssuedCertificate, PkiError>),
     ) {
-        let (clock, mut names_may_change) = (&*self.0.dir.env.clock, true);
+        let clock = &*self.0.dir.env.clock;
+        let mut names_may_change = true;
         loop {
-            let (began, wall) = (clock.now(), clock.wall());
+            let began = clock.now();
+            let wall = clock.wall();
             let wanted = names.borrow_and_update().clone();
             match self.renew(&wanted).await {
                 Ok(issued) => issued.into_iter().for_each(|one| report(Ok(one))),
@@ -343,11 +347,14 @@ impl Dir {
 
     /// Replaces `ca.crt` by a renewed certificate that is followed by the original.
     async fn renew_authority(&self, authority: &Authority) -> Result<(), PkiError> {
-        let (path, key_path) = (self.authority_certificate(), self.authority_key());
+        let path = self.authority_certificate();
+        let key_path = self.authority_key();
         let Some(key) = files::read_secret(&*self.env.disk, &key_path)? else {
             return Err(PkiError::AuthorityKeyMissing { path: key_path, certificate: path });
         };
-        let (original, now) = (&authority.pem, self.now());
+
+        let original = &authority.pem;
+        let now = self.now();
         let new = renewal::renewed(original.as_bytes(), &key, &*self.env.entropy, now).map_err(
             |found| PkiError::CertificateDamaged { path: path.clone(), found: found.into() },
         )?;
@@ -364,7 +371,9 @@ impl Dir {
 
     /// Checks that the PEM data is the CA certificate of this cluster, and its matching key.
     fn check_offered(&self, certificate_pem: &[u8], key_pem: &[u8]) -> Result<(), PkiError> {
-        let (path, key_path) = (self.authority_certificate(), self.authority_key());
+        let path = self.authority_certificate();
+        let key_path = self.authority_key();
+
         let count = CertificateDer::pem_slice_iter(renewal::original(certificate_pem)).count();
         if count != 1 {
             let found = format!("found {count} certificates, expected one");
@@ -403,7 +412,8 @@ impl Dir {
             rcgen::Issuer::from_ca_cert_der(&certificate, key)
                 .map_err(|error| PkiError::CertificateDamaged { path, found: error.to_string() })?;
         }
-        let (path, now) = (self.authority_certificate(), self.now());
+        let path = self.authority_certificate();
+        let now = self.now();
         if key.is_none() && ends < now {
             return Err(PkiError::Expired { path, not_after: ends, now });
         }

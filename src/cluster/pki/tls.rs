@@ -233,7 +233,8 @@ impl Tls {
         )
         .build()
         .map_err(builder_error)?;
-        let (algorithms, cluster) = (self.algorithms(), self.owner.cluster);
+        let algorithms = self.algorithms();
+        let cluster = self.owner.cluster;
         let verifier = CalledServerVerifier { webpki, algorithms, cluster };
         self.call(Port::Clients, Arc::new(verifier), Arc::clone(&self.client))
     }
@@ -283,7 +284,8 @@ pub(super) fn check_signature(
 ) -> Result<(), Error> {
     // Every certificate that this project issues is valid at this moment.
     let moment = unix(NOT_BEFORE + 1);
-    let (roots, provider) = (roots(authority)?, Arc::new(provider()));
+    let roots = roots(authority)?;
+    let provider = Arc::new(provider());
     match role {
         CertificateRole::Server => verify_server_cert_signed_by_trust_anchor(
             &ParsedCertificate::try_from(certificate)?,

@@ -46,7 +46,8 @@ pub fn former_members(view: &ReadTxn) -> Result<FormerMembers, StoreError> {
     let awaited = awaited(&last, &nodes, &given_up(view)?);
     let mut former = FormerMembers::default();
     for (node, record) in nodes.into_iter().filter(|(_, record)| record.retired) {
-        let (node, reason) = (node.get(), record.retired_reason);
+        let node = node.get();
+        let reason = record.retired_reason;
         if !RetirementReason::was_reset(&reason) {
             former.removed.push(Retire { node, reason });
         } else if awaited.iter().all(|one| one.id != node) {

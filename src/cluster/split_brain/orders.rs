@@ -106,9 +106,17 @@ impl Inbox {
         let until = env.clock.now() + RESERVATION;
         let reserved = Mutex::new(order.as_ref().map(|order| (sources(order), until)));
         held.send_replace(order);
-        let (nonce, writing) = (AtomicU64::new(env.entropy.next_u64()), Default::default());
-        let (epoch, resolver) = (starts.current, Mutex::default());
-        Ok(Self { env: env.clone(), path, node, epoch, nonce, held, writing, reserved, resolver })
+        Ok(Self {
+            env: env.clone(),
+            path,
+            node,
+            epoch: starts.current,
+            nonce: AtomicU64::new(env.entropy.next_u64()),
+            held,
+            writing: Default::default(),
+            reserved,
+            resolver: Mutex::default(),
+        })
     }
 
     /// Returns the value that the next order must repeat.
@@ -153,7 +161,8 @@ impl Inbox {
     /// Takes or ends the reservation of a `resolve-split` as the request asks, unless another
     /// command has it. Returns the incarnation of the command that has it, or 0.
     pub(crate) fn reserve_for_split(&self, request: &HelloRequest) -> u64 {
-        let (now, caller) = (self.env.clock.now(), request.incarnation);
+        let now = self.env.clock.now();
+        let caller = request.incarnation;
         let mut resolver = self.resolver.lock().unwrap_or_else(PoisonError::into_inner);
         resolver.take_if(|(holder, until)| *until <= now || *holder == caller && request.releases);
         if request.reserves {

@@ -32,7 +32,9 @@ pub fn describe(splits: &[Split]) -> Option<String> {
     let mut names: Vec<&str> = splits.iter().map(|split| &*split.server.name).collect();
     names.sort_unstable();
     names.dedup();
-    let (cause, names) = (&splits.first()?.cause, names.join(", "));
+
+    let cause = &splits.first()?.cause;
+    let names = names.join(", ");
     Some(format!("Split brain after {cause}: this server's data differs from the data on {names}"))
 }
 
@@ -53,7 +55,8 @@ impl Splits {
                 let current = reply.self_.clone().map(raft::member_from_wire);
                 let server =
                     current.filter(|own| own.id == peer.id).unwrap_or_else(|| peer.clone());
-                let (side, cause) = (sides::id(reply), cause.clone());
+                let side = sides::id(reply);
+                let cause = cause.clone();
                 self.lock().insert(peer.id, Split { server, side, cause, last_response: now });
             }
             Side::Same | Side::Other(_) | Side::Retired(_) => self.forget(peer.id),

@@ -363,8 +363,12 @@ fn lost_state(own: &LocalState, response: &PeerResponse) -> Option<LostState> {
 impl LocalState {
     /// Returns what determines this node's side. `joining` means that it is not a member yet.
     pub(super) const fn side(&self, joining: bool) -> OwnSide<'_> {
-        let (members, reset_history) = (&self.voters.members, &self.reset_history);
-        OwnSide { node: self.node, members, reset_history, joining }
+        OwnSide {
+            node: self.node,
+            members: &self.voters.members,
+            reset_history: &self.reset_history,
+            joining,
+        }
     }
 
     /// Returns whether this node's data lists `node` as a present or former member.

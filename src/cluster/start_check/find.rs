@@ -154,7 +154,8 @@ impl ProbeClient {
         request: &HelloRequest,
         timeout: Duration,
     ) -> Result<HelloReply, NoResponse> {
-        let (deadline, mut may_have_arrived) = (Instant::now() + timeout, false);
+        let deadline = Instant::now() + timeout;
+        let mut may_have_arrived = false;
         for attempt in 0..Self::ATTEMPTS {
             if 0 < attempt {
                 tokio::time::sleep(RETRY_PAUSE).await;

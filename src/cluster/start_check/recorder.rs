@@ -144,7 +144,8 @@ impl Transport for RecordingTransport {
         request: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        let (call, node) = (self.transport.call(to, method, request, timeout), to.id);
+        let call = self.transport.call(to, method, request, timeout);
+        let node = to.id;
         let peer_records = Arc::clone(&self.peer_records);
         Box::pin(async move {
             let reply = call.await;

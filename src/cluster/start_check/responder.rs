@@ -170,7 +170,8 @@ impl CheckResponder {
         from: NodeId,
         request: &Bytes,
     ) -> BoxFuture<'static, Result<Bytes, Refused>> {
-        let (this, request) = (Arc::clone(self), request.clone());
+        let this = Arc::clone(self);
+        let request = request.clone();
         Box::pin(async move {
             let request = HelloRequest::decode(request)
                 .map_err(|error| Refused::Malformed(error.to_string()))?;

@@ -270,7 +270,8 @@ impl RunningCheck {
     fn side(&self, node: &Node, announced: &Member, reply: &HelloReply) -> Side {
         let joining = self.own.joining && node.status().member(self.own.node).is_none();
         let side = sides::compare(self.own.side(joining), announced.id, reply);
-        let (resets, now) = (&self.own.reset_history.resets, node.env().clock.now());
+        let resets = &self.own.reset_history.resets;
+        let now = node.env().clock.now();
         self.peer_records.note_side(announced, reply, &side, resets, now);
         side
     }

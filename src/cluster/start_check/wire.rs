@@ -13,8 +13,7 @@ use k3s_server_base::versions;
 use k3s_server_raft::{self as raft, Member};
 
 pub(super) fn vote(vote: &wire::Vote) -> Vote {
-    let (term, node) = (Term::new(vote.term), NodeId::new(vote.node));
-    Vote { term, node, committed: vote.committed }
+    Vote { term: Term::new(vote.term), node: NodeId::new(vote.node), committed: vote.committed }
 }
 
 pub(super) fn wire_vote(vote: Vote) -> wire::Vote {
@@ -23,8 +22,11 @@ pub(super) fn wire_vote(vote: Vote) -> wire::Vote {
 
 /// Converts a log id from its stored form.
 pub fn log_id(id: &wire::LogId) -> LogId {
-    let (term, leader) = (Term::new(id.term), NodeId::new(id.leader));
-    LogId { term, leader, index: LogIndex::new(id.index) }
+    LogId {
+        term: Term::new(id.term),
+        leader: NodeId::new(id.leader),
+        index: LogIndex::new(id.index),
+    }
 }
 
 /// Converts a log id to its stored form.

@@ -121,7 +121,8 @@ pub fn open(authority_key: &[u8], authority: AuthorityHash, value: &[u8]) -> Opt
 pub fn open_bytes(authority_key: &[u8], about: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     let (&[VERSION], rest) = value.split_first_chunk::<1>()? else { return None };
     let (salt, sealed) = rest.split_first_chunk::<SALT_BYTES>()?;
-    let (mut sealed, about) = (sealed.to_vec(), aead::Aad::from(about));
+    let mut sealed = sealed.to_vec();
+    let about = aead::Aad::from(about);
     Some(key(authority_key, salt).open_in_place(nonce(), about, &mut sealed).ok()?.to_vec())
 }
 
@@ -148,7 +149,8 @@ fn first_decryptable(values: &[Bytes], pki: &Pki) -> Option<Password> {
 /// Returns the value of the last rotation that is in the log but not applied yet.
 fn in_log(view: &ReadTxn, wal: &Wal) -> Option<Bytes> {
     let mut next = view.applied().map_or(LogIndex::new(0), |applied| applied.index.next());
-    let (end, mut newest) = (wal.hard_state().last?.index.next(), None);
+    let end = wal.hard_state().last?.index.next();
+    let mut newest = None;
     while next < end {
         let entries = wal.entries(next..end, LOG_BYTES).ok()?;
         next = entries.last()?.id.index.next();

@@ -41,9 +41,11 @@ fn key(password: &Password, salt: &[u8], rounds: NonZeroU32) -> Option<LessSafeK
 /// Encrypts `secret`, which takes about a second. `about` is public associated data that [`open`]
 /// must be given too.
 pub fn seal(env: &Env, password: &Password, about: &[u8], secret: &[u8]) -> Vec<u8> {
-    let (mut salt, mut nonce) = ([0; SALT_BYTES], [0; NONCE_LEN]);
+    let mut salt = [0; SALT_BYTES];
+    let mut nonce = [0; NONCE_LEN];
     env.entropy.fill(&mut salt);
     env.entropy.fill(&mut nonce);
+
     let rounds = NonZeroU32::MIN.saturating_add(Timings::of_process().key_rounds - 1);
     let mut sealed = secret.to_vec();
     let done = key(password, &salt, rounds).and_then(|key| {
@@ -51,7 +53,9 @@ pub fn seal(env: &Env, password: &Password, about: &[u8], secret: &[u8]) -> Vec<
         key.seal_in_place_append_tag(nonce, Aad::from(about), &mut sealed).ok()
     });
     assert!(done.is_some(), "encrypting a few kilobytes with a 32-byte key cannot fail");
-    let (salt, nonce) = (salt.to_vec().into(), nonce.to_vec().into());
+
+    let salt = salt.to_vec().into();
+    let nonce = nonce.to_vec().into();
     Sealed { rounds: rounds.get(), salt, nonce, sealed: sealed.into() }.encode_to_vec()
 }
 

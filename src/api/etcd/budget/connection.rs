@@ -119,8 +119,11 @@ impl<IO: Connected> Connected for TrackedConnection<IO> {
     type ConnectInfo = ConnectionAccounts<IO::ConnectInfo>;
 
     fn connect_info(&self) -> Self::ConnectInfo {
-        let (account, request_accounts) = (self.account.clone(), self.request_accounts.clone());
-        ConnectionAccounts { account, request_accounts, info: self.io.connect_info() }
+        ConnectionAccounts {
+            account: self.account.clone(),
+            request_accounts: self.request_accounts.clone(),
+            info: self.io.connect_info(),
+        }
     }
 }
 
