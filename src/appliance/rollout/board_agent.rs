@@ -109,7 +109,8 @@ impl BoardAgent {
 
     /// Creates the agent for this host's daemon.
     pub fn of_host(env: &Env, config: &Config) -> Self {
-        let (mailbox, renews) = (FileMailbox::of_daemon(), config.boolean("renew-certificates"));
+        let mailbox = FileMailbox::of_daemon();
+        let renews = config.boolean("renew-certificates");
         Self {
             inventory: BoardInventory::of_daemon(),
             config: Some(config.clone()),
@@ -192,8 +193,8 @@ impl BoardAgent {
 
     /// Returns the shared settings. They are read again at once when a job has ended.
     fn settings(&mut self, job: Option<&JobState>, now: Instant) -> Option<BoardSettings> {
-        let (config, ended) =
-            (self.config.as_ref()?, job.filter(|it| it.outcome.is_some()).map(|it| it.id));
+        let config = self.config.as_ref()?;
+        let ended = job.filter(|it| it.outcome.is_some()).map(|it| it.id);
         self.settings.take_if(|(at, known, settings)| {
             *known != ended
                 || settings.predates_handover()

@@ -50,9 +50,11 @@ pub(super) fn are_invalid(facts: &RootFacts, now: i64, is_synchronized: bool) ->
 
 /// Returns the facts about the certificates of the local K3s. Needs root.
 pub(super) fn with_dates(config: &Config, facts: RootFacts) -> RootFacts {
-    let (leaves, mut authorities) = (leaves(config), authorities(config));
-    let (of_leaves, of_authorities) =
-        (CertificateDates::common(&leaves), CertificateDates::common(&authorities));
+    let leaves = leaves(config);
+    let mut authorities = authorities(config);
+    let of_leaves = CertificateDates::common(&leaves);
+    let of_authorities = CertificateDates::common(&authorities);
+
     authorities.retain(|authority| authority.is_renewable_authority);
     RootFacts {
         certificates_start: of_leaves.map(|dates| dates.start),

@@ -38,7 +38,8 @@ pub async fn begin(
     env: &Env,
     plan: RolloutPlan,
 ) -> Result<Rollout, RolloutError> {
-    let (view, id) = (view(connection).await?, env.entropy.next_u64());
+    let view = view(connection).await?;
+    let id = env.entropy.next_u64();
     change(connection, |before| sequencing::begin(before, &view, &plan, id)).await
 }
 

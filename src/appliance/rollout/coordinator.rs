@@ -367,7 +367,9 @@ impl RolloutCoordinator {
         let rollout = record::get::<Rollout>(&self.node).ok()?.value?;
         let view = self.view();
         let order = JobOrder::from(sequencing::due(&rollout, &view, name)?);
-        let (ignores_budgets, drain_seconds) = (rollout.ignores_budgets, view.drain_seconds());
+
+        let ignores_budgets = rollout.ignores_budgets;
+        let drain_seconds = view.drain_seconds();
         let is_worker = view.board(name)?.is_worker;
         let settings = (order.task == JobTask::Act(RolloutAction::ApplySettings))
             .then(|| self.settings(&rollout));

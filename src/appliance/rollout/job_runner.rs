@@ -282,7 +282,8 @@ impl<'a> JobRunner<'a> {
     }
 
     fn store(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
-        let (dir, bytes) = (Path::new(DIRECTORY), serde_json::to_vec(value)?);
+        let dir = Path::new(DIRECTORY);
+        let bytes = serde_json::to_vec(value)?;
         if !dir.exists() {
             self.env.disk.create_dir_all(dir)?;
             self.env.disk.sync_dir(dir.parent().unwrap_or(dir))?;
@@ -492,7 +493,8 @@ impl<'a> JobRunner<'a> {
     /// Waits until the Node is ready. K3s keeps running even if an update has broken the container
     /// runtime or the pod network.
     fn wait_for_node(&self) -> Result<(), String> {
-        let (timings, began) = (Timings::of_process(), self.env.clock.now());
+        let timings = Timings::of_process();
+        let began = self.env.clock.now();
         let mut is_shown = false;
         while !self.is_node_ready() {
             if began + timings.rollout_step_timeout <= self.env.clock.now() {

@@ -244,8 +244,8 @@ impl RolloutView {
                 board.unreachable_peer.as_ref()?
             ))
         };
-        let (silent, all) = (self.boards.iter().filter(|one| one.state.is_none()), &self.boards);
-        silent.chain(all).find_map(lack).or_else(|| all.iter().find_map(link))
+        let silent = self.boards.iter().filter(|one| one.state.is_none());
+        silent.chain(&self.boards).find_map(lack).or_else(|| self.boards.iter().find_map(link))
     }
 }
 

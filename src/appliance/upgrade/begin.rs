@@ -81,7 +81,8 @@ fn check_servers(
     k3s: Option<K3sVersion>,
     key: Option<&PublicKey>,
 ) -> Result<(), BeginError> {
-    let (mut lacking_key, mut has_k3s) = (Vec::new(), false);
+    let mut lacking_key = Vec::new();
+    let mut has_k3s = false;
     for board in boards.iter().filter(|_| k3s.is_some() || key.is_some()) {
         let name = &board.member.name;
         let installed: InstalledSoftware =

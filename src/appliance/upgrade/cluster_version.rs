@@ -95,7 +95,8 @@ fn reported_to_server(
     own: K3sVersion,
     is_new: bool,
 ) -> Option<K3sVersion> {
-    let (connection, end) = (ClientTarget::of(config), env.clock.now() + REQUEST_TIMEOUT);
+    let connection = ClientTarget::of(config);
+    let end = env.clock.now() + REQUEST_TIMEOUT;
     loop {
         let (mine, others): (Vec<_>, Vec<_>) =
             request(boards::fetch_reports(&connection))?.into_iter().partition(|it| it.is_own);

@@ -96,7 +96,8 @@ impl IncomingFile {
     /// Copies a local file into the directory. The copy is what gets inspected and signed, because
     /// only root can modify it.
     pub async fn copy(env: &Env, source: &Path) -> io::Result<Self> {
-        let (source, mut incoming) = (File::open(source)?, Self::begin(env)?);
+        let source = File::open(source)?;
+        let mut incoming = Self::begin(env)?;
         loop {
             let mut piece = Vec::new();
             if (&source).take(PIECE_BYTES as u64).read_to_end(&mut piece)? == 0 {
@@ -164,7 +165,9 @@ pub(super) async fn obtain(
     if path_of(signed).exists() {
         return Ok(path_of(signed));
     }
-    let (mut incoming, mut failures) = (IncomingFile::begin(env)?, 0);
+
+    let mut incoming = IncomingFile::begin(env)?;
+    let mut failures = 0;
     for url in statement.holder.iter().cycle() {
         let before = incoming.length;
         // The server closes every connection after a minute, so a slow download needs several.
@@ -178,7 +181,9 @@ pub(super) async fn obtain(
         env.clock.sleep(RETRY_INTERVAL).await;
     }
     incoming.close().await?;
-    let (found, expected) = (incoming.checksum(), &statement.checksum);
+
+    let found = incoming.checksum();
+    let expected = &statement.checksum;
     if found != *expected {
         return Err(io::Error::other(format!(
             "the download has the SHA-256 {found}, expected {expected}"
@@ -255,8 +260,8 @@ impl UpgradeFiles for FileServer {
         let guard = Arc::clone(&self.reading).lock_owned().await;
         let read = tokio::task::spawn_blocking(move || {
             let _guard = guard;
-            let (file, mut piece) =
-                (File::open(Path::new(FILES).join(name))?, vec![0; PIECE_BYTES]);
+            let file = File::open(Path::new(FILES).join(name))?;
+            let mut piece = vec![0; PIECE_BYTES];
             let length = file.read_at(&mut piece, offset)?;
             piece.truncate(length);
             io::Result::Ok(piece)

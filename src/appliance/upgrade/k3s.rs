@@ -130,7 +130,9 @@ pub(super) fn install_with_retries(
     let releases = mirror.unwrap_or(RELEASES).to_owned();
     let request =
         InstallRequest { file, version: Some(to), checksum: None, releases, replace: true };
-    let (mut attempts, mut log) = (1, |message| tracing::info!("{message}"));
+
+    let mut attempts = 1;
+    let mut log = |message| tracing::info!("{message}");
     loop {
         let installed = block_on(install::install(env, &request, &mut log));
         match installed.map_err(|error| error.to_string())? {

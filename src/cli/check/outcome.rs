@@ -148,7 +148,9 @@ impl CheckOutcome {
         | FlagComparison::Outdated { mismatches, .. } = &self.flags
         {
             self.warnings.extend(mismatches.iter().map(|one| {
-                let (flag, here, value) = (one.flag, &one.here, one.cluster.value());
+                let flag = one.flag;
+                let here = &one.here;
+                let value = one.cluster.value();
                 let what = format!(
                     "{flag} is {here} here, but the cluster's value {value} stays in force"
                 );

@@ -55,7 +55,8 @@ impl Runner {
             Access::Closed => self.account.admission(path, "640"),
             Access::Hidden => {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
-                let (path, group) = (path.display(), &self.account.group);
+                let path = path.display();
+                let group = &self.account.group;
                 format!(
                     "install -m 640 -g {group} {path} /etc/k3s/{name}, and configure that path \
                      instead"
@@ -68,10 +69,12 @@ impl Runner {
     /// Reports an unreadable file in the data directory. systemd gives the directory and its
     /// contents to the service account, but not files that another account created there later.
     fn unreadable_data_file(&self, config: &Config) -> Option<Problem> {
-        let (account, dir) = (&self.account, &config.db_dir);
+        let account = &self.account;
+        let dir = &config.db_dir;
         if !account.owns(dir) {
             return None;
         }
+
         let foreign = files_below(dir, DEPTH).into_iter().filter(|file| !account.owns(file));
         let closed = foreign.into_iter().find(|file| self.access(file) != Access::Reads)?;
         let fix = format!("chown -R {}: {}", account.name, dir.display());
@@ -79,7 +82,8 @@ impl Runner {
     }
 
     fn problem(&self, origin: ValueOrigin, path: &Path) -> Problem {
-        let (path, name) = (path.display(), &self.account.name);
+        let path = path.display();
+        let name = &self.account.name;
         Problem::error(
             origin,
             format!("{path} is not readable by the user {name}, which runs the server"),
@@ -104,11 +108,14 @@ pub(super) fn refused(config: &Config) -> Problems {
 
 /// Warns if the backup directory exists but the server cannot write to it.
 pub(super) fn unwritable_backup_directory(config: &Config) -> Option<Problem> {
-    let (Runner { account, .. }, dir) = (Runner::of(config)?, config.backups.dir.as_ref()?);
+    let Runner { account, .. } = Runner::of(config)?;
+    let dir = config.backups.dir.as_ref()?;
     if !dir.is_dir() || account.writes_in(dir)? {
         return None;
     }
-    let (name, dir) = (&account.name, dir.display());
+
+    let name = &account.name;
+    let dir = dir.display();
     let text = format!(
         "etcd-snapshot-dir names {dir}, which is not writable by {name}, so no backup can \
              be created"

@@ -130,7 +130,8 @@ pub(super) fn run(
     command: K3sCommand,
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
-    let (paths, own_file) = (call.paths(), &call.world.paths.default_file);
+    let paths = call.paths();
+    let own_file = &call.world.paths.default_file;
     let done = match command {
         K3sCommand::Install(args) => return install::run(args, call),
         K3sCommand::Uninstall(args) => return uninstall::run(&args, call),
@@ -190,7 +191,9 @@ fn label_node(
     // Without a kubelet there is no node.
     let own = program::own_node(config, &EffectiveConfig::read(paths));
     let own = (!config.boolean("disable-agent")).then_some(&*own);
-    let (connection, kubectl) = (ClientTarget::of(config), Kubectl::of(config));
+
+    let connection = ClientTarget::of(config);
+    let kubectl = Kubectl::of(config);
     let report =
         &mut |node: &str| drop(writeln!(out, "deleted node {node}, whose member was removed"));
     let mut last = String::new();

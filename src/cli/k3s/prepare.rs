@@ -10,7 +10,10 @@ use k3s_server_k3s::handover::sequence::{self, HandoverSequence};
 use k3s_server_k3s::worker;
 
 pub(super) fn run(starts_k3s: bool, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let (config, sources, paths) = (call.config_of_k3s()?, call.request(), call.paths());
+    let config = call.config_of_k3s()?;
+    let sources = call.request();
+    let paths = call.paths();
+
     if let Some(etcd) = import::etcd_left_in_place(&config) {
         let why =
             format!("K3s would use its own etcd, because {} has not been renamed", etcd.display());

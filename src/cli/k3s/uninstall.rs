@@ -32,8 +32,11 @@ pub(super) fn run(
     args: &UninstallArgs,
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
-    let (env, config, paths) = (host::env(), call.config_of_k3s()?, call.paths());
+    let env = host::env();
+    let config = call.config_of_k3s()?;
+    let paths = call.paths();
     let mut report = progress(call.out);
+
     if args.purge {
         purge::purge(&env, &config, &paths, &mut report).map_err(install_failure)?;
         report("K3s and the datastore are removed. If the cluster has other servers, run \

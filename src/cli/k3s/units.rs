@@ -139,7 +139,8 @@ pub(super) fn wait_for_disk(call: &CommandContext<'_>) -> Result<(), CommandFail
     let mut sources = call.request();
     sources.environment.remove("K3S_CONFIG_FILE");
     let loaded = config::load_to_run(&sources).ok().filter(|_| is_configured(&call.world.paths));
-    let (Some(loaded), paths) = (loaded, call.paths()) else { return Ok(()) };
+    let Some(loaded) = loaded else { return Ok(()) };
+    let paths = call.paths();
     let effective = EffectiveConfig::of(&loaded.config, &paths);
     if !paths.is_handed_over() && effective.names_datastore().is_some() {
         return Ok(());

@@ -305,8 +305,11 @@ async fn query_status(connection: &ClientTarget, member: &pb::Member) -> Option<
         let status = client.status(pb::StatusRequest {}).await.ok()?.into_inner();
         // The address may now belong to a different member.
         let itself = status.header.is_some_and(|header| header.member_id == member.id);
-        let (leader, last, applied) = (status.leader, status.raft_index, status.raft_applied_index);
-        itself.then_some(MemberStatus { leader, last, applied })
+        itself.then_some(MemberStatus {
+            leader: status.leader,
+            last: status.raft_index,
+            applied: status.raft_applied_index,
+        })
     };
     tokio::time::timeout(RESPONSE_TIMEOUT, query_status).await.ok().flatten()
 }

@@ -29,7 +29,10 @@ impl fmt::Display for SettingDifference {
             [] => "not set".to_owned(),
             _ => values.join(","),
         };
-        let (ours, theirs, source) = (shown(ours), shown(theirs), source.display());
+
+        let ours = shown(ours);
+        let theirs = shown(theirs);
+        let source = source.display();
         let location = if *is_argument { "on K3s' command line" } else { "in K3s' own files" };
         write!(f, "{} is {ours} for k3s-server and {theirs} {location} ({source})", key.name)
     }
@@ -143,7 +146,8 @@ pub fn remarks(config: &Config, effective: &EffectiveConfig, is_handed_over: boo
             is_datastore_setting(key) && config.settings().items(key.name).is_empty()
         };
         lines.extend(effective.all.set().filter(|(key, _)| is_lost(key)).map(|(key, _)| {
-            let (name, source) = (key.name, effective.source(key.name));
+            let name = key.name;
+            let source = effective.source(key.name);
             format!(
                 "{name} in {} has no effect: it counts only in k3s-server's configuration",
                 source.display()

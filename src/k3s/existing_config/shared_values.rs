@@ -261,7 +261,8 @@ pub(super) fn publish_start(directory: &Path, config: &Config) -> io::Result<()>
         .arguments
         .set()
         .map(|(key, items)| CommandLineArgument { key, items: items.to_vec() });
-    let (layer, arguments) = (config::read_layer("", &dropin).0, arguments.collect::<Vec<_>>());
+    let layer = config::read_layer("", &dropin).0;
+    let arguments = arguments.collect::<Vec<_>>();
     let mut given = of(config.settings(), is_worker);
     given.retain(|name, _| find(name).is_some_and(|key| is_read_by_k3s(key, is_worker)));
     given.extend(flags(&MergedSettings::merge(&[layer], &arguments, &EnvVariables::new())));

@@ -40,8 +40,10 @@ pub async fn wait_for_turn(config: &Config, node: &str, report: &mut dyn FnMut(S
     if config.boolean("agent") || !has_token || own_authority::has_run(&config.data_dir) {
         return;
     }
+
     let datastore = ClientTarget::of(config);
-    let (mut responded_at, mut reported) = (Instant::now(), String::new());
+    let mut responded_at = Instant::now();
+    let mut reported = String::new();
     loop {
         match claim(&datastore, node).await {
             Ok(None) => return,

@@ -166,7 +166,8 @@ impl HandoverSequence<'_> {
         }
 
         let families: Vec<_> = config.network.cluster_cidrs.iter().map(|it| it.family()).collect();
-        let (interface, in_use) = (config.text("flannel-iface"), own_address::noted(runtime_dir));
+        let interface = config.text("flannel-iface");
+        let in_use = own_address::noted(runtime_dir);
 
         let handover = Handover {
             config: &config,
@@ -295,7 +296,8 @@ fn remove_stale_node_data(
     effective: &EffectiveConfig,
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    let (datastore, node) = (ClientTarget::of(config), program::own_node(config, effective));
+    let datastore = ClientTarget::of(config);
+    let node = program::own_node(config, effective);
     if block_on(password::forget_former(&datastore, Path::new(password::DIRECTORY), &node))?? {
         writeln!(out, "the node password of the former card of {node} is deleted")?;
     }

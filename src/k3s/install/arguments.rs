@@ -193,7 +193,10 @@ fn refuse_unsupported(variables: &EnvVariables) -> Result<(), InstallRefusal> {
 
 /// Splits at white space outside of quotes, without any expansion, as K3s' installer does.
 fn split_words(text: &str) -> Result<Vec<String>, InstallRefusal> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
+
     for one in text.chars() {
         match quote {
             Some(open) if open == one => quote = None,

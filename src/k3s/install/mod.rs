@@ -182,10 +182,12 @@ pub async fn keep_proxy(
     env: &Env,
     own: &EnvVariables,
 ) -> Result<Option<&'static Path>, InstallError> {
-    let (path, proxy) = (Path::new(VARIABLES), variables::proxy(own));
+    let path = Path::new(VARIABLES);
+    let proxy = variables::proxy(own);
     if proxy.is_empty() || path.exists() {
         return Ok(None);
     }
+
     let written = small_file::replace(env, path, variables::text(&proxy).as_bytes()).await;
     written.map(|()| Some(path)).map_err(InstallError::at(path))
 }
@@ -397,7 +399,8 @@ pub fn examine(
 /// Creates the links for K3s' commands, except for commands that the board already has.
 fn link_commands(program: &Path, report: &mut dyn FnMut(String)) -> io::Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let (k3s, programs) = (fs::canonicalize(program)?, program.parent().unwrap_or(program));
+    let k3s = fs::canonicalize(program)?;
+    let programs = program.parent().unwrap_or(program);
     for name in LINKS {
         let directories = std::env::split_paths(&path).chain([programs.to_owned()]);
         let mut paths = directories.map(|directory| directory.join(name));

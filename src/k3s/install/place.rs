@@ -46,7 +46,9 @@ impl BinaryLocation<'_> {
     pub(super) fn installed(&self) -> Result<Option<Checksum>, InstallError> {
         let hash = || {
             let file = self.env.disk.open(self.program, Open::Read)?;
-            let (mut hash, mut piece, length) = (Sha256::new(), vec![0; PIECE_BYTES], file.len()?);
+            let mut hash = Sha256::new();
+            let mut piece = vec![0; PIECE_BYTES];
+            let length = file.len()?;
             for offset in (0..length).step_by(PIECE_BYTES) {
                 let left = usize::try_from(length - offset).unwrap_or(PIECE_BYTES);
                 let piece = &mut piece[..left.min(PIECE_BYTES)];
@@ -92,7 +94,8 @@ impl BinaryLocation<'_> {
         let mut file =
             PieceWriter::create(&*self.env.disk, &self.staged()).map_err(CopyError::Card)?;
         set_mode(&self.staged()).map_err(CopyError::Card)?;
-        let (mut hash, mut piece) = (Sha256::new(), Vec::new());
+        let mut hash = Sha256::new();
+        let mut piece = Vec::new();
         loop {
             piece.clear();
             let read = source.take(PIECE_BYTES as u64).read_to_end(&mut piece);

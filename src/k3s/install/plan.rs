@@ -120,7 +120,8 @@ fn edited(
 ) -> Result<String, InstallRefusal> {
     let mut text = format!("{}\n", before.trim_end());
     for setting in wanted {
-        let (name, line) = (setting.key.name, lines(std::slice::from_ref(setting))?);
+        let name = setting.key.name;
+        let line = lines(std::slice::from_ref(setting))?;
         if changed.iter().all(|change| change.key.name != name) {
             text += &line;
             continue;
@@ -175,7 +176,8 @@ fn choose_bootstrap_or_join(
 
 /// Returns whether the existing configuration already has this setting.
 fn is_written(setting: &CommandLineArgument, written: &MergedSettings) -> bool {
-    let (key, values) = (setting.key, texts(&setting.items));
+    let key = setting.key;
+    let values = texts(&setting.items);
     let is_token =
         |token: &str| written.one("token").is_some_and(|it| password(&it.text) == password(token));
     let found = texts(written.items(key.name));

@@ -61,7 +61,10 @@ pub struct Drain<'a> {
 impl Drain<'_> {
     /// Runs the drain. Calls `progress` whenever the reason for waiting changes.
     pub fn run(&self, clock: &dyn Clock, progress: &mut dyn FnMut(&str)) -> Result<(), DrainError> {
-        let (deadline, mut reported, mut uids) = (clock.now() + self.timeout, String::new(), None);
+        let deadline = clock.now() + self.timeout;
+        let mut reported = String::new();
+        let mut uids = None;
+
         while (self.is_wanted)() {
             let is_late = deadline <= clock.now();
             let reason = match self.pass(&mut uids) {

@@ -35,23 +35,25 @@ impl fmt::Display for LocalVolume {
 
 /// Returns the volumes that a server knows, in the order of their nodes. Needs no quorum.
 pub async fn fetch(connection: &ClientTarget) -> Result<Vec<LocalVolume>, DatastoreError> {
-    let (mut nodes, mut all) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut volumes = Vec::new();
     let mut add_node = |one: &KeyValue| nodes.extend(NodeObject::read(&one.value));
     objects::each(connection, NodeObject::PREFIX, true, &mut add_node).await?;
-    let mut add = |one: &KeyValue| all.extend(volume(&one.value, &nodes));
-    objects::each(connection, PersistentVolume::PREFIX, true, &mut add).await?;
-    all.sort();
-    Ok(all)
+    let mut add_volume = |one: &KeyValue| volumes.extend(volume(&one.value, &nodes));
+    objects::each(connection, PersistentVolume::PREFIX, true, &mut add_volume).await?;
+    volumes.sort();
+    Ok(volumes)
 }
 
 /// Returns the volumes in the local store, by name.
 pub fn stored(view: &ReadTxn) -> Result<Vec<LocalVolume>, StoreError> {
-    let (mut nodes, mut all) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut volumes = Vec::new();
     let mut add_node = |one: KeyValue| nodes.extend(NodeObject::read(&one.value));
     objects::each_stored(view, NodeObject::PREFIX, 0, &mut add_node)?;
-    let mut add = |one: KeyValue| all.extend(volume(&one.value, &nodes));
-    objects::each_stored(view, PersistentVolume::PREFIX, 0, &mut add)?;
-    Ok(all)
+    let mut add_volume = |one: KeyValue| volumes.extend(volume(&one.value, &nodes));
+    objects::each_stored(view, PersistentVolume::PREFIX, 0, &mut add_volume)?;
+    Ok(volumes)
 }
 
 /// Each node of a sorted list, with its volumes in one line.
@@ -66,7 +68,8 @@ pub fn by_node(volumes: &[LocalVolume]) -> Vec<(String, String)> {
 /// Reads a stored PersistentVolume. Returns `None` unless it is a directory of one node.
 fn volume(value: &[u8], nodes: &[NodeObject]) -> Option<LocalVolume> {
     let object = PersistentVolume::read(value)?;
-    let (path, node) = (object.path()?.to_owned(), object.node(nodes)?);
+    let path = object.path()?.to_owned();
+    let node = object.node(nodes)?;
     let is_released = object.is_released();
     let PersistentVolume { metadata, mut spec, .. } = object;
     // A released volume still names its deleted claim, and a new claim may have that name.

@@ -36,7 +36,8 @@ pub(super) fn decompressed(value: &[u8]) -> Option<Cow<'_, [u8]>> {
         STORED => Some(body.into()),
         DEFLATE => {
             let length = prost::encoding::decode_varint(&mut body).ok();
-            let (length, mut inflated) = (length.filter(|it| *it <= INFLATED_BYTES_MAX)?, vec![]);
+            let length = length.filter(|it| *it <= INFLATED_BYTES_MAX)?;
+            let mut inflated = vec![];
             DeflateDecoder::new(body).take(length + 1).read_to_end(&mut inflated).ok()?;
             (inflated.len() as u64 == length).then(|| inflated.into())
         }

@@ -124,9 +124,13 @@ pub async fn each(
 ) -> Result<(), DatastoreError> {
     let mut client =
         KvClient::new(connection.open().await?).max_decoding_message_size(PAGE_BYTES_MAX);
-    let (key, range_end) = (prefix.to_owned().into(), end_of(prefix));
-    let mut range =
-        RangeRequest { key, range_end, limit: PAGE, serializable: local, ..Default::default() };
+    let mut range = RangeRequest {
+        key: prefix.to_owned().into(),
+        range_end: end_of(prefix),
+        limit: PAGE,
+        serializable: local,
+        ..Default::default()
+    };
     loop {
         let page = client.range(range.clone()).await?.into_inner();
         page.kvs.iter().for_each(&mut *see);
@@ -183,10 +187,12 @@ pub fn unless_changed(stored: &KeyValue, change: ObjectChange) -> TxnRequest {
     let key = stored.key.clone();
     let compare = vec![unchanged(key.clone(), stored.mod_revision)];
     let request = match change {
-        ObjectChange::Write(value) => {
-            let (value, lease) = (value.into(), stored.lease);
-            Request::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
-        }
+        ObjectChange::Write(value) => Request::RequestPut(PutRequest {
+            key,
+            value: value.into(),
+            lease: stored.lease,
+            ..PutRequest::default()
+        }),
         ObjectChange::Delete => {
             Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() })
         }

@@ -79,8 +79,10 @@ pub async fn renew(
     let token = server_file(&config.data_dir, "token");
     let password = rotate::token_of_k3s(&config.data_dir)
         .ok_or_else(|| format!("cannot read K3s' token in {}", token.display()))?;
-    let (password, now) = (password.expose(), certificate_time(env.clock.wall()));
+    let password = password.expose();
+    let now = certificate_time(env.clock.wall());
     let key = bootstrap::name(password);
+
     // `change` has the same result for a missing key as for a value that needs no change.
     let outcome = std::cell::RefCell::new(match occasion {
         Occasion::Requested => Err(format!("the datastore has no data for {}", token.display())),
@@ -139,7 +141,8 @@ pub(super) fn bootstrap_file(value: &[u8], password: &str, name: &str) -> Option
 }
 
 fn cipher(password: &str, salt: &str) -> Option<LessSafeKey> {
-    let (mut key, salt) = ([0; 32], salt.as_bytes());
+    let mut key = [0; 32];
+    let salt = salt.as_bytes();
     pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA1, ROUNDS, salt, password.as_bytes(), &mut key);
     UnboundKey::new(&AES_256_GCM, &key).ok().map(LessSafeKey::new)
 }
@@ -154,8 +157,10 @@ fn decrypt(password: &str, value: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn encrypt(password: &str, entropy: &dyn Entropy, mut data: Vec<u8>) -> Option<Vec<u8>> {
-    let (salt, mut nonce) = (format!("{:016x}", entropy.next_u64()), [0; NONCE_LEN]);
+    let salt = format!("{:016x}", entropy.next_u64());
+    let mut nonce = [0; NONCE_LEN];
     entropy.fill(&mut nonce);
+
     let unique = Nonce::assume_unique_for_key(nonce);
     cipher(password, &salt)?.seal_in_place_append_tag(unique, Aad::empty(), &mut data).ok()?;
     Some(format!("{salt}:{}", BASE64.encode([&nonce[..], &data].concat())).into())

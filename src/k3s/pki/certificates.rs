@@ -71,8 +71,8 @@ fn read(directory: &Path, names: &[&str]) -> Vec<K3sCertificate> {
     let read = |name: &&str| {
         let path = directory.join(format!("{name}.crt"));
         let file = fs::read(&path).ok()?;
-        let (dates, is_renewable_authority) =
-            (CertificateDates::of(&file)?, renewal::is_renewable(&file));
+        let dates = CertificateDates::of(&file)?;
+        let is_renewable_authority = renewal::is_renewable(&file);
         Some(K3sCertificate { path, dates, is_renewable_authority })
     };
     names.iter().filter_map(read).collect()

@@ -87,7 +87,9 @@ impl GrowthHistory {
             // This pod never stopped growing, and has become larger than all others together.
             None => uid == victim && total < 2 * pod.current,
         };
-        let (from_mib, to_mib) = (pod.usual.unwrap_or(0), pod.current);
+
+        let from_mib = pod.usual.unwrap_or(0);
+        let to_mib = pod.current;
         (from_mib < to_mib).then(|| PodGrowth { pod: uid.clone(), from_mib, to_mib, is_leak })
     }
 }

@@ -162,7 +162,8 @@ impl<'a> Keeper<'a> {
     }
 
     fn record_kills(&mut self, pods: impl IntoIterator<Item = KilledPod>) {
-        let (now, pods) = (self.env.clock.now(), Vec::from_iter(pods));
+        let now = self.env.clock.now();
+        let pods = Vec::from_iter(pods);
         if !pods.is_empty() || self.sizes_due <= now {
             self.record_sizes(&pods);
         }

@@ -120,7 +120,9 @@ impl Cri {
         let path = PathAndQuery::try_from(format!("/runtime.v1.RuntimeService/{method}"));
         let mut client = Grpc::new(self.0.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         client.ready().await.map_err(io::Error::other)?;
-        let (request, path) = (tonic::Request::new(request), path.map_err(io::Error::other)?);
+
+        let request = tonic::Request::new(request);
+        let path = path.map_err(io::Error::other)?;
         let response = client.unary(request, path, ProstCodec::default()).await;
         let failed =
             |status: tonic::Status| io::Error::other(format!("{method}: {}", status.message()));

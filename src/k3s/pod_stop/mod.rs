@@ -176,7 +176,8 @@ impl RunningPods {
                 status => Err(io::Error::other(format!("it exited with {status}"))),
             },
             Hook::Http(hook) => {
-                let (hook, address) = (hook.clone(), self.cri.address(&container.sandbox).await?);
+                let hook = hook.clone();
+                let address = self.cri.address(&container.sandbox).await?;
                 // The runtime would wait for a task of its blocking pool, even after the deadline.
                 k3s_server_base::env::threads::apart("hook", move || get(&hook, &address, limit))
                     .await?

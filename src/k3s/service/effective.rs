@@ -70,7 +70,9 @@ impl EffectiveConfig {
         let named = environment.get("K3S_CONFIG_FILE").filter(|path| !path.is_empty());
         let named = named.or(arguments.items("config").last().map(|item| &item.text));
         let other_file = named.map(PathBuf::from).filter(|path| *path != paths.k3s_file);
-        let (mut layers, mut yaml_files) = (Vec::new(), Vec::new());
+
+        let mut layers = Vec::new();
+        let mut yaml_files = Vec::new();
         for path in yaml_paths(other_file.as_ref().unwrap_or(&paths.k3s_file)) {
             let Some(layer) = layer(&path, &mut unread) else { continue };
             yaml_files.push((path, layer.assignments.iter().map(|one| one.key.name).collect()));
@@ -188,7 +190,8 @@ fn layer(path: &Path, unread: &mut Vec<UnreadableFile>) -> Option<ConfigLayer> {
 /// Parses the flags of `k3s server` as Go does: with one dash or two, and with the value of a
 /// switch only after `=`. Also returns the reason if the remaining flags are uncertain.
 fn flags(arguments: &[String]) -> (Vec<CommandLineArgument>, Option<String>) {
-    let (mut given, mut stray) = (Vec::<CommandLineArgument>::new(), None);
+    let mut given = Vec::<CommandLineArgument>::new();
+    let mut stray = None;
     let mut words =
         arguments.iter().skip_while(|word| !service::is_command(word)).skip(1).peekable();
     while let Some(word) = words.next() {

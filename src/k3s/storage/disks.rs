@@ -54,7 +54,8 @@ pub struct MissingDisk {
 
 impl fmt::Display for MissingDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (directory, mount_point) = (self.directory.display(), self.mount_point.display());
+        let directory = self.directory.display();
+        let mount_point = self.mount_point.display();
         write!(f, "the disk that holds {directory} is not mounted at {mount_point}")
     }
 }
@@ -129,7 +130,8 @@ fn is_separate_mount_of(point: &Path, directory: &Path) -> bool {
 pub fn fstab_entries(fstab: &str) -> impl Iterator<Item = (PathBuf, Vec<&str>)> {
     fstab.lines().filter_map(|line| {
         let mut fields = line.split_whitespace();
-        let (source, point) = (fields.next()?, fields.next()?);
+        let source = fields.next()?;
+        let point = fields.next()?;
         let options = fields.nth(1).unwrap_or_default().split(',').collect();
         (!source.starts_with('#') && point.starts_with('/'))
             .then(|| (PathBuf::from(point.replace("\\040", " ")), options))
@@ -284,7 +286,8 @@ pub(crate) fn db_dir_on_disk_of_k3s(data_dir: &Path) -> Option<PathBuf> {
 
 /// Returns the `db-dir` for a server whose `data-dir` the operator has moved to another disk.
 fn db_dir_beside(data_dir: &Path) -> Option<PathBuf> {
-    let (resolved, root) = (resolve(data_dir), device(Path::new("/")));
+    let resolved = resolve(data_dir);
+    let root = device(Path::new("/"));
     let declared = MountPoints::of_host().declared;
     let is_moved = resolved != Path::new(DEFAULT_DATA_DIR)
         || declared.iter().any(|point| is_separate_mount_of(point, &resolved));

@@ -88,7 +88,8 @@ fn is_above_k3s_datastore(path: &Path, data_dir: &Path) -> bool {
 /// Returns the parent directory that keeps the daemon from reaching `dir`, which need not exist.
 /// The installer's dry run calls this before the package has created the account.
 pub(crate) fn blocking_parent(dir: &Path, data_dir: &Path) -> Option<PathBuf> {
-    let (dir, account) = (disks::resolve(dir), Account::named(SERVICE_ACCOUNT));
+    let dir = disks::resolve(dir);
+    let account = Account::named(SERVICE_ACCOUNT);
     let is_closed = |parent: &Path| {
         let denies_others = fs::metadata(parent).is_ok_and(|found| found.mode() & 0o001 == 0);
         let access = || account.as_ref().and_then(|account| account.access(&parent.join(".")));
@@ -111,7 +112,9 @@ pub fn replace(path: &Path, text: &str, group: Option<u32>, mode: u32) -> io::Re
         chown(path, None, group)?;
         fs::set_permissions(path, Permissions::from_mode(mode))
     };
-    let (disk, dir) = (host::env().disk, path.parent().unwrap_or(Path::new("/")));
+
+    let disk = host::env().disk;
+    let dir = path.parent().unwrap_or(Path::new("/"));
     if !dir.exists() {
         fs::create_dir_all(dir)?;
         // Users who may read the file may also enter the directory.

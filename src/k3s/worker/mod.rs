@@ -64,7 +64,8 @@ pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
         );
     }
     is_member.then(|| {
-        let (name, data) = (&config.node_name, config.db_dir.display());
+        let name = &config.node_name;
+        let data = config.db_dir.display();
         problem("`agent` is set, and this board is a server of a cluster").fix(format!(
             "to make it a worker, run `k3s-server member remove {name}` on another server, then \
              `mv --backup=numbered -T {data} {data}.server` here, and reboot; or remove `agent`"

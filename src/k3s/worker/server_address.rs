@@ -181,7 +181,9 @@ pub fn confirm(found: &ResolvedServer) -> io::Result<()> {
 /// new address and K3s reaches no server, it requests them to a listed server that runs.
 pub async fn follow(config: &Config, clock: &dyn Clock) {
     let servers = Server::all(config);
-    let (Some(first), Some(runtime_dir)) = (servers.first(), run_dir::own()) else { return };
+    let Some(first) = servers.first() else { return };
+    let Some(runtime_dir) = run_dir::own() else { return };
+
     let mut last = None;
     loop {
         let (server, given) = noted(&servers, &Path::new(run_dir::HANDOVER).join(FILE)).unzip();

@@ -48,7 +48,9 @@ impl K3sService {
         let host = nix::unistd::gethostname().unwrap_or_default();
         let filled = |text: &str| syntax::with_specifiers(text, unit, &host.to_string_lossy());
         let mut service = Self::default();
-        let (mut command, mut environment_files) = (String::new(), Vec::new());
+        let mut command = String::new();
+        let mut environment_files = Vec::new();
+
         let files = unit_files(paths, unit);
         if files.is_empty() {
             // These are the files that the unit from K3s' installer will read once it exists.

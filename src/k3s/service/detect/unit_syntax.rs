@@ -46,7 +46,9 @@ fn joined_lines(text: &str) -> Vec<String> {
 /// Splits at white space outside of quotes, and decodes escapes. Returns `None` if a quote is not
 /// closed.
 pub(crate) fn words(text: &str) -> Option<Vec<String>> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
         match (c, quote) {
