@@ -54,8 +54,12 @@ impl Finding {
     /// Converts the finding directly into a condition, without tracking it. `wall` is the current
     /// time.
     pub fn at(self, wall: i64) -> Condition {
-        let Self { kind, board, severity, sentence, remedy, is_independent, lasted, .. } = self;
-        let since = wall.saturating_sub_unsigned(lasted.as_secs());
+        let since = wall.saturating_sub_unsigned(self.lasted.as_secs());
+        self.into_condition(since)
+    }
+
+    fn into_condition(self, since: i64) -> Condition {
+        let Self { kind, board, severity, sentence, remedy, is_independent, .. } = self;
         Condition {
             id: kind.id().to_owned(),
             board,
@@ -100,27 +104,18 @@ impl FindingTracker {
     ) -> Vec<Condition> {
         let before = std::mem::take(&mut self.0);
         let mut conditions = Vec::new();
-        for Finding {
-            kind,
-            board,
-            severity,
-            sentence,
-            remedy,
-            is_independent,
-            lasted,
-            grace_period,
-            warning_after,
-        } in found
-        {
-            let key = (kind, board.clone());
+        for finding in found {
+            let key = (finding.kind, finding.board.clone());
             if self.0.contains_key(&key) {
                 continue;
             }
 
             let known = before.get(&key);
-            let began = known.map_or(now.checked_sub(lasted).unwrap_or(now), |open| open.began);
+            let began =
+                known.map_or(now.checked_sub(finding.lasted).unwrap_or(now), |open| open.began);
             let age = now.saturating_duration_since(began);
-            let severity = if age < warning_after { Severity::Notice } else { severity };
+            let severity =
+                if age < finding.warning_after { Severity::Notice } else { finding.severity };
 
             let computed = wall.saturating_sub_unsigned(age.as_secs());
             let previous = known.map(|open| open.since);
@@ -129,17 +124,8 @@ impl FindingTracker {
                 .unwrap_or(computed);
 
             self.0.insert(key, OpenFinding { began, severity, since });
-            if grace_period <= age {
-                let id = kind.id().to_owned();
-                conditions.push(Condition {
-                    id,
-                    board,
-                    severity,
-                    since,
-                    sentence,
-                    remedy,
-                    is_independent,
-                });
+            if age >= finding.grace_period {
+                conditions.push(finding.with(severity).into_condition(since));
             }
         }
         conditions
