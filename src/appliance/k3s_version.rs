@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::boards::{K3sHealth, K3sState, ReportSection, ReportedBoard};
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::release::K3sVersion;
 
 /// The number of minor versions by which Kubernetes lets a kubelet lag behind the API servers.
@@ -45,8 +46,8 @@ pub fn of_servers<'a>(servers: impl IntoIterator<Item = &'a ReportedBoard>) -> O
 }
 
 /// Returns whether Kubernetes' version skew policy allows `own` in a cluster that runs `cluster`.
-pub fn is_supported(own: K3sVersion, cluster: K3sVersion, is_worker: bool) -> bool {
-    let allowed = if is_worker { -KUBELET_SKEW_MAX..=0 } else { -1..=1 };
+pub fn is_supported(own: K3sVersion, cluster: K3sVersion, role: BoardRole) -> bool {
+    let allowed = if role.is_worker() { -KUBELET_SKEW_MAX..=0 } else { -1..=1 };
     own.minors_ahead_of(cluster).is_some_and(|ahead| allowed.contains(&ahead))
 }
 
@@ -91,11 +92,11 @@ mod tests {
 
     #[test]
     fn servers_may_differ_by_one_minor_version_and_workers_may_lag_by_three() {
-        let supported = |is_worker| -> Vec<u32> {
+        let supported = |role| -> Vec<u32> {
             let own = |minor: &u32| version(&format!("{minor}.9"));
-            (30..42).filter(|it| is_supported(own(it), version("36.3"), is_worker)).collect()
+            (30..42).filter(|it| is_supported(own(it), version("36.3"), role)).collect()
         };
-        assert_eq!(supported(false), [35, 36, 37]);
-        assert_eq!(supported(true), [33, 34, 35, 36]);
+        assert_eq!(supported(BoardRole::Server), [35, 36, 37]);
+        assert_eq!(supported(BoardRole::Worker), [33, 34, 35, 36]);
     }
 }

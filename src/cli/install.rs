@@ -15,6 +15,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::hardware;
 use k3s_server_cluster::client::block_on;
 use k3s_server_host::systemctl::{self, DATASTORE};
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::conflicts;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::install::arguments::{InstallRefusal, InstallerArguments};
@@ -94,7 +95,7 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
         None => Ok(BinaryChange::Kept),
     };
     let change = installed.map_err(|error| refused(Exit::Failed)(error.into()))?;
-    companions::create(&paths, worker::is_worker(config), &arguments.k3s_variables, &mut report)
+    companions::create(&paths, BoardRole::of(config), &arguments.k3s_variables, &mut report)
         .map_err(failed)?;
     write_config_file(&planned, &call.world.paths.default_file, &mut report)?;
 
@@ -163,7 +164,7 @@ fn describe(planned: &InstallPlan, call: &mut CommandContext<'_>) -> io::Result<
     let db_dir = config.db_dir.display();
     if worker::is_worker(config) {
         if worker::obstacle(config, false).is_some() {
-            let file = companions::environment_file(&paths, true);
+            let file = companions::environment_file(&paths, BoardRole::Worker);
             writeln!(out, "next: set K3S_URL and K3S_TOKEN, where missing, in {}", file.display())?;
         }
     } else if hardware::is_volatile(&config.db_dir) {
@@ -201,7 +202,7 @@ fn start_and_verify(
     }
 
     let is_worker = worker::is_worker(config);
-    let journal = format!("`journalctl -b -u {}`", units::of_k3s(is_worker));
+    let journal = format!("`journalctl -b -u {}`", units::of_k3s(BoardRole::of(config)));
     match pending {
         Some(_) if has_joined()? => {
             Err(failed("this board has joined its cluster, but K3s is not ready")

@@ -57,6 +57,36 @@ pub mod install;
 use std::path::{Path, PathBuf};
 
 use k3s_server_base::isolation::k3s_location;
+use k3s_server_settings::config::Config;
+
+/// The role of a board in the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BoardRole {
+    /// A board that runs the datastore and `k3s server`.
+    Server,
+    /// A board that runs `k3s agent`, and has no datastore.
+    Worker,
+}
+
+impl BoardRole {
+    /// Both roles, with the server first.
+    pub const ALL: [Self; 2] = [Self::Server, Self::Worker];
+
+    /// Returns the role that a configuration gives its board.
+    pub fn of(config: &Config) -> Self {
+        Self::worker_if(config.boolean("agent"))
+    }
+
+    /// Returns `Worker` if the condition holds, and `Server` otherwise.
+    pub const fn worker_if(is_worker: bool) -> Self {
+        if is_worker { Self::Worker } else { Self::Server }
+    }
+
+    /// Returns whether this is the role of a worker.
+    pub const fn is_worker(self) -> bool {
+        matches!(self, Self::Worker)
+    }
+}
 
 /// The locations of K3s' configuration and units.
 #[derive(Clone, Debug, PartialEq, Eq)]

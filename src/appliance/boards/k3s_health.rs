@@ -14,6 +14,7 @@ use k3s_server_base::env::threads::blocking;
 use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::service::detect::K3sInstallation;
 use k3s_server_k3s::service::runs;
 use k3s_server_settings::config::Config;
@@ -162,7 +163,8 @@ impl K3sWatch {
 
     fn is_expected(&mut self, now: Instant) -> bool {
         self.installed.take_if(|(at, _)| *at + ABSENT_INTERVAL <= now);
-        let find = || (now, blocking(|| K3sInstallation::of_host(self.is_worker)));
+        let find =
+            || (now, blocking(|| K3sInstallation::of_host(BoardRole::worker_if(self.is_worker))));
         match &self.installed.get_or_insert_with(find).1 {
             Some(found) => !found.is_masked,
             None => self.health.state != K3sState::Absent && !self.is_worker,

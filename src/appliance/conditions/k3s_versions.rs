@@ -9,6 +9,7 @@ use crate::boards::ReportedBoard;
 use crate::k3s_version;
 use crate::rollout::{Rollout, RolloutView};
 use k3s_server_base::timings::Timings;
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::release::K3sVersion;
 
 /// The time in which a new board normally installs the cluster's release.
@@ -25,7 +26,7 @@ pub(crate) fn evaluate(reports: &[ReportedBoard], view: &RolloutView) -> Vec<Fin
             && !own.has_minor_of(cluster)
             && !has_rollout
         {
-            found.push(mixed(&one_line(&server.member.name), own, cluster, false));
+            found.push(mixed(&one_line(&server.member.name), own, cluster, BoardRole::Server));
         }
     }
 
@@ -33,17 +34,18 @@ pub(crate) fn evaluate(reports: &[ReportedBoard], view: &RolloutView) -> Vec<Fin
         let Some(own) = view.worker_version(&worker.name) else { continue };
         // A worker that is off catches up by itself, as long as its K3s can still start.
         let is_expected = has_rollout || worker.state.is_none();
-        let is_tolerated = is_expected && k3s_version::is_supported(own, cluster, true);
+        let is_tolerated =
+            is_expected && k3s_version::is_supported(own, cluster, BoardRole::Worker);
         if !own.has_minor_of(cluster) && !is_tolerated {
-            found.push(mixed(&one_line(&worker.name), own, cluster, true));
+            found.push(mixed(&one_line(&worker.name), own, cluster, BoardRole::Worker));
         }
     }
     found
 }
 
-fn mixed(name: &str, own: K3sVersion, cluster: K3sVersion, is_worker: bool) -> Finding {
+fn mixed(name: &str, own: K3sVersion, cluster: K3sVersion, role: BoardRole) -> Finding {
     let mut sentence = format!("{name} has K3s {own}, but the cluster runs {cluster}");
-    let is_supported = k3s_version::is_supported(own, cluster, is_worker);
+    let is_supported = k3s_version::is_supported(own, cluster, role);
     if !is_supported {
         sentence += "; Kubernetes does not support that, so K3s does not start there";
     }

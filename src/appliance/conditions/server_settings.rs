@@ -17,6 +17,7 @@ use crate::rollout::settled::Subject;
 use crate::rollout::{RolloutState, RolloutView};
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::entries;
 use k3s_server_k3s::existing_config::shared;
 use k3s_server_k3s::existing_config::shared_values::{self, SettingDigests};
@@ -90,7 +91,7 @@ impl ServerSettings {
             );
         }
         // The argument selects the keys of a server rather than those of a worker.
-        let compared = shared_values::keys(false)
+        let compared = shared_values::keys(BoardRole::Server)
             .filter(|key| digests.contains_key(key.name) || grouped.contains_key(key.name));
         let shown = compared.filter(|key| !key.is_secret()).map(|key| {
             let values: Vec<_> = config.texts(key.name).into_iter().map(str::to_owned).collect();

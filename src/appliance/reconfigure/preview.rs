@@ -13,6 +13,7 @@ use crate::rollout::settings::{BoardSettings, SettingsChange, Transition};
 use crate::rollout::{
     PassScope, RolloutAction, RolloutBoard, RolloutPass, RolloutPlan, RolloutView,
 };
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues, digest, is_read_by_k3s};
 use k3s_server_k3s::existing_config::three_way::AppliedFile;
 use k3s_server_settings::config::{self, CLUSTER_SERVERS, ChangeNeeds, ChangeProcedure, ConfigKey};
@@ -156,7 +157,7 @@ impl ClusterSettings {
 
         let starts_encrypting = self.starts_encrypting(&preview.change.values)?;
         self.compare_records(&mut preview.change)?;
-        for key in shared_values::keys(false) {
+        for key in shared_values::keys(BoardRole::Server) {
             let is_encryption = starts_encrypting && key.name == Flag::SecretsEncryption.name();
             self.compare(key, is_encryption, &mut preview)?;
         }
@@ -381,7 +382,7 @@ impl ClusterSettings {
 
             let mut found = vec![settings.files.get(key.name), settings.daemon.get(key.name)];
             if let Some(k3s) = &settings.k3s
-                && is_read_by_k3s(key, board.is_worker)
+                && is_read_by_k3s(key, board.role())
             {
                 found.push(k3s.given.get(key.name));
                 if changes_record || k3s.given.get(key.name) != wanted.as_ref() {
@@ -484,7 +485,7 @@ pub(super) fn check_change(
     let name = key.name;
     let has_k3s = board.state.as_ref().is_some_and(|it| it.k3s != K3sState::Absent);
     let needs_k3s =
-        name == Flag::SecretsEncryption.name() || (has_k3s && is_read_by_k3s(key, board.is_worker));
+        name == Flag::SecretsEncryption.name() || (has_k3s && is_read_by_k3s(key, board.role()));
     if needs_k3s && !settings.configures_k3s {
         return refuse(
             format!(

@@ -5,6 +5,7 @@
 
 use super::preview::ClusterSettings;
 use super::preview_request::ApplyRequest;
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::entries::{EntryId, FileOutline};
 use k3s_server_k3s::existing_config::three_way::{self, AppliedFile, FileEdits};
 use k3s_server_settings::config::{self, CLUSTER_SERVERS, keys};
@@ -79,7 +80,8 @@ fn inferred_outline(cluster: &ClusterSettings, request: &ApplyRequest) -> FileOu
 /// Returns the file that release 0.6.0 has applied, which stored an exact value for every key.
 fn file_of_older_release(cluster: &ClusterSettings) -> Option<FileOutline> {
     let values = &cluster.last.values;
-    let is_whole_file = three_way::merged_keys(false).any(|key| values.contains_key(key.name));
+    let is_whole_file =
+        three_way::merged_keys(BoardRole::Server).any(|key| values.contains_key(key.name));
     if !is_whole_file {
         return None;
     }

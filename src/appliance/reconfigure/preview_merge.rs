@@ -12,6 +12,7 @@ use super::preview::{
 use super::preview_base::{entries_of_some_boards, previous_outline};
 use super::preview_lines::{Effect, SummaryLines, shown};
 use super::preview_request::ApplyRequest;
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::entries::{EntryId, KeyEntries};
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues, digest, is_read_by_k3s};
 use k3s_server_k3s::existing_config::three_way::{self, AppliedFile, FileEdits, KeyMerge};
@@ -42,7 +43,7 @@ impl ClusterSettings {
 
         let mut preview = self.compare_exact_values(self.cluster_values(request, &edits))?;
         self.list_kept_flags(&file, &mut preview);
-        for key in three_way::merged_keys(false) {
+        for key in three_way::merged_keys(BoardRole::Server) {
             self.merge_on_boards(key, &file, &edits, &mut preview)?;
         }
 
@@ -59,7 +60,7 @@ impl ClusterSettings {
         board: &str,
     ) -> Result<Preview, ApplyRefused> {
         let mut values = SharedValues::new();
-        for key in shared_values::keys(false) {
+        for key in shared_values::keys(BoardRole::Server) {
             if !request.made_equal.contains(key.name) {
                 return Err(ApplyRefused {
                     why: format!(
@@ -85,7 +86,9 @@ impl ClusterSettings {
     fn cluster_values(&self, request: &ApplyRequest, edits: &FileEdits) -> SharedValues {
         let mut all = request.exact.clone();
 
-        for key in shared_values::keys(false).filter(|key| shared_values::has_one_value(key)) {
+        for key in
+            shared_values::keys(BoardRole::Server).filter(|key| shared_values::has_one_value(key))
+        {
             let mut values = request.file.get(key.name).to_vec();
             let mut kept = self.stored(key.name).unwrap_or_default();
             kept.retain(|value| !edits.deleted.get(key.name).contains(&EntryId::of(key, value)));
@@ -114,7 +117,7 @@ impl ClusterSettings {
             preview.kept.push(CLUSTER_ADDRESS);
         }
 
-        for key in shared_values::keys(false).filter(|key| key.critical) {
+        for key in shared_values::keys(BoardRole::Server).filter(|key| key.critical) {
             let Some(new) = preview.change.values.get(key.name) else { continue };
             let mut kept = self.stored(key.name).unwrap_or_default();
             kept.retain(|value| new.contains(value) && !file.get(key.name).contains(value));
@@ -153,7 +156,7 @@ impl ClusterSettings {
             list_effects(key, &merge, &entries, &board.name, &mut preview.lines);
 
             let in_files = settings.files.get(name);
-            let k3s = if is_read_by_k3s(key, board.is_worker) { &settings.k3s } else { &None };
+            let k3s = if is_read_by_k3s(key, board.role()) { &settings.k3s } else { &None };
             let is_k3s_behind = k3s.as_ref().is_some_and(|k3s| k3s.given.get(name) != in_files);
             let is_behind = is_k3s_behind || settings.daemon.get(name) != in_files;
             if !merge.is_change() && !is_behind {

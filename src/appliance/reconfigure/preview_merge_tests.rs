@@ -10,6 +10,7 @@ use crate::boards::K3sState;
 use crate::rollout::settings::{BoardSettings, SettingsChange};
 use crate::rollout::{BoardState, RolloutBoard};
 use k3s_server_base::testkit::Random;
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::config_editor::ConfigFiles;
 use k3s_server_k3s::existing_config::entries::{BoardEntries, FileOutline};
 use k3s_server_k3s::existing_config::shared_values::K3sStart;
@@ -41,10 +42,12 @@ fn is_worker(files: &ConfigFiles) -> bool {
 /// Returns the report of a board that runs with its files.
 fn report(files: &ConfigFiles) -> BoardSettings {
     let merged = files.merged();
-    let digests = shared_values::digests(&shared_values::of(&merged, is_worker(files)));
+    let digests =
+        shared_values::digests(&shared_values::of(&merged, BoardRole::worker_if(is_worker(files))));
     let mut settings = BoardSettings { configures_k3s: true, ..BoardSettings::default() };
 
-    settings.entries = Some(BoardEntries::of(&files.layers(), &merged, is_worker(files)));
+    settings.entries =
+        Some(BoardEntries::of(&files.layers(), &merged, BoardRole::worker_if(is_worker(files))));
     settings.k3s = Some(K3sStart { given: digests.clone(), ..K3sStart::default() });
     settings.daemon = digests.clone();
     settings.files = digests;
@@ -331,7 +334,7 @@ fn record_and_board_of_the_previous_release_are_understood() {
     state.settings.as_mut().unwrap().entries = None;
     assert!(cluster.state.preview_file(&request("v: 2", &[])).is_err());
 
-    let all: Vec<_> = shared_values::keys(false).map(|key| key.name).collect();
+    let all: Vec<_> = shared_values::keys(BoardRole::Server).map(|key| key.name).collect();
     let preview = cluster.state.preview_file(&request("v: 2", &all)).unwrap();
     assert_eq!(preview.change.values["v"], ["2"]);
 }

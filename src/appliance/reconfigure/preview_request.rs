@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::entries::{self, EntryId, FileOutline};
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
 use k3s_server_k3s::existing_config::three_way::AppliedFile;
@@ -31,7 +32,9 @@ impl ApplyRequest {
         let file = AppliedFile::of(settings);
 
         let mut exact = SharedValues::new();
-        for key in shared_values::keys(false).filter(|key| shared_values::has_one_value(key)) {
+        for key in
+            shared_values::keys(BoardRole::Server).filter(|key| shared_values::has_one_value(key))
+        {
             // A line such as `disable: []` or `flannel-backend: vxlan` asks for the default.
             let is_named = layer.assignments.iter().any(|it| it.key.name == key.name && !it.append);
             let asks_for_default = is_named && file.get(key.name).is_empty();
@@ -63,7 +66,7 @@ impl ApplyRequest {
         let with_dropins = AppliedFile::of(&entries::editable_settings(layers));
         let in_force = AppliedFile::of(settings);
         let mut exact = SharedValues::new();
-        for key in shared_values::keys(false) {
+        for key in shared_values::keys(BoardRole::Server) {
             let name = key.name;
             if shared_values::has_one_value(key) {
                 exact.insert(name.to_owned(), in_force.get(name).to_vec());

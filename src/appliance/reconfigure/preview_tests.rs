@@ -3,12 +3,16 @@
 use super::*;
 use crate::reconfigure::hand_edits;
 use crate::rollout::BoardState;
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::shared_values::{K3sStart, digests};
 use k3s_server_settings::config::{EnvVariables, MergedSettings};
 
 fn values(text: &str) -> SharedValues {
     let layer = config::read_layer("", text.as_bytes()).0;
-    shared_values::of(&MergedSettings::merge(&[layer], &[], &EnvVariables::new()), false)
+    shared_values::of(
+        &MergedSettings::merge(&[layer], &[], &EnvVariables::new()),
+        BoardRole::Server,
+    )
 }
 
 /// Returns servers that were started with these files, in a cluster with default flags.

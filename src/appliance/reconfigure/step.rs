@@ -28,8 +28,8 @@ use k3s_server_host::systemctl::{self, DATASTORE, UnitState};
 use k3s_server_k3s::config_editor::ConfigFiles;
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
 use k3s_server_k3s::existing_config::three_way;
-use k3s_server_k3s::server_file;
 use k3s_server_k3s::service::units;
+use k3s_server_k3s::{BoardRole, server_file};
 use k3s_server_settings::config::keys::find;
 use k3s_server_settings::critical_flags::{CriticalFlags, Flag};
 
@@ -86,13 +86,13 @@ impl UndoRecord {
         edited: &ConfigFiles,
         change: &SettingsChange,
     ) -> io::Result<Self> {
-        let is_worker = context.is_worker;
+        let role = BoardRole::worker_if(context.is_worker);
         let mut started = shared_values::started_with(Path::new(run_dir::HANDOVER))
-            .unwrap_or_else(|| shared_values::of(context.config.settings(), is_worker));
+            .unwrap_or_else(|| shared_values::of(context.config.settings(), role));
         let wanted = change.values_on(edited);
         // Of the values with which K3s has started, only those that this step replaces remain.
         started.retain(|name, values| {
-            find(name).is_some_and(|key| shared_values::is_read_by_k3s(key, is_worker))
+            find(name).is_some_and(|key| shared_values::is_read_by_k3s(key, role))
                 && wanted.get(name).is_some_and(|wanted| wanted != values)
         });
 
@@ -102,7 +102,7 @@ impl UndoRecord {
         // K3s also restarts if a list that replaced the one in its own files now extends it.
         let restarts = !started.is_empty()
             || edited.extends_more_lists_than(files)
-            || if is_worker {
+            || if role.is_worker() {
                 change.restarts_workers
             } else {
                 adds_address || !change.flags.is_empty()
@@ -264,8 +264,8 @@ fn check_flags(context: &JobContext<'_>) -> Result<(), String> {
 /// Returns whether the step brings a key in line with the cluster.
 fn writes_key(context: &JobContext<'_>, name: &str) -> bool {
     let Some(change) = context.settings else { return Flag::of_name(name).is_some() };
-    let is_merged =
-        change.edits.is_some() && three_way::merged_keys(false).any(|key| key.name == name);
+    let is_merged = change.edits.is_some()
+        && three_way::merged_keys(BoardRole::Server).any(|key| key.name == name);
     is_merged || change.values.contains_key(name)
 }
 

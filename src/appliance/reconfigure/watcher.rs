@@ -24,8 +24,8 @@ use k3s_server_base::types::unix_seconds;
 use k3s_server_base::{run_dir, task_health};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::rotation::Current;
-use k3s_server_k3s::credentials;
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
+use k3s_server_k3s::{BoardRole, credentials};
 use k3s_server_raft::{Node, Role};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
@@ -134,7 +134,7 @@ impl ConfigWatcher {
             ..ClusterSettings::default()
         };
         let files = shared_values::read_again(&self.config);
-        let own = shared_values::of(&files, false);
+        let own = shared_values::of(&files, BoardRole::Server);
         let mut report =
             FileReport { token_changed: self.token_changed(), ..FileReport::default() };
         // The fixes of these conditions need the package's units. The journal warns in any case.

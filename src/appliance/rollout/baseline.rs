@@ -10,6 +10,7 @@ use std::{fs, io};
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::run_dir;
 use k3s_server_cluster::client::block_on;
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::shared_values::{self, SettingDigests};
 use k3s_server_settings::config::{Config, MergedSettings};
 
@@ -31,7 +32,7 @@ pub(super) fn token_digest(files: &MergedSettings) -> Option<String> {
 }
 
 fn digests(files: &MergedSettings) -> SettingDigests {
-    let mut digests = shared_values::digests(&shared_values::of(files, false));
+    let mut digests = shared_values::digests(&shared_values::of(files, BoardRole::Server));
     if let Some(token) = token_digest(files) {
         digests.insert(TOKEN.to_owned(), token);
     }

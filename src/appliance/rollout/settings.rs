@@ -15,6 +15,7 @@ use crate::boards::record::ClusterRecord;
 use k3s_server_base::env::Entropy;
 use k3s_server_base::run_dir;
 use k3s_server_cluster::token::rotation;
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::config_editor::ConfigFiles;
 use k3s_server_k3s::existing_config::entries::{BoardEntries, KeyEntries};
 use k3s_server_k3s::existing_config::shared_values::{
@@ -66,7 +67,7 @@ impl SettingsChange {
     /// Returns the part of the change that one board needs.
     pub(crate) fn for_step(mut self, is_worker: bool, is_first_step: bool) -> Self {
         if is_worker {
-            let used: Vec<_> = shared_values::keys(true).map(|key| key.name).collect();
+            let used: Vec<_> = shared_values::keys(BoardRole::Worker).map(|key| key.name).collect();
             self.retain_keys(&used);
         }
         if self.edits.is_none() {
@@ -99,7 +100,7 @@ impl SettingsChange {
         let mut values = self.values.clone();
         if self.edits.is_some() {
             let mut in_files = edited.shared_values();
-            let merged = three_way::merged_keys(false);
+            let merged = three_way::merged_keys(BoardRole::Server);
             values.extend(merged.filter_map(|key| in_files.remove_entry(key.name)));
         }
         values
@@ -132,7 +133,7 @@ impl SettingsChange {
         if servers.is_some() && servers.as_ref() != board.files.get(CLUSTER_SERVERS) {
             missed.push(CLUSTER_SERVERS);
         }
-        for key in three_way::merged_keys(is_worker) {
+        for key in three_way::merged_keys(BoardRole::worker_if(is_worker)) {
             if three_way::merge_key(key, file, &no_edits, &entries.of_key(key.name)).is_change() {
                 missed.push(key.name);
             }
@@ -193,15 +194,15 @@ pub struct BoardSettings {
 impl BoardSettings {
     /// Reads the settings of the daemon that runs with `config`.
     pub(super) fn read(config: &Config) -> Self {
-        let is_worker = config.boolean("agent");
-        let digests = |settings| shared_values::digests(&shared_values::of(settings, is_worker));
+        let role = BoardRole::of(config);
+        let digests = |settings| shared_values::digests(&shared_values::of(settings, role));
         let files = shared_values::read_again(config);
         let layers = shared_values::read_layers_again(config);
         let k3s = last_k3s_start();
 
         Self {
             files: digests(&files),
-            entries: Some(BoardEntries::of(&layers, config.settings(), is_worker)),
+            entries: Some(BoardEntries::of(&layers, config.settings(), role)),
             daemon: digests(config.settings()),
             configures_k3s: k3s.is_some() || config_owner::was_handed_over_at_start(),
             k3s,

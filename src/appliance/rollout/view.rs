@@ -12,6 +12,7 @@ use super::settings::BoardSettings;
 use super::window::WindowState;
 use crate::boards::silence;
 use crate::boards::{ReportSection, ReportedBoard};
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::shared_values::SettingDigests;
 use k3s_server_k3s::release::K3sVersion;
 use k3s_server_k3s::service::registries::RegistriesFile;
@@ -66,6 +67,11 @@ pub struct RolloutBoard {
 }
 
 impl RolloutBoard {
+    /// Returns whether the board is a server or a worker.
+    pub const fn role(&self) -> BoardRole {
+        BoardRole::worker_if(self.is_worker)
+    }
+
     /// Returns the settings that the node reports, if it is responding.
     pub fn settings(&self) -> Option<&BoardSettings> {
         self.state.as_ref()?.settings.as_ref()

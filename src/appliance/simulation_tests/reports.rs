@@ -16,6 +16,7 @@ use crate::rollout::encryption_keys::{EncryptionKeys, IDENTITY};
 use crate::rollout::settings::BoardSettings;
 use crate::rollout::window::OverdueUpgrades;
 use crate::rollout::{BoardState, JobState, RolloutBoard, RootFacts, WindowState};
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::entries::BoardEntries;
 use k3s_server_k3s::existing_config::shared_values::{K3sStart, SettingDigests, digest};
 use k3s_server_k3s::existing_config::three_way::AppliedFile;
@@ -54,7 +55,7 @@ fn parse_settings() -> Vec<ParsedSettings> {
         let flags = [(FLAG.name().to_owned(), digest(&[version.to_string()]).unwrap())].into();
         versions.push(ParsedSettings {
             file,
-            entries: BoardEntries::of(&layers, &merged, false),
+            entries: BoardEntries::of(&layers, &merged, BoardRole::Server),
             flags,
         });
     }

@@ -16,7 +16,6 @@ use crate::k3s_version::{InstalledK3s, is_supported, of_servers};
 use k3s_server_base::env::Env;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::systemctl::DATASTORE;
-use k3s_server_k3s::install;
 use k3s_server_k3s::objects::schema::NodeObject;
 use k3s_server_k3s::objects::{self, Object as _};
 use k3s_server_k3s::pki::certificates;
@@ -24,6 +23,7 @@ use k3s_server_k3s::release::K3sVersion;
 use k3s_server_k3s::service::{program, units};
 use k3s_server_k3s::worker::reported::ReportedK3s;
 use k3s_server_k3s::worker::{self, link};
+use k3s_server_k3s::{BoardRole, install};
 use k3s_server_settings::config::Config;
 
 /// The longest time by which a request to the local daemon delays the start of K3s.
@@ -56,10 +56,10 @@ pub fn align(
 ) -> Result<(), UnsupportedVersion> {
     let Some(own) = version_of(&program::path()) else { return Ok(()) };
     let is_new = !certificates::has_joined(&config.data_dir) && install::is_default(env, own);
-    let is_worker = worker::is_worker(config);
-    let cluster = match is_worker {
-        true => reported_to_worker(env, config, is_new),
-        false => reported_to_server(env, config, own, is_new),
+    let role = BoardRole::of(config);
+    let cluster = match role {
+        BoardRole::Worker => reported_to_worker(env, config, is_new),
+        BoardRole::Server => reported_to_server(env, config, own, is_new),
     };
     let Some(cluster) = cluster.filter(|cluster| *cluster != own) else { return Ok(()) };
     if is_new {
@@ -71,7 +71,7 @@ pub fn align(
             Err(error) => report(error),
         }
     }
-    is_supported(own, cluster, is_worker).then_some(()).ok_or(UnsupportedVersion { own, cluster })
+    is_supported(own, cluster, role).then_some(()).ok_or(UnsupportedVersion { own, cluster })
 }
 
 /// Returns the cluster's version if the daemon is in contact with a server. An earlier report may

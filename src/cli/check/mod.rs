@@ -33,7 +33,7 @@ use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{carry, conflicts, differences, in_force};
 use k3s_server_k3s::handover::own_authority;
 use k3s_server_k3s::install::companions;
-use k3s_server_k3s::{K3sPaths, worker};
+use k3s_server_k3s::{BoardRole, K3sPaths, worker};
 use k3s_server_settings::config::{
     self, Config, LoadedConfig, Problem, ProblemKind, ProblemSeverity, ValueOrigin,
 };
@@ -83,7 +83,7 @@ pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(),
 
     let LoadedConfig { config, mut problems, .. } = loaded;
     let is_worker = worker::is_worker(&config);
-    let effective = EffectiveConfig::of_role(&paths, is_worker);
+    let effective = EffectiveConfig::of_role(&paths, BoardRole::of(&config));
     if is_worker {
         problems.extend(worker_problem(&config, &paths));
     }
@@ -170,7 +170,7 @@ fn worker_problem(config: &Config, paths: &K3sPaths) -> Option<Problem> {
     let is_member = matches!(Identity::load(&host::env(), &config.db_dir), Ok(Some(_)));
     let mut problem = worker::obstacle(config, is_member)?;
     // Provisioning tools install a worker first, and write its token afterwards.
-    let environment_file = companions::environment_file(paths, true);
+    let environment_file = companions::environment_file(paths, BoardRole::Worker);
     if !is_member && environment_file.exists() && !paths.is_handed_over() {
         problem.severity = ProblemSeverity::Warning;
         problem =

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use crate::cli::failure::CommandFailure;
 use k3s_server_appliance::reconfigure::{ApplyRequest, ClusterSettings};
-use k3s_server_k3s::boot_file;
 use k3s_server_k3s::existing_config::entries::{BoardEntries, FileOutline};
 use k3s_server_k3s::existing_config::shared_values;
 use k3s_server_k3s::existing_config::three_way::AppliedFile;
+use k3s_server_k3s::{BoardRole, boot_file};
 use k3s_server_settings::config::{self, Config, ConfigLayer};
 
 /// Returns the keys that `--make-equal` names. Without a value, it stands for all shared keys.
@@ -15,7 +15,8 @@ pub(super) fn keys_to_make_equal(
     named: Option<&[String]>,
 ) -> Result<BTreeSet<String>, CommandFailure> {
     let Some(named) = named else { return Ok(BTreeSet::new()) };
-    let shared: BTreeSet<_> = shared_values::keys(false).map(|key| key.name.to_owned()).collect();
+    let shared: BTreeSet<_> =
+        shared_values::keys(BoardRole::Server).map(|key| key.name.to_owned()).collect();
     if named.is_empty() {
         return Ok(shared);
     }
@@ -60,11 +61,11 @@ fn refresh_local_report(
 ) -> Option<FileOutline> {
     let board = cluster.view.boards.iter_mut().find(|board| board.name == own.node_name)?;
     let settings = board.state.as_mut()?.settings.as_mut()?;
-    settings.files = shared_values::digests(&shared_values::of(own.settings(), false));
+    settings.files = shared_values::digests(&shared_values::of(own.settings(), BoardRole::Server));
 
     let entries = settings.entries.as_mut()?;
     let main_at_start = entries.main_at_start.clone();
-    *entries = BoardEntries::of(layers, own.settings(), false);
+    *entries = BoardEntries::of(layers, own.settings(), BoardRole::Server);
     entries.main_at_start = main_at_start.clone();
     Some(main_at_start)
 }

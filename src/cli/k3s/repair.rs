@@ -12,10 +12,10 @@ use crate::cli::options::ConfigFlags;
 use k3s_server_base::env::host;
 use k3s_server_base::run_dir;
 use k3s_server_host::systemctl;
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::repair::runtime_state::{self, DamagedState, StateDirectories, quarantine};
 use k3s_server_k3s::service::detect::K3sInstallation;
 use k3s_server_k3s::service::runs;
-use k3s_server_k3s::worker::is_worker;
 
 const STOP_PODS: &str = "/usr/libexec/k3s-server-stop-pods";
 
@@ -38,7 +38,8 @@ pub(super) fn run(args: &RepairArgs, call: &mut CommandContext<'_>) -> Result<()
         return Err(failed("only root can repair K3s").fix("run this command with `sudo`"));
     }
     let config = call.config_of_k3s()?;
-    let Some(K3sInstallation { unit, .. }) = K3sInstallation::of_host(is_worker(&config)) else {
+    let Some(K3sInstallation { unit, .. }) = K3sInstallation::of_host(BoardRole::of(&config))
+    else {
         return Err(failed("K3s is not installed on this board")
             .fix("run this command on the board that `k3s-server status` names"));
     };

@@ -18,7 +18,7 @@ use k3s_server_k3s::repair::{empty_keys, unpacked};
 use k3s_server_k3s::service::detect::{self, K3sInstallation};
 use k3s_server_k3s::service::{program, units};
 use k3s_server_k3s::storage::{disks, grant};
-use k3s_server_k3s::{K3sPaths, worker};
+use k3s_server_k3s::{BoardRole, K3sPaths, worker};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 use k3s_server_settings::config::{
     self, Config, EnvVariables, LoadedConfig, MergedSettings, read_layer,
@@ -27,11 +27,11 @@ use k3s_server_settings::config::{
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn locate(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let is_worker = call.config().is_ok_and(|config| config.boolean("agent"));
-    if let Some((why, fix)) = detect::unit_problem(&call.paths(), is_worker) {
+    let role = call.config().map_or(BoardRole::Server, |config| BoardRole::of(&config));
+    if let Some((why, fix)) = detect::unit_problem(&call.paths(), role) {
         writeln!(call.out, "{why}\n  fix: {fix}")?;
     }
-    let found = K3sInstallation::find(&call.paths(), is_worker);
+    let found = K3sInstallation::find(&call.paths(), role);
     let K3sInstallation { unit, program, .. } = found.ok_or_else(|| CommandFailure::failed(""))?;
     Ok(writeln!(call.out, "K3s is {}, in {unit}", program.display())?)
 }
@@ -46,7 +46,8 @@ pub(super) fn unpack(call: &mut CommandContext<'_>) -> Result<(), CommandFailure
     let paths = call.paths();
     let (handed_over, _) = read_layer("", &fs::read(paths.file()).unwrap_or_default());
     let handed_over = MergedSettings::merge(&[handed_over], &[], &EnvVariables::new());
-    let effective = EffectiveConfig::of_role(&paths, handed_over.one("server").is_some());
+    let effective =
+        EffectiveConfig::of_role(&paths, BoardRole::worker_if(handed_over.one("server").is_some()));
     let ours = handed_over.one("data-dir").filter(|_| !effective.is_argument("data-dir"));
     let data_dir = ours.map(|item| PathBuf::from(&item.text)).or_else(|| effective.data_dir());
 

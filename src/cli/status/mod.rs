@@ -38,13 +38,13 @@ use k3s_server_data::recovery::quarantined::{self, QuarantineDirectory};
 use k3s_server_host::systemctl;
 use k3s_server_host::systemctl::UnitState;
 use k3s_server_host::undervoltage::{self, PowerSupply};
-use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 use k3s_server_k3s::service::detect::K3sInstallation;
 use k3s_server_k3s::service::program;
 use k3s_server_k3s::storage::disks;
 use k3s_server_k3s::worker::{is_worker, link};
+use k3s_server_k3s::{BoardRole, K3sPaths};
 use k3s_server_settings::config::{Config, FIRST_STEPS};
 
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -228,7 +228,7 @@ async fn inspect_board(config: &Config) -> BoardHardware {
 impl Page {
     async fn gather(config: &Config, connection: &ClientTarget) -> Self {
         let unit = UnitState::of(systemctl::DATASTORE);
-        let installed = K3sInstallation::of_host(is_worker(config));
+        let installed = K3sInstallation::of_host(BoardRole::of(config));
         let k3s = installed.as_ref().and_then(K3s::of);
         let has_k3s = installed.is_some();
         let directory = &config.db_dir;

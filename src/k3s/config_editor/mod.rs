@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use self::lines::sets_key;
+use crate::BoardRole;
 use crate::existing_config::entries::{self, BoardEntries, CLUSTER_DROPIN, is_dropin};
 use crate::existing_config::shared_values::{self, SharedValues};
 use crate::existing_config::three_way::{self, AppliedFile, FileEdits};
@@ -84,7 +85,7 @@ impl ConfigFiles {
 
     /// Returns the values of all shared keys.
     pub fn shared_values(&self) -> SharedValues {
-        shared_values::of(&self.merged(), false)
+        shared_values::of(&self.merged(), BoardRole::Server)
     }
 
     /// Returns whether a list that replaced the one in K3s' own files `before` now extends it.
@@ -107,11 +108,11 @@ impl ConfigFiles {
         let position = edited.0.iter().position(|(name, _)| entries::is_board_dropin(name));
         let board_dropin = position.map(|index| edited.0.remove(index));
 
-        let board = BoardEntries::of(&edited.layers(), &edited.merged(), false);
+        let board = BoardEntries::of(&edited.layers(), &edited.merged(), BoardRole::Server);
         let current = edited.shared_values();
         let mut wanted = SharedValues::new();
         let mut appended = Vec::new();
-        for key in three_way::merged_keys(false) {
+        for key in three_way::merged_keys(BoardRole::Server) {
             let merge = three_way::merge_key(key, file, edits, &board.of_key(key.name));
             wanted.insert(key.name.to_owned(), merge.applied_to(key, &current[key.name]));
             if merge.gains_plus {
@@ -136,8 +137,7 @@ impl ConfigFiles {
     fn edit_shared(&self, wanted: &SharedValues, appended: &[String]) -> Result<Self, String> {
         let merged = self.merged();
         // A server's shared keys include all those of a worker.
-        let is_worker = false;
-        let current = shared_values::of(&merged, is_worker);
+        let current = shared_values::of(&merged, BoardRole::Server);
         let mut edited = self.clone();
 
         for (name, values) in wanted {
@@ -165,7 +165,9 @@ impl ConfigFiles {
             }
         }
 
-        for key in shared_values::keys(false).filter(|it| shared_values::can_extend_k3s_list(it)) {
+        for key in shared_values::keys(BoardRole::Server)
+            .filter(|it| shared_values::can_extend_k3s_list(it))
+        {
             if wanted.contains_key(key.name) && appended.iter().any(|name| name == key.name) {
                 lists::add_plus(&mut edited.0, key)?;
             }

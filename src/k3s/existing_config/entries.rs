@@ -9,6 +9,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::shared_values;
+use crate::BoardRole;
 use k3s_server_settings::config::{
     Assignment, Config, ConfigItem, ConfigKey, ConfigLayer, EnvVariables, MergedSettings,
     ValueKind, ValueOrigin,
@@ -153,12 +154,12 @@ pub struct BoardEntries {
 
 impl BoardEntries {
     /// Describes the files of a board whose daemon was started with the settings `started`.
-    pub fn of(layers: &[ConfigLayer], started: &MergedSettings, is_worker: bool) -> Self {
+    pub fn of(layers: &[ConfigLayer], started: &MergedSettings, role: BoardRole) -> Self {
         let editable = editable_settings(layers);
         let pinned = merge_where(layers, is_pinned);
 
         let mut keys = BTreeMap::new();
-        for key in shared_values::keys(is_worker) {
+        for key in shared_values::keys(role) {
             let mut entries = KeyEntries {
                 editable: shared_entries(key, editable.items(key.name)),
                 ..KeyEntries::default()
@@ -183,7 +184,7 @@ impl BoardEntries {
             }
         }
 
-        Self { keys, main_at_start: main_at_start(layers, started, is_worker) }
+        Self { keys, main_at_start: main_at_start(layers, started, role) }
     }
 
     pub fn of_key(&self, key: &str) -> KeyEntries {
@@ -196,14 +197,14 @@ impl BoardEntries {
     }
 }
 
-fn main_at_start(layers: &[ConfigLayer], started: &MergedSettings, is_worker: bool) -> FileOutline {
-    let values_now = shared_values::of(&merge_where(layers, |_| true), is_worker);
-    let values_at_start = shared_values::of(started, is_worker);
+fn main_at_start(layers: &[ConfigLayer], started: &MergedSettings, role: BoardRole) -> FileOutline {
+    let values_now = shared_values::of(&merge_where(layers, |_| true), role);
+    let values_at_start = shared_values::of(started, role);
     let main = main_settings(layers);
 
     // Only the file itself shows the lines that a drop-in overrides, so it is preferred.
     let mut lines = Vec::new();
-    for key in shared_values::keys(is_worker) {
+    for key in shared_values::keys(role) {
         let was_edited = values_now.get(key.name) != values_at_start.get(key.name);
         lines.push((key, if was_edited { started } else { &main }));
     }

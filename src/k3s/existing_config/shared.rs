@@ -9,6 +9,7 @@ use std::{fs, io};
 use super::effective::EffectiveConfig;
 use super::entries;
 use super::shared_values::{self, SettingDigests};
+use crate::BoardRole;
 use crate::generated_config::settings::{self, K3sSetting};
 use k3s_server_base::env::small_file;
 use k3s_server_settings::config::keys::KEYS;
@@ -49,7 +50,8 @@ pub fn settings(config: &Config, k3s: &EffectiveConfig) -> Vec<K3sSetting> {
     let pinned = entries::pinned_keys(config);
     for setting in settings.iter_mut().filter(|setting| pinned.contains(&setting.key)) {
         let common = entries::editable_settings(&shared_values::read_layers_again(config));
-        setting.values = shared_values::of(&common, false).remove(&setting.key).unwrap_or_default();
+        setting.values =
+            shared_values::of(&common, BoardRole::Server).remove(&setting.key).unwrap_or_default();
     }
 
     settings.retain(|setting| !setting.values.is_empty());

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::redaction::redacted;
-use crate::K3sPaths;
 use crate::generated_config::settings;
+use crate::{BoardRole, K3sPaths};
 use k3s_server_base::env::small_file;
 use k3s_server_cluster::token::Token;
 use k3s_server_settings::config::keys::{KEYS, find};
@@ -47,13 +47,14 @@ pub fn is_shared(key: &ConfigKey) -> bool {
 }
 
 /// Returns the shared keys that a server or a worker uses.
-pub fn keys(is_worker: bool) -> impl Iterator<Item = &'static ConfigKey> {
-    KEYS.iter().filter(move |key| is_shared(key) && (!is_worker || config::is_used_by_worker(key)))
+pub fn keys(role: BoardRole) -> impl Iterator<Item = &'static ConfigKey> {
+    KEYS.iter()
+        .filter(move |key| is_shared(key) && (!role.is_worker() || config::is_used_by_worker(key)))
 }
 
 /// Returns whether K3s gets a key from the board's configuration.
-pub fn is_read_by_k3s(key: &ConfigKey, is_worker: bool) -> bool {
-    settings::is_passed_on(key) && (key.agent || !is_worker)
+pub fn is_read_by_k3s(key: &ConfigKey, role: BoardRole) -> bool {
+    settings::is_passed_on(key) && (key.agent || !role.is_worker())
 }
 
 /// Returns whether the cluster has one value of a shared key, so that no board can have its own.
@@ -130,14 +131,14 @@ pub fn of_flag(flag: Flag, value: &FlagValue) -> Vec<String> {
 
 /// Returns every shared key with the values that the files give it. A critical flag counts wherever
 /// it is set, as it does for the cluster.
-pub fn of(settings: &MergedSettings, is_worker: bool) -> SharedValues {
+pub fn of(settings: &MergedSettings, role: BoardRole) -> SharedValues {
     let entry = |key: &ConfigKey| {
         let counts =
             |item: &&ConfigItem| key.critical || matches!(item.origin, ValueOrigin::File(_));
         let items = settings.items(key.name).iter().filter(counts);
         (key.name.to_owned(), canonical(key, items.map(|item| &*item.text)))
     };
-    keys(is_worker).map(entry).collect()
+    keys(role).map(entry).collect()
 }
 
 /// Reads the files of a running process again. A critical flag from its command line or its
@@ -247,13 +248,10 @@ pub fn started_with(directory: &Path) -> Option<SharedValues> {
 
 /// Records the settings of the next start of K3s.
 pub(super) fn publish_start(directory: &Path, config: &Config) -> io::Result<()> {
-    let is_worker = config.boolean("agent");
+    let role = BoardRole::of(config);
     let Ok(dropin) = fs::read(K3sPaths::default().file()) else { return Ok(()) };
     let flags = |settings: &MergedSettings| -> SharedValues {
-        of(settings, is_worker)
-            .into_iter()
-            .filter(|(key, _)| Flag::of_name(key).is_some())
-            .collect()
+        of(settings, role).into_iter().filter(|(key, _)| Flag::of_name(key).is_some()).collect()
     };
     // The drop-in leaves out what K3s' command line already has.
     let effective = super::effective::EffectiveConfig::of(config, &K3sPaths::default());
@@ -263,11 +261,11 @@ pub(super) fn publish_start(directory: &Path, config: &Config) -> io::Result<()>
         .map(|(key, items)| CommandLineArgument { key, items: items.to_vec() });
     let layer = config::read_layer("", &dropin).0;
     let arguments = arguments.collect::<Vec<_>>();
-    let mut given = of(config.settings(), is_worker);
-    given.retain(|name, _| find(name).is_some_and(|key| is_read_by_k3s(key, is_worker)));
+    let mut given = of(config.settings(), role);
+    given.retain(|name, _| find(name).is_some_and(|key| is_read_by_k3s(key, role)));
     given.extend(flags(&MergedSettings::merge(&[layer], &arguments, &EnvVariables::new())));
 
-    let token_file = if is_worker {
+    let token_file = if role.is_worker() {
         config.data_dir.join(settings::JOIN_TOKEN_FILE)
     } else {
         crate::server_file(&config.data_dir, "token")

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::entries::{Entry, EntryId, FileOutline, KeyEntries};
 use super::shared_values::{self, SharedValues};
+use crate::BoardRole;
 use k3s_server_settings::config::{ConfigKey, MergedSettings, keys};
 
 /// The number of deleted entries that are remembered for each key.
@@ -45,7 +46,7 @@ pub struct AppliedFile {
 
 impl AppliedFile {
     pub fn of(settings: &MergedSettings) -> Self {
-        let mut values = shared_values::of(settings, false);
+        let mut values = shared_values::of(settings, BoardRole::Server);
         values.retain(|_, values| !values.is_empty());
 
         let mut order: Vec<_> = values.keys().cloned().collect();
@@ -182,8 +183,8 @@ impl KeyMerge {
 }
 
 /// Returns the keys that are merged board by board.
-pub fn merged_keys(is_worker: bool) -> impl Iterator<Item = &'static ConfigKey> {
-    shared_values::keys(is_worker).filter(|key| !shared_values::has_one_value(key))
+pub fn merged_keys(role: BoardRole) -> impl Iterator<Item = &'static ConfigKey> {
+    shared_values::keys(role).filter(|key| !shared_values::has_one_value(key))
 }
 
 /// Decides which entries of a key a board gains, loses and keeps.

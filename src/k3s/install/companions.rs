@@ -7,10 +7,10 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use super::{InstallError, link_commands};
-use crate::K3sPaths;
 use crate::generated_config::variables;
 use crate::service::{program, units};
 use crate::storage::grant;
+use crate::{BoardRole, K3sPaths};
 use k3s_server_settings::config::EnvVariables;
 
 const SCRIPT_DIRECTORY: &str = "/usr/local/bin";
@@ -18,26 +18,26 @@ const KILLALL: &str = "/usr/libexec/k3s-server-killall";
 const UNINSTALL: &str = "/usr/libexec/k3s-server-uninstall";
 
 /// Returns the links that a server or a worker gets, each with the package's script that it runs.
-pub(super) fn scripts(is_worker: bool) -> [(PathBuf, &'static Path); 2] {
-    let uninstall = if is_worker { "k3s-agent-uninstall.sh" } else { "k3s-uninstall.sh" };
+pub(super) fn scripts(role: BoardRole) -> [(PathBuf, &'static Path); 2] {
+    let uninstall = if role.is_worker() { "k3s-agent-uninstall.sh" } else { "k3s-uninstall.sh" };
     [("k3s-killall.sh", KILLALL), (uninstall, UNINSTALL)]
         .map(|(name, script)| (Path::new(SCRIPT_DIRECTORY).join(name), Path::new(script)))
 }
 
 /// Returns the path of the environment file of K3s' unit.
-pub fn environment_file(paths: &K3sPaths, is_worker: bool) -> PathBuf {
+pub fn environment_file(paths: &K3sPaths, role: BoardRole) -> PathBuf {
     let directory = paths.units.first().cloned().unwrap_or_default();
-    directory.join(format!("{}.env", units::of_k3s(is_worker)))
+    directory.join(format!("{}.env", units::of_k3s(role)))
 }
 
 /// Creates the files that are missing, and sets `variables` in the environment file.
 pub fn create(
     paths: &K3sPaths,
-    is_worker: bool,
+    role: BoardRole,
     variables: &EnvVariables,
     report: &mut dyn FnMut(String),
 ) -> Result<(), InstallError> {
-    let path = environment_file(paths, is_worker);
+    let path = environment_file(paths, role);
     let before = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         read => Some(read.map_err(InstallError::at(&path))?),
@@ -46,7 +46,7 @@ pub fn create(
     if before.is_none_or(|before| before != text && !variables.is_empty()) {
         grant::replace(&path, &text, None, 0o600).map_err(InstallError::at(&path))?;
     }
-    for (link, script) in scripts(is_worker) {
+    for (link, script) in scripts(role) {
         if link.symlink_metadata().is_err() {
             symlink(script, &link).map_err(InstallError::at(&link))?;
         }

@@ -29,6 +29,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
+use crate::BoardRole;
 use k3s_server_base::env::Env;
 
 use self::download::ReleaseDownload;
@@ -310,7 +311,7 @@ fn present(location: &BinaryLocation<'_>) -> Result<Option<InstalledBinary>, Ins
 /// Returns whether another tool, such as system-upgrade-controller, has overwritten the K3s that
 /// was installed here with another release. K3s' own installer would also have written a unit.
 fn was_upgraded_in_place(location: &BinaryLocation<'_>) -> Result<bool, InstallError> {
-    let mut installations = [false, true].into_iter().filter_map(K3sInstallation::of_host);
+    let mut installations = BoardRole::ALL.into_iter().filter_map(K3sInstallation::of_host);
     Ok(!location.recorded()?.is_empty()
         && !installations.any(|found| found.is_foreign)
         && program::version().is_some())

@@ -22,7 +22,7 @@ use crate::service::detect::K3sInstallation;
 use crate::service::effective::{EffectiveConfig, texts};
 use crate::service::program;
 use crate::storage::grant;
-use crate::{K3sPaths, worker};
+use crate::{BoardRole, K3sPaths, worker};
 use k3s_server_base::env::host;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::plan::{StartPlan, check_networks, start_plan};
@@ -209,7 +209,7 @@ fn refuse_other_setup(config: &Config, paths: &K3sPaths) -> Result<(), InstallRe
     let effective = EffectiveConfig::of(config, paths);
     let data_dir = &effective.with_data_dir(config).data_dir;
     let state = config_owner::inspect(paths, &effective, data_dir, &config.db_dir).state;
-    let units = [false, true].into_iter().filter_map(|role| K3sInstallation::find(paths, role));
+    let units = BoardRole::ALL.into_iter().filter_map(|role| K3sInstallation::find(paths, role));
     let unit = units.filter(|found| found.is_foreign).map(|found| found.unit).next();
     if let Some(found) = unit.or(state.map(|path| path.display().to_string())) {
         return Err(InstallRefusal::new(

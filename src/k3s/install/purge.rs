@@ -21,7 +21,7 @@ use super::{InstallError, companions};
 use crate::service::detect::K3sInstallation;
 use crate::service::role;
 use crate::storage::{disks, grant};
-use crate::{K3sPaths, boot_file};
+use crate::{BoardRole, K3sPaths, boot_file};
 use k3s_server_base::env::Env;
 use k3s_server_base::run_dir;
 use k3s_server_host::systemctl::{self, DATASTORE};
@@ -61,7 +61,7 @@ pub fn purge(
     report: &mut dyn FnMut(String),
 ) -> Result<(), InstallError> {
     let installations =
-        [false, true].into_iter().filter_map(|role| K3sInstallation::find(k3s_paths, role));
+        BoardRole::ALL.into_iter().filter_map(|role| K3sInstallation::find(k3s_paths, role));
     if let Some(foreign) = installations.into_iter().find(|found| found.is_foreign) {
         return Err(InstallError::NotOurs(foreign.program));
     }
@@ -125,8 +125,8 @@ fn configuration_files(config: &Config, k3s_paths: &K3sPaths) -> Vec<PathBuf> {
         paths.push(units.join(grant::BACKUP_DROPIN));
         paths.push(units.join(grant::DB_DIR_DROPIN));
     }
-    for is_worker in [false, true] {
-        paths.push(companions::environment_file(k3s_paths, is_worker));
+    for role in BoardRole::ALL {
+        paths.push(companions::environment_file(k3s_paths, role));
     }
 
     paths.extend(boot_file::RECORDS.map(|name| Path::new(keys::DEFAULT_FILE).with_file_name(name)));
@@ -137,7 +137,7 @@ fn configuration_files(config: &Config, k3s_paths: &K3sPaths) -> Vec<PathBuf> {
 /// Returns the links, such as `k3s-uninstall.sh`, that still point to the package's scripts.
 fn script_links() -> Vec<PathBuf> {
     let mut links = Vec::new();
-    for (link, script) in [false, true].into_iter().flat_map(companions::scripts) {
+    for (link, script) in BoardRole::ALL.into_iter().flat_map(companions::scripts) {
         if fs::read_link(&link).is_ok_and(|target| target == script) {
             links.push(link);
         }

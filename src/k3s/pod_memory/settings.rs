@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use crate::K3sPaths;
 use crate::service::effective::{EffectiveConfig, texts};
+use crate::{BoardRole, K3sPaths};
 use k3s_server_settings::config::{MergedSettings, keys, kinds};
 
 /// The default reserves, which hold the code that a board runs all the time.
@@ -30,7 +30,7 @@ impl ReserveSetting {
         let is_worker = text("agent").is_some_and(|it| kinds::boolean(it).unwrap_or(false));
         let configured = text("memory-reserve").and_then(|it| it.parse::<u16>().ok());
         let default = if is_worker { WORKER_MIB } else { SERVER_MIB };
-        let k3s = EffectiveConfig::of_role(paths, is_worker);
+        let k3s = EffectiveConfig::of_role(paths, BoardRole::worker_if(is_worker));
         let data_dir = k3s.data_dir().unwrap_or_else(|| keys::DEFAULT_DATA_DIR.into());
         let mut kubelet = [texts(own.items("kubelet-arg")), k3s.values("kubelet-arg")].concat();
         kubelet.extend(files_below(&data_dir.join(KUBELET_FILES)));

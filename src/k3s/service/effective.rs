@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use crate::service::detect;
 pub use crate::service::detect::service::UnreadableFile;
 use crate::service::detect::service::{self, K3sService};
-use crate::{FILE, K3sPaths};
+use crate::{BoardRole, FILE, K3sPaths};
 use k3s_server_settings::config::{
     self, CommandLineArgument, Config, ConfigItem, ConfigLayer, EnvVariables, MergedSettings,
     ProblemSeverity, ValueKind, ValueOrigin, keys,
@@ -49,17 +49,17 @@ pub struct EffectiveConfig {
 impl EffectiveConfig {
     /// Reads a server's unit and files. Errors are collected in [`Self::unread`].
     pub fn read(paths: &K3sPaths) -> Self {
-        Self::of_role(paths, false)
+        Self::of_role(paths, BoardRole::Server)
     }
 
     /// Reads the unit and files for the role that this configuration gives the board.
     pub fn of(config: &Config, paths: &K3sPaths) -> Self {
-        Self::of_role(paths, config.boolean("agent"))
+        Self::of_role(paths, BoardRole::of(config))
     }
 
     /// Reads the unit and files of a server or a worker.
-    pub fn of_role(paths: &K3sPaths, is_worker: bool) -> Self {
-        let service = K3sService::of(paths, &detect::unit_of(paths, is_worker));
+    pub fn of_role(paths: &K3sPaths, role: BoardRole) -> Self {
+        let service = K3sService::of(paths, &detect::unit_of(paths, role));
         let environment = service.environment();
         let K3sService { file: unit, arguments, variables, mut unread, .. } = service;
         let is_wrapped = arguments.is_none() && !unit.as_os_str().is_empty();
@@ -87,7 +87,7 @@ impl EffectiveConfig {
             is_wrapped,
             other_file,
             unread,
-            unit_problem: detect::unit_problem(paths, is_worker),
+            unit_problem: detect::unit_problem(paths, role),
             variables: variables.into_iter().map(|(name, (_, path))| (name, path)).collect(),
         }
     }

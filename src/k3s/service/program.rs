@@ -5,13 +5,14 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::BoardRole;
 use crate::service::detect::{K3sInstallation, USUAL_PROGRAM};
 use crate::service::effective::EffectiveConfig;
 use k3s_server_settings::config::Config;
 
 /// Returns the path of this board's K3s, or the default path if none is installed.
 pub fn path() -> PathBuf {
-    let found = [false, true].into_iter().filter_map(K3sInstallation::of_host);
+    let found = BoardRole::ALL.into_iter().filter_map(K3sInstallation::of_host);
     let found = found.min_by_key(|found| !found.is_foreign);
     found.map_or_else(|| USUAL_PROGRAM.into(), |found| found.program)
 }

@@ -7,7 +7,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::effective::EffectiveConfig;
-use crate::K3sPaths;
+use crate::{BoardRole, K3sPaths};
 use k3s_server_settings::config::{EnvVariables, MergedSettings, read_layer};
 
 const KEY: &str = "private-registry";
@@ -47,7 +47,8 @@ impl RegistriesFile {
 fn configured_path(paths: &K3sPaths) -> Option<PathBuf> {
     let (layer, _) = read_layer("", &fs::read(paths.file()).ok()?);
     let handed_over = MergedSettings::merge(&[layer], &[], &EnvVariables::new());
-    let effective = EffectiveConfig::of_role(paths, handed_over.one("server").is_some());
+    let effective =
+        EffectiveConfig::of_role(paths, BoardRole::worker_if(handed_over.one("server").is_some()));
 
     let named = effective.arguments.one(KEY).or(handed_over.one(KEY)).or(effective.all.one(KEY));
     Some(match named {

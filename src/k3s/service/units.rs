@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::BoardRole;
 use k3s_server_base::env::small_file;
 use k3s_server_host::systemctl::{self, DATASTORE, HANDOVER, K3S, UnitState, property};
 
@@ -115,8 +116,8 @@ fn state_after(passing: &str, unit: &str) -> std::io::Result<String> {
 }
 
 /// Returns the name of K3s' unit on a server or a worker.
-pub const fn of_k3s(is_worker: bool) -> &'static str {
-    if is_worker { systemctl::K3S_AGENT } else { K3S }
+pub const fn of_k3s(role: BoardRole) -> &'static str {
+    if role.is_worker() { systemctl::K3S_AGENT } else { K3S }
 }
 
 /// Returns whether the unit has been active since boot.

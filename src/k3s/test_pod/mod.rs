@@ -20,11 +20,11 @@ use std::{fs, io};
 use serde_json::{Value as Json, json};
 
 pub use self::evidence::PodStartError;
-use crate::K3sPaths;
 use crate::objects::json::items;
 use crate::service::effective::EffectiveConfig;
 use crate::service::kubectl::Kubectl;
 use crate::service::{program, units};
+use crate::{BoardRole, K3sPaths};
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_settings::config::Config;
@@ -88,7 +88,7 @@ impl<'a> TestPod<'a> {
             env,
             kubectl,
             data_dir: config.data_dir.clone(),
-            unit: units::of_k3s(config.boolean("agent")),
+            unit: units::of_k3s(BoardRole::of(config)),
             node: program::own_node(config, &EffectiveConfig::of(config, &K3sPaths::default())),
             image,
             name: format!("k3s-server-test-{:06x}", env.entropy.next_u64() & 0xff_ffff),

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use crate::boards::record::ClusterRecord;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
-use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::credentials::read_below;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::in_force;
+use k3s_server_k3s::{BoardRole, K3sPaths};
 use k3s_server_settings::config::input_files::InputFile;
 use k3s_server_settings::config::{self, ConfigPaths, ConfigSources, EnvVariables, HostFacts};
 
@@ -74,7 +74,10 @@ impl MissingFiles {
             host: HostFacts::default(),
             paths: ConfigPaths::default(),
         });
-        let k3s = EffectiveConfig::of_role(&K3sPaths::default(), in_force::is_worker(&ours));
+        let k3s = EffectiveConfig::of_role(
+            &K3sPaths::default(),
+            BoardRole::worker_if(in_force::is_worker(&ours)),
+        );
         let mut configured = in_force::missing_files(&ours, &k3s);
         configured.truncate(REPORTED_MAX);
 

@@ -14,6 +14,7 @@ use crate::rollout::settled::Subject;
 use crate::rollout::{Rollout, RolloutView};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::Password;
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::shared_values;
 use k3s_server_raft::{Node, Role};
 
@@ -127,7 +128,7 @@ impl CatchUpTask {
 }
 
 fn desired_state(cluster: &ClusterSettings, token: &Password) -> DesiredState {
-    let keys = shared_values::keys(false);
+    let keys = shared_values::keys(BoardRole::Server);
     DesiredState {
         settings: cluster.last.clone(),
         recorded: keys

@@ -16,6 +16,7 @@ use crate::rollout::{
     BoardState, EncryptStep, PassScope, Rollout, RolloutAction, RolloutBoard, RolloutPlan,
     RolloutState, RolloutView,
 };
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::entries::BoardEntries;
 use k3s_server_k3s::existing_config::shared_values::{self, K3sStart};
 use k3s_server_k3s::existing_config::three_way::AppliedFile;
@@ -71,10 +72,17 @@ impl Cluster {
 
     fn boot(&mut self, at: usize, file: &str, token: &str) {
         let layer = config::read_layer("config.yaml", file.as_bytes()).0;
-        let files = shared_values::digests(&shared_values::of(&merged(file), at == WORKER));
+        let files = shared_values::digests(&shared_values::of(
+            &merged(file),
+            BoardRole::worker_if(at == WORKER),
+        ));
         let token = Some(token.to_owned());
         let settings = BoardSettings {
-            entries: Some(BoardEntries::of(&[layer], &merged(file), at == WORKER)),
+            entries: Some(BoardEntries::of(
+                &[layer],
+                &merged(file),
+                BoardRole::worker_if(at == WORKER),
+            )),
             k3s: Some(K3sStart {
                 given: files.clone(),
                 token: token.clone(),

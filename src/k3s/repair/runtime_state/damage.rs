@@ -10,8 +10,8 @@ use std::process::Command;
 use serde::{Deserialize, Serialize};
 
 use super::directories::{CONTAINERD_LOG, StateDirectories};
-use crate::K3sPaths;
 use crate::service::{detect, runs};
+use crate::{BoardRole, K3sPaths};
 use k3s_server_base::run_dir;
 
 /// The part of containerd's log that is read. It holds at least two failed starts.
@@ -80,7 +80,7 @@ fn k3s_log(directories: &StateDirectories) -> String {
     if let Some(file) = &directories.log {
         return tail(file).unwrap_or_default();
     }
-    let unit = detect::unit_of(&K3sPaths::default(), directories.is_worker);
+    let unit = detect::unit_of(&K3sPaths::default(), BoardRole::worker_if(directories.is_worker));
     let arguments = ["--boot", "--since=-5min", "--lines=1000", "--output=cat", "-u", &unit];
     let output = Command::new("journalctl").args(arguments).output();
     output.map(|it| String::from_utf8_lossy(&it.stdout).into_owned()).unwrap_or_default()

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::K3sPaths;
 use crate::service::effective::EffectiveConfig;
+use crate::{BoardRole, K3sPaths};
 use k3s_server_settings::config::{Config, keys};
 
 /// The log that K3s writes in containerd's directory.
@@ -46,7 +46,7 @@ impl StateDirectories {
     /// Adds what K3s' unit and its own files set, which only root can read.
     #[must_use]
     pub fn with_settings_of_k3s(self, paths: &K3sPaths) -> Self {
-        let k3s = EffectiveConfig::of_role(paths, self.is_worker);
+        let k3s = EffectiveConfig::of_role(paths, BoardRole::worker_if(self.is_worker));
         let counts =
             k3s.is_argument("data-dir") || self.data_dir == Path::new(keys::DEFAULT_DATA_DIR);
         Self {

@@ -13,8 +13,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use self::service::{K3sService, matching};
-use crate::K3sPaths;
 use crate::service::units::of_k3s;
+use crate::{BoardRole, K3sPaths};
 use k3s_server_base::isolation::k3s_location;
 use k3s_server_host::systemctl::DATASTORE;
 
@@ -46,7 +46,7 @@ pub struct K3sInstallation {
 struct ForeignUnit {
     name: String,
     path: PathBuf,
-    is_worker: bool,
+    role: BoardRole,
 }
 
 /// Returns the foreign units among the administrator's units, and among other packages' units whose
@@ -61,8 +61,8 @@ fn foreign_units(paths: &K3sPaths) -> Vec<ForeignUnit> {
             let is_ours = text.contains("Documentation=man:k3s-server(8)");
             let is_known = found.iter().any(|unit| unit.name == name);
             if !(is_alias || is_ours || is_known || name.contains('@')) && text.contains("k3s") {
-                let is_worker = K3sService::of(paths, &name).is_worker();
-                found.extend(is_worker.map(|is_worker| ForeignUnit { name, path, is_worker }));
+                let role = K3sService::of(paths, &name).is_worker().map(BoardRole::worker_if);
+                found.extend(role.map(|role| ForeignUnit { name, path, role }));
             }
         }
     }
@@ -75,25 +75,25 @@ fn has_own_file(paths: &K3sPaths, unit: &str) -> bool {
 
 /// Returns the unit for a role. If there are several candidates, this is the one with the usual
 /// name.
-pub(crate) fn unit_of(paths: &K3sPaths, is_worker: bool) -> String {
+pub(crate) fn unit_of(paths: &K3sPaths, role: BoardRole) -> String {
     let mut units = foreign_units(paths);
-    units.retain(|unit| unit.is_worker == is_worker && unit.name != DATASTORE);
+    units.retain(|unit| unit.role == role && unit.name != DATASTORE);
     match units.pop() {
-        Some(only) if units.is_empty() && !has_own_file(paths, of_k3s(is_worker)) => only.name,
-        Some(_) | None => of_k3s(is_worker).to_owned(),
+        Some(only) if units.is_empty() && !has_own_file(paths, of_k3s(role)) => only.name,
+        Some(_) | None => of_k3s(role).to_owned(),
     }
 }
 
 impl K3sInstallation {
     /// Finds the installation of this host for a server or a worker. Returns `None` without a K3s
     /// binary.
-    pub fn of_host(is_worker: bool) -> Option<Self> {
-        Self::find(&K3sPaths::default(), is_worker)
+    pub fn of_host(role: BoardRole) -> Option<Self> {
+        Self::find(&K3sPaths::default(), role)
     }
 
     /// Finds the installation at these paths.
-    pub fn find(paths: &K3sPaths, is_worker: bool) -> Option<Self> {
-        let unit = unit_of(paths, is_worker);
+    pub fn find(paths: &K3sPaths, role: BoardRole) -> Option<Self> {
+        let unit = unit_of(paths, role);
         let named = K3sService::of(paths, &unit).program.unwrap_or_else(|| "k3s".to_owned());
         // If the unit names an absolute path, `join` discards the directory.
         let mut candidates = SEARCH_PATH.iter().map(|dir| k3s_location(dir).join(&named));
@@ -102,17 +102,16 @@ impl K3sInstallation {
         let mut directories = [Path::new(EARLY_UNITS)].into_iter().chain(directories);
         let target = directories.find_map(|dir| fs::read_link(dir.join(&unit)).ok());
         let is_masked = target.is_some_and(|target| target == Path::new("/dev/null"));
-        let is_foreign = unit != of_k3s(is_worker) || has_own_file(paths, &unit);
+        let is_foreign = unit != of_k3s(role) || has_own_file(paths, &unit);
         Some(Self { unit, program, is_foreign, is_masked })
     }
 }
 
 /// Returns the problem and its fix if K3s' unit is ambiguous, or prevents k3s-server from running.
-pub fn unit_problem(paths: &K3sPaths, is_worker: bool) -> Option<(String, String)> {
+pub fn unit_problem(paths: &K3sPaths, role: BoardRole) -> Option<(String, String)> {
     let units = foreign_units(paths);
-    if let Some(ForeignUnit { path, is_worker, .. }) = units.iter().find(|it| it.name == DATASTORE)
-    {
-        let unit = of_k3s(*is_worker);
+    if let Some(ForeignUnit { path, role, .. }) = units.iter().find(|it| it.name == DATASTORE) {
+        let unit = of_k3s(*role);
         let new = path.with_file_name(unit).display().to_string();
         let path = path.display();
         return Some((
@@ -124,10 +123,9 @@ pub fn unit_problem(paths: &K3sPaths, is_worker: bool) -> Option<(String, String
         ));
     }
 
-    let chosen = unit_of(paths, is_worker);
+    let chosen = unit_of(paths, role);
     // The package's unit would start a second K3s, without the flags of the first.
-    let is_passed_over =
-        |unit: &ForeignUnit| unit.is_worker == is_worker && !has_own_file(paths, &chosen);
+    let is_passed_over = |unit: &ForeignUnit| unit.role == role && !has_own_file(paths, &chosen);
     let mut others = units.iter().filter(|unit| unit.name != chosen);
     let other = others.find(|unit| is_enabled(paths, unit) || is_passed_over(unit))?;
     Some((
@@ -144,8 +142,8 @@ fn is_enabled(paths: &K3sPaths, unit: &ForeignUnit) -> bool {
 /// Writes aliases with the usual unit names to the output directory of a systemd generator.
 pub fn write_aliases(paths: &K3sPaths, directory: &Path) -> io::Result<()> {
     for unit in foreign_units(paths) {
-        let usual = of_k3s(unit.is_worker);
-        if unit.name != usual && unit.name == unit_of(paths, unit.is_worker) {
+        let usual = of_k3s(unit.role);
+        if unit.name != usual && unit.name == unit_of(paths, unit.role) {
             std::os::unix::fs::symlink(&unit.path, directory.join(usual))?;
         }
     }
@@ -171,30 +169,31 @@ mod tests {
 
     #[test]
     fn unit_of_any_name_is_found_with_its_program_and_gets_the_usual_name() {
-        for (name, text, is_worker) in [
-            ("k3s-garden.service", SERVER, false),
-            ("kubernetes.service", SERVER, false),
-            ("k3s-node.service", AGENT, true),
-            ("k3s.service", AGENT, true),
+        for (name, text, role) in [
+            ("k3s-garden.service", SERVER, BoardRole::Server),
+            ("kubernetes.service", SERVER, BoardRole::Server),
+            ("k3s-node.service", AGENT, BoardRole::Worker),
+            ("k3s.service", AGENT, BoardRole::Worker),
         ] {
             let board = board(&[
                 (name, text),
                 ("backup.service", "[Service]\nExecStart=/bin/k3s etcd-snapshot save\n"),
             ]);
-            let found = K3sInstallation::find(&board.paths(), is_worker).unwrap();
+            let found = K3sInstallation::find(&board.paths(), role).unwrap();
             assert_eq!((&*found.unit, found.program), (name, board.path("opt/k3s")));
-            assert_eq!(unit_problem(&board.paths(), is_worker), None, "{name}");
+            assert_eq!(unit_problem(&board.paths(), role), None, "{name}");
 
             write_aliases(&board.paths(), &board.path("opt")).unwrap();
-            let alias = fs::read_link(board.path("opt").join(of_k3s(is_worker))).unwrap();
+            let alias = fs::read_link(board.path("opt").join(of_k3s(role))).unwrap();
             assert_eq!(alias, board.path("units").join(name));
         }
     }
 
     #[test]
     fn second_k3s_unit_and_unit_with_our_name_are_reported() {
-        let why =
-            |board: &Board| unit_problem(&board.paths(), false).map(|(why, _)| board.shown(&why));
+        let why = |board: &Board| {
+            unit_problem(&board.paths(), BoardRole::Server).map(|(why, _)| board.shown(&why))
+        };
         let two = board(&[("k3s-a.service", SERVER), ("k3s-b.service", SERVER)]);
         assert!(why(&two).unwrap().starts_with("$D/units/k3s-a.service runs K3s"));
         let ours = board(&[("k3s-server.service", SERVER)]);
