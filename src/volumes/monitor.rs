@@ -336,7 +336,7 @@ impl StateCache {
         } else {
             let mut keys = Vec::new();
             for prefix in PREFIXES {
-                objects::each_stored(&view, prefix, 0, &mut |stored| keys.push(stored))
+                objects::each_stored(&view, prefix, &mut |stored| keys.push(stored))
                     .cannot("read the datastore")?;
             }
             self.state = VolumeClusterState::new(&keys, reports, now)?;

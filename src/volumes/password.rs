@@ -34,7 +34,7 @@ pub fn current(state: &VolumeClusterState, datastore: &ClientTarget) -> Result<S
 pub async fn establish(datastore: &ClientTarget) -> Result<String> {
     let mut polls = 0;
     loop {
-        let state = VolumeClusterState::read(datastore, false).await?;
+        let state = VolumeClusterState::read(datastore).await?;
         if state.sealed.is_some() || state.policy.as_ref().is_some_and(|it| !it.password.is_empty())
         {
             return Ok(String::new());
@@ -62,7 +62,7 @@ pub async fn establish(datastore: &ClientTarget) -> Result<String> {
 pub async fn adopt(datastore: &ClientTarget, password: &str) -> Result<()> {
     let key = ClusterKey::beside(datastore)?;
     loop {
-        let state = VolumeClusterState::read(datastore, false).await?;
+        let state = VolumeClusterState::read(datastore).await?;
         state.policy()?;
         let mut keyring = state.keyring(&key).unwrap_or_else(|_| Keyring::new(password.to_owned()));
         keyring.adopt(password);
@@ -77,7 +77,7 @@ pub async fn adopt(datastore: &ClientTarget, password: &str) -> Result<()> {
 pub async fn change(datastore: &ClientTarget) -> Result<String> {
     let key = ClusterKey::beside(datastore)?;
     loop {
-        let state = VolumeClusterState::read(datastore, false).await?;
+        let state = VolumeClusterState::read(datastore).await?;
         if !state.policy()?.password.is_empty() {
             return Err(VolumeFailure::other(
                 "the new password would be stored unencrypted; repeat the command when every \
@@ -99,7 +99,7 @@ pub async fn follow_change(datastore: &ClientTarget, print: &mut dyn FnMut(&str)
     let mut polls = 0;
     let mut has_named_job = false;
     loop {
-        let state = VolumeClusterState::read(datastore, false).await;
+        let state = VolumeClusterState::read(datastore).await;
         let state = state.cannot("follow the change, which the servers continue")?;
         let pending = state.pending_password_changes();
         for PendingChange { target, .. } in state.change_on_all_targets() {

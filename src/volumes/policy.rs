@@ -106,7 +106,7 @@ pub fn due(state: &VolumeClusterState) -> Option<PolicyChange> {
 
 /// Changes the policy. Turning backups off keeps the copies and their password.
 pub async fn change(datastore: &ClientTarget, change: PolicyChange) -> Result<()> {
-    let state = VolumeClusterState::read(datastore, false).await?;
+    let state = VolumeClusterState::read(datastore).await?;
     if let Some(VolumeHost { name, .. }) = change.contradicted_by(&state) {
         let message =
             format!("`volume-backups` in the configuration of {name} asks for something else");
@@ -136,7 +136,7 @@ pub async fn wait_for_stores(datastore: &ClientTarget) -> Result<Vec<String>> {
     let began = Instant::now();
     let mut polls = 0..STORE_TIMEOUT.as_millis() / POLL.as_millis();
     loop {
-        let mut servers = VolumeClusterState::read(datastore, true).await?.boards;
+        let mut servers = VolumeClusterState::read_local(datastore).await?.boards;
         servers.retain(|board| board.is_server && board.is_up);
         let is_unreported =
             servers.iter().any(|it| it.store.is_none()) && began.elapsed() < STORE_TIMEOUT;

@@ -33,7 +33,7 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::schema::{
     Deployment, NodeObject, PersistentVolume, PersistentVolumeClaim, Pod, StatefulSet, Workload,
 };
-use k3s_server_k3s::objects::{self, Object as _};
+use k3s_server_k3s::objects::{self, Consistency, Object as _};
 
 /// The prefix of k3s-server's own records.
 pub const OWN_PREFIX: &str = record::PREFIX;
@@ -370,7 +370,9 @@ impl VolumeClusterState {
         for prefix in [Pod::PREFIX, Deployment::PREFIX, StatefulSet::PREFIX] {
             // Only a record or a volume can fail to be added.
             let add = &mut |stored: &KeyValue| drop(self.add(stored));
-            objects::each(datastore, prefix, false, add).await.cannot("list the pods")?;
+            objects::each(datastore, prefix, Consistency::Linearizable, add)
+                .await
+                .cannot("list the pods")?;
         }
         Ok(())
     }
@@ -383,14 +385,22 @@ impl VolumeClusterState {
         objects::volume::moved(&volume.object.value, node, &self.nodes).cannot("move the volume")
     }
 
-    /// Reads the state through a server. With `is_local`, the read needs no quorum and may be
-    /// stale.
-    pub async fn read(datastore: &ClientTarget, is_local: bool) -> Result<Self> {
+    /// Reads the current state through a server, which needs a quorum.
+    pub async fn read(datastore: &ClientTarget) -> Result<Self> {
+        Self::read_with(datastore, Consistency::Linearizable).await
+    }
+
+    /// Reads the state that one server has. This needs no quorum, and the result may be stale.
+    pub async fn read_local(datastore: &ClientTarget) -> Result<Self> {
+        Self::read_with(datastore, Consistency::Serializable).await
+    }
+
+    async fn read_with(datastore: &ClientTarget, consistency: Consistency) -> Result<Self> {
+        let serializable = consistency == Consistency::Serializable;
         let range = |prefix: &&'static str| {
             let range_end = format!("{}0", prefix.trim_end_matches('/')).into();
             let key = Bytes::from_static(prefix.as_bytes());
-            let range =
-                RangeRequest { key, range_end, serializable: is_local, ..Default::default() };
+            let range = RangeRequest { key, range_end, serializable, ..Default::default() };
             RequestOp { request: Some(Request::RequestRange(range)) }
         };
         let request =

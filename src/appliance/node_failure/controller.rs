@@ -353,7 +353,7 @@ fn stored(view: &ReadTxn, own: NodeId) -> Result<StoredObjects, StoreError> {
     }
 
     let mut nodes = Vec::new();
-    each_stored(view, NodeObject::PREFIX, 0, &mut |found| {
+    each_stored(view, NodeObject::PREFIX, &mut |found| {
         nodes.extend(NodeObject::read(&found.value))
     })?;
     for node in nodes {

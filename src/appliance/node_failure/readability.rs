@@ -36,7 +36,7 @@ impl ReportSection for UnreadableObjects {
 pub(super) fn check(view: &ReadTxn, has_k3s: bool) -> Result<UnreadableObjects, StoreError> {
     let mut has_nodes = false;
     let mut is_readable = true;
-    each_stored(view, NodeObject::PREFIX, 0, &mut |node| {
+    each_stored(view, NodeObject::PREFIX, &mut |node| {
         has_nodes = true;
         is_readable &= NodeObject::read(&node.value).is_some();
     })?;

@@ -18,7 +18,8 @@ use k3s_server_base::types::{NodeId, unix_seconds};
 use k3s_server_k3s::generated_config::lease_policy::LEASE_SECONDS;
 use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject, Pod, Taint};
 use k3s_server_k3s::objects::{
-    Object as _, ObjectChange, each_stored, lease, node, pod, unchanged, unless_changed,
+    Object as _, ObjectChange, each_changed_since, each_stored, lease, node, pod, unchanged,
+    unless_changed,
 };
 use k3s_server_raft::{self as raft, fence};
 use k3s_server_store::apply::Reply;
@@ -68,7 +69,7 @@ pub(super) fn each_pod(
     see: &mut dyn FnMut(&ObjectLookup<'_>, Pod, KeyValue),
 ) -> Result<(), StoreError> {
     let get = |key: &[u8]| Some(view.get(key, None).ok()??.value);
-    each_stored(view, Pod::PREFIX, since, &mut |stored| {
+    each_changed_since(view, Pod::PREFIX, since, &mut |stored| {
         if let Some(pod) = Pod::read(&stored.value) {
             see(&ObjectLookup(&get), pod, stored);
         }
@@ -269,7 +270,7 @@ fn pods_to_delete(
     now: i64,
 ) -> Result<(Vec<String>, Changed), StoreError> {
     let mut untainted_nodes = Vec::new();
-    each_stored(view, NodeObject::PREFIX, 0, &mut |stored| {
+    each_stored(view, NodeObject::PREFIX, &mut |stored| {
         if let Some(node) = NodeObject::read(&stored.value)
             && mark_of(&node).is_none()
         {

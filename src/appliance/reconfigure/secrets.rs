@@ -18,6 +18,7 @@ use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_host::systemctl;
 use k3s_server_k3s::datastore_error::DatastoreError;
+use k3s_server_k3s::objects::Consistency;
 use k3s_server_k3s::release::Checksum;
 use k3s_server_k3s::service::kubectl::Kubectl;
 use k3s_server_k3s::service::program;
@@ -209,7 +210,7 @@ impl RemainingSecrets {
             }
         };
 
-        objects::each(connection, "/registry/secrets/", false, count).await?;
+        objects::each(connection, "/registry/secrets/", Consistency::Linearizable, count).await?;
         Ok(left)
     }
 }

@@ -17,7 +17,7 @@ use k3s_server_base::env::Env;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::systemctl::DATASTORE;
 use k3s_server_k3s::objects::schema::NodeObject;
-use k3s_server_k3s::objects::{self, Object as _};
+use k3s_server_k3s::objects::{self, Consistency, Object as _};
 use k3s_server_k3s::pki::certificates;
 use k3s_server_k3s::release::K3sVersion;
 use k3s_server_k3s::service::{program, units};
@@ -118,10 +118,16 @@ fn reported_to_server(
 /// server knows which release has written the data.
 fn stored(connection: &ClientTarget) -> Option<K3sVersion> {
     let mut newest = None;
-    request(objects::each(connection, NodeObject::PREFIX, true, &mut |stored| {
-        let server = NodeObject::read(&stored.value).filter(NodeObject::is_server);
-        newest = newest.max(server.and_then(|it| it.status.node_info.kubelet_version.parse().ok()));
-    }))?;
+    request(objects::each(
+        connection,
+        NodeObject::PREFIX,
+        Consistency::Serializable,
+        &mut |stored| {
+            let server = NodeObject::read(&stored.value).filter(NodeObject::is_server);
+            newest =
+                newest.max(server.and_then(|it| it.status.node_info.kubelet_version.parse().ok()));
+        },
+    ))?;
     newest
 }
 

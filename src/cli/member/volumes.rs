@@ -26,7 +26,7 @@ impl VolumesOfMember {
         member: NodeId,
         out: &mut dyn Write,
     ) -> io::Result<Self> {
-        let mut state = match VolumeClusterState::read(connection, true).await {
+        let mut state = match VolumeClusterState::read_local(connection).await {
             Ok(state) => state,
             Err(failure) => {
                 writeln!(out, "cannot make a last backup of the member's volumes: {failure}")?;

@@ -274,7 +274,7 @@ pub(super) fn run(
         || logging::init(&LogOptions { debug: false, filter: None }).map_err(failed);
     match command {
         VolumeSubcommand::List { target, output, claim } => {
-            let state = block_on(VolumeClusterState::read(&call.connection(&target)?, true))??;
+            let state = block_on(VolumeClusterState::read_local(&call.connection(&target)?))??;
             match claim {
                 Some(claim) => list::history(&state, &claim, output.output, call.out),
                 None => list::volumes(&state, output.output, call.out),
@@ -371,7 +371,11 @@ async fn print_password(
     change: bool,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
-    let state = VolumeClusterState::read(datastore, !change).await?;
+    let state = if change {
+        VolumeClusterState::read(datastore).await?
+    } else {
+        VolumeClusterState::read_local(datastore).await?
+    };
     state.policy()?;
     if !change {
         return Ok(writeln!(out, "{}", password::current(&state, datastore)?)?);
@@ -410,7 +414,7 @@ async fn adopt(
     if !operator(datastore, out).refresh(&[]).await? {
         return Ok(writeln!(out, "`k3s-server volume list` shows the copies as they are found.")?);
     }
-    let state = VolumeClusterState::read(datastore, false).await?;
+    let state = VolumeClusterState::read(datastore).await?;
     let mut failures = state.surveys.values().flat_map(|survey| &survey.failures);
     if let Some((target, cause)) = failures.find(|(target, _)| state.has_target(target)) {
         return Err(failed(one_line(&format!("cannot list {target}: {cause}"))));
@@ -455,7 +459,7 @@ async fn enable(
 ) -> Result<(), CommandFailure> {
     let adopted = args.password_file.as_deref().map(read_password).transpose()?;
     let second_target = args.second_target();
-    let before = VolumeClusterState::read(datastore, false).await?;
+    let before = VolumeClusterState::read(datastore).await?;
     if let Some(Some(BackupTarget::Disk { server, .. })) = &second_target
         && !before.has_target(&BackupTarget::Server(server.clone()))
     {
@@ -477,7 +481,7 @@ async fn enable(
         adopt(datastore, &adopted, out).await?;
     }
 
-    let state = VolumeClusterState::read(datastore, false).await?;
+    let state = VolumeClusterState::read(datastore).await?;
     writeln!(out, "{}", list::describe_policy(&state))?;
     let dropped = before.policy.map_or(0, |earlier| retention::dropped_since(&state, earlier));
     if dropped > 0 {

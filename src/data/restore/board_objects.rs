@@ -9,7 +9,7 @@ use k3s_server_base::proto::etcdserverpb::DeleteRangeRequest;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::schema::{NodeObject, PersistentVolumeClaim};
-use k3s_server_k3s::objects::{self, Object as _};
+use k3s_server_k3s::objects::{self, Consistency, Object as _};
 use k3s_server_k3s::release::K3sVersion;
 use k3s_server_settings::config::Config;
 use k3s_server_store::command::Command;
@@ -38,7 +38,7 @@ impl BoardObjects {
     /// Reads the node passwords of a stopped server. Damaged data is skipped.
     pub(super) fn node_passwords_in(view: &ReadTxn) -> Self {
         let mut found = Self::default();
-        drop(objects::each_stored(view, SECRETS, 0, &mut |one| {
+        drop(objects::each_stored(view, SECRETS, &mut |one| {
             found.apply(&one.key, Some(&one.value))
         }));
         found
@@ -50,7 +50,7 @@ impl BoardObjects {
         let server = ClientTarget::of(config);
         let see = &mut |one: &KeyValue| found.apply(&one.key, Some(&one.value));
         for prefix in [PersistentVolumeClaim::PREFIX, NodeObject::PREFIX] {
-            let read = objects::each(&server, prefix, true, see);
+            let read = objects::each(&server, prefix, Consistency::Serializable, see);
             if !matches!(tokio::time::timeout(READ_TIMEOUT, read).await, Ok(Ok(_))) {
                 break;
             }

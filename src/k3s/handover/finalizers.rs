@@ -7,7 +7,7 @@
 
 use crate::datastore_error::DatastoreError;
 use crate::objects::schema::NodeObject;
-use crate::objects::{self, Object as _, ObjectChange, finalizer};
+use crate::objects::{self, Consistency, Object as _, ObjectChange, finalizer};
 use k3s_server_cluster::client::ClientTarget;
 
 /// The key prefix of each kind of object, with the finalizer that it may have.
@@ -36,7 +36,7 @@ pub async fn remove(
             Some((change, done))
         };
         let mut keys = Vec::new();
-        objects::each(connection, prefix, false, &mut |one| {
+        objects::each(connection, prefix, Consistency::Linearizable, &mut |one| {
             keys.extend(decide(&one.value).map(|_| one.key.to_vec()));
         })
         .await?;

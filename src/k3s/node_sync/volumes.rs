@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::datastore_error::DatastoreError;
 use crate::objects::schema::{NodeObject, PersistentVolume};
-use crate::objects::{self, Object as _};
+use crate::objects::{self, Consistency, Object as _};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
@@ -38,9 +38,10 @@ pub async fn fetch(connection: &ClientTarget) -> Result<Vec<LocalVolume>, Datast
     let mut nodes = Vec::new();
     let mut volumes = Vec::new();
     let mut add_node = |one: &KeyValue| nodes.extend(NodeObject::read(&one.value));
-    objects::each(connection, NodeObject::PREFIX, true, &mut add_node).await?;
+    objects::each(connection, NodeObject::PREFIX, Consistency::Serializable, &mut add_node).await?;
     let mut add_volume = |one: &KeyValue| volumes.extend(volume(&one.value, &nodes));
-    objects::each(connection, PersistentVolume::PREFIX, true, &mut add_volume).await?;
+    objects::each(connection, PersistentVolume::PREFIX, Consistency::Serializable, &mut add_volume)
+        .await?;
     volumes.sort();
     Ok(volumes)
 }
@@ -50,9 +51,9 @@ pub fn stored(view: &ReadTxn) -> Result<Vec<LocalVolume>, StoreError> {
     let mut nodes = Vec::new();
     let mut volumes = Vec::new();
     let mut add_node = |one: KeyValue| nodes.extend(NodeObject::read(&one.value));
-    objects::each_stored(view, NodeObject::PREFIX, 0, &mut add_node)?;
+    objects::each_stored(view, NodeObject::PREFIX, &mut add_node)?;
     let mut add_volume = |one: KeyValue| volumes.extend(volume(&one.value, &nodes));
-    objects::each_stored(view, PersistentVolume::PREFIX, 0, &mut add_volume)?;
+    objects::each_stored(view, PersistentVolume::PREFIX, &mut add_volume)?;
     Ok(volumes)
 }
 

@@ -98,9 +98,18 @@ pub fn find_stored(
     Ok(found)
 }
 
+/// Calls `see` for every object under a prefix in the local store.
+pub fn each_stored(
+    view: &ReadTxn,
+    prefix: &str,
+    see: &mut dyn FnMut(KeyValue),
+) -> Result<(), mvcc::StoreError> {
+    each_changed_since(view, prefix, 0, see)
+}
+
 /// Calls `see` for every object under a prefix in the local store that has changed since a
 /// revision. Objects are loaded one at a time to save memory.
-pub fn each_stored(
+pub fn each_changed_since(
     view: &ReadTxn,
     prefix: &str,
     since: i64,
@@ -114,12 +123,20 @@ pub fn each_stored(
     })
 }
 
-/// Calls `see` for every object under a prefix. With `local`, the read is serializable and needs no
-/// quorum.
+/// The consistency of a read through a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consistency {
+    /// The read sees every acknowledged write, and needs a quorum.
+    Linearizable,
+    /// The read needs no quorum, and may be stale.
+    Serializable,
+}
+
+/// Calls `see` for every object under a prefix.
 pub async fn each(
     connection: &ClientTarget,
     prefix: &str,
-    local: bool,
+    consistency: Consistency,
     see: &mut (dyn FnMut(&KeyValue) + Send),
 ) -> Result<(), DatastoreError> {
     let mut client =
@@ -128,7 +145,7 @@ pub async fn each(
         key: prefix.to_owned().into(),
         range_end: end_of(prefix),
         limit: PAGE,
-        serializable: local,
+        serializable: consistency == Consistency::Serializable,
         ..Default::default()
     };
     loop {

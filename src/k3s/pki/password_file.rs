@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::authorities;
+use crate::objects::Consistency;
 use crate::token::{bootstrap, rotate};
 use crate::{objects, server_file};
 use k3s_server_base::proto::mvccpb::KeyValue;
@@ -43,7 +44,7 @@ async fn fetch_stored(config: &Config) -> Option<Vec<u8>> {
 
     let mut encrypted = Vec::new();
     let keep = &mut |found: &KeyValue| encrypted = found.value.to_vec();
-    objects::each(&ClientTarget::of(config), &key, false, keep).await.ok()?;
+    objects::each(&ClientTarget::of(config), &key, Consistency::Linearizable, keep).await.ok()?;
     authorities::bootstrap_file(&encrypted, password.expose(), "PasswdFile")
 }
 

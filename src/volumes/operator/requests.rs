@@ -61,7 +61,12 @@ pub struct ServerAccess<'a> {
 
 impl ClusterAccess for ServerAccess<'_> {
     async fn read(&mut self, how: StateRead) -> Result<VolumeClusterState> {
-        let mut state = VolumeClusterState::read(self.datastore, how == StateRead::Local).await?;
+        let mut state = if how == StateRead::Local {
+            VolumeClusterState::read_local(self.datastore).await?
+        } else {
+            VolumeClusterState::read(self.datastore).await?
+        };
+
         if how == StateRead::Complete {
             state.policy()?;
             state.read_pods(self.datastore).await?;

@@ -46,7 +46,7 @@ pub(super) async fn respond(
     path: &str,
     body: Body,
 ) -> HandlerResult {
-    let state = VolumeClusterState::read(&service.datastore, false).await?;
+    let state = VolumeClusterState::read(&service.datastore).await?;
     service.end_sessions_of_former_boards(&state);
 
     let owner = BoardKey { name: board.to_owned(), digest: digest(key) };

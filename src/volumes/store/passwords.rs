@@ -73,7 +73,7 @@ async fn update_passwords(
     service: &StoreService,
     backup: &mut KeyringBackup,
 ) -> Result<Option<Duration>> {
-    let state = VolumeClusterState::read(&service.datastore, false).await?;
+    let state = VolumeClusterState::read(&service.datastore).await?;
     let key = ClusterKey::beside(&service.datastore)?;
     // The policy keeps a plaintext password for older releases until the keyring is encrypted.
     let is_encrypted = state.policy()?.password.is_empty();

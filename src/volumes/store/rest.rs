@@ -123,7 +123,7 @@ async fn save(
     // A snapshot can commit a generation, and the volume may have moved since the session began.
     if file.kind == RepositoryFileKind::Snapshots
         && !schedule::may_open(
-            &VolumeClusterState::read(&service.datastore, false).await?,
+            &VolumeClusterState::read(&service.datastore).await?,
             &node,
             &request,
         )

@@ -37,7 +37,7 @@ pub(super) async fn run(service: Arc<StoreService>) {
 }
 
 async fn round(service: &StoreService) -> Result<()> {
-    let state = VolumeClusterState::read(&service.datastore, false).await?;
+    let state = VolumeClusterState::read(&service.datastore).await?;
     service.end_sessions_of_former_boards(&state);
     state.policy()?;
     let round =

@@ -329,7 +329,7 @@ impl Lab {
     }
 
     pub fn state(&self) -> VolumeClusterState {
-        block_on(VolumeClusterState::read(&self.datastore(), false)).unwrap().unwrap()
+        block_on(VolumeClusterState::read(&self.datastore())).unwrap().unwrap()
     }
 
     /// Returns the numbers of the volume's generations on all targets.

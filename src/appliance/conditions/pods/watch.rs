@@ -82,7 +82,7 @@ impl PodWatch {
         }
 
         let mut nodes = Vec::new();
-        each_stored(view, NodeObject::PREFIX, 0, &mut |stored| {
+        each_stored(view, NodeObject::PREFIX, &mut |stored| {
             nodes.extend(NodeObject::read(&stored.value))
         })?;
         let cluster = ClusterState { view, nodes, seen, boards, now };
