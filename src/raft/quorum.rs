@@ -50,10 +50,18 @@ impl Tally {
     /// Records the response of `from`. A failed call is recorded as a refusal.
     pub(crate) fn record(&mut self, from: NodeId, yes: bool) {
         if yes {
-            self.yes.insert(from);
+            self.record_yes(from);
         } else {
-            self.no.insert(from);
+            self.record_no(from);
         }
+    }
+
+    pub(crate) fn record_yes(&mut self, from: NodeId) {
+        self.yes.insert(from);
+    }
+
+    pub(crate) fn record_no(&mut self, from: NodeId) {
+        self.no.insert(from);
     }
 
     /// Returns the result of the responses so far.

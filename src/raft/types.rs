@@ -144,13 +144,13 @@ impl Contact {
         }
     }
 
-    pub(crate) fn member(&self, id: u64, learner: bool) -> Member {
+    pub(crate) fn voter(&self, id: u64) -> Member {
         Member {
             id: NodeId::new(id),
             name: self.name.clone(),
             peer_urls: self.peer_urls.clone(),
             client_urls: self.client_urls.clone(),
-            learner,
+            learner: false,
             replaces: (self.replaces != 0).then(|| NodeId::new(self.replaces)),
         }
     }
@@ -160,7 +160,10 @@ impl Contact {
 pub(crate) fn members(membership: &Membership) -> Vec<Member> {
     membership
         .nodes()
-        .map(|(id, contact)| contact.member(*id, !membership.voter_ids().any(|voter| voter == *id)))
+        .map(|(id, contact)| Member {
+            learner: !membership.voter_ids().any(|voter| voter == *id),
+            ..contact.voter(*id)
+        })
         .collect()
 }
 

@@ -209,7 +209,7 @@ async fn run_instance(restart_loop: &RestartLoop<'_>) -> Result<AfterInstance, R
 
 /// Gives up the cluster address, the sockets and the published state, while Raft still runs.
 async fn prepare_to_stop(context: &ProcessContext, running: &RunningInstance, end: &EndReason) {
-    running.node.will_stop(true);
+    running.node.set_stopping(true);
     context.cluster_address.give_up().await;
 
     // Close the duplicates before the port closes, so that no client waits for a process that will

@@ -384,7 +384,8 @@ impl<L: Leadership> ExpiryTask<L> {
         // A leader without a quorum would only fill its log with entries that will be discarded.
         if !self.node.leads_in(term, self.deadline()).await {
             let ids = checkpoints.iter().map(|(id, _)| *id);
-            self.leases.lock().checkpoints_ended(ids, true);
+            let is_outcome_known = true;
+            self.leases.lock().checkpoints_ended(ids, is_outcome_known);
             return;
         }
         // No client waits for an expiry, so it is urgent only if more leases are due than can be

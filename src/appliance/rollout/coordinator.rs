@@ -162,7 +162,7 @@ impl RolloutCoordinator {
         let report = self.report(loop_state, record, name, &registered, &last_reset);
         self.boards.publish(&report);
         if report.is_leaving != loop_state.is_leaving {
-            self.node.will_stop(report.is_leaving);
+            self.node.set_stopping(report.is_leaving);
             loop_state.is_leaving = report.is_leaving;
         }
 

@@ -71,7 +71,7 @@ impl ProbeClient {
     /// addresses.
     pub async fn members_seen_by(&self, via: &Member) -> Vec<Member> {
         let seen = self.probe(via).await.unwrap_or_default().seen;
-        seen.iter().map(|member| wire::member(member, false)).collect()
+        seen.iter().map(wire::voter).collect()
     }
 
     /// Returns the ids of the members that respond under their own identity.

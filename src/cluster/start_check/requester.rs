@@ -268,7 +268,7 @@ impl StartupCheck {
     async fn find_target(&self, order: &Order) -> Option<Restored> {
         let mut peers = self.reachable();
         peers.retain(|peer| order.servers.iter().all(|server| server.id != peer.id.get()));
-        peers.extend(order.servers.iter().map(|server| wire::member(server, false)));
+        peers.extend(order.servers.iter().map(wire::voter));
         let probes = peers.iter().map(|peer| async { (peer.id, self.finder.probe(peer).await) });
         let mut probes: FuturesUnordered<_> = probes.collect();
         while let Some((who, reply)) = probes.next().await {
@@ -470,7 +470,7 @@ impl StartupCheck {
         // A peer that was called by its id alone may have sent its name meanwhile, and must keep
         // it.
         let named = reply.self_.as_ref().filter(|own| other.name.is_empty() && own.id != 0);
-        let member = named.map_or_else(|| other.clone(), |own| wire::member(own, false));
+        let member = named.map_or_else(|| other.clone(), wire::voter);
         let incarnation = Incarnation { number: reply.incarnation, member };
         self.peer_records.note_incarnation(other.id, 0, incarnation);
         self.learn(reply);

@@ -150,7 +150,7 @@ impl CheckResponder {
                 FollowingRequest::decode(request.clone())
             && leader.id == from.get()
         {
-            self.peer_records.note_addresses(wire::member(&leader, false));
+            self.peer_records.note_addresses(wire::voter(&leader));
         }
         Ok(())
     }
@@ -237,14 +237,14 @@ impl CheckResponder {
 
         log_if_incompatible(&caller, request, &reply);
         if request.ask_back {
-            self.peer_records.note_addresses(wire::member(&caller, false));
+            self.peer_records.note_addresses(wire::voter(&caller));
         }
         if !request.probe || request.ask_back {
             self.peer_records.note_caller(from);
         }
         // A refused copy must not replace the record of its original.
         if reply.duplicate.is_empty() && !reply.retired && !request.probe {
-            let member = wire::member(&caller, false);
+            let member = wire::voter(&caller);
             let incarnation = Incarnation { number: request.incarnation, member };
             self.peer_records.note_incarnation(from, request.epoch, incarnation);
         }

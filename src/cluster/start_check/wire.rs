@@ -50,7 +50,11 @@ pub fn members(stored: &wire::StoredMembership) -> Vec<Member> {
     let membership = stored.membership.clone().unwrap_or_default();
     let voters: BTreeSet<u64> =
         membership.configs.iter().flat_map(|config| config.ids.iter().copied()).collect();
-    membership.members.iter().map(|one| member(one, !voters.contains(&one.id))).collect()
+    membership
+        .members
+        .iter()
+        .map(|one| Member { learner: !voters.contains(&one.id), ..voter(one) })
+        .collect()
 }
 
 /// Returns the members of a stored membership other than `own`.
@@ -60,13 +64,13 @@ pub fn others(stored: &wire::StoredMembership, own: NodeId) -> Vec<Member> {
     others
 }
 
-pub(super) fn member(one: &wire::Member, learner: bool) -> Member {
+pub(super) fn voter(one: &wire::Member) -> Member {
     Member {
         id: NodeId::new(one.id),
         name: one.name.clone(),
         peer_urls: one.peer_urls.clone(),
         client_urls: one.client_urls.clone(),
-        learner,
+        learner: false,
         replaces: Some(NodeId::new(one.replaces)).filter(|id| id.get() != 0),
     }
 }

@@ -289,8 +289,8 @@ impl Node {
             return false;
         }
         let mut tally = Tally::new(sets);
-        tally.record(own.id, true);
-        tally.record(lost.node, false);
+        tally.record_yes(own.id);
+        tally.record_no(lost.node);
         let wants = Vote { term: next(lost.term), node: own.id, committed: false };
         let mut pre_vote =
             RaftVoteRequest::new(types::raft_vote(wants), own.last.map(types::raft_log_id));

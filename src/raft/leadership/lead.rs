@@ -14,6 +14,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::leader_tasks::{LeaderTask, LeaderTasks, Peer, View, is_backed, successor};
+use super::quorum_loss::LeaderPresence;
 use crate::change::{Change, ChangeError, RetirementReason, Roster};
 use crate::node::Shared;
 use crate::quorum::majority;
@@ -159,8 +160,10 @@ impl Node {
         let others = voters.intersection(&others).count();
         let all = others + usize::from(!view.full && voters.contains(&self.id()));
         let needed = majority(voters.len());
-        if needed <= all {
-            self.space_reports().note(self.env().clock.now(), needed <= others);
+        if others >= needed {
+            self.space_reports().note_quorum_of_others(self.env().clock.now());
+        } else if all >= needed {
+            self.space_reports().note_quorum(self.env().clock.now());
         }
     }
 
@@ -168,7 +171,7 @@ impl Node {
     /// because it cannot acknowledge writes any more than a voter that is down.
     fn update_quorum_state(&self, roster: &Roster, alive: &BTreeMap<NodeId, Health>) {
         let responding = alive.keys().copied().filter(|id| !self.loses_entries_to(*id)).collect();
-        self.record_probe(&roster.voters(), &responding, true);
+        self.record_probe(&roster.voters(), &responding, LeaderPresence::Present);
     }
 
     /// Collects the cluster view from which the leader's tasks are decided.
@@ -338,7 +341,7 @@ impl Node {
 
     /// Sets whether this node is about to stop. A leader does not transfer leadership to such a
     /// node.
-    pub fn will_stop(&self, stops: bool) {
+    pub fn set_stopping(&self, stops: bool) {
         self.stopping().store(stops, Relaxed);
     }
 

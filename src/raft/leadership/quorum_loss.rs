@@ -83,6 +83,15 @@ impl QuorumMonitor {
     }
 }
 
+/// Whether the cluster had a leader during a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LeaderPresence {
+    /// There is a leader, even if it has no followers.
+    Present,
+    /// No leader is known.
+    Absent,
+}
+
 impl Node {
     /// Subscribes to the quorum state. The value is `Some` while writes are blocked because there
     /// is no quorum.
@@ -95,8 +104,9 @@ impl Node {
         &self,
         voters: &BTreeSet<NodeId>,
         responding: &BTreeSet<NodeId>,
-        led: bool,
+        leader: LeaderPresence,
     ) {
+        let led = leader == LeaderPresence::Present;
         let quorum_monitor = self.quorum_monitor();
         let mut detector = quorum_monitor.detector.lock().unwrap_or_else(PoisonError::into_inner);
         let latest = detector.record_probe(self.env().clock.now(), voters, responding, led);
@@ -124,7 +134,7 @@ impl Node {
             && self.leader_silent_for().await.is_none_or(|silent| silent < silent_max);
 
         if has_contact || status.role == Role::Learner || voters.is_empty() {
-            self.record_probe(&voters, &voters, true);
+            self.record_probe(&voters, &voters, LeaderPresence::Present);
             match status.leader {
                 Some(leader) if has_contact => self.check_links_to(leader, status).await,
                 Some(_) | None => self.check_links_from(std::iter::empty()),
@@ -152,7 +162,7 @@ impl Node {
         }
 
         self.check_links_from(leaders.into_iter());
-        self.record_probe(&voters, &responding, false);
+        self.record_probe(&voters, &responding, LeaderPresence::Absent);
     }
 }
 

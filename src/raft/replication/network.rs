@@ -88,7 +88,7 @@ impl Peers {
 
     fn client(&self, target: u64, contact: &Contact, purpose: Purpose) -> Peer {
         let since = TypeConfig::now();
-        Peer { to: contact.member(target, false), purpose, since, peers: self.clone() }
+        Peer { to: contact.voter(target), purpose, since, peers: self.clone() }
     }
 }
 

@@ -184,7 +184,7 @@ impl Reader {
         let Position { vote, index, sets, members } = position;
         let mut tally = Tally::new(sets);
         // Reading its own state at the start of this round counts as the leader's confirmation.
-        tally.record(self.id, true);
+        tally.record_yes(self.id);
         if tally.poll_result() == PollResult::Won || is_planted(Mutant::ReadWithoutQuorum) {
             return Round::Confirmed(index);
         }
@@ -351,7 +351,7 @@ impl Node {
         wire::caller(from, &leader)?;
         let follows = self.follows(&leader).await?;
         if follows && flags.has_space {
-            self.space_reports().note(self.env().clock.now(), true);
+            self.space_reports().note_quorum_of_others(self.env().clock.now());
         }
         if follows && flags.resigns {
             self.failover().leader_resigns(types::vote(&leader));

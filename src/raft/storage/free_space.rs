@@ -50,13 +50,15 @@ fn is_fresh(time: &Mutex<Option<Instant>>, now: Instant) -> bool {
 }
 
 impl FreeSpaceReports {
-    /// Records that a quorum has free space. `without` is true if that quorum does not need this
-    /// node.
-    pub(crate) fn note(&self, now: Instant, without: bool) {
+    /// Records that a quorum has free space.
+    pub(crate) fn note_quorum(&self, now: Instant) {
         *lock(&self.majority) = Some(now);
-        if without {
-            *lock(&self.others) = Some(now);
-        }
+    }
+
+    /// Records that a quorum has free space even without this node.
+    pub(crate) fn note_quorum_of_others(&self, now: Instant) {
+        self.note_quorum(now);
+        *lock(&self.others) = Some(now);
     }
 
     /// Returns whether a quorum has free space, which the leader reports to its followers.
@@ -101,12 +103,12 @@ mod tests {
     fn free_space_report_expires_unless_it_is_repeated() {
         let (reports, start) = (FreeSpaceReports::default(), Instant::now());
         assert!(!reports.has_others(start), "no report has arrived");
-        reports.note(start, false);
+        reports.note_quorum(start);
         assert!(
             reports.has_majority(start) && !reports.has_others(start),
             "the quorum needs this node"
         );
-        reports.note(start, true);
+        reports.note_quorum_of_others(start);
         assert!(reports.has_others(start + FRESH));
         assert!(!reports.has_others(start + FRESH + Duration::from_millis(1)));
     }

@@ -99,14 +99,14 @@ impl DbusState {
     /// Resumes normal operation after a system shutdown was cancelled.
     pub(crate) fn shutdown_cancelled(&self) {
         if let Some(node) = self.node() {
-            node.will_stop(false);
+            node.set_stopping(false);
         }
     }
 
     /// Prepares for a system shutdown by transferring leadership and writing a checkpoint.
     pub(crate) async fn prepare_for_shutdown(&self) {
         let Some(node) = self.node() else { return };
-        node.will_stop(true);
+        node.set_stopping(true);
         let led = node.status().role == Role::Leader;
         node.leave_leadership().await;
         let status = node.status();

@@ -118,8 +118,11 @@ impl Scrub {
         let mut raw = Vec::new();
         let Some((on_card, _)) = walk.replay.entered() else { return Ok(false) };
         let on_card = on_card.clone();
+
+        // Only recovery treats the end of the newest segment as a possibly torn write.
+        let is_newest_segment = false;
         while walk.offset() < end {
-            if !walk.replay.frame(&on_card, false, &mut buffer, &mut raw)? {
+            if !walk.replay.frame(&on_card, is_newest_segment, &mut buffer, &mut raw)? {
                 walk.end = Some(walk.offset());
                 // The next segment's header shows whether this was the last frame.
                 if let Some(next) = self.wal.live(walk.next) {
