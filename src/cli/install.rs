@@ -163,7 +163,7 @@ fn describe(planned: &InstallPlan, call: &mut CommandContext<'_>) -> io::Result<
     }
     let db_dir = config.db_dir.display();
     if worker::is_worker(config) {
-        if worker::obstacle(config, false).is_some() {
+        if worker::missing_join_settings(config).is_some() {
             let file = companions::environment_file(&paths, BoardRole::Worker);
             writeln!(out, "next: set K3S_URL and K3S_TOKEN, where missing, in {}", file.display())?;
         }

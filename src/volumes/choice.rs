@@ -475,14 +475,23 @@ fn lacks_listing(state: &VolumeClusterState, target: &BackupTarget) -> bool {
     has_surveyor
 }
 
-/// Chooses the data for a volume among its [`candidates`]. With `gives_up_own`, the directory that
-/// the volume has now is not among them, nor is anything else on its board if that is unreachable.
+/// Whether a choice considers the directory that the volume has now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LiveDirectory {
+    /// The directory is a candidate.
+    Considered,
+    /// The directory is no candidate, nor is anything else on its board if that is unreachable.
+    GivenUp,
+}
+
+/// Chooses the data for a volume among its [`candidates`].
 pub fn choose(
     state: &VolumeClusterState,
     volume: &Volume,
     all: &[Candidate],
-    gives_up_own: bool,
+    live: LiveDirectory,
 ) -> Choice {
+    let gives_up_own = live == LiveDirectory::GivenUp;
     let mut all = all.to_vec();
     if gives_up_own && let Some(index) = all.iter().position(|it| it.is_live_directory_of(volume)) {
         let own = all.remove(index);

@@ -103,7 +103,8 @@ fn reported_to_server(
         if !is_new {
             // The daemon may not have noticed a new binary yet.
             let own = InstalledK3s { k3s: Some(own) };
-            let mine = mine.into_iter().map(|it| ReportedBoard::new(it.member, true).with(&own));
+            let mine =
+                mine.into_iter().map(|it| ReportedBoard::new(it.member, it.is_own).with(&own));
             return of_servers(&mine.chain(others).collect::<Vec<_>>());
         }
         let is_known = |board: &ReportedBoard| board.section::<InstalledK3s>().is_some();

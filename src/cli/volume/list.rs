@@ -11,7 +11,7 @@ use crate::cli::table;
 use k3s_server_appliance::conditions::formatting::{one_line, size, span, to_the_minute};
 use k3s_server_appliance::conditions::{VolumeCopy, VolumeOverview};
 use k3s_server_base::fix_steps;
-use k3s_server_volumes::choice::{self, Choice};
+use k3s_server_volumes::choice::{self, Choice, LiveDirectory};
 use k3s_server_volumes::records::{Generation, Repository};
 use k3s_server_volumes::restore::advice::VolumeRestore;
 use k3s_server_volumes::restore::command::{self, RestoreCommand};
@@ -164,7 +164,8 @@ fn describe_choice(state: &VolumeClusterState, name: &str) -> Option<String> {
         ));
     };
     let restore = VolumeRestore { state, volume, command: &RestoreCommand::default() };
-    match choice::choose(state, volume, &choice::candidates(state, volume), true) {
+    match choice::choose(state, volume, &choice::candidates(state, volume), LiveDirectory::GivenUp)
+    {
         Choice::Nothing => None,
         Choice::Newest(newest) => Some(format!("A restore uses {}.", restore.describe(&newest))),
         undecided @ Choice::Undecided { .. } => {

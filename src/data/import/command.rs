@@ -8,8 +8,8 @@ use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
 use super::last_datastore;
 use super::protocol::ReplyHeader;
 use super::report::{self, DryRun};
-use super::root_side::{ImportCommandError, import, refused, run_child};
-use super::source_locks::{self, LockedSource};
+use super::root_side::{ImportCommandError, import, refused, refused_for_now, run_child};
+use super::source_locks::{self, LockedSource, Locking};
 use super::unprivileged_side::ImportOutcome;
 use crate::conversion::description::{DatastoreKind, ImportRefusal};
 use k3s_server_base::env::host;
@@ -69,7 +69,6 @@ pub(super) fn dry_run(
             return Err(refused(
                 format!("an earlier import has already moved K3s' etcd to {}", path.display()),
                 "run `k3s-server import --back` to return it to K3s",
-                false,
             ));
         }
         ImportCandidates::Refused(refusal) => return Err(ImportCommandError::Refused(refusal)),
@@ -96,14 +95,12 @@ fn wanted(config: &Config, source: Option<&Path>) -> Result<ImportCandidates, Im
         return Err(refused(
             format!("{dir} already contains a datastore"),
             format!("to replace it with an import, stop k3s-server and move {dir} away"),
-            false,
         ));
     }
     if config.boolean(EMPTY) {
         return Err(refused(
             format!("the configuration requests an empty cluster with `{EMPTY}: true`"),
             format!("remove `{EMPTY}` from the configuration to import"),
-            false,
         ));
     }
     Ok(match source {
@@ -120,9 +117,11 @@ fn measure(
     runs: bool,
 ) -> Result<Option<DryRun>, ImportCommandError> {
     let clock = host::env().clock;
+    let locking = if runs { Locking::Unlocked } else { Locking::Locked };
+
     for attempt in 1..=READ_ATTEMPTS {
         let LockedSource { offer, mut files, lock } =
-            source_locks::hold(datastore, &config.node_name, !runs)?;
+            source_locks::hold(datastore, &config.node_name, locking)?;
         let begin = clock.now();
         let taken = run_child(config, &ReplyHeader::DryRun(offer.clone()), &mut files);
         let took = clock.now() - begin;
@@ -151,13 +150,12 @@ pub(super) fn back(config: &Config, out: &mut dyn Write) -> Result<(), ImportCom
     let lock = config.db_dir.join("lock");
     if lock.exists() && env.disk.lock(&lock).is_err() {
         let fix = "stop it first: `systemctl disable --now k3s-server`";
-        return Err(refused("k3s-server is running", fix, true));
+        return Err(refused_for_now("k3s-server is running", fix));
     }
     if paths.has_etcd()? {
         return Err(refused(
             format!("K3s already has an etcd in {}", paths.etcd().display()),
             "move it away first if you want the older one back",
-            false,
         ));
     }
     last_datastore::forget(config)?;

@@ -19,7 +19,7 @@ use thiserror::Error;
 use super::error::ImportError;
 use super::find::{ImportPaths, SourceDatastore};
 use super::protocol::{self, ReplyHeader};
-use super::source_locks::{self, LockedSource};
+use super::source_locks::{self, LockedSource, Locking};
 use super::unprivileged_side::{ChildResult, ImportOutcome};
 use crate::conversion::description::{DatastoreKind, ImportRefusal, SourceDescription};
 use k3s_server_base::env::host;
@@ -62,13 +62,17 @@ impl ImportCommandError {
     }
 }
 
-/// Builds the error for a refused import.
-pub(super) fn refused(
+/// Builds the error for a refused import that would fail again.
+pub(super) fn refused(why: impl Into<String>, fix: impl Into<String>) -> ImportCommandError {
+    ImportCommandError::Refused(ImportRefusal { why: why.into(), fix: fix.into(), again: false })
+}
+
+/// Builds the error for a refused import that may succeed on a retry.
+pub(super) fn refused_for_now(
     why: impl Into<String>,
     fix: impl Into<String>,
-    again: bool,
 ) -> ImportCommandError {
-    ImportCommandError::Refused(ImportRefusal { why: why.into(), fix: fix.into(), again })
+    ImportCommandError::Refused(ImportRefusal { why: why.into(), fix: fix.into(), again: true })
 }
 
 /// Imports a datastore, provided that no K3s has it open. `word` builds the header, which says
@@ -80,7 +84,7 @@ pub(super) fn import(
     word: fn(SourceDescription) -> ReplyHeader,
 ) -> Result<ImportOutcome, ImportCommandError> {
     let held = |datastore: &SourceDatastore| {
-        source_locks::hold(datastore, &config.node_name, true).map_err(|error| {
+        source_locks::hold(datastore, &config.node_name, Locking::Locked).map_err(|error| {
             if error.kind() == ErrorKind::WouldBlock {
                 in_use(datastore)
             } else if error.kind() == ErrorKind::NotFound && datastore.kind == DatastoreKind::Etcd {
@@ -114,18 +118,17 @@ pub(super) fn import(
 
 fn without_database(datastore: &SourceDatastore) -> ImportCommandError {
     let error = ImportError::NoDatabase;
-    refused(format!("{}: {error}", datastore.path.display()), error.fix(), false)
+    refused(format!("{}: {error}", datastore.path.display()), error.fix())
 }
 
 fn in_use(datastore: &SourceDatastore) -> ImportCommandError {
-    refused(
+    refused_for_now(
         format!(
             "K3s is running and has {} open, so its latest writes would be missing from the \
              import",
             datastore.path.display()
         ),
         "stop it with `systemctl stop k3s`, then start k3s-server, which imports the data first",
-        true,
     )
 }
 
@@ -165,10 +168,9 @@ pub(super) fn run_child(
     match given.map(|line| serde_json::from_str(&line)) {
         Ok(Ok(ChildResult::Done(taken))) => Ok(taken),
         Ok(Ok(ChildResult::Failed(refusal))) => Err(ImportCommandError::Refused(refusal)),
-        Ok(Err(_)) | Err(_) => Err(refused(
+        Ok(Err(_)) | Err(_) => Err(refused_for_now(
             format!("the import process that writes to {} exited early ({ended})", dir.display()),
             "start again to resume the import",
-            true,
         )),
     }
 }

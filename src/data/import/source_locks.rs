@@ -80,8 +80,19 @@ pub fn is_open(datastore: &SourceDatastore) -> io::Result<bool> {
     }
 }
 
-/// Opens a datastore's files, and locks the datastore if `locked` is set.
-pub fn hold(datastore: &SourceDatastore, name: &str, locked: bool) -> io::Result<LockedSource> {
+/// Whether a datastore is locked while its files are open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Locking {
+    /// The lock keeps K3s from using the datastore.
+    Locked,
+    /// A running K3s may change the files while they are read.
+    Unlocked,
+}
+
+/// Opens a datastore's files, and locks the datastore if requested.
+pub fn hold(datastore: &SourceDatastore, name: &str, locking: Locking) -> io::Result<LockedSource> {
+    let locked = locking == Locking::Locked;
+
     // SQLite keeps its log next to the target of a symbolic link.
     let is_link = datastore.kind == DatastoreKind::Sqlite && datastore.path.is_symlink();
     let path = &if is_link { datastore.path.canonicalize()? } else { datastore.path.clone() };
@@ -215,10 +226,10 @@ mod tests {
         let found = SourceDatastore::new(DatastoreKind::Sqlite, path.clone());
         with_k3s(&|| assert!(is_open(&found).unwrap()));
         with_k3s(&|| {
-            let refused = hold(&found, "pi-1", true).unwrap_err();
+            let refused = hold(&found, "pi-1", Locking::Locked).unwrap_err();
             assert_eq!(refused.kind(), ErrorKind::WouldBlock);
         });
-        let held = hold(&found, "pi-1", true).unwrap();
+        let held = hold(&found, "pi-1", Locking::Locked).unwrap();
         assert_eq!(held.offer.files[0].bytes, fs::metadata(&path).unwrap().len());
         let late = connect().execute_batch("INSERT INTO kine VALUES (1)").unwrap_err();
         assert!(late.to_string().contains("locked"), "{late}");
@@ -241,7 +252,7 @@ mod tests {
         );
         assert!(is_open(&found).unwrap());
         drop(k3s);
-        let held = hold(&found, "pi-1", true).unwrap();
+        let held = hold(&found, "pi-1", Locking::Locked).unwrap();
         let names: Vec<&str> = held.offer.files.iter().map(|file| file.name.as_str()).collect();
         assert_eq!(names, ["db", "0000000000000000-0000000000000000.wal"]);
         assert!(is_open(&found).unwrap());
@@ -256,7 +267,9 @@ mod tests {
         }
         let link = dir.path().join("state.db");
         std::os::unix::fs::symlink("ssd.db", &link).unwrap();
-        let held = hold(&SourceDatastore::new(DatastoreKind::Sqlite, link), "pi-1", true).unwrap();
+        let held =
+            hold(&SourceDatastore::new(DatastoreKind::Sqlite, link), "pi-1", Locking::Locked)
+                .unwrap();
         assert_eq!(held.offer.files.iter().map(|file| file.bytes).collect::<Vec<_>>(), [1, 3]);
     }
 }

@@ -139,7 +139,7 @@ pub struct LogGuard {
 
 impl Drop for LogGuard {
     fn drop(&mut self) {
-        self.repeats.log_pending(true);
+        self.repeats.log_at_exit();
     }
 }
 

@@ -155,14 +155,23 @@ impl RepeatFilter {
     }
 
     /// Logs the intercepted `h2` problems, and the suppressed counts of all windows that have
-    /// ended, or of all windows if `all` is set. Call it every few seconds, and at exit.
-    pub fn log_pending(&self, all: bool) {
+    /// ended. Call it every few seconds.
+    pub fn log_pending(&self) {
+        self.close_windows(|window, now| window.is_over(now));
+    }
+
+    /// Logs like [`Self::log_pending`], but includes the windows that are still open.
+    pub fn log_at_exit(&self) {
+        self.close_windows(|_, _| true);
+    }
+
+    fn close_windows(&self, should_close: impl Fn(&Window, Instant) -> bool) {
         self.intercepted.log_pending();
         let now = self.clock.now();
         trouble::expire(now);
         let mut over = Vec::new();
         self.texts().retain(|key, window| {
-            let is_over = all || window.is_over(now);
+            let is_over = should_close(window, now);
             if is_over && 0 < window.suppressed {
                 over.push((key.clone(), *window));
             }
@@ -271,10 +280,10 @@ mod tests {
                 tracing::info!("something else");
                 tracing::debug!("all of it");
             }
-            repeats.log_pending(false);
+            repeats.log_pending();
             clock.advance(WINDOW);
-            repeats.log_pending(false);
-            repeats.log_pending(false);
+            repeats.log_pending();
+            repeats.log_pending();
         });
         let count = |part: &str| lines.iter().filter(|line| line.contains(part)).count();
         assert_eq!(count("pi-2 does not answer peer"), 5);
@@ -295,7 +304,7 @@ mod tests {
             for _ in 0..7 {
                 announce!(EventId::LeaderLost, "no leader");
             }
-            repeats.log_pending(true);
+            repeats.log_at_exit();
         });
         assert_eq!(lines.iter().filter(|line| line.contains("rare")).count(), 20);
         let summary = lines.last().unwrap();

@@ -53,24 +53,35 @@ pub fn is_worker(config: &Config) -> bool {
     config.boolean("agent")
 }
 
+/// Returns the problem of a worker whose configuration lacks the token or a server to join.
+pub fn missing_join_settings(config: &Config) -> Option<Problem> {
+    if !config.named_servers().is_empty() && config.token.is_some() {
+        return None;
+    }
+
+    let what = "`agent` needs `token`, and `cluster-servers` or `server`";
+    let fix = "add `server: https://HOST:6443` and `token:`, as on the other boards";
+    Some(Problem::error(config.origin("agent"), what).fix(fix))
+}
+
 /// Returns the problem that prevents this board from being a worker. `is_member` states whether its
 /// data directory belongs to a server.
 pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
-    let problem = |what: &str| Problem::error(config.origin("agent"), what);
-    if config.named_servers().is_empty() || config.token.is_none() {
-        return Some(
-            problem("`agent` needs `token`, and `cluster-servers` or `server`")
-                .fix("add `server: https://HOST:6443` and `token:`, as on the other boards"),
-        );
+    if let Some(problem) = missing_join_settings(config) {
+        return Some(problem);
     }
-    is_member.then(|| {
-        let name = &config.node_name;
-        let data = config.db_dir.display();
-        problem("`agent` is set, and this board is a server of a cluster").fix(format!(
-            "to make it a worker, run `k3s-server member remove {name}` on another server, then \
-             `mv --backup=numbered -T {data} {data}.server` here, and reboot; or remove `agent`"
-        ))
-    })
+    if !is_member {
+        return None;
+    }
+
+    let name = &config.node_name;
+    let data = config.db_dir.display();
+    let what = "`agent` is set, and this board is a server of a cluster";
+    let fix = format!(
+        "to make it a worker, run `k3s-server member remove {name}` on another server, then \
+         `mv --backup=numbered -T {data} {data}.server` here, and reboot; or remove `agent`"
+    );
+    Some(Problem::error(config.origin("agent"), what).fix(fix))
 }
 
 /// Runs `tasks` until the process is asked to stop, and then runs `on_shutdown`.

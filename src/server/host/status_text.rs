@@ -181,7 +181,7 @@ fn announce_alarms(
 pub(crate) async fn update_counts(env: Env, repeats: RepeatFilter) {
     loop {
         task_health::rest(&*env.clock, REFRESH_INTERVAL).await;
-        repeats.log_pending(false);
+        repeats.log_pending();
         let _so_far = written_today(env.clock.wall());
     }
 }

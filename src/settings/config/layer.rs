@@ -104,11 +104,11 @@ pub fn read(name: &str, bytes: &[u8]) -> (ConfigLayer, Problems) {
         };
 
         if let Some(problem) = misread_lines::lost_secret(key, &entry, &lines) {
-            ignored.report(problem, true);
+            ignored.block_first_start(problem);
         }
         if let Some(folded) = FoldedValue::find(key, &entry, &lines) {
             if let Some(problem) = folded.indented_setting() {
-                ignored.report(problem, true);
+                ignored.block_first_start(problem);
             }
             layer.folded_values.push(folded);
         }

@@ -23,11 +23,18 @@ pub(super) struct IgnoredLines {
 }
 
 impl IgnoredLines {
-    pub(super) fn report(&mut self, problem: Problem, blocks_first_start: bool) {
-        if blocks_first_start {
-            self.first_start_errors.push(problem.clone().at(ProblemSeverity::Error));
-        }
+    /// Reports a problem that prevents the first start, and is a warning at later starts.
+    pub(super) fn block_first_start(&mut self, problem: Problem) {
+        self.first_start_errors.push(problem.clone().at(ProblemSeverity::Error));
         self.warnings.push(problem);
+    }
+
+    fn report(&mut self, problem: Problem, blocks_first_start: bool) {
+        if blocks_first_start {
+            self.block_first_start(problem);
+        } else {
+            self.warnings.push(problem);
+        }
     }
 
     /// Reports an empty `cluster-servers`, with which every board would bootstrap a cluster.
@@ -65,7 +72,7 @@ impl IgnoredLines {
                 what,
             );
             let fix = format!("write `{}` in the first column", meant(&key.text));
-            self.report(problem.fix(fix), true);
+            self.block_first_start(problem.fix(fix));
         }
     }
 

@@ -104,13 +104,23 @@ pub(super) fn state_of(path: &Path, lineage: &Lineage) -> DirectoryState {
     }
 }
 
-/// Describes the directory at a path. Without `examines`, its files are assumed to have changed.
-pub(super) fn describe(job: &VolumeJob, path: &Path, examines: bool) -> VolumeDirectory {
+/// How much of a directory is read to describe it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Inspection {
+    /// The files are examined for changes.
+    Files,
+    /// The records are read, and files that were not examined are assumed to have changed.
+    Records,
+}
+
+/// Describes the directory at a path.
+pub(super) fn describe(job: &VolumeJob, path: &Path, inspection: Inspection) -> VolumeDirectory {
     let lineage = Lineage::read(job, path);
     let identity = lineage::identity(path);
     let state = state_of(path, &lineage);
     let has_files = state == DirectoryState::Present;
-    let measured = if examines && has_files { Some(measure(path)) } else { None };
+    let measured =
+        if inspection == Inspection::Files && has_files { Some(measure(path)) } else { None };
 
     // The last ancestor is the directory's last backup or restore.
     let tip = lineage.ancestors.last();
@@ -145,17 +155,19 @@ pub(super) fn describe(job: &VolumeJob, path: &Path, examines: bool) -> VolumeDi
     }
 }
 
-/// Returns all directories of a volume on this board. With `examines`, the files of each are read
-/// again. Otherwise only those are read whose earlier description is missing or of no use.
-pub(super) fn find(job: &VolumeJob, examines: bool) -> Vec<VolumeDirectory> {
+/// Returns all directories of a volume on this board. Even with [`Inspection::Records`], the files
+/// of a directory are read if its earlier description is missing or of no use.
+pub(super) fn find(job: &VolumeJob, inspection: Inspection) -> Vec<VolumeDirectory> {
     if let Some(missing) = disks::find_missing(&[&job.path]) {
         return recorded_as_unmounted(job, missing.mount_point());
     }
 
     let mut directories = Vec::new();
     for path in [job.path.clone()].into_iter().chain(lineage::renamed(job)).take(DIRECTORIES_MAX) {
-        let mut directory =
-            if examines { describe(job, &path, true) } else { describe_cheaply(job, &path) };
+        let mut directory = match inspection {
+            Inspection::Files => describe(job, &path, inspection),
+            Inspection::Records => describe_cheaply(job, &path),
+        };
         if directory.is_rejected {
             // A rejected directory supersedes nothing, so its past would only enlarge the record.
             directory.past = Vec::from_iter(directory.past.pop());
@@ -184,7 +196,7 @@ fn recorded_as_unmounted(job: &VolumeJob, mount_point: &Path) -> Vec<VolumeDirec
 /// Describes a directory, and examines its files only if neither its history nor its record shows
 /// how new they are.
 fn describe_cheaply(job: &VolumeJob, path: &Path) -> VolumeDirectory {
-    let unexamined = describe(job, path, false);
+    let unexamined = describe(job, path, Inspection::Records);
 
     let is_in_use = path == job.path && !job.is_unused;
     if is_in_use {
@@ -196,7 +208,7 @@ fn describe_cheaply(job: &VolumeJob, path: &Path) -> VolumeDirectory {
         return earlier.clone();
     }
 
-    describe(job, path, true)
+    describe(job, path, Inspection::Files)
 }
 
 /// Returns whether a recorded directory was examined, and is the one that is there now.

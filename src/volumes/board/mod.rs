@@ -23,6 +23,7 @@ use std::fs::File;
 use std::path::Path;
 
 use self::client::{JobLink, StoreClient};
+use self::directories::Inspection;
 use crate::failure::{Context as _, Result};
 use crate::protocol::{JobResult, VolumeJob, VolumeTask};
 use k3s_server_appliance::boards::volume_jobs::AgentRequest;
@@ -48,7 +49,8 @@ pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
                 log(&result.job, &result.outcome);
             }
             let is_volume = location::check(&result.job.path).is_ok();
-            result.directories = is_volume.then(|| directories::find(&result.job, is_examined));
+            let inspection = if is_examined { Inspection::Files } else { Inspection::Records };
+            result.directories = is_volume.then(|| directories::find(&result.job, inspection));
             client.report(&result)?;
         }
     }

@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::client::JobLink;
+use super::directories::Inspection;
 use super::fetch::{copy_directory, fetch, sync};
 use super::lineage::{self, Lineage};
 use super::restic::Restic;
@@ -39,7 +40,8 @@ pub(super) fn run(link: &JobLink<'_>) -> Vec<JobResult> {
     }
 
     if restores.iter().any(|(_, order)| order.only_if_missing)
-        && directories::describe(link.job, &link.job.path, false).state == DirectoryState::Present
+        && directories::describe(link.job, &link.job.path, Inspection::Records).state
+            == DirectoryState::Present
     {
         let result = JobResult::new(link.job.clone(), Ok(PRESENT.to_owned()));
         return vec![JobResult { is_skipped: true, ..result }];
@@ -226,7 +228,8 @@ fn check_premises(link: &JobLink<'_>, order: &RestoreOrder, prepared: &Prepared)
     if order.basis.as_ref().is_some_and(|basis| !basis.is_explicit) {
         history::check_superseded(
             order,
-            &[false, true].map(|it| directories::describe(job, &job.path, it)),
+            &[Inspection::Records, Inspection::Files]
+                .map(|it| directories::describe(job, &job.path, it)),
         )?;
     }
     check_unused(link, "renaming the restored directory")

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::client::{JobLink, StoreClient};
+use super::directories::Inspection;
 use super::restic::{Restic, SandboxAccess};
 use super::{directories, lineage, location, replace};
 use crate::failure::Result;
@@ -43,7 +44,8 @@ pub(super) fn run(client: &StoreClient, scratch: &Path) -> Result<()> {
     for (job, examines) in volumes.into_iter().filter(|(job, _)| location::check(&job.path).is_ok())
     {
         delete_directories(&job);
-        let mut found = directories::find(&job, examines);
+        let inspection = if examines { Inspection::Files } else { Inspection::Records };
+        let mut found = directories::find(&job, inspection);
         found.sort_by(|a, b| a.path.cmp(&b.path));
         if !found.iter().eq(job.directories.iter().filter(|it| it.node == job.node)) {
             let finding =
@@ -68,7 +70,7 @@ fn delete_directories(job: &VolumeJob) {
     if job.forgotten_directories.is_empty() || directories::check(job).is_err() {
         return;
     }
-    for directory in ForgottenDirectory::among(job, &directories::find(job, false)) {
+    for directory in ForgottenDirectory::among(job, &directories::find(job, Inspection::Records)) {
         let claim = &job.claim;
         let path = directory.path().display();
         match replace::delete(job, &directory) {

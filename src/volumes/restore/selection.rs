@@ -2,7 +2,7 @@
 
 use super::advice::{self, VolumeRestore};
 use super::command::{self, GenerationChoice, RestoreIntent};
-use crate::choice::{self, Candidate, Choice};
+use crate::choice::{self, Candidate, Choice, LiveDirectory};
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::records::DirectoryState;
 use crate::state::{Volume, VolumeClusterState};
@@ -207,7 +207,12 @@ impl<'a> VolumeRestore<'a> {
         let is_lost = command.may_restart
             && !command.moves(volume)
             && choice::has_started_empty(volume, &all);
-        match choice::choose(state, volume, &all, gives_up_own || is_lost) {
+        let live = if gives_up_own || is_lost {
+            LiveDirectory::GivenUp
+        } else {
+            LiveDirectory::Considered
+        };
+        match choice::choose(state, volume, &all, live) {
             Choice::Newest(it) if it.is_live_directory_of(volume) => Ok(SelectedData::Present),
             Choice::Newest(it) if is_empty && it.bytes == Some(0) => Ok(SelectedData::Present),
             Choice::Newest(newest) => Ok(SelectedData::Newest(newest)),
