@@ -10,7 +10,7 @@ use k3s_server_k3s::worker;
 use k3s_server_settings::config::keys::DEFAULT_DB_DIR;
 
 use super::call::CommandContext;
-use super::failure::CommandFailure;
+use super::failure::{CommandFailure, Exit};
 use super::options::{ConfigFlagsWithDbDir, OutputFormat, TextOrJson};
 
 /// Test this board's hardware and kernel, and print a report that is safe to share
@@ -66,7 +66,7 @@ pub(super) fn run(args: &DoctorArgs, call: &mut CommandContext<'_>) -> Result<()
     }
 
     let has_failed = findings.iter().any(|finding| finding.result == TestResult::Failed);
-    if has_failed { Err(CommandFailure::failed("")) } else { Ok(()) }
+    if has_failed { Err(CommandFailure::silent(Exit::Failed)) } else { Ok(()) }
 }
 
 /// Returns the finding for a configuration with errors. It does not show them, because they quote

@@ -30,6 +30,11 @@ impl CommandFailure {
         Self { exit: Exit::Configuration, text: text.into(), fix: None }
     }
 
+    /// Creates a failure that only sets the exit status, and prints no message.
+    pub const fn silent(exit: Exit) -> Self {
+        Self { exit, text: String::new(), fix: None }
+    }
+
     /// Turns this failure into a configuration failure if `is_so` is true.
     #[must_use]
     pub fn of_configuration_if(self, is_so: bool) -> Self {

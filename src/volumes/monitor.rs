@@ -135,7 +135,8 @@ impl Monitor {
 
     /// Returns whether this server remembers a policy, or a server's file turns backups on.
     fn are_backups_wanted(&self) -> Result<bool> {
-        let servers = VolumeClusterState::new(&[], &self.boards.all(), 0)?.boards;
+        let unused_time = 0;
+        let servers = VolumeClusterState::new(&[], &self.boards.all(), unused_time)?.boards;
         let is_configured =
             servers.iter().filter_map(policy::PolicyChange::configured_on).any(|it| it.is_enabled);
         Ok(is_configured || self.remembered.as_ref().is_some_and(RememberedVolumes::has_policy))

@@ -121,6 +121,11 @@ pub(super) fn put(key: &Bytes, value: Bytes, lease: i64) -> pb::RequestOp {
     op(Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() }))
 }
 
+/// Returns a comparison that holds if the key does not exist.
+pub(super) fn absent(key: &Bytes) -> pb::Compare {
+    created_at(key, 0)
+}
+
 /// Returns a comparison that holds if the key has this create revision. Revision 0 means that the
 /// key does not exist.
 pub(super) fn created_at(key: &Bytes, created: i64) -> pb::Compare {

@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 use super::api::Api;
 use super::budget::{Account, Permit};
 use super::concurrency::{
-    Entry, Queue, Waiting, created_at, delete, get, kvs, next_events, op, put, revision_of,
+    Entry, Queue, Waiting, absent, created_at, delete, get, kvs, next_events, op, put, revision_of,
 };
 use super::error::{EtcdError, as_unknown_status};
 use super::response_body::{self, MeteredResponse, NoMessages};
@@ -41,7 +41,7 @@ impl ElectionService {
         let key = queue.key(lease);
 
         let join = pb::TxnRequest {
-            compare: vec![created_at(&key, 0)],
+            compare: vec![absent(&key)],
             success: vec![put(&key, request.value.clone(), lease)],
             failure: vec![op(Op::RequestRange(get(&key)))],
         };

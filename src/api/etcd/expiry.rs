@@ -384,6 +384,7 @@ impl<L: Leadership> ExpiryTask<L> {
         // A leader without a quorum would only fill its log with entries that will be discarded.
         if !self.node.leads_in(term, self.deadline()).await {
             let ids = checkpoints.iter().map(|(id, _)| *id);
+            // Nothing was proposed, so no checkpoint can still be applied.
             let is_outcome_known = true;
             self.leases.lock().checkpoints_ended(ids, is_outcome_known);
             return;

@@ -62,7 +62,8 @@ impl Api {
         let extent = Extent::of(&request);
         let range = Arc::clone(&request);
         let read = move |view: &_, meter: &_| {
-            apply::list_within(view, &range, counting, usize::MAX, meter)
+            let bytes_max = usize::MAX;
+            apply::list_within(view, &range, counting, bytes_max, meter)
         };
         let whole = self.read_within(call, &freshness, extent, SizeLimit::STREAMABLE, read).await?;
         if let Some((list, revision, permit)) = whole {

@@ -5,7 +5,7 @@ use tonic::{Request, Response, Status};
 
 use super::api::Api;
 use super::budget::Account;
-use super::concurrency::{Entry, Queue, Waiting, created_at, get, kvs, op, put, revision_of};
+use super::concurrency::{Entry, Queue, Waiting, absent, get, kvs, op, put, revision_of};
 use super::error::{EtcdError, as_unknown_status};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::request_op::Request as Op;
@@ -21,7 +21,7 @@ pub(super) struct LockService(pub(super) Api);
 fn join(queue: &Queue, key: &Bytes, lease: i64) -> pb::TxnRequest {
     let first = op(Op::RequestRange(queue.first()));
     pb::TxnRequest {
-        compare: vec![created_at(key, 0)],
+        compare: vec![absent(key)],
         success: vec![put(key, Bytes::new(), lease), first.clone()],
         failure: vec![op(Op::RequestRange(get(key))), first],
     }

@@ -457,6 +457,7 @@ impl ClusterSettings {
             }
             let flag = Flag::SecretsEncryption;
             let mut wanted = self.flags.clone();
+            // This copy is never stored, so its time and author are placeholders.
             wanted.set(flag, FlagValue::Switch(true), UNIX_EPOCH, "");
             passes.extend(plans::of_flag(flag, &wanted, &self.view).passes);
         }

@@ -8,7 +8,7 @@ use k3s_server_k3s::existing_config::shared_values::{K3sStart, digests};
 use k3s_server_settings::config::{EnvVariables, MergedSettings};
 
 fn values(text: &str) -> SharedValues {
-    let layer = config::read_layer("", text.as_bytes()).0;
+    let layer = config::read_unnamed_layer(text.as_bytes()).0;
     shared_values::of(
         &MergedSettings::merge(&[layer], &[], &EnvVariables::new()),
         BoardRole::Server,

@@ -37,6 +37,9 @@ pub fn check_can_start(before: Option<&Rollout>, view: &RolloutView) -> Result<u
     view.history.ok_or(RolloutError::Starting)
 }
 
+/// The id of a rollout that is never stored, because it only shows whether [`begin`] succeeds.
+pub(crate) const TRIAL_ID: u64 = 0;
+
 /// Builds the initial record for `plan`. `id` must be a random number.
 pub fn begin(
     before: Option<&Rollout>,

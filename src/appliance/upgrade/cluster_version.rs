@@ -14,6 +14,7 @@ use super::k3s::{install_with_retries, version_of};
 use crate::boards::{self, ReportedBoard};
 use crate::k3s_version::{InstalledK3s, is_supported, of_servers};
 use k3s_server_base::env::Env;
+use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::systemctl::DATASTORE;
 use k3s_server_k3s::objects::schema::NodeObject;
@@ -21,8 +22,8 @@ use k3s_server_k3s::objects::{self, Consistency, Object as _};
 use k3s_server_k3s::pki::certificates;
 use k3s_server_k3s::release::K3sVersion;
 use k3s_server_k3s::service::{program, units};
+use k3s_server_k3s::worker::link;
 use k3s_server_k3s::worker::reported::ReportedK3s;
-use k3s_server_k3s::worker::{self, link};
 use k3s_server_k3s::{BoardRole, install};
 use k3s_server_settings::config::Config;
 
@@ -119,15 +120,15 @@ fn reported_to_server(
 /// server knows which release has written the data.
 fn stored(connection: &ClientTarget) -> Option<K3sVersion> {
     let mut newest = None;
+    let mut note_version = |stored: &KeyValue| {
+        let server = NodeObject::read(&stored.value).filter(NodeObject::is_server);
+        newest = newest.max(server.and_then(|it| it.status.node_info.kubelet_version.parse().ok()));
+    };
     request(objects::each(
         connection,
         NodeObject::PREFIX,
         Consistency::Serializable,
-        &mut |stored| {
-            let server = NodeObject::read(&stored.value).filter(NodeObject::is_server);
-            newest =
-                newest.max(server.and_then(|it| it.status.node_info.kubelet_version.parse().ok()));
-        },
+        &mut note_version,
     ))?;
     newest
 }

@@ -39,7 +39,7 @@ pub fn startable(
     let mut refusal = None;
     for upgrade in wanted {
         let plan = RolloutPlan::of_upgrades(AUTO_UPGRADE, vec![upgrade.clone()]);
-        match sequencing::begin(last, view, &plan, 0) {
+        match sequencing::begin(last, view, &plan, sequencing::TRIAL_ID) {
             Ok(_) => upgrades.push(upgrade),
             Err(why) => refusal = Some(why.to_string()),
         }

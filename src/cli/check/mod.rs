@@ -19,7 +19,7 @@ use self::outcome::{
 };
 pub(super) use self::report::origin;
 use super::call::CommandContext;
-use super::failure::CommandFailure;
+use super::failure::{CommandFailure, Exit};
 use super::options::{AFTER_HELP, ConfigFlags, OutputFormat, TextOrJson};
 use crate::server;
 use k3s_server_base::env::host;
@@ -67,7 +67,7 @@ pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(),
         Ok(loaded) => loaded,
         Err(problems) => {
             report::check(&problems, &[], None, format, call.out)?;
-            return Err(CommandFailure::configuration(""));
+            return Err(CommandFailure::silent(Exit::Configuration));
         }
     };
 
@@ -102,7 +102,7 @@ pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(),
     };
     report::check(&problems, config.files(), outcome.as_ref(), format, call.out)?;
     if problems.has_errors() {
-        return Err(CommandFailure::configuration(""));
+        return Err(CommandFailure::silent(Exit::Configuration));
     }
 
     if format == OutputFormat::Text {
@@ -152,15 +152,15 @@ fn k3s_warnings(config: &Config, effective: &EffectiveConfig) -> Vec<Problem> {
 fn exit_status(outcome: &CheckOutcome, args: &CheckArgs) -> Result<(), CommandFailure> {
     // Scripts rely on this status to find a file that differs from the cluster.
     if matches!(outcome.flags, FlagComparison::Edited { .. }) && !args.would_start {
-        return Err(CommandFailure::configuration(""));
+        return Err(CommandFailure::silent(Exit::Configuration));
     }
 
     if outcome.is_good() {
         Ok(())
     } else if outcome.is_configuration() {
-        Err(CommandFailure::configuration(""))
+        Err(CommandFailure::silent(Exit::Configuration))
     } else {
-        Err(CommandFailure::failed(""))
+        Err(CommandFailure::silent(Exit::Failed))
     }
 }
 

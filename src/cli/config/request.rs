@@ -41,7 +41,7 @@ pub(super) fn build(
     let main_at_start = refresh_local_report(cluster, own, &layers).unwrap_or_default();
 
     let mut request = if let Some(text) = text {
-        let layer = config::read_layer("", text.as_bytes()).0;
+        let layer = config::read_unnamed_layer(text.as_bytes()).0;
         ApplyRequest::of_file(&layer, wanted.settings(), made_equal)
     } else {
         let last = cluster.file_in_force();

@@ -23,7 +23,7 @@ const NEEDED_FOR_S3: [&str; 3] = ["etcd-s3-access-key", "etcd-s3-bucket", "etcd-
 /// Returns the reason to distrust a file. `previous_keys` are the shared keys of its previous
 /// version in their order, and `own` are the settings of the local server.
 pub(super) fn doubt(text: &str, previous_keys: &[String], own: &MergedSettings) -> Option<Doubt> {
-    let layer = config::read_layer("", text.as_bytes()).0;
+    let layer = config::read_unnamed_layer(text.as_bytes()).0;
     // `config apply` refuses a file without settings in a separate check.
     let last_key = layer.assignments.last()?.key.name;
     let named: Vec<_> = layer.assignments.iter().map(|it| it.key.name).collect();
@@ -113,7 +113,7 @@ mod tests {
                         disable:\n- servicelb\n";
 
     fn doubt_about(text: &str, previous: &str) -> Option<Doubt> {
-        let layer = config::read_layer("", previous.as_bytes()).0;
+        let layer = config::read_unnamed_layer(previous.as_bytes()).0;
         let own = MergedSettings::merge(&[layer], &[], &EnvVariables::new());
         doubt(text, &AppliedFile::of(&own).order, &own)
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use crate::cli::call::CommandContext;
-use crate::cli::failure::{CommandFailure, failed};
+use crate::cli::failure::{CommandFailure, Exit, failed};
 use crate::cli::server::is_configured;
 use k3s_server_base::env::{host, threads};
 use k3s_server_cluster::identity;
@@ -21,7 +21,7 @@ use k3s_server_k3s::storage::{disks, grant};
 use k3s_server_k3s::{BoardRole, K3sPaths, worker};
 use k3s_server_settings::config::keys::DEFAULT_DATA_DIR;
 use k3s_server_settings::config::{
-    self, Config, EnvVariables, LoadedConfig, MergedSettings, read_layer,
+    self, Config, EnvVariables, LoadedConfig, MergedSettings, read_unnamed_layer,
 };
 
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,7 +32,8 @@ pub(super) fn locate(call: &mut CommandContext<'_>) -> Result<(), CommandFailure
         writeln!(call.out, "{why}\n  fix: {fix}")?;
     }
     let found = K3sInstallation::find(&call.paths(), role);
-    let K3sInstallation { unit, program, .. } = found.ok_or_else(|| CommandFailure::failed(""))?;
+    let K3sInstallation { unit, program, .. } =
+        found.ok_or_else(|| CommandFailure::silent(Exit::Failed))?;
     Ok(writeln!(call.out, "K3s is {}, in {unit}", program.display())?)
 }
 
@@ -44,7 +45,7 @@ pub(super) fn alias(directory: &Path, call: &CommandContext<'_>) -> Result<(), C
 /// Runs in K3s' unit with K3s' variables, and therefore reads K3s' configuration rather than ours.
 pub(super) fn unpack(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let paths = call.paths();
-    let (handed_over, _) = read_layer("", &fs::read(paths.file()).unwrap_or_default());
+    let (handed_over, _) = read_unnamed_layer(&fs::read(paths.file()).unwrap_or_default());
     let handed_over = MergedSettings::merge(&[handed_over], &[], &EnvVariables::new());
     let effective =
         EffectiveConfig::of_role(&paths, BoardRole::worker_if(handed_over.one("server").is_some()));

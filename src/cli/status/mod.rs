@@ -18,7 +18,7 @@ use serde_json::{Value as Json, json};
 
 use super::admin::AdminError;
 use super::call::CommandContext;
-use super::failure::CommandFailure;
+use super::failure::{CommandFailure, Exit};
 use super::member::{self, ClusterMembers};
 use super::options::{OutputFormat, TableOrJson, TargetFlags};
 use k3s_server_appliance::boards::{self, silence};
@@ -146,7 +146,11 @@ pub(super) fn run(args: &StatusArgs, call: &mut CommandContext<'_>) -> Result<()
             call.out.flush()?;
             let Some(seconds) = args.watch else {
                 // The output above already explains the failure.
-                return if page.works() { Ok(()) } else { Err(CommandFailure::failed("")) };
+                return if page.works() {
+                    Ok(())
+                } else {
+                    Err(CommandFailure::silent(Exit::Failed))
+                };
             };
             tokio::time::sleep(Duration::from_secs(seconds)).await;
             writeln!(call.out)?;

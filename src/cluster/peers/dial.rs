@@ -271,7 +271,7 @@ struct Greeted {
 /// Exchanges call metadata with the peer, checks its compatibility, and measures the round-trip
 /// time.
 async fn greet(client: &PeersClient<Channel>, own: &LocalInfo) -> Result<Greeted, DialError> {
-    let greeting = envelope::open(0, 0, own.announcement.clone());
+    let greeting = envelope::greeting(own.announcement.clone());
     let started = Instant::now();
     let reply = client.clone().call(request(own, greeting)).await;
     let took = started.elapsed();

@@ -10,6 +10,11 @@ use k3s_server_raft::transport::{CallError, MESSAGE_BYTES_MAX, Refused};
 /// The maximum size of an envelope: [`MESSAGE_BYTES_MAX`] plus overhead.
 pub(super) const ENVELOPE_BYTES_MAX: usize = MESSAGE_BYTES_MAX + 1_024;
 
+/// Builds the envelope of a greeting, which has neither a method nor a wire version.
+pub(super) fn greeting(body: Bytes) -> Envelope {
+    open(0, 0, body)
+}
+
 /// Builds the envelope that opens a call or a stream.
 pub(super) fn open(method: u32, wire_version: u32, body: Bytes) -> Envelope {
     Envelope { method, wire_version, body, ..Envelope::default() }

@@ -472,7 +472,8 @@ impl StartupCheck {
         let named = reply.self_.as_ref().filter(|own| other.name.is_empty() && own.id != 0);
         let member = named.map_or_else(|| other.clone(), wire::voter);
         let incarnation = Incarnation { number: reply.incarnation, member };
-        self.peer_records.note_incarnation(other.id, 0, incarnation);
+        let unknown_epoch = 0;
+        self.peer_records.note_incarnation(other.id, unknown_epoch, incarnation);
         self.learn(reply);
 
         let local_bytes = self.store.size().map_or(0, |size| size.total);

@@ -101,7 +101,7 @@ impl StoreSnapshot {
         let origin = BackupOrigin {
             cluster,
             authority: source.authority(cluster, password),
-            records: view.records("")?,
+            records: view.all_records()?,
         };
         let members = node.status().members;
         let stopping = source.stopping.clone();

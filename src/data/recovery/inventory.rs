@@ -49,7 +49,9 @@ fn digest(view: &ReadTxn) -> Result<u32, StoreError> {
     let newest = view.revision().get();
     let oldest = view.compacted().get().max(newest - SEARCHED_REVISIONS).max(1);
     for revision in (oldest..=newest).rev() {
-        let (found, _) = view.events(Revision::new(revision), None, 0)?;
+        // The first revision is returned whole, whatever the limit.
+        let bytes_max = 0;
+        let (found, _) = view.events(Revision::new(revision), None, bytes_max)?;
         let mut writes = found.iter().flat_map(|one| &one.events).filter_map(|one| one.kv.as_ref());
         if let Some(write) = writes.find(|write| !write.key.starts_with(OWN_KEYS)) {
             return Ok(crc32c::crc32c(&write.encode_to_vec()));

@@ -45,7 +45,7 @@ pub(super) async fn export(
 fn write(env: &Env, quarantine_dir: &Path, view: ReadTxn, to: &Path) -> Result<(), String> {
     let cluster = if view.applied().is_some() { view.cluster_id() } else { None };
     let cluster = cluster.ok_or("the state is empty")?;
-    let records = view.records("").map_err(text)?;
+    let records = view.all_records().map_err(text)?;
     let origin =
         BackupOrigin { cluster, authority: authority(env, quarantine_dir, cluster), records };
     let members = start_check::members(&stored::membership(&view)?);

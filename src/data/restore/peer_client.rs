@@ -87,7 +87,8 @@ impl PeerClient {
         let (pki, _issued) =
             Pki::establish(env, &tls, CertificateOwner { cluster, node }, &Names::loopback())
                 .await?;
-        let metadata = CallMetadata::new(cluster, 0, &*env.entropy);
+        let start_count = 0;
+        let metadata = CallMetadata::new(cluster, start_count, &*env.entropy);
         let incarnation = metadata.incarnation;
         let own = Member { id: node, ..Member::default() };
         let peers = Peers::new(pki, metadata, &own, Arc::clone(&env.entropy));

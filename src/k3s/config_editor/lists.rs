@@ -19,7 +19,7 @@ struct ListPart {
 
 impl ListPart {
     fn of(text: &str, key: &ConfigKey) -> Self {
-        let layer = config::read_layer("", text.as_bytes()).0;
+        let layer = config::read_unnamed_layer(text.as_bytes()).0;
         let replaces = layer.assignments.iter().any(|it| it.key.name == key.name && !it.append);
         let settings = MergedSettings::merge(&[layer], &[], &EnvVariables::new());
         Self { items: texts(settings.items(key.name)), replaces }

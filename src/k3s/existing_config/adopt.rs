@@ -19,7 +19,7 @@ use super::effective::{EffectiveConfig, is_written_here, texts};
 use crate::generated_config::settings::{self, K3sSetting};
 use crate::storage::grant;
 use crate::{FILE, K3sPaths};
-use k3s_server_settings::config::{Assignment, Config, read_layer};
+use k3s_server_settings::config::{Assignment, Config, read_unnamed_layer};
 
 /// The suffix of K3s' files while k3s-server configures K3s.
 const RENAMED_SUFFIX: &str = ".before-k3s-server";
@@ -229,7 +229,7 @@ fn ensure_absent(paths: impl IntoIterator<Item = PathBuf>) -> Result<(), AdoptK3
 
 /// Returns whether K3s' own files have every setting of the file at `path`.
 fn is_redundant(path: &Path, effective: &EffectiveConfig) -> bool {
-    let (layer, problems) = read_layer("", &fs::read(path).unwrap_or_default());
+    let (layer, problems) = read_unnamed_layer(&fs::read(path).unwrap_or_default());
     let is_theirs =
         |one: &Assignment| texts(&one.items) == texts(effective.files.items(one.key.name));
     !problems.has_errors() && layer.assignments.iter().all(is_theirs)

@@ -40,10 +40,10 @@ pub fn missing_files(ours: &MergedSettings, k3s: &EffectiveConfig) -> Vec<InputF
 #[cfg(test)]
 mod tests {
     use super::*;
-    use k3s_server_settings::config::{EnvVariables, read_layer};
+    use k3s_server_settings::config::{EnvVariables, read_unnamed_layer};
 
     fn settings(text: &str) -> MergedSettings {
-        MergedSettings::merge(&[read_layer("", text.as_bytes()).0], &[], &EnvVariables::new())
+        MergedSettings::merge(&[read_unnamed_layer(text.as_bytes()).0], &[], &EnvVariables::new())
     }
 
     #[test]

@@ -207,7 +207,7 @@ pub fn leftover_digest(key: &ConfigKey, values: &[String]) -> Option<String> {
 
 fn leftovers(dropin: &[u8], k3s: &super::effective::EffectiveConfig) -> Leftovers {
     let ours =
-        MergedSettings::merge(&[config::read_layer("", dropin).0], &[], &EnvVariables::new());
+        MergedSettings::merge(&[config::read_unnamed_layer(dropin).0], &[], &EnvVariables::new());
 
     let mut leftovers = Leftovers::new();
     for key in KEYS {
@@ -259,7 +259,7 @@ pub(super) fn publish_start(directory: &Path, config: &Config) -> io::Result<()>
         .arguments
         .set()
         .map(|(key, items)| CommandLineArgument { key, items: items.to_vec() });
-    let layer = config::read_layer("", &dropin).0;
+    let layer = config::read_unnamed_layer(&dropin).0;
     let arguments = arguments.collect::<Vec<_>>();
     let mut given = of(config.settings(), role);
     given.retain(|name, _| find(name).is_some_and(|key| is_read_by_k3s(key, role)));

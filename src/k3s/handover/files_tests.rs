@@ -428,8 +428,9 @@ fn read_by_k3s(board: &Board, key: &str) -> Vec<String> {
     let dropins = fs::read_dir(board.paths.dropins()).unwrap();
     let mut paths: Vec<_> = dropins.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
-    let layer =
-        |path: &PathBuf| k3s_server_settings::config::read_layer("", &fs::read(path).unwrap()).0;
+    let layer = |path: &PathBuf| {
+        k3s_server_settings::config::read_unnamed_layer(&fs::read(path).unwrap()).0
+    };
     let layers: Vec<_> = paths.iter().map(layer).collect();
     let files = k3s_server_settings::config::MergedSettings::merge(&layers, &[], &[].into());
     let arguments = EffectiveConfig::read(&board.paths).arguments;

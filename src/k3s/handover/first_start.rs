@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::own_authority;
 use crate::datastore_error::DatastoreError;
-use crate::objects::unchanged;
+use crate::objects::absent;
 use crate::server_file;
 use crate::token::store::TokenStore as _;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
@@ -83,7 +83,7 @@ async fn claim(datastore: &ClientTarget, node: &str) -> Result<Option<String>, D
         let value = node.to_owned().into();
         let put = PutRequest { key: CLAIM.into(), value, lease, ..PutRequest::default() };
         let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
-        let compare = vec![unchanged(CLAIM.into(), 0)];
+        let compare = vec![absent(CLAIM.into())];
         client.txn(TxnRequest { compare, success, failure: Vec::new() }).await?;
     }
 }

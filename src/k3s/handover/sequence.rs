@@ -176,7 +176,7 @@ impl HandoverSequence<'_> {
             store: &ClientTarget::of(&config),
             runs: &|| units::runs(K3S),
             stop: &|| units::stop(K3S, runtime_dir),
-            address: &|| HostNetwork::read().choose("", None),
+            address: &|| HostNetwork::read().default_address(),
             node_ips: &|| HostNetwork::read().node_ips_for_k3s(interface, in_use, &families),
             cluster_address: self.cluster_address,
         };

@@ -86,7 +86,7 @@ fn is_operators_dropin(origin: &ValueOrigin, sources: &ConfigSources) -> bool {
 }
 
 fn assignments(text: &str) -> Vec<Assignment> {
-    config::read_layer("", text.as_bytes()).0.assignments
+    config::read_unnamed_layer(text.as_bytes()).0.assignments
 }
 
 /// Returns the text of the file with one setting changed, or `None` if its lines cannot be edited.

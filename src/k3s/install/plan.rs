@@ -228,7 +228,7 @@ fn refuse_other_setup(config: &Config, paths: &K3sPaths) -> Result<(), InstallRe
 
     let on_card = fs::read(BOOT_PARTITION_FILE).unwrap_or_default();
     let is_adopted = config.files().iter().any(|file| file == keys::DEFAULT_FILE);
-    if !is_adopted && !config::read_layer("", &on_card).0.assignments.is_empty() {
+    if !is_adopted && !config::read_unnamed_layer(&on_card).0.assignments.is_empty() {
         return Err(InstallRefusal::new(
             format!("{BOOT_PARTITION_FILE} also configures this board"),
             "pass its settings to the installer and delete the file, or reboot to use the file",
@@ -287,7 +287,7 @@ fn lines(wanted: &[CommandLineArgument]) -> Result<String, InstallRefusal> {
         if settings::is_additive(key) {
             line.insert(key.name.len(), '+');
         }
-        let (layer, _) = config::read_layer("", line.as_bytes());
+        let (layer, _) = config::read_unnamed_layer(line.as_bytes());
         if texts(MergedSettings::merge(&[layer], &[], &EnvVariables::new()).items(key.name))
             != texts(items)
         {

@@ -170,7 +170,7 @@ fn delete_adopted_file(
                 continue;
             };
             format!("it cannot be deleted ({error})")
-        } else if config::read_layer("", &content).0.assignments.is_empty() {
+        } else if config::read_unnamed_layer(&content).0.assignments.is_empty() {
             continue;
         } else {
             "this board has not adopted it".to_owned()

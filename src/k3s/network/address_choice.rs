@@ -204,6 +204,11 @@ impl HostNetwork {
         best(IpFamily::V4).or_else(|| best(IpFamily::V6))
     }
 
+    /// Returns the address of a board that has neither `flannel-iface` nor an address in use.
+    pub fn default_address(&self) -> Option<IpAddr> {
+        self.choose("", None)
+    }
+
     /// Returns the `node-ip` that makes K3s use the chosen addresses, or nothing if K3s finds them
     /// by itself. `families` are those of the cluster's networks, in their order.
     pub fn node_ips_for_k3s(

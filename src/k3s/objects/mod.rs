@@ -188,6 +188,11 @@ pub async fn change<T>(
     }
 }
 
+/// Returns a comparison that holds if a key does not exist.
+pub fn absent(key: Bytes) -> Compare {
+    unchanged(key, 0)
+}
+
 /// Returns a comparison that holds if a key still has this revision. Revision 0 means that the key
 /// does not exist.
 pub fn unchanged(key: Bytes, revision: i64) -> Compare {

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use crate::service::program;
 use crate::{K3sPaths, server_file};
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_settings::config::{Config, EnvVariables, MergedSettings, read_layer};
+use k3s_server_settings::config::{Config, EnvVariables, MergedSettings, read_unnamed_layer};
 
 const KUBECONFIG: &str = "cred/admin.kubeconfig";
 
@@ -35,7 +35,7 @@ impl Kubectl {
     /// Returns the `kubectl` of the K3s that uses the server behind this connection. Returns `None`
     /// if that server is on another host, or this process is not root.
     pub fn on(connection: &ClientTarget, paths: &K3sPaths) -> Option<Self> {
-        let (layer, _) = read_layer("", &fs::read(paths.file()).ok()?);
+        let (layer, _) = read_unnamed_layer(&fs::read(paths.file()).ok()?);
         let reported = MergedSettings::merge(&[layer], &[], &EnvVariables::new());
         let is_there = connection.endpoints.contains(&reported.one("datastore-endpoint")?.text);
         let kubeconfig = Path::new(&reported.one("token-file")?.text).with_file_name(KUBECONFIG);

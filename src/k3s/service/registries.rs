@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::effective::EffectiveConfig;
 use crate::{BoardRole, K3sPaths};
-use k3s_server_settings::config::{EnvVariables, MergedSettings, read_layer};
+use k3s_server_settings::config::{EnvVariables, MergedSettings, read_unnamed_layer};
 
 const KEY: &str = "private-registry";
 
@@ -45,7 +45,7 @@ impl RegistriesFile {
 }
 
 fn configured_path(paths: &K3sPaths) -> Option<PathBuf> {
-    let (layer, _) = read_layer("", &fs::read(paths.file()).ok()?);
+    let (layer, _) = read_unnamed_layer(&fs::read(paths.file()).ok()?);
     let handed_over = MergedSettings::merge(&[layer], &[], &EnvVariables::new());
     let effective =
         EffectiveConfig::of_role(paths, BoardRole::worker_if(handed_over.one("server").is_some()));

@@ -21,7 +21,8 @@ pub fn reconcile(wal: &Wal, applied: Option<LogId>) -> Result<(), WalOpenError> 
         return Ok(());
     }
     let failed = |source| WalOpenError::Io { action: "read", path: wal.dir().to_owned(), source };
-    let found = wal.entries(applied.index..applied.index.next(), u64::MAX).map_err(failed)?;
+    let bytes_max = u64::MAX;
+    let found = wal.entries(applied.index..applied.index.next(), bytes_max).map_err(failed)?;
     if found.first().is_none_or(|entry| entry.id == applied) {
         return Ok(());
     }

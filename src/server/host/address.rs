@@ -98,7 +98,7 @@ impl AddressTracker {
 
 /// Returns the address that a new board without `node-ip` and `flannel-iface` would choose.
 pub fn of_default_route() -> Option<IpAddr> {
-    HostNetwork::read().choose("", None)
+    HostNetwork::read().default_address()
 }
 
 /// Returns the addresses of each interface that is up, or nothing if they cannot be listed.

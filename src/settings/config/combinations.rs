@@ -106,13 +106,16 @@ impl Validator<'_> {
 #[cfg(test)]
 mod tests {
     use super::super::merge::{EnvVariables, MergedSettings};
-    use super::super::{Problems, ValueOrigin, read_layer};
+    use super::super::{Problems, ValueOrigin, read_unnamed_layer};
     use super::*;
 
     /// Returns the line of each warning.
     fn warned_lines(file: &str) -> Vec<usize> {
-        let settings =
-            MergedSettings::merge(&[read_layer("", file.as_bytes()).0], &[], &EnvVariables::new());
+        let settings = MergedSettings::merge(
+            &[read_unnamed_layer(file.as_bytes()).0],
+            &[],
+            &EnvVariables::new(),
+        );
         let mut check =
             Validator { settings: &settings, problems: Problems::default(), wrong: [].into() };
         check.combinations();

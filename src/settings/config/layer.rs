@@ -85,6 +85,11 @@ impl ConfigLayer {
     }
 }
 
+/// Parses the contents of a file whose name no message needs. See also [`read`].
+pub fn read_unnamed(bytes: &[u8]) -> (ConfigLayer, Problems) {
+    read("", bytes)
+}
+
 /// Parses a file. The problems may be only warnings, so the caller must check their severity.
 pub fn read(name: &str, bytes: &[u8]) -> (ConfigLayer, Problems) {
     let content = match yaml::parse(name, bytes) {

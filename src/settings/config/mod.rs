@@ -85,7 +85,9 @@ pub use harmful::harmful_problems;
 pub use key::{
     Comparison, ConfigKey, HelpSection, KeyInput, KeyRole, KeyScope, RepeatMode, ValueKind,
 };
-pub use layer::{Assignment, ConfigItem, ConfigLayer, read as read_layer};
+pub use layer::{
+    Assignment, ConfigItem, ConfigLayer, read as read_layer, read_unnamed as read_unnamed_layer,
+};
 pub use merge::{CommandLineArgument, EnvVariables, MergedSettings};
 pub use node_labels::{refused_labels, refused_taints};
 pub use origin::{TextPosition, ValueOrigin};

@@ -221,6 +221,11 @@ impl ReadTxn {
         self.checked(|| record(&self.meta, name))
     }
 
+    /// Returns all metadata records, ordered by name.
+    pub fn all_records(&self) -> Result<Vec<(String, Bytes)>, StoreError> {
+        self.records("")
+    }
+
     /// Returns all metadata records whose names start with `prefix`, ordered by name.
     pub fn records(&self, prefix: &str) -> Result<Vec<(String, Bytes)>, StoreError> {
         self.checked(|| {

@@ -38,7 +38,8 @@ impl KeyCopy {
         }
         for name in ["config".to_owned(), format!("keys/{key}")] {
             let file = RepositoryFile::parse(&name).ok_or(&name).cannot(action)?;
-            let bytes = storage.read(file, 0, u64::MAX)?.ok_or("it is gone").cannot(action)?;
+            let length_max = u64::MAX;
+            let bytes = storage.read(file, 0, length_max)?.ok_or("it is gone").cannot(action)?;
             fs::write(copy.0.join(name), bytes).cannot(action)?;
         }
         Ok(copy)

@@ -3,6 +3,7 @@
 use super::comparison::DesiredState;
 use crate::boards::K3sState;
 use crate::boards::differences::{Difference, Lack, Resolution};
+use crate::rollout::sequencing::TRIAL_ID;
 use crate::rollout::settled::{Attempt, Subject};
 use crate::rollout::{
     CATCH_UP, PassScope, Rollout, RolloutAction, RolloutBoard, RolloutError, RolloutPlan,
@@ -139,7 +140,7 @@ pub fn decide(differences: &[Difference], last: &Rollout, view: &RolloutView) ->
         let catch_up = CatchUp { board: board.clone(), subject: Subject::of_lack(lack), action };
         if *resolution == Resolution::CatchUp
             && is_good_time(&catch_up, view)
-            && catch_up.begin(last, view, 0).is_ok()
+            && catch_up.begin(last, view, TRIAL_ID).is_ok()
         {
             startable.push(catch_up);
         }
