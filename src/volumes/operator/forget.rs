@@ -98,7 +98,12 @@ impl<A: ClusterAccess> Operator<A> {
             }
         })
         .await?;
-        self.refresh(&[]).await?;
+
+        // The boards delete during a survey. That survey would also find a repository again whose
+        // entry has just been dropped, because its files stay.
+        if !deletable.is_empty() {
+            self.refresh(&[]).await?;
+        }
         let state = self.wait_for_deletion(deletable.clone()).await?;
 
         let (remaining, deleted): (Vec<&OldCopy>, Vec<_>) =
