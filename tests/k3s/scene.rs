@@ -161,6 +161,23 @@ impl<'a> Scene<'a> {
         conditions
     }
 
+    pub fn has_condition(&mut self, id: &str) -> bool {
+        self.conditions().iter().any(|condition| condition["id"] == id)
+    }
+
+    pub fn rollout_status(&self) -> Json {
+        let (_, output) = self.command(&["rollout", "status", "-o", "json"]);
+        serde_json::from_str(&output).unwrap_or_default()
+    }
+
+    pub fn wait_for_catch_up(&self) {
+        eventually("the catch-up is done", || {
+            let rollout = self.rollout_status()["rollout"].take();
+            let is_done = rollout["name"] == "catch-up" && rollout["state"] == "done";
+            if is_done { Ok(()) } else { Err(rollout) }
+        });
+    }
+
     /// Waits until the Nodes of the Service's endpoints satisfy `are`, and notes when they first
     /// did.
     pub fn time(&mut self, what: &str, are: impl Fn(&[String]) -> bool) {

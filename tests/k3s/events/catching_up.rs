@@ -1,6 +1,6 @@
 //! A board misses a change: it is off, has a new card, or its rollout is cancelled.
 
-use serde_json::{Value as Json, json};
+use serde_json::json;
 
 use super::settings::{apply, files};
 use crate::clients::PHONE;
@@ -9,32 +9,16 @@ use crate::scene::Scene;
 
 const ALL_PODS: &[&str] = &["web", "files", "db", "job", "bare"];
 
-fn has_condition(scene: &mut Scene<'_>, id: &str) -> bool {
-    scene.conditions().iter().any(|condition| condition["id"] == id)
-}
-
-fn rollout_status(scene: &Scene<'_>) -> Json {
-    let (_, output) = scene.command(&["rollout", "status", "-o", "json"]);
-    serde_json::from_str(&output).unwrap_or_default()
-}
-
-fn wait_for_catch_up(scene: &Scene<'_>) {
-    until("the catch-up is done", || {
-        let rollout = &rollout_status(scene)["rollout"];
-        rollout["name"] == "catch-up" && rollout["state"] == "done"
-    });
-}
-
 fn password(scene: &Scene<'_>) -> String {
     scene.run(&["token", "--show"]).trim().rsplit(':').next().unwrap().to_owned()
 }
 
-/// Returns the HTTP status with which a server's K3s responds to a joining agent.
+/// Returns the HTTP status with which a server's K3s responds to a joining server.
 fn join_status(scene: &Scene<'_>, server: usize, password: &str) -> String {
     let curl = "curl --silent --output /dev/null --write-out '%{http_code}' --cacert /var/lib/rancher/k3s/server/tls/server-ca.crt";
-    scene
-        .host(server)
-        .shell(&format!("{curl} --user node:{password} https://127.0.0.1:6443/v1-k3s/config"))
+    scene.host(server).shell(&format!(
+        "{curl} --user server:{password} https://127.0.0.1:6443/v1-k3s/encrypt/status"
+    ))
 }
 
 /// Rotates the token while the worker is off. The worker returns afterwards.
@@ -42,7 +26,7 @@ pub fn token_with_worker_off(scene: &mut Scene<'_>) {
     let old = password(scene);
     scene.may_delete(ALL_PODS, WORKER);
     scene.cut_power(WORKER);
-    until("the worker is missed", || has_condition(scene, "worker-away"));
+    until("the worker is missed", || scene.has_condition("worker-away"));
 
     let output = scene.run(&["token", "rotate"]);
 
@@ -54,11 +38,11 @@ pub fn token_with_worker_off(scene: &mut Scene<'_>) {
     }
 
     scene.power_on(WORKER);
-    wait_for_catch_up(scene);
+    scene.wait_for_catch_up();
 
     scene.note_duration();
     assert!(files(scene)[WORKER].contains(&new));
-    until("the difference ends", || !has_condition(scene, "token-outdated"));
+    until("the difference ends", || !scene.has_condition("token-outdated"));
 }
 
 /// Cancels the encryption when only one server uses the key, while the worker is off.
@@ -96,7 +80,7 @@ pub fn interrupted_encryption(scene: &mut Scene<'_>) {
     for server in SERVERS {
         assert_eq!(scene.host(server).shell(READ), data["word"]);
     }
-    until("the difference ends", || !has_condition(scene, "encryption-unfinished"));
+    until("the difference ends", || !scene.has_condition("encryption-unfinished"));
 
     scene.power_on(WORKER);
 }
@@ -116,7 +100,7 @@ pub fn new_cards_with_old_file(scene: &mut Scene<'_>) {
         home::start_with(scene.host(at), &old[at]);
 
         until("the card has the settings", || files(scene)[at].contains("max-pods=200"));
-        wait_for_catch_up(scene);
+        scene.wait_for_catch_up();
         scene.wait_until_well();
     }
 

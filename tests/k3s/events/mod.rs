@@ -10,6 +10,7 @@ mod health;
 mod house;
 mod jobs;
 mod large_lists;
+mod leaks;
 mod memory;
 mod notes;
 mod one_file;
@@ -187,6 +188,7 @@ pub const EVENTS: &[Event] = &[
         "`config apply` of an `agent-token`; a new worker",
         harmful_settings::agent_token,
     ),
+    ours("lost-cards", "`token rotate --without`; a new cluster", leaks::lost_cards),
     ours("edit-by-hand", "`disable` is edited on every card", settings::by_hand),
     ours("token-interrupted", "`token rotate` gets no answer", settings::interrupted_rotation),
     ours(

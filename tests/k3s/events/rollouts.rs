@@ -18,8 +18,14 @@ fn trust_first_server(scene: &Scene<'_>) {
         .for_each(|host| drop(host.run(&["k3s-server", "upgrade", "trust", key])));
 }
 
-/// Upgrades the packages, restores a generation from before that, and changes to `cluster-servers`.
+fn board_count(scene: &Scene<'_>) -> Option<usize> {
+    scene.rollout_status()["boards"].as_array().map(Vec::len)
+}
+
+/// Upgrades the packages while the worker is off, and again when it is back. Then restores a
+/// generation from before that, and changes to `cluster-servers`.
 pub fn upgrade_packages(scene: &mut Scene<'_>) {
+    const UPGRADE: &str = "k3s-server upgrade $(printf -- '--deb %s ' /root/*.deb)";
     let notes = Notes::start(scene, "archive", WORKER);
     trust_first_server(scene);
     // The board package requests a reboot after its installation, and on a host with cgroup v1.
@@ -30,7 +36,18 @@ pub fn upgrade_packages(scene: &mut Scene<'_>) {
     scene.setup.earlier_packages = None;
     home::copy_packages(scene.host(0), None);
 
-    print!("{}", scene.host(0).shell("k3s-server upgrade $(printf -- '--deb %s ' /root/*.deb)"));
+    scene.may_delete(&ALL_KINDS, WORKER);
+    scene.host(WORKER).shell("sync -f /");
+    scene.cut_power(WORKER);
+    until("the worker is missed", || scene.has_condition("worker-away"));
+    // A release before 0.7.0 would wait for the worker.
+    scene.run(&["rollout", "forget", BOARDS[WORKER]]);
+    print!("{}", scene.host(0).shell(UPGRADE));
+
+    scene.power_on(WORKER);
+    until("the worker has registered again", || board_count(scene) == Some(BOARDS.len()));
+    scene.wait_for_nodes();
+    print!("{}", scene.host(0).shell(UPGRADE));
 
     scene.note_duration();
     for host in &scene.lab.hosts {
@@ -66,11 +83,6 @@ pub fn upgrade(scene: &mut Scene<'_>) {
 pub fn absent_worker(scene: &mut Scene<'_>) {
     const NO_SOURCES: &str = "/etc/apt/apt.conf.d/90no-sources";
     let name = BOARDS[WORKER];
-    let status = |scene: &Scene<'_>| {
-        let (_, output) = scene.command(&["rollout", "status", "-o", "json"]);
-        serde_json::from_str::<Json>(&output).unwrap_or_default()
-    };
-    let board_count = |scene: &Scene<'_>| status(scene)["boards"].as_array().map(Vec::len);
 
     // The lab reaches no repository, so apt runs without one.
     for host in &scene.lab.hosts {
@@ -86,17 +98,12 @@ pub fn absent_worker(scene: &mut Scene<'_>) {
 
     scene.cut_power(WORKER);
     assert!(scene.run(&["upgrade"]).contains(name));
-    assert_eq!(status(scene)["rollout"]["skipped"], json!([name]));
+    assert_eq!(scene.rollout_status()["rollout"]["skipped"], json!([name]));
     scene.run(&["restart", BOARDS[0]]);
-    until("the missed update is reported", || {
-        scene.conditions().iter().any(|one| one["id"] == "upgrade-missed")
-    });
+    until("the missed update is reported", || scene.has_condition("upgrade-missed"));
 
     scene.power_on(WORKER);
-    until("the worker has caught up", || {
-        let rollout = &status(scene)["rollout"];
-        rollout["name"] == "catch-up" && rollout["state"] == "done"
-    });
+    scene.wait_for_catch_up();
 
     scene.cut_power(WORKER);
     scene.host(0).run(&["kubectl", "delete", "node", name]);
