@@ -26,6 +26,7 @@
 //!          yielded           changes when this server's data is replaced after a split brain
 //!          order             an operator's pending order to replace the data
 //!          last-write        the time of the log's last entry; only a hint
+//!          suspect-upgrades.json  the upgrades that may have harmed a board
 //!          volumes.json      the nodes of the volumes and the settings of their backups
 //!          scrubbed          the time of the last scrub
 //!          refilled          the time of the last resync for card damage

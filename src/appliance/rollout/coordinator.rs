@@ -17,6 +17,7 @@ use super::plan::{RegisteredWorkers, Rollout, RolloutPlan};
 use super::rules::waiting;
 use super::sequencing;
 use super::settings::{BoardSettings, SealedChange, SettingsChange};
+use super::suspect_upgrades::SuspectUpgrades;
 use super::view::{RolloutBoard, RolloutReport, RolloutView};
 use crate::boards::poweroff_files;
 use crate::boards::record::{self, RecordError, RevisedRecord};
@@ -58,6 +59,7 @@ pub struct RolloutCoordinator {
 struct LoopState {
     local: BoardAgent,
     leader: Leader,
+    suspect_upgrades: Option<SuspectUpgrades>,
     is_leaving: bool,
     workers_reviewed: Option<Instant>,
     /// The rollout summary that was logged last.
@@ -120,6 +122,10 @@ impl RolloutCoordinator {
         let mut loop_state = LoopState {
             local,
             leader: Leader::new(self.step_timeout),
+            suspect_upgrades: self
+                .db_dir
+                .as_ref()
+                .map(|dir| SuspectUpgrades::read(&self.node, dir)),
             is_leaving: false,
             workers_reviewed: None,
             logged: None,
@@ -181,6 +187,13 @@ impl RolloutCoordinator {
         }
         if waiting::may_renew_alone(&view, name) {
             loop_state.local.renew_if_urgent(name, &report.board);
+        }
+
+        if let Some(suspect_upgrades) = &mut loop_state.suspect_upgrades
+            && let Some(stored) = &readable
+            && report.board.datastore_problem.is_none()
+        {
+            suspect_upgrades.reconcile(&self.node, stored, &view).await?;
         }
 
         if !report.leads {

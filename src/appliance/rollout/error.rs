@@ -9,6 +9,9 @@ use k3s_server_base::events::EventId;
 /// other releases also write, so this phrase and the next must not change.
 pub(super) const LEFT_THE_CLUSTER: &str = "is no longer a member";
 
+/// The reason of a cancellation that the operator has not requested.
+pub(super) const CANCELLED_BY_RESTORE: &str = "by a restore or a reset";
+
 /// A part of the reason for a stop after a disruption budget has blocked a drain.
 pub(super) const REFUSED_BY_BUDGET: &str = "failed: the disruption budget ";
 

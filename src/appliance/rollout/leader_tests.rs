@@ -356,3 +356,38 @@ fn worker_is_forgotten_only_if_it_is_silent_and_its_node_was_deleted() {
         "xyz"
     );
 }
+
+/// Returns a cluster whose worker w has died during an automatic update.
+fn with_worker_killed_by_update() -> TestCluster {
+    let mut cluster = in_window("awx");
+    cluster.faults.insert("w", Fault::Hangs);
+    cluster.roll_out(AUTO_UPGRADE, UPDATES);
+    cluster.switch_off("w");
+    cluster
+}
+
+#[test]
+fn board_that_dies_in_a_cancelled_update_bars_it_with_a_new_card() {
+    let mut cluster = with_worker_killed_by_update();
+    cluster.request(Cancel);
+    cluster.run_minutes(60);
+
+    cluster.switch_on("w");
+    cluster.state("w").job = None;
+    cluster.run_minutes(60);
+
+    assert_updates_barred(&mut cluster);
+}
+
+#[test]
+fn update_that_has_killed_a_board_stays_barred_after_a_restore() {
+    use crate::rollout::rules::barring::{carry_over, suspect_upgrades};
+    let mut cluster = with_worker_killed_by_update();
+    cluster.run_minutes(60);
+
+    let suspect = suspect_upgrades(cluster.record.as_ref(), &cluster.view);
+    cluster.store(carry_over(None, &suspect));
+    cluster.run_minutes(60);
+
+    assert_updates_barred(&mut cluster);
+}

@@ -51,6 +51,7 @@ pub mod sequencing;
 pub mod settings;
 pub mod settled;
 mod settling;
+mod suspect_upgrades;
 #[cfg(test)]
 pub(crate) mod test_cluster;
 pub mod upgrade;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::action::RolloutAction;
-use super::error::{LEFT_THE_CLUSTER, RolloutError};
+use super::error::{CANCELLED_BY_RESTORE, LEFT_THE_CLUSTER, RolloutError};
 use super::job::{JobOutcome, JobTask, RolloutJob, WORK_FACTOR};
 use super::plan::{
     Backlog, MissCause, PassScope, PlannedStep, Rollout, RolloutPlan, RolloutState, StepResult,
@@ -237,7 +237,7 @@ fn cancel_if_restored(rollout: &mut Rollout, history: u32) {
         rollout.delegated_job = None;
         // The nodes may already have used the next job ids.
         rollout.last_job = rollout.last_job.wrapping_add(u64::from(history) << 32);
-        cancel(rollout, MissCause::Cancelled, "by a restore or a reset");
+        cancel(rollout, MissCause::Cancelled, CANCELLED_BY_RESTORE);
     }
 }
 

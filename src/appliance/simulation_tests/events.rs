@@ -5,6 +5,7 @@ use super::script::{Defect, Event, MINUTE, Target, Topic};
 use super::world::{STEP_TIMEOUT, World};
 use crate::boards::K3sState;
 use crate::rollout::leader::Leader;
+use crate::rollout::rules::barring;
 
 impl World {
     pub(super) fn handle(&mut self, event: Event) {
@@ -116,7 +117,11 @@ impl World {
     /// Goes back to the backup. The cluster keeps its token, and the boards keep their cards.
     fn restore(&mut self) {
         let token = self.store.wanted[Topic::Token];
+        let suspect = barring::suspect_upgrades(self.store.rollout.as_ref(), &self.view);
         self.store = self.backup.clone();
+        if !suspect.is_empty() {
+            self.store.rollout = Some(barring::carry_over(self.store.rollout.as_ref(), &suspect));
+        }
         self.store.wanted[Topic::Token] = token;
         self.store.cancelled.extend(Topic::ALL);
 
@@ -137,8 +142,6 @@ impl World {
             }
         }
 
-        self.outside.defects.clear();
-        self.notes.victims.clear();
         self.notes.cancelled_steps.clear();
         self.notes.excused.extend(Topic::ALL);
     }

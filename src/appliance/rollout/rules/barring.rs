@@ -7,8 +7,9 @@
 use std::collections::BTreeSet;
 
 use crate::rollout::action::RolloutAction;
+use crate::rollout::error::CANCELLED_BY_RESTORE;
 use crate::rollout::job::BoardState;
-use crate::rollout::plan::{PlannedStep, Rollout, StepResult, WatchedStep};
+use crate::rollout::plan::{PlannedStep, Rollout, RolloutState, StepResult, WatchedStep};
 use crate::rollout::upgrade::Upgrade;
 use crate::rollout::view::RolloutView;
 
@@ -169,8 +170,15 @@ fn reviewed_result(
         return None;
     }
 
+    // After a restore, a board is gone only until it has joined again with the same card.
+    let reported_job = view.state(name).and_then(|state| state.job.as_ref());
+    let has_same_card = reported_job.is_some_and(|job| watched.job == Some(job.id));
+    if watched.result == StepResult::BoardLost && has_same_card {
+        return Some(StepResult::Succeeded);
+    }
+
+    let is_unfinished = rollout.unfinished().any(|it| watched.rollout == Some(it.id));
     if is_gone || has_new_card(watched, view) || watched.result == StepResult::BoardLost {
-        let is_unfinished = rollout.unfinished().any(|it| watched.rollout == Some(it.id));
         let may_be_repeated = is_unfinished || watched.step.action.upgrade().is_some();
         return if may_be_repeated { Some(StepResult::BoardLost) } else { None };
     }
@@ -178,7 +186,44 @@ fn reviewed_result(
     if watched.result != StepResult::Failed && proven.contains(name) {
         return None;
     }
+
+    // No rollout will time this step out, and `has_new_card` must recognize a replacement.
+    if watched.result == StepResult::Started && !is_unfinished && view.state(name).is_none() {
+        return Some(StepResult::Succeeded);
+    }
     Some(watched.result)
+}
+
+/// Returns the watched upgrades whose boards are suspect. A restore must not forget them.
+pub fn suspect_upgrades(record: Option<&Rollout>, view: &RolloutView) -> Vec<WatchedStep> {
+    let mut steps = record.map(|record| record.backlog.watched.clone()).unwrap_or_default();
+    steps.retain(|watched| {
+        watched.step.action.upgrade().is_some() && suspicion(watched, view).is_some()
+    });
+    steps
+}
+
+/// Returns a restored record with the [`suspect_upgrades`] from before the restore.
+pub fn carry_over(restored: Option<&Rollout>, suspect: &[WatchedStep]) -> Rollout {
+    let mut record = restored.cloned().unwrap_or_else(|| Rollout {
+        name: "upgrade".to_owned(),
+        state: RolloutState::Cancelled(CANCELLED_BY_RESTORE.to_owned()),
+        ..Rollout::default()
+    });
+
+    for watched in suspect {
+        // A server that was off remembers failures that have been repaired since. So a healthy
+        // board lifts this bar, unless it still reports the failure.
+        let result = match watched.result {
+            StepResult::BoardLost => StepResult::BoardLost,
+            StepResult::Started | StepResult::Succeeded | StepResult::Failed => {
+                StepResult::Succeeded
+            }
+        };
+        record.backlog.watched.retain(|older| !older.step.has_target_of(&watched.step));
+        record.backlog.watched.push(WatchedStep { result, ..watched.clone() });
+    }
+    record
 }
 
 /// Records a failure that no rollout has seen, because it was cancelled or a restore has replaced
