@@ -12,7 +12,7 @@ use super::action::RolloutAction;
 use super::board_agent::BoardAgent;
 use super::error::RolloutError;
 use super::job::{BoardState, JobOrder, JobTask, RolloutJob};
-use super::leader::{self, Leader};
+use super::leader::Leader;
 use super::plan::{RegisteredWorkers, Rollout, RolloutPlan};
 use super::rules::waiting;
 use super::sequencing;
@@ -30,8 +30,8 @@ use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::status;
 use k3s_server_k3s::credentials;
-use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::NodeObject;
+use k3s_server_k3s::objects::{self, Object as _};
 use k3s_server_k3s::release::K3sVersion;
 use k3s_server_raft::{Node, Role};
 use k3s_server_store::apply;
@@ -303,7 +303,7 @@ impl RolloutCoordinator {
         }
         loop_state.workers_reviewed = Some(now);
 
-        let nodes = threads::blocking(|| self.worker_nodes(workers, view))?;
+        let nodes = threads::blocking(|| self.kubelet_versions())?;
         let Some(next) = loop_state.leader.review_workers(workers, view, &nodes, now) else {
             return Ok(());
         };
@@ -323,23 +323,17 @@ impl RolloutCoordinator {
         Ok(())
     }
 
-    /// Returns the workers' Nodes that exist, even if they cannot be decoded.
-    fn worker_nodes(
-        &self,
-        workers: &RegisteredWorkers,
-        view: &RolloutView,
-    ) -> Result<BTreeMap<String, Option<K3sVersion>>, RecordError> {
+    /// Returns every Node, with the version of its kubelet if that can be decoded.
+    fn kubelet_versions(&self) -> Result<BTreeMap<String, Option<K3sVersion>>, RecordError> {
         let store = self.node.store().read()?;
         let mut nodes = BTreeMap::new();
 
-        for worker in workers.keys.keys() {
-            let name = leader::node_name(worker, workers, view);
-            if let Some(stored) = store.get(&NodeObject::key(name), None)? {
-                let node = NodeObject::read(&stored.value);
-                let version = node.and_then(|it| it.status.node_info.kubelet_version.parse().ok());
-                nodes.insert(name.to_owned(), version);
-            }
-        }
+        objects::each_stored(&store, NodeObject::PREFIX, &mut |stored| {
+            let name = String::from_utf8_lossy(&stored.key[NodeObject::PREFIX.len()..]);
+            let node = NodeObject::read(&stored.value);
+            let version = node.and_then(|node| node.status.node_info.kubelet_version.parse().ok());
+            nodes.insert(name.into_owned(), version);
+        })?;
         Ok(nodes)
     }
 

@@ -10,6 +10,7 @@ use super::plan::{PassScope, RegisteredWorkers, Rollout, RolloutPlan, WorkerNode
 use super::rules::{failures, missed};
 use super::sequencing::{self, ABSENT_DIVISOR, Stopwatch, WaitTimes};
 use super::view::{RolloutBoard, RolloutView};
+use super::worker_trust::is_name_with_id;
 use k3s_server_k3s::release::K3sVersion;
 
 /// The multiple of the step timeout for which a board must stay healthy after its step.
@@ -190,7 +191,7 @@ impl Leader {
     /// Returns the new record of workers, if it changes. It notes each worker's Node, and forgets a
     /// worker that has become a server, or that is silent and whose Node was deleted.
     ///
-    /// `nodes` has those of the workers' Nodes that exist, with the versions of their kubelets.
+    /// `nodes` has all Nodes, with the versions of their kubelets.
     pub fn review_workers(
         &self,
         workers: &RegisteredWorkers,
@@ -202,7 +203,9 @@ impl Leader {
 
         for name in workers.keys.keys() {
             let node = node_name(name, workers, view);
-            let is_deleted = workers.nodes.contains_key(name) && !nodes.contains_key(node);
+            let has_node = nodes.keys().any(|other| other == node || is_name_with_id(other, name));
+            // Without any Node, K3s has not run yet.
+            let is_deleted = !has_node && (workers.nodes.contains_key(name) || !nodes.is_empty());
             let is_silent =
                 self.has_been(name, Presence::Silent, self.step_timeout / FORGET_DIVISOR, now);
             let is_server = view.servers().any(|server| server.name == *name);
@@ -220,7 +223,7 @@ impl Leader {
 }
 
 /// Returns the name of a worker's Node, which differs from its own with `with-node-id`.
-pub(super) fn node_name<'a>(
+fn node_name<'a>(
     worker: &'a str,
     workers: &'a RegisteredWorkers,
     view: &'a RolloutView,

@@ -343,7 +343,7 @@ fn worker_is_forgotten_only_if_it_is_silent_and_its_node_was_deleted() {
         review(&cluster, &RegisteredWorkers { keys, ..RegisteredWorkers::default() }, "wxy")
             .unwrap();
 
-    // x still reports, y keeps its Node, and z has never had one.
+    // x still reports, y keeps its Node, and that of z was deleted under an earlier release.
     for name in ["w", "y", "z"] {
         cluster.switch_off(name);
     }
@@ -351,10 +351,7 @@ fn worker_is_forgotten_only_if_it_is_silent_and_its_node_was_deleted() {
     assert_eq!(review(&cluster, &workers, "y"), None);
 
     cluster.run_minutes(2);
-    assert_eq!(
-        review(&cluster, &workers, "y").unwrap().keys.into_keys().collect::<String>(),
-        "xyz"
-    );
+    assert_eq!(review(&cluster, &workers, "y").unwrap().keys.into_keys().collect::<String>(), "xy");
 }
 
 /// Returns a cluster whose worker w has died during an automatic update.
@@ -390,4 +387,62 @@ fn update_that_has_killed_a_board_stays_barred_after_a_restore() {
     cluster.run_minutes(60);
 
     assert_updates_barred(&mut cluster);
+}
+
+#[test]
+fn worker_that_was_off_before_its_job_arrived_needs_no_operator() {
+    let mut cluster = in_window("awx");
+    cluster.roll_out("restart", RestartK3s);
+    cluster.begin(AUTO_UPGRADE, UPDATES).unwrap();
+    cluster.run_past("a");
+    let record = cluster.record.clone().unwrap();
+    let timeout = Duration::from_mins(10);
+    let assigned = sequencing::step(&record, &cluster.view, &WaitTimes::default(), timeout);
+    cluster.store(assigned.unwrap());
+
+    cluster.switch_off("w");
+    assert_eq!(cluster.run_minutes(60), "");
+
+    cluster.switch_on("w");
+    assert_eq!(cluster.run_minutes(15), "wx");
+}
+
+#[test]
+fn obstacle_on_one_worker_does_not_hold_up_the_next() {
+    let mut cluster = TestCluster::of("awx");
+    cluster.faults.insert("w", Fault::NoInternet);
+
+    assert_eq!(cluster.roll_out("upgrade", k3s("1.36.4")), "aw");
+    assert_eq!(cluster.run_minutes(15), "xw");
+}
+
+#[test]
+fn missed_package_outlasts_apt_updates() {
+    use crate::rollout::upgrade::{FileStatement, KeyPair, Upgrade, UpgradeFileKind};
+    let file = KeyPair::of_seed(&[1; 32]).unwrap().sign(FileStatement {
+        kind: UpgradeFileKind::Deb,
+        label: "hello 2".to_owned(),
+        checksum: "0".repeat(64).parse().unwrap(),
+        length: 1,
+        holder: Vec::new(),
+    });
+    let mut cluster = in_window("aw");
+    cluster.switch_off("w");
+    cluster.roll_out("upgrade", RolloutAction::Upgrade(Upgrade::Packages(vec![file])));
+    cluster.roll_out(AUTO_UPGRADE, UPDATES);
+
+    cluster.switch_on("w");
+
+    assert_eq!(cluster.run_minutes(5), "ww");
+}
+
+#[test]
+fn updates_that_lack_the_quorum_do_not_hold_up_k3s() {
+    let mut cluster = in_window("abcw");
+    cluster.switch_off("c");
+    let passes = [UPDATES, k3s("1.36.4")].map(|action| RolloutPass { action, on: PassScope::All });
+
+    cluster.begin_plan(&RolloutPlan::of(AUTO_UPGRADE, passes.into())).unwrap();
+
+    assert_eq!(cluster.run_minutes(10), "wabw");
 }

@@ -562,11 +562,28 @@ fn assign_job(rollout: &mut Rollout, stage: StepStage, task: JobTask) {
     barring::watch(rollout, StepResult::Started);
 }
 
+/// Lets a step be retried whose board was off before the job reached it. The proof is that the
+/// board's card still has an earlier job.
+fn retry_undelivered_job(rollout: &mut Rollout, job: &RolloutJob, view: &RolloutView) {
+    let RolloutState::Stopped(why) = rollout.state.clone() else { return };
+    let on_card = view.state(&job.board).and_then(|state| state.job.as_ref());
+    let is_undelivered = on_card.is_some_and(|last| last.id != job.id);
+
+    if is_undelivered && rollout.stop_cause == Some(StopCause::BoardFailed) {
+        rollout.job = None;
+        rollout.stage = StepStage::Waiting;
+        failures::stop(rollout, StopCause::Obstacle, why);
+    }
+}
+
 /// Applies the outcome of the node's job. This also runs for a stopped rollout, because the node
 /// may come back late.
 fn follow_job(rollout: &mut Rollout, view: &RolloutView) {
     let Some(job) = rollout.job.clone() else { return };
-    let Some(outcome) = view.outcome(&job) else { return };
+    let Some(outcome) = view.outcome(&job) else {
+        retry_undelivered_job(rollout, &job, view);
+        return;
+    };
 
     if let JobOutcome::Failed(why) = outcome {
         let failure = view.state(&job.board).and_then(|state| state.facts.failure.as_ref());

@@ -81,9 +81,14 @@ fn check_servers(
     k3s: Option<K3sVersion>,
     key: Option<&PublicKey>,
 ) -> Result<(), BeginError> {
+    if k3s.is_none() && key.is_none() {
+        return Ok(());
+    }
+
     let mut lacking_key = Vec::new();
     let mut has_k3s = false;
-    for board in boards.iter().filter(|_| k3s.is_some() || key.is_some()) {
+    // A server that is off makes these checks in its own step.
+    for board in boards.iter().filter(|board| board.has_reported) {
         let name = &board.member.name;
         let installed: InstalledSoftware =
             board.section().ok_or_else(|| BeginError::Unknown(name.clone()))?;
@@ -193,5 +198,9 @@ mod tests {
         assert_eq!(error_of(&mixed[..2], "", Some(&key)), "");
         assert!(error_of(&[silent("b")], "1.36.3", None).starts_with("b has not reported"));
         assert_eq!(error_of(&[silent("b")], "", None), "");
+
+        let mut off = silent("b");
+        off.has_reported = false;
+        assert_eq!(error_of(&[board("a", "1.36.3", &[]), off], "1.36.4", None), "");
     }
 }

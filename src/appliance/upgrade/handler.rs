@@ -45,8 +45,12 @@ impl ActionHandler for Upgrade {
 }
 
 fn install(upgrade: &Upgrade, context: &JobContext<'_>) -> Result<FollowUp, String> {
-    files::keep_only(upgrade.files())
-        .map_err(|error| format!("cannot delete the files of earlier upgrades: {error}"))?;
+    // Until new files replace them, a board that was off may need the earlier ones.
+    if !upgrade.files().is_empty() {
+        files::keep_only(upgrade.files())
+            .map_err(|error| format!("cannot delete the files of earlier upgrades: {error}"))?;
+    }
+
     match upgrade {
         Upgrade::Updates => apt::install_updates(context.progress)?,
         Upgrade::Packages(packages) => {

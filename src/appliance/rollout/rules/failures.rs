@@ -184,7 +184,7 @@ pub fn retry(
 
     for mut candidate in candidates {
         if candidate.awaits_retry() && idle >= retry_delay(&candidate, step_timeout) {
-            prepare_retry(&mut candidate);
+            prepare_retry(&mut candidate, view);
         }
         if candidate.state == RolloutState::Running
             && may_continue_now(&candidate, view)
@@ -201,26 +201,26 @@ fn retry_delay(rollout: &Rollout, step_timeout: Duration) -> Duration {
     step_timeout * 2_u32.pow(count.min(DOUBLINGS_MAX))
 }
 
-fn prepare_retry(rollout: &mut Rollout) {
+fn prepare_retry(rollout: &mut Rollout, view: &RolloutView) {
     rollout.state = RolloutState::Running;
     if let Some(retry) = &mut rollout.retry {
         retry.count = retry.count.saturating_add(1);
     }
 
-    // No step depends on these, so one board's broken repository or budget need not hold up others.
+    // One board's broken repository or budget need not hold up the others.
     let Some(step) = rollout.step() else { return };
-    let is_independent = matches!(step.action.kind(), ActionKind::Updates | ActionKind::Reboot);
+    let independent = waiting::count_independent_steps(rollout, view);
     let has_failed = rollout
         .backlog
         .watched
         .iter()
         .any(|it| it.step == *step && it.result == StepResult::Failed);
-    if is_independent
+    if independent > 0
         && !has_failed
         && matches!(rollout.stage, StepStage::Waiting | StepStage::Draining)
     {
         rollout.stage = StepStage::Waiting;
-        rollout.steps[rollout.done..].rotate_left(1);
+        rollout.steps[rollout.done..][..independent].rotate_left(1);
     }
 }
 

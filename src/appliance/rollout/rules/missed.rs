@@ -46,8 +46,8 @@ pub fn settle(rollout: &mut Rollout) {
     let all = &mut rollout.backlog.missed;
     all.retain(|missed| missed.board != step.board || !upgrade.includes(&missed.upgrade));
 
-    // Each upgrade deletes the files of earlier ones, and a catch-up does so only on its own board.
-    if rollout.name != CATCH_UP {
+    // New files replace the earlier ones, but in a catch-up only on its own board.
+    if rollout.name != CATCH_UP && !upgrade.files().is_empty() {
         for missed in all {
             if !missed.upgrade.files().is_empty() && missed.upgrade != *upgrade {
                 missed.cause = MissCause::FilesDeleted;

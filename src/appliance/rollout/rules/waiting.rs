@@ -7,7 +7,7 @@ use super::barring;
 use crate::boards::K3sState;
 use crate::rollout::action::{ActionKind, RolloutAction};
 use crate::rollout::job::BoardState;
-use crate::rollout::plan::{PlannedStep, Rollout, StepStage};
+use crate::rollout::plan::{AUTO_UPGRADE, PlannedStep, Rollout, StepStage};
 use crate::rollout::view::{RolloutBoard, RolloutView};
 use k3s_server_raft::majority;
 
@@ -188,6 +188,16 @@ fn is_on_worker(step: &PlannedStep, view: &RolloutView) -> bool {
     view.board(&step.board).is_some_and(|board| board.is_worker)
 }
 
+/// Returns the number of steps, from the current one on, among which the current one may go last.
+pub(super) fn count_independent_steps(rollout: &Rollout, view: &RolloutView) -> usize {
+    let Some(current) = rollout.step() else { return 0 };
+    if matches!(current.action.kind(), ActionKind::Updates | ActionKind::Reboot) {
+        return rollout.remaining().len();
+    }
+    // Workers depend on the servers, but not on each other.
+    rest_of_pass(rollout).iter().take_while(|step| is_on_worker(step, view)).count()
+}
+
 /// Returns the position among the remaining steps of the first one that could start now.
 pub fn first_startable(rollout: &Rollout, view: &RolloutView) -> Option<usize> {
     let mut server_waits = false;
@@ -237,7 +247,30 @@ pub fn may_skip(rollout: &Rollout, view: &RolloutView, absent: &BTreeSet<String>
     // While other steps have to wait anyway, the board may still return in time.
     let mut same_role =
         rest_of_pass(rollout).iter().filter(|step| is_on_worker(step, view) == on_worker);
-    same_role.all(|step| absent.contains(&step.board) || is_unfit_for_upgrade(rollout, step, view))
+    same_role.all(|step| {
+        absent.contains(&step.board)
+            || is_unfit_for_upgrade(rollout, step, view)
+            || needs_absent_server(rollout, step, view, absent)
+    })
+}
+
+/// Returns whether a started automatic upgrade cannot do this step until a server returns. Waiting
+/// would also hold up its release of K3s, which does not endanger the quorum.
+fn needs_absent_server(
+    rollout: &Rollout,
+    step: &PlannedStep,
+    view: &RolloutView,
+    absent: &BTreeSet<String>,
+) -> bool {
+    let Some(board) = view.board(&step.board) else { return false };
+    let is_started_window = rollout.name == AUTO_UPGRADE && rollout.done > 0;
+    let stops_datastore = !board.is_worker && step.action.may_stop_datastore();
+
+    is_started_window
+        && stops_datastore
+        && view.servers().any(|server| absent.contains(&server.name))
+        && danger_to_quorum(board, view).is_some()
+        && barring::bar(rollout, step, view).is_none()
 }
 
 /// Returns whether the rollout would advance if it were running.
