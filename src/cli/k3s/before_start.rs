@@ -1,5 +1,5 @@
-//! `k3s before-start`: checks K3s' certificates, passwords and version, invalidates flannel's
-//! previous subnet, and waits for the first K3s of a new cluster. It runs in K3s' own unit.
+//! `k3s before-start`: checks K3s' certificates, passwords and version, invalidates its
+//! outdated files, and waits for the first K3s of a new cluster. It runs in K3s' own unit.
 //!
 //! The handover cannot do this: it has no network access, and cannot replace the binary.
 
@@ -17,7 +17,7 @@ use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::handover::first_start;
 use k3s_server_k3s::pki::password_file;
-use k3s_server_k3s::repair::flannel_subnet;
+use k3s_server_k3s::repair::{flannel_subnet, previous_settings};
 use k3s_server_k3s::service::program;
 use k3s_server_settings::config;
 
@@ -53,6 +53,14 @@ pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
         flannel_subnet::invalidate(Path::new(flannel_subnet::FILE), &config.data_dir)
     {
         report(format!("cannot invalidate {}: {error}", flannel_subnet::FILE));
+    }
+    match previous_settings::rename_outdated(&config, &effective) {
+        Ok(renamed) => {
+            for path in renamed {
+                report(format!("renamed a file of a previous setting to {}", path.display()));
+            }
+        }
+        Err(error) => report(format!("cannot rename K3s' files of a previous setting: {error}")),
     }
 
     let node = program::own_node(&config, &effective);

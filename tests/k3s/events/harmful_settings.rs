@@ -1,10 +1,12 @@
 //! Settings with which K3s starts once, but which fail at its next start or with the next pod.
 
+use serde_json::Value as Json;
+
 use super::health::wait_until_pods_start;
 use super::house::cut_all;
 use super::settings::{apply, files};
 use crate::api::name;
-use crate::home::{self, BOARDS, SERVERS, WORKER, until};
+use crate::home::{self, BOARDS, SERVERS, WORKER, eventually, until};
 use crate::scene::Scene;
 
 fn assert_pods_start_after_a_power_cut(scene: &mut Scene<'_>) {
@@ -83,4 +85,28 @@ pub fn resolv_conf(scene: &mut Scene<'_>) {
 
     assert_pods_start_after_a_power_cut(scene);
     assert_no_test_pod_is_left(scene);
+}
+
+/// Adds two settings from which K3s generates files, and removes them again.
+pub fn generated_files(scene: &mut Scene<'_>) {
+    const PATH: &str = "/etc/kubelet.conf";
+    const KUBELET: &str =
+        "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\npodsPerCore: 20\n";
+    let pods_per_core = |scene: &Scene<'_>| {
+        eventually("the kubelet's configuration", || {
+            let path = format!("/api/v1/nodes/{}/proxy/configz", BOARDS[WORKER]);
+            let response = scene.api.call("GET", &path, &Json::Null);
+            response.map(|shown| shown["kubeletconfig"]["podsPerCore"].as_u64())
+        })
+    };
+    scene.lab.hosts.iter().for_each(|host| host.write(PATH, KUBELET));
+    let before = files(scene).swap_remove(0);
+    let edited = before.replace("kubelet-arg: [", &format!("kubelet-arg: [config={PATH}, "));
+
+    assert_eq!(apply(scene, &format!("{edited}apiserver-port: 7444\n")).0, 0);
+    assert_eq!(pods_per_core(scene), Some(20));
+
+    assert_eq!(apply(scene, &before).0, 0);
+    assert_eq!(pods_per_core(scene), None);
+    scene.note_duration();
 }

@@ -177,6 +177,11 @@ pub const EVENTS: &[Event] = &[
     with_addons("volume-clone", "a new receiver; a cloned card", volume_apps::receiver_and_clone),
     with_addons("volume-recreated", "`restore` to before a claim", volume_apps::recreated),
     ours("apply", "`config apply` of a new `notify-url`", settings::notify_url),
+    ours(
+        "apply-generated",
+        "settings from which K3s generates files",
+        harmful_settings::generated_files,
+    ),
     ours("apply-rejected", "`config apply` of a setting that stops K3s", settings::rejected),
     ours(
         "apply-resolv-conf",
