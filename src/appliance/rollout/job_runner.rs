@@ -40,6 +40,7 @@ use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::node_sync::drain::Drain;
 use k3s_server_k3s::node_sync::drain::DrainError;
+use k3s_server_k3s::repair::flannel_subnet::has_run_flannel;
 use k3s_server_k3s::service::kubectl::Kubectl;
 use k3s_server_k3s::service::program;
 use k3s_server_k3s::test_pod;
@@ -88,6 +89,9 @@ struct UnfinishedJob {
     /// pod network never is.
     #[serde(default)]
     was_node_ready: bool,
+    /// Whether K3s ran its own flannel before the job.
+    #[serde(default)]
+    had_flannel: bool,
 }
 
 /// The stored outcome of the last job.
@@ -204,7 +208,14 @@ impl<'a> JobRunner<'a> {
 
     fn new_job(&self, order: JobOrder) -> UnfinishedJob {
         let was_node_ready = !order.task.runs_on_any_server() && self.is_node_ready();
-        UnfinishedJob { order, boot: boot(), performed: None, failed: None, was_node_ready }
+        UnfinishedJob {
+            order,
+            boot: boot(),
+            performed: None,
+            failed: None,
+            was_node_ready,
+            had_flannel: has_run_flannel(&self.config.data_dir),
+        }
     }
 
     /// Reports a job as failed because it could not be stored, so that a full card stops the
@@ -340,7 +351,7 @@ impl<'a> JobRunner<'a> {
         let done = match job.order.task.clone() {
             JobTask::Act(action) => return self.act_with_pod_check(job, &action),
             JobTask::Reboot if job.boot == boot() => self.reboot(),
-            JobTask::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready, None),
+            JobTask::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready),
             JobTask::Drain(node) => self.drain(&job.order, &node),
             JobTask::Uncordon(node) => self.with_retries(uncordon, &node),
         };
@@ -405,7 +416,7 @@ impl<'a> JobRunner<'a> {
 
         let with_node = job.was_node_ready && handler.keeps_node_ready(&context);
         if job.failed.is_none() {
-            job.failed = self.verify(handler, &context, follow_up, with_node).err();
+            job.failed = self.verify(handler, &context, follow_up, job).err();
         }
         let Some(why) = &job.failed else {
             let needs_reboot = follow_up == FollowUp::Reboot;
@@ -422,21 +433,25 @@ impl<'a> JobRunner<'a> {
         handler: &dyn ActionHandler,
         context: &JobContext<'_>,
         follow_up: FollowUp,
-        with_node: bool,
+        job: &UnfinishedJob,
     ) -> Result<(), String> {
         let fails_early = handler.reverts_any_failure() && follow_up == FollowUp::RestartK3s;
         let exits_max = if fails_early { Some(EXITS_MAX) } else { None };
 
-        self.follow(follow_up, with_node, exits_max)?;
+        self.restart_if_needed(follow_up)?;
+        self.wait_until_ready(exits_max)?;
 
+        // A worker learns only from its restarted K3s that the servers have turned flannel off.
+        let has_lost_flannel = job.had_flannel && !has_run_flannel(&self.config.data_dir);
+        let node = if has_lost_flannel || !handler.keeps_node_ready(context) {
+            ExpectedNode::WithoutNetwork
+        } else if job.was_node_ready {
+            self.wait_for_node()?;
+            ExpectedNode::Ready
+        } else {
+            ExpectedNode::NotReady
+        };
         if follow_up == FollowUp::RestartK3s {
-            let node = if with_node {
-                ExpectedNode::Ready
-            } else if handler.keeps_node_ready(context) {
-                ExpectedNode::NotReady
-            } else {
-                ExpectedNode::WithoutNetwork
-            };
             self.pod_check().after_change(context.job, node, context.progress)?;
         }
 
@@ -455,7 +470,7 @@ impl<'a> JobRunner<'a> {
         let why = handler.explain_failure(context, why);
 
         match handler.undo(context) {
-            Ok(FollowUp::RestartK3s) => match self.follow(FollowUp::RestartK3s, with_node, None) {
+            Ok(FollowUp::RestartK3s) => match self.follow(FollowUp::RestartK3s, with_node) {
                 Ok(()) if handler.reverts_any_failure() => format!("{why}; {REVERTED}"),
                 Ok(()) => format!("{why}; the change was reverted"),
                 Err(again) => format!("{why}; after reverting the change: {again}"),
@@ -466,13 +481,15 @@ impl<'a> JobRunner<'a> {
         }
     }
 
-    fn follow(
-        &self,
-        then: FollowUp,
-        with_node: bool,
-        exits_max: Option<u32>,
-    ) -> Result<(), String> {
-        if then == FollowUp::RestartK3s
+    /// Carries out a follow-up, and waits until the board is ready.
+    fn follow(&self, follow_up: FollowUp, with_node: bool) -> Result<(), String> {
+        self.restart_if_needed(follow_up)?;
+        self.wait_until_ready(None)?;
+        if with_node { self.wait_for_node() } else { Ok(()) }
+    }
+
+    fn restart_if_needed(&self, follow_up: FollowUp) -> Result<(), String> {
+        if follow_up == FollowUp::RestartK3s
             && let Some(unit) = self.k3s_unit()
         {
             // The start limit would refuse the restart that follows an undo.
@@ -480,8 +497,7 @@ impl<'a> JobRunner<'a> {
             // A blocking call would hang on a K3s that never becomes ready.
             systemctl::run(&["--no-block", "restart", unit]).map_err(|error| error.to_string())?;
         }
-        self.wait_until_ready(exits_max)?;
-        if with_node { self.wait_for_node() } else { Ok(()) }
+        Ok(())
     }
 
     fn is_node_ready(&self) -> bool {

@@ -26,7 +26,7 @@ pub fn invalidate(file: &Path, data_dir: &Path) -> io::Result<()> {
 
 /// Returns whether K3s' last run had its own flannel. One that runs in a pod would not rewrite the
 /// file when K3s starts. K3s generates containerd's configuration at every start.
-fn has_run_flannel(data_dir: &Path) -> bool {
+pub fn has_run_flannel(data_dir: &Path) -> bool {
     let etc = data_dir.join("agent/etc");
     let containerd = fs::read_to_string(etc.join("containerd/config.toml")).unwrap_or_default();
     containerd.contains("/agent/etc/cni/net.d") && etc.join("flannel/net-conf.json").exists()

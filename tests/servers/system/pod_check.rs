@@ -87,3 +87,20 @@ fn board_that_started_no_pod_before_gets_the_setting_and_is_reported_until_one_s
         !host.status().has("pods-not-starting")
     });
 }
+
+#[test]
+fn restart_that_turns_flannel_off_is_not_checked() {
+    let lab = server_with_kubelet();
+    let host = &lab.hosts[0];
+    let containerd = format!("{AGENT}/etc/containerd/config.toml");
+    host.shell(&format!("echo '# {AGENT}/etc/cni/net.d' >>{containerd}"));
+    host.write(&format!("{AGENT}/etc/flannel/net-conf.json"), "{}");
+    let without_flannel = format!(
+        "[Service]\nExecStartPre=/bin/sed -i /net.d/d {containerd}\n\
+         ExecStartPre=/bin/touch /pods-fail\n"
+    );
+    host.write("/etc/systemd/system/k3s.service.d/none.conf", without_flannel);
+    host.run(&["systemctl", "daemon-reload"]);
+
+    assert_mentions(&succeeds(host, &["restart"]), &["not checked"]);
+}
