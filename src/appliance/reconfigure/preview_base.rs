@@ -80,9 +80,7 @@ fn inferred_outline(cluster: &ClusterSettings, request: &ApplyRequest) -> FileOu
 /// Returns the file that release 0.6.0 has applied, which stored an exact value for every key.
 fn file_of_older_release(cluster: &ClusterSettings) -> Option<FileOutline> {
     let values = &cluster.last.values;
-    let is_whole_file =
-        three_way::merged_keys(BoardRole::Server).any(|key| values.contains_key(key.name));
-    if !is_whole_file {
+    if !cluster.last.has_file_as_values() {
         return None;
     }
 

@@ -486,3 +486,16 @@ fn editing_one_key_changes_no_other_value_and_a_second_apply_changes_nothing() {
         None => (0..number("APPLY_SEEDS").unwrap_or(8)).for_each(run_with_seed),
     }
 }
+
+#[test]
+fn card_catches_up_on_a_file_of_the_previous_release() {
+    let mut cluster = TestCluster::new(vec![main_file("v: 2")]);
+    cluster.state.last.values.insert("v".into(), vec!["2".into()]);
+    cluster.state.last.replaced.insert("v".into(), vec![digest(&["1".into()])]);
+
+    for _ in 0..2 {
+        let card = cluster.state.last.catching_up().apply_to(&main_file("v: 1")).unwrap();
+        assert_eq!(value(&card, "v"), "2");
+        cluster.apply("v: 2");
+    }
+}

@@ -106,16 +106,46 @@ impl SettingsChange {
         values
     }
 
+    /// Returns whether release 0.6.0 has stored this change. It has an exact value for every key of
+    /// the cluster's file, instead of [`Self::file`].
+    pub fn has_file_as_values(&self) -> bool {
+        three_way::merged_keys(BoardRole::Server).any(|key| self.values.contains_key(key.name))
+    }
+
+    /// Returns the cluster's file after this change, whichever release has stored it.
+    pub fn whole_file(&self) -> Option<AppliedFile> {
+        if !self.has_file_as_values() {
+            return self.file.clone();
+        }
+
+        let mut file = AppliedFile::default();
+        for key in shared_values::keys(BoardRole::Server) {
+            let mut values = self.values.get(key.name).cloned().unwrap_or_default();
+            values.retain(|value| !shared_values::is_of_one_board(key, value));
+
+            // That release also removed a board's own lines and items, which may be back. So only
+            // a single value that has a successor counts as outdated.
+            let has_single_value = !values.is_empty() && !key.is_list();
+            if has_single_value && let Some(earlier) = self.replaced.get(key.name) {
+                let digests = earlier.iter().flatten().cloned().collect();
+                file.retired.insert(key.name.to_owned(), digests);
+            }
+            file.set(key.name, values);
+        }
+        Some(file)
+    }
+
     /// Returns the change that takes a board from any earlier version of the file to this one.
     #[must_use]
     pub fn catching_up(&self) -> Self {
-        let mut values = self.file.as_ref().map(|file| file.values.clone()).unwrap_or_default();
+        let file = self.whole_file();
+        let mut values = file.as_ref().map(|file| file.values.clone()).unwrap_or_default();
         values.retain(|name, _| name == CLUSTER_SERVERS);
 
         Self {
             values,
-            file: self.file.clone(),
-            previous_file: self.file.clone(),
+            previous_file: file.clone(),
+            file,
             edits: Some(FileEdits::default()),
             replaced: self.replaced.clone(),
             ..Self::default()
@@ -124,7 +154,7 @@ impl SettingsChange {
 
     /// Returns the keys that [`Self::catching_up`] would change in a board's files.
     pub fn missed_keys(&self, board: &BoardSettings, is_worker: bool) -> Vec<&'static str> {
-        let Some(file) = &self.file else { return Vec::new() };
+        let Some(file) = &self.whole_file() else { return Vec::new() };
         let Some(entries) = &board.entries else { return Vec::new() };
         let no_edits = FileEdits::default();
         let mut missed = Vec::new();
