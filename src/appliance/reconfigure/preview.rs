@@ -184,7 +184,10 @@ impl ClusterSettings {
         }
 
         let is_any_board_off = self.view.boards.iter().any(|board| board.state.is_none());
-        if !preview.daemon_restarts.is_empty() || (self.is_last_partial && is_any_board_off) {
+        let makes_equal =
+            preview.change.edits.as_ref().is_some_and(|edits| !edits.made_equal.is_empty());
+        let concerns_absent_board = is_any_board_off && (self.is_last_partial || makes_equal);
+        if !preview.daemon_restarts.is_empty() || concerns_absent_board {
             preview.plan = Some(self.plan(&preview, starts_encrypting));
         }
         if starts_encrypting {

@@ -116,8 +116,8 @@ impl<'a> MainFiles<'a> {
         let all_have_slot = self.of_servers.iter().all(|file| has_slot(file.get(key), id));
 
         let is_for_workers = keys::find(key).is_some_and(config::is_used_by_worker);
-        let no_worker_has_key = self.of_workers.iter().all(|file| file.get(key).is_empty());
-        let workers_disagree = is_for_workers && !self.of_workers.is_empty() && no_worker_has_key;
+        let no_worker_has_slot = self.of_workers.iter().all(|file| !has_slot(file.get(key), id));
+        let workers_disagree = is_for_workers && !self.of_workers.is_empty() && no_worker_has_slot;
 
         holders * 2 > self.of_servers.len() && all_have_slot && !workers_disagree
     }

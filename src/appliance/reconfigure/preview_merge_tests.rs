@@ -499,3 +499,25 @@ fn card_catches_up_on_a_file_of_the_previous_release() {
         cluster.apply("v: 2");
     }
 }
+
+#[test]
+fn first_apply_keeps_an_item_that_no_worker_has() {
+    let file = "cluster-servers: a\nkubelet-arg: [v=1]\n";
+    let server = main_file(&file.replace("v=1", "v=1, max-pods=200"));
+    let mut cluster = TestCluster::new(vec![server, main_file(&format!("{file}agent: true"))]);
+
+    cluster.apply(&format!("{file}debug: true"));
+
+    assert_eq!(cluster.values("kubelet-arg"), ["max-pods=200 v=1", "v=1"]);
+}
+
+#[test]
+fn make_equal_has_a_step_for_an_absent_board() {
+    let mut cluster = TestCluster::new(vec![main_file("v: 1")]);
+    cluster.apply("v: 1");
+    cluster.state.view.boards.push(RolloutBoard { is_worker: true, ..RolloutBoard::default() });
+
+    let preview = cluster.state.preview_file(&request("v: 1", &["v"])).unwrap();
+
+    assert!(preview.plan.is_some());
+}
