@@ -56,6 +56,18 @@ impl fmt::Display for InputFile {
 
 /// Returns the input files in a key's values. K3s works without the file at a default path.
 pub fn named_by(key: &ConfigKey, values: &[String]) -> Vec<InputFile> {
+    let mut files = paths_in(key, values);
+    // K3s expands no `~`. Other relative paths depend on the component's working directory.
+    files.retain(|file| file.path.is_absolute() || file.path.starts_with("~"));
+    files
+}
+
+/// Returns whether a value names an input file by a relative path, which cannot be checked.
+pub(super) fn is_relative(key: &ConfigKey, value: &str) -> bool {
+    paths_in(key, &[value.to_owned()]).iter().any(|file| file.path.is_relative())
+}
+
+fn paths_in(key: &ConfigKey, values: &[String]) -> Vec<InputFile> {
     let file = |path: &str, may_be_directory| InputFile {
         key: key.name.to_owned(),
         path: path.into(),
@@ -75,7 +87,7 @@ pub fn named_by(key: &ConfigKey, values: &[String]) -> Vec<InputFile> {
             files.extend(paths.map(|path| file(path, input == KeyInput::Directory)));
         }
         Some(KeyInput::InArguments) => {
-            for (flag, path) in absolute_paths(values) {
+            for (flag, path) in possible_paths(values) {
                 if DIRECTORY_FLAGS.contains(&flag) || flag == FILE_OR_DIRECTORY_FLAG {
                     files.push(file(path, true));
                 } else if names_input_file(flag) {
@@ -85,14 +97,12 @@ pub fn named_by(key: &ConfigKey, values: &[String]) -> Vec<InputFile> {
         }
     }
 
-    // K3s expands no `~`. Other relative paths depend on the component's working directory.
-    files.retain(|file| file.path.is_absolute() || file.path.starts_with("~"));
     files.retain(|file| !is_created_by_k3s(file));
     files
 }
 
-/// Returns the flags whose last value is an absolute path.
-fn absolute_paths(arguments: &[String]) -> BTreeMap<&str, &str> {
+/// Returns the flags whose last value may be a path.
+fn possible_paths(arguments: &[String]) -> BTreeMap<&str, &str> {
     let mut values = BTreeMap::new();
     for argument in arguments {
         if let Ok((flag, Some(value))) = kinds::argument(argument) {
@@ -101,7 +111,7 @@ fn absolute_paths(arguments: &[String]) -> BTreeMap<&str, &str> {
         }
     }
 
-    values.retain(|_, value| value.starts_with('/') && !value.contains(','));
+    values.retain(|_, value| value.contains(['/', '.']) && !value.contains([',', '=']));
     values
 }
 

@@ -437,10 +437,10 @@ pub static KEYS: &[ConfigKey] = &[
         .default_note("node-external-ip or node-ip"),
     ConfigKey::new("advertise-port", K::Int(0, 65_535), G::Listener, Shared, Restart,
         "Port that the API server advertises to the cluster").default_note("https-listen-port"),
-    ConfigKey::new("tls-san", K::Host, G::Listener, Shared, Restart,
+    ConfigKey::new("tls-san", K::Host, G::Listener, Shared, RestartForNew("names"),
         "Additional host names and addresses for the server certificates").split().both()
         .non_fatal(),
-    ConfigKey::new("tls-san-security", K::Bool, G::Listener, Shared, Restart,
+    ConfigKey::new("tls-san-security", K::Bool, G::Listener, Shared, RestartForNew("names"),
         "Allow only configured names in the API server's certificate").default("true"),
     ConfigKey::new("write-kubeconfig", K::Path, G::Client, Shared, Restart,
         "Path to which the administrator's kubeconfig is written").short('o').env(&["K3S_KUBECONFIG_OUTPUT"]),
@@ -526,11 +526,11 @@ pub static KEYS: &[ConfigKey] = &[
     ConfigKey::new("private-registry", K::Path, G::AgentRuntime, Shared, Restart,
         "Configuration file for image registries").agent().default("/etc/rancher/k3s/registries.yaml")
         .input(KeyInput::File),
-    ConfigKey::new("system-default-registry", K::Registry, G::AgentRuntime, Shared, Restart,
+    ConfigKey::new("system-default-registry", K::Registry, G::AgentRuntime, Shared, RestartForNew("pods and imports of images"),
         "Registry that all system images are pulled from")
         .env(&["K3S_SYSTEM_DEFAULT_REGISTRY"])
         .critical(),
-    ConfigKey::new("airgap-extra-registry", K::Text, G::AgentRuntime, Shared, Restart,
+    ConfigKey::new("airgap-extra-registry", K::Text, G::AgentRuntime, Shared, RestartForNew("imports of images"),
         "Additional registry name for preloaded images").agent().many().hidden(),
     // Agent: networking.
     ConfigKey::new("node-ip", K::Address, G::AgentNetworking, Board, Restart,
@@ -540,7 +540,7 @@ pub static KEYS: &[ConfigKey] = &[
         .split()
         .both(),
     ConfigKey::new("node-external-ip", K::Address, G::AgentNetworking, Board, Restart,
-        "External addresses of this node").agent().split().both(),
+        "External addresses of this node. After removing the key, also run `kubectl annotate node NAME k3s.io/external-ip-`").agent().split().both(),
     ConfigKey::new("node-internal-dns", K::Text, G::AgentNetworking, Board, Restart,
         "Internal DNS names of this node").agent().many(),
     ConfigKey::new("node-external-dns", K::Text, G::AgentNetworking, Board, Restart,

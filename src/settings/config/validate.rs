@@ -490,6 +490,10 @@ fn suspicious_text_warning(key: &ConfigKey, item: &ConfigItem) -> Option<Problem
     if suspicious_text::is_placeholder(&item.text) {
         return Some(problem("looks like a placeholder").fix(UNFILLED));
     }
+    if super::input_files::is_relative(key, &item.text) {
+        let fix = "write the whole path, which begins with `/`";
+        return Some(problem("names a file by a relative path").fix(fix));
+    }
 
     let name = suspicious_text::first_misleading_character(&item.text)?;
     let problem = problem("contains a character that looks like another").found(name);
