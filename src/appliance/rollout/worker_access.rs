@@ -38,6 +38,11 @@ impl RevocationError {
     /// Returns the suggested fix.
     pub fn fix(&self) -> Option<String> {
         match self {
+            Self::Rollout(RolloutError::Unknown { .. }) => Some(
+                "check the name; a worker that was forgotten needs no `--without`, because \
+                 `k3s-server token rotate` locks it out"
+                    .to_owned(),
+            ),
             Self::Rollout(error) => error.remedy(),
             Self::Reporting(name) => Some(format!(
                 "to lock it out, run `k3s-server token rotate --without {name}`; if you have just \

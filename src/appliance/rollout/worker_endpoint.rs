@@ -341,6 +341,25 @@ impl WorkerEndpoint {
         Ok(())
     }
 
+    /// Returns the Node that a worker may speak for. A Node with an unrelated name may belong to a
+    /// host without k3s-server, so a worker cannot change to one while its recorded Node exists.
+    fn trusted_node(&self, worker: &str, reported: &str) -> Result<String, RecordError> {
+        if worker_trust::is_node_of_another_board(reported, worker, &self.server.view()) {
+            return Ok(worker.to_owned());
+        }
+        if reported == worker || worker_trust::is_name_with_id(reported, worker) {
+            return Ok(reported.to_owned());
+        }
+
+        let node = &self.server.node;
+        let mut workers = record::get::<RegisteredWorkers>(node)?.value.unwrap_or_default();
+        let Some(recorded) = workers.nodes.remove(worker) else { return Ok(reported.to_owned()) };
+
+        let key = NodeObject::key(&recorded.name);
+        let exists = blocking(|| node.store().read()?.get(&key, None))?.is_some();
+        Ok(if exists { recorded.name } else { reported.to_owned() })
+    }
+
     /// Handles the request of a worker that has authenticated with its key.
     async fn handle_worker(&self, mut request: WorkerRequest) -> Result<WorkerResponse, Status> {
         if request.returned_key.is_some() {
@@ -356,14 +375,9 @@ impl WorkerEndpoint {
         }
 
         // Drains, taints and the access to volumes all follow the reported Node.
-        if let Some(node) = &request.state.facts.node
-            && worker_trust::is_node_of_another_board(
-                node.as_str(),
-                &request.name,
-                &self.server.view(),
-            )
-        {
-            request.state.facts.node = request.name.parse().ok();
+        if let Some(reported) = request.state.facts.node.take() {
+            let node = self.trusted_node(&request.name, reported.as_str()).map_err(unavailable)?;
+            request.state.facts.node = node.parse().ok();
         }
 
         let mut response = self.handle_report(&request).await?;
