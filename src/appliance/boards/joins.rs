@@ -20,6 +20,10 @@ use k3s_server_store::mvcc::Store;
 const HOUR: Duration = Duration::from_hours(1);
 const DAY: Duration = Duration::from_hours(24);
 
+/// Far more log entries than a home cluster writes in its first hour. A cluster that has them, and
+/// no record, was upgraded from a release before 0.7.0.
+const ENTRIES_OF_OLD_CLUSTER: u64 = 200_000;
+
 /// The number of times that a join is written, if other boards join at the same time.
 const ATTEMPTS: usize = 10;
 
@@ -70,17 +74,33 @@ impl RecentJoins {
     }
 }
 
-/// Creates the record once this server has run for an hour, and then does nothing. At its first
-/// boot, a board's clock may still show the date of its image.
+/// Returns the value for [`RecentJoins::established`] in a cluster that lacks the record, or `None`
+/// if it is too early. At its first boot, a board's clock may still show the date of its image.
+fn end_of_first_day(log_entries: u64, uptime: Duration, now: u64) -> Option<u64> {
+    if log_entries > ENTRIES_OF_OLD_CLUSTER {
+        return Some(now);
+    }
+    if uptime < HOUR {
+        return None;
+    }
+    Some(now + DAY.saturating_sub(uptime).as_secs())
+}
+
+/// Creates the record whenever it is missing and the end of the first day is known.
 pub async fn mark_first_day(node: Node) {
     let clock = &node.env().clock;
+    let started = clock.now();
+
     loop {
-        clock.sleep(HOUR).await;
+        clock.sleep(Duration::from_mins(1)).await;
+        let log_entries = node.status().applied.get();
+        let uptime = clock.now() - started;
+        let now = unix_seconds(clock.wall());
+        let Some(established) = end_of_first_day(log_entries, uptime, now) else { continue };
         if !record::get::<RecentJoins>(&node).is_ok_and(|stored| stored.value.is_none()) {
             continue;
         }
 
-        let established = unix_seconds(clock.wall() + DAY - HOUR);
         let joins = RecentJoins { established, ..RecentJoins::default() };
         if let Err(error) = record::swap(&node, 0, Some(&joins)).await {
             tracing::debug!(%error, "cannot record the cluster's first day yet");
@@ -164,5 +184,12 @@ mod tests {
 
         let joins = joins.with("pi-5", worker_at(60)).unwrap();
         assert_eq!(Vec::from_iter(joins.boards.keys()), ["pi-5"]);
+    }
+
+    #[test]
+    fn only_a_new_cluster_has_a_first_day() {
+        assert_eq!(end_of_first_day(10_000, HOUR / 2, 1_800), None);
+        assert_eq!(end_of_first_day(20_000, HOUR, 3_600), Some(DAY.as_secs()));
+        assert_eq!(end_of_first_day(1_000_000, Duration::ZERO, 3_600), Some(3_600));
     }
 }
