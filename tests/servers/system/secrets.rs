@@ -113,7 +113,8 @@ fn notices_on_readable_secrets_and_missing_updates_end_with_their_cause_or_when_
     let host = &lab.hosts[0];
     host.write("/etc/systemd/system-preset/10-k3s-server-first-boot.preset", "");
     host.shell(
-        "touch -d '61 days ago' /var/lib/dpkg/status
+        "touch -d '61 days ago' /var/lib/dpkg/info/*.list /etc/systemd/system-preset/*
+         touch /var/lib/dpkg/status
          mkdir /mnt/usb; mount -t tmpfs usb /mnt/usb; chown k3s-server /mnt/usb",
     );
 
@@ -128,7 +129,7 @@ fn notices_on_readable_secrets_and_missing_updates_end_with_their_cause_or_when_
     until("both notices", || host.status().has(READABLE) && host.status().has(OVERDUE));
 
     host.put(SECRET, "k8s:enc:aescbc:v1:key:text");
-    host.run(&["touch", "/var/lib/dpkg/status"]);
+    host.run(&["touch", "/var/lib/dpkg/info/base-files.list"]);
     until("no notice", || !host.status().has(READABLE) && !host.status().has(OVERDUE));
 }
 

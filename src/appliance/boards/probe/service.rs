@@ -129,12 +129,19 @@ pub fn run() -> io::Result<()> {
     }
 }
 
-/// Returns when dpkg has last changed a package of the image, so that updates by hand count too.
+/// Returns when the image was built or last updated, by a rollout or by hand.
 fn image_updated_at() -> Option<i64> {
+    // An update replaces at least one of these every few weeks, but an installation rarely does.
+    const PACKAGES: [&str; 6] =
+        ["base-files", "libc-bin", "openssh-server", "openssl", "raspi-firmware", "systemd"];
     if !Path::new(IMAGE_MARKER).exists() {
         return None;
     }
-    Some(fs::metadata("/var/lib/dpkg/status").ok()?.mtime())
+
+    let lists = PACKAGES.map(|package| format!("/var/lib/dpkg/info/{package}.list"));
+    let files =
+        lists.iter().map(String::as_str).chain([IMAGE_MARKER, crate::rollout::upgrade::KEPT_BACK]);
+    files.filter_map(|file| Some(fs::metadata(file).ok()?.mtime())).max()
 }
 
 fn repeat_outdated_handover() {
