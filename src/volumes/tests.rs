@@ -214,6 +214,12 @@ fn no_fix_deletes_or_moves_the_claim_of_an_unregistered_worker_that_is_ready() {
     let fix = &report.conditions[0].remedy;
     assert!(fix.contains("kubectl annotate") && !fix.contains("delete"), "{fix}");
     assert_eq!(report.volumes[0].move_command, None);
+
+    // A worker with an agent token also keeps its claim while it reboots.
+    let node = state.nodes.last_mut().unwrap();
+    node.status.conditions.clear();
+    node.metadata.annotations.insert("k3s.io/node-args".into(), "agent/agent-token".into());
+    assert!(conditions(&state).iter().all(|(id, _)| id != "volume-directory-missing"));
 }
 
 #[test]

@@ -211,7 +211,9 @@ fn node_without_board(
 ) -> Option<Problem> {
     // A Node without k3s-server has no board either, and its volumes work.
     let was_never_managed = candidates.is_empty() && apps::node(state, &volume.node).is_some();
-    if was_never_managed || state.is_unregistered_worker(&volume.node) {
+    let node = state.nodes.iter().find(|node| node.metadata.name == volume.node);
+    let has_agent_token = node.is_some_and(k3s_server_k3s::worker::uses_agent_token);
+    if was_never_managed || has_agent_token || state.is_unregistered_worker(&volume.node) {
         return None;
     }
 
