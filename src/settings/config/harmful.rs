@@ -81,6 +81,8 @@ mod tests {
             "kubelet-arg: [v=1, max-pods=$PODS]",
             "etcd-s3-bucket: “backups”",
             "write-kubeconfig-mode: 0644",
+            "resolv-conf: resolv.conf",
+            "kube-apiserver-arg: audit-policy-file=./audit.yaml",
         ] {
             assert_eq!(
                 kinds(file, "etcd-s3-secret-key: ${OTHER}"),
