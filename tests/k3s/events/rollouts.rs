@@ -93,7 +93,7 @@ pub fn absent_worker(scene: &mut Scene<'_>) {
         host.shell("rm -f /run/reboot-required*");
     }
     let no_reboot = "APT::Update::Pre-Invoke { \"rm -f /run/reboot-required*\"; };";
-    scene.host(WORKER).shell(&format!("echo '{no_reboot}' >>{NO_SOURCES}"));
+    scene.host(WORKER).shell(&format!("echo '{no_reboot}' >>{NO_SOURCES}; sync -f /"));
     scene.may_delete(&ALL_KINDS, WORKER);
 
     scene.cut_power(WORKER);
