@@ -170,7 +170,7 @@ impl World {
     fn is_reported(&self, Lack { board, topic }: Lack, conditions: &[Finding]) -> bool {
         let board = &self.boards[board];
         let naming_kinds: &[Kind] = match topic {
-            Topic::Updates => &[Kind::UpgradeMissed, Kind::AutoUpgradeOverdue],
+            Topic::Updates => &[Kind::UpgradeMissed, Kind::AutoUpgradeOverdue, Kind::JobStuck],
             Topic::Package => &[Kind::UpgradeMissed],
             Topic::K3s => &[Kind::UpgradeMissed, Kind::K3sVersionsMixed],
             Topic::Settings => &[Kind::SettingsOutdated],
