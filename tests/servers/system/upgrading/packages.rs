@@ -105,6 +105,41 @@ fn data_format_rises_only_after_an_interrupted_upgrade_has_finished() {
 }
 
 #[test]
+fn hung_update_can_be_aborted_and_a_deadly_one_outlasts_a_restore() {
+    let mut lab = cluster(1, 1);
+    let repository = Repository::of(&lab.hosts);
+    install_first(&lab.hosts);
+    repository.publish("app", 2, &[("postinst", WAIT_FOR_TEST)]);
+    let server = &lab.hosts[0];
+    succeeds(server, &["upgrade", "--no-wait"]);
+    assert_eq!(wait_for_blocked_host(&lab.hosts), 0);
+
+    succeeds(server, &["rollout", "abort-job"]);
+
+    until("the rollout stops", || status(server)["rollout"]["state"] == "stopped");
+    assert_eq!(installed(server), "2 half-configured");
+    server.write("/run/answer", "0");
+    succeeds(server, &["rollout", "resume", "--no-wait"]);
+    until("the installation is finished", || installed(server) == "2 installed");
+
+    assert_eq!(wait_for_blocked_host(&lab.hosts), 1);
+    lab.hosts[1].power_cut();
+    let server = &lab.hosts[0];
+    until("the server suspects the update", || {
+        server.command(&["grep", "pi-2", "/var/lib/k3s-server/suspect-upgrades.json"]).0 == 0
+    });
+
+    server.shell("k3s-server restore --yes $(find /var/lib/k3s-server -name 'pre-upgrade-*' | sort | head -n 1)");
+
+    until("the restored cluster watches the worker's step", || {
+        let record = server.value("/k3s-server/rollout");
+        let record: serde_json::Value = serde_json::from_str(&record).unwrap_or_default();
+        record["backlog"]["watched"].to_string().contains("pi-2")
+    });
+    assert_eq!(status(server)["rollout"]["state"], "cancelled");
+}
+
+#[test]
 fn file_reaches_only_boards_where_root_has_trusted_the_key() {
     let lab = cluster(2, 1);
     let [first, second, worker] = &lab.hosts[..] else { unreachable!("three hosts") };
