@@ -127,7 +127,7 @@ fn waiting(rollout: &Rollout, view: &RolloutView) -> Option<Finding> {
     Some(Finding { grace_period: WAITING_GRACE_PERIOD, warning_after: step_timeout, ..blocked })
 }
 
-/// Reports a job that hangs, or that keeps running although its rollout has ended.
+/// Reports a running job that no active rollout assigns. A hung one is reported sooner.
 fn stuck_job(board: &RolloutBoard, view: &RolloutView) -> Option<Finding> {
     let state = board.state.as_ref()?;
     let job = state.working()?;
@@ -140,6 +140,7 @@ fn stuck_job(board: &RolloutBoard, view: &RolloutView) -> Option<Finding> {
 
     let name = one_line(&board.name);
     let sentence = one_line(&format!("A job has not ended: {name} {}", job.activity));
+    // A release that does not know the backlog also lacks `abort-job`.
     let ending = if state.keeps_backlog {
         "end it there with `k3s-server rollout abort-job`"
     } else {

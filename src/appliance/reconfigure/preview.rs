@@ -190,6 +190,7 @@ impl ClusterSettings {
         if !preview.daemon_restarts.is_empty() || concerns_absent_board {
             preview.plan = Some(self.plan(&preview, starts_encrypting));
         }
+        // The plan's last passes turn encryption on, so it is not applied with the other keys.
         if starts_encrypting {
             preview.change.values.remove(Flag::SecretsEncryption.name());
         }

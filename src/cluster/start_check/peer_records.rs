@@ -81,7 +81,7 @@ pub struct PeerRecords {
     reported: Mutex<Option<StoredMembership>>,
     /// The peers to query about this node: unknown callers, starting nodes, and peers that have
     /// refused it.
-    callers: watch::Sender<BTreeSet<NodeId>>,
+    peers_to_query: watch::Sender<BTreeSet<NodeId>>,
     /// This node's name, and its addresses in this run.
     own: OnceLock<Member>,
     /// The state of this node's Raft instance, once that runs.
@@ -271,18 +271,18 @@ impl PeerRecords {
     }
 
     /// Queues a peer to be queried, because it may remember something that this node has lost.
-    pub fn note_caller(&self, node: NodeId) {
-        self.callers.send_if_modified(|callers| callers.insert(node));
+    pub fn queue_query(&self, node: NodeId) {
+        self.peers_to_query.send_if_modified(|peers| peers.insert(node));
     }
 
     /// Subscribes to the queue of peers to query.
-    pub fn callers(&self) -> watch::Receiver<BTreeSet<NodeId>> {
-        self.callers.subscribe()
+    pub fn peers_to_query(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.peers_to_query.subscribe()
     }
 
     /// Empties the queue of peers to query, and returns them.
-    pub fn take_callers(&self) -> BTreeSet<NodeId> {
-        self.callers.send_replace(BTreeSet::new())
+    pub fn take_peers_to_query(&self) -> BTreeSet<NodeId> {
+        self.peers_to_query.send_replace(BTreeSet::new())
     }
 
     /// Returns all peers that have been in contact with this node, with the addresses that they

@@ -87,7 +87,7 @@ const fn proves_removal(method: Method) -> bool {
 /// the peer is only queried.
 fn note_removal(peer_records: &PeerRecords, node: NodeId, reason: &str, proves_removal: bool) {
     if RetirementReason::was_reset(reason) {
-        peer_records.note_caller(node);
+        peer_records.queue_query(node);
     } else if proves_removal {
         peer_records.note_removed(reason.to_owned());
     }
@@ -118,7 +118,7 @@ impl RecordingTransport {
             StreamMethod::Append => Box::pin(async move {
                 let opened = stream.await;
                 match &opened {
-                    Err(CallError::Refused(Refused::NotAMember)) => peer_records.note_caller(node),
+                    Err(CallError::Refused(Refused::NotAMember)) => peer_records.queue_query(node),
                     Err(CallError::Refused(Refused::Removed(reason))) => {
                         note_removal(&peer_records, node, reason, false);
                     }
@@ -154,7 +154,7 @@ impl Transport for RecordingTransport {
                 Err(CallError::Refused(Refused::Removed(reason))) => {
                     note_removal(&peer_records, node, reason, proves_removal(method));
                 }
-                Err(CallError::Refused(Refused::NotAMember)) => peer_records.note_caller(node),
+                Err(CallError::Refused(Refused::NotAMember)) => peer_records.queue_query(node),
                 Err(_) => {}
             }
             reply

@@ -160,7 +160,7 @@ impl CheckResponder {
         if self.peer_records.has_met(from) || is_planted(Mutant::UnknownPeerAccepted) {
             return Ok(());
         }
-        self.peer_records.note_caller(from);
+        self.peer_records.queue_query(from);
         Err(Refused::NotAMember)
     }
 
@@ -240,7 +240,7 @@ impl CheckResponder {
             self.peer_records.note_addresses(wire::voter(&caller));
         }
         if !request.probe || request.ask_back {
-            self.peer_records.note_caller(from);
+            self.peer_records.queue_query(from);
         }
         // A refused copy must not replace the record of its original.
         if reply.duplicate.is_empty() && !reply.retired && !request.probe {

@@ -148,7 +148,7 @@ impl RunningCheck {
     async fn poll_peers(mut self, node: &Node) -> OutdatedData {
         let clock: Arc<dyn Clock> = Arc::clone(&node.env().clock);
         let retry_interval = Timings::of_process().pause(RETRY_INTERVAL);
-        let mut callers = self.peer_records.callers();
+        let mut peers_to_query = self.peer_records.peers_to_query();
         let mut statuses = node.watch_status();
         let mut schedule = CallSchedule::new(clock.now());
         let mut round = self.begin_round(node, &node.status());
@@ -166,9 +166,9 @@ impl RunningCheck {
             }
 
             let unknown_nodes = self.due_unknown_nodes(&status, &mut schedule, clock.now());
-            let new_callers = self.peer_records.take_callers();
-            for peer in new_callers.union(&unknown_nodes) {
-                let has_called = new_callers.contains(peer);
+            let queued = self.peer_records.take_peers_to_query();
+            for peer in queued.union(&unknown_nodes) {
+                let has_called = queued.contains(peer);
                 if let Some(outdated) = self.query(node, *peer, has_called, &mut schedule).await {
                     return outdated;
                 }
@@ -184,7 +184,7 @@ impl RunningCheck {
             let idle_time = until_next_call.unwrap_or(retry_interval).min(retry_interval);
             clock.sleep(PAUSE).await;
             let is_running = tokio::select! {
-                called = callers.wait_for(|callers| !callers.is_empty()) => called.is_ok(),
+                called = peers_to_query.wait_for(|peers| !peers.is_empty()) => called.is_ok(),
                 changed = statuses.changed() => changed.is_ok(),
                 () = clock.sleep(idle_time) => true,
             };
@@ -285,7 +285,7 @@ impl RunningCheck {
         for (member, reply) in join_all(replies).await.into_iter().flatten() {
             unchecked.remove(&member.id);
             if self.side(node, member, &reply) != Side::Same {
-                self.peer_records.note_caller(member.id);
+                self.peer_records.queue_query(member.id);
             }
         }
         unchecked.retain(|id| members.iter().any(|member| member.id == *id));

@@ -76,6 +76,7 @@ pub fn purge(
     }
     uninstall::uninstall(env, &config.data_dir, &[], report)?;
     let runtime_dir = Path::new(run_dir::HANDOVER);
+    // Unblock the units of both roles, so that a later installation can start either.
     role::restrict_to(None, runtime_dir).map_err(InstallError::at(runtime_dir))?;
 
     let checksum_record = Path::new(keys::DEFAULT_FILE).with_file_name(boot_file::RECORDS[0]);

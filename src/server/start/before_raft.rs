@@ -121,6 +121,7 @@ impl Ports {
         let inherited = &context.inherited;
         let clients =
             Listeners::bind_at(&addresses, inherited, presence, security, "the etcd API")?;
+        // systemd gets these at a requested stop, and keeps the port open for the next process.
         context.sockets.hold(clients.duplicates()?);
 
         let addresses = config.peer_listen.addresses(&config.node_ips);
@@ -137,6 +138,7 @@ impl Ports {
         let clients = with_cluster_address(clients, &config.client_listen);
         let mut peers = with_cluster_address(peers, &config.peer_listen);
 
+        // Joins are also accepted at the host's other addresses, such as Tailscale's.
         if let ListenAddresses::Port { port, .. } = config.peer_listen {
             let shared = context.cluster_address.watch();
             for extra in

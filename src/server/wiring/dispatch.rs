@@ -161,7 +161,7 @@ impl PeerStatuses for PeerClassifier {
         }
         // The caller runs from an old disk image: its start counter is lower than the recorded one.
         if record.is_some_and(|record| visitor.call_metadata.epoch < record.epoch) {
-            self.peer_records.note_caller(visitor.node);
+            self.peer_records.queue_query(visitor.node);
             return PeerStatus::NotAMember;
         }
         let known = self.peer_records.known(visitor.node);
@@ -182,7 +182,7 @@ impl PeerStatuses for PeerClassifier {
         if let Refused::Removed(reason) = why
             && RetirementReason::was_reset(reason)
         {
-            self.peer_records.note_caller(visitor.node);
+            self.peer_records.queue_query(visitor.node);
         }
     }
 }

@@ -56,6 +56,7 @@ pub fn correction(
     now: SystemTime,
 ) -> Option<Correction> {
     let mut record = ClusterFlags::decode(record).ok()?;
+    // A file with invalid networks has no author, so nothing of it is recorded.
     let author = own.author.as_deref()?;
 
     let mut changes = Vec::new();

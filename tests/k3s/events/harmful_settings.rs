@@ -36,7 +36,8 @@ fn assert_no_test_pod_is_left(scene: &Scene<'_>) {
 pub fn agent_token(scene: &mut Scene<'_>) {
     const PASSWORD: &str = "a-password-for-workers";
     // kube-proxy's argument makes the worker restart K3s too, and so run a test pod.
-    let file = format!("{}agent-token: {PASSWORD}\nkube-proxy-arg+: [profiling=false]\n", files(scene)[0]);
+    let file =
+        format!("{}agent-token: {PASSWORD}\nkube-proxy-arg+: [profiling=false]\n", files(scene)[0]);
     scene.host(0).run(&["k3s", "kubectl", "cordon", BOARDS[WORKER]]);
 
     let (status, output) = apply(scene, &file);
