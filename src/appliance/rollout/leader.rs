@@ -10,7 +10,7 @@ use super::plan::{PassScope, RegisteredWorkers, Rollout, RolloutPlan, WorkerNode
 use super::rules::{failures, missed};
 use super::sequencing::{self, ABSENT_DIVISOR, Stopwatch, WaitTimes};
 use super::view::{RolloutBoard, RolloutView};
-use super::worker_trust::is_name_with_id;
+use super::worker_trust::is_node_of_another_board;
 use k3s_server_k3s::release::K3sVersion;
 
 /// The multiple of the step timeout for which a board must stay healthy after its step.
@@ -203,9 +203,13 @@ impl Leader {
 
         for name in workers.keys.keys() {
             let node = node_name(name, workers, view);
-            let has_node = nodes.keys().any(|other| other == node || is_name_with_id(other, name));
-            // Without any Node, K3s has not run yet.
-            let is_deleted = !has_node && (workers.nodes.contains_key(name) || !nodes.is_empty());
+            let is_deleted = if workers.nodes.contains_key(name) {
+                !nodes.contains_key(node)
+            } else {
+                // Release 0.6.0 did not record the Node, which may have any name.
+                let is_of_another = |node: &String| is_node_of_another_board(node, name, view);
+                !nodes.is_empty() && nodes.keys().all(is_of_another)
+            };
             let is_silent =
                 self.has_been(name, Presence::Silent, self.step_timeout / FORGET_DIVISOR, now);
             let is_server = view.servers().any(|server| server.name == *name);

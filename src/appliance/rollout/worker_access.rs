@@ -39,7 +39,7 @@ impl RevocationError {
     pub fn fix(&self) -> Option<String> {
         match self {
             Self::Rollout(RolloutError::Unknown { .. }) => Some(
-                "check the name; a worker that was forgotten needs no `--without`, because \
+                "check the name; a worker that was forgotten is no longer listed, and a plain \
                  `k3s-server token rotate` locks it out"
                     .to_owned(),
             ),

@@ -111,7 +111,11 @@ fn possible_paths(arguments: &[String]) -> BTreeMap<&str, &str> {
         }
     }
 
-    values.retain(|_, value| value.contains(['/', '.']) && !value.contains([',', '=']));
+    values.retain(|_, value| {
+        // A value such as `api/all=true` is no path.
+        let may_be_relative = value.contains(['/', '.']) && !value.contains('=');
+        (value.starts_with('/') || may_be_relative) && !value.contains(',')
+    });
     values
 }
 

@@ -211,7 +211,13 @@ pub fn carry_over(restored: Option<&Rollout>, suspect: &[WatchedStep]) -> Rollou
         ..Rollout::default()
     });
 
+    let all = &mut record.backlog.watched;
     for watched in suspect {
+        let has_same_target = |other: &WatchedStep| other.step.has_target_of(&watched.step);
+        if all.iter().any(|other| has_same_target(other) && other.result == StepResult::Failed) {
+            continue;
+        }
+
         // A server that was off remembers failures that have been repaired since. So a healthy
         // board lifts this bar, unless it still reports the failure.
         let result = match watched.result {
@@ -220,8 +226,8 @@ pub fn carry_over(restored: Option<&Rollout>, suspect: &[WatchedStep]) -> Rollou
                 StepResult::Succeeded
             }
         };
-        record.backlog.watched.retain(|older| !older.step.has_target_of(&watched.step));
-        record.backlog.watched.push(WatchedStep { result, ..watched.clone() });
+        all.retain(|other| !has_same_target(other));
+        all.push(WatchedStep { result, ..watched.clone() });
     }
     record
 }
