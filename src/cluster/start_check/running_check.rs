@@ -168,8 +168,8 @@ impl RunningCheck {
             let unknown_nodes = self.due_unknown_nodes(&status, &mut schedule, clock.now());
             let queued = self.peer_records.take_peers_to_query();
             for peer in queued.union(&unknown_nodes) {
-                let has_called = queued.contains(peer);
-                if let Some(outdated) = self.query(node, *peer, has_called, &mut schedule).await {
+                let is_queued = queued.contains(peer);
+                if let Some(outdated) = self.query(node, *peer, is_queued, &mut schedule).await {
                     return outdated;
                 }
             }
@@ -323,7 +323,7 @@ impl RunningCheck {
         &mut self,
         node: &Node,
         who: NodeId,
-        has_called: bool,
+        is_queued: bool,
         schedule: &mut CallSchedule,
     ) -> Option<OutdatedData> {
         let announced = self.last_known_member(who, node.env().clock.now());
@@ -332,7 +332,7 @@ impl RunningCheck {
         self.refresh_reset_history(node);
 
         match self.side(node, &announced, &reply) {
-            Side::Same if has_called => return self.compare(node, who, reply).await,
+            Side::Same if is_queued => return self.compare(node, who, reply).await,
             // The peer may be an old image with a retired id, which no member calls.
             Side::Same => {
                 if self.peer_records.serves() && reply.serves {
