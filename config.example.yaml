@@ -374,9 +374,11 @@
 #advertise-port:
 
 # Additional host names and addresses for the server certificates.
+# A change needs a restart, and applies only to new names.
 #tls-san: []
 
 # Allow only configured names in the API server's certificate. [for K3s]
+# A change needs a restart, and applies only to new names.
 #tls-san-security: true
 
 # ===== Client =====
@@ -496,10 +498,12 @@
 #private-registry: /etc/rancher/k3s/registries.yaml
 
 # Registry that all system images are pulled from. [same on all servers] [for K3s]
+# A change needs a restart, and applies only to new pods and imports of images.
 # Environment: K3S_SYSTEM_DEFAULT_REGISTRY.
 #system-default-registry:
 
 # Additional registry name for preloaded images. [for K3s]
+# A change needs a restart, and applies only to new imports of images.
 #airgap-extra-registry: []
 
 # ===== Agent: networking =====
@@ -508,7 +512,7 @@
 # Default: the address of flannel-iface, or else of the default route's interface.
 #node-ip: []
 
-# External addresses of this node. [one board]
+# External addresses of this node. After removing the key, also run `kubectl annotate node NAME k3s.io/external-ip-`. [one board]
 #node-external-ip: []
 
 # Internal DNS names of this node. [one board] [for K3s]
