@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
-use crate::rollout::upgrade::KEPT_BACK;
+use crate::boards::probe::KEPT_BACK;
 use k3s_server_base::timings::Timings;
 
 /// The file with which packages request a reboot.

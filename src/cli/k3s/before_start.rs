@@ -15,9 +15,10 @@ use k3s_server_appliance::upgrade::cluster_version;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
+use k3s_server_k3s::existing_config::previous_settings;
 use k3s_server_k3s::handover::first_start;
 use k3s_server_k3s::pki::password_file;
-use k3s_server_k3s::repair::{flannel_subnet, previous_settings};
+use k3s_server_k3s::repair::flannel_subnet;
 use k3s_server_k3s::service::program;
 use k3s_server_settings::config;
 

@@ -9,6 +9,7 @@
 //! [`shared_values`] what `config apply` gives them. [`entries`] describes those values in one
 //! board's files, [`three_way`] decides which of them change, and [`redaction`] hides secrets.
 //! [`new_board`] derives the configuration of a new board from this one's.
+//! [`previous_settings`] keeps K3s from using the files of a setting that has changed.
 
 pub mod adopt;
 pub mod carry;
@@ -18,6 +19,7 @@ pub mod entries;
 pub mod in_force;
 pub(crate) mod membership;
 pub mod new_board;
+pub mod previous_settings;
 pub mod redaction;
 pub mod shared;
 pub mod shared_values;

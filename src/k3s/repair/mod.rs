@@ -3,6 +3,5 @@
 
 pub mod empty_keys;
 pub mod flannel_subnet;
-pub mod previous_settings;
 pub mod runtime_state;
 pub mod unpacked;

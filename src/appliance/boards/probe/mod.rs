@@ -29,3 +29,7 @@ pub use files::{
 };
 pub use input_files::{FileQuery, MissingFiles};
 pub use service::run;
+
+/// The file in which the root unit lists the packages that apt kept back during the last upgrade.
+/// Its date tells the probe when the board was last updated.
+pub(crate) const KEPT_BACK: &str = "/var/lib/k3s-server-turn/kept-back";

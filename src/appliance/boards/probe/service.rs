@@ -139,8 +139,7 @@ fn image_updated_at() -> Option<i64> {
     }
 
     let lists = PACKAGES.map(|package| format!("/var/lib/dpkg/info/{package}.list"));
-    let files =
-        lists.iter().map(String::as_str).chain([IMAGE_MARKER, crate::rollout::upgrade::KEPT_BACK]);
+    let files = lists.iter().map(String::as_str).chain([IMAGE_MARKER, super::KEPT_BACK]);
     files.filter_map(|file| Some(fs::metadata(file).ok()?.mtime())).max()
 }
 

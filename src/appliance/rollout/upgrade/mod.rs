@@ -16,10 +16,8 @@ use serde::{Deserialize, Serialize};
 pub use self::signed::{
     FileStatement, KeyPair, PublicKey, SignedStatement, UpgradeFileKind, is_file_name,
 };
+use crate::boards::probe::KEPT_BACK;
 use k3s_server_k3s::release::K3sVersion;
-
-/// The file in which the root unit lists the packages that apt kept back during the last upgrade.
-pub(crate) const KEPT_BACK: &str = "/var/lib/k3s-server-turn/kept-back";
 
 pub(super) fn kept_back() -> Vec<String> {
     let text = std::fs::read_to_string(KEPT_BACK).unwrap_or_default();

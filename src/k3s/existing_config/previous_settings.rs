@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::existing_config::effective::EffectiveConfig;
-use crate::existing_config::in_force;
-use crate::existing_config::shared_values::argument_name;
+use super::effective::EffectiveConfig;
+use super::in_force;
+use super::shared_values::argument_name;
 use k3s_server_settings::config::{Config, keys};
 
 /// The kubelet's arguments whose files K3s copies into `kubelet.conf.d`, with the copies' names.
