@@ -97,6 +97,7 @@ fn runs_that_have_found_a_bug_pass() {
     for (seed, bug) in [
         (50, "a job starts before the leader has noticed the new card of a killed board"),
         (2_463, "a resumed reboot skips its drain"),
+        (4_508, "a restore forgets the failure of a board that has run another job since"),
         (2_619, "a drain starts again after a power cut, before another node is up"),
         (2_683, "the fix for a deferred rollout that a lost board bars has no command"),
         (6_244, "a job that is barred after its assignment waits forever"),

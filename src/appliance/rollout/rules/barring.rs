@@ -214,20 +214,13 @@ pub fn carry_over(restored: Option<&Rollout>, suspect: &[WatchedStep]) -> Rollou
     let all = &mut record.backlog.watched;
     for watched in suspect {
         let has_same_target = |other: &WatchedStep| other.step.has_target_of(&watched.step);
+        // A server that was off during the restore must not replace a later failure.
         if all.iter().any(|other| has_same_target(other) && other.result == StepResult::Failed) {
             continue;
         }
 
-        // A server that was off remembers failures that have been repaired since. So a healthy
-        // board lifts this bar, unless it still reports the failure.
-        let result = match watched.result {
-            StepResult::BoardLost => StepResult::BoardLost,
-            StepResult::Started | StepResult::Succeeded | StepResult::Failed => {
-                StepResult::Succeeded
-            }
-        };
         all.retain(|other| !has_same_target(other));
-        all.push(WatchedStep { result, ..watched.clone() });
+        all.push(watched.clone());
     }
     record
 }
