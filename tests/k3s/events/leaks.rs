@@ -130,7 +130,8 @@ fn wait_for_refusals(worker: &Host) {
 
     until("K3s refuses the worker", || {
         let (_, journal) = worker.command(&["journalctl", "-b", "-o", "cat", "-u", unit(WORKER)]);
-        journal.contains("401 Unauthorized") || journal.contains("not authorized")
+        let refusals = ["Node authorization rejected", "401 Unauthorized", "not authorized"];
+        refusals.iter().any(|refusal| journal.contains(refusal))
     });
 }
 
