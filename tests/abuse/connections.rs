@@ -22,10 +22,9 @@ const IDLE: usize = 1_200;
 /// Raises the limit of open files as far as possible, and returns how many of the connections fit.
 fn connections_that_fit(connections: usize) -> usize {
     const OTHERS: u64 = 200;
-    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    let wanted = (connections as u64 + OTHERS).max(soft).min(hard);
-    setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).unwrap();
-    connections.min(usize::try_from(wanted - OTHERS).unwrap())
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
+    connections.min(usize::try_from(hard - OTHERS).unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,12 +21,13 @@ pub fn root() {
     );
 }
 
-/// Raises the limit of open files to `count`, or fails if the hard limit is lower.
+/// Raises the limit of open files as far as possible, because other tests share it. Fails if that
+/// is less than `count`.
 #[track_caller]
 pub fn open_files(count: u64) {
-    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     assert!(count <= hard, "this test needs {count} open files, but `ulimit -Hn` is {hard}");
-    setrlimit(Resource::RLIMIT_NOFILE, count.max(soft), hard).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
 }
 
 /// Returns the optional input that a variable names. The test must have an `#[ignore]` attribute
