@@ -5,6 +5,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use k3s_server_base::isolation;
+
 /// The datastore's unit. K3s' unit has `Wants=` on it, so starting K3s also starts the datastore.
 pub const DATASTORE: &str = "k3s-server.service";
 
@@ -18,14 +20,23 @@ pub const K3S: &str = "k3s.service";
 /// K3s' unit on a worker.
 pub const K3S_AGENT: &str = "k3s-agent.service";
 
-/// Returns whether this host was booted with systemd.
+/// Returns whether this host was booted with systemd, and this process may use it.
 pub fn is_booted() -> bool {
-    Path::new("/run/systemd/system").is_dir()
+    !isolation::is_isolated() && Path::new("/run/systemd/system").is_dir()
+}
+
+/// Returns the command `systemctl`. A demo or a test gets none, because its `restore` would
+/// otherwise stop the machine's real datastore.
+fn command() -> io::Result<Command> {
+    if isolation::is_isolated() {
+        return Err(io::Error::other(format!("{} hides systemd", isolation::VARIABLE)));
+    }
+    Ok(Command::new("systemctl"))
 }
 
 /// Runs `systemctl`, which prints its own error details.
 pub fn run(arguments: &[&str]) -> io::Result<()> {
-    let status = Command::new("systemctl").args(arguments).status()?;
+    let status = command()?.args(arguments).status()?;
     if status.success() {
         return Ok(());
     }
@@ -35,7 +46,7 @@ pub fn run(arguments: &[&str]) -> io::Result<()> {
 /// Returns one property of a unit, or an empty string if systemd does not respond.
 pub fn property(name: &str, unit: &str) -> io::Result<String> {
     let name = format!("--property={name}");
-    let output = Command::new("systemctl").args(["show", "--value", &name, unit]).output()?;
+    let output = command()?.args(["show", "--value", &name, unit]).output()?;
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
@@ -65,7 +76,7 @@ impl UnitState {
     pub fn of(unit: &str) -> Option<Self> {
         let names = "--property=LoadState,ActiveState,SubState,Result,StatusText,NRestarts,MainPID,\
                      Job,ActiveEnterTimestampMonotonic";
-        let output = Command::new("systemctl").args(["show", names, unit]).output().ok()?;
+        let output = command().ok()?.args(["show", names, unit]).output().ok()?;
         let text = String::from_utf8_lossy(&output.stdout);
         let value = |name: &str| {
             let found = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));

@@ -13,6 +13,7 @@ use k3s_server::config::{
     HelpSection, HostFacts, KeyRole, KeyScope, ListenAddresses, LoadedConfig, Problems, RepeatMode,
     SourceFile, StartMode, TokenSource, ValueOrigin,
 };
+use k3s_server::isolation::k3s_location;
 use k3s_server::join::start_plan;
 use tempfile::TempDir;
 
@@ -367,7 +368,7 @@ fn defaults_are_the_documented_ones() {
     let config = Sandbox::new().config();
 
     assert_eq!(config.db_dir, Path::new("/var/lib/k3s-server"));
-    assert_eq!(config.data_dir, Path::new("/var/lib/rancher/k3s"));
+    assert_eq!(config.data_dir, k3s_location("/var/lib/rancher/k3s"));
     assert_eq!(config.wal_linger, None);
     assert_eq!(config.start, StartMode::Standalone);
     assert_eq!(config.token, None);
@@ -479,11 +480,13 @@ fn example_file_with_every_line_on_means_the_defaults() {
         &config::MergedSettings::default(),
         "as shipped it sets nothing"
     );
-    let without_passthrough = |config: &Config| ConfigValues {
+    let comparable = |config: &Config| ConfigValues {
+        // A test's default is hidden. The loop below compares the texts.
+        data_dir: PathBuf::new(),
         passthrough: config::Passthrough::default(),
         ..(**config).clone()
     };
-    assert_eq!(without_passthrough(&on.config), without_passthrough(&off.config));
+    assert_eq!(comparable(&on.config), comparable(&off.config));
     for key in
         KEYS.iter().filter(|key| !matches!(key.role, KeyRole::Renamed(_)) && key.name != "config")
     {

@@ -24,6 +24,8 @@ mod authority;
 
 use std::time::Duration;
 
+use k3s_server_base::isolation;
+
 pub use server1::{ConditionRow, DbusBackend, MemberRow, PropertyValues};
 pub use zbus::Connection;
 
@@ -36,6 +38,12 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(25);
 /// Connects to the system bus at `$DBUS_SYSTEM_BUS_ADDRESS` or the default socket. Returns `None`
 /// if there is none.
 pub async fn connect() -> Option<Connection> {
+    // On the machine's own bus, a demo or a test would take a real server's name, and would delay
+    // the machine's shutdown.
+    if isolation::is_isolated() && std::env::var_os("DBUS_SYSTEM_BUS_ADDRESS").is_none() {
+        return None;
+    }
+
     let bus = zbus::connection::Builder::system().method_timeout(CALL_TIMEOUT).build();
     match tokio::time::timeout(CONNECT_TIMEOUT, bus).await {
         Ok(Ok(bus)) => Some(bus),

@@ -78,7 +78,7 @@ fn dropin_follows_k3s_until_the_board_joins_and_the_main_file_wins() {
 #[test]
 fn invalid_settings_are_reported_and_the_rest_is_copied() {
     let theirs = "etcd-arg: quota-backend-bytes=lots\ncluster-cidr: 10.50.0.0/16\n\
-                  etcd-snapshot-dir: /var/lib/rancher/k3s/server/db/snapshots\n";
+                  data-dir: $D/data\netcd-snapshot-dir: $D/data/server/db/snapshots\n";
     let board = Board::new(&[("own/config.yaml", ""), ("k3s/config.yaml", theirs)]);
 
     let (output, config) = carry(&board);

@@ -1,6 +1,8 @@
 //! Tests of what the systemd unit relies on: watchdog, phases, exit statuses, credentials and
 //! reload.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
@@ -106,13 +108,13 @@ fn health_passes_while_other_servers_are_unreachable() {
 fn token_comes_from_the_units_credentials() {
     let mut server = Machine::configured("pi-1", "");
     let credentials = server.dir.join("credentials");
-    std::fs::create_dir(&credentials).unwrap();
+    fs::create_dir(&credentials).unwrap();
     let password = "a-credential-of-the-unit";
-    std::fs::write(credentials.join("token"), format!("{password}\n")).unwrap();
+    fs::write(credentials.join("token"), format!("{password}\n")).unwrap();
     let init =
         Init::start(&mut server, &[("CREDENTIALS_DIRECTORY", credentials.to_str().unwrap())]);
     init.notified("READY=1");
-    let kept = std::fs::read_to_string(server.db_dir().join("token")).unwrap();
+    let kept = fs::read_to_string(server.db_dir().join("token")).unwrap();
     assert!(kept.trim_end().ends_with(&format!("::server:{password}")), "{kept}");
     server.stop();
     assert_eq!(server.logged(EventId::SecretExposed), [""; 0]);
@@ -175,4 +177,19 @@ fn port_in_use_is_not_a_configuration_error() {
     let _init = Init::start(&mut server, &nowhere);
     assert_eq!(server.ended().0, 1);
     expect_fix(&server.printed(), &["sport = :2379"]);
+}
+
+/// A developer's machine may run a real k3s-server, which no test may query or stop.
+#[test]
+fn command_of_a_test_does_not_call_systemctl() {
+    let programs = tempfile::tempdir().unwrap();
+    let systemctl = programs.path().join("systemctl");
+    fs::write(&systemctl, "#!/bin/sh\n: >\"$0.called\"\n").unwrap();
+    fs::set_permissions(&systemctl, Permissions::from_mode(0o755)).unwrap();
+    let server = Machine::configured("pi-1", "");
+
+    let status = CommandResult::of(server.program(&["status"]).env("PATH", programs.path()));
+
+    assert_mentions(&status.output(), &["pi-1"]);
+    assert!(!programs.path().join("systemctl.called").exists());
 }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::service::effective::EffectiveConfig;
 use crate::{BoardRole, K3sPaths};
+use k3s_server_base::isolation::k3s_location;
 use k3s_server_settings::config::{Config, keys};
 
 /// The log that K3s writes in containerd's directory.
@@ -48,7 +49,7 @@ impl StateDirectories {
     pub fn with_settings_of_k3s(self, paths: &K3sPaths) -> Self {
         let k3s = EffectiveConfig::of_role(paths, BoardRole::worker_if(self.is_worker));
         let counts =
-            k3s.is_argument("data-dir") || self.data_dir == Path::new(keys::DEFAULT_DATA_DIR);
+            k3s.is_argument("data-dir") || self.data_dir == k3s_location(keys::DEFAULT_DATA_DIR);
         Self {
             data_dir: k3s.data_dir().filter(|_| counts).unwrap_or(self.data_dir),
             kubelet: kubelet_root(&k3s.values("kubelet-arg")).unwrap_or(self.kubelet),
