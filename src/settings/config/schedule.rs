@@ -123,12 +123,17 @@ impl CronSchedule {
     }
 }
 
+/// Looks up a time zone. As in K3s, `UTC` also works on a host without a time zone database.
+fn time_zone(name: &str) -> Result<TimeZone, jiff::Error> {
+    if name.eq_ignore_ascii_case("UTC") { Ok(TimeZone::UTC) } else { TimeZone::get(name) }
+}
+
 fn parse(text: &str) -> Result<CronSchedule, String> {
     let (zone, text) = match text.strip_prefix("CRON_TZ=").or_else(|| text.strip_prefix("TZ=")) {
         None => (None, text),
         Some(rest) => {
             let (name, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-            let zone = TimeZone::get(name).map_err(|_| {
+            let zone = time_zone(name).map_err(|_| {
                 "the name of a time zone that this host knows, such as Europe/Berlin, after \
                  `CRON_TZ=`"
             })?;
