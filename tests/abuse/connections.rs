@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -12,6 +11,7 @@ use crate::host::Host;
 use crate::support::Endpoint;
 use crate::support::client;
 use crate::support::load::alone;
+use crate::support::require;
 
 /// The time within which the server must close a stalled handshake. Its own timeout is 5 seconds.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(20);
@@ -19,13 +19,8 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(20);
 /// More connections than any cluster has, and fewer than the server's limit.
 const IDLE: usize = 1_200;
 
-/// Raises the limit of open files as far as possible, and returns how many of the connections fit.
-fn connections_that_fit(connections: usize) -> usize {
-    const OTHERS: u64 = 200;
-    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
-    connections.min(usize::try_from(hard - OTHERS).unwrap())
-}
+/// The open files that the largest test needs, and its server too.
+const OPEN_FILES: u64 = 4_096;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_handshakes_time_out_without_delaying_other_clients() {
@@ -58,9 +53,10 @@ async fn stalled_handshakes_time_out_without_delaying_other_clients() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_idle_connections_do_not_affect_other_clients() {
+    require::open_files(OPEN_FILES);
     let mut host = Host::with_tls().await;
-    let (idle_mib, count) = (host.rss_mib(), connections_that_fit(IDLE));
-    let mut connections = connect(host.endpoint(), count).await;
+    let idle_mib = host.rss_mib();
+    let mut connections = connect(host.endpoint(), IDLE).await;
     println!("{} idle connections: {} MiB more", connections.len(), host.rss_mib() - idle_mib);
 
     host.assert_healthy().await;
@@ -96,11 +92,8 @@ async fn connect(endpoint: &Endpoint, count: usize) -> Vec<Box<dyn client::Strea
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_beyond_the_limit_are_refused() {
     const LIMIT: usize = 2_048;
+    require::open_files(OPEN_FILES);
     let mut host = Host::plain().await;
-    assert!(
-        connections_that_fit(LIMIT + 64) >= LIMIT + 64,
-        "this test needs a higher `ulimit -Hn`"
-    );
     let mut open = Vec::new();
     let mut refused = 0;
     for _ in 0..LIMIT + 64 {

@@ -22,7 +22,7 @@ pub fn root() {
 }
 
 /// Raises the limit of open files as far as possible, because other tests share it. Fails if that
-/// is less than `count`.
+/// is less than `count`. Only servers that start afterwards inherit the new limit.
 #[track_caller]
 pub fn open_files(count: u64) {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();

@@ -190,6 +190,6 @@ fn command_of_a_test_does_not_call_systemctl() {
 
     let status = CommandResult::of(server.program(&["status"]).env("PATH", programs.path()));
 
-    assert_mentions(&status.output(), &["pi-1"]);
+    assert_mentions(&status.output(), &[&server.db_dir().display().to_string()]);
     assert!(!programs.path().join("systemctl.called").exists());
 }

@@ -167,11 +167,13 @@ fn a_bucket_or_a_disk_is_a_second_target_that_restores_without_the_first() {
     lab.succeeds(&["restore"]);
     assert_eq!(fingerprint(&lab.volume(OWNER)), expected);
 
-    shell(lab.cluster.dir(), "mkdir disk");
+    // A bare mount point is on the server's card, even if this machine's /tmp is a tmpfs.
+    let card = lab.card(RECEIVER);
+    shell(lab.cluster.dir(), &format!("mkdir disk; mount --bind {} disk", card.display()));
     let disk = format!("--disk=pi-1:{}/disk", lab.cluster.dir().display());
     lab.succeeds(&["enable", &disk]);
     assert!(lab.fails(&["backup"]).contains("/disk"), "the disk is not mounted");
-    shell(lab.cluster.dir(), "mount -t tmpfs -o size=50M disk disk");
+    shell(lab.cluster.dir(), "umount disk; mount -t tmpfs -o size=50M disk disk");
     lab.succeeds(&["backup"]);
     lab.new_card(OWNER);
     lab.new_card(RECEIVER);
