@@ -93,8 +93,8 @@ fn plain_secrets_of_an_earlier_release_are_encrypted_and_the_servers_keys_are_re
 #[test]
 fn change_of_the_password_survives_a_power_cut_an_absent_disk_and_a_restored_datastore() {
     let mut lab = Lab::new(2, "").with_real_keys();
-    let mount = "mount -o loop disk.img disk";
-    shell(lab.cluster.dir(), &format!("mkdir disk; mkfs.ext4 -q disk.img 50M; {mount}"));
+    let mount = "mkdir disk; mount -o loop disk.img disk";
+    shell(lab.cluster.dir(), &format!("mkfs.ext4 -q disk.img 50M; {mount}"));
     lab.enable(&[&format!("--disk=pi-1:{}/disk", lab.cluster.dir().display())]);
     until("both copies", || {
         lab.work(OWNER);
@@ -103,7 +103,8 @@ fn change_of_the_password_survives_a_power_cut_an_absent_disk_and_a_restored_dat
     let (on_card, on_disk) =
         (lab.card(RECEIVER).join("store/pvc-1"), lab.cluster.dir().join("disk/pvc-1"));
     let (old, old_record) = (password(lab.cluster.any()), stored(&lab, KEYRING));
-    shell(lab.cluster.dir(), "umount disk");
+    // Where /tmp is a file system of its own, the bare mount point would pass for a disk.
+    shell(lab.cluster.dir(), "umount disk; rmdir disk");
 
     // A running job holds the change between adding the new key and deleting the old one.
     lab.pause_after(1);
