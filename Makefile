@@ -54,9 +54,10 @@ test-k3s: setup
 	tests/k3s/run
 
 # Fills the whole quota, with large and with small objects, and serves it under the unit's memory limit.
-# Needs root, 12 GB of memory for the clients, and 12 GB of disk space.
+# Needs root, 12 GB of memory for the clients, and 12 GB of disk space. The data stays out of /tmp, because a tmpfs counts as
+# the server's memory.
 test-memory: setup
-	FULL_QUOTA=1 cargo test --workspace --test abuse -- --nocapture memory::
+	TMPDIR=$${TMPDIR:-/var/tmp} FULL_QUOTA=1 cargo test --workspace --test abuse -- --nocapture memory::
 
 # etcd's own robustness checks against three and five real servers; see tests/robustness/run. Needs root and Go.
 #   make test-robustness ONLY=Snapshot     the tests whose names match
