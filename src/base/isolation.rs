@@ -1,8 +1,9 @@
 //! Keeps demos and tests apart from a real cluster on the same machine or network.
 //!
 //! A developer's machine may run K3s, and the developer's boards may be called `pi-1.local`, like
-//! the servers of a test. An isolated process finds nothing at K3s' default locations, and resolves
-//! no `.local` name of a peer. It still uses the paths and addresses in its configuration.
+//! the servers of a test. An isolated process finds nothing at K3s' default locations, resolves no
+//! `.local` name of a peer, and uses neither the machine's systemd nor its system bus. It still
+//! uses the paths and addresses in its configuration.
 
 use std::path::{Path, PathBuf};
 
