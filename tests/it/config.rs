@@ -481,7 +481,7 @@ fn example_file_with_every_line_on_means_the_defaults() {
         "as shipped it sets nothing"
     );
     let comparable = |config: &Config| ConfigValues {
-        // A test's default is hidden. The loop below compares the texts.
+        // Isolation replaces the default of `data-dir`, so the loop below compares its text.
         data_dir: PathBuf::new(),
         passthrough: config::Passthrough::default(),
         ..(**config).clone()

@@ -130,6 +130,7 @@ fn wait_for_refusals(worker: &Host) {
 
     until("K3s refuses the worker", || {
         let (_, journal) = worker.command(&["journalctl", "-b", "-o", "cat", "-u", unit(WORKER)]);
+        // The first message refuses the certificate. `assert_refuses_only` checks the token.
         let refusals = ["Node authorization rejected", "401 Unauthorized", "not authorized"];
         refusals.iter().any(|refusal| journal.contains(refusal))
     });
