@@ -12,7 +12,7 @@ PROFILE =
 ARCH =
 .PHONY: demo run check test test-servers test-system test-k3s test-memory test-robustness test-arm64 deb repository release image test-install test-image test-board fmt lint audit bench bench-programs bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
-# These two use the unoptimised build, which is ready in a fraction of the time. RELEASE=1 builds the optimised one.
+# These two use the unoptimised build, which `cargo test` shares. RELEASE=1 builds the optimised one.
 demo:
 	@.ci/setup build
 	@RELEASE=$(RELEASE) .ci/demo-cluster
