@@ -11,6 +11,8 @@ pub mod k3s_version;
 pub mod cluster_address;
 pub mod rollout;
 
+pub mod workers;
+
 pub mod node_failure;
 
 pub mod conditions;

@@ -9,16 +9,16 @@ use super::failure::CommandFailure;
 use super::options::{ConfigFlags, OutputFormat, TableOrJson, TargetFlags};
 use super::table;
 use k3s_server_appliance::reconfigure;
-use k3s_server_appliance::rollout::certificates::RenewCertificatesHandler;
-use k3s_server_appliance::rollout::certificates::day;
-use k3s_server_appliance::rollout::job_runner::JobRunner;
-use k3s_server_appliance::rollout::sequencing::{self, OperatorRequest};
-use k3s_server_appliance::rollout::worker_access::{self, RevocationError};
+use k3s_server_appliance::rollout::board::certificates::RenewCertificatesHandler;
+use k3s_server_appliance::rollout::board::certificates::day;
+use k3s_server_appliance::rollout::board::job_runner::JobRunner;
+use k3s_server_appliance::rollout::leader::sequencing::{self, OperatorRequest};
 use k3s_server_appliance::rollout::{ActionHandler, FollowUp, JobTask};
 use k3s_server_appliance::rollout::{
     PassScope, Rollout, RolloutAction, RolloutBoard, RolloutError, RolloutPlan, RolloutState,
     RolloutView, command,
 };
+use k3s_server_appliance::workers::access::{self, RevocationError};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::telemetry::logging::{self, LogOptions};
@@ -174,7 +174,7 @@ pub(super) fn run(
         }
         RolloutCommand::Cancel(target) => block_on(cancel(&call.connection(&target)?, call.out)),
         RolloutCommand::Forget { target, worker } => {
-            block_on(worker_access::forget(&call.connection(&target)?, &worker))??;
+            block_on(access::forget(&call.connection(&target)?, &worker))??;
             return Ok(writeln!(call.out, "rollouts no longer wait for {worker}")?);
         }
     };

@@ -9,7 +9,7 @@ use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags};
 use crate::server;
-use k3s_server_appliance::rollout;
+use k3s_server_appliance::workers;
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::{Notifier, Phases};
 use k3s_server_cluster::client::block_on;
@@ -82,8 +82,8 @@ fn run_worker(loaded: &LoadedConfig) -> Result<(), CommandFailure> {
     drop(Inherited::from_environment());
     Notifier::from_environment().remove_stored_sockets();
 
-    let tasks = rollout::worker::run(config, &env);
-    let shutdown = rollout::worker::report_shutdown(config, &env);
+    let tasks = workers::client::run(config, &env);
+    let shutdown = workers::client::report_shutdown(config, &env);
     worker::run(loaded, &*env.clock, tasks, shutdown).map_err(failed)
 }
 

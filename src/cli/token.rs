@@ -13,7 +13,7 @@ use super::rollout::{self, WaitFlag};
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_appliance::reconfigure;
 use k3s_server_appliance::rollout::RolloutError;
-use k3s_server_appliance::rollout::worker_access::{Exclusion, TokenRecipient};
+use k3s_server_appliance::workers::access::{Exclusion, TokenRecipient};
 use k3s_server_base::env::host;
 use k3s_server_base::layout::TOKEN;
 use k3s_server_cluster::client::{self, ClientTarget};

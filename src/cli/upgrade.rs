@@ -13,7 +13,7 @@ use super::rollout::{self, BudgetsFlag, WaitFlag};
 use k3s_server_appliance::boards::ReportedBoard;
 use k3s_server_appliance::rollout::RolloutPlan;
 use k3s_server_appliance::rollout::command;
-use k3s_server_appliance::rollout::upgrade::{
+use k3s_server_appliance::rollout::record::upgrade::{
     FileStatement, K3sSource, PublicKey, SignedStatement, Upgrade, UpgradeFileKind,
 };
 use k3s_server_appliance::upgrade::begin::{self, BeginError};

@@ -16,7 +16,7 @@ use super::instance::{EndReason, RunningInstance, begin, save, stop, wait};
 use super::upkeep::backoff::Backoff;
 use k3s_server_appliance::boards::config_report::Refusal;
 use k3s_server_appliance::conditions;
-use k3s_server_appliance::rollout::refusal;
+use k3s_server_appliance::workers::refusal;
 use k3s_server_base::announce;
 use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};

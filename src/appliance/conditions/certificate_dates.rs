@@ -6,7 +6,7 @@ use super::condition::{Kind, Severity};
 use super::formatting::{one_line, to_the_minute};
 use super::tracker::Finding;
 use crate::rollout::RolloutBoard;
-use crate::rollout::certificates::{day, ends_within};
+use crate::rollout::board::certificates::{day, ends_within};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::validity::{AUTHORITY_RENEWAL_WINDOW, RELEASED};
 

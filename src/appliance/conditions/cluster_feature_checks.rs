@@ -13,7 +13,7 @@ use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::cluster_address;
-use crate::rollout::certificates::{day, is_overdue};
+use crate::rollout::board::certificates::{day, is_overdue};
 use crate::rollout::{Rollout, RolloutState, RolloutView};
 
 /// The grace period for problems with the cluster address: a booting server has neither a network

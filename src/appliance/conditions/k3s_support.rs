@@ -12,7 +12,7 @@ use super::servers::BoardOverview;
 use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::k3s_version;
-use crate::rollout::certificates::day;
+use crate::rollout::board::certificates::day;
 use k3s_server_base::fix_steps;
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::release::K3sVersion;

@@ -6,9 +6,9 @@ use super::condition::{Kind, Severity};
 use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::boards::ReportedBoard;
-use crate::rollout::rules::{barring, waiting};
-use crate::rollout::upgrade::Upgrade;
-use crate::rollout::window::OverdueUpgrades;
+use crate::rollout::leader::rules::{barring, waiting};
+use crate::rollout::record::upgrade::Upgrade;
+use crate::rollout::record::window::OverdueUpgrades;
 use crate::rollout::{
     MissCause, MissedUpgrade, Rollout, RolloutBoard, RolloutState, RolloutView, StepResult,
     WatchedStep,

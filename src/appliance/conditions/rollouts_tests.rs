@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::conditions::examples::board;
-use crate::rollout::sequencing::OperatorRequest::{Cancel, Resume};
+use crate::rollout::leader::sequencing::OperatorRequest::{Cancel, Resume};
 use crate::rollout::test_cluster::{Fault, TestCluster, UPDATES};
 use crate::rollout::{AUTO_UPGRADE, JobOutcome, RolloutAction, WindowState};
 

@@ -13,7 +13,7 @@ use super::tracker::Finding;
 use crate::boards::config_report::{FileReport, Refusal, RefusedServers, UnappliedSetting};
 use crate::boards::differences::{Difference, Differences, Lack};
 use crate::boards::{ReportSection, ReportedBoard};
-use crate::rollout::settled::Subject;
+use crate::rollout::record::settled::Subject;
 use crate::rollout::{RolloutState, RolloutView};
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;

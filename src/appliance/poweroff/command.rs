@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::boards::poweroff_files::{BOARDS, COMMAND, MERGED, now, read, write};
 use crate::boards::poweroff_request::{BoardList, PoweroffRequest, PoweroffStage};
-use crate::rollout::job_runner::boot;
+use crate::rollout::board::job_runner::boot;
 use k3s_server_base::run_dir::{DAEMON, TURN};
 use k3s_server_host::systemctl;
 

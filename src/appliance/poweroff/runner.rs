@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::boards::poweroff_files::{COMMAND, MERGED, now, read, write};
 use crate::boards::poweroff_request::{PoweroffRequest, PoweroffStage};
-use crate::rollout::job_runner::boot;
+use crate::rollout::board::job_runner::boot;
 use k3s_server_base::run_dir::{DAEMON, TURN};
 use k3s_server_host::systemctl::{self, K3S, K3S_AGENT, UnitState};
 use k3s_server_k3s::pod_stop::{PodGroup, RunningPods};

@@ -5,12 +5,13 @@ use super::plans::encrypts;
 use super::preview::ClusterSettings;
 use super::secrets::RemainingSecrets;
 use crate::boards::record::{self, RecordError, RevisedRecord};
-use crate::rollout::rules::barring;
-use crate::rollout::settings::{SealedChange, SettingsChange};
-use crate::rollout::settled::Subject;
+use crate::rollout::leader::rules::barring;
+use crate::rollout::leader::sequencing;
+use crate::rollout::record::settings::{SealedChange, SettingsChange};
+use crate::rollout::record::settled::Subject;
 use crate::rollout::{
     JobOutcome, Rollout, RolloutAction, RolloutError, RolloutPlan, RolloutState, RolloutView,
-    command, sequencing,
+    command,
 };
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::FlagsRequest;

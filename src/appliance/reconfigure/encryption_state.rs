@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::boards::K3sState;
 use crate::rollout::RolloutView;
-use crate::rollout::encryption_keys::EncryptionKeys;
+use crate::rollout::record::encryption_keys::EncryptionKeys;
 
 /// The keys of each server that reports them.
 pub struct EncryptionState<'a>(BTreeMap<&'a str, &'a EncryptionKeys>);

@@ -9,7 +9,7 @@ use super::plans::{self, encrypts};
 use super::preview_lines::{self, Effect, SummaryLines};
 use crate::boards::K3sState;
 use crate::cluster_address::setting::AddressSetting;
-use crate::rollout::settings::{BoardSettings, SettingsChange, Transition};
+use crate::rollout::record::settings::{BoardSettings, SettingsChange, Transition};
 use crate::rollout::{
     PassScope, RolloutAction, RolloutBoard, RolloutPass, RolloutPlan, RolloutView,
 };

@@ -7,7 +7,7 @@ use std::time::UNIX_EPOCH;
 
 use super::*;
 use crate::boards::K3sState;
-use crate::rollout::settings::{BoardSettings, SettingsChange};
+use crate::rollout::record::settings::{BoardSettings, SettingsChange};
 use crate::rollout::{BoardState, RolloutBoard};
 use k3s_server_base::testkit::Random;
 use k3s_server_k3s::BoardRole;

@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::flags::{self, STATE, call, fetch_flags, until};
 use super::plans::encrypts;
-use crate::rollout::encryption_keys::{EncryptionKeys, IDENTITY, KEY_FILE};
+use crate::rollout::record::encryption_keys::{EncryptionKeys, IDENTITY, KEY_FILE};
 use crate::rollout::{ActionHandler, EncryptStep, FollowUp, JobContext};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::flags::{call, follow_up, until};
-use crate::rollout::{ActionHandler, FollowUp, JobContext, baseline};
+use crate::rollout::record::baseline;
+use crate::rollout::{ActionHandler, FollowUp, JobContext};
 use k3s_server_base::env::small_file;
 use k3s_server_base::proto::etcdserverpb::RangeRequest;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;

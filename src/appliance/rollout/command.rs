@@ -3,11 +3,11 @@
 use std::io::Write;
 use std::time::Duration;
 
-use super::action::ActionKind;
-use super::error::RolloutError;
-use super::plan::{RegisteredWorkers, Rollout, RolloutPlan, RolloutState};
-use super::sequencing::{self, OperatorRequest};
-use super::view::RolloutView;
+use super::leader::sequencing::{self, OperatorRequest};
+use super::record::action::ActionKind;
+use super::record::error::RolloutError;
+use super::record::plan::{RegisteredWorkers, Rollout, RolloutPlan, RolloutState};
+use super::record::view::RolloutView;
 use crate::boards::{self, record};
 use k3s_server_base::env::Env;
 use k3s_server_cluster::client::ClientTarget;

@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 
 use prost::Message as _;
 
-use super::action::RolloutAction;
-use super::board_agent::BoardAgent;
-use super::error::RolloutError;
-use super::job::{BoardState, JobOrder, JobTask, RolloutJob};
-use super::leader::Leader;
-use super::plan::{RegisteredWorkers, Rollout, RolloutPlan};
-use super::rules::waiting;
-use super::sequencing;
-use super::settings::{BoardSettings, SealedChange, SettingsChange};
-use super::suspect_upgrades::SuspectUpgrades;
-use super::view::{RolloutBoard, RolloutReport, RolloutView};
+use super::board::agent::BoardAgent;
+use super::leader::decisions::Leader;
+use super::leader::rules::waiting;
+use super::leader::sequencing;
+use super::leader::suspect_upgrades::SuspectUpgrades;
+use super::record::action::RolloutAction;
+use super::record::error::RolloutError;
+use super::record::job::{BoardState, JobOrder, JobTask, RolloutJob};
+use super::record::plan::{RegisteredWorkers, Rollout, RolloutPlan};
+use super::record::settings::{BoardSettings, SealedChange, SettingsChange};
+use super::record::view::{RolloutBoard, RolloutReport, RolloutView};
 use crate::boards::poweroff_files;
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::boards::silence;
@@ -47,8 +47,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// A shared handle to a server's rollout task.
 #[derive(Clone)]
 pub struct RolloutCoordinator {
-    pub(super) node: Node,
-    pub(super) boards: ReportRegistry,
+    pub(crate) node: Node,
+    pub(crate) boards: ReportRegistry,
     /// The data directory, whose CA key decrypts the settings of a rollout.
     db_dir: Option<PathBuf>,
     step_timeout: Duration,
@@ -368,7 +368,7 @@ impl RolloutCoordinator {
 
     /// Returns the job that the node `name` may start, according to a linearizable read of the
     /// record.
-    pub(super) async fn due_now(&self, name: &str) -> Option<JobOrder> {
+    pub(crate) async fn due_now(&self, name: &str) -> Option<JobOrder> {
         let deadline = self.node.env().clock.now() + READ_TIMEOUT;
         let _barrier = self.node.read_barrier(deadline).await.ok()?;
         let rollout = record::get::<Rollout>(&self.node).ok()?.value?;
@@ -390,14 +390,14 @@ impl RolloutCoordinator {
         let key = threads::blocking(|| credentials::read(self.db_dir.as_ref()?).ok())?.key;
         let change = sealed.open(&key)?;
 
-        if rollout.name == super::plan::CATCH_UP {
+        if rollout.name == crate::rollout::record::plan::CATCH_UP {
             return Some(change.catching_up());
         }
         if sealed.rollout == rollout.id { Some(change) } else { None }
     }
 
     /// Records a worker's report.
-    pub(super) fn visited(&self, name: &str, state: BoardState) {
+    pub(crate) fn visited(&self, name: &str, state: BoardState) {
         self.worker_reports().insert(name.to_owned(), (self.node.env().clock.now(), state));
     }
 

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::action::RolloutAction;
-use super::error::RolloutError;
-use super::job::{BoardState, JobFailure, JobOutcome, JobState, JobTask};
-use super::leader::Leader;
-use super::plan::{PassScope, Rollout, RolloutPlan};
-use super::sequencing::{self, OperatorRequest};
-use super::upgrade::{K3sSource, Upgrade};
-use super::view::{RolloutBoard, RolloutView};
-use super::window::WindowState;
+use super::leader::decisions::Leader;
+use super::leader::sequencing::{self, OperatorRequest};
+use super::record::action::RolloutAction;
+use super::record::error::RolloutError;
+use super::record::job::{BoardState, JobFailure, JobOutcome, JobState, JobTask};
+use super::record::plan::{PassScope, Rollout, RolloutPlan};
+use super::record::upgrade::{K3sSource, Upgrade};
+use super::record::view::{RolloutBoard, RolloutView};
+use super::record::window::WindowState;
 use crate::boards::K3sState;
 
 pub(crate) const UPDATES: RolloutAction = RolloutAction::Upgrade(Upgrade::Updates);

@@ -5,7 +5,7 @@ use std::ops::{Index, IndexMut};
 
 use super::script::{Seconds, Topic};
 use crate::boards::K3sState;
-use crate::rollout::upgrade::Upgrade;
+use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::{JobFailure, JobState, JobTask, RolloutAction};
 use k3s_server_k3s::release::K3sVersion;
 

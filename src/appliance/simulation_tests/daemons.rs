@@ -5,9 +5,10 @@ use super::reports::UPGRADE_WINDOW;
 use super::script::{DAY, HOUR, Seconds, Topic, WINDOW_CLOSES, WINDOW_OPENS, next_daily};
 use super::world::{STEP_TIMEOUT, Violation, World, WrongRule};
 use crate::reconfigure::catch_up;
-use crate::rollout::leader::Leader;
-use crate::rollout::upgrade::{K3sSource, Upgrade};
-use crate::rollout::{AUTO_UPGRADE, JobTask, Rollout, RolloutPlan, RolloutState, sequencing};
+use crate::rollout::leader::decisions::Leader;
+use crate::rollout::leader::sequencing;
+use crate::rollout::record::upgrade::{K3sSource, Upgrade};
+use crate::rollout::{AUTO_UPGRADE, JobTask, Rollout, RolloutPlan, RolloutState};
 use crate::upgrade::window;
 
 /// The time without a change after which the leader compares the boards with the records.

@@ -4,8 +4,8 @@ use super::board::{Board, Change, JobFault, NEVER};
 use super::script::{Defect, Event, MINUTE, Target, Topic};
 use super::world::{STEP_TIMEOUT, World};
 use crate::boards::K3sState;
-use crate::rollout::leader::Leader;
-use crate::rollout::rules::barring;
+use crate::rollout::leader::decisions::Leader;
+use crate::rollout::leader::rules::barring;
 
 impl World {
     pub(super) fn handle(&mut self, event: Event) {

@@ -5,7 +5,8 @@ use super::board::{Board, Change, RunningJob, topic_of};
 use super::script::{HOUR, Topic};
 use super::world::{IDS_PER_ROLLOUT, Violation, World};
 use crate::conditions::{Kind, rollouts};
-use crate::rollout::{CATCH_UP, JobTask, PlannedStep, RolloutAction, sequencing};
+use crate::rollout::leader::sequencing;
+use crate::rollout::{CATCH_UP, JobTask, PlannedStep, RolloutAction};
 
 const FAILURES_PER_HOUR_MAX: usize = 8;
 

@@ -6,8 +6,8 @@ use super::board::{
 use super::script::{Defect, HOUR, MINUTE, Seconds, Topic};
 use super::world::{STEP_TIMEOUT, World};
 use crate::boards::K3sState;
-use crate::rollout::leader::Leader;
-use crate::rollout::upgrade::{K3sSource, Upgrade};
+use crate::rollout::leader::decisions::Leader;
+use crate::rollout::record::upgrade::{K3sSource, Upgrade};
 use crate::rollout::{
     EncryptStep, JobFailure, JobOutcome, JobState, JobTask, RolloutAction, RolloutJob,
 };

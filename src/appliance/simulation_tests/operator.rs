@@ -6,8 +6,8 @@ use super::script::{Command, Defect, HOUR, Target, Topic};
 use super::world::World;
 use crate::conditions::Finding;
 use crate::reconfigure::plans;
-use crate::rollout::sequencing::{self, OperatorRequest};
-use crate::rollout::upgrade::{K3sSource, SignedStatement, Upgrade};
+use crate::rollout::leader::sequencing::{self, OperatorRequest};
+use crate::rollout::record::upgrade::{K3sSource, SignedStatement, Upgrade};
 use crate::rollout::{PassScope, RolloutAction, RolloutPlan};
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag, FlagValue};
 

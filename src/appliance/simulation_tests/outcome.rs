@@ -11,7 +11,7 @@ use super::world::{Violation, World, topics_of};
 use crate::boards::K3sState;
 use crate::conditions::{Finding, Kind};
 use crate::rollout::Rollout;
-use crate::rollout::rules::waiting;
+use crate::rollout::leader::rules::waiting;
 
 /// The time that the cluster gets without an operator. Updates are overdue after two windows.
 const UNATTENDED_DAYS: usize = 3;

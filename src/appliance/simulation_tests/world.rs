@@ -8,8 +8,8 @@ use super::board::{Board, Change, MINOR, NEVER, Versions, k3s_release, topic_of}
 use super::script::{
     DAY, Defect, HOUR, MINUTE, Script, Seconds, Topic, WINDOW_CLOSES, WINDOW_OPENS,
 };
-use crate::rollout::leader::Leader;
-use crate::rollout::upgrade::Upgrade;
+use crate::rollout::leader::decisions::Leader;
+use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::{PlannedStep, RegisteredWorkers, Rollout, RolloutView, WorkerNode};
 use crate::upgrade::window::UpdateLog;
 

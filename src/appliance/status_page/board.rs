@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use super::graph;
 use crate::conditions::formatting::{size, span};
 use crate::conditions::{BoardMeasurements, BoardOverview, HealthOverview, UsageGraph};
-use crate::rollout::certificates::day;
+use crate::rollout::board::certificates::day;
 
 /// The placeholder for a value that the server does not report.
 const UNKNOWN: &str = "–";

@@ -10,7 +10,7 @@ use super::board::board;
 use crate::conditions::formatting::{one_line, size, span, to_the_minute};
 use crate::conditions::{ClusterOverview, Condition, HealthOverview, MonitorSnapshot, Severity};
 use crate::rollout::Rollout;
-use crate::rollout::certificates::day;
+use crate::rollout::board::certificates::day;
 
 const STYLE: &str = include_str!("style.css");
 

@@ -14,7 +14,7 @@ use k3s_server_cluster::client::ClientTarget;
 use super::installed::{self, InstalledSoftware};
 use super::{hold, k3s};
 use crate::boards::{self, ReportedBoard};
-use crate::rollout::upgrade::{PublicKey, Upgrade};
+use crate::rollout::record::upgrade::{PublicKey, Upgrade};
 use crate::rollout::{RolloutError, RolloutPlan, command};
 use k3s_server_k3s::release::K3sVersion;
 
@@ -164,7 +164,7 @@ async fn backups(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rollout::upgrade::KeyPair;
+    use crate::rollout::record::upgrade::KeyPair;
     use k3s_server_raft::Member;
 
     fn version(text: &str) -> Option<K3sVersion> {

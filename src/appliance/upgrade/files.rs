@@ -28,7 +28,7 @@ use k3s_server_base::proto::node::{ReadUpgradeFile, UpgradeFilePiece};
 use k3s_server_cluster::peers::{join, names};
 use k3s_server_settings::config::ServerUrl;
 
-use crate::rollout::upgrade::{FileStatement, SignedStatement, is_file_name};
+use crate::rollout::record::upgrade::{FileStatement, SignedStatement, is_file_name};
 use k3s_server_k3s::release::Checksum;
 
 /// The directory for upgrades. It is outside the data directory, which the unprivileged daemon

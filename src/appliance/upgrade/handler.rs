@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use k3s_server_cluster::client::block_on;
 
 use super::{apt, files, k3s, keys};
-use crate::rollout::upgrade::{K3sSource, SignedStatement, Upgrade, UpgradeFileKind};
+use crate::rollout::record::upgrade::{K3sSource, SignedStatement, Upgrade, UpgradeFileKind};
 use crate::rollout::{ActionHandler, FollowUp, JobContext};
 use k3s_server_k3s::repair::unpacked;
 

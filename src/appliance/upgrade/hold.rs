@@ -13,7 +13,7 @@ use k3s_server_raft::{Node, Role};
 
 use crate::boards::ReportChanges;
 use crate::boards::record::{self, ClusterRecord, RecordError, RevisedRecord};
-use crate::rollout::upgrade::Upgrade;
+use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::{Rollout, RolloutState};
 use k3s_server_base::task_health;
 
@@ -82,10 +82,9 @@ async fn release(node: &Node) -> Result<(), RecordError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rollout::upgrade::K3sSource;
-    use crate::rollout::{
-        PassScope, RolloutAction, RolloutBoard, RolloutPlan, RolloutView, sequencing,
-    };
+    use crate::rollout::leader::sequencing;
+    use crate::rollout::record::upgrade::K3sSource;
+    use crate::rollout::{PassScope, RolloutAction, RolloutBoard, RolloutPlan, RolloutView};
     use k3s_server_k3s::release::PINNED;
 
     #[test]

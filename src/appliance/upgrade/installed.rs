@@ -13,7 +13,7 @@ use k3s_server_base::env::Clock;
 use super::{k3s, keys};
 use crate::boards::{ReportRegistry, ReportSection};
 use crate::k3s_version::InstalledK3s;
-use crate::rollout::upgrade::PublicKey;
+use crate::rollout::record::upgrade::PublicKey;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;

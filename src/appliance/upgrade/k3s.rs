@@ -15,7 +15,7 @@ use k3s_server_base::env::Env;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
 
-use crate::rollout::upgrade::K3sSource;
+use crate::rollout::record::upgrade::K3sSource;
 use crate::rollout::{FollowUp, JobContext};
 use k3s_server_k3s::install::{self, InstallError, InstallRequest};
 use k3s_server_k3s::release::{K3sVersion, RELEASES};

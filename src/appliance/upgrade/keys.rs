@@ -8,7 +8,7 @@ use std::path::Path;
 use k3s_server_base::env::{Env, small_file};
 
 use super::files;
-use crate::rollout::upgrade::{KeyPair, PublicKey};
+use crate::rollout::record::upgrade::{KeyPair, PublicKey};
 
 /// The file of trusted keys, one per line. Root writes it. The daemon reads it, so that a command
 /// can check in advance which servers would reject a file.

@@ -6,9 +6,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 
 use crate::boards::record::ClusterRecord;
-use crate::rollout::upgrade::Upgrade;
-use crate::rollout::window::WINDOW_LENGTH;
-use crate::rollout::{AUTO_UPGRADE, Rollout, RolloutPlan, RolloutView, sequencing};
+use crate::rollout::leader::sequencing;
+use crate::rollout::record::upgrade::Upgrade;
+use crate::rollout::record::window::WINDOW_LENGTH;
+use crate::rollout::{AUTO_UPGRADE, Rollout, RolloutPlan, RolloutView};
 use k3s_server_base::types::unix_seconds;
 use k3s_server_settings::config::UpgradeWindow;
 

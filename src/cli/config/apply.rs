@@ -16,7 +16,7 @@ use crate::cli::rollout::{self, WaitFlag};
 use crate::cli::{address, prompt};
 use k3s_server_appliance::reconfigure::{ApplySession, ClusterSettings, KeyChange};
 use k3s_server_appliance::rollout::command;
-use k3s_server_appliance::rollout::sequencing::OperatorRequest;
+use k3s_server_appliance::rollout::leader::sequencing::OperatorRequest;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::token::{self, Password, Token};

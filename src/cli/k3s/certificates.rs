@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::rollout::{self, WaitFlag};
-use k3s_server_appliance::rollout::certificates::day;
+use k3s_server_appliance::rollout::board::certificates::day;
 use k3s_server_appliance::rollout::{PassScope, RolloutAction, RolloutPlan, command};
 use k3s_server_base::env::{Env, host};
 use k3s_server_cluster::client::{ClientTarget, block_on};

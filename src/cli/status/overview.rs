@@ -8,7 +8,7 @@ use crate::cli::member::{self, ClusterMembers};
 use crate::cli::table;
 use k3s_server_appliance::conditions::formatting::{one_line, size, to_the_minute};
 use k3s_server_appliance::conditions::{BoardOverview, ClusterOverview, Condition, HealthOverview};
-use k3s_server_appliance::rollout::certificates::day;
+use k3s_server_appliance::rollout::board::certificates::day;
 use k3s_server_base::fix_steps;
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use k3s_server::boards::{self, K3sHealth, K3sState, record};
 use k3s_server::raft::Role;
-use k3s_server::rollout::sequencing::{self, OperatorRequest};
+use k3s_server::rollout::leader::sequencing::{self, OperatorRequest};
 use k3s_server::rollout::{
     BoardAgent, JobOrder, JobOutcome, JobState, JobTask, Mailbox, PassScope, Rollout,
     RolloutAction, RolloutCoordinator, RolloutPlan, RolloutState, RolloutView, RootFacts,

@@ -3,8 +3,8 @@
 use crate::boards::differences::Lack;
 use crate::reconfigure::encryption_state::EncryptionState;
 use crate::reconfigure::preview::CLUSTER_ADDRESS;
-use crate::rollout::fetched_flags::FETCHED;
-use crate::rollout::settings::{BoardSettings, SettingsChange};
+use crate::rollout::record::fetched_flags::FETCHED;
+use crate::rollout::record::settings::{BoardSettings, SettingsChange};
 use crate::rollout::{RolloutBoard, RolloutView};
 use k3s_server_k3s::existing_config::shared_values::{SharedValues, digest};
 

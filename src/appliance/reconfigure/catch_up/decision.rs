@@ -3,11 +3,13 @@
 use super::comparison::DesiredState;
 use crate::boards::K3sState;
 use crate::boards::differences::{Difference, Lack, Resolution};
-use crate::rollout::sequencing::TRIAL_ID;
-use crate::rollout::settled::{Attempt, Subject};
+use crate::rollout::leader::sequencing;
+use crate::rollout::leader::sequencing::TRIAL_ID;
+use crate::rollout::record::baseline;
+use crate::rollout::record::settled::{Attempt, Subject};
 use crate::rollout::{
     CATCH_UP, PassScope, Rollout, RolloutAction, RolloutBoard, RolloutError, RolloutPlan,
-    RolloutState, RolloutView, baseline, sequencing,
+    RolloutState, RolloutView,
 };
 
 /// A rollout that gives one board what it has missed.

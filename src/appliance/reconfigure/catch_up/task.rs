@@ -10,7 +10,7 @@ use crate::boards::{ReportRegistry, record};
 use crate::reconfigure::plans::encrypts;
 use crate::reconfigure::preview::ClusterSettings;
 use crate::reconfigure::secrets::RemainingSecrets;
-use crate::rollout::settled::Subject;
+use crate::rollout::record::settled::Subject;
 use crate::rollout::{Rollout, RolloutView};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::Password;

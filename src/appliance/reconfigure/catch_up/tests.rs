@@ -8,10 +8,10 @@ use crate::boards::K3sState;
 use crate::boards::differences::{Difference, Lack, Resolution};
 use crate::conditions::missed_changes;
 use crate::reconfigure::{plans, records};
-use crate::rollout::encryption_keys::EncryptionKeys;
-use crate::rollout::sequencing::{self, OperatorRequest};
-use crate::rollout::settings::{BoardSettings, SettingsChange};
-use crate::rollout::window::WindowState;
+use crate::rollout::leader::sequencing::{self, OperatorRequest};
+use crate::rollout::record::encryption_keys::EncryptionKeys;
+use crate::rollout::record::settings::{BoardSettings, SettingsChange};
+use crate::rollout::record::window::WindowState;
 use crate::rollout::{
     BoardState, EncryptStep, PassScope, Rollout, RolloutAction, RolloutBoard, RolloutPlan,
     RolloutState, RolloutView,

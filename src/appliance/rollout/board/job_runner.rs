@@ -1,0 +1,677 @@
+//! Runs this board's rollout job as root, in `k3s-server-turn.service`.
+//!
+//! # Invariants
+//!
+//! - A job is stored on the card before it starts, and until its outcome is stored. systemd starts
+//!   the unit while that file exists, so the job continues after a power cut even if the daemon
+//!   does not start.
+//! - A drain or an uncordon is not continued after a reboot. Another server may have taken it over,
+//!   and a late drain would leave the node cordoned forever.
+//! - A finished job is never run again.
+
+use std::cell::{Cell, RefCell};
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::certificates;
+use super::cordon::{cordon, uncordon};
+use super::hung_job;
+use super::mailbox::FileMailbox;
+use super::pod_check::{self, ExpectedNode, PodCheck};
+use crate::boards::kubelet_uptime::KubeletUptime;
+use crate::rollout::record::action::{
+    ActionHandler, FollowUp, JobContext, NodeName, RolloutAction,
+};
+use crate::rollout::record::baseline;
+use crate::rollout::record::encryption_keys::EncryptionKeys;
+use crate::rollout::record::error::REVERTED;
+use crate::rollout::record::job::{
+    JobFailure, JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState,
+};
+use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::run_dir;
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::client::block_on;
+use k3s_server_cluster::token::Token;
+use k3s_server_host::root_requests::RootRequest;
+use k3s_server_host::systemctl::{self, UnitState};
+use k3s_server_k3s::K3sPaths;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
+use k3s_server_k3s::node_sync::drain::Drain;
+use k3s_server_k3s::node_sync::drain::DrainError;
+use k3s_server_k3s::repair::flannel_subnet::has_run_flannel;
+use k3s_server_k3s::service::kubectl::Kubectl;
+use k3s_server_k3s::service::program;
+use k3s_server_k3s::test_pod;
+use k3s_server_k3s::worker::agent_password;
+use k3s_server_settings::config::Config;
+
+/// Root's state directory, which holds the running job and the outcome of the last one.
+const DIRECTORY: &str = "/var/lib/k3s-server-turn";
+const UNFINISHED: &str = "unfinished.json";
+const LAST: &str = "last.json";
+
+const UNIT: &str = "k3s-server-turn.service";
+
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
+const POLL: Duration = Duration::from_secs(1);
+
+/// The unit's variable for the number of seconds that K3s must stay ready. K3s notifies systemd
+/// before its kubelet and its network have started, and those can still make it exit.
+const STEADY: &str = "STEADY_SECONDS";
+
+/// The time for which a cordon or an uncordon is retried, because Kubernetes may be electing its
+/// leaders. It is well below the time after which the leader delegates the job to another server: a
+/// cordon after that server's uncordon would stay.
+const KUBECTL_RETRY_TIME: Duration = Duration::from_secs(20);
+const KUBECTL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The length limit of a progress or failure text, which goes into the rollout record and into
+/// every report.
+const TEXT_CHARACTERS_MAX: usize = 1000;
+
+/// The number of exits after which K3s counts as unable to start with new settings. A busy board
+/// can make it exit once or twice.
+const EXITS_MAX: u32 = 5;
+
+/// The stored progress of a job.
+#[derive(Serialize, Deserialize)]
+struct UnfinishedJob {
+    order: JobOrder,
+    /// The id of the boot in which the job started.
+    boot: String,
+    performed: Option<FollowUp>,
+    /// The failure because of which the job is being undone.
+    failed: Option<String>,
+    /// Whether the Node was ready before the job, and so must be ready afterwards. A Node without a
+    /// pod network never is.
+    #[serde(default)]
+    was_node_ready: bool,
+    /// Whether K3s ran its own flannel before the job.
+    #[serde(default)]
+    had_flannel: bool,
+}
+
+/// The stored outcome of the last job.
+#[derive(Serialize, Deserialize)]
+struct FinishedJob {
+    #[serde(flatten)]
+    state: JobState,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    failure: Option<JobFailure>,
+}
+
+impl FinishedJob {
+    fn new(order: &JobOrder, outcome: JobOutcome, has_changed: bool) -> Self {
+        let failure = match (&order.task, &outcome) {
+            (JobTask::Act(action), JobOutcome::Failed(_)) => {
+                Some(JobFailure { job: order.id, action: action.clone(), has_changed })
+            }
+            _ => None,
+        };
+        let state = JobState { id: order.id, activity: String::new(), outcome: Some(outcome) };
+        Self { state, failure }
+    }
+}
+
+/// The handler for [`RolloutAction::RestartK3s`] and [`RolloutAction::Reboot`].
+impl ActionHandler for FollowUp {
+    fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
+        if *self == Self::RestartK3s && k3s_unit(context.is_worker).is_none() {
+            return Err("cannot restart K3s: it is not installed, or its unit is masked".to_owned());
+        }
+        Ok(*self)
+    }
+}
+
+/// The runner of this board's rollout jobs.
+pub struct JobRunner<'a> {
+    config: &'a Config,
+    env: &'a Env,
+    handler_for: &'a dyn Fn(&RolloutAction) -> Box<dyn ActionHandler>,
+    files: FileMailbox,
+    state: RefCell<RootState>,
+    /// Whether the handler has stated that its failure has left the board unchanged.
+    is_unchanged: Cell<bool>,
+}
+
+fn read<T: DeserializeOwned>(name: &str) -> Option<T> {
+    serde_json::from_slice(&fs::read(Path::new(DIRECTORY).join(name)).ok()?).ok()
+}
+
+/// Returns the kernel's random id of the current boot.
+pub(crate) fn boot() -> String {
+    fs::read_to_string(BOOT_ID).unwrap_or_default()
+}
+
+fn one_line(text: &str) -> String {
+    let plain = |one: char| if one.is_control() { ' ' } else { one };
+    text.trim().chars().map(plain).take(TEXT_CHARACTERS_MAX).collect()
+}
+
+impl<'a> JobRunner<'a> {
+    /// Creates a runner. `config` must have the data directory that K3s actually uses.
+    pub fn new(
+        config: &'a Config,
+        env: &'a Env,
+        handler_for: &'a dyn Fn(&RolloutAction) -> Box<dyn ActionHandler>,
+    ) -> Self {
+        Self {
+            config,
+            env,
+            handler_for,
+            files: FileMailbox::of_root(),
+            state: RefCell::default(),
+            is_unchanged: Cell::new(false),
+        }
+    }
+
+    /// Publishes the facts from K3s' files, and runs the pending job if there is one. Must be run
+    /// again after an error.
+    pub fn run(&self) -> io::Result<()> {
+        RootRequest::ReadCertificates.take()?;
+        baseline::publish(self.env, self.config);
+
+        let last: Option<JobState> = read(LAST);
+        let has_ended = |order: &JobOrder| last.as_ref().is_some_and(|last| last.id == order.id);
+        let unfinished = read::<UnfinishedJob>(UNFINISHED)
+            .filter(|job| !has_ended(&job.order))
+            .filter(|job| !job.order.task.runs_on_any_server() || job.boot == boot());
+
+        let order = match self.files.waiting() {
+            Ok(order) => Some(order).filter(|order| !has_ended(order)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return self.resume(unfinished);
+            }
+            Err(error) => {
+                // Log only the kind: the error may quote the file, which may contain the token.
+                tracing::warn!(
+                    "ignoring a job from the daemon that this release cannot parse: {}",
+                    error.kind()
+                );
+                None
+            }
+        };
+
+        let job = unfinished.or_else(|| order.map(|order| self.new_job(order)));
+        if let Some(job) = &job {
+            if let Err(error) = self.store(UNFINISHED, job) {
+                return self.refuse(job, &error);
+            }
+            self.publish_started(job)?;
+        }
+        self.files.remove_order()?;
+        self.resume(job)
+    }
+
+    fn new_job(&self, order: JobOrder) -> UnfinishedJob {
+        let was_node_ready = !order.task.runs_on_any_server() && self.is_node_ready();
+        UnfinishedJob {
+            order,
+            boot: boot(),
+            performed: None,
+            failed: None,
+            was_node_ready,
+            had_flannel: has_run_flannel(&self.config.data_dir),
+        }
+    }
+
+    /// Reports a job as failed because it could not be stored, so that a full card stops the
+    /// rollout at once.
+    fn refuse(&self, job: &UnfinishedJob, error: &io::Error) -> io::Result<()> {
+        let why = format!("{DIRECTORY}: {error}");
+        tracing::error!("failed: {why}");
+        let finished =
+            FinishedJob::new(&job.order, JobOutcome::Failed(why), job.performed.is_some());
+        self.publish_finished(Some(finished))?;
+        self.files.remove_order()
+    }
+
+    fn resume(&self, job: Option<UnfinishedJob>) -> io::Result<()> {
+        // A power cut or an abort may have interrupted a test.
+        test_pod::remove(&self.config.data_dir);
+
+        let is_idle = job.is_none();
+        let mut last = read(LAST);
+        if let Some(mut job) = job {
+            self.publish_started(&job)?;
+            let result =
+                hung_job::keep_certificates_valid(self.config, self.env, || self.execute(&mut job));
+            let outcome = match result? {
+                Ok(outcome) => outcome,
+                Err(why) => JobOutcome::Failed(one_line(&why)),
+            };
+            match &outcome {
+                JobOutcome::Failed(why) => tracing::error!("failed: {why}"),
+                JobOutcome::Done | JobOutcome::NeedsReboot => tracing::info!("done"),
+            }
+
+            let ended = FinishedJob::new(&job.order, outcome, !self.is_unchanged.get());
+            self.store(LAST, &ended)?;
+            last = Some(ended);
+        }
+        let path = Path::new(DIRECTORY).join(UNFINISHED);
+        if path.exists() {
+            small_file::remove(&*self.env.disk, &path)?;
+        }
+        self.publish_finished(last)?;
+
+        // The daemon starts this unit whenever K3s has become ready.
+        if let Err(error) = agent_password::publish(self.config) {
+            tracing::warn!("cannot publish the agent-token for new workers: {error}");
+        }
+
+        if is_idle {
+            let has_recovered = self.pod_check().repeat_if_failed()?;
+            if has_recovered {
+                self.publish_finished(read(LAST))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn publish_finished(&self, last: Option<FinishedJob>) -> io::Result<()> {
+        let mut state = RootState { facts: self.facts(), job: None };
+        if let Some(last) = last {
+            state.facts.failure = last.failure;
+            state.job = Some(last.state);
+        }
+        self.files.show(&state)
+    }
+
+    /// Ends the running job as failed, from outside the unit. Returns its task, if there is a job.
+    pub fn abort(&self) -> io::Result<Option<JobTask>> {
+        let Some(job) = read::<UnfinishedJob>(UNFINISHED) else { return Ok(None) };
+
+        // The outcome is stored first, so that no later run continues the job.
+        let outcome = JobOutcome::Failed("the operator has aborted the job".to_owned());
+        self.store(LAST, &FinishedJob::new(&job.order, outcome, true))?;
+        systemctl::run(&["restart", UNIT]).map_err(io::Error::other)?;
+        Ok(Some(job.order.task))
+    }
+
+    fn store(&self, name: &str, value: &impl Serialize) -> io::Result<()> {
+        let dir = Path::new(DIRECTORY);
+        let bytes = serde_json::to_vec(value)?;
+        if !dir.exists() {
+            self.env.disk.create_dir_all(dir)?;
+            self.env.disk.sync_dir(dir.parent().unwrap_or(dir))?;
+        }
+        block_on(small_file::replace(self.env, &dir.join(name), &bytes))?
+    }
+
+    fn publish_started(&self, UnfinishedJob { order, .. }: &UnfinishedJob) -> io::Result<()> {
+        let job = JobState { id: order.id, activity: order.task.to_string(), outcome: None };
+        self.state.replace(RootState { facts: self.facts(), job: Some(job) });
+        self.files.show(&self.state.borrow())
+    }
+
+    fn progress(&self, activity: &str) {
+        tracing::info!("this board {activity}");
+        let mut state = self.state.borrow_mut();
+        state.job.iter_mut().for_each(|job| job.activity = one_line(activity));
+        // A failure here is ignored, because publishing the outcome would fail in the same way and
+        // is checked.
+        drop(self.files.show(&state));
+    }
+
+    fn facts(&self) -> RootFacts {
+        let of_host = RootFacts {
+            kept_back: crate::rollout::record::upgrade::kept_back(),
+            updated: crate::rollout::record::upgrade::last_updated(),
+            drain_seconds: self.drain_seconds(),
+            boot: Some(boot()),
+            ..RootFacts::default()
+        };
+        if self.k3s_unit().is_none() {
+            return of_host;
+        }
+        let node =
+            program::own_node(self.config, &EffectiveConfig::of(self.config, &K3sPaths::default()))
+                .parse()
+                .ok();
+        RootFacts {
+            node: node.filter(|_| !self.config.boolean("disable-agent")),
+            k3s: program::version().and_then(|version| version.parse().ok()),
+            encryption_keys: Some(EncryptionKeys::read(&self.config.data_dir)),
+            pod_check: self.pod_check().state(),
+            ..certificates::with_dates(self.config, of_host)
+        }
+    }
+
+    fn drain_seconds(&self) -> Option<u64> {
+        self.config.duration("drain-timeout").map(|timeout| timeout.as_secs())
+    }
+
+    /// Runs a job. The outer error concerns root's own files; the inner one fails the job.
+    fn execute(&self, job: &mut UnfinishedJob) -> io::Result<Result<JobOutcome, String>> {
+        self.progress(&job.order.task.to_string());
+        let done = match job.order.task.clone() {
+            JobTask::Act(action) => return self.act_with_pod_check(job, &action),
+            JobTask::Reboot if job.boot == boot() => self.reboot(),
+            JobTask::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready),
+            JobTask::Drain(node) => self.drain(&job.order, &node),
+            JobTask::Uncordon(node) => self.with_retries(uncordon, &node),
+        };
+        Ok(done.map(|()| JobOutcome::Done))
+    }
+
+    fn pod_check(&self) -> PodCheck<'_> {
+        let file = Path::new(DIRECTORY).join(pod_check::FILE);
+        PodCheck { config: self.config, env: self.env, file }
+    }
+
+    fn act_with_pod_check(
+        &self,
+        job: &mut UnfinishedJob,
+        action: &RolloutAction,
+    ) -> io::Result<Result<JobOutcome, String>> {
+        if pod_check::applies_to(action, job.was_node_ready) && self.k3s_unit().is_some() {
+            self.pod_check().before_change(job.order.id, job.was_node_ready)?;
+        }
+
+        let result = self.act(job, &*(self.handler_for)(action))?;
+        if result.is_err() {
+            // Pods should start again if the change was reverted.
+            self.pod_check().repeat_if_failed()?;
+        }
+        Ok(result)
+    }
+
+    fn act(
+        &self,
+        job: &mut UnfinishedJob,
+        handler: &dyn ActionHandler,
+    ) -> io::Result<Result<JobOutcome, String>> {
+        let token = job.order.token.as_deref().and_then(|token| Token::parse(token).ok());
+        let token = token.map(|token| token.password.text());
+        let settings = job.order.settings.clone();
+        let context = JobContext {
+            job: job.order.id,
+            settings: settings.as_ref(),
+            config: self.config,
+            env: self.env,
+            is_worker: self.config.boolean("agent"),
+            token: token.as_deref(),
+            progress: &|activity| self.progress(activity),
+            unchanged: &|| self.is_unchanged.set(true),
+        };
+
+        let performed = match job.performed {
+            Some(follow_up) => Ok(follow_up),
+            None => handler.perform(&context),
+        };
+        let follow_up = match performed {
+            Ok(follow_up) => follow_up,
+            Err(why) if handler.reverts_any_failure() => {
+                job.failed = Some(why);
+                FollowUp::Nothing
+            }
+            Err(why) => return Ok(Err(why)),
+        };
+        job.performed = Some(follow_up);
+        self.store(UNFINISHED, job)?;
+
+        let with_node = job.was_node_ready && handler.keeps_node_ready(&context);
+        if job.failed.is_none() {
+            job.failed = self.verify(handler, &context, follow_up, job).err();
+        }
+        let Some(why) = &job.failed else {
+            let needs_reboot = follow_up == FollowUp::Reboot;
+            return Ok(Ok(if needs_reboot { JobOutcome::NeedsReboot } else { JobOutcome::Done }));
+        };
+
+        self.store(UNFINISHED, job)?;
+        Ok(Err(self.revert(handler, &context, why, with_node)))
+    }
+
+    /// Puts a performed action into effect, and checks that the board works with it.
+    fn verify(
+        &self,
+        handler: &dyn ActionHandler,
+        context: &JobContext<'_>,
+        follow_up: FollowUp,
+        job: &UnfinishedJob,
+    ) -> Result<(), String> {
+        let fails_early = handler.reverts_any_failure() && follow_up == FollowUp::RestartK3s;
+        let exits_max = if fails_early { Some(EXITS_MAX) } else { None };
+
+        self.restart_if_needed(follow_up)?;
+        self.wait_until_ready(exits_max)?;
+
+        // A worker learns only from its restarted K3s that the servers have turned flannel off.
+        let has_lost_flannel = job.had_flannel && !has_run_flannel(&self.config.data_dir);
+        let node = if has_lost_flannel || !handler.keeps_node_ready(context) {
+            ExpectedNode::WithoutNetwork
+        } else if job.was_node_ready {
+            self.wait_for_node()?;
+            ExpectedNode::Ready
+        } else {
+            ExpectedNode::NotReady
+        };
+        if follow_up == FollowUp::RestartK3s {
+            self.pod_check().after_change(context.job, node, context.progress)?;
+        }
+
+        // This comes last, because an upgrade's check deletes the previous K3s.
+        handler.check(context)
+    }
+
+    /// Undoes an action that has failed for the reason `why`. Returns the text for the operator.
+    fn revert(
+        &self,
+        handler: &dyn ActionHandler,
+        context: &JobContext<'_>,
+        why: &str,
+        with_node: bool,
+    ) -> String {
+        let why = handler.explain_failure(context, why);
+
+        match handler.undo(context) {
+            Ok(FollowUp::RestartK3s) => match self.follow(FollowUp::RestartK3s, with_node) {
+                Ok(()) if handler.reverts_any_failure() => format!("{why}; {REVERTED}"),
+                Ok(()) => format!("{why}; the change was reverted"),
+                Err(again) => format!("{why}; after reverting the change: {again}"),
+            },
+            Ok(FollowUp::Nothing) if handler.reverts_any_failure() => format!("{why}; {REVERTED}"),
+            Ok(FollowUp::Nothing | FollowUp::Reboot) => why,
+            Err(again) => format!("{why}; {again}"),
+        }
+    }
+
+    /// Carries out a follow-up, and waits until the board is ready.
+    fn follow(&self, follow_up: FollowUp, with_node: bool) -> Result<(), String> {
+        self.restart_if_needed(follow_up)?;
+        self.wait_until_ready(None)?;
+        if with_node { self.wait_for_node() } else { Ok(()) }
+    }
+
+    fn restart_if_needed(&self, follow_up: FollowUp) -> Result<(), String> {
+        if follow_up == FollowUp::RestartK3s
+            && let Some(unit) = self.k3s_unit()
+        {
+            // The start limit would refuse the restart that follows an undo.
+            drop(systemctl::run(&["reset-failed", unit]));
+            // A blocking call would hang on a K3s that never becomes ready.
+            systemctl::run(&["--no-block", "restart", unit]).map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    fn is_node_ready(&self) -> bool {
+        let node =
+            program::own_node(self.config, &EffectiveConfig::of(self.config, &K3sPaths::default()));
+        Kubectl::of_kubelet(self.config).is_some_and(|kubectl| kubectl.is_ready(&node))
+    }
+
+    /// Waits until the Node is ready. K3s keeps running even if an update has broken the container
+    /// runtime or the pod network.
+    fn wait_for_node(&self) -> Result<(), String> {
+        let timings = Timings::of_process();
+        let began = self.env.clock.now();
+        let mut is_shown = false;
+        while !self.is_node_ready() {
+            if began + timings.rollout_step_timeout <= self.env.clock.now() {
+                let seconds = timings.rollout_step_timeout.as_secs();
+                return Err(format!("its Node has not become ready in {seconds} s"));
+            }
+            if !std::mem::replace(&mut is_shown, true) {
+                self.progress("is waiting for its Node to become ready");
+            }
+            std::thread::sleep(timings.pause(KUBECTL_INTERVAL));
+        }
+        Ok(())
+    }
+
+    /// Reboots the board. The shutdown ends this process, so a return is always an error.
+    fn reboot(&self) -> Result<(), String> {
+        systemctl::run(&["--no-block", "reboot"]).map_err(|error| error.to_string())?;
+        std::thread::sleep(Timings::usual().rollout_step_timeout);
+        Err("the board did not reboot".to_owned())
+    }
+
+    fn drain(&self, order: &JobOrder, node: &NodeName) -> Result<(), String> {
+        if !self.with_retries(cordon, node)? {
+            return Ok(());
+        }
+        let usual = Timings::of_process().rollout_step_timeout / 2;
+        let drain = Drain {
+            kubectl: &Kubectl::of(self.config),
+            node: node.as_str(),
+            ignores_budgets: order.ignores_budgets,
+            node_returns: true,
+            timeout: order
+                .drain_seconds
+                .max(self.drain_seconds())
+                .map_or(usual, Duration::from_secs),
+            is_wanted: &|| !self.files.is_aborted(order.id),
+        };
+        let progress = &mut |waits: &str| self.progress(&format!("{}: {waits}", order.task));
+        drain.run(&*self.env.clock, progress).map_err(|error| match error {
+            DrainError::Budget { .. } => {
+                format!(
+                    "{error}; to reboot anyway, run `k3s-server rollout resume --ignore-budgets`"
+                )
+            }
+            DrainError::Api(_) | DrainError::Cancelled => error.to_string(),
+        })
+    }
+
+    fn with_retries<T>(
+        &self,
+        call: fn(&Kubectl, &NodeName) -> io::Result<T>,
+        node: &NodeName,
+    ) -> Result<T, String> {
+        let kubectl = Kubectl::of(self.config);
+        let deadline = self.env.clock.now() + KUBECTL_RETRY_TIME;
+        loop {
+            let done = call(&kubectl, node);
+            if done.is_ok() || deadline <= self.env.clock.now() {
+                return done.map_err(|error| error.to_string());
+            }
+            std::thread::sleep(Timings::of_process().pause(KUBECTL_INTERVAL));
+        }
+    }
+
+    fn k3s_unit(&self) -> Option<&'static str> {
+        k3s_unit(self.config.boolean("agent"))
+    }
+
+    /// Waits until the datastore and K3s have been ready for the required time. Both notify systemd
+    /// of their readiness. Fails early once K3s has exited `exits_max` times.
+    fn wait_until_ready(&self, exits_max: Option<u32>) -> Result<(), String> {
+        let timings = Timings::of_process();
+        let seconds = std::env::var(STEADY).ok().and_then(|text| text.parse().ok());
+        let steady = Duration::from_secs(seconds.unwrap_or_default());
+        let began = self.env.clock.now();
+        let units: Vec<&str> = [systemctl::DATASTORE].into_iter().chain(self.k3s_unit()).collect();
+        let mut shown = String::new();
+        let mut restarts_before = u32::MAX;
+        let mut kubelet = KubeletUptime::default();
+
+        loop {
+            let Some(UnsteadyUnit { unit, state, age }) = first_unsteady(&units, steady) else {
+                return Ok(());
+            };
+
+            if unit == systemctl::K3S_AGENT {
+                let age = kubelet.ready_for(Path::new(run_dir::HANDOVER), self.env.clock.now());
+                if age.is_some_and(|age| age >= steady) {
+                    return Ok(());
+                }
+            }
+
+            if unit != systemctl::DATASTORE
+                && let Some(exits) = exits_max
+                && let Some(state) = state
+            {
+                // systemd resets its counter at some point of a requested restart.
+                restarts_before = restarts_before.min(state.restarts);
+                // systemd gives up by itself on a unit that has reached its start limit.
+                if state.restarts - restarts_before >= exits || state.stays("failed") {
+                    return Err(format!(
+                        "{unit} has exited repeatedly (see `journalctl -u {unit}`)"
+                    ));
+                }
+            }
+
+            let (activity, verb, limit) = match age {
+                None => (format!("is waiting for {unit}"), "become", timings.rollout_step_timeout),
+                Some(_) => (
+                    format!("is checking that {unit} stays ready"),
+                    "stayed",
+                    timings.rollout_step_timeout + steady,
+                ),
+            };
+            if began + limit <= self.env.clock.now() {
+                return Err(format!("{unit} has not {verb} ready in {} s", limit.as_secs()));
+            }
+
+            if activity != shown {
+                self.progress(&activity);
+                shown = activity;
+            }
+            std::thread::sleep(timings.pause(POLL));
+        }
+    }
+}
+
+/// A unit that has not been ready for long enough.
+struct UnsteadyUnit {
+    unit: &'static str,
+    state: Option<UnitState>,
+    /// The time for which the unit has been ready, if it is.
+    age: Option<Duration>,
+}
+
+fn first_unsteady(units: &[&'static str], steady: Duration) -> Option<UnsteadyUnit> {
+    for &unit in units {
+        let state = UnitState::of(unit);
+        let age = state.as_ref().and_then(ready_for);
+        if age.is_none_or(|age| age < steady) {
+            return Some(UnsteadyUnit { unit, state, age });
+        }
+    }
+    None
+}
+
+/// Returns the name of K3s' unit, or `None` if K3s is not installed or the unit is masked.
+fn k3s_unit(is_worker: bool) -> Option<&'static str> {
+    let unit = if is_worker { systemctl::K3S_AGENT } else { systemctl::K3S };
+    let is_loaded = || systemctl::property("LoadState", unit).is_ok_and(|state| state == "loaded");
+    (program::is_installed() && is_loaded()).then_some(unit)
+}
+
+/// Returns how long a unit has been active, or `None` if it is inactive or a restart is pending.
+fn ready_for(state: &UnitState) -> Option<Duration> {
+    let since = state.active_since.filter(|_| state.stays("active"))?;
+    let uptime = fs::read_to_string("/proc/uptime").ok()?;
+    let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?).ok()?;
+    Some(uptime.saturating_sub(since))
+}

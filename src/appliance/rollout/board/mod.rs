@@ -1,0 +1,11 @@
+//! The part of a rollout that runs on every board. The daemon's [`agent`] passes each job through
+//! the [`mailbox`] to root's [`job_runner`].
+
+pub(crate) mod agent;
+pub mod certificates;
+mod cordon;
+mod hung_job;
+pub mod job_runner;
+pub(crate) mod leftovers;
+pub(crate) mod mailbox;
+mod pod_check;

@@ -1,0 +1,81 @@
+//! Tells a value that was edited by hand on this board from one that is merely outdated.
+//!
+//! The root unit stores digests of the board's files when it first runs on an SD card, and after
+//! each step that writes them. A key that differs from this baseline was edited by the operator.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::{fs, io};
+
+use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::run_dir;
+use k3s_server_cluster::client::block_on;
+use k3s_server_k3s::BoardRole;
+use k3s_server_k3s::existing_config::shared_values::{self, SettingDigests};
+use k3s_server_settings::config::{Config, MergedSettings};
+
+const DIRECTORY: &str = "/var/lib/k3s-server-turn";
+
+/// The name of the file in [`DIRECTORY`], and of the daemon's copy in root's runtime directory.
+const FILE: &str = "settings-baseline.json";
+
+/// The key of the token's digest, whether it comes from `token` or from `token-file`.
+pub const TOKEN: &str = "token";
+
+/// Returns the digest of the token in a board's files.
+pub(crate) fn token_digest(files: &MergedSettings) -> Option<String> {
+    let text = match files.one("token-file") {
+        Some(path) => fs::read_to_string(&path.text).ok()?,
+        None => files.one(TOKEN)?.text.clone(),
+    };
+    shared_values::token_digest(&text)
+}
+
+fn digests(files: &MergedSettings) -> SettingDigests {
+    let mut digests = shared_values::digests(&shared_values::of(files, BoardRole::Server));
+    if let Some(token) = token_digest(files) {
+        digests.insert(TOKEN.to_owned(), token);
+    }
+    digests
+}
+
+/// Returns the keys that were edited by hand, or `None` if root has published no baseline.
+pub(crate) fn edited_keys(files: &MergedSettings) -> Option<BTreeSet<String>> {
+    let baseline: SettingDigests = small_file::read_json(&Path::new(run_dir::TURN).join(FILE))?;
+    let current = digests(files);
+
+    let keys = baseline.keys().chain(current.keys());
+    Some(keys.filter(|key| baseline.get(*key) != current.get(*key)).cloned().collect())
+}
+
+/// Publishes the baseline for the daemon, and creates it on a new SD card.
+pub(crate) fn publish(env: &Env, config: &Config) {
+    accept(env, config, |_| false);
+}
+
+/// Takes the current values of the keys that a step has written into the baseline. A failure only
+/// makes them count as edits by hand, so it does not fail the step.
+pub fn accept(env: &Env, config: &Config, is_written: impl Fn(&str) -> bool) {
+    if let Err(error) = update(env, config, is_written) {
+        tracing::warn!(%error, "cannot update {DIRECTORY}/{FILE}");
+    }
+}
+
+fn update(env: &Env, config: &Config, is_written: impl Fn(&str) -> bool) -> io::Result<()> {
+    let path = Path::new(DIRECTORY).join(FILE);
+    let stored: Option<SettingDigests> = small_file::read_json(&path);
+    let current = digests(&shared_values::read_again(config));
+
+    let mut baseline = stored.clone().unwrap_or_else(|| current.clone());
+    baseline.retain(|key, _| !is_written(key));
+    baseline.extend(current.into_iter().filter(|(key, _)| is_written(key)));
+
+    if stored.as_ref() != Some(&baseline) {
+        env.disk.create_dir_all(Path::new(DIRECTORY))?;
+        env.disk.sync_dir(&Path::new(DIRECTORY).join(".."))?;
+        block_on(small_file::replace(env, &path, &serde_json::to_vec(&baseline)?))??;
+    }
+
+    fs::create_dir_all(run_dir::TURN)?;
+    small_file::publish_json(&Path::new(run_dir::TURN).join(FILE), Some(&baseline), 0o644)
+}

@@ -1,0 +1,128 @@
+//! Errors that prevent a rollout from starting or finishing, and their suggested fixes.
+
+use thiserror::Error;
+
+use crate::boards::record::RecordError;
+use k3s_server_base::events::EventId;
+
+/// The end of the reason for a stop after a server has left. The reasons are stored as text, which
+/// other releases also write, so this phrase and the next must not change.
+pub(crate) const LEFT_THE_CLUSTER: &str = "is no longer a member";
+
+/// The reason of a cancellation that the operator has not requested.
+pub(crate) const CANCELLED_BY_RESTORE: &str = "by a restore or a reset";
+
+/// A part of the reason for a stop after a disruption budget has blocked a drain.
+pub(crate) const REFUSED_BY_BUDGET: &str = "failed: the disruption budget ";
+
+/// The end of the reason for a stop after a board has rejected new settings.
+pub(crate) const REVERTED: &str = "the board has its previous settings again";
+
+/// Returns the suggested fix for a rollout that has stopped for the reason `why`.
+pub fn stopped_remedy(why: &str) -> &'static str {
+    if why.ends_with(LEFT_THE_CLUSTER) {
+        "run `k3s-server rollout resume` to continue with the remaining boards, after checking \
+         with `k3s-server status` that enough servers are left; or end the rollout with \
+         `k3s-server rollout cancel`"
+    } else if why.ends_with(REVERTED) {
+        "correct the file, and run `k3s-server config apply` with it again; or try the same \
+         settings again with `k3s-server rollout resume`"
+    } else if why.contains(REFUSED_BY_BUDGET) {
+        "find out with `kubectl get poddisruptionbudgets -A` why the budget refuses, or raise \
+         `drain-timeout` if it only needs longer, then run `k3s-server rollout resume`; or end the \
+         rollout with `k3s-server rollout cancel`"
+    } else {
+        EventId::RolloutStopped.remedy().unwrap_or_default()
+    }
+}
+
+/// The reason why a rollout cannot start or did not finish.
+#[derive(Debug, Error)]
+pub enum RolloutError {
+    /// The rollout record could not be read or written.
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    /// The command's output could not be written.
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    /// The server has not read its store yet.
+    #[error("this server is still starting")]
+    Starting,
+    /// Another rollout is unfinished, and only one can run at a time.
+    #[error("another rollout has not finished: {0}")]
+    Busy(String),
+    /// A server runs an older release, which would never report the result of its step.
+    #[error("{0} runs a release of k3s-server that does not support rollouts")]
+    Older(String),
+    /// The operator named a node that does not exist.
+    #[error("found no {kind} {name:?}, expected one of: {known}")]
+    Unknown {
+        /// The kind of node that was looked up.
+        kind: &'static str,
+        /// The name that the operator gave.
+        name: String,
+        /// The existing names, separated by commas.
+        known: String,
+    },
+    /// There is no rollout to pause, resume or cancel.
+    #[error("no rollout is in progress")]
+    Idle,
+    /// A node's step failed, or the node did not come back.
+    #[error("the rollout has stopped: {0}")]
+    Stopped(String),
+    /// A step has met an obstacle, and has harmed no board.
+    #[error("the rollout has stopped, and will be retried automatically: {0}")]
+    Postponed(String),
+    /// The first step of an automatic rollout would have to wait.
+    #[error("{0}")]
+    Blocked(String),
+    /// The rollout had to wait, and has yielded to another one.
+    #[error("the rollout had to wait and has let another one go first; it continues later")]
+    Deferred,
+    /// None of the boards to restart or reboot could take its step.
+    #[error("nothing was done, because no job could start on {0}")]
+    AllSkipped(String),
+    /// The rollout was cancelled before its last step.
+    #[error("the rollout was cancelled {0}")]
+    Cancelled(String),
+    /// A newer rollout has overwritten the record, so the result is unknown.
+    #[error("this rollout has been replaced by a newer one")]
+    Replaced,
+}
+
+impl RolloutError {
+    /// Returns the suggested fix.
+    pub fn remedy(&self) -> Option<String> {
+        Some(match self {
+            Self::Record(RecordError::Connection(error)) => error.remedy(),
+            Self::Busy(_) => {
+                "wait for it to finish with `k3s-server rollout status --watch`, or cancel it \
+                 with `k3s-server rollout cancel`"
+                    .to_owned()
+            }
+            Self::Older(_) => {
+                "upgrade that server to this release manually; this is needed only once".to_owned()
+            }
+            Self::Stopped(why) => stopped_remedy(why).to_owned(),
+            Self::Postponed(why) if why.contains(REFUSED_BY_BUDGET) => {
+                stopped_remedy(why).to_owned()
+            }
+            Self::Postponed(_) => {
+                "remove the cause if it lasts; `k3s-server rollout resume` retries at once, and \
+                 `k3s-server rollout cancel` ends the retries"
+                    .to_owned()
+            }
+            Self::Deferred | Self::AllSkipped(_) => {
+                "run `k3s-server rollout status` to see the state of each board".to_owned()
+            }
+            Self::Record(_)
+            | Self::Io(_)
+            | Self::Blocked(_)
+            | Self::Starting
+            | Self::Unknown { .. }
+            | Self::Idle
+            | Self::Cancelled(_)
+            | Self::Replaced => return None,
+        })
+    }
+}
