@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::plans;
 use crate::boards::record::{self, ClusterRecord, RecordError};
+use crate::rollout::record::settled::Subject;
 use crate::rollout::{Rollout, RolloutCoordinator, RolloutError, command};
 use k3s_server_base::env::Env;
 use k3s_server_base::env::threads::blocking;
@@ -40,12 +41,16 @@ pub async fn request_rollout(connection: &ClientTarget) -> Result<(), RecordErro
     store(connection, Some(&RolloutRequest {})).await
 }
 
+fn is_rotation(rollout: &Rollout) -> bool {
+    !rollout.is_automatic() && rollout.subjects().contains(&Subject::Token)
+}
+
 /// Starts the requested rollout, or returns the one that the leader has already started.
 pub async fn begin_rollout(connection: &ClientTarget, env: &Env) -> Result<Rollout, RolloutError> {
     let rollout = match command::begin(connection, env, plans::of_token()).await {
         Err(busy @ RolloutError::Busy(_)) => {
             let running = record::get_through::<Rollout>(connection).await?.value;
-            running.filter(|it| it.name == plans::of_token().name).ok_or(busy)?
+            running.filter(is_rotation).ok_or(busy)?
         }
         begun => begun?,
     };
@@ -73,7 +78,7 @@ pub(super) async fn finish(
     }
 
     let last = record::get::<Rollout>(node)?.value;
-    if !last.is_some_and(|it| it.is_active() && it.name == plans::of_token().name) {
+    if !last.is_some_and(|it| it.is_active() && is_rotation(&it)) {
         match rollouts.begin(plans::of_token()).await {
             Err(RolloutError::Busy(_)) => return Ok(()),
             begun => drop(begun?),

@@ -16,7 +16,7 @@ use super::leader::suspect_upgrades::SuspectUpgrades;
 use super::record::action::RolloutAction;
 use super::record::error::RolloutError;
 use super::record::job::{BoardState, JobOrder, JobTask, RolloutJob};
-use super::record::plan::{RegisteredWorkers, Rollout, RolloutPlan};
+use super::record::plan::{Origin, RegisteredWorkers, Rollout, RolloutPlan};
 use super::record::settings::{BoardSettings, SealedChange, SettingsChange};
 use super::record::view::{RolloutBoard, RolloutReport, RolloutView};
 use crate::boards::poweroff_files;
@@ -390,7 +390,7 @@ impl RolloutCoordinator {
         let key = threads::blocking(|| credentials::read(self.db_dir.as_ref()?).ok())?.key;
         let change = sealed.open(&key)?;
 
-        if rollout.name == crate::rollout::record::plan::CATCH_UP {
+        if rollout.origin() == Origin::CatchUp {
             return Some(change.catching_up());
         }
         if sealed.rollout == rollout.id { Some(change) } else { None }

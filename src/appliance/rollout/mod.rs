@@ -49,7 +49,7 @@ pub use record::job::{
     RootState,
 };
 pub use record::plan::{
-    AUTO_UPGRADE, Backlog, CATCH_UP, MissCause, MissedUpgrade, PassScope, PlannedStep,
+    AUTO_UPGRADE, Backlog, CATCH_UP, MissCause, MissedUpgrade, Origin, PassScope, PlannedStep,
     RegisteredWorkers, Retry, Rollout, RolloutPass, RolloutPlan, RolloutState, StepResult,
     StepStage, StopCause, WatchedStep, WorkerNode,
 };

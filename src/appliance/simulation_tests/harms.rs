@@ -6,7 +6,7 @@ use super::script::{HOUR, Topic};
 use super::world::{IDS_PER_ROLLOUT, Violation, World};
 use crate::conditions::{Kind, rollouts};
 use crate::rollout::leader::sequencing;
-use crate::rollout::{CATCH_UP, JobTask, PlannedStep, RolloutAction};
+use crate::rollout::{JobTask, Origin, PlannedStep, RolloutAction};
 
 const FAILURES_PER_HOUR_MAX: usize = 8;
 
@@ -102,7 +102,9 @@ impl World {
         let is_identifiable = matches!(topic, Topic::Settings | Topic::Token | Topic::Package)
             || (topic == Topic::K3s && !self.has_window);
         let step = PlannedStep { board: board.name.clone(), action: action.clone() };
-        if rollout.name == CATCH_UP && is_identifiable && self.notes.cancelled_steps.contains(&step)
+        if rollout.origin() == Origin::CatchUp
+            && is_identifiable
+            && self.notes.cancelled_steps.contains(&step)
         {
             return Some(Violation::StartedAfterCancel);
         }

@@ -19,6 +19,19 @@ pub const AUTO_UPGRADE: &str = "auto-upgrade";
 /// The name of the rollouts that give a board what it has missed.
 pub const CATCH_UP: &str = "catch-up";
 
+/// The party that has started a rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// A command, or an edit of every server's file.
+    Operator,
+    /// The window of `auto-upgrade`.
+    Window,
+    /// The leader, for a board that has missed a change.
+    CatchUp,
+    /// The leader, for certificates that are due.
+    Renewal,
+}
+
 /// The description of a rollout before it starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RolloutPlan {
@@ -118,7 +131,8 @@ pub enum StepStage {
 pub struct Rollout {
     /// A random id.
     pub id: u64,
-    /// The name of the plan.
+    /// The name of the plan. Released records have no other field for the [`Origin`], so
+    /// [`Self::origin`] and [`Self::is_same_request_as`] read it. No other decision may.
     pub name: String,
     /// A checksum that identifies the cluster and its last restore or reset at the time of writing.
     pub history: u32,
@@ -220,6 +234,8 @@ pub struct WatchedStep {
 #[serde(rename_all = "kebab-case")]
 pub enum StepResult {
     Started,
+    /// The step has succeeded, or its rollout has ended while the board was silent. In both cases,
+    /// only the board's health can still show a harm.
     Succeeded,
     Failed,
     /// The board was removed or got a new card, so it can no longer show that the step is harmless.
@@ -295,11 +311,23 @@ impl Rollout {
         })
     }
 
+    pub fn origin(&self) -> Origin {
+        match self.name.as_str() {
+            AUTO_UPGRADE => Origin::Window,
+            CATCH_UP => Origin::CatchUp,
+            _ if self.has_step(ActionKind::Certificates) => Origin::Renewal,
+            _ => Origin::Operator,
+        }
+    }
+
+    /// Returns whether the same command, or the same automatic task, has started both rollouts.
+    pub(crate) fn is_same_request_as(&self, other: &Self) -> bool {
+        self.name == other.name
+    }
+
     /// Returns whether the cluster has started this rollout by itself.
     pub fn is_automatic(&self) -> bool {
-        self.name == AUTO_UPGRADE
-            || self.name == CATCH_UP
-            || self.has_step(ActionKind::Certificates)
+        self.origin() != Origin::Operator
     }
 
     /// Returns whether the current step is an upgrade that the operator has not asked for just now.

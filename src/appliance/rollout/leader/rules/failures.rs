@@ -11,8 +11,8 @@ use super::{barring, missed, waiting};
 use crate::rollout::record::action::{ActionKind, RolloutAction};
 use crate::rollout::record::error::{LEFT_THE_CLUSTER, REFUSED_BY_BUDGET};
 use crate::rollout::record::plan::{
-    AUTO_UPGRADE, Backlog, CATCH_UP, MissCause, Retry, Rollout, RolloutState, StepResult,
-    StepStage, StopCause, WatchedStep,
+    Backlog, MissCause, Origin, Retry, Rollout, RolloutState, StepResult, StepStage, StopCause,
+    WatchedStep,
 };
 use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::record::view::RolloutView;
@@ -141,12 +141,12 @@ fn corrects(new: &Rollout, earlier: &Rollout) -> bool {
     let Some(current) = earlier.step() else { return true };
     let repeats_all = earlier.remaining().iter().all(|step| new.steps.contains(step));
 
-    if new.is_automatic() && new.name != earlier.name {
+    if new.is_automatic() && !new.is_same_request_as(earlier) {
         return false;
     }
     // The cluster stores the settings of only one rollout.
     if current.action == RolloutAction::ApplySettings {
-        let is_same_command = !new.is_automatic() && new.name == earlier.name;
+        let is_same_command = !new.is_automatic() && new.is_same_request_as(earlier);
         return new.has_step(ActionKind::Settings) || is_same_command;
     }
     if earlier.has_step(ActionKind::Encryption) {
@@ -154,7 +154,7 @@ fn corrects(new: &Rollout, earlier: &Rollout) -> bool {
     }
 
     match current.action.upgrade() {
-        _ if new.name == CATCH_UP => repeats_all,
+        _ if new.origin() == Origin::CatchUp => repeats_all,
         Some(packages @ Upgrade::Packages(_)) => {
             let mut upgrades = new.steps.iter().filter_map(|step| step.action.upgrade());
             upgrades.any(|upgrade| upgrade.includes(packages))
@@ -226,12 +226,12 @@ fn prepare_retry(rollout: &mut Rollout, view: &RolloutView) {
 
 /// Returns whether the window allows the cluster to continue this rollout by itself.
 fn may_continue_now(rollout: &Rollout, view: &RolloutView) -> bool {
-    if rollout.name == AUTO_UPGRADE {
+    if rollout.origin() == Origin::Window {
         return view.window() == Some(WindowState::Open);
     }
 
     let Some(step) = rollout.step() else { return false };
-    let is_disruptive = rollout.name == CATCH_UP
+    let is_disruptive = rollout.origin() == Origin::CatchUp
         || matches!(step.action, RolloutAction::Reboot | RolloutAction::Upgrade(_));
     !is_disruptive || view.may_disrupt()
 }

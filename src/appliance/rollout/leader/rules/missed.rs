@@ -3,8 +3,8 @@
 use crate::rollout::record::action::RolloutAction;
 use crate::rollout::record::job::JobOutcome;
 use crate::rollout::record::plan::{
-    CATCH_UP, MissCause, MissedUpgrade, PassScope, PlannedStep, Rollout, RolloutPlan, StepStage,
-    WatchedStep,
+    CATCH_UP, MissCause, MissedUpgrade, Origin, PassScope, PlannedStep, Rollout, RolloutPlan,
+    StepStage, WatchedStep,
 };
 use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::record::view::RolloutView;
@@ -12,7 +12,7 @@ use crate::rollout::record::view::RolloutView;
 /// Records the upgrades that a rollout leaves undone as it ends.
 pub fn record(rollout: &mut Rollout, cause: MissCause) {
     // The entries of a catch-up exist already.
-    if rollout.name == CATCH_UP && cause != MissCause::Cancelled {
+    if rollout.origin() == Origin::CatchUp && cause != MissCause::Cancelled {
         return;
     }
 
@@ -21,7 +21,7 @@ pub fn record(rollout: &mut Rollout, cause: MissCause) {
 
     for PlannedStep { board, action } in [&rollout.skipped[..], rollout.remaining()].concat() {
         // An upgrade that has reached no board leaves no difference.
-        let has_reached_a_board = rollout.name == CATCH_UP
+        let has_reached_a_board = rollout.origin() == Origin::CatchUp
             || rollout.steps.iter().take(started).any(|step| step.action == action);
         if has_reached_a_board && let RolloutAction::Upgrade(upgrade) = action {
             let missed = &mut rollout.backlog.missed;
@@ -47,7 +47,7 @@ pub fn settle(rollout: &mut Rollout) {
     all.retain(|missed| missed.board != step.board || !upgrade.includes(&missed.upgrade));
 
     // New files replace the earlier ones, but in a catch-up only on its own board.
-    if rollout.name != CATCH_UP && !upgrade.files().is_empty() {
+    if rollout.origin() != Origin::CatchUp && !upgrade.files().is_empty() {
         for missed in all {
             if !missed.upgrade.files().is_empty() && missed.upgrade != *upgrade {
                 missed.cause = MissCause::FilesDeleted;
@@ -86,7 +86,7 @@ pub fn catch_up_plans(record: &Rollout, view: &RolloutView, steady: &[&str]) -> 
     }
 
     let mut earlier_steps: Vec<PlannedStep> = Vec::new();
-    for rollout in record.unfinished().filter(|it| it.name == CATCH_UP) {
+    for rollout in record.unfinished().filter(|it| it.origin() == Origin::CatchUp) {
         earlier_steps.extend_from_slice(rollout.remaining());
     }
 

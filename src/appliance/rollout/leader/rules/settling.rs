@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::rollout::record::plan::{CATCH_UP, Rollout, RolloutState};
+use crate::rollout::record::plan::{Origin, Rollout, RolloutState};
 use crate::rollout::record::settled::{SettledChanges, Subject};
 
 impl Rollout {
@@ -61,7 +61,7 @@ impl Rollout {
 
         let changing = self.subjects();
         settled.subjects.retain(|subject| !changing.contains(subject));
-        if self.name != CATCH_UP {
+        if self.origin() != Origin::CatchUp {
             settled.attempts.retain(|attempt| !changing.contains(&attempt.subject));
         }
         self.settled = settled;

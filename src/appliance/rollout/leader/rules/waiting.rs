@@ -7,7 +7,7 @@ use super::barring;
 use crate::boards::K3sState;
 use crate::rollout::record::action::{ActionKind, RolloutAction};
 use crate::rollout::record::job::BoardState;
-use crate::rollout::record::plan::{AUTO_UPGRADE, PlannedStep, Rollout, StepStage};
+use crate::rollout::record::plan::{Origin, PlannedStep, Rollout, StepStage};
 use crate::rollout::record::view::{RolloutBoard, RolloutView};
 use k3s_server_raft::majority;
 
@@ -263,7 +263,7 @@ fn needs_absent_server(
     absent: &BTreeSet<String>,
 ) -> bool {
     let Some(board) = view.board(&step.board) else { return false };
-    let is_started_window = rollout.name == AUTO_UPGRADE && rollout.done > 0;
+    let is_started_window = rollout.origin() == Origin::Window && rollout.done > 0;
     let stops_datastore = !board.is_worker && step.action.may_stop_datastore();
 
     is_started_window
