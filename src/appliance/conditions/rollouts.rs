@@ -7,6 +7,7 @@ use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::rollout::leader::rules::{barring, waiting};
+use crate::rollout::record::timeouts::Timeouts;
 use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::record::window::OverdueUpgrades;
 use crate::rollout::{
@@ -23,10 +24,6 @@ const PAUSED_WARNING_AFTER: Duration = Duration::from_hours(24);
 
 /// The time in which the first two retries of an automatic rollout can succeed without a warning.
 const RETRY_WARNING_AFTER: Duration = Duration::from_hours(1);
-
-/// The time after which a rollout step counts as stuck, as a multiple of the step timeout. It
-/// exceeds the longest time that the leader allows any job.
-const STUCK_STEP_FACTOR: u32 = 13;
 
 /// Returns the findings. Of several with the same kind and board, only the first is shown.
 pub(crate) fn evaluate(view: &RolloutView) -> Vec<Finding> {
@@ -84,7 +81,7 @@ fn waiting(rollout: &Rollout, view: &RolloutView) -> Option<Finding> {
     if !rollout.is_active() {
         return None;
     }
-    let step_timeout = Timings::of_process().rollout_step_timeout;
+    let timeouts = Timeouts::of_process();
     let finding = |state: &str, fix: &str| {
         let sentence = one_line(&format!("The rollout \"{}\" {state}", rollout.name));
         let remedy = format!("{fix}, or end the rollout with `k3s-server rollout cancel`");
@@ -96,10 +93,7 @@ fn waiting(rollout: &Rollout, view: &RolloutView) -> Option<Finding> {
             &format!("is stuck on {board}"),
             "resolve what `k3s-server rollout status` shows",
         );
-        return Some(Finding {
-            grace_period: step_timeout * STUCK_STEP_FACTOR,
-            ..stuck.on(&one_line(board))
-        });
+        return Some(Finding { grace_period: timeouts.stuck_step, ..stuck.on(&one_line(board)) });
     }
     if rollout.state == RolloutState::Paused {
         let paused = finding("is paused", "run `k3s-server rollout resume`");
@@ -124,7 +118,7 @@ fn waiting(rollout: &Rollout, view: &RolloutView) -> Option<Finding> {
                 .with(Severity::Notice)
         }
     };
-    Some(Finding { grace_period: WAITING_GRACE_PERIOD, warning_after: step_timeout, ..blocked })
+    Some(Finding { grace_period: WAITING_GRACE_PERIOD, warning_after: timeouts.step, ..blocked })
 }
 
 /// Reports a running job that no active rollout assigns. A hung one is reported sooner.

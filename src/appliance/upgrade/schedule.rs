@@ -24,16 +24,13 @@ use super::window::{self, UpdateLog};
 use crate::boards::ReportRegistry;
 use crate::boards::record::{self, ClusterRecord, RecordError};
 use crate::k3s_version;
+use crate::rollout::record::timeouts::Timeouts;
 use crate::rollout::record::upgrade::{K3sSource, Upgrade};
 use crate::rollout::record::window::{LocalWindow, OverdueUpgrades, WINDOW_LENGTH, WindowState};
 use crate::rollout::{AUTO_UPGRADE, Rollout, RolloutCoordinator, RolloutState, RolloutView};
 use k3s_server_base::task_health;
 use k3s_server_k3s::install::newest_patch;
 use k3s_server_k3s::release::{CHANNELS, K3sVersion};
-
-/// The multiple of the step timeout after which a failed backup or request to K3s' release channel
-/// is repeated within a window.
-const RETRY_FACTOR: u32 = 3;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -157,7 +154,7 @@ impl UpgradeScheduler {
     }
 
     fn has_waited_since(&self, attempt: Option<Instant>) -> bool {
-        let delay = Timings::of_process().rollout_step_timeout * RETRY_FACTOR;
+        let delay = Timeouts::of_process().window_retry;
         attempt.is_none_or(|at| self.node.env().clock.now() >= at + delay)
     }
 

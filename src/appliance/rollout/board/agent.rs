@@ -10,10 +10,9 @@ use super::mailbox::{FileMailbox, Mailbox};
 use crate::boards::K3sState;
 use crate::boards::probe::ProbeResults;
 use crate::rollout::record::action::RolloutAction;
-use crate::rollout::record::job::{
-    BoardState, JobOrder, JobState, JobTask, RootState, WORK_FACTOR,
-};
+use crate::rollout::record::job::{BoardState, JobOrder, JobState, JobTask, RootState};
 use crate::rollout::record::settings::BoardSettings;
+use crate::rollout::record::timeouts::Timeouts;
 use crate::rollout::record::window::LocalWindow;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
@@ -190,7 +189,7 @@ impl BoardAgent {
 
         self.running_job.take_if(|(id, _)| *id != job.id);
         let (_, since) = *self.running_job.get_or_insert((job.id, now));
-        now >= since + Timings::of_process().rollout_step_timeout * WORK_FACTOR
+        now >= since + Timeouts::of_process().job
     }
 
     /// Returns the shared settings. They are read again at once when a job has ended.

@@ -5,9 +5,9 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 
 use super::certificates;
 use super::mailbox::{FileMailbox, Mailbox as _};
-use crate::rollout::record::job::{RootFacts, WORK_FACTOR};
+use crate::rollout::record::job::RootFacts;
+use crate::rollout::record::timeouts::Timeouts;
 use k3s_server_base::env::Env;
-use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::validity::certificate_time;
 use k3s_server_host::systemctl;
 use k3s_server_settings::config::Config;
@@ -17,7 +17,7 @@ const CHECKS_PER_RESTART: u32 = 12;
 
 /// Runs `job`, and checks the certificates every two hours for as long as it takes.
 pub(super) fn keep_certificates_valid<T>(config: &Config, env: &Env, job: impl FnOnce() -> T) -> T {
-    let interval = Timings::of_process().rollout_step_timeout * WORK_FACTOR;
+    let interval = Timeouts::of_process().job;
 
     std::thread::scope(|scope| {
         // Dropping the sender ends the thread.

@@ -5,26 +5,16 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::rules::{failures, missed};
-use super::sequencing::{self, ABSENT_DIVISOR, Stopwatch, WaitTimes};
+use super::sequencing::{self, Stopwatch, WaitTimes};
 use crate::rollout::board::agent::DAILY;
 use crate::rollout::record::action::RolloutAction;
 use crate::rollout::record::node_names::is_node_of_another_board;
 use crate::rollout::record::plan::{
     PassScope, RegisteredWorkers, Rollout, RolloutPlan, WorkerNode,
 };
+use crate::rollout::record::timeouts::Timeouts;
 use crate::rollout::record::view::{RolloutBoard, RolloutView};
 use k3s_server_k3s::release::K3sVersion;
-
-/// The multiple of the step timeout for which a board must stay healthy after its step.
-const PROVEN_FACTOR: u32 = 3;
-
-/// The step timeout divided by this is the silence after which a worker without a Node is
-/// forgotten. It exceeds the time of a reboot.
-const FORGET_DIVISOR: u32 = 3;
-
-/// The step timeout divided by this is the time for which a record stays before the leader starts
-/// other work, so that other tasks see how the rollout has ended.
-const IDLE_DIVISOR: u32 = 120;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Presence {
@@ -50,7 +40,7 @@ impl Presence {
 /// The timers behind the leader's decisions. A restart resets them, which only delays a decision.
 #[derive(Debug)]
 pub struct Leader {
-    step_timeout: Duration,
+    timeouts: Timeouts,
     stopwatch: Stopwatch,
     /// Each board's presence, and the time at which it began.
     presence: BTreeMap<String, (Presence, Instant)>,
@@ -61,7 +51,7 @@ pub struct Leader {
 impl Leader {
     pub fn new(step_timeout: Duration) -> Self {
         Self {
-            step_timeout,
+            timeouts: Timeouts::new(step_timeout),
             stopwatch: Stopwatch::default(),
             presence: BTreeMap::new(),
             renewed: BTreeMap::new(),
@@ -117,20 +107,20 @@ impl Leader {
 
         if let Some(record) = record {
             let waited = self.wait_times(record, revision, view, now);
-            if let Some(next) = sequencing::step(record, view, &waited, self.step_timeout) {
+            if let Some(next) = sequencing::step(record, view, &waited, &self.timeouts) {
                 return Some(next);
             }
-            if record.job.is_none() && waited.unchanged < self.step_timeout / IDLE_DIVISOR {
+            if record.job.is_none() && waited.unchanged < self.timeouts.idle {
                 return None;
             }
             if let Some(next) =
-                failures::retry(record, view, &waited.absent, waited.unchanged, self.step_timeout)
+                failures::retry(record, view, &waited.absent, waited.unchanged, self.timeouts.step)
             {
                 return Some(next);
             }
 
             // A board first gets time to catch up on the token, without which K3s cannot restart.
-            let delay = self.step_timeout / ABSENT_DIVISOR;
+            let delay = self.timeouts.absent;
             let mut steady: Vec<&str> = self.presence.keys().map(String::as_str).collect();
             steady.retain(|name| self.has_been(name, Presence::Healthy, delay, now));
             plans.extend(missed::catch_up_plans(record, view, &steady));
@@ -149,12 +139,12 @@ impl Leader {
         let mut waited = self.stopwatch.read(record, revision, view, now);
 
         for name in self.presence.keys() {
-            if self.has_been(name, Presence::Silent, self.step_timeout / ABSENT_DIVISOR, now)
+            if self.has_been(name, Presence::Silent, self.timeouts.absent, now)
                 || self.has_been(name, Presence::Hung, Duration::ZERO, now)
             {
                 waited.absent.insert(name.clone());
             }
-            if self.has_been(name, Presence::Healthy, self.step_timeout * PROVEN_FACTOR, now) {
+            if self.has_been(name, Presence::Healthy, self.timeouts.watch, now) {
                 waited.proven.insert(name.clone());
             }
         }
@@ -212,8 +202,7 @@ impl Leader {
                 let is_of_another = |node: &String| is_node_of_another_board(node, name, view);
                 !nodes.is_empty() && nodes.keys().all(is_of_another)
             };
-            let is_silent =
-                self.has_been(name, Presence::Silent, self.step_timeout / FORGET_DIVISOR, now);
+            let is_silent = self.has_been(name, Presence::Silent, self.timeouts.forget_worker, now);
             let is_server = view.servers().any(|server| server.name == *name);
 
             if is_server || (is_deleted && is_silent) {

@@ -396,8 +396,8 @@ fn worker_that_was_off_before_its_job_arrived_needs_no_operator() {
     cluster.begin(AUTO_UPGRADE, UPDATES).unwrap();
     cluster.run_past("a");
     let record = cluster.record.clone().unwrap();
-    let timeout = Duration::from_mins(10);
-    let assigned = sequencing::step(&record, &cluster.view, &WaitTimes::default(), timeout);
+    let timeouts = cluster.leader.timeouts;
+    let assigned = sequencing::step(&record, &cluster.view, &WaitTimes::default(), &timeouts);
     cluster.store(assigned.unwrap());
 
     cluster.switch_off("w");

@@ -9,22 +9,15 @@ use super::rules::{barring, failures, missed};
 use crate::boards::K3sState;
 use crate::rollout::record::action::RolloutAction;
 use crate::rollout::record::error::{CANCELLED_BY_RESTORE, LEFT_THE_CLUSTER, RolloutError};
-use crate::rollout::record::job::{JobOutcome, JobTask, RolloutJob, WORK_FACTOR};
+use crate::rollout::record::job::{JobOutcome, JobTask, RolloutJob};
 use crate::rollout::record::plan::{
     Backlog, MissCause, PassScope, PlannedStep, Rollout, RolloutPlan, RolloutState, StepResult,
     StepStage, StopCause,
 };
+use crate::rollout::record::timeouts::Timeouts;
 use crate::rollout::record::view::{RolloutBoard, RolloutView};
 use crate::rollout::record::window::WindowState;
 use k3s_server_base::mutants::{Mutant, is_planted};
-
-/// The step timeout divided by this is the time for which a board keeps its place in a rollout
-/// although it does not respond. A worker needs some seconds to find another server.
-pub(crate) const ABSENT_DIVISOR: u32 = 20;
-
-/// The step timeout divided by this is the delay after which a delegated job is retried or given to
-/// another server.
-const DELEGATED_RETRY_DIVISOR: u32 = 10;
 
 /// Checks that a rollout may start now, and returns the current [`Rollout::history`].
 pub fn check_can_start(before: Option<&Rollout>, view: &RolloutView) -> Result<u32, RolloutError> {
@@ -414,7 +407,7 @@ pub fn step(
     rollout: &Rollout,
     view: &RolloutView,
     waited: &WaitTimes,
-    step_timeout: Duration,
+    timeouts: &Timeouts,
 ) -> Option<Rollout> {
     let mut next = failures::migrated(rollout);
     cancel_if_restored(&mut next, view.history?);
@@ -422,7 +415,7 @@ pub fn step(
     missed::review(&mut next, view);
 
     if !next.is_over() {
-        follow_delegated_job(&mut next, view, waited, step_timeout);
+        follow_delegated_job(&mut next, view, waited, timeouts);
         follow_job(&mut next, view);
         if needs_new_drain(&next, view) {
             next.stage = StepStage::Draining;
@@ -430,10 +423,10 @@ pub fn step(
         }
         stop_if_server_left(&mut next, view);
         if next == *rollout {
-            stop_if_overdue(&mut next, view, waited, step_timeout);
+            stop_if_overdue(&mut next, view, waited, timeouts);
         }
         if next == *rollout {
-            avoid_waiting(&mut next, view, waited, step_timeout);
+            avoid_waiting(&mut next, view, waited, timeouts);
         }
         if next.is_active() {
             advance(&mut next, view);
@@ -450,7 +443,7 @@ fn avoid_waiting(
     rollout: &mut Rollout,
     view: &RolloutView,
     waited: &WaitTimes,
-    step_timeout: Duration,
+    timeouts: &Timeouts,
 ) {
     if rollout.state != RolloutState::Running {
         return;
@@ -460,7 +453,7 @@ fn avoid_waiting(
     }
 
     let is_absent = rollout.step().is_some_and(|step| waited.absent.contains(&step.board));
-    let has_waited = is_absent || waited.unchanged >= step_timeout / ABSENT_DIVISOR;
+    let has_waited = is_absent || waited.unchanged >= timeouts.absent;
     if rollout.stage != StepStage::Waiting || !has_waited {
         return;
     }
@@ -512,10 +505,10 @@ fn follow_delegated_job(
     rollout: &mut Rollout,
     view: &RolloutView,
     waited: &WaitTimes,
-    step_timeout: Duration,
+    timeouts: &Timeouts,
 ) {
     let Some(delegated_job) = rollout.delegated_job.clone() else { return };
-    let may_retry = step_timeout / DELEGATED_RETRY_DIVISOR <= waited.unchanged;
+    let may_retry = waited.unchanged >= timeouts.delegated_retry;
     let has_ended = match view.outcome(&delegated_job) {
         Some(_) if wanted_delegated_job(rollout).is_none() => true,
         Some(JobOutcome::Failed(why)) => {
@@ -538,10 +531,9 @@ fn follow_delegated_job(
         None => match view.state(&delegated_job.board) {
             Some(state) if state.has_begun(delegated_job.id) => {
                 let drain = Duration::from_secs(view.drain_seconds().unwrap_or_default());
-                (step_timeout * WORK_FACTOR).max(drain.saturating_add(step_timeout))
-                    <= waited.unchanged
+                timeouts.job.max(drain.saturating_add(timeouts.step)) <= waited.unchanged
             }
-            Some(_) => step_timeout <= waited.unchanged,
+            Some(_) => timeouts.step <= waited.unchanged,
             None => may_retry,
         },
     };
@@ -619,14 +611,14 @@ fn stop_if_overdue(
     rollout: &mut Rollout,
     view: &RolloutView,
     waited: &WaitTimes,
-    step_timeout: Duration,
+    timeouts: &Timeouts,
 ) {
     let overdue = |why: &str, after: Duration| match after.as_secs() {
         seconds @ ..120 => format!("{why} (timed out after {seconds} s)"),
         seconds => format!("{why} (timed out after {} minutes)", seconds / 60),
     };
 
-    if waited.late >= step_timeout
+    if waited.late >= timeouts.step
         && let Some((cause, why)) = delay_reason(rollout, view)
     {
         if is_planted(Mutant::TurnExpires) {
@@ -638,12 +630,12 @@ fn stop_if_overdue(
             rollout.stage = if was_drained { StepStage::Draining } else { StepStage::Waiting };
             rollout.job = None;
         }
-        stop(rollout, cause, overdue(&why, step_timeout));
+        stop(rollout, cause, overdue(&why, timeouts.step));
     } else if let Some(job) = &rollout.job
-        && (waited.unchanged >= step_timeout * WORK_FACTOR
+        && (waited.unchanged >= timeouts.job
             || view.state(&job.board).is_some_and(|it| it.is_job_hung && it.has_begun(job.id)))
     {
-        let why = overdue(&format!("{} {}", job.board, job.task), step_timeout * WORK_FACTOR);
+        let why = overdue(&format!("{} {}", job.board, job.task), timeouts.job);
         stop(rollout, StopCause::BoardFailed, why);
     }
 }

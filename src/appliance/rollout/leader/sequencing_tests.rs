@@ -52,7 +52,8 @@ impl Scenario {
 
     /// Advances the record until it stops changing, and lets all servers learn of it.
     fn settle(&mut self) {
-        while let Some(next) = step(&self.rollout, &self.view, &WaitTimes::default(), STEP_TIMEOUT)
+        while let Some(next) =
+            step(&self.rollout, &self.view, &WaitTimes::default(), &Timeouts::new(STEP_TIMEOUT))
         {
             self.rollout = next;
         }
@@ -64,7 +65,7 @@ impl Scenario {
         let (mut stopwatch, began) = (Stopwatch::default(), Instant::now());
         stopwatch.read(&self.rollout, 1, &self.view, began);
         let waited = stopwatch.read(&self.rollout, 1, &self.view, began + time);
-        if let Some(next) = step(&self.rollout, &self.view, &waited, STEP_TIMEOUT) {
+        if let Some(next) = step(&self.rollout, &self.view, &waited, &Timeouts::new(STEP_TIMEOUT)) {
             self.rollout = next;
         }
         self.settle();
@@ -219,7 +220,7 @@ fn failed_or_stuck_job_stops_the_rollout_and_resume_retries_a_failed_job() {
 
     scenario.wait(STEP_TIMEOUT * 2);
     assert_eq!(scenario.rollout.state, RolloutState::Running);
-    scenario.wait(STEP_TIMEOUT * WORK_FACTOR);
+    scenario.wait(Duration::from_hours(2));
     assert_eq!(scenario.stopped(), "b is restarting K3s (timed out after 120 minutes)");
 }
 
@@ -301,7 +302,7 @@ fn delegated_job_of_an_unreachable_server_moves_to_another() {
     let mut scenario = Scenario::of(RolloutAction::Reboot);
     scenario.report(None);
     scenario.board("a").state = None;
-    scenario.wait(STEP_TIMEOUT / DELEGATED_RETRY_DIVISOR);
+    scenario.wait(Duration::from_mins(1));
     assert_eq!(scenario.rest(), ["c is uncordoning b"]);
 }
 

@@ -15,10 +15,6 @@ use crate::boards::probe::ProbeResults;
 use k3s_server_k3s::pod_memory::report::MemoryReport;
 use k3s_server_k3s::release::K3sVersion;
 
-/// The multiple of the step timeout after which a running job counts as hung. apt can take an hour
-/// on a slow card.
-pub(crate) const WORK_FACTOR: u32 = 12;
-
 /// The work that the root unit is to perform.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

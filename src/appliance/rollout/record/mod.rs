@@ -12,6 +12,7 @@ pub(crate) mod node_names;
 pub(crate) mod plan;
 pub mod settings;
 pub mod settled;
+pub mod timeouts;
 pub mod upgrade;
 pub(crate) mod view;
 pub mod window;
