@@ -170,18 +170,16 @@ pub fn apply_request(
     };
 
     match request {
-        OperatorRequest::Pause if next.is_active() => next.state = RolloutState::Paused,
-        // The rollout has already stopped; keep the reason.
-        OperatorRequest::Pause => {}
-        OperatorRequest::Resume => resume(&mut next),
+        OperatorRequest::Pause => next.pause(),
+        OperatorRequest::Resume => next.resume(),
         OperatorRequest::ResumePastBudgets => {
-            resume(&mut next);
+            next.resume();
             next.ignores_budgets = true;
             // Restart a drain that is waiting for a disruption budget.
             next.delegated_job
                 .take_if(|delegated_job| matches!(delegated_job.task, JobTask::Drain(_)));
         }
-        OperatorRequest::Cancel => cancel(&mut next, MissCause::Cancelled, "by the operator"),
+        OperatorRequest::Cancel => next.cancel(MissCause::Cancelled, "by the operator"),
     }
     Ok(next)
 }
@@ -196,19 +194,6 @@ pub(crate) fn addressed_rollout(record: &Rollout, request: OperatorRequest) -> O
         return Some(record);
     }
     record.unfinished().find(|it| it.is_stopped()).or_else(|| record.unfinished().next())
-}
-
-fn resume(rollout: &mut Rollout) {
-    rollout.state = RolloutState::Running;
-    rollout.is_resumed = true;
-    barring::accept(rollout);
-}
-
-fn cancel(rollout: &mut Rollout, cause: MissCause, why: &str) {
-    missed::record(rollout, cause);
-    rollout.state = RolloutState::Cancelled(why.to_owned());
-    rollout.job = None;
-    rollout.retry = None;
 }
 
 /// Cancels all work in a record that predates a restore or a reset, because the nodes have moved
@@ -230,7 +215,7 @@ fn cancel_if_restored(rollout: &mut Rollout, history: u32) {
         rollout.delegated_job = None;
         // The nodes may already have used the next job ids.
         rollout.last_job = rollout.last_job.wrapping_add(u64::from(history) << 32);
-        cancel(rollout, MissCause::Cancelled, CANCELLED_BY_RESTORE);
+        rollout.cancel(MissCause::Cancelled, CANCELLED_BY_RESTORE);
     }
 }
 
@@ -418,8 +403,7 @@ pub fn step(
         follow_delegated_job(&mut next, view, waited, timeouts);
         follow_job(&mut next, view);
         if needs_new_drain(&next, view) {
-            next.stage = StepStage::Draining;
-            next.job = None;
+            next.withdraw_job();
         }
         stop_if_server_left(&mut next, view);
         if next == *rollout {
@@ -449,7 +433,7 @@ fn avoid_waiting(
         return;
     }
     if waits_for_window(rollout, view) && view.window() == Some(WindowState::Closed) {
-        return close_window(rollout);
+        return rollout.close_window();
     }
 
     let is_absent = rollout.step().is_some_and(|step| waited.absent.contains(&step.board));
@@ -460,33 +444,7 @@ fn avoid_waiting(
 
     let can_start = waiting::choose_startable(rollout, view);
     if !can_start && waiting::may_skip(rollout, view, &waited.absent) {
-        let step = rollout.steps.remove(rollout.done);
-        rollout.skipped.push(step);
-        finish_if_complete(rollout);
-    }
-}
-
-fn close_window(rollout: &mut Rollout) {
-    rollout.stage = StepStage::Waiting;
-    rollout.job = None;
-
-    if let Some(retry) = &rollout.retry {
-        // The obstacle stays a condition until the next window.
-        rollout.state = RolloutState::Stopped(retry.why.clone());
-        rollout.stop_cause = Some(StopCause::Obstacle);
-    } else {
-        cancel(rollout, MissCause::WindowClosed, "because its maintenance window has closed");
-    }
-}
-
-fn new_job(rollout: &mut Rollout, board: &str, task: JobTask) -> Option<RolloutJob> {
-    rollout.last_job = rollout.last_job.wrapping_add(1);
-    Some(RolloutJob { id: rollout.last_job, board: board.to_owned(), task })
-}
-
-fn stop(rollout: &mut Rollout, cause: StopCause, why: String) {
-    if rollout.is_active() {
-        failures::stop(rollout, cause, why);
+        rollout.skip_step();
     }
 }
 
@@ -496,7 +454,7 @@ fn stop_if_server_left(rollout: &mut Rollout, view: &RolloutView) {
     while let Some(at) = rollout.servers.iter().position(|name| view.board(name).is_none()) {
         let name = rollout.servers.remove(at);
         if rollout.is_active() || rollout.awaits_retry() {
-            failures::stop(rollout, StopCause::ServerLeft, format!("{name} {LEFT_THE_CLUSTER}"));
+            rollout.stop(StopCause::ServerLeft, format!("{name} {LEFT_THE_CLUSTER}"));
         }
     }
 }
@@ -513,8 +471,7 @@ fn follow_delegated_job(
         Some(_) if wanted_delegated_job(rollout).is_none() => true,
         Some(JobOutcome::Failed(why)) => {
             let was_active = rollout.is_active();
-            stop(
-                rollout,
+            rollout.stop_if_active(
                 StopCause::Obstacle,
                 format!("the job \"{} {}\" failed: {why}", delegated_job.board, delegated_job.task),
             );
@@ -524,7 +481,7 @@ fn follow_delegated_job(
             if matches!(delegated_job.task, JobTask::Uncordon(_)) {
                 rollout.cordoned = None;
             } else if rollout.is_active() && rollout.stage == StepStage::Draining {
-                order_reboot(rollout);
+                rollout.assign_reboot();
             }
             true
         }
@@ -542,18 +499,6 @@ fn follow_delegated_job(
     }
 }
 
-fn order_reboot(rollout: &mut Rollout) {
-    assign_job(rollout, StepStage::Rebooting, JobTask::Reboot);
-}
-
-/// Gives a job to the board of the current step.
-fn assign_job(rollout: &mut Rollout, stage: StepStage, task: JobTask) {
-    let Some(PlannedStep { board, .. }) = rollout.step().cloned() else { return };
-    rollout.stage = stage;
-    rollout.job = new_job(rollout, &board, task);
-    barring::watch(rollout, StepResult::Started);
-}
-
 /// Lets a step be retried whose board was off before the job reached it. The proof is that the
 /// board's card still has an earlier job.
 fn retry_undelivered_job(rollout: &mut Rollout, job: &RolloutJob, view: &RolloutView) {
@@ -562,9 +507,8 @@ fn retry_undelivered_job(rollout: &mut Rollout, job: &RolloutJob, view: &Rollout
     let is_undelivered = on_card.is_some_and(|last| last.id != job.id);
 
     if is_undelivered && rollout.stop_cause == Some(StopCause::BoardFailed) {
-        rollout.job = None;
-        rollout.stage = StepStage::Waiting;
-        failures::stop(rollout, StopCause::Obstacle, why);
+        rollout.restart_step();
+        rollout.stop(StopCause::Obstacle, why);
     }
 }
 
@@ -581,13 +525,13 @@ fn follow_job(rollout: &mut Rollout, view: &RolloutView) {
         let failure = view.state(&job.board).and_then(|state| state.facts.failure.as_ref());
         let is_unchanged = failure.is_some_and(|it| it.job == job.id && !it.has_changed);
         let cause = if is_unchanged { StopCause::Obstacle } else { StopCause::BoardFailed };
-        failures::stop(rollout, cause, format!("{}: {why}", job.board));
+        rollout.stop(cause, format!("{}: {why}", job.board));
     } else if let RolloutState::Stopped(why) = rollout.state.clone()
         && rollout.stop_cause == Some(StopCause::BoardFailed)
     {
         // The board was only slow, or had no power.
         barring::watch(rollout, StepResult::Succeeded);
-        failures::stop(rollout, StopCause::Obstacle, why);
+        rollout.stop(StopCause::Obstacle, why);
     }
 
     if let Some(check) = view.state(&job.board).and_then(|state| state.facts.pod_check.as_ref())
@@ -597,14 +541,7 @@ fn follow_job(rollout: &mut Rollout, view: &RolloutView) {
         rollout.unchecked_pods.insert(job.board.clone(), reason);
     }
 
-    rollout.job = None;
-    rollout.stage = match outcome {
-        JobOutcome::Done => StepStage::Returning,
-        JobOutcome::NeedsReboot => StepStage::Draining,
-        // Do not repeat a failed reboot after the operator has repaired the node.
-        JobOutcome::Failed(_) if job.task == JobTask::Reboot => StepStage::Returning,
-        JobOutcome::Failed(_) => StepStage::Waiting,
-    };
+    rollout.finish_job(outcome);
 }
 
 fn stop_if_overdue(
@@ -622,40 +559,19 @@ fn stop_if_overdue(
         && let Some((cause, why)) = delay_reason(rollout, view)
     {
         if is_planted(Mutant::TurnExpires) {
-            return end_step(rollout);
+            return rollout.end_step();
         }
         if is_held_back(rollout, view) {
             // Stopping uncordons the node, so it has to be drained again.
-            let was_drained = rollout.stage == StepStage::Rebooting;
-            rollout.stage = if was_drained { StepStage::Draining } else { StepStage::Waiting };
-            rollout.job = None;
+            rollout.withdraw_job();
         }
-        stop(rollout, cause, overdue(&why, timeouts.step));
+        rollout.stop_if_active(cause, overdue(&why, timeouts.step));
     } else if let Some(job) = &rollout.job
         && (waited.unchanged >= timeouts.job
             || view.state(&job.board).is_some_and(|it| it.is_job_hung && it.has_begun(job.id)))
     {
         let why = overdue(&format!("{} {}", job.board, job.task), timeouts.job);
-        stop(rollout, StopCause::BoardFailed, why);
-    }
-}
-
-fn end_step(rollout: &mut Rollout) {
-    if let Some(step) = rollout.steps.get(rollout.done) {
-        rollout.retry.take_if(|retry| retry.step.has_target_of(step));
-    }
-
-    rollout.done += 1;
-    rollout.stage = StepStage::Waiting;
-    rollout.job = None;
-    finish_if_complete(rollout);
-}
-
-fn finish_if_complete(rollout: &mut Rollout) {
-    if rollout.step().is_none() {
-        missed::record(rollout, MissCause::Absent);
-        rollout.retry = None;
-        rollout.state = RolloutState::Done;
+        rollout.stop_if_active(StopCause::BoardFailed, why);
     }
 }
 
@@ -666,10 +582,9 @@ fn skip_removed_node(rollout: &mut Rollout, view: &RolloutView) {
     match (&mut rollout.steps[rollout.done], substitute) {
         (PlannedStep { board, action: RolloutAction::SecretsEncrypt(_) }, Some(substitute)) => {
             board.clone_from(&substitute.name);
-            rollout.stage = StepStage::Waiting;
-            rollout.job = None;
+            rollout.restart_step();
         }
-        _ => end_step(rollout),
+        _ => rollout.end_step(),
     }
 }
 
@@ -698,25 +613,25 @@ fn advance(rollout: &mut Rollout, view: &RolloutView) {
     match rollout.stage {
         StepStage::Waiting if is_safe && is_clear && rollout.state == RolloutState::Running => {
             if action == RolloutAction::Reboot {
-                rollout.stage = StepStage::Draining;
+                rollout.begin_draining();
             } else {
-                assign_job(rollout, StepStage::Acting, JobTask::Act(action));
+                rollout.assign_action(action);
             }
         }
         StepStage::Draining if is_safe && is_clear => {
             let node = board.state.as_ref().and_then(|state| state.facts.node.clone());
             match node.zip(runner) {
                 Some((node, server)) => {
-                    rollout.delegated_job = new_job(rollout, server, JobTask::Drain(node.clone()));
+                    rollout.delegate(server, JobTask::Drain(node.clone()));
                     rollout.cordoned = Some(node);
                 }
-                None => order_reboot(rollout),
+                None => rollout.assign_reboot(),
             }
         }
         StepStage::Returning if is_clear && board.unhealthy_reason().is_none() => {
             barring::watch(rollout, StepResult::Succeeded);
             missed::settle(rollout);
-            end_step(rollout);
+            rollout.end_step();
         }
         StepStage::Waiting
         | StepStage::Acting
@@ -739,7 +654,7 @@ fn uncordon(rollout: &mut Rollout, view: &RolloutView) {
     if let Some(node) = rollout.cordoned.clone()
         && let Some(server) = choose_delegate(rollout, view)
     {
-        rollout.delegated_job = new_job(rollout, server, JobTask::Uncordon(node));
+        rollout.delegate(server, JobTask::Uncordon(node));
     }
 }
 

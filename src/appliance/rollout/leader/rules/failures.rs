@@ -21,23 +21,6 @@ use crate::rollout::record::window::WindowState;
 /// The number of times that the delay before a retry doubles: from ten minutes to 21 hours.
 const DOUBLINGS_MAX: u32 = 7;
 
-/// Stops the rollout at its current step.
-pub fn stop(rollout: &mut Rollout, cause: StopCause, why: String) {
-    let count = rollout.retry.take().map_or(0, |retry| retry.count);
-    match cause {
-        StopCause::Obstacle => {
-            rollout.retry =
-                rollout.step().cloned().map(|step| Retry { step, why: why.clone(), count });
-        }
-        StopCause::BoardFailed => barring::watch(rollout, StepResult::Failed),
-        StopCause::ServerLeft => {}
-    }
-
-    rollout.is_resumed = false;
-    rollout.stop_cause = Some(cause);
-    rollout.state = RolloutState::Stopped(why);
-}
-
 /// Returns the record with what a release before 0.7.0 has not stored in it.
 pub fn migrated(record: &Rollout) -> Rollout {
     let mut rollout = record.clone();
@@ -68,7 +51,7 @@ pub fn migrated(record: &Rollout) -> Rollout {
         } else {
             StopCause::BoardFailed
         };
-        stop(&mut rollout, cause, why.clone());
+        rollout.stop(cause, why.clone());
     }
     rollout
 }
@@ -107,12 +90,7 @@ pub fn take_over(before: &Rollout, mut next: Rollout) -> Rollout {
     }
 
     // Later jobs overwrite the outcome of this one, so it will have to be repeated.
-    before.job = None;
-    before.stage = match before.stage {
-        StepStage::Waiting | StepStage::Acting => StepStage::Waiting,
-        StepStage::Draining | StepStage::Rebooting => StepStage::Draining,
-        StepStage::Returning => StepStage::Returning,
-    };
+    before.withdraw_job();
     next.backlog.deferred.push(before);
     next
 }
@@ -202,10 +180,7 @@ fn retry_delay(rollout: &Rollout, step_timeout: Duration) -> Duration {
 }
 
 fn prepare_retry(rollout: &mut Rollout, view: &RolloutView) {
-    rollout.state = RolloutState::Running;
-    if let Some(retry) = &mut rollout.retry {
-        retry.count = retry.count.saturating_add(1);
-    }
+    rollout.begin_retry();
 
     // One board's broken repository or budget need not hold up the others.
     let Some(step) = rollout.step() else { return };
@@ -219,7 +194,7 @@ fn prepare_retry(rollout: &mut Rollout, view: &RolloutView) {
         && !has_failed
         && matches!(rollout.stage, StepStage::Waiting | StepStage::Draining)
     {
-        rollout.stage = StepStage::Waiting;
+        rollout.restart_step();
         rollout.steps[rollout.done..][..independent].rotate_left(1);
     }
 }
