@@ -14,6 +14,7 @@
 pub mod account;
 pub mod host;
 pub mod io_priority;
+pub mod kept_file;
 pub mod pieces;
 pub mod small_file;
 pub mod threads;

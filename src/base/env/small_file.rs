@@ -1,5 +1,5 @@
 //! Reads and atomically replaces small files: in the data directory, in K3s' directories, and under
-//! `/run`.
+//! `/run`. The module `kept_file` adds the rules for a card that is full or loses data.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -17,7 +17,7 @@ pub const BYTES_MAX: u64 = 64 * 1024;
 /// The length of a new spare file: one block, which is too large to be stored in the inode.
 const SPARE_BYTES: usize = 4096;
 
-fn with_suffix(path: &Path, ending: &str) -> PathBuf {
+pub(super) fn with_suffix(path: &Path, ending: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(ending);
     PathBuf::from(name)
@@ -31,7 +31,7 @@ fn spare(path: &Path) -> PathBuf {
     with_suffix(path, ".spare")
 }
 
-fn dir_of(path: &Path) -> &Path {
+pub(super) fn dir_of(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("."))
 }
 
@@ -114,8 +114,8 @@ pub fn publish_json(path: &Path, value: Option<&impl Serialize>, mode: u32) -> i
     }
 }
 
-/// Reads a file that [`publish_json`] wrote. This follows links, so root must not act on the
-/// content of a file in the daemon's directory.
+/// Reads a file that [`publish_json`] wrote on a tmpfs. This follows links, so root must not act on
+/// the content of a file in the daemon's directory.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
@@ -130,14 +130,22 @@ pub fn withdraw(path: &Path) -> io::Result<bool> {
 
 /// Reads a whole file. Returns `None` if it does not exist.
 pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<Vec<u8>>> {
+    read_up_to(disk, path, BYTES_MAX)
+}
+
+pub(super) fn read_up_to(
+    disk: &dyn Disk,
+    path: &Path,
+    bytes_max: u64,
+) -> io::Result<Option<Vec<u8>>> {
     let file = match disk.open(path, Open::Read) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
     let length = file.len()?;
-    if BYTES_MAX < length {
-        let found = format!("found {length} bytes, expected at most {BYTES_MAX}");
+    if length > bytes_max {
+        let found = format!("found {length} bytes, expected at most {bytes_max}");
         return Err(io::Error::new(io::ErrorKind::InvalidData, found));
     }
     let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];

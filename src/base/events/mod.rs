@@ -127,6 +127,9 @@ events! {
     /// A damaged log was replaced without data loss, because the state covered the damaged part.
     LogStartedOver = 0x799d718727c1694e5918a8394c8d7cd3, WARN,
         "no action is needed now, but a card that has corrupted data once will do so again: make a backup, and replace the card";
+    /// A small file in the data directory was damaged, and has been rebuilt or taken out of use.
+    FileDamaged = 0x8e42c7d1b96a4f03a5d80c3f71e6b249, WARN,
+        "no action is needed now, but a card that has corrupted data once will do so again: make a backup, and replace the card";
     /// The log is damaged before its end, so acknowledged writes may be missing on this server.
     LogCorrupt = 0x3bfd1ef16889441a92006a1a01599b4a, ERROR,
         "do not delete anything; if other servers are running, this one resyncs from them automatically; on a single server, restore the last backup, or see `k3s-server wal repair --help`";

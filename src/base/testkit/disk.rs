@@ -84,6 +84,24 @@ pub enum FailureMode {
     PowerLoss,
 }
 
+/// A way in which a card loses a file that was durable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Damage {
+    /// The file has no bytes.
+    Empty,
+    /// The file has its length, but only zeros.
+    Zeroed,
+    /// The second half is missing.
+    CutOff,
+    /// Every read fails with EIO.
+    Unreadable,
+}
+
+impl Damage {
+    /// Every kind of damage.
+    pub const ALL: [Self; 4] = [Self::Empty, Self::Zeroed, Self::CutOff, Self::Unreadable];
+}
+
 /// A fault to inject, which selects the failing operation and the way in which it fails.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
@@ -407,6 +425,22 @@ impl FaultDisk {
         };
         edit(Arc::make_mut(&mut inode.current));
         inode.durable = Arc::clone(&inode.current);
+    }
+
+    /// Damages a whole file, on the card and in the page cache.
+    pub fn damage(&self, path: &Path, damage: Damage) {
+        match damage {
+            Damage::Empty => self.edit(path, Vec::clear),
+            Damage::Zeroed => self.edit(path, |bytes| bytes.fill(0)),
+            Damage::CutOff => self.edit(path, |bytes| bytes.truncate(bytes.len() / 2)),
+            Damage::Unreadable => {
+                let mut world = self.lock();
+                let Some(inode) = world.file_mut(path) else {
+                    panic!("no file {} to damage", path.display());
+                };
+                inode.is_unreadable = true;
+            }
+        }
     }
 
     /// Returns the contents of all files as a reader sees them.

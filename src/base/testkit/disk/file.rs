@@ -47,7 +47,8 @@ impl FaultFile {
     ) -> io::Result<()> {
         let mut world = self.lock()?;
         world.begin(operation)?;
-        if world.is_broken(&self.path, offset, buffer.len()) {
+        let is_unreadable = world.inode(self.inode).is_some_and(|inode| inode.is_unreadable);
+        if is_unreadable || world.is_broken(&self.path, offset, buffer.len()) {
             return Err(World::error(FailureMode::Eio));
         }
         let content = world.inode(self.inode).map(content);

@@ -32,6 +32,8 @@ pub(super) struct Inode {
     pub(super) current: Arc<Vec<u8>>,
     pub(super) durable: Arc<Vec<u8>>,
     pending: Vec<Pending>,
+    /// Whether every read fails, under whichever name the file has.
+    pub(super) is_unreadable: bool,
     /// The allocated blocks, which are tracked only on a sparse disk.
     allocated: BTreeSet<u64>,
 }
