@@ -42,12 +42,13 @@ pub fn record_dropped(current: &mut Rollout, mut dropped: Rollout, cause: MissCa
 pub fn settle(rollout: &mut Rollout) {
     let Some(step) = rollout.step().cloned() else { return };
     let Some(upgrade) = step.action.upgrade() else { return };
+    let origin = rollout.origin();
 
     let all = &mut rollout.backlog.missed;
     all.retain(|missed| missed.board != step.board || !upgrade.includes(&missed.upgrade));
 
     // New files replace the earlier ones, but in a catch-up only on its own board.
-    if rollout.origin() != Origin::CatchUp && !upgrade.files().is_empty() {
+    if origin != Origin::CatchUp && !upgrade.files().is_empty() {
         for missed in all {
             if !missed.upgrade.files().is_empty() && missed.upgrade != *upgrade {
                 missed.cause = MissCause::FilesDeleted;
