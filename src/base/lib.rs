@@ -14,6 +14,7 @@ pub mod mutants;
 pub mod panics;
 pub mod proto;
 pub mod run_dir;
+pub mod state_dir;
 pub mod types;
 pub mod versions;
 pub mod wrap;
