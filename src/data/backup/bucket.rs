@@ -235,13 +235,20 @@ pub async fn fetch(
     let fetched = async {
         let file = run_on_thread(move || download(&BucketClient::open(&s3)?, &name, &*disk, &out));
         let Some(file) = file.await? else { return Ok(None) };
+
+        // A power cut before the rename leaves no file that a restore would take for a backup.
         file.sync().await?;
         env.disk.rename(&unfinished, &path)?;
         env.disk.sync_dir(into)?;
         Ok(Some(path))
     };
-    // Ignore a cleanup error, because the file may never have been created.
-    fetched.await.inspect_err(|_: &BucketError| drop(env.disk.remove(&unfinished)))
+
+    let result: Result<_, BucketError> = fetched.await;
+    if result.is_err() {
+        // Ignore a cleanup error, because the file may never have been created.
+        drop(env.disk.remove(&unfinished));
+    }
+    result
 }
 
 /// Downloads an object to `path`, and returns the unsynced file; `None` if there is no such object.

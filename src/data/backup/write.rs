@@ -139,6 +139,7 @@ pub(super) async fn into_file(
     if let Err(error) = remove_abandoned(node, env, directory, is_private) {
         tracing::debug!(%error, "could not delete unfinished backups in {}", directory.display());
     }
+
     let free = env.disk.free_bytes(directory)?;
     if free < bytes.saturating_add(FREE_BYTES_MIN) {
         let text = format!(
@@ -150,6 +151,8 @@ pub(super) async fn into_file(
         );
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }
+
+    // A power cut before the rename leaves only this file, which a later backup deletes.
     let unfinished = TemporaryPath::of(node, env, path);
     if env.disk.exists(&unfinished.path)? {
         env.disk.remove(&unfinished.path)?;
@@ -169,6 +172,7 @@ pub(super) async fn into_file(
     out.write_piece(out.pending.len()).await?;
     file.sync().await?;
     out.read_back().await?;
+
     // Check again: minutes may have passed, and other servers may write to the directory.
     ensure_free(env, path)?;
     env.disk.rename(&unfinished.path, path)?;

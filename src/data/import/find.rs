@@ -137,7 +137,9 @@ impl ImportPaths {
 
     /// Moves the most recently renamed etcd directory back. Returns `false` if there is none.
     pub(super) fn give_back(&self, env: &Env) -> io::Result<bool> {
+        // The marker goes first, or a start after a power cut would rename the directory again.
         self.forget_join(env)?;
+
         let Some(last_moved_etcd) = self.last_moved_etcd()? else { return Ok(false) };
         self.rename(env, &last_moved_etcd, &self.movable_etcd())?;
         Ok(true)

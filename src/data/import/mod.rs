@@ -97,7 +97,7 @@ pub fn run(
             command::dry_run(config, source.as_deref(), import_blocker, out)
         }
         ImportRequest::Back => command::back(config, out),
-        ImportRequest::BeforeStart => unit_hooks::before(config, import_blocker, out),
-        ImportRequest::AfterStart => unit_hooks::after(config, out),
+        ImportRequest::BeforeStart => unit_hooks::before_start(config, import_blocker, out),
+        ImportRequest::AfterStart => unit_hooks::after_start(config, out),
     }
 }

@@ -46,7 +46,7 @@ fn confine() {
 }
 
 /// Runs before the server starts.
-pub(super) fn before(
+pub(super) fn before_start(
     config: &Config,
     import_blocker: Option<ImportRefusal>,
     out: &mut dyn Write,
@@ -58,6 +58,7 @@ pub(super) fn before(
     if config.db_dir.join(identity::FILE).exists() {
         return Ok(());
     }
+
     let paths = ImportPaths::of(&config.data_dir);
     match start_plan(None, config) {
         Ok(StartPlan::Bootstrap | StartPlan::Listed { imports: true }) => {
@@ -69,38 +70,66 @@ pub(super) fn before(
         // The server's own start reports any error.
         Ok(StartPlan::Continue { .. } | StartPlan::Reset { .. }) | Err(_) => return Ok(()),
     }
+    before_bootstrap(config, &paths, import_blocker, out)
+}
+
+/// Imports K3s' data if that is requested. Otherwise tells the server what K3s' directory holds, so
+/// that it starts no empty cluster beside that data.
+fn before_bootstrap(
+    config: &Config,
+    paths: &ImportPaths,
+    import_blocker: Option<ImportRefusal>,
+    out: &mut dyn Write,
+) -> Result<(), ImportCommandError> {
     // An import also counts as requested if the operator ran it manually without setting
     // `cluster-init`.
     let is_staged =
         matches!(stage::load(&host::env(), &config.db_dir), Ok(Some(ImportStage::Converted(_))));
     let is_requested = config.boolean("cluster-init") || is_staged;
+
     // The SQLite file of an earlier import lacks every write since then.
     if !is_staged && last_datastore::missing(config, &host::env()).is_some() {
         return Ok(());
     }
-    let word = match find::search(&config.data_dir)? {
-        _ if config.boolean(EMPTY) => ReplyHeader::Nothing,
-        ImportCandidates::Datastore(found) if is_requested => {
-            let imported = import_blocker.map_or_else(
-                || import(config, &paths, &found, ReplyHeader::Import),
-                |refusal| Err(ImportCommandError::Refused(refusal)),
-            );
-            match imported {
-                Ok(taken) => return Ok(report::taken(config, &taken, None, out)?),
-                Err(ImportCommandError::Refused(refusal)) => ReplyHeader::Refused(refusal),
-                Err(ImportCommandError::Io(error)) => ReplyHeader::Refused(ImportRefusal {
-                    why: format!("the import of {} has failed: {error}", found.path.display()),
-                    fix: "remove that cause, then run `systemctl start k3s-server`".to_owned(),
-                    again: false,
-                }),
-            }
-        }
-        ImportCandidates::Datastore(found) => ReplyHeader::Refused(not_requested(&found)),
+
+    let candidates = find::search(&config.data_dir)?;
+    if config.boolean(EMPTY) {
+        return record_for_server(config, &ReplyHeader::Nothing);
+    }
+    let finding = match candidates {
+        ImportCandidates::Datastore(source) if is_requested => match import_blocker {
+            Some(refusal) => ReplyHeader::Refused(refusal),
+            None => return import_or_record_failure(config, paths, &source, out),
+        },
+        ImportCandidates::Datastore(source) => ReplyHeader::Refused(not_requested(&source)),
         ImportCandidates::Nothing => ReplyHeader::Nothing,
         ImportCandidates::EtcdMoved(_) => ReplyHeader::EtcdMoved,
         ImportCandidates::Refused(refusal) => ReplyHeader::Refused(refusal),
     };
-    run_child(config, &word, &mut [])?;
+    record_for_server(config, &finding)
+}
+
+fn import_or_record_failure(
+    config: &Config,
+    paths: &ImportPaths,
+    source: &SourceDatastore,
+    out: &mut dyn Write,
+) -> Result<(), ImportCommandError> {
+    let refusal = match import(config, paths, source, ReplyHeader::Import) {
+        Ok(imported) => return Ok(report::taken(config, &imported, None, out)?),
+        Err(ImportCommandError::Refused(refusal)) => refusal,
+        Err(ImportCommandError::Io(error)) => ImportRefusal {
+            why: format!("the import of {} has failed: {error}", source.path.display()),
+            fix: "remove that cause, then run `systemctl start k3s-server`".to_owned(),
+            again: false,
+        },
+    };
+    record_for_server(config, &ReplyHeader::Refused(refusal))
+}
+
+/// Stores a finding in the data directory, through a child process with the daemon's user.
+fn record_for_server(config: &Config, finding: &ReplyHeader) -> Result<(), ImportCommandError> {
+    run_child(config, finding, &mut [])?;
     Ok(())
 }
 
@@ -116,7 +145,7 @@ fn before_join(paths: &ImportPaths) -> Result<(), ImportCommandError> {
 }
 
 /// Runs after the server has started successfully.
-pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCommandError> {
+pub(super) fn after_start(config: &Config, out: &mut dyn Write) -> Result<(), ImportCommandError> {
     confine();
     if let Err(error) = last_datastore::record_after_start(config) {
         writeln!(out, "{error}")?;
@@ -126,6 +155,7 @@ pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCo
     if !paths.is_join_noted()? {
         return Ok(());
     }
+
     if paths.has_etcd()? {
         if source_locks::is_open(&SourceDatastore::new(DatastoreKind::Etcd, paths.etcd()))? {
             let etcd = paths.etcd();
@@ -144,6 +174,8 @@ pub(super) fn after(config: &Config, out: &mut dyn Write) -> Result<(), ImportCo
         )?;
         report::backup_jobs(config, out)?;
     }
+
+    // The marker goes last, so that the start after a power cut repeats the rename.
     Ok(paths.forget_join(&env)?)
 }
 

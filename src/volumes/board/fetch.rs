@@ -32,6 +32,8 @@ pub(super) fn fetch(
     staging: &Path,
 ) -> Result<()> {
     let Generation { number, id: base, bytes, .. } = &stored.generation;
+
+    // A power cut in this function leaves only `staging`, which the next attempt removes here.
     instant::remove_tree(staging)?;
     fs::create_dir(staging).cannot(format!("create {}", staging.display()))?;
     instant::check_file_system(staging)?;

@@ -57,31 +57,82 @@ pub(super) fn kept_path(job: &VolumeJob) -> Option<PathBuf> {
     (job.time..).map(path_at).find(|path| !path.exists())
 }
 
-/// Moves the present content to `kept`, and puts that of another directory with its new history in
-/// its place. Without such a directory, the previous content does not count as rejected.
+/// The content that takes the place of a volume's.
+pub(super) struct Replacement<'a> {
+    pub(super) directory: &'a Path,
+    pub(super) lineage: Lineage,
+}
+
+/// Moves the present content to `kept`, and puts the replacement in its place. Without a
+/// replacement, the previous content does not count as rejected.
 pub(super) fn run(
     job: &VolumeJob,
     kept: Option<&Path>,
-    new: Option<(&Path, Lineage)>,
+    replacement: Option<Replacement<'_>>,
 ) -> Result<()> {
-    let previous =
-        Lineage { is_rejected: new.is_some(), restored_by: None, ..Lineage::read(job, &job.path) };
-    let source = new.as_ref().map(|(source, _)| source.to_path_buf());
-    if let Some(kept) = kept.filter(|kept| kept.starts_with(&job.path)) {
-        DirBuilder::new().mode(0o700).create(kept).cannot(format!("create {}", kept.display()))?;
-        copy_attributes(&job.path, kept)?;
-        sync(kept)?;
-        let result = new.map(|(_, lineage)| lineage).unwrap_or_default();
+    let previous = Lineage {
+        is_rejected: replacement.is_some(),
+        restored_by: None,
+        ..Lineage::read(job, &job.path)
+    };
 
-        let exchange = Exchange { kept: kept.to_owned(), source, is_cleared: false, result };
-        let begun = Lineage { exchange: Some(Box::new(exchange)), ..Lineage::default() };
-        lineage::write(job, vec![(&job.path, begun), (kept, previous)])?;
-        return end_exchange(job);
+    match kept {
+        Some(kept) if kept.starts_with(&job.path) => {
+            begin_exchange(job, kept, previous, replacement)?;
+            end_exchange(job)
+        }
+        Some(_) | None => rename_directories(job, kept, previous, replacement),
     }
-    lineage::write(job, new.into_iter().chain(kept.map(|_| (&*job.path, previous))).collect())?;
-    kept.map_or(Ok(()), |kept| rename(&job.path, kept))?;
-    source.map_or(Ok(()), |source| rename(&source, &job.path))?;
+}
+
+/// Replaces an ordinary directory.
+fn rename_directories(
+    job: &VolumeJob,
+    kept: Option<&Path>,
+    previous: Lineage,
+    replacement: Option<Replacement<'_>>,
+) -> Result<()> {
+    // A lineage belongs to an inode, so both are right whichever rename a power cut prevents.
+    let mut lineages = Vec::new();
+    if let Some(replacement) = &replacement {
+        lineages.push((replacement.directory, replacement.lineage.clone()));
+    }
+    if kept.is_some() {
+        lineages.push((job.path.as_path(), previous));
+    }
+    lineage::write(job, lineages)?;
+
+    // A power cut between the renames leaves the volume missing, and its data at `kept`.
+    if let Some(kept) = kept {
+        rename(&job.path, kept)?;
+    }
+    if let Some(replacement) = replacement {
+        rename(replacement.directory, &job.path)?;
+    }
     sync(&lineage::state_directory(job))
+}
+
+/// Records that the entries of a mount point are to be exchanged. It moves none of them.
+fn begin_exchange(
+    job: &VolumeJob,
+    kept: &Path,
+    previous: Lineage,
+    replacement: Option<Replacement<'_>>,
+) -> Result<()> {
+    // A power cut here leaves the volume as it was, with one more empty directory.
+    DirBuilder::new().mode(0o700).create(kept).cannot(format!("create {}", kept.display()))?;
+    copy_attributes(&job.path, kept)?;
+    sync(kept)?;
+
+    // From this write on, the volume counts as missing until the exchange has ended.
+    let exchange = Exchange {
+        kept: kept.to_owned(),
+        source: replacement.as_ref().map(|it| it.directory.to_owned()),
+        is_cleared: false,
+        result: replacement.map(|it| it.lineage).unwrap_or_default(),
+    };
+    let begun = Lineage { exchange: Some(Box::new(exchange)), ..Lineage::default() };
+    lineage::write(job, vec![(&job.path, begun), (kept, previous)])
 }
 
 /// Ends the exchange of a mount point's entries, if one has begun. It can be repeated after a power
@@ -89,24 +140,37 @@ pub(super) fn run(
 pub(super) fn end_exchange(job: &VolumeJob) -> Result<()> {
     let mut lineage = Lineage::read(job, &job.path);
     let Some(mut exchange) = lineage.exchange.clone() else { return Ok(()) };
+
+    // The record keeps a repetition from taking the new entries for previous ones.
     if !exchange.is_cleared {
         move_entries(&job.path, &exchange.kept, &exchange.kept)?;
         exchange.is_cleared = true;
         lineage.exchange = Some(exchange.clone());
         lineage::write(job, vec![(&job.path, lineage)])?;
     }
-    if let Some(source) = exchange.source.as_ref().filter(|source| source.exists()) {
-        let found = fs::metadata(source).and_then(|it| it.modified());
-        move_entries(source, &job.path, &exchange.kept)?;
-        copy_attributes(source, &job.path)?;
-        // What is left of a restored snapshot goes with the staging directory.
-        drop(fs::remove_dir(source));
-        let times = found.map(|modified| FileTimes::new().set_modified(modified));
-        let set = times.and_then(|times| File::open(&job.path)?.set_times(times));
-        set.cannot(format!("set the time of {}", job.path.display()))?;
-        sync(&job.path)?;
+
+    // A source that is gone was moved in completely before a power cut.
+    if let Some(source) = &exchange.source
+        && source.exists()
+    {
+        move_into_volume(job, source, &exchange.kept)?;
     }
     lineage::write(job, vec![(&job.path, exchange.result)])
+}
+
+/// Gives a mount point the entries, the owner, the mode and the time of `source`.
+fn move_into_volume(job: &VolumeJob, source: &Path, kept: &Path) -> Result<()> {
+    // Moving the entries changes this time.
+    let modified = fs::metadata(source).and_then(|it| it.modified());
+    move_entries(source, &job.path, kept)?;
+    copy_attributes(source, &job.path)?;
+    // What is left of a restored snapshot goes with the staging directory.
+    drop(fs::remove_dir(source));
+
+    let action = format!("set the time of {}", job.path.display());
+    let times = FileTimes::new().set_modified(modified.cannot(&action)?);
+    File::open(&job.path).cannot(&action)?.set_times(times).cannot(&action)?;
+    sync(&job.path)
 }
 
 /// Deletes a renamed directory. After a power cut, the next survey deletes the rest.

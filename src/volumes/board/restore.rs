@@ -251,7 +251,8 @@ fn install(job: &VolumeJob, prepared: Prepared) -> Result<String> {
     if source == job.path {
         lineage::write(job, vec![(&source, lineage)])?
     } else {
-        replace::run(job, kept.as_deref(), Some((&source, lineage)))?
+        let replacement = replace::Replacement { directory: &source, lineage };
+        replace::run(job, kept.as_deref(), Some(replacement))?
     }
     Ok(summary)
 }
