@@ -2,6 +2,7 @@
 //! themselves.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use super::deletions::DAY;
 use super::world::{Directory, Fault, Repositories, World, path_of};
@@ -11,7 +12,9 @@ use crate::generations::{BASE_TAG, ResticSnapshot, StoredGeneration};
 use crate::protocol::{
     BackupTask, JobResult, RepositoryContent, SurveyFinding, SurveyJob, VolumeJob, VolumeTask,
 };
-use crate::records::{BackupTarget, DirectoryState, Generation, RestoreOrder, VolumeDirectory};
+use crate::records::{
+    BackupTarget, DirectoryState, Generation, Repository, RestoreOrder, VolumeDirectory,
+};
 use crate::retention::{DeletableRepository, DeletableSnapshots, ForgottenDirectory};
 use crate::{apps, generations, history, jobs, old_copies, retention, schedule, survey};
 
@@ -26,16 +29,27 @@ pub enum PowerCut {
 
 /// Returns the snapshots that restic would list for these generations, without their ancestry.
 fn snapshots(all: &[Generation]) -> Vec<ResticSnapshot> {
-    let pair = |it: &Generation| {
-        let generation = Generation { past: None, ..it.clone() };
-        let stored =
-            StoredGeneration { generation, changes: format!("c{}", &it.id[1..]), unverified: None };
-        [
-            ResticSnapshot { id: it.id.clone(), tags: vec![BASE_TAG.to_owned()] },
-            ResticSnapshot { tags: stored.tags(), id: stored.changes },
-        ]
-    };
-    all.iter().flat_map(pair).collect()
+    let mut snapshots = Vec::new();
+    for generation in all {
+        let stored = StoredGeneration {
+            generation: Generation { past: None, ..generation.clone() },
+            changes: format!("c{}", &generation.id[1..]),
+            unverified: None,
+        };
+        snapshots
+            .push(ResticSnapshot { id: generation.id.clone(), tags: vec![BASE_TAG.to_owned()] });
+        snapshots.push(ResticSnapshot { tags: stored.tags(), id: stored.changes });
+    }
+    snapshots
+}
+
+fn name_of(task: &VolumeTask) -> String {
+    match task {
+        VolumeTask::Backup(task) => format!("backup to {}", task.target),
+        VolumeTask::Restore(_) => "restore".to_owned(),
+        VolumeTask::Quarantine => "quarantine".to_owned(),
+        VolumeTask::Verify | VolumeTask::List => "no change".to_owned(),
+    }
 }
 
 impl World {
@@ -62,25 +76,16 @@ impl World {
     /// Describes a volume's directories on a board, with the one at its path first.
     fn describe(&self, board: usize, volume: &str) -> Vec<VolumeDirectory> {
         let node = &self.state.boards[board].node;
-        let own = self.cards[board].directories.iter().filter(|it| it.1.volume == volume);
-        let mut found = Vec::from_iter(own.map(|(path, it)| {
-            VolumeDirectory {
-                node: node.clone(),
-                path: path.clone(),
-                state: if it.writes.is_empty() {
-                    DirectoryState::Empty
-                } else {
-                    DirectoryState::Present
-                },
-                changes: (it.copied.as_ref() != Some(&it.writes))
-                    .then(|| format!("{}+{}", it.lineage.id(), it.writes.last().unwrap_or(&0))),
-                bytes: Some(self.bytes(&it.writes)),
-                ..it.lineage.clone()
+        let is_on_this_board = self.state.volumes.get(volume).is_some_and(|it| it.node == *node);
+        let is_hidden = self.fault == Some(Fault::OtherDirectoriesUnseen) && !is_on_this_board;
+
+        let mut found = Vec::new();
+        for (path, directory) in &self.cards[board].directories {
+            if directory.volume == volume && !is_hidden {
+                found.push(self.describe_directory(node, path, directory));
             }
-        }));
-        if self.fault == Some(Fault::OtherDirectoriesUnseen) {
-            found.retain(|_| self.state.volumes.get(volume).is_some_and(|it| it.node == *node));
         }
+
         let path = path_of(volume);
         if found.iter().all(|it| it.path != path) {
             found.insert(
@@ -91,104 +96,150 @@ impl World {
         found
     }
 
+    fn describe_directory(
+        &self,
+        node: &str,
+        path: &Path,
+        directory: &Directory,
+    ) -> VolumeDirectory {
+        let Directory { writes, copied, lineage, .. } = directory;
+        let state = if writes.is_empty() { DirectoryState::Empty } else { DirectoryState::Present };
+
+        let mut changes = None;
+        if copied.as_ref() != Some(writes) {
+            changes = Some(format!("{}+{}", lineage.id(), writes.last().unwrap_or(&0)));
+        }
+
+        VolumeDirectory {
+            node: node.to_owned(),
+            path: path.to_owned(),
+            state,
+            changes,
+            bytes: Some(self.bytes(writes)),
+            ..lineage.clone()
+        }
+    }
+
     /// Makes the surveys that are due.
     pub fn survey(&mut self) {
         for board in 0..3 {
             let node = self.state.boards[board].node.clone();
             let Some(mut job) = survey::next(&self.state, &node) else { continue };
             self.delete_in_survey(board, &job);
-            let found = self.cards[board].directories.values().map(|it| &it.volume);
-            let unknown = found.filter(|name| !job.known_volumes.contains(*name));
-            let names: BTreeSet<_> =
-                job.volumes.iter().map(|it| &it.0.volume).chain(unknown).collect();
-            let mut findings =
-                Vec::from_iter(names.into_iter().map(|name| SurveyFinding::Directories {
-                    volume: name.clone(),
-                    claim: self.claims[name].clone(),
-                    found: self.describe(board, name),
-                }));
-            for surveyed in job.targets {
-                let target = &surveyed.target;
-                if let Err(failure) = self.target(target) {
-                    job.survey.failures.push((target.clone(), failure.message));
-                    continue;
-                }
-                job.survey
-                    .listed
-                    .extend((!job.survey.listed.contains(target)).then(|| target.clone()));
-                for volume in self.claims.clone().into_keys() {
-                    let recorded = surveyed.listings.get(&volume).cloned().unwrap_or_default();
-                    let content = self.content(target, &volume);
-                    if content.as_ref().is_ok_and(|it| it.listing != recorded) {
-                        findings.push(SurveyFinding::Repository {
-                            volume,
-                            target: target.clone(),
-                            recorded,
-                            content,
-                        });
-                    }
-                }
-            }
+
+            let mut findings = self.survey_directories(board, &job);
+            findings.extend(self.survey_targets(&mut job));
             for finding in findings {
                 let (name, record) = survey::apply(&self.state, &node, finding).unwrap();
                 self.state.records.insert(name, (record, 1));
             }
-            job.survey.can_verify &= self.fault != Some(Fault::MoveUnverified);
+
+            if self.fault == Some(Fault::MoveUnverified) {
+                job.survey.can_verify = false;
+            }
             self.state.surveys.insert(node, job.survey);
         }
     }
 
+    /// Describes the job's volumes, and those on the card that the cluster does not know.
+    fn survey_directories(&self, board: usize, job: &SurveyJob) -> Vec<SurveyFinding> {
+        let on_card = self.cards[board].directories.values().map(|it| &it.volume);
+        let unknown = on_card.filter(|name| !job.known_volumes.contains(*name));
+        let requested = job.volumes.iter().map(|(volume_job, _)| &volume_job.volume);
+        let names: BTreeSet<_> = requested.chain(unknown).collect();
+
+        let mut findings = Vec::new();
+        for name in names {
+            findings.push(SurveyFinding::Directories {
+                volume: name.clone(),
+                claim: self.claims[name].clone(),
+                found: self.describe(board, name),
+            });
+        }
+        findings
+    }
+
+    /// Returns the repositories that differ from their records, and notes each target's result.
+    fn survey_targets(&mut self, job: &mut SurveyJob) -> Vec<SurveyFinding> {
+        let mut findings = Vec::new();
+        for surveyed in &job.targets {
+            let target = &surveyed.target;
+            if let Err(failure) = self.target(target) {
+                job.survey.failures.push((target.clone(), failure.message));
+                continue;
+            }
+            if !job.survey.listed.contains(target) {
+                job.survey.listed.push(target.clone());
+            }
+
+            for volume in self.claims.clone().into_keys() {
+                let recorded = surveyed.listings.get(&volume).cloned().unwrap_or_default();
+                let content = self.content(target, &volume);
+                if content.as_ref().is_ok_and(|it| it.listing != recorded) {
+                    let target = target.clone();
+                    findings.push(SurveyFinding::Repository { volume, target, recorded, content });
+                }
+            }
+        }
+        findings
+    }
+
     fn delete_in_survey(&mut self, board: usize, survey: &SurveyJob) {
-        for (job, _) in survey.volumes.iter().filter(|it| !it.0.forgotten_directories.is_empty()) {
+        for (job, _) in &survey.volumes {
+            if job.forgotten_directories.is_empty() {
+                continue;
+            }
             for directory in ForgottenDirectory::among(job, &self.describe(board, &job.volume)) {
                 self.cards[board].directories.remove(directory.path());
             }
         }
+
         for surveyed in &survey.targets {
             for volume in surveyed.surplus.keys() {
-                let all =
-                    snapshots(&self.generations(&surveyed.target, volume).unwrap_or_default());
-                if let Some(gone) = DeletableSnapshots::in_survey(&all, surveyed, volume) {
-                    self.prune(&surveyed.target, volume, |it| gone.ids().contains(&it.id));
+                let stored = self.generations(&surveyed.target, volume).unwrap_or_default();
+                let listed = snapshots(&stored);
+                if let Some(deletable) = DeletableSnapshots::in_survey(&listed, surveyed, volume) {
+                    self.prune(&surveyed.target, volume, |it| deletable.ids().contains(&it.id));
                 }
             }
         }
     }
 
+    /// Deletes generations from a repository, after checking that they may be deleted.
     fn prune(
         &mut self,
         target: &BackupTarget,
         volume: &str,
-        is_gone: impl Fn(&Generation) -> bool,
+        is_deleted: impl Fn(&Generation) -> bool,
     ) {
-        let gone =
-            Vec::from_iter(self.generations(target, volume).unwrap().into_iter().filter(is_gone));
-        self.check_deletion(target, volume, &gone);
-        self.target(target)
-            .unwrap()
-            .entry(volume.to_owned())
-            .or_default()
-            .retain(|it| !gone.contains(&it.0));
+        let mut deleted = self.generations(target, volume).unwrap();
+        deleted.retain(is_deleted);
+        self.check_deletion(target, volume, &deleted);
+
+        let repository = self.target(target).unwrap().entry(volume.to_owned()).or_default();
+        repository.retain(|(generation, _)| !deleted.contains(generation));
     }
 
     /// Applies the retention after an attempt.
     fn clean_up(&mut self, job: &VolumeJob, task: &BackupTask) -> Result<()> {
         let all = self.generations(&task.target, &job.volume)?;
-        let mut gone =
+        let mut deleted_ids =
             DeletableSnapshots::after_backup(&snapshots(&all), &task.retention).ids().to_vec();
+
         if self.fault == Some(Fault::ShrinksExpire) {
-            let ids = retention::kept_for_shrinks(&all, &task.retention);
-            gone.extend(
-                all.iter()
-                    .filter(|it| ids.contains(&it.id) && it.time + 35 * DAY < job.time)
-                    .map(|it| it.id.clone()),
-            );
+            let kept_ids = retention::kept_for_shrinks(&all, &task.retention);
+            for generation in &all {
+                if kept_ids.contains(&generation.id) && job.time > generation.time + 35 * DAY {
+                    deleted_ids.push(generation.id.clone());
+                }
+            }
         }
-        let drops_unverified = self.fault == Some(Fault::UnverifiedDropped)
-            && all.last().is_some_and(|it| !it.is_unverified);
-        self.prune(&task.target, &job.volume, |it| {
-            gone.contains(&it.id) || (drops_unverified && it.is_unverified)
-        });
+        let is_newest_verified = all.last().is_some_and(|it| !it.is_unverified);
+        if self.fault == Some(Fault::UnverifiedDropped) && is_newest_verified {
+            deleted_ids.extend(all.iter().filter(|it| it.is_unverified).map(|it| it.id.clone()));
+        }
+
+        self.prune(&task.target, &job.volume, |it| deleted_ids.contains(&it.id));
         Ok(())
     }
 
@@ -206,13 +257,18 @@ impl World {
         let live = live.ok_or_else(|| VolumeFailureKind::Missing.because("missing"))?;
         let past = history::before_backup(job, &live.lineage.past, &known, force)?;
         if self.full.as_ref() == Some(&task.target) {
-            return self.clean_up(job, task).and(Err(VolumeFailureKind::Full.because("full")));
+            self.clean_up(job, task)?;
+            return Err(VolumeFailureKind::Full.because("full"));
         }
+
+        // The agent writes the lineage before the repository has the generation.
         live.lineage.past = [&past[..], std::slice::from_ref(&id)].concat();
         live.lineage.changed_at = job.time;
         live.lineage.synced_at = Some(job.time);
         live.lineage.restored_from = None;
-        live.copied = (cut.is_none() && !self.are_apps_busy).then(|| live.writes.clone());
+        let is_exact_copy = cut.is_none() && !self.are_apps_busy;
+        live.copied = if is_exact_copy { Some(live.writes.clone()) } else { None };
+
         let writes = live.writes.clone();
         let generation = Generation {
             number: known.iter().map(|it| it.number).max().unwrap_or(0) + 1,
@@ -227,6 +283,7 @@ impl World {
         if cut == Some(PowerCut::Early) {
             return Ok(());
         }
+
         self.target(&task.target)?
             .entry(job.volume.clone())
             .or_default()
@@ -239,12 +296,12 @@ impl World {
         }
     }
 
-    fn rename(&mut self, board: usize, job: &VolumeJob, is_rejected: bool) {
+    /// Gives the directory at the volume's path another name, and returns it if there is one.
+    fn rename_live_directory(&mut self, board: usize, job: &VolumeJob) -> Option<&mut Directory> {
         let kept = job.path.with_extension(format!("replaced-{}", self.unique()));
-        if let Some(mut previous) = self.cards[board].directories.remove(&job.path) {
-            previous.lineage.is_rejected = is_rejected;
-            self.cards[board].directories.insert(kept, previous);
-        }
+        let directories = &mut self.cards[board].directories;
+        let previous = directories.remove(&job.path)?;
+        Some(directories.entry(kept).or_insert(previous))
     }
 
     fn is_restored(&self, board: usize, job: &VolumeJob) -> bool {
@@ -263,6 +320,7 @@ impl World {
         for restore in schedule::pending_restores(&self.state, job.request.unwrap()) {
             jobs::check_premises(&self.state, &restore)?;
         }
+
         let found = self.describe(board, &job.volume);
         let pods = apps::pods_on(&self.state, &self.state.volumes[&job.volume], &job.node);
         if found[0].state != DirectoryState::Missing && !pods.is_empty() {
@@ -283,6 +341,7 @@ impl World {
             restored_by: job.request,
             ..Default::default()
         };
+
         let origin = if let Some(path) = &order.basis.as_ref().unwrap().directory {
             let found = self.cards[board].directories.remove(path).ok_or_else(gone)?;
             new.writes = found.writes;
@@ -300,10 +359,14 @@ impl World {
             known.extend(all);
             chosen.past.unwrap()
         };
+
         new.lineage.past = history::after_restore(job, order, &origin, &known);
         new.lineage.changed_at = job.time;
         new.lineage.synced_at = Some(job.time);
-        self.rename(board, job, true);
+
+        if let Some(previous) = self.rename_live_directory(board, job) {
+            previous.lineage.is_rejected = true;
+        }
         self.cards[board].directories.insert(job.path.clone(), new);
         Ok(())
     }
@@ -320,55 +383,72 @@ impl World {
         self.apply(transaction);
         self.state.now += 1;
         let Some(job) = job else { return };
+
         let others = if let VolumeTask::Backup(task) = &job.task {
             &task.companions
         } else {
             &job.restored_with
         };
-        let all = || [&job].into_iter().chain(others);
-        let premises = all().try_for_each(|job| self.check_premises(board, job));
-        for job in all() {
-            let mut result = JobResult::new(job.clone(), Ok(String::new()));
-            let (what, outcome) = match &job.task {
-                VolumeTask::Backup(task) => {
-                    let outcome = self.backup(board, job, task, cut);
-                    if let Ok(content) = self.content(&task.target, &job.volume) {
-                        result.generations = Some(content.generations);
-                        result.listing = content.listing;
-                    }
-                    (format!("backup to {}", task.target), outcome)
-                }
-                VolumeTask::Restore(order) if cut != Some(PowerCut::Early) => (
-                    "restore".to_owned(),
-                    premises.clone().and_then(|()| self.restore(board, job, order)),
-                ),
-                VolumeTask::Quarantine => {
-                    self.rename(board, job, false);
-                    ("quarantine".to_owned(), Ok(()))
-                }
-                VolumeTask::Restore(_) | VolumeTask::Verify | VolumeTask::List => {
-                    ("no change".to_owned(), Ok(()))
-                }
-            };
+        let all: Vec<_> = [&job].into_iter().chain(others).collect();
+        let premises = all.iter().try_for_each(|job| self.check_premises(board, job));
+
+        for job in all {
+            let outcome = self.carry_out(board, job, &premises, cut);
             self.log.push(format!(
-                "    {} {} on {}: {what}: {outcome:?}, cut {cut:?}",
-                job.claim, job.volume, job.node
+                "    {} {} on {}: {}: {outcome:?}, cut {cut:?}",
+                job.claim,
+                job.volume,
+                job.node,
+                name_of(&job.task)
             ));
             if cut.is_some() {
                 return;
             }
-            result.outcome = outcome.map(|()| String::new());
-            result.directories = Some(self.describe(board, &job.volume));
-            self.apply(jobs::finish(&self.state, &job.node, &result).unwrap());
+            self.report_result(board, job, outcome);
         }
+    }
+
+    fn carry_out(
+        &mut self,
+        board: usize,
+        job: &VolumeJob,
+        premises: &Result<()>,
+        cut: Option<PowerCut>,
+    ) -> Result<()> {
+        match &job.task {
+            VolumeTask::Backup(task) => self.backup(board, job, task, cut),
+            VolumeTask::Restore(order) if cut != Some(PowerCut::Early) => {
+                premises.clone()?;
+                self.restore(board, job, order)
+            }
+            VolumeTask::Quarantine => {
+                self.rename_live_directory(board, job);
+                Ok(())
+            }
+            VolumeTask::Restore(_) | VolumeTask::Verify | VolumeTask::List => Ok(()),
+        }
+    }
+
+    fn report_result(&mut self, board: usize, job: &VolumeJob, outcome: Result<()>) {
+        let mut result = JobResult::new(job.clone(), outcome.map(|()| String::new()));
+        if let VolumeTask::Backup(task) = &job.task
+            && let Ok(content) = self.content(&task.target, &job.volume)
+        {
+            result.generations = Some(content.generations);
+            result.listing = content.listing;
+        }
+        result.directories = Some(self.describe(board, &job.volume));
+        self.apply(jobs::finish(&self.state, &job.node, &result).unwrap());
     }
 
     /// Ends abandoned holds, as the daemon does.
     pub fn end_holds(&mut self) {
         let mut changes = VolumeChanges::to(&self.state);
-        let abandoned =
-            self.state.volumes.values().filter(|it| changes::is_hold_abandoned(&self.state, it));
-        abandoned.for_each(|volume| changes.end_hold(volume));
+        for volume in self.state.volumes.values() {
+            if changes::is_hold_abandoned(&self.state, volume) {
+                changes.end_hold(volume);
+            }
+        }
         self.apply(changes.into_transaction());
     }
 
@@ -380,30 +460,17 @@ impl World {
             }
             let receiver =
                 self.state.volumes.get(&name).and_then(|it| schedule::receiver(&self.state, it));
-            let received = receiver
-                .as_ref()
-                .and_then(|it| record.repository(it))
-                .map_or(0, |it| it.generations.len());
-            let has_enough = self.fault == Some(Fault::ReceiversCountAlone)
-                && usize::from(self.state.policy.as_ref().unwrap().keep) <= received;
-            let has_expired = self.fault == Some(Fault::CopiesExpire)
-                && !self.state.gets_new_copies(&name)
-                && record.last_generation().is_some_and(|it| it.time + 30 * DAY < self.state.now);
-            record.repositories.retain(|repository| {
-                let target = &repository.target;
-                let decision =
-                    DeletableRepository::of(&self.state, &name, repository, receiver.as_ref());
-                let is_planted = has_expired
-                    || (has_enough && target.is_card() && Some(target) != receiver.as_ref());
-                let is_gone = (is_planted && self.target(target).is_ok())
-                    || decision.is_some_and(|it| {
-                        self.content(target, &name).is_ok_and(|found| it.covers(&found.listing))
-                    });
-                if is_gone {
-                    self.prune(target, &name, |_| true);
+
+            for repository in std::mem::take(&mut record.repositories) {
+                if self.is_deleted_by_fault(&name, &repository.target, receiver.as_ref())
+                    || self.is_deletable(&name, &repository, receiver.as_ref())
+                {
+                    self.prune(&repository.target, &name, |_| true);
+                } else {
+                    record.repositories.push(repository);
                 }
-                !is_gone
-            });
+            }
+
             match old_copies::tidied(&self.state, &name, &record) {
                 Some(record) => self.state.records.insert(name, (record, 1)),
                 None => self.state.records.remove(&name),
@@ -411,11 +478,52 @@ impl World {
         }
     }
 
+    /// Returns whether the product deletes a repository with its present content.
+    fn is_deletable(
+        &mut self,
+        volume: &str,
+        repository: &Repository,
+        receiver: Option<&BackupTarget>,
+    ) -> bool {
+        let Some(decision) = DeletableRepository::of(&self.state, volume, repository, receiver)
+        else {
+            return false;
+        };
+        self.content(&repository.target, volume).is_ok_and(|found| decision.covers(&found.listing))
+    }
+
+    /// Returns whether the planted fault deletes a volume's repository on a target.
+    fn is_deleted_by_fault(
+        &mut self,
+        volume: &str,
+        target: &BackupTarget,
+        receiver: Option<&BackupTarget>,
+    ) -> bool {
+        if self.target(target).is_err() {
+            return false;
+        }
+        let record = self.state.record(volume);
+
+        if self.fault == Some(Fault::CopiesExpire) {
+            let is_old =
+                record.last_generation().is_some_and(|it| self.state.now > it.time + 30 * DAY);
+            return is_old && !self.state.gets_new_copies(volume);
+        }
+        if self.fault == Some(Fault::ReceiversCountAlone) {
+            let on_receiver = receiver.and_then(|it| record.repository(it));
+            let received = on_receiver.map_or(0, |it| it.generations.len());
+            let keep = usize::from(self.state.policy.as_ref().unwrap().keep);
+            return received >= keep && target.is_card() && Some(target) != receiver;
+        }
+        false
+    }
+
     /// Makes the monitor notice that a board has started.
     pub fn boot(&mut self, board: usize) {
         self.state.boards[board].is_up = true;
         self.state.boards[board].silent_for = std::time::Duration::ZERO;
-        let survey = self.state.surveys.get_mut(&self.state.boards[board].node);
-        survey.into_iter().for_each(|survey| survey.time = 0);
+        if let Some(survey) = self.state.surveys.get_mut(&self.state.boards[board].node) {
+            survey.time = 0;
+        }
     }
 }
