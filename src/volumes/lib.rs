@@ -35,6 +35,7 @@
 //! - Only a request of the operator restores or moves a volume. No file of a volume is overwritten.
 //! - Only the operator deletes a directory, or a copy that nothing in its place continues.
 
+pub mod card_space;
 pub mod failure;
 
 pub mod records;
@@ -47,6 +48,7 @@ pub mod protocol;
 pub mod secrets;
 
 pub mod history;
+pub mod password_files;
 pub mod state;
 
 pub mod apps;

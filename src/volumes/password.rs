@@ -3,14 +3,15 @@
 //! A change is one write to the datastore, which keeps the previous passwords. The stores then
 //! convert their repositories (`store::passwords`), so an interrupted command loses nothing.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use crate::failure::{Context as _, Result, VolumeFailure};
+use crate::password_files;
 use crate::records::BackupTarget;
-use crate::secrets::{self, ClusterKey, Keyring, PASSWORD_FILE, PendingChange, STORE_DIRECTORY};
+use crate::secrets::{self, ClusterKey, Keyring, PendingChange, STORE_DIRECTORY};
 use crate::state::{self, VolumeClusterState};
+use k3s_server_base::env::host;
 use k3s_server_cluster::client::ClientTarget;
 
 const POLL: Duration = Duration::from_millis(500);
@@ -46,9 +47,11 @@ pub async fn establish(datastore: &ClientTarget) -> Result<String> {
         }
 
         // Repositories may exist from before the datastore was restored to an earlier state.
-        let earlier = fs::read_to_string(Path::new(STORE_DIRECTORY).join(PASSWORD_FILE));
-        let earlier = earlier.unwrap_or_default().lines().find(|it| !it.is_empty()).map(Into::into);
-        let password = earlier.unwrap_or_else(secrets::random);
+        // If this user cannot read the files, the store adds their passwords later.
+        let password = match password_files::read(&host::env(), Path::new(STORE_DIRECTORY)) {
+            Ok(earlier) if !earlier.current.is_empty() => earlier.current,
+            Ok(_) | Err(_) => secrets::random(),
+        };
         let key = ClusterKey::beside(datastore);
         if state.policy.is_none() && (key.is_err() || !state.allows_encryption()) {
             return Ok(password);

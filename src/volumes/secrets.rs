@@ -28,7 +28,7 @@ use k3s_server_cluster::token::{Password, sealed};
 use k3s_server_settings::config::Config;
 
 /// The directory of the repositories on a server's card.
-pub const STORE_DIRECTORY: &str = "/var/lib/k3s-server-volumes";
+pub const STORE_DIRECTORY: &str = k3s_server_base::state_dir::VOLUMES;
 
 /// The file in a store's directory that lists the passwords for restic, the current one first.
 pub const PASSWORD_FILE: &str = "PASSWORD";
@@ -63,9 +63,17 @@ impl Keyring {
         [&self.current].into_iter().chain(&self.adopted).chain(&self.retired)
     }
 
+    /// Drops the zeros that release 0.7.0 took from a damaged file as another password.
+    #[must_use]
+    pub fn without_zeros(mut self) -> Self {
+        self.adopted.retain(|password| is_password(password));
+        self.retired.retain(|password| is_password(password));
+        self
+    }
+
     /// Adds a password that is not known yet.
     pub fn adopt(&mut self, password: &str) {
-        if !password.is_empty() && self.all().all(|known| known != password) {
+        if is_password(password) && self.all().all(|known| known != password) {
             self.adopted.push(password.to_owned());
         }
     }
@@ -88,6 +96,11 @@ impl Keyring {
         older.all().for_each(|password| merged.adopt(password));
         merged
     }
+}
+
+/// Returns whether restic can be given this text, which it gets in an environment variable.
+fn is_password(text: &str) -> bool {
+    !text.is_empty() && !text.contains('\0')
 }
 
 /// A target whose repositories may still have the previous password.
@@ -129,7 +142,7 @@ impl SealedKeyring {
     /// Decrypts the keyring with a token, which takes about a second.
     pub fn open_with_token(&self, token: &Password) -> Option<Keyring> {
         let json = sealed::open(token, ENCRYPTION, &hex::decode(&self.for_token).ok()?).ok()?;
-        serde_json::from_slice(&json).ok()
+        serde_json::from_slice(&json).ok().map(Keyring::without_zeros)
     }
 }
 
@@ -219,7 +232,8 @@ impl ClusterKey {
         let mut bytes = hex::decode(&record.for_servers).ok()?;
         let (salt, sealed) = bytes.split_first_chunk_mut::<SALT_BYTES>()?;
         let (cipher, nonce) = self.cipher(salt);
-        serde_json::from_slice(cipher.open_in_place(nonce, aead::Aad::empty(), sealed).ok()?).ok()
+        let json = cipher.open_in_place(nonce, aead::Aad::empty(), sealed).ok()?;
+        serde_json::from_slice(json).ok().map(Keyring::without_zeros)
     }
 }
 
@@ -294,5 +308,13 @@ mod tests {
         let foreign = Keyring::new("x".into()).merged(&second);
         assert_eq!(lists(&foreign), ["x", "2 1", ""]);
         assert_eq!(lists(&foreign.changed("y".into())), ["y", "2 1", "x"]);
+    }
+
+    #[test]
+    fn zeros_that_an_earlier_release_has_adopted_are_no_password() {
+        let key = ClusterKey::of("ca");
+        let stored =
+            Keyring { adopted: vec!["\0\0".into(), "a".into()], ..Keyring::new("c".into()) };
+        assert_eq!(lists(&key.open(&key.seal(&stored, Vec::new())).unwrap()), ["c", "a", ""]);
     }
 }

@@ -3,8 +3,6 @@
 //! The files let restic read the repositories without a datastore. They also outlive a restore of
 //! the datastore, whose keyring may be older than the repositories, or absent.
 
-use std::fs;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,20 +11,18 @@ use super::keys::KnownKeys;
 use super::service::{StoreService, blocking};
 use super::storage::RepositoryStorage;
 use crate::failure::{Context as _, Result};
+use crate::password_files;
 use crate::records::{BackupTarget, Repository};
 use crate::secrets::{ClusterKey, Keyring, PASSWORD_FILE, SealedKeyring};
 use crate::state::{self, VolumeClusterState};
 use k3s_server_appliance::boards::record;
 use k3s_server_appliance::conditions::formatting::one_line;
-use k3s_server_base::env::{host, small_file};
+use k3s_server_base::env::host;
 use k3s_server_base::timings::Timings;
 
 /// The time between two checks of the keyring's revision, and between attempts after a failure.
 const INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The file with the whole [`Keyring`] as JSON. No volume can have this name.
-const KEYRING_FILE: &str = "KEYRING";
 
 /// Runs for as long as the store does.
 pub(super) async fn run(service: Arc<StoreService>) {
@@ -78,13 +74,14 @@ async fn update_passwords(
     // The policy keeps a plaintext password for older releases until the keyring is encrypted.
     let is_encrypted = state.policy()?.password.is_empty();
 
-    let in_files = read_files(&service.directory);
+    let env = host::env();
+    let in_files = password_files::read(&env, &service.directory)?;
     let in_datastore = match state.keyring(&key) {
         Err(_) if state.sealed.is_none() && !in_files.current.is_empty() => Keyring::default(),
         stored => stored?,
     };
     let keyring = in_datastore.merged(&in_files);
-    write_files(&service.directory, &keyring).await?;
+    password_files::write(&env, &service.directory, &keyring).await?;
 
     if !is_encrypted {
         return Ok(Some(RETRY_INTERVAL));
@@ -217,29 +214,4 @@ async fn convert(
         if may_remove { keys.remove_retired() } else { Ok(()) }
     })
     .await
-}
-
-/// Returns the passwords in this store's files. Older releases wrote only [`PASSWORD_FILE`].
-fn read_files(directory: &Path) -> Keyring {
-    let json = fs::read(directory.join(KEYRING_FILE)).unwrap_or_default();
-    let mut keyring: Keyring = serde_json::from_slice(&json).unwrap_or_default();
-    let lines = fs::read_to_string(directory.join(PASSWORD_FILE)).unwrap_or_default();
-    for password in lines.lines().filter(|line| !line.is_empty()) {
-        keyring = keyring.merged(&Keyring::new(password.to_owned()));
-    }
-    keyring
-}
-
-/// Writes each file that differs. Earlier passwords stay, for repositories that still use them.
-async fn write_files(directory: &Path, keyring: &Keyring) -> Result<()> {
-    let lines: String = keyring.all().map(|password| format!("{password}\n")).collect();
-    let json = serde_json::to_vec(keyring).unwrap_or_default();
-    for (name, bytes) in [(KEYRING_FILE, json), (PASSWORD_FILE, lines.into_bytes())] {
-        let path = directory.join(name);
-        if fs::read(&path).ok().as_ref() != Some(&bytes) {
-            let written = small_file::replace(&host::env(), &path, &bytes).await;
-            written.cannot(format!("write {}", path.display()))?;
-        }
-    }
-    Ok(())
 }
