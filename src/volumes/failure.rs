@@ -69,6 +69,7 @@ impl VolumeFailureKind {
             }
             Self::Full => {
                 "free space on the target, for example with `k3s-server volume forget --all`, or \
+                 with `k3s crictl rmi --prune` on that server, which deletes unused images; or \
                  lower --keep of `volume enable`; then run `k3s-server volume backup`"
             }
             Self::Damaged => {

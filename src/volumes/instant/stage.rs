@@ -23,6 +23,7 @@ use rustix::io::Errno;
 
 use super::block_hash::{BlockHash, BlockHasher};
 use super::file_system::{FreeSpace, mount_identity, remove_tree};
+use crate::card_space::{PRUNE_IMAGES, RESERVE_PERCENT};
 use crate::failure::{Context as _, Result};
 use k3s_server_appliance::conditions::formatting::{size, unix};
 use k3s_server_base::env::host;
@@ -39,9 +40,6 @@ const SYNC_EVERY: u64 = 2 << 20;
 
 /// The size from which a file is cloned if possible, and checked against the free space first.
 const LARGE: u64 = 1 << 20;
-
-/// The share of the card that staging leaves free. The kubelet evicts pods at 5 to 10 %.
-const RESERVE_PERCENT: u64 = 15;
 
 /// The bytes that may be staged within the reserve, so that a full card still gets small copies.
 const WITHIN_RESERVE_MAX: u64 = 64 << 20;
@@ -197,7 +195,8 @@ impl Stage {
         let usable = free.bytes_above(RESERVE_PERCENT).max(within_reserve);
         let message = if usable < bytes {
             format!(
-                "the changed files need {} on the card, which can spare {}",
+                "the changed files need {} on the card, which can spare {}; \
+                 `{PRUNE_IMAGES}` on that board deletes unused images",
                 size(bytes),
                 size(usable)
             )

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
+use crate::card_space;
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::generations;
 use crate::old_copies::TargetSpace;
@@ -33,11 +34,19 @@ use k3s_server_settings::config::{S3, is_file_name};
 /// The size of the largest file. restic is told to make packs of 4 MiB.
 pub(super) const FILE_BYTES_MAX: usize = 64 << 20;
 
-/// The share of a server's card that stays free. The kubelet starts to delete images at 15 %.
-const CARD_RESERVE_PERCENT: u64 = 20;
+/// The shares of a file system that stay free.
+#[derive(Clone, Copy)]
+struct Reserve {
+    data_percent: u64,
+    /// The smaller share for other files. Pruning has to write an index before it can free space.
+    index_percent: u64,
+}
 
-/// The share of a separate disk that stays free.
-const DISK_RESERVE_PERCENT: u64 = 5;
+const CARD_RESERVE: Reserve = Reserve {
+    data_percent: card_space::RESERVE_PERCENT,
+    index_percent: card_space::INDEX_RESERVE_PERCENT,
+};
+const DISK_RESERVE: Reserve = Reserve { data_percent: 5, index_percent: 2 };
 
 /// The time that the second target gets for one file or listing.
 const TRANSFER_TIMEOUT: Duration = Duration::from_mins(2);
@@ -138,7 +147,7 @@ pub(super) struct RepositoryStorage {
 
 #[derive(Clone)]
 enum Files {
-    Directory { path: PathBuf, reserve_percent: u64 },
+    Directory { path: PathBuf, reserve: Reserve },
     S3(Arc<ObjectFolder>),
 }
 
@@ -201,8 +210,8 @@ impl TargetStorage {
     /// Returns the space of a card or a disk; `None` for a bucket.
     pub(super) fn space(&self) -> Result<Option<TargetSpace>> {
         let (directory, percent) = match self.clone() {
-            Self::Card(directory) => (directory, CARD_RESERVE_PERCENT),
-            Self::Disk(directory) => (directory, DISK_RESERVE_PERCENT),
+            Self::Card(directory) => (directory, CARD_RESERVE.data_percent),
+            Self::Disk(directory) => (directory, DISK_RESERVE.data_percent),
             Self::S3(_) => return Ok(None),
         };
         self.access(backup_target::TIMEOUT, move || space(&directory, percent).map(Some))
@@ -212,12 +221,8 @@ impl TargetStorage {
     pub(super) fn repository(&self, volume: &str) -> Result<RepositoryStorage> {
         let volume = checked(volume)?;
         let files = match self {
-            Self::Card(top) => {
-                Files::Directory { path: top.join(volume), reserve_percent: CARD_RESERVE_PERCENT }
-            }
-            Self::Disk(top) => {
-                Files::Directory { path: top.join(volume), reserve_percent: DISK_RESERVE_PERCENT }
-            }
+            Self::Card(top) => Files::Directory { path: top.join(volume), reserve: CARD_RESERVE },
+            Self::Disk(top) => Files::Directory { path: top.join(volume), reserve: DISK_RESERVE },
             Self::S3(s3) => Files::S3(
                 ObjectFolder::open(s3, &format!("volumes/{volume}")).cannot("use S3")?.into(),
             ),
@@ -242,7 +247,7 @@ impl TargetStorage {
                     let path = entry.cannot(format!("list {}", top.display()))?.path();
                     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                     if path.is_dir() && name != "lost+found" {
-                        let files = Files::Directory { path, reserve_percent: 0 };
+                        let files = Files::Directory { path, reserve: DISK_RESERVE };
                         let files = files.list(RepositoryFileKind::Snapshots);
                         // A name that is no hash stands for the unreadable content.
                         let files = files.unwrap_or_else(|_| vec![("unknown".to_owned(), 0)]);
@@ -297,6 +302,9 @@ impl RepositoryStorage {
     }
 
     pub(super) fn write(&self, file: RepositoryFile, bytes: Bytes) -> Result<()> {
+        if let TargetStorage::Card(directory) = &self.target {
+            wait_for_image_collection(directory, bytes.len() as u64)?;
+        }
         self.access(move |files| files.write(&file, &bytes))
     }
 
@@ -399,10 +407,9 @@ impl Files {
 
     fn write(&self, file: &RepositoryFile, bytes: &[u8]) -> Result<()> {
         match self {
-            Self::Directory { path, reserve_percent } => {
-                // Pruning has to write an index before it can free space.
-                let percent =
-                    reserve_percent / if file.kind == RepositoryFileKind::Data { 1 } else { 2 };
+            Self::Directory { path, reserve } => {
+                let is_data = file.kind == RepositoryFileKind::Data;
+                let percent = if is_data { reserve.data_percent } else { reserve.index_percent };
                 check_space(path.parent().unwrap_or(path), bytes.len() as u64, percent)?;
                 let written = block_on(write_paced(path, &file.path(), bytes)).flatten();
                 written.cannot(format!("write to {}", path.display()))
@@ -442,6 +449,19 @@ fn space(directory: &Path, reserve_percent: u64) -> Result<TargetSpace> {
     let capacity = found.f_blocks * found.f_frsize;
     let usable = (found.f_bavail * found.f_frsize).saturating_sub(capacity / 100 * reserve_percent);
     Ok(TargetSpace { capacity, usable })
+}
+
+/// Slows the writes to a card from which the kubelet is about to delete unused images.
+fn wait_for_image_collection(directory: &Path, bytes: u64) -> Result<()> {
+    let found = rustix::fs::statvfs(directory).cannot("read the free space")?;
+    let capacity = found.f_blocks * found.f_frsize;
+    let free = found.f_bavail * found.f_frsize;
+
+    // A write that the reserve refuses fails at once.
+    if free >= bytes + capacity / 100 * CARD_RESERVE.data_percent {
+        thread::sleep(card_space::delay_for_image_collection(bytes, free, capacity));
+    }
+    Ok(())
 }
 
 fn check_space(directory: &Path, bytes: u64, reserve_percent: u64) -> Result<()> {

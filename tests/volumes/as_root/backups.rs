@@ -102,16 +102,19 @@ fn a_receiver_keeps_its_reserve_and_damage_is_reported() {
     };
     shell(
         &card,
-        "fallocate -l $(df --output=size,avail -B1 . | awk 'NR == 2 {print int($2 - $1 * 0.24)}') other",
+        "fallocate -l $(df --output=size,avail -B1 . | awk 'NR == 2 {print int($2 - $1 * 0.17)}') other",
     );
     shell(&lab.volume(OWNER), "head -c 20M /dev/urandom >large");
     assert!(lab.fails(&["backup"]).contains("--keep"));
     lab.condition("volume-backup-failed");
     assert_eq!(lab.generations(), [1]);
-    assert!(23 <= free_percent(), "the partial upload is pruned");
+    assert!(free_percent() >= 16, "the partial upload is pruned");
+
+    // The kubelet leaves unused images on a card that is this full.
+    shell(&lab.volume(OWNER), "rm large; head -c 100K /dev/urandom >small");
+    lab.succeeds(&["backup"]);
 
     shell(&card, "rm other");
-    shell(&lab.volume(OWNER), "rm large");
     shell(&card, "for pack in store/pvc-1/data/*/*; do echo >>$pack; done");
     let failure = (0..4).map(|_| lab.finish(lab.start(&["backup"]))).find(|(is_done, _)| !is_done);
     assert!(failure.unwrap().1.contains("restic check"));
@@ -222,7 +225,7 @@ fn old_copies_on_a_filling_card_are_a_warning_whose_command_frees_only_them() {
     let card = lab.card(RECEIVER);
     shell(
         &card,
-        "fallocate -l $(df --output=size,avail -B1 . | awk 'NR == 2 {print int($2 - $1 * 0.27)}') other",
+        "fallocate -l $(df --output=size,avail -B1 . | awk 'NR == 2 {print int($2 - $1 * 0.19)}') other",
     );
     lab.apply_fix("volume-old-copies", 0);
 
