@@ -102,8 +102,7 @@ fn rotate(
     let connection = ClientTarget::of(config);
 
     let by_rollout = match client::block_on(reconfigure::is_by_rollout(&connection, paths))? {
-        // The rotation itself reports any problem with the datastore.
-        Err(RolloutError::Older(_) | RolloutError::Record(_)) => false,
+        Err(RolloutError::Older(_)) => false,
         found => found?,
     };
     choose_recipients(config, args, out)?;

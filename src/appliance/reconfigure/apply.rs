@@ -17,6 +17,7 @@ use k3s_server_base::env::Env;
 use k3s_server_base::proto::node::FlagsRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_cluster::client::ClientTarget;
+use k3s_server_k3s::datastore_error::DatastoreError;
 use k3s_server_settings::critical_flags::ClusterFlags;
 
 /// The state of the cluster at one moment, on which at most one rollout can be based.
@@ -56,12 +57,19 @@ async fn is_encryption_unfinished(
     connection: &ClientTarget,
     flags: &ClusterFlags,
     view: &RolloutView,
-) -> bool {
+) -> Result<bool, RecordError> {
     if !encrypts(flags) {
-        return false;
+        return Ok(false);
     }
-    EncryptionState::of(view).is_unfinished()
-        || RemainingSecrets::of(connection, flags).await.is_ok_and(|left| left.plain > 0)
+    if EncryptionState::of(view).is_unfinished() {
+        return Ok(true);
+    }
+
+    match RemainingSecrets::of(connection, flags).await {
+        Ok(left) => Ok(left.plain > 0),
+        Err(DatastoreError::Connection(error)) => Err(error.into()),
+        Err(DatastoreError::Refused(status)) => Err(status.into()),
+    }
 }
 
 impl<'a> ApplySession<'a> {
@@ -78,7 +86,7 @@ impl<'a> ApplySession<'a> {
         let unfinished = rollout.value.as_ref().and_then(|it| unfinished_apply(it, sealed_rollout));
         let has_reached_a_board = unfinished.is_some_and(|it| has_reached_a_board(it, &view));
         let cluster = ClusterSettings {
-            is_encryption_unfinished: is_encryption_unfinished(connection, &flags, &view).await,
+            is_encryption_unfinished: is_encryption_unfinished(connection, &flags, &view).await?,
             address: record::get_through(connection).await?.value.unwrap_or_default(),
             is_last_reverted: unfinished.is_some() && !has_reached_a_board,
             is_last_partial: has_reached_a_board || (unfinished.is_some() && last.follows_partial),

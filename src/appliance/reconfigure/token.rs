@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 use super::flags::{call, follow_up, until};
 use crate::rollout::record::baseline;
 use crate::rollout::{ActionHandler, FollowUp, JobContext};
-use k3s_server_base::env::small_file;
+use k3s_server_base::env::kept_file::{self, Content};
+use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::proto::etcdserverpb::RangeRequest;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_cluster::client::{self, ClientTarget};
@@ -94,11 +95,11 @@ fn write(context: &JobContext<'_>, password: &str) -> io::Result<()> {
             path.clone()
         }
         Some(TokenSource::Credential(_)) | None => {
-            let (path, bytes) = match fs::read_to_string(PLAIN) {
-                Ok(old) => (PLAIN, format!("{}\n", with_password(&old, password)).into_bytes()),
-                Err(_) if Path::new(SEALED).exists() => (SEALED, seal(password)?),
+            let (path, bytes) = match read_old_token(context.env, Path::new(PLAIN))? {
+                Some(old) => (PLAIN, format!("{}\n", with_password(&old, password)).into_bytes()),
+                None if fs::exists(SEALED)? => (SEALED, seal(password)?),
                 // The first server may have no configured token.
-                Err(_) => return Ok(()),
+                None => return Ok(()),
             };
             client::block_on(small_file::replace(context.env, Path::new(path), &bytes))??;
             path.into()
@@ -106,6 +107,17 @@ fn write(context: &JobContext<'_>, password: &str) -> io::Result<()> {
     };
     (context.progress)(&format!("has written the new token to {}", path.display()));
     Ok(())
+}
+
+/// Returns the token in a file, or `None` if there is no file. A damaged file yields an empty text,
+/// so that it gets the new token.
+fn read_old_token(env: &Env, path: &Path) -> io::Result<Option<String>> {
+    match kept_file::read(&*env.disk, path, kept_file::text) {
+        Content::Unusable(file) if file.is_damage() => Ok(Some(String::new())),
+        Content::Unusable(file) => Err(file.into()),
+        Content::Intact(token) => Ok(Some(token)),
+        Content::Absent => Ok(None),
+    }
 }
 
 /// Encrypts the password with `systemd-creds`, so that only this machine can read it.
@@ -129,5 +141,17 @@ mod tests {
     fn replacing_the_password_keeps_the_token_format() {
         assert_eq!(with_password("K10ab::server:old::server:\n", "new"), "K10ab::server:new");
         assert_eq!(with_password("old::server:old", "new"), "new");
+    }
+
+    #[test]
+    fn only_an_absent_credential_needs_no_new_token() {
+        let env = k3s_server_base::env::host::env();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("token");
+        assert_eq!(read_old_token(&env, &path).unwrap(), None);
+
+        fs::write(&path, [0xff; 16]).unwrap();
+        assert_eq!(read_old_token(&env, &path).unwrap(), Some(String::new()));
+        assert!(read_old_token(&env, &path.join("unreadable")).is_err());
     }
 }

@@ -18,7 +18,8 @@ use crate::conversion::description::ImportRefusal;
 use crate::data_dir::DataDir;
 use crate::data_dir::replaced::MOVED_TO;
 use crate::recovery::last_write;
-use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::env::kept_file::{self, Cause, Content};
+use k3s_server_base::env::{Env, host, small_file};
 use k3s_server_base::layout::{LOG, RESTORING, STATE, TLS, TOKEN, log_dir};
 use k3s_server_base::run_dir;
 use k3s_server_base::types::{LogIndex, NodeId};
@@ -56,18 +57,19 @@ fn has_datastore(directory: &Path) -> bool {
     directory.join(identity::FILE).exists()
 }
 
+fn parse(bytes: &[u8]) -> Result<Option<DatastoreRecord>, Cause> {
+    if bytes.is_empty() { Ok(None) } else { kept_file::json(bytes).map(Some) }
+}
+
 fn load(config: &Config) -> Option<DatastoreRecord> {
     if !is_service(config) {
         return None;
     }
-    let directory = match fs::read(DATASTORE_RECORD) {
-        Ok(bytes) if bytes.is_empty() => return None,
-        Ok(bytes) => match serde_json::from_slice(&bytes) {
-            Ok(record) => return Some(record),
-            // A damaged record still shows that there was a datastore.
-            Err(_) => config.db_dir.clone(),
-        },
-        Err(_) => handed_to_k3s(config).or_else(|| find_elsewhere(config, None))?,
+    let directory = match kept_file::read(&*host::env().disk, Path::new(DATASTORE_RECORD), parse) {
+        Content::Intact(record) => return record,
+        // An unusable record still shows that there was a datastore.
+        Content::Unusable(_) => handed_to_k3s(config).unwrap_or_else(|| config.db_dir.clone()),
+        Content::Absent => handed_to_k3s(config).or_else(|| find_elsewhere(config, None))?,
     };
     Some(DatastoreRecord { directory, empty_is_leftover: config.boolean(EMPTY) })
 }

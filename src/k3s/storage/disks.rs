@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use crate::server_file;
 use crate::service::effective::EffectiveConfig;
-use k3s_server_base::env::{Clock, host, small_file};
+use k3s_server_base::env::{Clock, host, kept_file, small_file};
 use k3s_server_base::hardware::{self, Mount};
 use k3s_server_cluster::client::block_on;
 use k3s_server_settings::config::Config;
@@ -83,13 +83,17 @@ struct MountPoints {
     declared: BTreeSet<PathBuf>,
     /// The mount points in [`MOUNT_RECORD`].
     recorded: BTreeSet<PathBuf>,
+    /// Whether [`MOUNT_RECORD`] exists and cannot be used, so that its mount points are unknown.
+    is_record_lost: bool,
     /// The mount points at which a file system is mounted now.
     mounted: BTreeSet<PathBuf>,
 }
 
 impl MountPoints {
     fn of_host() -> Self {
-        let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
+        // A comment in another encoding must not hide the entries.
+        let read =
+            |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         let mut declared = fstab_mount_points(&read(Path::new("/etc/fstab")));
         let units = fs::read_dir("/etc/systemd/system").into_iter().flatten().flatten();
         let units = units.map(|entry| entry.path());
@@ -98,10 +102,14 @@ impl MountPoints {
             let points = text.lines().filter_map(|line| line.trim().strip_prefix("Where="));
             declared.extend(points.map(PathBuf::from));
         }
+
+        let record = kept_file::read(&*host::env().disk, Path::new(MOUNT_RECORD), kept_file::lines);
+        let is_record_lost = matches!(record, kept_file::Content::Unusable(_));
         let mounts = hardware::host_mounts();
         Self {
+            is_record_lost,
             declared: declared.iter().map(|point| resolve_local(&mounts, point)).collect(),
-            recorded: read(Path::new(MOUNT_RECORD)).lines().map(PathBuf::from).collect(),
+            recorded: record.hint().unwrap_or_default().lines().map(PathBuf::from).collect(),
             // An automount point has an `autofs` entry even while its disk is absent.
             mounted: mounts
                 .into_iter()
@@ -119,6 +127,22 @@ impl MountPoints {
         let expected = self.declared.iter().chain(self.recorded.iter().filter(|_| is_unused));
         let mut above = expected.filter(|point| is_separate_mount_of(point, directory));
         above.find(|point| !self.mounted.contains(*point)).map(PathBuf::as_path)
+    }
+
+    /// Returns the mount point that a lost record has probably named for `directory`: an empty
+    /// directory on the card, at or above a place that should have data.
+    fn presumed_above<'a>(&self, directory: &'a Path) -> Option<&'a Path> {
+        let is_on_disk = self.mounted.iter().any(|point| is_separate_mount_of(point, directory));
+        if !self.is_record_lost || is_on_disk {
+            return None;
+        }
+
+        let nearest = directory.ancestors().find(|path| path.exists())?;
+        // These are also empty on a worker, and on a board without volumes.
+        let may_be_empty = nearest == Path::new(DEFAULT_DB_DIR)
+            || nearest.starts_with(Path::new(DEFAULT_DATA_DIR).join("storage"));
+        let is_empty = fs::read_dir(nearest).is_ok_and(|mut entries| entries.next().is_none());
+        if is_empty && !may_be_empty { Some(nearest) } else { None }
     }
 }
 
@@ -203,7 +227,9 @@ pub fn find_missing(directories: &[&Path]) -> Option<MissingDisk> {
         // Reading the directory also triggers an automount.
         let is_unused = !has_entry_since(directory, Path::new(MOUNT_RECORD));
         let points = MountPoints::of_host();
-        let mount_point = points.unmounted_above(&resolve(directory), is_unused)?.to_owned();
+        let resolved = resolve(directory);
+        let known = points.unmounted_above(&resolved, is_unused);
+        let mount_point = known.or_else(|| points.presumed_above(&resolved))?.to_owned();
         Some(MissingDisk { directory: directory.to_owned(), mount_point })
     })
 }
@@ -233,7 +259,7 @@ pub fn directories_of_k3s(config: &Config, effective: &EffectiveConfig) -> [Path
 
 /// Records the mount points that hold the data directories and the backups now.
 pub fn record_mounts(config: &Config, effective: &EffectiveConfig) -> io::Result<()> {
-    let MountPoints { recorded, mounted, .. } = MountPoints::of_host();
+    let MountPoints { recorded, is_record_lost, mounted, .. } = MountPoints::of_host();
     let of_k3s = directories_of_k3s(config, effective);
     let mut directories: Vec<_> =
         of_k3s.iter().chain([&config.db_dir]).map(|it| resolve(it)).collect();
@@ -250,8 +276,12 @@ pub fn record_mounts(config: &Config, effective: &EffectiveConfig) -> io::Result
     }
 
     points.retain(|point| directories.iter().any(|dir| is_separate_mount_of(point, dir)));
-    if points == recorded {
+    if points == recorded && !is_record_lost {
         return Ok(());
+    }
+    // An empty record could not be told from a damaged one.
+    if points.is_empty() {
+        return small_file::withdraw(Path::new(MOUNT_RECORD)).map(drop);
     }
 
     let text: String = points.iter().map(|point| format!("{}\n", point.display())).collect();
@@ -323,6 +353,7 @@ mod tests {
         let points = MountPoints {
             declared: paths(&["/", "/mnt/ssd", "/mnt/usb", "/mnt/usb/inner"]),
             recorded: paths(&["/media/script"]),
+            is_record_lost: false,
             mounted: paths(&["/mnt/usb"]),
         };
         for (directory, is_empty, expected) in [
@@ -384,5 +415,22 @@ mod tests {
 
         assert_eq!(resolve(&root.join("lib/rancher/data")), root.join("ssd/k3s/data"));
         assert_eq!(resolve(&root.join("loop/data")), root.join("loop/data"));
+    }
+
+    #[test]
+    fn empty_directory_counts_as_a_mount_point_only_while_the_record_is_lost() {
+        let point = tempfile::tempdir().unwrap();
+        let directory = point.path().join("k3s");
+        assert_eq!(MountPoints::default().presumed_above(&directory), None);
+
+        let mut points = MountPoints { is_record_lost: true, ..MountPoints::default() };
+        assert_eq!(points.presumed_above(&directory), Some(point.path()));
+
+        points.mounted.insert(point.path().to_owned());
+        assert_eq!(points.presumed_above(&directory), None);
+
+        points.mounted.clear();
+        fs::create_dir_all(directory.join("agent")).unwrap();
+        assert_eq!(points.presumed_above(&directory), None);
     }
 }

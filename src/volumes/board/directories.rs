@@ -1,7 +1,8 @@
 //! Finds and describes the directories of a volume on this board. It changes nothing.
 
 use std::ffi::OsStr;
-use std::fs::{self, DirEntry, Metadata};
+use std::fs::{self, Metadata};
+use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -34,9 +35,14 @@ pub(super) fn is_data(name: &OsStr) -> bool {
     name != "lost+found" && !name.as_bytes().starts_with(OWN_PREFIX.as_bytes())
 }
 
-/// Returns the app's entries at the top of a volume.
-fn top_entries(directory: &Path) -> impl Iterator<Item = DirEntry> {
-    fs::read_dir(directory).into_iter().flatten().flatten().filter(|it| is_data(&it.file_name()))
+/// Returns whether the top of a volume has an entry of the app.
+fn has_data(directory: &Path) -> io::Result<bool> {
+    for entry in fs::read_dir(directory)? {
+        if is_data(&entry?.file_name()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Reads the metadata of all files below a directory. It follows no symbolic link.
@@ -97,10 +103,14 @@ pub(super) fn check(job: &VolumeJob) -> Result<()> {
 
 /// Returns the state of what is at a path.
 pub(super) fn state_of(path: &Path, lineage: &Lineage) -> DirectoryState {
-    match top_entries(path).next() {
-        _ if !path.is_dir() || lineage.exchange.is_some() => DirectoryState::Missing,
-        Some(_) => DirectoryState::Present,
-        None => DirectoryState::Empty,
+    if lineage.exchange.is_some() {
+        return DirectoryState::Missing;
+    }
+    match has_data(path).map_err(|error| error.kind()) {
+        Ok(false) => DirectoryState::Empty,
+        Err(ErrorKind::NotFound | ErrorKind::NotADirectory) => DirectoryState::Missing,
+        // A directory that cannot be read may have the newest data. Its backup reports the error.
+        Ok(true) | Err(_) => DirectoryState::Present,
     }
 }
 
@@ -218,4 +228,24 @@ fn is_examination_of(recorded: &VolumeDirectory, present: &VolumeDirectory) -> b
         && recorded.identity == present.identity
         && recorded.state == present.state
         && (recorded.is_rejected || recorded.past == present.past)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_that_cannot_be_read_is_neither_empty_nor_missing() {
+        let top = tempfile::tempdir().unwrap();
+        fs::create_dir(top.path().join("empty")).unwrap();
+        std::os::unix::fs::symlink("unreadable", top.path().join("unreadable")).unwrap();
+
+        for (name, expected) in [
+            ("empty", DirectoryState::Empty),
+            ("absent", DirectoryState::Missing),
+            ("unreadable", DirectoryState::Present),
+        ] {
+            assert_eq!(state_of(&top.path().join(name), &Lineage::default()), expected);
+        }
+    }
 }

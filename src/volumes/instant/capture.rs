@@ -68,25 +68,34 @@ pub struct StagedChanges {
     pub inventory: Inventory,
 }
 
-fn attribute_names(path: &Path) -> Vec<Vec<u8>> {
-    if rustix::fs::llistxattr_query(path).unwrap_or_default() == 0 {
-        return Vec::new();
+fn attribute_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
+    match rustix::fs::llistxattr_query(path) {
+        Ok(0) | Err(Errno::OPNOTSUPP) => return Ok(Vec::new()),
+        Ok(_) => {}
+        Err(error) => return Err(error.into()),
     }
+
     let mut names = vec![0; ATTRIBUTE_BYTES_MAX];
-    let length = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or_default();
+    let length = rustix::fs::llistxattr(path, &mut names[..])?;
     let names = names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty());
-    names.map(<[u8]>::to_vec).collect()
+    Ok(names.map(<[u8]>::to_vec).collect())
 }
 
 impl Entry {
     fn read(path: &Path, metadata: Metadata) -> io::Result<Self> {
-        let target = metadata.is_symlink().then(|| fs::read_link(path)).transpose()?;
-        let attributes = attribute_names(path).into_iter().filter_map(|name| {
+        let target = if metadata.is_symlink() { Some(fs::read_link(path)?) } else { None };
+
+        let mut attributes = Vec::new();
+        for name in attribute_names(path)? {
             let mut value = vec![0; ATTRIBUTE_BYTES_MAX];
-            let length = rustix::fs::lgetxattr(path, &name[..], &mut value[..]).ok()?;
-            Some((name, value[..length].to_vec()))
-        });
-        let attributes = attributes.collect();
+            match rustix::fs::lgetxattr(path, &name[..], &mut value[..]) {
+                Ok(length) => attributes.push((name, value[..length].to_vec())),
+                // The app has removed the attribute since it was listed.
+                Err(Errno::NODATA) => {}
+                Err(_) if !is_restored(&name) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
         Ok(Self { metadata, attributes, target, is_settled: false, is_fresh: true })
     }
 
@@ -108,7 +117,7 @@ impl Entry {
         let Self { metadata, attributes, .. } = self;
         // A kept copy has the attributes of the last backup, and a new one may have inherited an
         // ACL.
-        for name in attribute_names(path).iter().filter(|name| is_restored(name)) {
+        for name in attribute_names(path)?.iter().filter(|name| is_restored(name)) {
             rustix::fs::lremovexattr(path, &name[..])?;
         }
         lchown(path, Some(metadata.uid()), Some(metadata.gid()))?;
