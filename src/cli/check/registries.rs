@@ -1,13 +1,19 @@
-//! Warns if this board lacks a `registries.yaml` that other boards have.
+//! Warns if this board's `registries.yaml` has a problem, or if only other boards have one.
 
 use crate::cli::status;
 use k3s_server_appliance::conditions::Kind;
-use k3s_server_k3s::service::registries::{MISSING_FIX, RegistriesFile};
+use k3s_server_k3s::service::registries::{
+    FAULTY_FIX, FaultyRegistries, MISSING_FIX, RegistriesFile,
+};
 use k3s_server_k3s::worker::reported::ReportedK3s;
 use k3s_server_k3s::{K3sPaths, worker};
 use k3s_server_settings::config::{Config, Problem, ProblemKind, ValueOrigin};
 
 pub(super) fn warning(config: &Config, paths: &K3sPaths) -> Option<Problem> {
+    if let Some(faulty) = FaultyRegistries::of_config(config, paths) {
+        let warning = Problem::warning(ProblemKind::Host, ValueOrigin::Default, faulty.to_string());
+        return Some(warning.fix(FAULTY_FIX));
+    }
     if RegistriesFile::of_board(paths)? != RegistriesFile::Missing || !is_used_elsewhere(config) {
         return None;
     }

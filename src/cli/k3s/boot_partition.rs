@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 
 use crate::cli::call::CommandContext;
-use crate::cli::failure::{CommandFailure, failed};
+use crate::cli::failure::{CommandFailure, Exit, failed};
 use crate::cli::options::ConfigFlags;
 use crate::cli::status;
 use k3s_server_appliance::conditions;
@@ -32,7 +32,7 @@ pub(in crate::cli) enum BootPartitionCommand {
     },
     /// Print why the daemon does not take part in its cluster, with the fix
     Cause,
-    /// Print why K3s could not use FILE as its registries.yaml, if there is a reason
+    /// Print the problem of FILE as a registries.yaml; fail if K3s could not use it at all
     Registries { file: PathBuf },
     /// Print the headline of `status`, and then the current warnings
     Health,
@@ -54,13 +54,17 @@ pub(super) fn run(
             Some(list(boot_file::overridden_keys(&read(file)?, &call.config()?)))
         }
         BootPartitionCommand::Cause => Some(cause(call).unwrap_or_default()),
-        BootPartitionCommand::Registries { file } => {
-            Some(registries::problem(&read(file)?).unwrap_or_default())
-        }
+        BootPartitionCommand::Registries { file } => return check_registries(&file, call),
         BootPartitionCommand::Health => Some(health(&call.config()?)),
     };
     let text = text.ok_or_else(|| failed("a file has errors, or cannot be edited by line"))?;
     Ok(write!(call.out, "{text}")?)
+}
+
+fn check_registries(file: &Path, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    let Some(problem) = registries::problem(&std::fs::read(file)?) else { return Ok(()) };
+    write!(call.out, "{}", problem.why)?;
+    if problem.is_unusable { Err(CommandFailure::silent(Exit::Failed)) } else { Ok(()) }
 }
 
 fn cause(call: &CommandContext<'_>) -> Option<String> {

@@ -12,6 +12,7 @@ pub mod kubeconfig;
 pub mod kubectl;
 pub mod program;
 pub mod registries;
+pub mod registries_format;
 pub mod role;
 pub mod runs;
 pub mod units;

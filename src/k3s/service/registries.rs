@@ -1,20 +1,23 @@
 //! Finds and validates `registries.yaml`, in which K3s gets mirrors and credentials for images.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::{fmt, fs, io};
 
 use serde::{Deserialize, Serialize};
 
 use super::effective::EffectiveConfig;
+use super::registries_format::{self, RegistriesProblem};
 use crate::{BoardRole, K3sPaths};
-use k3s_server_settings::config::{EnvVariables, MergedSettings, read_unnamed_layer};
+use k3s_server_settings::config::{Config, EnvVariables, MergedSettings, read_unnamed_layer};
 
 const KEY: &str = "private-registry";
 
 /// The advice for a board that lacks the file.
 pub const MISSING_FIX: &str = "copy /etc/rancher/k3s/registries.yaml from a board that has it, and \
     run `k3s-server restart` on a server; if the board needs none, create that file empty";
+
+/// The advice for [`FaultyRegistries`].
+pub const FAULTY_FIX: &str = "correct the file, and run `k3s-server restart` on a server";
 
 /// The state of a board's file. The content is never reported, because it has passwords.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,49 +52,59 @@ fn configured_path(paths: &K3sPaths) -> Option<PathBuf> {
     let handed_over = MergedSettings::merge(&[layer], &[], &EnvVariables::new());
     let effective =
         EffectiveConfig::of_role(paths, BoardRole::worker_if(handed_over.one("server").is_some()));
+    Some(path_with(&handed_over, &effective, paths))
+}
 
-    let named = effective.arguments.one(KEY).or(handed_over.one(KEY)).or(effective.all.one(KEY));
-    Some(match named {
+fn path_with(ours: &MergedSettings, effective: &EffectiveConfig, paths: &K3sPaths) -> PathBuf {
+    match effective.arguments.one(KEY).or(ours.one(KEY)).or(effective.all.one(KEY)) {
         Some(item) => PathBuf::from(&item.text),
         None => paths.k3s_file.with_file_name("registries.yaml"),
-    })
-}
-
-/// The structure of the file, as far as K3s fails to start with another one.
-#[derive(Deserialize)]
-struct Registries {
-    mirrors: Option<BTreeMap<String, Option<Mirror>>>,
-    configs: Option<BTreeMap<String, Option<RegistryAccess>>>,
-}
-
-#[derive(Deserialize)]
-#[expect(dead_code, reason = "only the types of the fields are checked")]
-struct Mirror {
-    endpoint: Option<Vec<String>>,
-    rewrite: Option<BTreeMap<String, String>>,
-}
-
-#[derive(Deserialize)]
-#[expect(dead_code, reason = "only the types of the fields are checked")]
-struct RegistryAccess {
-    auth: Option<BTreeMap<String, String>>,
-    tls: Option<BTreeMap<String, String>>,
-}
-
-/// Returns why K3s could not use this text. The reason quotes no value, which may be a password.
-pub fn problem(text: &str) -> Option<String> {
-    match serde_yaml::from_str::<Option<Registries>>(text) {
-        Ok(Some(Registries { mirrors: None, configs: None })) => {
-            Some("it has neither `mirrors` nor `configs` with entries".to_owned())
-        }
-        Ok(_) => None,
-        Err(error) => {
-            let line = error.location().map_or(1, |location| location.line());
-            Some(format!(
-                "line {line} is invalid; check the indentation, and that `endpoint` is a list"
-            ))
-        }
     }
+}
+
+/// A problem of the file that a board's K3s reads.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FaultyRegistries {
+    pub path: PathBuf,
+    pub problem: RegistriesProblem,
+}
+
+impl FaultyRegistries {
+    /// Checks the file that was last handed to K3s.
+    pub fn of_board(paths: &K3sPaths) -> Option<Self> {
+        Self::at(configured_path(paths)?)
+    }
+
+    /// Checks the file that K3s would read with this configuration, also before its first start.
+    pub fn of_config(config: &Config, paths: &K3sPaths) -> Option<Self> {
+        Self::at(path_with(config.settings(), &EffectiveConfig::of(config, paths), paths))
+    }
+
+    fn at(path: PathBuf) -> Option<Self> {
+        use io::ErrorKind::{NotFound, PermissionDenied};
+        let problem = match fs::read(&path) {
+            Ok(bytes) => problem(&bytes)?,
+            // K3s needs no file, and runs as root.
+            Err(error) if matches!(error.kind(), NotFound | PermissionDenied) => return None,
+            Err(error) => RegistriesProblem { is_unusable: true, why: error.to_string() },
+        };
+        Some(Self { path, problem })
+    }
+}
+
+impl fmt::Display for FaultyRegistries {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let extent = if self.problem.is_unusable { "" } else { "a part of " };
+        write!(f, "K3s cannot use {extent}{}: {}", self.path.display(), self.problem.why)
+    }
+}
+
+/// Returns the problem that a file with these bytes would have on this board.
+pub fn problem(bytes: &[u8]) -> Option<RegistriesProblem> {
+    // containerd resolves a relative path in a directory that K3s generates.
+    let is_missing = |path: &Path| path.is_absolute() && matches!(path.try_exists(), Ok(false));
+    registries_format::problem(bytes, &is_missing)
 }
 
 #[cfg(test)]
@@ -113,28 +126,6 @@ mod tests {
         ] {
             let board = Board::new(&files);
             assert_eq!(RegistriesFile::of_board(&board.paths()), expected, "{files:?}");
-        }
-    }
-
-    #[test]
-    fn invalid_file_is_refused_without_quoting_it() {
-        for valid in [
-            "",
-            "# none\n",
-            "mirrors:\n  '*':\n",
-            "mirrors:\n  docker.io:\n    endpoint: [https://nas.lan]\n",
-            "configs:\n  nas.lan:\n    auth: {password: 123}\n    tls: {insecure_skip_verify: true}",
-        ] {
-            assert_eq!(problem(valid), None, "{valid}");
-        }
-
-        for (invalid, reason) in [
-            ("mirrors:\n  docker.io:\n    endpoint: https://secret\n", "line 3"),
-            ("configs:\n\tsecret:\n", "line 2"),
-            ("mirror:\n  secret:\n", "neither"),
-        ] {
-            let found = problem(invalid).unwrap();
-            assert!(found.contains(reason) && !found.contains("secret"), "{found}");
         }
     }
 }

@@ -8,15 +8,17 @@ BOOT_REGISTRIES=$BOOT/registries.yaml
 REGISTRIES_SEEN=$ROOT/etc/rancher/k3s/.boot-registries
 
 # Writes the file's text to $WORK/registries. Sets $registries to the path that K3s reads, and $registries_problem to the
-# reason why the file cannot be used, if any.
+# reason why the file cannot be used, if any. Otherwise $registries_warning names the parts that have no effect.
 read_registries() {
     registries=$(setting private-registry "$CONFIG")
     registries=${registries:-/etc/rancher/k3s/registries.yaml}
     registries_problem=$(why_not_text "$BOOT_REGISTRIES") && return
 
-    (umask 077 && clean "$BOOT_REGISTRIES" >"$WORK/registries")
-    registries_problem=$(boot_partition registries "$WORK/registries") || registries_problem="it is not UTF-8 text"
-    [ -z "$registries_problem" ] || registries_problem="$registries_problem. Correct the file, and start the board again."
+    if ! (umask 077 && clean "$BOOT_REGISTRIES" >"$WORK/registries"); then
+        registries_problem="$WORK is full."
+    elif ! registries_warning=$(boot_partition registries "$WORK/registries"); then
+        registries_problem="${registries_warning:-it cannot be read}. Correct the file, and start the board again."
+    fi
 }
 
 take_registries() {
@@ -42,9 +44,11 @@ describe_registries() {
     read_registries
     if [ -n "$registries_problem" ]; then
         say "registries.yaml was NOT adopted: $registries_problem" >>"$WORK/problems"
-    elif cmp -s "$WORK/registries" "$ROOT$registries"; then
-        say "registries.yaml was adopted."
-    else
+    elif ! cmp -s "$WORK/registries" "$ROOT$registries"; then
         say "registries.yaml is NOT in force: $registries differs. To replace that file, edit this one, and start the board again."
+    elif [ -n "$registries_warning" ]; then
+        say "registries.yaml is only PARTLY in force: $registries_warning. Correct that, and start the board again."
+    else
+        say "registries.yaml was adopted."
     fi
 }
