@@ -14,7 +14,12 @@ BOOT=$ROOT/boot/firmware
 [ -d "$BOOT" ] || [ ! -f "$ROOT/boot/config.txt" ] || BOOT=$ROOT/boot
 [ ! -f "$ROOT/bootfs/k3s-server.yaml" ] || BOOT=$ROOT/bootfs
 
-WORK=$(mktemp -d)
+# /tmp may be on the card, and the scripts must still report when that is full.
+if [ -z "$ROOT" ] && [ -w /run ]; then
+    WORK=$(mktemp -d -p /run)
+else
+    WORK=$(mktemp -d)
+fi || exit 0
 trap 'rm -rf "$WORK"' EXIT
 
 say() { printf '%s\n' "$*"; }
