@@ -7,10 +7,12 @@ use clap::ArgMatches;
 use super::environment::CommandEnvironment;
 use super::failure::CommandFailure;
 use super::options::{TargetFlags, given, without_supervisor};
+use k3s_server_base::run_dir;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::pki::ClientPaths;
 use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
+use k3s_server_k3s::existing_config::lost_settings;
 use k3s_server_settings::config::{self, CommandLineArgument, Config, ConfigSources, LoadedConfig};
 
 /// The context that every command receives along with its arguments.
@@ -44,8 +46,17 @@ impl<'a> CommandContext<'a> {
 
     /// Loads the configuration as the daemon does, tolerating invalid values of non-essential keys.
     pub(super) fn load(&self) -> Result<LoadedConfig, CommandFailure> {
-        config::load_to_run(&self.request())
-            .map_err(|problems| CommandFailure::configuration(problems.to_string()))
+        let loaded = config::load_to_run(&self.request())
+            .map_err(|problems| CommandFailure::configuration(problems.to_string()))?;
+
+        // Without any file, commands such as `k3s uninstall` work as on a new board.
+        let is_unit = run_dir::own().is_some();
+        if (is_unit || !loaded.config.files().is_empty())
+            && let Some(refusal) = lost_settings::refusal(&loaded)
+        {
+            return Err(CommandFailure::configuration(refusal.to_string()));
+        }
+        Ok(loaded)
     }
 
     pub(super) fn config(&self) -> Result<Config, CommandFailure> {
@@ -69,9 +80,10 @@ impl<'a> CommandContext<'a> {
             target.endpoint.iter().flat_map(|text| text.split(',')).filter(|text| !text.is_empty());
         let endpoints: Vec<String> = named.map(without_supervisor).collect();
 
-        let files = [&target.cacert, &target.cert, &target.key].map(Clone::clone);
         if !endpoints.is_empty()
-            && let [Some(authority), Some(certificate), Some(key)] = files.clone()
+            && let Some(authority) = target.cacert.clone()
+            && let Some(certificate) = target.cert.clone()
+            && let Some(key) = target.key.clone()
         {
             return Ok(ClientTarget {
                 endpoints,
@@ -80,11 +92,14 @@ impl<'a> CommandContext<'a> {
         }
 
         let mut connection = ClientTarget::of(&self.config()?);
-        let ClientPaths { authority, certificate, key } = &mut connection.files;
-        for (file, named) in [authority, certificate, key].into_iter().zip(files) {
-            if let Some(named) = named {
-                *file = named;
-            }
+        if let Some(authority) = &target.cacert {
+            connection.files.authority.clone_from(authority);
+        }
+        if let Some(certificate) = &target.cert {
+            connection.files.certificate.clone_from(certificate);
+        }
+        if let Some(key) = &target.key {
+            connection.files.key.clone_from(key);
         }
         if !endpoints.is_empty() {
             connection.endpoints = endpoints;

@@ -18,6 +18,7 @@ use k3s_server_host::systemctl::{self, DATASTORE};
 use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::conflicts;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
+use k3s_server_k3s::existing_config::lost_settings;
 use k3s_server_k3s::install::arguments::{InstallRefusal, InstallerArguments};
 use k3s_server_k3s::install::plan::{self, InstallPlan};
 use k3s_server_k3s::install::{self, BinaryChange, companions, start};
@@ -138,6 +139,8 @@ fn write_config_file(
         systemctl::run(&["stop", DATASTORE]).map_err(failed)?;
     }
 
+    lost_settings::update_copy(path, text)
+        .map_err(|error| failed(format!("cannot write the copy of {}: {error}", path.display())))?;
     grant::file(&planned.config, path, text)
         .map_err(|error| failed(format!("cannot write {}: {error}", path.display())))?;
     report(format!("wrote {}", path.display()));

@@ -39,9 +39,7 @@ pub(super) struct ServerArgs {
 /// `status`.
 pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let loaded = call.load().and_then(|loaded| match start_refusal::read() {
-        Some(why) => Err(CommandFailure::configuration(format!(
-            "{why}\n  fix: correct K3s' configuration, then run `systemctl start k3s-server`"
-        ))),
+        Some(refusal) => Err(CommandFailure::configuration(refusal)),
         None => Ok(loaded),
     });
     let loaded = loaded.map_err(|mut refusal| {

@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crate::config_editor;
+use crate::existing_config::lost_settings::ADOPTED_COPY;
 use k3s_server_settings::config::{Config, EnvVariables, MergedSettings, parse_text};
 
 /// The script's files beside the configuration: the checksum and a copy of the adopted file, the
 /// last result, and the previous configuration.
 pub const RECORDS: [&str; 4] =
-    [".adopted", ".adopted.yaml", ".adopted.txt", "config.yaml.before-boot-file"];
+    [".adopted", ADOPTED_COPY, ".adopted.txt", "config.yaml.before-boot-file"];
 
 /// Returns whether this board has taken its configuration from the boot partition.
 pub fn is_adopted(config: &Config) -> bool {

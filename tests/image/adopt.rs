@@ -9,7 +9,7 @@ use expect_test::expect_file;
 use k3s_server_cluster::token::Token;
 use k3s_server_settings::config::TOKEN_PLACEHOLDER;
 
-use crate::files::{Board, must, project};
+use crate::files::{Board, must, project, script};
 use crate::support::require;
 
 impl Board {
@@ -462,4 +462,74 @@ fn report_begins_with_the_headline_and_drops_a_warning_that_has_ended() {
     board.put("boot/firmware/k3s-server.status.txt", &earlier);
     board.run("report", &[]);
     assert_eq!(board.status(), earlier, "an unchanged status is not written again");
+}
+
+#[test]
+fn registries_with_a_key_that_k3s_ignores_are_adopted_with_a_warning() {
+    let text = "mirrors:\n  nas.lan:\n    endpoints: [https://nas.lan]\n";
+    let board = Board::new();
+    board.put("boot/firmware/registries.yaml", text);
+    board.start();
+    assert_eq!(board.read("etc/rancher/k3s/registries.yaml"), text);
+    assert!(board.status().contains("line 3"), "{}", board.status());
+}
+
+#[test]
+fn configuration_that_has_lost_its_settings_returns_from_its_copy_or_the_boot_partition() {
+    const FIRST: &str = "node-name: pi-1\n";
+    const CHANGED: &str = "node-name: pi-1\ndebug: true\n";
+    const EDITED: &str = "node-name: pi-1\ndisable: traefik\n";
+    const NONE: &str = "# no settings\n";
+
+    for (left, copy, on_card, expected) in [
+        ("", Some(CHANGED), FIRST, CHANGED),
+        ("\0\0\0\0", Some(CHANGED), EDITED, &*format!("{EDITED}debug: true\n")),
+        ("# cut o", None, EDITED, EDITED),
+        ("\0\0\0\0", Some("\0\0\0\0"), FIRST, FIRST),
+        (NONE, Some(CHANGED), FIRST, NONE),
+        ("", Some(NONE), FIRST, ""),
+    ] {
+        let board = Board::new();
+        board.write(FIRST);
+        board.start();
+        board.put("etc/k3s/config.yaml", left);
+        if let Some(copy) = copy {
+            board.put("etc/k3s/.last-settings/config.yaml", copy);
+        }
+
+        board.write(on_card);
+        let output = board.start();
+
+        assert_eq!(board.config(), expected, "{left:?}, {copy:?}: {output}");
+    }
+}
+
+#[test]
+fn as_root_full_temporary_directory_empties_no_file() {
+    require::root();
+    let board = Board::new();
+    board.write("node-name: pi-1\n");
+    board.start();
+    board.write("node-name: pi-2\n");
+    for directory in ["bin", "tmp"] {
+        fs::create_dir(board.path(directory)).unwrap();
+    }
+    for program in ["systemctl", "journalctl", "ip"] {
+        std::os::unix::fs::symlink("/bin/false", board.path("bin").join(program)).unwrap();
+    }
+
+    let line = "mount -t tmpfs -o size=4k full $TMPDIR; echo >$TMPDIR/filler
+                PATH=$BOARD_ROOT/bin:$PATH; $0; $1";
+    must(
+        Command::new("unshare")
+            .args(["--mount", "--net", "sh", "-ec", line])
+            .args([script("adopt"), script("report")])
+            .env("TMPDIR", board.path("tmp"))
+            .env("BOARD_ROOT", board.path("."))
+            .env("ADOPT_PROGRAM", env!("CARGO_BIN_EXE_k3s-server"))
+            .env(k3s_server::isolation::VARIABLE, "1"),
+    );
+
+    assert_eq!(board.config(), "node-name: pi-1\n");
+    assert_eq!(board.status(), adopted());
 }

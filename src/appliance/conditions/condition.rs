@@ -105,6 +105,10 @@ kinds! {
     PodsNotStarting = "pods-not-starting",
     /// A board has no `registries.yaml`, although another board has one.
     RegistriesMissing = "registries-missing",
+    /// K3s cannot use a board's `registries.yaml`, or a part of it.
+    RegistriesInvalid = "registries-invalid",
+    /// A board's configuration file has lost its settings, and its last copy is in force.
+    ConfigLost = "config-lost",
     /// systemd keeps restarting K3s.
     K3sRestarting = "k3s-restarting",
     /// A board's K3s has another minor version than the cluster, outside a rollout.

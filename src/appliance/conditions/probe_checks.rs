@@ -1,9 +1,9 @@
-//! Reports what the probe of each board has found: full or unwritable file systems, and damaged
-//! state of K3s.
+//! Reports what the probe of each board has found: full or unwritable file systems, damaged
+//! state of K3s, and configuration files that cannot be used.
 
 use std::time::Duration;
 
-use super::condition::Kind;
+use super::condition::{Kind, Severity};
 use super::formatting::{one_line, shell_word};
 use super::registries;
 use super::tracker::Finding;
@@ -12,6 +12,8 @@ use crate::boards::probe::{
 };
 use crate::rollout::RolloutBoard;
 use k3s_server_base::timings::Timings;
+use k3s_server_k3s::service::registries::FAULTY_FIX;
+use k3s_server_settings::config::last_settings;
 
 const MOUNT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
@@ -25,6 +27,8 @@ pub(super) fn evaluate(boards: &[RolloutBoard]) -> Vec<Finding> {
             full(name, probe, board.is_worker),
             unwritable(name, probe),
             damaged(name, probe),
+            lost_config(name, probe),
+            faulty_registries(name, probe),
             unknown(name, probe),
         ];
         found.extend(all.into_iter().flatten().map(|finding| finding.on(name)));
@@ -35,7 +39,13 @@ pub(super) fn evaluate(boards: &[RolloutBoard]) -> Vec<Finding> {
 /// Returns the problems that a worker's own probe has found, each with its fix.
 pub fn of_local_probe(name: &str) -> Vec<(String, String)> {
     let probe = &ProbeResults::read();
-    let all = [full(name, probe, true), unwritable(name, probe), damaged(name, probe)];
+    let all = [
+        full(name, probe, true),
+        unwritable(name, probe),
+        damaged(name, probe),
+        lost_config(name, probe),
+        faulty_registries(name, probe),
+    ];
     all.into_iter().flatten().map(|finding| (finding.sentence, finding.remedy)).collect()
 }
 
@@ -112,6 +122,24 @@ fn damaged(name: &str, probe: &ProbeResults) -> Option<Finding> {
          no volume"
     );
     Some(Finding::new(Kind::K3sStateDamaged, sentence, &fix))
+}
+
+fn lost_config(name: &str, probe: &ProbeResults) -> Option<Finding> {
+    let path = probe.lost_config.as_ref()?;
+    let sentence = format!(
+        "{} on {name} has lost its settings, so its last ones stay in force",
+        path.display()
+    );
+    let fix = format!("on {name}, {}", last_settings::fix(path));
+    Some(Finding::new(Kind::ConfigLost, one_line(&sentence), &one_line(&fix)))
+}
+
+fn faulty_registries(name: &str, probe: &ProbeResults) -> Option<Finding> {
+    let faulty = probe.faulty_registries.as_ref()?;
+    // The board may never need the part that has no effect.
+    let severity = if faulty.problem.is_unusable { Severity::Warning } else { Severity::Notice };
+    let sentence = one_line(&format!("On {name}, {faulty}"));
+    Some(Finding::new(Kind::RegistriesInvalid, sentence, FAULTY_FIX).with(severity))
 }
 
 fn unknown(name: &str, probe: &ProbeResults) -> Option<Finding> {

@@ -30,7 +30,7 @@ use k3s_server_cluster::pki::CertificateOwner;
 use k3s_server_data::data_dir;
 use k3s_server_data::recovery::configured_server::{ServerRelation, closest_relation};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
-use k3s_server_k3s::existing_config::{carry, conflicts, differences, in_force};
+use k3s_server_k3s::existing_config::{carry, conflicts, differences, in_force, lost_settings};
 use k3s_server_k3s::handover::own_authority;
 use k3s_server_k3s::install::companions;
 use k3s_server_k3s::{BoardRole, K3sPaths, worker};
@@ -63,7 +63,7 @@ pub(super) struct CheckArgs {
 pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let format = args.format.output;
     let paths = call.paths();
-    let mut loaded = match config::load(&call.request()) {
+    let mut loaded = match load(call) {
         Ok(loaded) => loaded,
         Err(problems) => {
             report::check(&problems, &[], None, format, call.out)?;
@@ -121,6 +121,18 @@ pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(),
     }
 
     outcome.map_or(Ok(()), |outcome| exit_status(&outcome, args))
+}
+
+/// Loads the configuration, and refuses one that has lost its settings, as a start does.
+fn load(call: &CommandContext<'_>) -> Result<LoadedConfig, config::Problems> {
+    let mut loaded = config::load(&call.request())?;
+    if !loaded.config.files().is_empty()
+        && let Some(refusal) = lost_settings::refusal(&loaded)
+    {
+        loaded.problems.push(refusal);
+        return Err(loaded.problems);
+    }
+    Ok(loaded)
 }
 
 /// Returns the warnings about settings and files with which K3s would not work.

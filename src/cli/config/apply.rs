@@ -83,6 +83,13 @@ pub(super) fn run(args: &ApplyArgs, call: &mut CommandContext<'_>) -> Result<(),
         return Err(failed("this board is a worker").fix("run this command on a server"));
     }
 
+    if args.file.is_none()
+        && let Some(lost) = config::lost_files(&own.request).first()
+    {
+        let why = format!("{} has no settings", lost.display());
+        return Err(refused(why, config::last_settings::fix(lost)));
+    }
+
     let source = args.file.as_deref().map(read).transpose()?;
     let wanted = match source.clone() {
         Some(source) => config::resolve(&[source], Problems::default(), &call.request()),

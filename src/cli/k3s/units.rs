@@ -11,7 +11,7 @@ use k3s_server_base::env::{host, threads};
 use k3s_server_cluster::identity;
 use k3s_server_host::systemctl::{self, DATASTORE};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
-use k3s_server_k3s::existing_config::{carry, start_refusal};
+use k3s_server_k3s::existing_config::{carry, lost_settings, start_refusal};
 use k3s_server_k3s::handover::config_owner;
 use k3s_server_k3s::repair::runtime_state::quarantine;
 use k3s_server_k3s::repair::{empty_keys, unpacked};
@@ -81,14 +81,24 @@ fn record_refusal(reason: Option<&str>) -> Result<(), CommandFailure> {
 pub(super) fn prepare_datastore(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     record_refusal(None)?;
     config_owner::publish(&call.paths()).map_err(failed)?;
-    let Ok(loaded) = call.load() else { return Ok(()) };
+    let Ok(loaded) = config::load_to_run(&call.request()) else { return Ok(()) };
+
+    // The daemon cannot read all the evidence for this refusal.
+    if let Some(refusal) = lost_settings::refusal(&loaded) {
+        return record_refusal(Some(&refusal.to_string()));
+    }
+    if let Err(error) = lost_settings::keep_copies(&loaded) {
+        writeln!(call.out, "cannot keep a copy of the configuration: {error}")?;
+    }
+
     let paths = call.paths();
     wait_for_datastore_disks(&loaded, &paths)?;
 
     // The plan depends on what is on the disks, which may have been mounted only now.
     let config = match carry::plan(&loaded, &paths) {
         Some(carry::CarriedSettings { refusal: Some(why), .. }) => {
-            return record_refusal(Some(&why));
+            let fix = "correct K3s' configuration, then run `systemctl start k3s-server`";
+            return record_refusal(Some(&format!("{why}\n  fix: {fix}")));
         }
         Some(carried) => carried.loaded.config,
         None => loaded.config.clone(),

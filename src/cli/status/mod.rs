@@ -29,6 +29,7 @@ use k3s_server_base::hardware::{self, BoardHardware, Card, Importance, Mount, TH
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BackupStatus, ServerStatus, ServerStatusRequest};
 use k3s_server_base::run_dir;
+use k3s_server_base::systemd::StartupPhase;
 use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_base::wrap::hanging;
@@ -285,9 +286,16 @@ impl Page {
         }
     }
 
+    fn has_daemon_failed(&self) -> bool {
+        self.report.as_ref().is_some_and(|report| report.phase == StartupPhase::Failed)
+    }
+
     fn works(&self) -> bool {
         match self.worker_of {
-            Some(_) => self.k3s.as_ref().is_some_and(|k3s| k3s.unit.is_running()),
+            Some(_) => {
+                !self.has_daemon_failed()
+                    && self.k3s.as_ref().is_some_and(|k3s| k3s.unit.is_running())
+            }
             None => self.serves(),
         }
     }
@@ -320,7 +328,14 @@ impl Page {
     /// Describes a server that does not respond.
     fn stopped(&self, why: &str) -> String {
         if let Some(server) = &self.worker_of {
-            return format!("this board is a worker of {server}, and has no datastore\n");
+            let mut text = format!("this board is a worker of {server}, and has no datastore\n");
+            if self.has_daemon_failed()
+                && let Some(report) = &self.report
+            {
+                text.push_str("k3s-server has failed to start\n");
+                line(&mut text, "phase", &last_phase(report));
+            }
+            return text;
         }
 
         let mut text = String::new();
@@ -809,7 +824,7 @@ mod tests {
             volumes: Vec::new(),
             configured: true,
             report: Some(PhaseReport {
-                phase: k3s_server_base::systemd::StartupPhase::Failed,
+                phase: StartupPhase::Failed,
                 detail: "1 setting differs\n  flag  here".to_owned(),
                 pid: 0,
                 exit: Some(78),
@@ -885,6 +900,7 @@ mod tests {
         let unit = |active: &str| UnitState { active: active.to_owned(), ..UnitState::default() };
         let mut page = page(Err("a worker has no datastore".to_owned()));
         page.worker_of = Some("https://pi-1:6443".to_owned());
+        let failed_start = page.report.take();
         expect!["this board is a worker of https://pi-1:6443, and has no datastore\n"]
             .assert_eq(&page.stopped("a worker has no datastore"));
         assert!(!page.works());
@@ -892,6 +908,9 @@ mod tests {
         page.k3s = Some(K3s { version: None, unit: unit("active") });
         assert!(page.works() && !page.serves());
         assert!(!page.surroundings().contains("not installed"));
+
+        page.report = failed_start;
+        assert!(!page.works() && page.stopped("").contains("1 setting differs"));
     }
 
     #[test]

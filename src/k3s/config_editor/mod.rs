@@ -19,12 +19,13 @@ use serde::{Deserialize, Serialize};
 use self::lines::sets_key;
 use crate::BoardRole;
 use crate::existing_config::entries::{self, BoardEntries, CLUSTER_DROPIN, is_dropin};
+use crate::existing_config::lost_settings;
 use crate::existing_config::shared_values::{self, SharedValues};
 use crate::existing_config::three_way::{self, AppliedFile, FileEdits};
 use crate::storage::grant;
 use k3s_server_settings::config::{
     self, Config, ConfigKey, ConfigLayer, ConfigPaths, ConfigSources, EnvVariables, HostFacts,
-    MergedSettings, Problems, SourceFile, keys,
+    MergedSettings, Problems, SourceFile, keys, last_settings,
 };
 
 pub use entries::BOARD_DROPIN;
@@ -62,7 +63,7 @@ impl ConfigFiles {
             names.push(added);
         }
         let read = |name: String| {
-            let bytes = fs::read(&name).map_err(at(Path::new(&name)))?;
+            let bytes = last_settings::read(Path::new(&name)).map_err(at(Path::new(&name)))?;
             let text = config::decode_text(&bytes)
                 .map_err(|_| io::Error::other(format!("{name} is not text")))?;
             Ok((name, text.into_owned()))
@@ -248,6 +249,10 @@ impl ConfigFiles {
                 let path = Path::new(&name).with_added_extension(extension);
                 replace(config, &path, old_text).map_err(at(&path))?;
             }
+
+            // The copy comes first, because a repeated step skips a file that has its new text.
+            let named = Path::new(&name);
+            lost_settings::update_copy(named, &text).map_err(at(named))?;
 
             // The path may be a link to a file that the operator keeps elsewhere.
             let path = fs::canonicalize(&name).unwrap_or_else(|_| name.into());

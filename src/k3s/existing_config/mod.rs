@@ -10,6 +10,7 @@
 //! board's files, [`three_way`] decides which of them change, and [`redaction`] hides secrets.
 //! [`new_board`] derives the configuration of a new board from this one's.
 //! [`previous_settings`] keeps K3s from using the files of a setting that has changed.
+//! [`lost_settings`] keeps a board from running without the settings that it has had.
 
 pub mod adopt;
 pub mod carry;
@@ -17,6 +18,7 @@ pub mod conflicts;
 pub mod differences;
 pub mod entries;
 pub mod in_force;
+pub mod lost_settings;
 pub(crate) mod membership;
 pub mod new_board;
 pub mod previous_settings;

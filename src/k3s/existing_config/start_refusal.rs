@@ -1,4 +1,4 @@
-//! Passes the reason why a new board must not start from root's hook to the daemon.
+//! Passes the reason why a board must not start, with its fix, from root's hook to the daemon.
 //!
 //! Only root can read K3s' configuration. But systemd applies `RestartPreventExitStatus=` to the
 //! main process alone, so a hook that failed by itself would be repeated forever.

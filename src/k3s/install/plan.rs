@@ -62,7 +62,7 @@ pub fn plan(
         arguments.ignored.iter().map(|it| format!("ignored {it}")).collect();
     let written = config::written(&sources);
     let path = sources.paths.default_file.clone();
-    let before = fs::read_to_string(&path).ok();
+    let before = config::last_settings::read(&path).ok().and_then(|it| String::from_utf8(it).ok());
 
     let mut wanted = arguments.settings.clone();
     choose_bootstrap_or_join(&mut wanted, &sources, paths, &mut notes);

@@ -78,7 +78,8 @@ pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
     let data = config.db_dir.display();
     let what = "`agent` is set, and this board is a server of a cluster";
     let fix = format!(
-        "to make it a worker, run `k3s-server member remove {name}` on another server, then \
+        "to make it a worker, run `k3s-server member remove {name}` on another server, unless \
+         this board is the only server of its cluster; then run \
          `mv --backup=numbered -T {data} {data}.server` here, and reboot; or remove `agent`"
     );
     Some(Problem::error(config.origin("agent"), what).fix(fix))

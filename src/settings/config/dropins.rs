@@ -2,8 +2,8 @@
 //!
 //! The rules are those of K3s: `K3S_CONFIG_FILE` overrides `--config`, an empty `--config=` means
 //! no file, drop-ins are the `.yaml` and `.yml` files in `<file>.d/`, and the main file may be
-//! missing if there are drop-ins. Two rules are added: an explicitly named file must exist, and
-//! [`CARRIED`] is read first.
+//! missing if there are drop-ins. Three rules are added: an explicitly named file must exist,
+//! [`CARRIED`] is read first, and a file that has lost its settings keeps its [`last_settings`].
 
 use std::fmt;
 use std::fs::{self, File};
@@ -12,6 +12,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use super::keys::find;
+use super::last_settings;
 use super::merge::{CommandLineArgument, EnvVariables};
 use super::origin::ValueOrigin;
 use super::problem::{Problem, ProblemKind, Problems};
@@ -180,7 +181,13 @@ fn missing(path: &Path, named_by: Option<ValueOrigin>, paths: &ConfigPaths) -> P
 fn collect(path: &Path, sources: &mut Vec<SourceFile>, problems: &mut Problems) -> bool {
     let name = path.display().to_string();
     match read_bounded(path) {
-        Ok((bytes, mode)) => sources.push(SourceFile { name, bytes, mode }),
+        Ok((mut bytes, mode)) => {
+            if let Some(copy) = last_settings::replacement(path, &bytes) {
+                problems.push(last_settings::warning(path));
+                bytes = copy;
+            }
+            sources.push(SourceFile { name, bytes, mode });
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => return false,
         Err(error) => {
             let fix = if error.kind() == io::ErrorKind::PermissionDenied {

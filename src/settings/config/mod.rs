@@ -36,6 +36,7 @@ pub mod input_files;
 mod key;
 pub mod keys;
 pub mod kinds;
+pub mod last_settings;
 mod layer;
 mod merge;
 mod misread_lines;
@@ -375,6 +376,13 @@ pub fn written(request: &ConfigSources) -> MergedSettings {
 pub fn written_layers(request: &ConfigSources) -> Vec<ConfigLayer> {
     let (sources, _) = dropins::read(&request.command_line, &request.environment, &request.paths);
     sources.iter().map(|source| read_layer(&source.name, &source.bytes).0).collect()
+}
+
+/// Returns the files that have lost their settings; see [`last_settings`].
+pub fn lost_files(request: &ConfigSources) -> Vec<PathBuf> {
+    let (sources, _) = dropins::read(&request.command_line, &request.environment, &request.paths);
+    let paths = sources.into_iter().map(|source| PathBuf::from(source.name));
+    paths.filter(|path| last_settings::is_replaced(path)).collect()
 }
 
 /// Validates files that were already read. Performs no I/O.

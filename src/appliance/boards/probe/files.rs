@@ -16,7 +16,7 @@ use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::credentials::read_below;
 use k3s_server_k3s::node_sync::volumes::LocalVolume;
 use k3s_server_k3s::repair::runtime_state::{DamagedState, StateDirectories};
-use k3s_server_k3s::service::registries::RegistriesFile;
+use k3s_server_k3s::service::registries::{FaultyRegistries, RegistriesFile};
 use k3s_server_settings::config::Config;
 
 const REQUEST: &str = "probe.json";
@@ -160,6 +160,11 @@ pub struct ProbeResults {
     pub image_updated_at: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registries: Option<RegistriesFile>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub faulty_registries: Option<FaultyRegistries>,
+    /// The first configuration file that has lost its settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_config: Option<PathBuf>,
 }
 
 /// Returns the time since the boot, which all processes share and which a time server does not

@@ -4,7 +4,7 @@
 //! `config apply` stores a [`FileQuery`] as a record. Each server passes it to its probe and to its
 //! workers, and each board's report returns the response.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -68,12 +68,7 @@ pub struct MissingFiles {
 
 impl MissingFiles {
     pub(super) fn find() -> Self {
-        let ours = config::written(&ConfigSources {
-            command_line: Vec::new(),
-            environment: EnvVariables::new(),
-            host: HostFacts::default(),
-            paths: ConfigPaths::default(),
-        });
+        let ours = config::written(&installed_files());
         let k3s = EffectiveConfig::of_role(
             &K3sPaths::default(),
             BoardRole::worker_if(in_force::is_worker(&ours)),
@@ -87,5 +82,19 @@ impl MissingFiles {
         }
 
         Self { configured, queried }
+    }
+}
+
+/// Returns the first of this board's configuration files that has lost its settings.
+pub(super) fn find_lost_config() -> Option<PathBuf> {
+    config::lost_files(&installed_files()).into_iter().next()
+}
+
+fn installed_files() -> ConfigSources {
+    ConfigSources {
+        command_line: Vec::new(),
+        environment: EnvVariables::new(),
+        host: HostFacts::default(),
+        paths: ConfigPaths::default(),
     }
 }

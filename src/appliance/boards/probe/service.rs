@@ -11,7 +11,7 @@ use super::file_system::{FileSystemState, Shortage};
 use super::files::{
     FileSystemUse, LowFileSystem, ProbeRequest, ProbeResults, UnwritableFileSystem, WriteFault,
 };
-use super::input_files::MissingFiles;
+use super::input_files::{MissingFiles, find_lost_config};
 use super::mounts::{self, UsedMount};
 use k3s_server_base::hardware;
 use k3s_server_base::run_dir;
@@ -19,7 +19,7 @@ use k3s_server_base::timings::Timings;
 use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::handover::watched_files;
 use k3s_server_k3s::repair::runtime_state;
-use k3s_server_k3s::service::registries::RegistriesFile;
+use k3s_server_k3s::service::registries::{FaultyRegistries, RegistriesFile};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -77,6 +77,8 @@ pub fn run() -> io::Result<()> {
     let mut input_files = BackgroundCheck::default();
     let mut handover = BackgroundCheck::default();
     let mut registries = BackgroundCheck::default();
+    let mut faulty_registries = BackgroundCheck::default();
+    let mut lost_config = BackgroundCheck::default();
     let timings = Timings::of_process();
 
     loop {
@@ -103,6 +105,9 @@ pub fn run() -> io::Result<()> {
         input_files.start(CHECK_TIMEOUT, |_| MissingFiles::find())?;
         handover.start(CHECK_TIMEOUT, |()| repeat_outdated_handover())?;
         registries.start(CHECK_TIMEOUT, |_| RegistriesFile::of_board(&K3sPaths::default()))?;
+        faulty_registries
+            .start(CHECK_TIMEOUT, |_| FaultyRegistries::of_board(&K3sPaths::default()))?;
+        lost_config.start(CHECK_TIMEOUT, |_| find_lost_config())?;
         damage.start(WRITE_TIMEOUT, move |_| runtime_state::find_damage(&request.k3s))?;
         thread::sleep(RESULT_DELAY);
 
@@ -114,6 +119,8 @@ pub fn run() -> io::Result<()> {
             damaged_state,
             missing_files,
             registries: registries.result().copied().flatten(),
+            faulty_registries: faulty_registries.result().cloned().flatten(),
+            lost_config: lost_config.result().cloned().flatten(),
             ..ProbeResults::default()
         };
         for used in used_mounts {

@@ -12,10 +12,39 @@ ADOPTED=$ROOT/etc/k3s/.adopted
 ADOPTED_COPY=$ADOPTED.yaml
 # The result of the last attempt, after a line that identifies the two files to which it applies.
 RESULT=$ADOPTED.txt
+# The copies of the files with which the daemon last started, and the line of a file that has no settings on purpose.
+LAST=$ROOT/etc/k3s/.last-settings
+NO_SETTINGS='# no settings'
 ADDRESS_WARNING="warning: a cluster that already has a cluster-address keeps it"
 
 has_content() {
     why_not_text "$1" >/dev/null || clean "$1" | grep -a -q -v -E '^[[:space:]]*(#.*|---)?$'
+}
+
+has_settings() { ! why_not_text "$1" >/dev/null && has_content "$1"; }
+is_declared_empty() { [ -f "$1" ] && ! has_content "$1" && clean "$1" | grep -a -q -x "[[:space:]]*${NO_SETTINGS}[[:space:]]*"; }
+
+# A save on a full card, or a power cut after an edit, can leave the board's file without its settings.
+is_config_lost() {
+    [ -f "$CONFIG" ] && ! has_settings "$CONFIG" && ! is_declared_empty "$CONFIG" && ! is_declared_empty "$LAST/config.yaml"
+}
+
+restore_file() { # file, copy
+    has_settings "$2" || return 0
+    # What is left may be a part of the operator's last edit.
+    [ ! -s "$1" ] || replace "$1" "$1.rejected" 600
+    replace "$2" "$(readlink -f "$1")" 640 "$GROUP" && say "${1#"$ROOT"} had lost its settings, and has its last ones again."
+}
+
+# The copies come before the boot partition, whose file lacks the changes that were made on the board. Fails if the main
+# file has a copy and cannot be written.
+restore_lost_files() {
+    for copy in "$LAST"/drop-in-*; do
+        dropin=$CONFIG.d/${copy#"$LAST"/drop-in-}
+        [ -f "$dropin" ] || continue
+        if [ ! -s "$dropin" ] || why_not_text "$dropin" >/dev/null; then restore_file "$dropin" "$copy"; fi
+    done
+    ! is_config_lost || restore_file "$CONFIG" "$LAST/config.yaml"
 }
 
 # Sets $SOURCE to the name of the operator's file, or to nothing. Editors add endings, and file managers hide them. Such a
@@ -30,7 +59,7 @@ find_source() {
 }
 
 checksum() { cat "$@" 2>/dev/null | sha256sum; }
-is_adopted() { [ -e "$CONFIG" ] && [ "$(checksum "$BOOT/$SOURCE")" = "$(cat "$ADOPTED" 2>/dev/null)" ]; }
+is_adopted() { [ -e "$CONFIG" ] && ! is_config_lost && [ "$(checksum "$BOOT/$SOURCE")" = "$(cat "$ADOPTED" 2>/dev/null)" ]; }
 
 # Prints the file's keys that have another value on the board. Fails if the board's configuration has errors.
 overridden_keys() { boot_partition overridden "$WORK/edited" --config "$CONFIG"; }
@@ -38,13 +67,16 @@ overridden_keys() { boot_partition overridden "$WORK/edited" --config "$CONFIG";
 # Writes the new configuration to $WORK/config.yaml, and prints what the operator may not expect of it.
 merge() {
     if [ ! -e "$CONFIG" ]; then
-        cp "$WORK/edited" "$WORK/config.yaml"
+        cp "$WORK/edited" "$WORK/config.yaml" || return
+    elif is_config_lost; then
+        cp "$WORK/edited" "$WORK/config.yaml" || return
+        say "  /etc/k3s/config.yaml had no settings. Repeat any changes that were made on the board."
     # A configuration with errors is replaced, because the boot partition may be the only way to repair it.
     elif overridden_keys >/dev/null && boot_partition merge "$ADOPTED_COPY" "$CONFIG" "$WORK/edited" >"$WORK/config.yaml"; then
         kept=$(boot_partition differences "$WORK/edited" "$WORK/config.yaml")
         [ -z "$kept" ] || say "  Changes that were made on the board stay: $kept."
     else
-        cp "$WORK/edited" "$WORK/config.yaml"
+        cp "$WORK/edited" "$WORK/config.yaml" || return
         cmp -s "$CONFIG" "$ADOPTED_COPY" || say "  It replaces the whole configuration, including changes that were made on the board."
     fi
     [ -e "$CONFIG" ] && ! cmp -s "$CONFIG" "$WORK/config.yaml" || return 0
@@ -78,9 +110,9 @@ store_configuration() {
 # Prints the warnings about an adopted file, or the reasons for refusing it.
 adopt() {
     why=$(why_not_text "$BOOT/$SOURCE") && say "  $why" && return
-    clean "$BOOT/$SOURCE" >"$WORK/edited"
-    merge >"$WORK/merged"
-    if ! would_start; then
+    if ! clean "$BOOT/$SOURCE" >"$WORK/edited" || ! merge >"$WORK/merged"; then
+        say "  $WORK is full."
+    elif ! would_start; then
         check_output
     elif store_configuration; then
         check_output | sed '/^ *the configuration is valid/,$d'
