@@ -23,23 +23,22 @@ use crate::service::role;
 use crate::storage::{disks, grant};
 use crate::{BoardRole, K3sPaths, boot_file};
 use k3s_server_base::env::Env;
-use k3s_server_base::run_dir;
+use k3s_server_base::{run_dir, state_dir};
 use k3s_server_host::systemctl::{self, DATASTORE};
-use k3s_server_settings::config::{self, Config, keys};
+use k3s_server_settings::config::{self, Config, keys, last_settings};
 
 /// The directories that K3s creates in `data-dir`.
 const K3S_DIRECTORIES: [&str; 4] = ["server", "agent", "storage", "data"];
-
-/// The directory of the volume store. It may hold the last copy of another board's volume.
-const VOLUME_COPIES: &str = "/var/lib/k3s-server-volumes";
 
 /// The mount points at which the board package searches for `k3s-server.yaml`.
 const BOOT_PARTITIONS: [&str; 3] = ["/boot/firmware", "/boot", "/bootfs"];
 
 /// The state and the configuration that are at the same path on every board.
-const FIXED_PATHS: [&str; 13] = [
-    "/var/lib/k3s-server-memory",
-    "/var/lib/k3s-server-turn",
+const FIXED_PATHS: [&str; 15] = [
+    state_dir::MEMORY,
+    state_dir::TURN,
+    state_dir::UPGRADE,
+    state_dir::TRUSTED_KEYS,
     "/run/k3s",
     "/run/flannel",
     "/etc/rancher/k3s",
@@ -73,6 +72,10 @@ pub fn purge(
     if systemctl::is_booted() {
         let units = ["stop", "k3s-server-turn.path", "k3s-server-handover.path", DATASTORE];
         systemctl::run(&units).map_err(InstallError::at(Path::new(DATASTORE)))?;
+
+        // A running job would write its records again after the deletion.
+        systemctl::run(&["stop", "k3s-server-turn.service"])
+            .map_err(InstallError::at(Path::new(state_dir::TURN)))?;
     }
     uninstall::uninstall(env, &config.data_dir, &[], report)?;
     let runtime_dir = Path::new(run_dir::HANDOVER);
@@ -102,10 +105,11 @@ pub fn purge(
         config.data_dir.display(),
         config.db_dir.display()
     ));
-    if fs::read_dir(VOLUME_COPIES).is_ok_and(|mut entries| entries.next().is_some()) {
+    if fs::read_dir(state_dir::VOLUMES).is_ok_and(|mut entries| entries.next().is_some()) {
         report(format!(
-            "kept {VOLUME_COPIES}, which has copies of other boards' volumes and their password; \
-             delete it before you give this board away"
+            "kept {}, which has copies of other boards' volumes and their password; \
+             delete it before you give this board away",
+            state_dir::VOLUMES
         ));
     }
 
@@ -131,7 +135,13 @@ fn configuration_files(config: &Config, k3s_paths: &K3sPaths) -> Vec<PathBuf> {
     }
 
     paths.extend(boot_file::RECORDS.map(|name| Path::new(keys::DEFAULT_FILE).with_file_name(name)));
-    paths.extend(config.files().iter().map(PathBuf::from));
+    paths.push(Path::new(keys::DEFAULT_FILE).with_file_name(last_settings::DIRECTORY));
+    for file in config.files().iter().map(Path::new) {
+        paths.extend(
+            ["previous", "rejected", "new"].map(|ending| file.with_added_extension(ending)),
+        );
+        paths.push(file.to_owned());
+    }
     paths
 }
 

@@ -10,6 +10,7 @@
 
 mod client;
 mod fake;
+mod file_map;
 mod host;
 mod journal;
 mod lab;
@@ -31,6 +32,7 @@ mod k3s;
 mod k3s_elsewhere;
 mod k3s_install;
 mod k3s_remedies;
+mod lost_settings;
 mod mismatches;
 mod moving;
 mod network;

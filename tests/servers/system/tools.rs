@@ -1,5 +1,6 @@
 //! The installer as playbooks use it, and data directories on a separate disk.
 
+use crate::system::file_map;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, boot, property, ready};
 use crate::system::lab::Lab;
@@ -72,9 +73,16 @@ fn playbook_configures_k3s_after_the_installer_and_uninstalls_it_again() {
     assert_eq!((property(second, K3S, "MainPID"), second.is_active()), ("0".to_owned(), false));
     second.run(&["systemctl", "start", K3S]);
     assert!(second.is_active());
-    worker.run(&["/usr/local/bin/k3s-agent-uninstall.sh"]);
-    second.run(&["/usr/local/bin/k3s-uninstall.sh"]);
-    for host in [second, worker] {
+    for file in [
+        "/var/lib/k3s-server-upgrade/key",
+        "/etc/k3s/upgrade-keys",
+        "/var/lib/k3s-server-volumes/PASSWORD",
+    ] {
+        second.write(file, "a-secret\n");
+    }
+    for (host, script) in [(worker, "k3s-agent-uninstall.sh"), (second, "k3s-uninstall.sh")] {
+        file_map::assert_all_listed(host);
+        file_map::assert_deleted_or_named(host, &host.run(&[script]));
         let left = "find /usr/local/bin /etc/k3s /etc/rancher/k3s /var/lib/k3s-server /var/lib/rancher \
                     ! -type d 2>/dev/null || true";
         assert_eq!(host.shell(left), "", "{}", host.name());
