@@ -5,7 +5,7 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -244,8 +244,18 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 
 /// Runs a future to completion on a new single-threaded runtime.
 pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
+    let future = pin!(future);
+    let mut output = None;
+    run_to_completion(pin!(async { output = Some(future.await) }))?;
+    Ok(output.unwrap_or_else(|| unreachable!("the future has completed")))
+}
+
+/// Runs the future of [`block_on`]. This function is not generic, so that tokio's scheduler is
+/// compiled once, and not for each caller.
+fn run_to_completion(future: Pin<&mut dyn Future<Output = ()>>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    Ok(runtime.block_on(future))
+    runtime.block_on(future);
+    Ok(())
 }
 
 /// A byte stream to a server, with or without TLS.
