@@ -117,7 +117,7 @@
 #cluster-init-empty: false
 
 # Join the cluster as a worker, which runs pods and has no datastore. [membership]
-# A change needs a procedure: remove the board from the cluster, and let it join again.
+# A change needs a procedure: edit the board's file and reboot it; remove a server from the cluster first.
 #agent: false
 
 # Floating IPv4 address for the cluster, held by one healthy server at a time; must be unused and in the servers' network. The cluster stores it.
@@ -255,7 +255,7 @@
 # Interval at which the servers compare their lists of backups.
 #etcd-snapshot-reconcile-interval: 10m
 
-# Number of scheduled backups that each server keeps; 0 keeps all.
+# Number of scheduled backups to keep on all cards together; 0 keeps all.
 #etcd-snapshot-retention: 5
 
 # Directory for backups; must be writable by the user k3s-server. [one board]
@@ -301,7 +301,8 @@
 # Folder in the bucket.
 #etcd-s3-folder:
 
-# Number of scheduled backups to keep in S3, if different from etcd-snapshot-retention; 0 keeps all.
+# Number of scheduled backups to keep in S3; 0 keeps all.
+# Default: etcd-snapshot-retention.
 #etcd-s3-retention: 5
 
 # Proxy for S3 requests, overriding the environment; `none` disables the proxy.

@@ -102,6 +102,8 @@ pub enum ChangeProcedure {
     ServiceLb,
     MoveData,
     Rejoin,
+    /// A change from a worker to a server, or back.
+    Role,
     EditNode,
 }
 
@@ -127,6 +129,9 @@ impl ChangeProcedure {
             }
             Self::MoveData => "stop the board's services, and move the directory first",
             Self::Rejoin => "remove the board from the cluster, and let it join again",
+            Self::Role => {
+                "edit the board's file and reboot it; remove a server from the cluster first"
+            }
             Self::EditNode => {
                 "also use `kubectl label` or `kubectl taint`, because K3s removes no label, and \
                  sets taints only on a new Node"

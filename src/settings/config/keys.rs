@@ -174,7 +174,7 @@ pub static KEYS: &[ConfigKey] = &[
         "Initialize an empty cluster even if this host has K3s data, which is left unchanged")
         .default("false")
         .ours(),
-    ConfigKey::new("agent", K::Bool, G::Cluster, Membership, Procedure(P::Rejoin),
+    ConfigKey::new("agent", K::Bool, G::Cluster, Membership, Procedure(P::Role),
         "Join the cluster as a worker, which runs pods and has no datastore")
         .default("false")
         .ours()
@@ -345,7 +345,7 @@ pub static KEYS: &[ConfigKey] = &[
         .default("10m")
         .ours(),
     ConfigKey::new("etcd-snapshot-retention", K::Int(0, 100_000), G::Database, Shared, Restart,
-        "Number of scheduled backups that each server keeps; 0 keeps all")
+        "Number of scheduled backups to keep on all cards together; 0 keeps all")
         .default("5")
         .ours(),
     ConfigKey::new("etcd-snapshot-dir", K::Path, G::Database, Inherited, Restart,
@@ -382,8 +382,10 @@ pub static KEYS: &[ConfigKey] = &[
     ConfigKey::new("etcd-s3-folder", K::Text, G::Database, Shared, Restart,
         "Folder in the bucket").ours(),
     ConfigKey::new("etcd-s3-retention", K::Int(0, 100_000), G::Database, Shared, Restart,
-        "Number of scheduled backups to keep in S3, if different from etcd-snapshot-retention; \
-         0 keeps all").default("5").ours(),
+        "Number of scheduled backups to keep in S3; 0 keeps all")
+        .default("5")
+        .default_note("etcd-snapshot-retention")
+        .ours(),
     ConfigKey::new("etcd-s3-proxy", K::Secret, G::Database, Shared, Restart,
         "Proxy for S3 requests, overriding the environment; `none` disables the proxy").ours(),
     ConfigKey::new("etcd-s3-config-secret", K::Text, G::Database, Shared, Restart,
