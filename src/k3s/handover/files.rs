@@ -50,6 +50,10 @@ const POLL: Duration = Duration::from_millis(250);
 /// The interval between two queries to the datastore.
 const TOKEN_POLL: Duration = Duration::from_secs(1);
 
+/// The first comment in every generated drop-in.
+const GENERATED: &str = "Written by k3s-server before every start of K3s, from its own \
+                         configuration and the cluster's flags.";
+
 /// The start of the comment that identifies the last restore that K3s' files have followed.
 const RESTORE: &str = "restore ";
 
@@ -172,6 +176,16 @@ fn authority_before(file: &str) -> Option<&str> {
     file.lines().find_map(|line| line.strip_prefix("# ")?.strip_prefix(AUTHORITY_LINE))
 }
 
+/// Returns the comment that identifies the datastore's last restore and last resolved split.
+pub(super) fn last_restore(db_dir: &Path) -> Option<String> {
+    let read = |name| credentials::read_below(db_dir, &[name]).ok();
+    let restore = read(known_resets::FILE).and_then(|bytes| known_resets::last_restore(&bytes));
+    let yielded = read(known_resets::YIELDED)
+        .and_then(|bytes| u64::from_str_radix(str::from_utf8(&bytes).ok()?.trim(), 16).ok());
+    let number = restore.into_iter().chain(yielded).reduce(u64::wrapping_add)?;
+    Some(format!("{RESTORE}{number:016x}"))
+}
+
 impl Handover<'_> {
     /// Writes K3s' files, unless the operator configures K3s.
     pub async fn run(&self) -> Result<HandoverOutcome, HandoverError> {
@@ -285,8 +299,10 @@ impl Handover<'_> {
         let flags = self.flags().await;
         let authority = credentials.hash.to_string();
         let written = fs::read_to_string(self.paths.file()).unwrap_or_default();
-        let restore = self.last_restore();
+        let restore = last_restore(&self.config.db_dir);
 
+        // The drop-in names the new CA and restore only afterwards, so the next handover repeats
+        // a retirement that a crash has interrupted.
         if let Some(previous) = authority_before(&written)
             && previous != authority
         {
@@ -348,16 +364,6 @@ impl Handover<'_> {
         let certificate = fs::read_to_string(certificate).unwrap_or_default();
         let has = |text: &str| text.contains(&format!("\"{address}\""));
         !has(written) && !has(&certificate) && (self.runs)()
-    }
-
-    /// Returns the comment that identifies the datastore's last restore and last resolved split.
-    fn last_restore(&self) -> Option<String> {
-        let read = |name| credentials::read_below(&self.config.db_dir, &[name]).ok();
-        let restore = read(known_resets::FILE).and_then(|bytes| known_resets::last_restore(&bytes));
-        let yielded = read(known_resets::YIELDED)
-            .and_then(|bytes| u64::from_str_radix(str::from_utf8(&bytes).ok()?.trim(), 16).ok());
-        let number = restore.into_iter().chain(yielded).reduce(u64::wrapping_add)?;
-        Some(format!("{RESTORE}{number:016x}"))
     }
 
     /// Writes the token, which is the last file that K3s waits for.
@@ -448,6 +454,8 @@ impl Handover<'_> {
             // These credentials belong to a K3s whose data is not in this datastore.
             back_up_credentials(data_dir, &AuthorityHash::of(&found).to_string())?;
         }
+
+        // After a crash in this loop, the next handover finds its own files and completes them.
         for (path, bytes) in [(&key, &credentials.key[..]), (&certificate, authority)] {
             write(self.env, path, bytes).await?;
             // Another server may store the operator's CA first. K3s replaces an older file by the
@@ -462,6 +470,7 @@ impl Handover<'_> {
     async fn give(&self, token: &str) -> Result<HandoverOutcome, HandoverError> {
         let path = server_file(&self.config.data_dir, "token");
         // K3s' previous datastore and its snapshots can only be decrypted with the previous token.
+        // Its copy is durable before the token is replaced, so no crash loses it.
         if let Some(previous) = rotate::token_of_k3s(&self.config.data_dir)
             && !token.ends_with(previous.expose())
         {
@@ -542,25 +551,37 @@ impl Handover<'_> {
         head: &[String],
         settings: &[K3sSetting],
     ) -> Result<(), HandoverError> {
-        const WHAT: &str = "Written by k3s-server before every start of K3s, from its own configuration and \
-                            the cluster's flags.";
-        let mut lines = vec![WHAT.to_owned(), "Changes made here are lost.".to_owned()];
-        let last = last_file(&EffectiveConfig::of(self.config, self.paths), settings);
-        if let Some((path, again)) = &last {
-            write(self.env, path, settings::file(&lines, again).as_bytes()).await?;
+        let mut comments = vec![GENERATED.to_owned(), "Changes made here are lost.".to_owned()];
+
+        // A crash between these steps leaves drop-ins of different ages. The handover of the next
+        // boot replaces them before K3s starts.
+        let second = last_file(&EffectiveConfig::of(self.config, self.paths), settings);
+        if let Some((path, repeated)) = &second {
+            write(self.env, path, settings::file(&comments, repeated).as_bytes()).await?;
         }
-        let dropins = fs::read_dir(self.paths.dropins()).into_iter().flatten().flatten();
-        for path in dropins.map(|entry| entry.path()) {
-            let is_needed =
-                path.ends_with(FILE) || last.as_ref().is_some_and(|last| last.0 == path);
-            let is_ours = || fs::read_to_string(&path).is_ok_and(|text| text.contains(WHAT));
-            if is_written_here(&path) && !is_needed && is_ours() {
+        self.remove_earlier_dropins(second.as_ref().map(|(path, _)| path.as_path()))?;
+
+        // The main drop-in comes last, because it marks K3s as handed over.
+        comments.extend_from_slice(head);
+        write(self.env, &self.paths.file(), settings::file(&comments, settings).as_bytes()).await
+    }
+
+    /// Deletes the second drop-ins of earlier handovers, except for `current`.
+    fn remove_earlier_dropins(&self, current: Option<&Path>) -> Result<(), HandoverError> {
+        for entry in fs::read_dir(self.paths.dropins()).into_iter().flatten().flatten() {
+            let path = entry.path();
+            let is_needed = path.ends_with(FILE) || current == Some(path.as_path());
+            if !is_needed && is_generated(&path) {
                 fs::remove_file(&path).map_err(io(&path))?;
             }
         }
-        lines.extend_from_slice(head);
-        write(self.env, &self.paths.file(), settings::file(&lines, settings).as_bytes()).await
+        Ok(())
     }
+}
+
+/// Returns whether a handover has written a drop-in. The operator's file may have such a name too.
+fn is_generated(path: &Path) -> bool {
+    is_written_here(path) && fs::read_to_string(path).is_ok_and(|text| text.contains(GENERATED))
 }
 
 /// Returns a second drop-in with the settings that the operator's drop-ins would override. Letters
@@ -590,21 +611,32 @@ const CREDENTIAL_DIRECTORIES: [&str; 2] = ["tls", "cred"];
 /// datastore may need it.
 fn back_up_credentials(data_dir: &Path, authority: &str) -> Result<(), HandoverError> {
     let server = data_dir.join("server");
-    let there = |name: &&str| fs::symlink_metadata(server.join(name)).is_ok();
-    let found: Vec<_> = CREDENTIAL_DIRECTORIES.into_iter().filter(there).collect();
-    if !found.is_empty() {
-        let moved = unused(&server, authority);
-        make_dir(&moved)?;
+    let mut present = Vec::from(CREDENTIAL_DIRECTORIES);
+    present.retain(|name| fs::symlink_metadata(server.join(name)).is_ok());
+
+    if !present.is_empty() {
+        // A crash before the first rename leaves only a backup directory without credentials.
+        let backup = unused_backup_directory(&server, authority);
+        make_dir(&backup)?;
         let token = server.join("token");
         if token.is_file() {
-            fs::copy(&token, moved.join("token")).map_err(io(&token))?;
+            fs::copy(&token, backup.join("token")).map_err(io(&token))?;
         }
-        for name in found {
+
+        // A crash between the renames loses nothing: each directory is in one of the two places,
+        // and a repetition uses another backup directory.
+        for name in present {
             let from = server.join(name);
-            fs::rename(&from, moved.join(name)).map_err(io(&from))?;
+            fs::rename(&from, backup.join(name)).map_err(io(&from))?;
         }
     }
-    // K3s renews the kubelet's credentials at every start, but keeps its list of the old servers.
+
+    remove_server_lists(data_dir)
+}
+
+/// Deletes K3s' lists of the previous cluster's servers. K3s renews the kubelet's credentials at
+/// every start, but keeps these lists.
+fn remove_server_lists(data_dir: &Path) -> Result<(), HandoverError> {
     let etc = data_dir.join("agent/etc");
     for entry in fs::read_dir(&etc).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -616,7 +648,7 @@ fn back_up_credentials(data_dir: &Path, authority: &str) -> Result<(), HandoverE
 }
 
 /// Returns a backup directory that an earlier membership in the same cluster has not used.
-fn unused(server: &Path, authority: &str) -> PathBuf {
+fn unused_backup_directory(server: &Path, authority: &str) -> PathBuf {
     let short: String = authority.chars().take(12).collect();
     let mut moved = server.join(format!("former-{short}"));
     for number in 2.. {
