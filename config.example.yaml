@@ -50,7 +50,7 @@
 # Serve the status page, metrics and health checks to the network, on port 2381 of every node-ip and of the cluster address.
 #status-page: false
 
-# Days and time at which this server starts upgrading all boards with apt updates and K3s patch releases, such as "Sun 03:00".
+# Days and time at which this server starts upgrading all boards with apt updates and K3s patch releases, such as "Sun 03:00 Europe/Berlin".
 # Default: never.
 #auto-upgrade:
 
@@ -132,7 +132,7 @@
 # Upper limit for the grace period of a pod when this board reboots or shuts down.
 #pod-shutdown-timeout: 5m
 
-# Warn when the cluster's version of K3s is about to get no more security fixes.
+# Warn when the cluster's version of K3s, or a board's release of Debian, is about to get no more security fixes.
 #warn-end-of-support: true
 
 # Memory in MiB that the pods must leave available on this board, so that a leak cannot stall it; 0 turns the reserve off.
@@ -487,9 +487,9 @@
 # A change needs a restart, and applies only to new pods.
 #nonroot-devices: false
 
-# Image of the pods' pause container. [for K3s]
+# Image of the pods' pause container, instead of the one that K3s' release names. [for K3s]
 # A change needs a restart, and applies only to new pods.
-#pause-image: rancher/mirrored-pause:3.6
+#pause-image:
 
 # Snapshotter that containerd uses. [for K3s]
 # A change needs a reboot, because the running containers keep the previous runtime settings.

@@ -80,7 +80,7 @@ pub static KEYS: &[ConfigKey] = &[
         .non_fatal(),
     ConfigKey::new("auto-upgrade", K::Window, G::Store, Shared, Restart,
         "Days and time at which this server starts upgrading all boards with apt updates and \
-         K3s patch releases, such as \"Sun 03:00\"")
+         K3s patch releases, such as \"Sun 03:00 Europe/Berlin\"")
         .default_note("never")
         .ours()
         .non_fatal()
@@ -203,7 +203,8 @@ pub static KEYS: &[ConfigKey] = &[
         .worker()
         .non_fatal(),
     ConfigKey::new("warn-end-of-support", K::Bool, G::Cluster, Shared, Restart,
-        "Warn when the cluster's version of K3s is about to get no more security fixes")
+        "Warn when the cluster's version of K3s, or a board's release of Debian, is about to get no \
+         more security fixes")
         .default("true")
         .ours()
         .non_fatal(),
@@ -522,7 +523,7 @@ pub static KEYS: &[ConfigKey] = &[
     ConfigKey::new("nonroot-devices", K::Bool, G::AgentRuntime, Shared, RestartForNew("pods"),
         "Let non-root pods access the devices assigned to them").agent().default("false"),
     ConfigKey::new("pause-image", K::Text, G::AgentRuntime, Shared, RestartForNew("pods"),
-        "Image of the pods' pause container").agent().default("rancher/mirrored-pause:3.6"),
+        "Image of the pods' pause container, instead of the one that K3s' release names").agent(),
     ConfigKey::new("snapshotter", K::Text, G::AgentRuntime, Shared, Reboot(L::Containers),
         "Snapshotter that containerd uses").agent().default("overlayfs"),
     ConfigKey::new("private-registry", K::Path, G::AgentRuntime, Shared, Restart,
