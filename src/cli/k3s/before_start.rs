@@ -1,41 +1,81 @@
 //! `k3s before-start`: checks K3s' certificates, passwords and version, invalidates its
-//! outdated files, and waits for the first K3s of a new cluster. It runs in K3s' own unit.
+//! outdated files, and waits for the first K3s of a new cluster. It runs in K3s' own unit, and
+//! repeats the handover if that has read older inputs.
 //!
 //! The handover cannot do this: it has no network access, and cannot replace the binary.
 
+use std::io;
 use std::path::Path;
 
-use super::certificates;
 use super::install::progress;
+use super::{certificates, prepare};
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::server::is_configured;
 use k3s_server_appliance::k3s_version;
 use k3s_server_appliance::upgrade::cluster_version;
 use k3s_server_base::env::host;
+use k3s_server_base::run_dir;
 use k3s_server_cluster::client::block_on;
+use k3s_server_host::systemctl::{self, HANDOVER};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::previous_settings;
-use k3s_server_k3s::handover::first_start;
+use k3s_server_k3s::handover::{first_start, inputs};
 use k3s_server_k3s::pki::password_file;
 use k3s_server_k3s::repair::flannel_subnet;
-use k3s_server_k3s::service::program;
-use k3s_server_settings::config;
+use k3s_server_k3s::service::{program, units};
+use k3s_server_settings::config::{self, Config};
+
+/// The number of repeated handovers after which K3s starts although its inputs keep changing.
+const REPETITIONS_MAX: u32 = 5;
 
 /// Fails only for a K3s that Kubernetes does not support in this cluster. A K3s that k3s-server
 /// does not configure is left alone.
 pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let paths = call.paths();
-    if !is_configured(&call.world.paths) || !paths.is_handed_over() {
-        return Ok(());
+    let mut repetitions = 0;
+
+    while let Some(config) = load_if_handed_over(call) {
+        // The comparison comes second, because this may wait for minutes.
+        prepare_start(&config, call)?;
+        let Some(reason) = outdated_reason(&config, call)? else { break };
+
+        writeln!(call.out, "repeating the handover, because {reason}")?;
+        repetitions += 1;
+        // The previous files are better than no K3s. A rollout step notices the missing settings.
+        if units::hand_over().is_err() || repetitions == REPETITIONS_MAX {
+            writeln!(
+                call.out,
+                "K3s may start with outdated files; see `journalctl -u {HANDOVER}`"
+            )?;
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the configuration, if it is valid and k3s-server configures K3s.
+fn load_if_handed_over(call: &CommandContext<'_>) -> Option<Config> {
+    if !is_configured(&call.world.paths) || !call.paths().is_handed_over() {
+        return None;
     }
 
     // In K3s' unit, this variable names K3s' file.
     let mut sources = call.request();
     sources.environment.remove("K3S_CONFIG_FILE");
-    let Ok(loaded) = config::load_to_run(&sources) else { return Ok(()) };
-    let effective = EffectiveConfig::of(&loaded.config, &paths);
-    let config = effective.with_data_dir(&loaded.config);
+    Some(config::load_to_run(&sources).ok()?.config)
+}
+
+fn outdated_reason(config: &Config, call: &CommandContext<'_>) -> io::Result<Option<String>> {
+    if !systemctl::is_booted() {
+        return Ok(None);
+    }
+    let cluster = prepare::cluster_inputs(config)?;
+    Ok(inputs::outdated_reason(Path::new(run_dir::HANDOVER), &call.paths(), cluster.as_ref()))
+}
+
+fn prepare_start(config: &Config, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    let effective = EffectiveConfig::of(config, &call.paths());
+    let config = effective.with_data_dir(config);
 
     let env = host::env();
     let report = &mut progress(call.out);

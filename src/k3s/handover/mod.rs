@@ -5,12 +5,14 @@
 //! writes the [generated configuration](crate::generated_config), the CA and the token.
 //! [`finalizers`] removes what K3s' own etcd has left in the datastore. [`first_start`] runs in
 //! K3s' own unit, and lets one server of a new cluster start K3s before the others.
-//! [`watched_files`] repeats a handover whose input has changed meanwhile.
+//! [`inputs`] keeps K3s from starting with outdated files. [`watched_files`] repeats a handover
+//! during which a running K3s got another token or file.
 
 pub mod config_owner;
 pub mod files;
 pub mod finalizers;
 pub mod first_start;
+pub mod inputs;
 pub mod own_authority;
 pub mod sequence;
 pub mod watched_files;

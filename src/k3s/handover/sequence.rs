@@ -2,7 +2,7 @@
 //!
 //! 1. On a worker, resolve a `.local` server name ([`resolve_server`]).
 //! 2. Write K3s' files ([`Handover`]).
-//! 3. Publish the lease policy, K3s' variables and the configuration conflicts.
+//! 3. Publish the lease policy, K3s' variables, the configuration conflicts and the inputs' digests.
 //! 4. Remove from the datastore what would block K3s: finalizers, an old node password or address.
 //! 5. Stop the K3s of the other role, and start that of this one.
 
@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use thiserror::Error;
 
 use super::files::{Handover, HandoverError, HandoverOutcome};
+use super::inputs::HandoverInputs;
 use super::{finalizers, own_authority, watched_files};
 use crate::existing_config::{conflicts, differences, shared};
 use crate::generated_config::{lease_policy, settings, variables};
@@ -84,6 +85,8 @@ pub struct HandoverSequence<'a> {
     pub sources: &'a ConfigSources,
     /// The locations of K3s' files.
     pub paths: &'a K3sPaths,
+    /// The state of the inputs before `config` was loaded.
+    pub inputs: &'a HandoverInputs,
     /// The result of [`resolve_server`].
     pub resolved_server: Option<&'a ResolvedServer>,
     /// The address that the servers share.
@@ -212,7 +215,8 @@ impl HandoverSequence<'_> {
         shared::publish(directory, config, effective)?;
         own_authority::publish(directory, &config.data_dir)?;
         conflicts::publish(directory, &conflicts)?;
-        variables::publish(directory, &given)
+        variables::publish(directory, &given)?;
+        self.inputs.publish(directory)
     }
 
     /// Starts K3s even if the preparation fails. The error makes systemd repeat the handover.

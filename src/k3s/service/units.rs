@@ -75,8 +75,14 @@ pub fn hand_over_again() -> std::io::Result<()> {
     systemctl::run(&["restart", HANDOVER])
 }
 
-/// Waits for a handover in progress, for at most a minute. It may have read older settings, and a
-/// start of K3s would use that handover instead of running another.
+/// Runs the handover and waits for it. Fails instead of cancelling a queued stop of the handover,
+/// which is part of a stop of the datastore.
+pub fn hand_over() -> std::io::Result<()> {
+    systemctl::run(&["--job-mode=fail", "start", HANDOVER])
+}
+
+/// Waits for a handover in progress, for at most a minute. It may have decided from older settings
+/// who configures K3s, and which of its units starts.
 pub fn wait_for_handover() {
     // Between two attempts the unit counts as activating too, but the next one reads everything.
     let runs =

@@ -325,8 +325,6 @@ fn k3s_gets_a_changed_flag_despite_an_outdated_file() {
     assert!(restarts.any(|rest| !rest.starts_with('-')), "{steps}");
     host.shell("mv /run/k3s-away /usr/local/bin/k3s");
     wait_for(host, EventId::FlagsOutdated, &["traefik"]);
-    // The restart would otherwise join a handover that has read the flags before the change.
-    until("no handover runs", || !host.shell("systemctl list-jobs").contains("handover"));
     host.run(&["systemctl", "restart", K3S]);
 
     until("K3s disables it", || journal(host, K3S).contains("serving with disable: [traefik]"));
@@ -501,10 +499,6 @@ fn token_rotated_by_k3s_reaches_every_server() {
     for host in &lab.hosts {
         until("the store has it", || {
             host.run(&["k3s-server", "token", "--show"]).ends_with(":another-long-secret-text\n")
-        });
-        // A running handover may have read the old token, and K3s would then need a second start.
-        until("no hand-over runs", || {
-            property(host, "k3s-server-handover.service", "ActiveState") == "inactive"
         });
         host.run(&["systemctl", "restart", K3S]);
         ready(host, K3S);
