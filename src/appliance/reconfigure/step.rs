@@ -5,6 +5,7 @@
 //! - The previous files are stored before anything changes, once for each job. A step that is
 //!   repeated after a power cut can therefore still be undone.
 //! - Only shared keys are written, whatever the daemon asks for.
+//! - A step does not succeed while K3s runs with a value that the step has replaced.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,17 +21,19 @@ use super::{exit_reason, records};
 use crate::rollout::record::baseline;
 use crate::rollout::record::settings::SettingsChange;
 use crate::rollout::{ActionHandler, FollowUp, JobContext};
+use k3s_server_base::env::kept_file::{self, Unusable};
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::unix_seconds;
 use k3s_server_cluster::client::block_on;
-use k3s_server_host::systemctl::{self, DATASTORE, UnitState};
+use k3s_server_host::systemctl::{self, DATASTORE, HANDOVER, UnitState};
 use k3s_server_k3s::config_editor::ConfigFiles;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
 use k3s_server_k3s::existing_config::three_way;
 use k3s_server_k3s::service::units;
-use k3s_server_k3s::{BoardRole, server_file};
+use k3s_server_k3s::{BoardRole, K3sPaths, server_file};
 use k3s_server_settings::config::keys::find;
 use k3s_server_settings::critical_flags::{CriticalFlags, Flag};
 
@@ -60,6 +63,12 @@ struct UndoRecord {
     /// The files with which the board has last worked.
     files: ConfigFiles,
     then: FollowUp,
+    /// The values of the running K3s that the step replaces.
+    #[serde(default)]
+    replaced: SharedValues,
+    /// Whether `files` may already have the change, because the job's first record was lost.
+    #[serde(default)]
+    lacks_previous_files: bool,
 }
 
 fn text(error: impl ToString) -> String {
@@ -74,19 +83,45 @@ fn change_of<'a>(context: &JobContext<'a>) -> Result<&'a SettingsChange, String>
 }
 
 impl UndoRecord {
-    fn load(context: &JobContext<'_>) -> Option<Self> {
-        serde_json::from_slice(&fs::read(UNDO_FILE).ok()?)
-            .ok()
-            .filter(|it: &Self| it.job == context.job)
+    /// Returns the record of this job, or `None` if the job has changed nothing yet.
+    fn load(context: &JobContext<'_>) -> Result<Option<Self>, Unusable> {
+        let content =
+            kept_file::read(&*context.env.disk, Path::new(UNDO_FILE), kept_file::json::<Self>);
+        Ok(content.into_result()?.filter(|record| record.job == context.job))
     }
 
-    /// Decides whether the step must restart K3s, and stores that with the files to return to.
-    fn create(
+    /// Returns the record of this job, and stores one if it has none.
+    fn load_or_create(
         context: &JobContext<'_>,
         files: &ConfigFiles,
         edited: &ConfigFiles,
         change: &SettingsChange,
     ) -> io::Result<Self> {
+        let mut record = Self::new(context, files, edited, change);
+        match Self::load(context) {
+            Ok(Some(stored)) => return Ok(stored),
+            Ok(None) => {}
+            // The damaged record may be that of an earlier job, so it must not block this one.
+            Err(unusable) if unusable.is_damage() => {
+                tracing::warn!("replacing {UNDO_FILE}, which is damaged");
+                record.lacks_previous_files =
+                    record.files.shared_values() == edited.shared_values();
+            }
+            Err(unusable) => return Err(unusable.into()),
+        }
+
+        let bytes = serde_json::to_vec(&record)?;
+        block_on(small_file::replace(context.env, Path::new(UNDO_FILE), &bytes))??;
+        Ok(record)
+    }
+
+    /// Decides whether the step must restart K3s, and to which files it can return.
+    fn new(
+        context: &JobContext<'_>,
+        files: &ConfigFiles,
+        edited: &ConfigFiles,
+        change: &SettingsChange,
+    ) -> Self {
         let role = BoardRole::worker_if(context.is_worker);
         let mut started = shared_values::started_with(Path::new(run_dir::HANDOVER))
             .unwrap_or_else(|| shared_values::of(context.config.settings(), role));
@@ -111,17 +146,13 @@ impl UndoRecord {
 
         // The operator may have made the edit in this board's file, which K3s has then not tried.
         let files = files.with_shared(&started, &[]).unwrap_or_else(|_| files.clone());
-        let record = Self {
+        Self {
             job: context.job,
             files,
             then: if restarts { flags::follow_up() } else { FollowUp::Nothing },
-        };
-        block_on(small_file::replace(
-            context.env,
-            Path::new(UNDO_FILE),
-            &serde_json::to_vec(&record)?,
-        ))??;
-        Ok(record)
+            replaced: started,
+            lacks_previous_files: false,
+        }
     }
 }
 
@@ -135,9 +166,8 @@ impl ActionHandler for ApplySettingsHandler {
         let change = change_of(context)?;
         let edited = change.apply_to(&files)?;
         file_check::check_step(&files.shared_values(), &edited.shared_values())?;
-        let undo = UndoRecord::load(context)
-            .map_or_else(|| UndoRecord::create(context, &files, &edited, change), Ok);
-        let undo = undo.map_err(|error| format!("{UNDO_FILE}: {error}"))?;
+        let undo = UndoRecord::load_or_create(context, &files, &edited, change)
+            .map_err(|error| format!("{UNDO_FILE}: {error}"))?;
 
         if !context.is_worker {
             wait_for_daemon(context)?;
@@ -151,7 +181,10 @@ impl ActionHandler for ApplySettingsHandler {
     fn check(&self, context: &JobContext<'_>) -> Result<(), String> {
         if !context.is_worker {
             check_flags(context)?;
-            if let Some(change) = context.settings {
+        }
+        if let Some(change) = context.settings {
+            check_k3s_has_change(context, change)?;
+            if !context.is_worker {
                 records::store_after_restart(context.config, change)?;
             }
         }
@@ -168,7 +201,20 @@ impl ActionHandler for ApplySettingsHandler {
     }
 
     fn undo(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
-        let Some(undo) = UndoRecord::load(context) else { return Ok(FollowUp::Nothing) };
+        if *self == Self::RecordedFlags {
+            return Ok(FollowUp::Nothing);
+        }
+
+        let undo = match UndoRecord::load(context) {
+            Ok(None) => return Ok(FollowUp::Nothing),
+            Ok(Some(undo)) if !undo.lacks_previous_files => undo,
+            Ok(Some(_)) | Err(_) => {
+                return Err(format!(
+                    "the board has not returned to its previous settings, because {UNDO_FILE} \
+                     was unreadable; run `k3s-server config apply FILE` with your previous file"
+                ));
+            }
+        };
         let change = change_of(context)?;
         (context.progress)("is returning to its previous configuration");
 
@@ -182,7 +228,6 @@ impl ActionHandler for ApplySettingsHandler {
             && !records::is_superseded(context.config, context.job)?
         {
             records::revert(context.config, change)?;
-            units::wait_for_handover();
         }
         restored.map(|()| undo.then)
     }
@@ -262,6 +307,45 @@ fn check_flags(context: &JobContext<'_>) -> Result<(), String> {
     Err(format!("the command line of {DATASTORE} overrides {}", overridden.join(", ")))
 }
 
+/// Fails if K3s has restarted with a value that the step has replaced, as after a failed handover.
+fn check_k3s_has_change(context: &JobContext<'_>, change: &SettingsChange) -> Result<(), String> {
+    let role = BoardRole::worker_if(context.is_worker);
+    let paths = K3sPaths::default();
+    if !paths.is_handed_over() || !units::runs(units::of_k3s(role)) {
+        return Ok(());
+    }
+
+    // Without a successful handover since the boot, K3s has the files of an earlier boot.
+    let Some(started) = shared_values::started_with(Path::new(run_dir::HANDOVER)) else {
+        return Err(format!("K3s' files were not generated (see `journalctl -u {HANDOVER}`)"));
+    };
+    // The record tells the step's changes from later edits by hand. Without it, all of them count.
+    let record = UndoRecord::load(context).ok().flatten();
+    let replaced = record.map_or_else(|| started.clone(), |record| record.replaced);
+    let in_files = shared_values::of(&shared_values::read_again(context.config), role);
+    let k3s = EffectiveConfig::of(context.config, &paths);
+
+    let mut missing = Vec::new();
+    for (name, previous) in &replaced {
+        // K3s gets a critical flag from the cluster's record, and its command line overrides that.
+        let is_recorded = change.flags.iter().any(|(flag, _)| flag == name);
+        if Flag::of_name(name).is_some() && (!is_recorded || k3s.is_argument(name)) {
+            continue;
+        }
+        if started.get(name) == Some(previous) && in_files.get(name) != Some(previous) {
+            missing.push(name.as_str());
+        }
+    }
+
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "K3s still runs with the previous {} (see `journalctl -u {HANDOVER}`)",
+        missing.join(", ")
+    ))
+}
+
 /// Returns whether the step brings a key in line with the cluster.
 fn writes_key(context: &JobContext<'_>, name: &str) -> bool {
     let Some(change) = context.settings else { return Flag::of_name(name).is_some() };
@@ -272,7 +356,7 @@ fn writes_key(context: &JobContext<'_>, name: &str) -> bool {
 
 /// Returns the reason that K3s has logged for an exit during this step.
 fn k3s_exit_reason(context: &JobContext<'_>) -> Option<String> {
-    UndoRecord::load(context)?;
+    UndoRecord::load(context).ok().flatten()?;
     let began = fs::metadata(UNDO_FILE).ok()?.modified().ok()?;
     let secrets = exit_reason::secrets(&shared_values::read_again(context.config));
     exit_reason::since(unix_seconds(began), &secrets)

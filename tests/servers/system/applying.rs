@@ -14,6 +14,7 @@ use crate::system::scenario::CONFIG;
 const AGENT: &str = "k3s-agent.service";
 const KEPT: &str = "/root/kept.yaml";
 pub const DROPIN: &str = "/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml";
+const HANDOVER_DROPIN: &str = "/run/systemd/system/k3s-server-handover.service.d/test.conf";
 
 /// A `systemctl` that hangs when a rollout step calls it with the text in `/hold`.
 const HOLDING_SYSTEMCTL: &str = r#"#!/bin/sh
@@ -254,6 +255,58 @@ fn new_card_joins_with_the_flag_of_an_apply_that_waits_for_it() {
 
     succeeds(first, &["rollout", "status", "--watch"]);
     assert!(lab.hosts.iter().all(|host| disabled(host) == "[traefik]"));
+}
+
+/// Starts a handover that reads the present inputs, and ends only when K3s is about to restart.
+fn hold_handover_until_restart(host: &Host, unit: &str) {
+    host.write(
+        "/run/hold-handover",
+        format!(
+            "mkdir /run/handover-held || exit 0
+             until systemctl list-jobs | grep -qF ' {unit} '; do sleep 0.5; done"
+        ),
+    );
+    host.write(
+        HANDOVER_DROPIN,
+        "[Service]\nTimeoutStartSec=infinity\nExecStartPost=+/bin/sh /run/hold-handover\n",
+    );
+    host.run(&["systemctl", "daemon-reload"]);
+    until("a handover is held", || {
+        host.run(&["systemctl", "start", "--no-block", "k3s-server-handover"]);
+        host.command(&["test", "-e", "/run/handover-held"]).0 == 0
+    });
+}
+
+#[test]
+fn step_succeeds_only_when_k3s_has_the_setting_whatever_the_handover_does() {
+    const UNDO: &str = "/var/lib/k3s-server-turn/settings-undo.json";
+    let lab = cluster(1, 1);
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+    let kept = file(server);
+    let copy_at_start = format!("server* | agent*)\n    cp {DROPIN} /run/started-with");
+    for (host, unit) in [(server, K3S), (worker, AGENT)] {
+        ready(host, unit);
+        fake::install(host, WRAPPER.replace("server* | agent*)", &copy_at_start));
+        hold_handover_until_restart(host, unit);
+    }
+    // The damaged record of an earlier job blocks nothing.
+    worker.write(UNDO, [0; 64]);
+
+    applies(server, &format!("{kept}disable: traefik\nkubelet-arg: max-pods=150\n"), "--yes");
+
+    assert_mentions(&server.run(&["cat", "/run/started-with"]), &["traefik", "max-pods=150"]);
+    assert_mentions(&worker.run(&["cat", "/run/started-with"]), &["max-pods=150"]);
+
+    // With the next file, every handover fails, and the step's record is lost too.
+    let fail = format!("grep -q max-pods=160 {CONFIG} || exit 0; : >{UNDO}; exit 1");
+    server.write(HANDOVER_DROPIN, format!("[Service]\nRestart=no\nExecStartPre=+sh -c '{fail}'\n"));
+    server.shell("systemctl daemon-reload; systemctl restart k3s-server-handover");
+
+    let next = format!("{kept}disable: traefik\nkubelet-arg: max-pods=160\n");
+    let (code, output) = apply(server, &next, "--yes");
+
+    assert_eq!(code, 1, "{output}");
+    assert_stopped(server, &["kubelet-arg", UNDO]);
 }
 
 #[test]
