@@ -6,6 +6,12 @@ use k3s_server_settings::config::{ConfigKey, REDACTED, ValueKind, kinds};
 const SECRET_WORDS: [&str; 8] =
     ["secret", "pass", "token", "key", "credential", "bearer", "webhook", "headers"];
 
+/// The texts that show credentials for HTTP in the value of any argument.
+const HTTP_CREDENTIALS: [&str; 2] = ["bearer ", "basic "];
+
+/// The endings of the names of HTTP headers with a secret.
+const SECRET_HEADERS: [&str; 4] = ["authorization", "cookie", "api-key", "-token"];
+
 /// The endings of the names of arguments that only say where a secret is stored.
 const PATH_ENDINGS: [&str; 4] = ["file", "-dir", "-path", "config"];
 
@@ -29,12 +35,34 @@ pub fn redacted(key: &ConfigKey, value: &str) -> String {
 
 fn is_secret_argument(name: &str, value: &str) -> bool {
     let name = name.to_lowercase();
+    if has_secret_header(&name, value) {
+        return true;
+    }
+
     let is_path = PATH_ENDINGS.iter().any(|ending| name.ends_with(ending));
     if is_path || kinds::boolean(value).is_ok() || kinds::duration(value).is_ok() {
         return false;
     }
 
     SECRET_WORDS.iter().any(|word| name.contains(word) || value.contains(&format!("{word}=")))
+}
+
+/// Returns whether an argument has a header such as `Authorization: Bearer TEXT`, also with `=` or
+/// as JSON. An argument such as `authorization-mode` has none.
+fn has_secret_header(name: &str, value: &str) -> bool {
+    // This is the kubelet's `manifest-url-header`, for example, whose headers can have any name.
+    if name.ends_with("header") || name.ends_with("authorization") {
+        return kinds::boolean(value).is_err();
+    }
+
+    let value = value.to_lowercase();
+    if HTTP_CREDENTIALS.iter().any(|scheme| value.contains(scheme)) {
+        return true;
+    }
+    // A feature gate such as `NodeAuthorization=true` is no header.
+    let unquoted = value.replace([' ', '"', '\''], "").replace("=true", "").replace("=false", "");
+    let with_colons = unquoted.replace('=', ":");
+    SECRET_HEADERS.iter().any(|header| with_colons.contains(&format!("{header}:")))
 }
 
 /// Hides the user, the password and the query of a URL, which may lack its scheme.
@@ -63,6 +91,27 @@ fn without_credentials(value: &str) -> String {
 mod tests {
     use super::*;
     use k3s_server_settings::config::keys::find;
+
+    #[test]
+    fn header_with_credentials_is_hidden_in_any_argument() {
+        for (argument, is_hidden) in [
+            ("manifest-url-header=Authorization:Bearer abc", true),
+            ("--manifest-url-header=X-Own:abc", true),
+            ("extra=a:b,Proxy-Authorization : abc", true),
+            ("extra=authorization=abc", true),
+            ("extra=X-Api-Key:abc", true),
+            ("extra=Basic abc", true),
+            (r#"tracing-config={"Authorization": "abc"}"#, true),
+            ("authorization-mode=Node,RBAC", false),
+            ("authorization-config=/etc/authorization.yaml", false),
+            ("feature-gates=NodeAuthorization=true", false),
+            ("add-dir-header=true", false),
+        ] {
+            let shown = redacted(find("kubelet-arg").unwrap(), argument);
+            assert!(!shown.contains("abc"), "{shown}");
+            assert_eq!(shown != argument, is_hidden, "{argument}");
+        }
+    }
 
     #[test]
     fn only_secrets_are_hidden() {
