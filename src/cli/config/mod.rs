@@ -139,14 +139,18 @@ fn new_board(
     } else {
         K3sSetting::new("server", vec![server_url(config, args, address)?])
     };
-    let address = address.map(|it| K3sSetting::new("cluster-address", vec![it.to_string()]));
+
+    let mut shared = shared::settings(config, k3s, &[]);
+    if let Some(address) = address {
+        shared.common.insert(0, K3sSetting::new("cluster-address", vec![address.to_string()]));
+    }
 
     let file = NewBoard {
         name: args.board.as_deref(),
         contact,
         token: &token,
         flags: if args.worker { None } else { Some(&known.record) },
-        shared: address.into_iter().chain(shared::settings(config, k3s)).collect(),
+        shared,
         local_keys: shared::local_keys(config),
         implicit_files: implicit_files(config, args.worker),
     }

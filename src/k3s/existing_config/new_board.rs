@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use super::shared::InheritedSettings;
 use crate::generated_config::settings::{self, K3sSetting};
 use crate::worker::token_kind::WITH_AGENT_TOKEN;
 use k3s_server_cluster::token;
@@ -20,8 +21,8 @@ pub struct NewBoard<'a> {
     pub token: &'a str,
     /// The cluster's critical flags, or `None` for a worker, whose K3s gets them from a server.
     pub flags: Option<&'a ClusterFlags>,
-    /// The other settings that the servers share.
-    pub shared: Vec<K3sSetting>,
+    /// The other settings of this server.
+    pub shared: InheritedSettings,
     /// The keys that are left out, because they describe one board.
     pub local_keys: Vec<&'static str>,
     /// See [`implicit_files`].
@@ -48,6 +49,27 @@ fn is_packaged(manifest: &Path) -> bool {
     name == "rolebindings" || keys::COMPONENTS.contains(&name)
 }
 
+/// Formats the inherited settings. Those of this server's own K3s are comments, because applying
+/// the file would give them to every board.
+fn inherited_lines(inherited: &InheritedSettings) -> String {
+    let mut common = inherited.common.clone();
+    for setting in &mut common {
+        if inherited.extending_keys.contains(&setting.key.as_str()) {
+            setting.key.push('+');
+        }
+    }
+    let mut text = settings::file(&[], &common);
+
+    if !inherited.of_own_k3s.is_empty() {
+        text += "# K3s' own configuration on this server also has these values. Add those that \
+                 the new board needs.\n";
+    }
+    for line in settings::file(&[], &inherited.of_own_k3s).lines() {
+        text += &format!("# {line}\n");
+    }
+    text
+}
+
 impl NewBoard<'_> {
     /// Returns the comment that says what the file is, and what its token allows.
     fn head(&self) -> Vec<String> {
@@ -72,6 +94,7 @@ impl NewBoard<'_> {
     fn input_files(&self) -> BTreeSet<PathBuf> {
         let named = self
             .shared
+            .common
             .iter()
             .filter_map(|it| Some(input_files::named_by(keys::find(&it.key)?, &it.values)));
         named.flatten().map(|file| file.path).chain(self.implicit_files.iter().cloned()).collect()
@@ -92,9 +115,11 @@ impl NewBoard<'_> {
             }
         } else {
             text += "agent: true\n";
-            self.shared.retain(|it| keys::find(&it.key).is_some_and(is_used_by_worker));
+            for settings in [&mut self.shared.common, &mut self.shared.of_own_k3s] {
+                settings.retain(|it| keys::find(&it.key).is_some_and(is_used_by_worker));
+            }
         }
-        text += &settings::file(&[], &self.shared);
+        text += &inherited_lines(&self.shared);
         for file in self.input_files() {
             text += &format!("# The new board also needs the file {file:?}.\n");
         }
@@ -103,5 +128,41 @@ impl NewBoard<'_> {
                 &format!("# Left out, as settings of one board: {}\n", self.local_keys.join(", "));
         }
         text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+    use crate::K3sPaths;
+    use crate::existing_config::shared;
+    use crate::generated_config::settings::tests::config;
+    use crate::service::effective::EffectiveConfig;
+
+    #[test]
+    fn value_in_k3s_own_file_is_a_comment_unless_all_servers_have_or_need_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let k3s_file = directory.path().join("config.yaml");
+        let own = "default-runtime: nvidia\nkubelet-arg: [max-pods=200]\nsnapshotter: native\n\
+                   kube-apiserver-arg: [v=1]\nagent-token: for-the-workers\n";
+        fs::write(&k3s_file, own).unwrap();
+        let paths = K3sPaths { k3s_file, units: Vec::new(), ..K3sPaths::default() };
+        let ours = config("kubelet-arg+: [v=2]\nsnapshotter: stargz\n", &[]);
+        let agreed_keys = ["kube-apiserver-arg".to_owned()];
+
+        let inherited = shared::settings(&ours, &EffectiveConfig::read(&paths), &agreed_keys);
+
+        expect![[r#"
+            agent-token: "for-the-workers"
+            kube-apiserver-arg: ["v=1"]
+            snapshotter: "stargz"
+            kubelet-arg+: ["v=2"]
+            # K3s' own configuration on this server also has these values. Add those that the new board needs.
+            # default-runtime: "nvidia"
+            # kubelet-arg: ["max-pods=200"]
+        "#]]
+        .assert_eq(&inherited_lines(&inherited));
     }
 }

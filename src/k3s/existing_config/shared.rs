@@ -36,26 +36,67 @@ fn values(key: &ConfigKey, config: &Config, k3s: Option<&EffectiveConfig>) -> Ve
     values
 }
 
-/// Returns the settings that another server needs in order to do the same jobs as this one.
-pub fn settings(config: &Config, k3s: &EffectiveConfig) -> Vec<K3sSetting> {
+/// The keys that every server needs, wherever this one has them: workers join through any server.
+const AGENT_TOKEN_KEYS: [&str; 2] = ["agent-token", "agent-token-file"];
+
+/// The settings of this server that `config new-board` prints.
+#[derive(Default)]
+pub struct InheritedSettings {
+    /// The settings that another server needs in order to do the same jobs as this one.
+    pub common: Vec<K3sSetting>,
+    /// The keys in `common` whose lists add to those in K3s' own configuration.
+    pub extending_keys: Vec<&'static str>,
+    /// The values in K3s' own configuration that may be meant only for this board.
+    pub of_own_k3s: Vec<K3sSetting>,
+}
+
+/// Returns the settings for another board. All servers are known to agree on `agreed_keys`.
+pub fn settings(
+    config: &Config,
+    k3s: &EffectiveConfig,
+    agreed_keys: &[String],
+) -> InheritedSettings {
     // The caller takes the critical flags, the servers and the address from the cluster.
     let shared = KEYS
         .iter()
         .filter(|key| matches!(key.scope, KeyScope::Shared | KeyScope::Inherited))
         .filter(|key| !key.critical && ![CLUSTER_SERVERS, "cluster-address"].contains(&key.name));
-    let mut settings: Vec<_> =
-        shared.map(|key| K3sSetting::new(key.name, values(key, config, Some(k3s)))).collect();
-
-    // Another board gets the value that this board overrides with one of its own.
     let pinned = entries::pinned_keys(config);
-    for setting in settings.iter_mut().filter(|setting| pinned.contains(&setting.key)) {
-        let common = entries::editable_settings(&shared_values::read_layers_again(config));
-        setting.values =
-            shared_values::of(&common, BoardRole::Server).remove(&setting.key).unwrap_or_default();
+    let mut inherited = InheritedSettings::default();
+
+    for key in shared {
+        let mut in_force = values(key, config, Some(k3s));
+        // `config apply` spreads no key with the scope `Inherited`.
+        let suits_all_boards = key.scope == KeyScope::Inherited
+            || AGENT_TOKEN_KEYS.contains(&key.name)
+            || agreed_keys.iter().any(|name| name == key.name);
+
+        let common = if pinned.iter().any(|name| name == key.name) {
+            overridden_values(key, config)
+        } else if suits_all_boards {
+            in_force
+        } else {
+            let ours = values(key, config, None);
+            in_force.retain(|value| !ours.contains(value));
+            inherited.of_own_k3s.push(K3sSetting::new(key.name, in_force));
+            // Without the `+`, applying the file would replace the list in K3s' own file.
+            if settings::extends_k3s_list(config, key) {
+                inherited.extending_keys.push(key.name);
+            }
+            ours
+        };
+        inherited.common.push(K3sSetting::new(key.name, common));
     }
 
-    settings.retain(|setting| !setting.values.is_empty());
-    settings
+    inherited.common.retain(|setting| !setting.values.is_empty());
+    inherited.of_own_k3s.retain(|setting| !setting.values.is_empty());
+    inherited
+}
+
+/// Returns the cluster's values of a key that this board overrides with its own.
+fn overridden_values(key: &ConfigKey, config: &Config) -> Vec<String> {
+    let common = entries::editable_settings(&shared_values::read_layers_again(config));
+    shared_values::of(&common, BoardRole::Server).remove(key.name).unwrap_or_default()
 }
 
 /// Returns the keys that this server sets only for itself, except for its name.
