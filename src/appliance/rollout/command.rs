@@ -159,8 +159,16 @@ fn report_skipped(rollout: &Rollout, out: &mut dyn Write) -> Result<(), RolloutE
 
     for board in boards {
         writeln!(out, "{board} was skipped, because it was not available.")?;
-        if catches_up {
-            writeln!(out, "  It catches up when it is back, at the latest in an upgrade window.")?;
+        if matches!(
+            first.action.kind(),
+            ActionKind::Updates | ActionKind::Packages | ActionKind::K3s
+        ) {
+            writeln!(
+                out,
+                "  It catches up when it is back, in the upgrade window if you have one."
+            )?;
+        } else if catches_up {
+            writeln!(out, "  It catches up by itself when it is back.")?;
         } else {
             writeln!(out, "  If necessary, run `k3s-server {command} {board}` when it is back.")?;
         }
