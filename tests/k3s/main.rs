@@ -11,6 +11,7 @@
 //! | `IMAGES=DIRECTORY` | image archives, such as K3s' air-gap images; CoreDNS and `local-path` then run |
 //! | `ONLY=a,b` | only the events with these names |
 //! | `QUICK=1` | only the ten most valuable events |
+//! | `RESUME=1` | continues a run with the same variables: skips the events that have passed |
 //! | `TIMEOUT=SECONDS` | the limit of each wait, instead of 15 minutes |
 //! | `STOCK=1` | K3s' embedded etcd with its defaults, instead of our packages |
 //!
@@ -75,8 +76,18 @@ fn main() -> ExitCode {
     let k3s = variable("K3S").expect("there is no K3s to test with: run `make test-k3s`");
     let is_stock = variable("STOCK").is_some();
     let (mut home, mut failed) = (None, Vec::new());
-    for event in chosen(is_stock) {
+    let events = chosen(is_stock);
+    if variable("RESUME").is_none() {
+        events.iter().for_each(|event| table::forget(event, is_stock));
+    }
+    let passed: Vec<_> = events.iter().map(|event| table::has_passed(event, is_stock)).collect();
+
+    for (event, has_passed) in events.into_iter().zip(passed) {
         println!("=== {}: {}", event.name, event.what);
+        if has_passed {
+            println!("  SKIPPED: this event has passed in the run that RESUME=1 continues");
+            continue;
+        }
         let images = variable("IMAGES");
         if event.needs_images && images.is_none() {
             println!("  NOT RUN: this event needs IMAGES=DIRECTORY with K3s' air-gap images");

@@ -22,6 +22,23 @@ pub fn keep(event: &Event, is_stock: bool, outcome: &Outcome) {
     fs::write(file(event, is_stock), serde_json::to_vec(outcome).unwrap()).unwrap();
 }
 
+fn stored(event: &Event, is_stock: bool) -> Option<Outcome> {
+    serde_json::from_slice(&fs::read(file(event, is_stock)).ok()?).ok()
+}
+
+/// Returns whether an event has an outcome, which only a passed one stores.
+pub fn has_passed(event: &Event, is_stock: bool) -> bool {
+    stored(event, is_stock).is_some()
+}
+
+/// Deletes the outcome of an earlier run, so that it does not count for a new one.
+pub fn forget(event: &Event, is_stock: bool) {
+    let file = file(event, is_stock);
+    if file.exists() {
+        fs::remove_file(file).unwrap();
+    }
+}
+
 fn or_dash(words: impl IntoIterator<Item = String>) -> String {
     words.into_iter().reduce(|all, one| format!("{all}, {one}")).unwrap_or_else(|| "-".to_owned())
 }
@@ -61,11 +78,10 @@ pub fn print() {
         "|---|---|---|---|---|---|---|".to_owned(),
     ];
     for event in EVENTS {
-        let kept = |is_stock| serde_json::from_slice(&fs::read(file(event, is_stock)).ok()?).ok();
         let what = format!("`{}`: {}", event.name, event.what);
-        let ours = kept(false).map(|outcome| row(&what, outcome));
+        let ours = stored(event, false).map(|outcome| row(&what, outcome));
         let name = if ours.is_some() { "stock".to_owned() } else { format!("stock, {what}") };
-        let stock = kept(true).map(|outcome| row(&name, outcome));
+        let stock = stored(event, true).map(|outcome| row(&name, outcome));
         lines.extend(ours.into_iter().chain(stock));
     }
     let table = lines.join("\n") + "\n";
