@@ -1,4 +1,4 @@
-//! Files under `target/test-output` that outlive a test: the logs of a failure, and waiting times.
+//! Files under `target/test-output` that outlive a test: the logs of a failure, and measured times.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -35,7 +35,17 @@ pub fn keep_file(path: &Path) {
 
 /// Records how long a test waited for permits, which `.ci/test` subtracts from its duration.
 pub fn record_wait(test: &str, waited: Duration) {
-    let file = OpenOptions::new().append(true).open(output_dir().join("waits"));
-    let line = format!("{} {test} {:.3}\n", env!("CARGO_CRATE_NAME"), waited.as_secs_f64());
+    append_time("waits", test, waited);
+}
+
+/// Records the processor time of one boot of a container, which `.ci/test` adds up for each test.
+pub fn record_container_time(used: Duration) {
+    append_time("containers", test_name().as_deref().unwrap_or("other-threads"), used);
+}
+
+/// Appends a line to a file, if `.ci/test` has created it.
+fn append_time(name: &str, test: &str, time: Duration) {
+    let file = OpenOptions::new().append(true).open(output_dir().join(name));
+    let line = format!("{} {test} {:.3}\n", env!("CARGO_CRATE_NAME"), time.as_secs_f64());
     drop(file.and_then(|mut file| file.write_all(line.as_bytes())));
 }

@@ -113,7 +113,22 @@ impl Host {
     /// Waits until systemd-nspawn has ended, and returns its exit status.
     fn ended(&mut self) -> i32 {
         let (mut process, _) = self.running.take().expect("a host that is on");
-        process.ended().code().unwrap_or(-1)
+        let status = process.ended().code().unwrap_or(-1);
+        self.record_processor_time(process.pid());
+        status
+    }
+
+    /// Records the processor time of this boot, from the cgroup that the script `boot` has chosen.
+    /// A machine with systemd has already removed the scope of a host that has shut itself down.
+    fn record_processor_time(&self, nspawn: u32) {
+        let name = &self.parts.cgroup;
+        for hierarchy in ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"] {
+            for cgroup in [name.clone(), format!("system.slice/{name}-{nspawn}.scope")] {
+                if let Some(used) = processor_time(&Path::new(hierarchy).join(cgroup)) {
+                    evidence::record_container_time(used);
+                }
+            }
+        }
     }
 
     /// Runs `systemctl reboot`, and waits until the host has booted again.
@@ -145,6 +160,7 @@ impl Host {
             let card = format!("/proc/{}/root{}/card", process.pid(), self.parts.disk.display());
             output(Command::new("python3").args(["-c", ioctl, &card]));
         }
+        self.record_processor_time(process.pid());
         kill(leader);
         process.kill();
         until("the host is gone", || !Path::new(&format!("/proc/{leader}")).exists());
@@ -321,6 +337,13 @@ impl Host {
             }
         }
     }
+}
+
+/// Returns the processor time that a cgroup v2 and its children have used.
+fn processor_time(cgroup: &Path) -> Option<Duration> {
+    let statistics = fs::read_to_string(cgroup.join("cpu.stat")).ok()?;
+    let microseconds = statistics.lines().find_map(|line| line.strip_prefix("usage_usec "))?;
+    Some(Duration::from_micros(microseconds.parse().ok()?))
 }
 
 /// Removes a cgroup and its children, deepest first. A cgroup with processes stays.
