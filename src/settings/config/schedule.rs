@@ -102,12 +102,20 @@ impl CronSchedule {
         })
     }
 
+    /// Returns the time zone that the schedule names, or else the host's.
+    pub(super) fn zone(&self) -> TimeZone {
+        match &self.0 {
+            Kind::At(_, Some(zone)) => zone.clone(),
+            Kind::At(_, None) | Kind::Every(_) => TimeZone::system(),
+        }
+    }
+
     /// Returns the first scheduled time after `time`, or `None` beyond the end of the calendar.
     pub fn after(&self, time: SystemTime) -> Option<SystemTime> {
         match &self.0 {
             Kind::Every(pause) => time.checked_add(*pause),
-            Kind::At(fields, zone) => {
-                let zone = zone.clone().unwrap_or_else(TimeZone::system);
+            Kind::At(fields, _) => {
+                let zone = self.zone();
                 let time = Timestamp::try_from(time).ok()?;
                 let mut from = time.to_zoned_datetime(zone.clone()).datetime();
                 loop {

@@ -2,11 +2,13 @@
 
 use std::time::{Duration, SystemTime};
 
+use jiff::Timestamp;
+
 use super::primitives::ParseProblem;
 use super::schedule::CronSchedule;
 
-const EXPECTED: &str = "days and a time, such as \"Sun 03:00\", \"Mon-Fri 4:30\", \"03:00\" for \
-                        every day, \"Sat,Sun 03:00 Europe/Berlin\", or never";
+const EXPECTED: &str = "days, a time and a time zone that this host knows, such as \"Sun 03:00 \
+                        Europe/Berlin\", \"Mon-Fri 4:30 UTC\", \"03:00 UTC\" for every day, or never";
 
 /// The times of the week at which an upgrade may begin, in this host's time zone or a named one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +29,12 @@ impl UpgradeWindow {
     /// Returns the time at which the window next opens.
     pub fn next(&self, now: SystemTime) -> Option<SystemTime> {
         self.0.after(now)
+    }
+
+    /// Formats a time in the window's zone, such as `Sun 2027-01-03 03:00 Europe/Berlin`.
+    pub fn format(&self, time: SystemTime) -> Option<String> {
+        let local = Timestamp::try_from(time).ok()?.to_zoned_datetime(self.0.zone());
+        Some(local.strftime("%a %Y-%m-%d %H:%M %:Q").to_string())
     }
 }
 
@@ -147,6 +155,16 @@ mod tests {
         assert_eq!(mirror("http://10.0.0.5:8080/k3s/"), Ok(()));
         for text in ["mirror.lan", "https://", "ftp://a", "https://u:p@a/", "https://a/?b"] {
             assert!(mirror(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    #[ignore = "needs tzdata: make test-system"]
+    fn next_window_is_formatted_in_its_own_zone() {
+        for zone in ["Australia/Sydney", "UTC"] {
+            let window = UpgradeWindow::parse(&format!("Sun 03:00 {zone}")).unwrap();
+            let next = window.next(UNIX_EPOCH).unwrap();
+            assert_eq!(window.format(next), Some(format!("Sun 1970-01-04 03:00 {zone}")));
         }
     }
 }
