@@ -60,7 +60,9 @@ fn as_root_bake_adds_our_parts_keeps_the_boot_chain_and_refuses_a_base_that_brea
     assert!(root("cat /etc/fstab").contains("commit=60"));
     assert!(root("stat /etc/systemd/system/userconfig.service").contains("/dev/null"));
     assert!(root("ls /usr/local/bin").contains("kubectl"));
-    assert!(root("ls /var/lib/rancher/k3s/agent/images").contains("board.deb"));
+    let archive = root("stat /var/lib/rancher/k3s/agent/images/board.deb");
+    let has_whole_seconds = |line: &str| line.contains("mtime: ") && line.contains(":00000000 ");
+    assert!(archive.lines().any(has_whole_seconds), "{archive}");
 
     let (done, output) = bake(dir, "", "intruder");
     let is_in_the_diff = |line: &str| line.starts_with("> ") && line.contains("modules");
