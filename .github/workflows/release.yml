@@ -57,6 +57,18 @@ jobs:
       - run: sudo modprobe --all overlay br_netfilter vxlan && sudo sysctl fs.inotify.max_user_instances=1024
       - run: .ci/in-debian make test-k3s
 
+  # Owners import from the release that K3s' installer selects. A failure here does not hold up the release.
+  test-stable-k3s:
+    needs: check
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v7.0.1
+      - run: sudo modprobe --all overlay br_netfilter vxlan && sudo sysctl fs.inotify.max_user_instances=1024
+      - run: |
+          page=$(curl --fail --silent --show-error --output /dev/null --write-out '%{redirect_url}' https://update.k3s.io/v1-release/channels/stable)
+          version=$(echo "${page##*/}" | sed 's/%2B/+/')
+          .ci/in-debian make test-k3s QUICK=1 K3S_VERSION="${version:?}"
+
   release:
     needs: [test, audit, image, test-k3s]
     runs-on: ubuntu-24.04
