@@ -23,6 +23,7 @@ use k3s_server_base::env::{Env, host};
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_k3s::install::{self, InstallError};
 use k3s_server_k3s::release::{CHANNELS, Checksum, K3sVersion};
+use k3s_server_k3s::service::program;
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::Config;
 
@@ -40,9 +41,9 @@ enum WantedSoftware {
 /// Install apt updates, a package or a new K3s release, one board at a time
 ///
 /// Run it as root on any server. The upgrade starts with a backup, upgrades servers before workers,
-/// and reboots each board that needs it. The rollout stops if a board fails. K3s cannot be
-/// downgraded and cannot skip a minor version. A patch release that does not become ready is rolled
-/// back.
+/// and reboots each board that needs it. The rollout stops if a board fails. K3s can go back to
+/// an earlier patch release, but not to an earlier minor version, and cannot skip one. A patch
+/// release that does not become ready is rolled back.
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(super) struct UpgradeArgs {
@@ -91,10 +92,21 @@ fn release_or_file(text: &str) -> Result<String, &'static str> {
 /// Returns the newest release of a minor version, according to the mirror or to K3s' own server.
 fn newest_release(minor: K3sVersion, config: &Config) -> Result<K3sVersion, CommandFailure> {
     let mirror = Some(config.text("k3s-mirror")).filter(|mirror| !mirror.is_empty());
-    install::newest_patch(mirror.unwrap_or(CHANNELS), minor).map_err(|error| {
+    let newest = install::newest_patch(mirror.unwrap_or(CHANNELS), minor).map_err(|error| {
         about("nothing was upgraded")(error)
             .fix(format!("name a file or the exact release, such as `--k3s {minor}`"))
-    })
+    })?;
+
+    // A channel that is out of date must not cause a downgrade.
+    let installed = program::version().and_then(|text| text.parse::<K3sVersion>().ok());
+    if let Some(installed) = installed.filter(|it| it.has_minor_of(newest) && *it > newest) {
+        let text = format!(
+            "nothing was upgraded: K3s is {installed}, but its channel names the earlier {newest}"
+        );
+        return Err(CommandFailure::failed(text)
+            .fix(format!("to go back, run `k3s-server upgrade --k3s {newest}`")));
+    }
+    Ok(newest)
 }
 
 /// Determines from the arguments what to install.
@@ -146,7 +158,7 @@ pub(super) fn run(args: &UpgradeArgs, call: &mut CommandContext<'_>) -> Result<(
     let plan = RolloutPlan { ignores_budgets: args.budgets.ignore_budgets, ..plan };
     rollout::begin_and_follow(&connection, plan, args.wait.waits(), call.out)?;
     if args.wait.waits() {
-        print_kept_back(&connection, call)?;
+        print_omissions(&connection, call)?;
     }
     Ok(())
 }
@@ -166,15 +178,25 @@ fn trust(
     Ok(writeln!(call.out, "{}", begin::trust_remedy(&own.public()))?)
 }
 
-fn print_kept_back(
+/// Prints the software that the boards have not installed.
+fn print_omissions(
     connection: &ClientTarget,
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
+    let mut withdrawn = None;
     for board in block_on(command::view(connection))??.boards {
-        let kept = board.state.map(|state| state.facts.kept_back).unwrap_or_default();
-        if !kept.is_empty() {
-            writeln!(call.out, "{}: apt has kept back {}", board.name, kept.join(", "))?;
+        let facts = board.state.unwrap_or_default().facts;
+        if !facts.kept_back.is_empty() {
+            writeln!(call.out, "{}: apt has kept back {}", board.name, facts.kept_back.join(", "))?;
         }
+        withdrawn = withdrawn.max(facts.withdrawn_k3s);
+    }
+
+    if let Some(release) = withdrawn {
+        writeln!(
+            call.out,
+            "K3s {release} is not installed automatically again, but later releases are."
+        )?;
     }
     Ok(())
 }

@@ -192,7 +192,8 @@ mod tests {
 
         assert_eq!(error_of(&mixed, "1.36.3", None), "");
         assert!(error_of(&mixed, "1.37.0", None).starts_with("b: K3s is v1.35.9+k3s1"));
-        assert!(error_of(&mixed, "1.36.2", None).ends_with("downgrades are not supported"));
+        assert_eq!(error_of(&mixed, "1.36.2", None), "");
+        assert!(error_of(&mixed, "1.35.9", None).starts_with("a: K3s is v1.36.3+k3s1"));
         assert_eq!(error_of(&mixed[2..], "1.36.3", None), "K3s is not installed on any server");
         assert!(error_of(&mixed, "", Some(&key)).ends_with("not trusted on c"));
         assert_eq!(error_of(&mixed[..2], "", Some(&key)), "");

@@ -13,6 +13,7 @@ use std::time::Duration;
 use super::k3s::{install_with_retries, version_of};
 use crate::boards::{self, ReportedBoard};
 use crate::k3s_version::{InstalledK3s, is_supported, of_servers};
+use crate::rollout::board::software;
 use k3s_server_base::env::Env;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::{ClientTarget, block_on};
@@ -62,8 +63,8 @@ pub fn align(
         BoardRole::Worker => reported_to_worker(env, config, is_new),
         BoardRole::Server => reported_to_server(env, config, own, is_new),
     };
-    let Some(cluster) = cluster.filter(|cluster| *cluster != own) else { return Ok(()) };
-    if is_new {
+    let cluster = cluster.unwrap_or(own);
+    if is_new && cluster != own {
         report(format!("this new board has K3s {own}, and installs the cluster's {cluster}"));
         // A board without internet access must not wait a minute for a patch release.
         let is_patch = own.has_minor_of(cluster);
@@ -72,7 +73,15 @@ pub fn align(
             Err(error) => report(error),
         }
     }
-    is_supported(own, cluster, role).then_some(()).ok_or(UnsupportedVersion { own, cluster })
+    if !is_supported(own, cluster, role) {
+        return Err(UnsupportedVersion { own, cluster });
+    }
+
+    // A release counts even if it never becomes ready, but not while this function may replace it.
+    if !is_new {
+        software::note_k3s_outside_job(env, Some(own));
+    }
+    Ok(())
 }
 
 /// Returns the cluster's version if the daemon is in contact with a server. An earlier report may

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use k3s_server_cluster::client::block_on;
 
 use super::{apt, files, k3s, keys};
+use crate::rollout::board::software::{installed_k3s, note_k3s};
 use crate::rollout::record::upgrade::{K3sSource, SignedStatement, Upgrade, UpgradeFileKind};
 use crate::rollout::{ActionHandler, FollowUp, JobContext};
 use k3s_server_k3s::repair::unpacked;
@@ -15,7 +16,7 @@ impl ActionHandler for Upgrade {
             apt::prepare(context.progress)?;
         }
 
-        let software = || (apt::last_dpkg_run(), k3s::installed_version());
+        let software = || (apt::last_dpkg_run(), installed_k3s());
         let before = software();
         let result = install(self, context);
         if result.is_err() && software() == before {
@@ -31,6 +32,7 @@ impl ActionHandler for Upgrade {
         if let Err(error) = unpacked::remove_old(&context.config.data_dir) {
             tracing::warn!("could not delete the files that the previous K3s unpacked: {error}");
         }
+        note_k3s(context.env, installed_k3s());
         k3s::delete_previous(context.env)
     }
 

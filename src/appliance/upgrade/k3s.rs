@@ -15,6 +15,8 @@ use k3s_server_base::env::Env;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
 
+use crate::k3s_history::{self, K3sHistory};
+use crate::rollout::board::software::{self, installed_k3s};
 use crate::rollout::record::upgrade::K3sSource;
 use crate::rollout::{FollowUp, JobContext};
 use k3s_server_k3s::install::{self, InstallError, InstallRequest};
@@ -33,34 +35,47 @@ fn previous() -> PathBuf {
 
 /// The action to take for the K3s binary on this node.
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+pub(crate) enum Step {
     Leave,
     Replace,
     /// The binary was already replaced in this step, which was then interrupted.
     Finish,
 }
 
-fn step(
+/// Decides what a step does on a board that has the release `present`.
+pub(crate) fn step(
     to: K3sVersion,
     source: &K3sSource,
     present: Option<K3sVersion>,
     has_previous: bool,
+    history: &K3sHistory,
 ) -> Result<Step, String> {
     match (source, present) {
         (_, Some(from)) if from == to => Ok(if has_previous { Step::Finish } else { Step::Leave }),
-        (K3sSource::Patch, Some(from)) if from < to && from.has_minor_of(to) => Ok(Step::Replace),
+        (K3sSource::Patch, Some(from)) if is_new_patch(from, to, history) => Ok(Step::Replace),
         (K3sSource::Patch, _) => Ok(Step::Leave),
         (_, Some(from)) => refusal(from, to).map_or(Ok(Step::Replace), Err),
         (_, None) => Err(format!("{} does not report a K3s version", program::path().display())),
     }
 }
 
-/// Returns the reason why Kubernetes does not support upgrading from `from` to `to`, if it does
-/// not.
+fn is_new_patch(from: K3sVersion, to: K3sVersion, history: &K3sHistory) -> bool {
+    to > from && to.has_minor_of(from) && !k3s_history::excludes(history.withdrawn(from), to)
+}
+
+/// Returns the reason why Kubernetes does not support changing from `from` to `to`, if it does not.
 pub(super) fn refusal(from: K3sVersion, to: K3sVersion) -> Option<String> {
-    let why =
-        if to < from { "downgrades are not supported" } else { "minor versions cannot be skipped" };
-    (!from.upgrades_to(to)).then(|| format!("K3s is {from} and cannot be upgraded to {to}: {why}"))
+    if from.has_minor_of(to) || from.upgrades_to(to) {
+        return None;
+    }
+
+    let why = if to < from {
+        "an earlier minor version may be unable to read the data; to go back with a backup, see \
+         \"If the new K3s fails\" in /usr/share/doc/k3s-server/docs/upgrade.md"
+    } else {
+        "minor versions cannot be skipped"
+    };
+    Some(format!("K3s is {from} and cannot be changed to {to}: {why}"))
 }
 
 /// Returns whether reverting to the previous version is safe. The API server of a new minor version
@@ -74,10 +89,6 @@ pub(super) fn version_of(path: &Path) -> Option<K3sVersion> {
     program::version_of(path)?.parse().ok()
 }
 
-pub(super) fn installed_version() -> Option<K3sVersion> {
-    version_of(&program::path())
-}
-
 /// Replaces the binary if needed, with the file that `file` returns or else with a download.
 pub(super) fn replace(
     context: &JobContext<'_>,
@@ -88,19 +99,21 @@ pub(super) fn replace(
     if !program::is_installed() {
         return Ok(FollowUp::Nothing);
     }
-    let present = installed_version();
-    match step(to, source, present, previous().exists())? {
+    let present = installed_k3s();
+    match step(to, source, present, previous().exists(), &software::k3s_history(context.env))? {
         // Delete the binary saved by an earlier upgrade, so that this step cannot revert to it.
         Step::Leave => return delete_previous(context.env).map(|()| FollowUp::Nothing),
         Step::Finish => return Ok(FollowUp::RestartK3s),
         Step::Replace => {}
     }
+
     let file = file()?;
+    software::note_k3s(context.env, present);
     delete_previous(context.env)?;
     let linked = fs::hard_link(program::path(), previous()).and_then(|()| sync(context.env));
     linked.map_err(|error| format!("{}: {error}", previous().display()))?;
     let installed = install(context, to, file);
-    if installed.is_err() && installed_version() == present {
+    if installed.is_err() && installed_k3s() == present {
         // Ignore a cleanup error, because the installation error is more useful.
         drop(delete_previous(context.env));
     }
@@ -191,19 +204,20 @@ mod tests {
             (Some("1.36.3"), true, Some(Replace), Replace),
             (Some("1.35.9"), false, Some(Replace), Leave),
             (Some("1.34.9"), false, None, Leave),
-            (Some("1.36.5"), false, None, Leave),
+            (Some("1.36.5"), false, Some(Replace), Leave),
+            (Some("1.37.0"), false, None, Leave),
             (Some("1.36.4"), false, Some(Leave), Leave),
             (Some("1.36.4"), true, Some(Finish), Finish),
             (None, false, None, Leave),
         ] {
             let present = present.map(version);
             assert_eq!(
-                step(to, &K3sSource::Release, present, has_previous).ok(),
+                step(to, &K3sSource::Release, present, has_previous, &K3sHistory::default()).ok(),
                 requested,
                 "{present:?}"
             );
             assert_eq!(
-                step(to, &K3sSource::Patch, present, has_previous),
+                step(to, &K3sSource::Patch, present, has_previous, &K3sHistory::default()),
                 Ok(by_itself),
                 "{present:?}"
             );
@@ -216,5 +230,20 @@ mod tests {
         assert!(can_revert(previous, version("1.36.4"), false));
         assert!(!can_revert(previous, version("1.37.0"), false));
         assert!(can_revert(previous, version("1.37.0"), true));
+    }
+
+    #[test]
+    fn withdrawn_release_is_installed_only_on_request() {
+        let mut history = K3sHistory::default();
+        history.note(version("1.36.5"));
+        for (to, source, expected) in [
+            ("1.36.4", K3sSource::Patch, Leave),
+            ("1.36.5", K3sSource::Patch, Leave),
+            ("1.36.6", K3sSource::Patch, Replace),
+            ("1.36.5", K3sSource::Release, Replace),
+        ] {
+            let found = step(version(to), &source, Some(version("1.36.3")), false, &history);
+            assert_eq!(found, Ok(expected), "{to} {source:?}");
+        }
     }
 }

@@ -22,7 +22,7 @@ pub mod files;
 mod handler;
 mod hold;
 mod installed;
-mod k3s;
+pub(crate) mod k3s;
 pub mod keys;
 mod schedule;
 pub mod window;

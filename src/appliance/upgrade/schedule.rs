@@ -23,9 +23,8 @@ use super::installed::InstalledSoftware;
 use super::window::{self, UpdateLog};
 use crate::boards::ReportRegistry;
 use crate::boards::record::{self, ClusterRecord, RecordError};
-use crate::k3s_version;
 use crate::rollout::record::timeouts::Timeouts;
-use crate::rollout::record::upgrade::{K3sSource, Upgrade};
+use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::record::window::{LocalWindow, OverdueUpgrades, WINDOW_LENGTH, WindowState};
 use crate::rollout::{AUTO_UPGRADE, Rollout, RolloutCoordinator, RolloutState, RolloutView};
 use k3s_server_base::task_health;
@@ -221,18 +220,8 @@ impl UpgradeScheduler {
             progress.newest_patch = self.query_channel(progress).await?;
         }
 
-        let mut wanted = vec![Upgrade::Updates];
-        if let Some(newest) = progress.newest_patch {
-            let boards = self.boards.all();
-            let server_lags =
-                boards.iter().filter_map(k3s_version::installed).any(|it| it < newest);
-            let mut workers = view.boards.iter().filter(|board| board.is_worker);
-            if server_lags || workers.any(|worker| view.worker_version(&worker.name) < Some(newest))
-            {
-                wanted.push(Upgrade::K3s(newest, K3sSource::Patch));
-            }
-        }
-
+        let log = record::get::<UpdateLog>(&self.node)?.value.unwrap_or_default();
+        let mut wanted = window::wanted(view, &log, progress.newest_patch);
         wanted.retain(|upgrade| !progress.started.contains(upgrade));
         Ok(wanted)
     }

@@ -6,11 +6,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 
 use crate::boards::record::ClusterRecord;
+use crate::k3s_history;
 use crate::rollout::leader::sequencing;
-use crate::rollout::record::upgrade::Upgrade;
+use crate::rollout::record::upgrade::{K3sSource, Upgrade};
 use crate::rollout::record::window::WINDOW_LENGTH;
 use crate::rollout::{AUTO_UPGRADE, Rollout, RolloutPlan, RolloutView};
 use k3s_server_base::types::unix_seconds;
+use k3s_server_k3s::release::K3sVersion;
 use k3s_server_settings::config::UpgradeWindow;
 
 /// Returns the start of the open window, unless it has been attempted. Overlapping windows of
@@ -21,6 +23,33 @@ pub fn due(window: &UpgradeWindow, now: SystemTime, claimed: Option<u64>) -> Opt
     claimed
         .is_none_or(|claimed| WINDOW_LENGTH.as_secs() <= claimed.abs_diff(opened))
         .then_some(opened)
+}
+
+/// Returns what a window should install, given the release that K3s' channel names.
+pub fn wanted(
+    view: &RolloutView,
+    log: &UpdateLog,
+    newest_patch: Option<K3sVersion>,
+) -> Vec<Upgrade> {
+    let mut upgrades = vec![Upgrade::Updates];
+    if let Some(newest) = newest_patch
+        && is_lacking(view, newest)
+        && !k3s_history::excludes(log.withdrawn_k3s(view), newest)
+    {
+        upgrades.push(Upgrade::K3s(newest, K3sSource::Patch));
+    }
+    upgrades
+}
+
+/// Returns whether a board has an earlier K3s than `release`.
+fn is_lacking(view: &RolloutView, release: K3sVersion) -> bool {
+    let mut workers = view.boards.iter().filter(|board| board.is_worker);
+    oldest_on_servers(view).is_some_and(|oldest| oldest < release)
+        || workers.any(|worker| view.worker_version(&worker.name) < Some(release))
+}
+
+fn oldest_on_servers(view: &RolloutView) -> Option<K3sVersion> {
+    view.servers().filter_map(|server| server.state.as_ref()?.facts.k3s).min()
 }
 
 /// Returns those of the wanted upgrades that could start now, or the reason why none can.
@@ -58,6 +87,10 @@ pub fn startable(
 pub struct UpdateLog {
     boards: BTreeMap<String, LastUpdate>,
     channel_error: Option<ChannelError>,
+    /// The withdrawn release that a board has last reported. That board may be off in the next
+    /// window, or have a new card.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    withdrawn_k3s: Option<K3sVersion>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,8 +114,22 @@ impl ClusterRecord for UpdateLog {
 }
 
 impl UpdateLog {
-    /// Notes the boards that are new or have installed updates.
+    /// Returns the release of K3s from which the operator has gone back. Once no board reports it,
+    /// it counts until the servers have that release or a later one.
+    pub fn withdrawn_k3s(&self, view: &RolloutView) -> Option<K3sVersion> {
+        let states = view.boards.iter().filter_map(|board| board.state.as_ref());
+        let reported = states.filter_map(|state| state.facts.withdrawn_k3s).max();
+
+        let oldest = oldest_on_servers(view);
+        let remembered = self.withdrawn_k3s.filter(|withdrawn| {
+            oldest.is_none_or(|oldest| oldest.has_minor_of(*withdrawn) && oldest < *withdrawn)
+        });
+        reported.max(remembered)
+    }
+
+    /// Notes a withdrawn release, and the boards that are new or have installed updates.
     pub fn observe(&mut self, view: &RolloutView, now: SystemTime) {
+        self.withdrawn_k3s = self.withdrawn_k3s(view);
         self.boards.retain(|name, _| view.board(name).is_some());
 
         for board in &view.boards {
@@ -216,5 +263,32 @@ mod tests {
 
         log.note_channel(None, second_closes);
         assert_eq!(log.lasting_channel_error(&window, second_closes), None);
+    }
+
+    #[test]
+    fn withdrawn_release_outlasts_a_restore_and_a_new_card_but_not_its_installation() {
+        let patch = |number: u32| format!("1.36.{number}+k3s1").parse().ok();
+        // The worker's release is unknown, so it always lacks the newest one.
+        let cluster = |k3s, withdrawn| {
+            let mut state = BoardState::default();
+            state.facts.k3s = k3s;
+            state.facts.withdrawn_k3s = withdrawn;
+            let server = RolloutBoard { state: Some(state), ..RolloutBoard::default() };
+            let worker =
+                RolloutBoard { name: "w".to_owned(), is_worker: true, ..RolloutBoard::default() };
+            RolloutView { boards: vec![server, worker], ..RolloutView::default() }
+        };
+
+        let gone_back = cluster(patch(3), patch(4));
+        let mut log = UpdateLog::default();
+        assert_eq!(wanted(&gone_back, &log, patch(4)), [Upgrade::Updates]);
+        assert_eq!(wanted(&gone_back, &log, patch(5)).len(), 2);
+
+        let new_card = cluster(patch(3), None);
+        log.observe(&gone_back, at(OPENS));
+        log.observe(&new_card, at(OPENS));
+        assert_eq!(wanted(&new_card, &log, patch(4)), [Upgrade::Updates]);
+
+        assert_eq!(wanted(&cluster(patch(4), None), &log, patch(4)).len(), 2);
     }
 }

@@ -135,6 +135,9 @@ pub struct RootFacts {
     /// The version of the K3s binary.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub k3s: Option<K3sVersion>,
+    /// The newer patch release of K3s from which the operator has gone back on this board.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub withdrawn_k3s: Option<K3sVersion>,
     /// The latest start of the validity of a K3s certificate, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificates_start: Option<i64>,
@@ -171,6 +174,11 @@ pub struct RootFacts {
 }
 
 impl RootFacts {
+    /// Returns whether the operator has gone back from this release of K3s on this board.
+    pub fn has_withdrawn(&self, release: K3sVersion) -> bool {
+        crate::k3s_history::excludes(self.withdrawn_k3s, release)
+    }
+
     /// Returns the reason why the latest test pod has not started, if it has not.
     pub fn pod_failure(&self) -> Option<&str> {
         self.pod_check.as_ref()?.failure.as_deref()

@@ -40,7 +40,7 @@ pub enum Upgrade {
     Updates,
     /// Package files that root has uploaded to a server.
     Packages(Vec<SignedStatement>),
-    /// A new K3s version.
+    /// Another release of K3s.
     K3s(K3sVersion, K3sSource),
 }
 
@@ -51,7 +51,7 @@ pub enum K3sSource {
     /// Each node downloads the release.
     Release,
     /// Each node downloads the release, but only if it runs an older patch release of the same
-    /// minor version.
+    /// minor version, and has not gone back from this one.
     Patch,
     /// Root has uploaded the binary to a server.
     File(Box<SignedStatement>),
