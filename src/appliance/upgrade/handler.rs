@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use k3s_server_cluster::client::block_on;
 
-use super::{apt, files, k3s, keys};
+use super::{apt, files, k3s, keys, space};
 use crate::rollout::board::software::{installed_k3s, note_k3s};
 use crate::rollout::record::upgrade::{K3sSource, SignedStatement, Upgrade, UpgradeFileKind};
 use crate::rollout::{ActionHandler, FollowUp, JobContext};
@@ -54,8 +54,12 @@ fn install(upgrade: &Upgrade, context: &JobContext<'_>) -> Result<FollowUp, Stri
     }
 
     match upgrade {
-        Upgrade::Updates => apt::install_updates(context.progress)?,
+        Upgrade::Updates => {
+            space::check_for_packages(context.env)?;
+            apt::install_updates(context.progress)?;
+        }
         Upgrade::Packages(packages) => {
+            space::check_for_packages(context.env)?;
             let paths = packages.iter().map(|file| fetch(context, file, UpgradeFileKind::Deb));
             apt::install_files(&paths.collect::<Result<Vec<_>, _>>()?, context.progress)?;
         }

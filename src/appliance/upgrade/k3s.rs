@@ -15,6 +15,7 @@ use k3s_server_base::env::Env;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
 
+use super::space;
 use crate::k3s_history::{self, K3sHistory};
 use crate::rollout::board::software::{self, installed_k3s};
 use crate::rollout::record::upgrade::K3sSource;
@@ -107,6 +108,7 @@ pub(super) fn replace(
         Step::Replace => {}
     }
 
+    space::check_for_k3s(context.env, &program::path(), &context.config.data_dir)?;
     let file = file()?;
     software::note_k3s(context.env, present);
     delete_previous(context.env)?;
@@ -161,7 +163,15 @@ pub(super) fn install_with_retries(
 /// Restores the previous binary, if that is safe.
 pub(super) fn roll_back(context: &JobContext<'_>, new: K3sVersion) -> Result<FollowUp, String> {
     let kept = previous();
-    let Some(previous) = version_of(&kept) else { return Ok(FollowUp::Nothing) };
+    if !kept.exists() {
+        return Ok(FollowUp::Nothing);
+    }
+    let Some(previous) = version_of(&kept) else {
+        return Err(format!(
+            "K3s {new} was not rolled back, because {} reports no version",
+            kept.display()
+        ));
+    };
     if !can_revert(previous, new, context.is_worker) {
         return Err(format!(
             "K3s {new} was not rolled back, because {previous} may be unable to read the data \
@@ -169,8 +179,10 @@ pub(super) fn roll_back(context: &JobContext<'_>, new: K3sVersion) -> Result<Fol
             kept.display()
         ));
     }
-    let then = install(context, previous, Some(kept))?;
-    delete_previous(context.env).map(|()| then)
+
+    let renamed = block_on(install::put_back(context.env, &kept));
+    renamed.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+    Ok(FollowUp::RestartK3s)
 }
 
 /// Deletes the previous binary, after which the step can no longer be reverted.

@@ -25,6 +25,7 @@ mod installed;
 pub(crate) mod k3s;
 pub mod keys;
 mod schedule;
+mod space;
 pub mod window;
 
 pub use self::installed::InstalledSoftware;

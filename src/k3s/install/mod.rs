@@ -157,6 +157,14 @@ pub async fn install(
     Ok(change)
 }
 
+/// Puts an earlier binary from the same directory back. It is renamed, so a full card is no
+/// obstacle.
+pub async fn put_back(env: &Env, earlier: &Path) -> Result<(), InstallError> {
+    let _lock = lock(env)?;
+    let program = program::path();
+    BinaryLocation { env, program: &program, record: Path::new(RECORD) }.put_back(earlier).await
+}
+
 fn was_requested(version: K3sVersion) -> bool {
     fs::read_to_string(REQUESTED).is_ok_and(|text| text.trim().parse() == Ok(version))
 }

@@ -5,7 +5,7 @@
 //! - After a power cut at any step, the binary is either the complete old one or the complete new
 //!   one.
 //! - The record lists the installed binary if that was installed here. During a replacement, it
-//!   lists both binaries.
+//!   lists both binaries. Only a rollback may leave it out of date.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -126,6 +126,20 @@ impl BinaryLocation<'_> {
         self.record([new].into_iter()).await
     }
 
+    /// Renames an earlier binary into place, even if the record cannot be written. With an outdated
+    /// record, the binary counts as upgraded in place.
+    pub(super) async fn put_back(&self, earlier: &Path) -> Result<(), InstallError> {
+        let failed = InstallError::at(self.program);
+        self.env.disk.rename(earlier, self.program).map_err(&failed)?;
+        self.env.disk.sync_dir(self.program.parent().unwrap_or(Path::new("/"))).map_err(&failed)?;
+
+        let checksum = self.installed()?;
+        if let Err(error) = self.record(checksum.iter()).await {
+            tracing::warn!("cannot record the checksum of the previous K3s: {error}");
+        }
+        Ok(())
+    }
+
     /// Writes the record, in the format that `sha256sum --check` reads.
     async fn record(&self, programs: impl Iterator<Item = &Checksum>) -> Result<(), InstallError> {
         let line = |checksum| format!("{checksum}  {}\n", self.program.display());
@@ -193,5 +207,21 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[tokio::test]
+    async fn earlier_program_is_put_back_durably_on_a_full_card() {
+        let card = FaultDisk::with_dir(Path::new("/bin"));
+        let env = testkit::env(&card, &ManualClock::new(), 1);
+        env.disk.create_dir_all(Path::new("/lib")).unwrap();
+        let earlier = Path::new("/bin/.k3s.former");
+        small_file::replace(&env, earlier, &[1; 3_000]).await.unwrap();
+        install(&location(&env), &[2; 5_000]).await.unwrap();
+        card.set_capacity(1);
+
+        location(&env).put_back(earlier).await.unwrap();
+
+        card.power_cut(random(Random::new(1)));
+        assert_eq!(card.content(Path::new(PROGRAM)), Some(vec![1; 3_000]));
     }
 }
