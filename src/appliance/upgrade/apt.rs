@@ -1,5 +1,4 @@
-//! Runs apt non-interactively to install updates or packages, and determines whether the host has
-//! to reboot.
+//! Runs apt non-interactively to install updates or packages.
 //!
 //! # Invariants
 //!
@@ -14,25 +13,6 @@ use std::time::{Duration, SystemTime};
 
 use crate::boards::probe::KEPT_BACK;
 use k3s_server_base::timings::Timings;
-
-/// The file with which packages request a reboot.
-const REBOOT_REQUIRED: &str = "/run/reboot-required";
-
-/// The file that records the versions of the [`AT_BOOT`] packages before the first upgrade since
-/// boot.
-const BOOTED_WITH: &str = "/run/k3s-server-booted-with";
-
-/// The packages that take effect only after a reboot but, on Debian, do not request one.
-const AT_BOOT: [&str; 8] = [
-    "linux-image-*",
-    "raspberrypi-kernel",
-    "raspi-firmware",
-    "raspberrypi-bootloader",
-    "rpi-eeprom",
-    "libc6",
-    "systemd",
-    "dbus",
-];
 
 const KEEP_FILES: [&str; 2] = ["--force-confdef", "--force-confold"];
 
@@ -117,31 +97,11 @@ pub(super) fn last_dpkg_run() -> Option<SystemTime> {
     fs::metadata("/var/lib/dpkg/status").ok()?.modified().ok()
 }
 
-/// Notes the booted packages, and finishes an interrupted installation. Call it before installing.
-pub(super) fn prepare(progress: &dyn Fn(&str)) -> Result<(), String> {
-    if !Path::new(BOOTED_WITH).exists() {
-        fs::write(BOOTED_WITH, at_boot()).map_err(|error| format!("{BOOTED_WITH}: {error}"))?;
-    }
+/// Finishes an interrupted installation. Call it before installing.
+pub(super) fn prepare(progress: &dyn Fn(&str)) {
     // Ignore errors: this fails for a broken package, which apt may fix by installing a newer
     // version.
     drop(run(program("dpkg").args(KEEP_FILES).args(["--configure", "--pending"]), progress));
-    Ok(())
-}
-
-/// Returns whether anything that was installed since boot requires a reboot.
-pub(super) fn needs_reboot() -> bool {
-    let has_new = |before: String| at_boot().lines().any(|now| !before.lines().any(|it| it == now));
-    Path::new(REBOOT_REQUIRED).exists() || fs::read_to_string(BOOTED_WITH).is_ok_and(has_new)
-}
-
-/// Lists the fully installed [`AT_BOOT`] packages with their versions. A kernel that a power cut
-/// left only unpacked cannot have been booted.
-fn at_boot() -> String {
-    let format = "--showformat=${Package} ${Version} ${db:Status-Status}\\n";
-    let listed = program("dpkg-query").args(["--show", format]).args(AT_BOOT).output();
-    let listed = listed.map(|output| output.stdout).unwrap_or_default();
-    let listed = String::from_utf8_lossy(&listed);
-    listed.split_inclusive('\n').filter(|line| line.ends_with(" installed\n")).collect()
 }
 
 /// Returns the name and version of a package file.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use k3s_server_cluster::client::block_on;
 
 use super::{apt, files, k3s, keys, space};
+use crate::rollout::board::boot_packages;
 use crate::rollout::board::software::{installed_k3s, note_k3s};
 use crate::rollout::record::upgrade::{K3sSource, SignedStatement, Upgrade, UpgradeFileKind};
 use crate::rollout::{ActionHandler, FollowUp, JobContext};
@@ -13,7 +14,8 @@ use k3s_server_k3s::repair::unpacked;
 impl ActionHandler for Upgrade {
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
         if self.uses_apt() {
-            apt::prepare(context.progress)?;
+            boot_packages::note_booted();
+            apt::prepare(context.progress);
         }
 
         let software = || (apt::last_dpkg_run(), installed_k3s());
@@ -71,7 +73,7 @@ fn install(upgrade: &Upgrade, context: &JobContext<'_>) -> Result<FollowUp, Stri
             return k3s::replace(context, *version, source, file);
         }
     }
-    Ok(if apt::needs_reboot() { FollowUp::Reboot } else { FollowUp::Nothing })
+    Ok(if boot_packages::needs_reboot() { FollowUp::Reboot } else { FollowUp::Nothing })
 }
 
 fn fetch(

@@ -2,6 +2,7 @@
 //! the [`mailbox`] to root's [`job_runner`].
 
 pub(crate) mod agent;
+pub mod boot_packages;
 pub mod certificates;
 mod cordon;
 mod hung_job;

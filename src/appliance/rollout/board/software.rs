@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use super::boot_packages;
 use crate::boards::probe::KEPT_BACK;
 use crate::k3s_history::K3sHistory;
 use crate::rollout::record::job::RootFacts;
@@ -26,6 +27,8 @@ const KEPT_BACK_MAX: usize = 20;
 
 /// Brings the records up to date, and returns the facts about the software.
 pub fn observe(env: &Env, config: &Config) -> RootFacts {
+    boot_packages::note_booted();
+
     let k3s = installed_k3s();
     // A new card may still exchange its K3s for the cluster's earlier one.
     if certificates::has_joined(&config.data_dir) {

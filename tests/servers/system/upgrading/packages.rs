@@ -198,6 +198,8 @@ fn auto_upgrade_begins_once_per_window_and_outlasts_an_outage() {
         host.write("/root/unused.deb", package(name, version, &[]));
         host.shell(&format!("dpkg --install /root/unused.deb; apt-mark auto {name}"));
     }
+    // The host counts as booted with these kernels.
+    host.run(&["rm", "/run/k3s-server-booted-with"]);
     repository.release(PATCH, &program(PATCH, true));
     repository.put("channels/v1.36", format!("{PATCH}\n"));
     let (opened, mirror) = (host.shell("date -ud '1 hour ago' '+%a %R'"), &repository.url);
