@@ -189,6 +189,9 @@ fn print_omissions(
         if !facts.kept_back.is_empty() {
             writeln!(call.out, "{}: apt has kept back {}", board.name, facts.kept_back.join(", "))?;
         }
+        for url in &facts.failing_repositories {
+            writeln!(call.out, "{}: apt could not get the updates from {url}", board.name)?;
+        }
         withdrawn = withdrawn.max(facts.withdrawn_k3s);
     }
 

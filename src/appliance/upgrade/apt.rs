@@ -11,7 +11,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
+use super::repositories;
 use crate::boards::probe::KEPT_BACK;
+use crate::rollout::board::software::{self, FAILING_REPOSITORIES};
+use k3s_server_base::env::Env;
 use k3s_server_base::timings::Timings;
 
 const KEEP_FILES: [&str; 2] = ["--force-confdef", "--force-confold"];
@@ -25,21 +28,57 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const UPDATE_ATTEMPTS: u32 = 6;
 const UPDATE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Installs the updates from the host's repositories.
-pub(super) fn install_updates(progress: &dyn Fn(&str)) -> Result<(), String> {
+/// The file with the output of the last run of apt or dpkg.
+const OUTPUT: &str = "/run/k3s-server-apt.log";
+
+/// Installs the updates from those of the host's repositories that work.
+pub(super) fn install_updates(env: &Env, progress: &dyn Fn(&str)) -> Result<(), String> {
+    const UPGRADE: [&str; 3] = ["upgrade", "--with-new-pkgs", "--fix-broken"];
+
     progress("is updating apt's package lists");
+    let failing = update_lists(progress)?;
+
+    progress("is installing apt updates");
+    if failing.is_empty() {
+        run(apt().args(UPGRADE), progress)?;
+    } else {
+        // The old list of a failing repository may offer a package, which must not stop the others.
+        if let Err(why) = run(apt().args(UPGRADE).arg("--download-only"), progress)
+            && !repositories::explain_errors(&failing, &last_output())
+        {
+            return Err(why);
+        }
+        run(apt().args(UPGRADE).args(["--no-download", "--ignore-missing"]), progress)?;
+    }
+    remove_old_kernels(progress);
+
+    store(env, FAILING_REPOSITORIES, &failing.join("\n"))?;
+    store(env, KEPT_BACK, &kept_back()?)
+}
+
+/// Updates the package lists. Returns the URLs of the repositories that keep failing while others
+/// work.
+fn update_lists(progress: &dyn Fn(&str)) -> Result<Vec<String>, String> {
     let mut attempts = 1;
     while let Err(why) = run(apt().args(["update", "--error-on=any"]), progress) {
-        if UPDATE_ATTEMPTS <= attempts {
-            return Err(why);
+        if attempts >= UPDATE_ATTEMPTS {
+            let output = last_output();
+            let failing = repositories::partial_failure(&output).ok_or(why)?;
+            return Ok(failing.into_iter().map(str::to_owned).collect());
         }
         attempts += 1;
         std::thread::sleep(Timings::of_process().pause(UPDATE_RETRY_INTERVAL));
     }
-    progress("is installing apt updates");
-    run(apt().args(["upgrade", "--with-new-pkgs", "--fix-broken"]), progress)?;
-    remove_old_kernels(progress);
-    note_kept_back().map_err(|error| format!("{KEPT_BACK}: {error}"))
+    Ok(Vec::new())
+}
+
+fn last_output() -> String {
+    String::from_utf8_lossy(&fs::read(OUTPUT).unwrap_or_default()).into_owned()
+}
+
+fn store(env: &Env, path: &str, list: &str) -> Result<(), String> {
+    software::store(env, Path::new(path), list.as_bytes())
+        .map_err(|error| format!("{path}: {error}"))
 }
 
 /// Removes old kernels, which weekly upgrades would otherwise accumulate until the card is full.
@@ -75,9 +114,10 @@ fn is_of_other_kernel(package: &str, running: &str) -> bool {
     package.starts_with("linux-") && version.is_some_and(|it| !running.trim().starts_with(it))
 }
 
-fn note_kept_back() -> std::io::Result<()> {
-    let text = apt().args(["upgrade", "--with-new-pkgs", "--simulate"]).output()?.stdout;
-    fs::write(KEPT_BACK, listed_as_kept_back(&String::from_utf8_lossy(&text)))
+fn kept_back() -> Result<String, String> {
+    let output = apt().args(["upgrade", "--with-new-pkgs", "--simulate"]).output();
+    let output = output.map_err(|error| format!("apt-get: {error}"))?;
+    Ok(listed_as_kept_back(&String::from_utf8_lossy(&output.stdout)))
 }
 
 fn listed_as_kept_back(text: &str) -> String {
@@ -180,7 +220,6 @@ fn run(command: &mut Command, progress: &dyn Fn(&str)) -> Result<(), String> {
 /// that output. The output goes through a file, because a daemon started by a package could keep a
 /// pipe open forever.
 fn logged(command: &mut Command) -> std::io::Result<(bool, String)> {
-    const OUTPUT: &str = "/run/k3s-server-apt.log";
     let file = fs::File::create(OUTPUT)?;
     let status = command.stderr(file.try_clone()?).stdout(file).status()?;
     let text = fs::read(OUTPUT)?;

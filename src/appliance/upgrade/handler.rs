@@ -58,7 +58,7 @@ fn install(upgrade: &Upgrade, context: &JobContext<'_>) -> Result<FollowUp, Stri
     match upgrade {
         Upgrade::Updates => {
             space::check_for_packages(context.env)?;
-            apt::install_updates(context.progress)?;
+            apt::install_updates(context.env, context.progress)?;
         }
         Upgrade::Packages(packages) => {
             space::check_for_packages(context.env)?;

@@ -24,6 +24,7 @@ mod hold;
 mod installed;
 pub(crate) mod k3s;
 pub mod keys;
+mod repositories;
 mod schedule;
 mod space;
 pub mod window;

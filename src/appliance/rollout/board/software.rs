@@ -19,11 +19,14 @@ use k3s_server_settings::config::Config;
 
 const K3S_HISTORY: &str = "/var/lib/k3s-server-turn/k3s-history.json";
 
+/// The file with the URLs of the repositories that the last upgrade had to leave out.
+pub(crate) const FAILING_REPOSITORIES: &str = "/var/lib/k3s-server-turn/failing-repositories";
+
 /// The file that exists while a job runs.
 const UNFINISHED_JOB: &str = "/var/lib/k3s-server-turn/unfinished.json";
 
 /// The length limit of a list that every report carries.
-const KEPT_BACK_MAX: usize = 20;
+const LISTED_MAX: usize = 20;
 
 /// Brings the records up to date, and returns the facts about the software.
 pub fn observe(env: &Env, config: &Config) -> RootFacts {
@@ -35,9 +38,9 @@ pub fn observe(env: &Env, config: &Config) -> RootFacts {
         note_k3s_outside_job(env, k3s);
     }
 
-    let kept_back = read_list(env, Path::new(KEPT_BACK));
     RootFacts {
-        kept_back: kept_back.split_whitespace().take(KEPT_BACK_MAX).map(str::to_owned).collect(),
+        kept_back: read_list(env, Path::new(KEPT_BACK)),
+        failing_repositories: read_list(env, Path::new(FAILING_REPOSITORIES)),
         // Only a successful run of apt writes the file.
         updated: fs::metadata(KEPT_BACK).ok().map(|file| file.mtime()),
         withdrawn_k3s: k3s.and_then(|installed| k3s_history(env).withdrawn(installed)),
@@ -46,8 +49,9 @@ pub fn observe(env: &Env, config: &Config) -> RootFacts {
 }
 
 /// Reads a list that is only displayed, and that the next upgrade writes again.
-fn read_list(env: &Env, path: &Path) -> String {
-    kept_file::read(&*env.disk, path, kept_file::text).hint().unwrap_or_default()
+fn read_list(env: &Env, path: &Path) -> Vec<String> {
+    let text = kept_file::read(&*env.disk, path, kept_file::text).hint().unwrap_or_default();
+    text.split_whitespace().take(LISTED_MAX).map(str::to_owned).collect()
 }
 
 pub(crate) fn installed_k3s() -> Option<K3sVersion> {
@@ -105,7 +109,7 @@ mod tests {
         let path = directory.path().join("kept-back");
         for (content, expected) in [("vim", "vim"), ("\0\0\0", ""), ("vi\0", "")] {
             fs::write(&path, content).unwrap();
-            assert_eq!(read_list(&host::env(), &path), expected);
+            assert_eq!(read_list(&host::env(), &path).concat(), expected);
         }
     }
 }

@@ -156,6 +156,9 @@ pub struct RootFacts {
     pub encryption_keys: Option<EncryptionKeys>,
     /// The packages whose updates apt kept back during the last upgrade.
     pub kept_back: Vec<String>,
+    /// The URLs of the apt repositories that the last upgrade had to leave out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failing_repositories: Vec<String>,
     /// The time at which apt's updates were last installed, in Unix seconds of the node's clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub updated: Option<i64>,
