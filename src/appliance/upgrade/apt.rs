@@ -6,6 +6,7 @@
 //!   configuration files.
 //! - Every run first finishes any installation that a power cut interrupted.
 
+use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -187,6 +188,14 @@ fn program(name: &str) -> Command {
 fn apt() -> Command {
     let mut command = program("apt-get");
     command.args(["--yes", "--quiet"]);
+
+    // apt reads these variables only in lower case.
+    for name in ["http_proxy", "https_proxy", "no_proxy"] {
+        if let Some(value) = env::var_os(name).or_else(|| env::var_os(name.to_uppercase())) {
+            command.env(name, value);
+        }
+    }
+
     let options =
         ["APT::Get::Remove=false", "APT::Keep-Downloaded-Packages=false", "Dpkg::Use-Pty=0"];
     let options = options.map(str::to_owned);
@@ -247,7 +256,30 @@ fn reason(text: &str) -> String {
     if lines.is_empty() {
         lines.extend(text.lines().next_back());
     }
-    lines.join(" ")
+
+    let errors = lines.join(" ");
+    match script_output(text) {
+        output if output.is_empty() => errors,
+        output => format!("{errors}; its script printed: {}", output.join(" ")),
+    }
+}
+
+/// Returns the last lines of the first maintainer script that has failed. dpkg's own error has only
+/// the exit status.
+fn script_output(text: &str) -> Vec<&str> {
+    const LINES_MAX: usize = 5;
+    const STEPS: [&str; 5] =
+        ["Setting up ", "Preparing to unpack ", "Unpacking ", "Processing triggers ", "Removing "];
+
+    let Some((before, _)) = text.split_once("dpkg: error processing") else { return Vec::new() };
+    let mut lines = Vec::new();
+    for line in before.lines().rev().take(LINES_MAX) {
+        if STEPS.iter().any(|step| line.starts_with(step)) {
+            break;
+        }
+        lines.insert(0, line.trim());
+    }
+    lines
 }
 
 #[cfg(test)]
@@ -287,5 +319,15 @@ mod tests {
              error exit status 1 E: Sub-process /usr/bin/dpkg returned an error code (1)"
         );
         assert_eq!(reason("first\nKilled\n"), "Killed");
+    }
+
+    #[test]
+    fn reason_includes_what_the_failed_script_has_printed() {
+        let text = "Setting up vim (2) ...\nunrelated\nSetting up linux-image-9 (2) ...\n\
+                    cp: No space left on device\n\
+                    dpkg: error processing package linux-image-9 (--configure):\n exit status 1\n";
+        assert!(
+            reason(text).ends_with("status 1; its script printed: cp: No space left on device")
+        );
     }
 }
