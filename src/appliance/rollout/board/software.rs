@@ -44,8 +44,20 @@ pub fn observe(env: &Env, config: &Config) -> RootFacts {
         // Only a successful run of apt writes the file.
         updated: fs::metadata(KEPT_BACK).ok().map(|file| file.mtime()),
         withdrawn_k3s: k3s.and_then(|installed| k3s_history(env).withdrawn(installed)),
+        debian: fs::read_to_string("/etc/os-release").ok().as_deref().and_then(debian_release),
         ..RootFacts::default()
     }
+}
+
+/// Returns the number of the release, if the system is Debian or Raspberry Pi OS.
+fn debian_release(os_release: &str) -> Option<u8> {
+    let value_of = |key: &str| {
+        os_release.lines().find_map(|line| Some(line.strip_prefix(key)?.trim_matches('"')))
+    };
+    if !matches!(value_of("ID=")?, "debian" | "raspbian") {
+        return None;
+    }
+    value_of("VERSION_ID=")?.parse().ok()
 }
 
 /// Reads a list that is only displayed, and that the next upgrade writes again.
@@ -111,5 +123,13 @@ mod tests {
             fs::write(&path, content).unwrap();
             assert_eq!(read_list(&host::env(), &path).concat(), expected);
         }
+    }
+
+    #[test]
+    fn only_a_numbered_release_of_debian_is_reported() {
+        assert_eq!(debian_release("VERSION_ID=\"13\"\nID=debian\n"), Some(13));
+        assert_eq!(debian_release("VERSION_ID=\"12\"\nID=raspbian\n"), Some(12));
+        assert_eq!(debian_release("VERSION_ID=\"7\"\nID=other\nID_LIKE=debian\n"), None);
+        assert_eq!(debian_release("ID=debian\n"), None);
     }
 }

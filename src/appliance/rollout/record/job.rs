@@ -154,6 +154,9 @@ pub struct RootFacts {
     /// The names of the keys with which a server's K3s encrypts Secrets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption_keys: Option<EncryptionKeys>,
+    /// The number of the board's release of Debian, or `None` on another system.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub debian: Option<u8>,
     /// The packages whose updates apt kept back during the last upgrade.
     pub kept_back: Vec<String>,
     /// The URLs of the apt repositories that the last upgrade had to leave out.
