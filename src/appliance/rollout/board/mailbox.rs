@@ -27,6 +27,9 @@ const ABORT: &str = "abort";
 /// The file that the root unit writes.
 const STATE: &str = "state";
 
+/// The activity of a node whose root unit has not accepted the order.
+const NOT_STARTED: &str = "is waiting for k3s-server-turn.service to accept its job";
+
 /// The daemon's interface to the root unit.
 pub trait Mailbox: Send + Sync {
     /// Returns the root unit's state, or `None` if it has not run since boot.
@@ -94,8 +97,8 @@ impl Mailbox for FileMailbox {
         self.daemon.as_ref()?;
         let waiting = self.waiting().ok();
         let mut state: RootState = small_file::read_json(&self.root.join(STATE))?;
-        if let Some(JobOrder { id, task, .. }) = waiting {
-            state.job = Some(JobState { id, activity: task.to_string(), outcome: None });
+        if let Some(JobOrder { id, .. }) = waiting {
+            state.job = Some(JobState { id, activity: NOT_STARTED.to_owned(), outcome: None });
         }
         Some(state)
     }
@@ -110,5 +113,24 @@ impl Mailbox for FileMailbox {
 
     fn request_facts(&self) -> io::Result<()> {
         RootRequest::ReadCertificates.make()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rollout::record::job::JobTask;
+
+    #[test]
+    fn order_occupies_the_node_but_is_not_shown_as_running() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().join("root");
+        let mailbox = FileMailbox { daemon: Some(directory.path().to_owned()), root };
+        mailbox.show(&RootState::default()).unwrap();
+
+        mailbox.order(&JobOrder::new(7, JobTask::Reboot)).unwrap();
+
+        let expected = JobState { id: 7, activity: NOT_STARTED.to_owned(), outcome: None };
+        assert_eq!(mailbox.state().unwrap().job, Some(expected));
     }
 }
