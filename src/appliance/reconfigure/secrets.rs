@@ -22,6 +22,7 @@ use k3s_server_k3s::objects::Consistency;
 use k3s_server_k3s::release::Checksum;
 use k3s_server_k3s::service::kubectl::Kubectl;
 use k3s_server_k3s::service::program;
+use k3s_server_k3s::token::rotate::supervisor_port;
 use k3s_server_k3s::{K3sPaths, objects, server_file};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
@@ -140,7 +141,7 @@ fn has_rotated(context: &JobContext<'_>) -> bool {
 }
 
 fn k3s(config: &Config, subcommand: &str) -> Result<(), String> {
-    let server = format!("https://127.0.0.1:{}", config.text("https-listen-port"));
+    let server = format!("https://127.0.0.1:{}", supervisor_port(config));
     let mut command = Command::new(program::path());
     command.args(["secrets-encrypt", subcommand, "--server", &server, "--data-dir"]);
     // The unit's environment may hold a previous token; K3s' own token file is current.

@@ -99,7 +99,7 @@ async fn rotate_in_k3s(
     let authority = read_server_file(config, SERVER_CA)?;
     let token_file = read_server_file(config, "token")?;
     let password = password_of(&String::from_utf8_lossy(&token_file));
-    let port = config.text("https-listen-port").parse().unwrap_or(6443);
+    let port = supervisor_port(config);
     let supervisor = Supervisor { port, authority: &authority, password: &password };
 
     // Repeating the command with the same token completes a rotation whose rollout did not begin.
@@ -109,6 +109,14 @@ async fn rotate_in_k3s(
 
     let response = supervisor.rotate(&Secret::new(new.text())).await;
     confirm(store, new, response).await
+}
+
+/// Returns the port on which K3s serves its own requests, such as those for tokens and encryption.
+pub fn supervisor_port(config: &Config) -> u16 {
+    match config.text("supervisor-port").parse() {
+        Ok(0) | Err(_) => config.text("https-listen-port").parse().unwrap_or(6443),
+        Ok(port) => port,
+    }
 }
 
 fn read_server_file(config: &Config, name: &str) -> Result<Vec<u8>, RotateError> {
@@ -204,5 +212,17 @@ mod tests {
     fn password_is_what_follows_the_user() {
         assert_eq!(password_of("K10ab::server:a:b::c\n").expose(), "a:b::c");
         assert_eq!(password_of("short\n").expose(), "short");
+    }
+
+    #[test]
+    fn supervisor_shares_the_port_of_the_api_unless_it_has_its_own() {
+        use crate::generated_config::settings::tests::config;
+        for (text, expected) in [
+            ("", 6443),
+            ("https-listen-port: 7443\nsupervisor-port: 0\n", 7443),
+            ("https-listen-port: 7443\nsupervisor-port: 9345\n", 9345),
+        ] {
+            assert_eq!(supervisor_port(&config(text, &[])), expected, "{text}");
+        }
     }
 }

@@ -26,7 +26,7 @@ const RESPONSE_BYTES_MAX: usize = 16 * 1024;
 
 /// The K3s server of this board.
 pub struct Supervisor<'a> {
-    /// The `https-listen-port`, which is contacted on loopback.
+    /// The supervisor's port, which is contacted on loopback.
     pub port: u16,
     /// K3s' CA.
     pub authority: &'a [u8],
