@@ -18,6 +18,8 @@ use crate::rollout::board::software::{self, FAILING_REPOSITORIES};
 use k3s_server_base::env::Env;
 use k3s_server_base::timings::Timings;
 
+const DATABASE: &str = "/var/lib/dpkg/status";
+
 const KEEP_FILES: [&str; 2] = ["--force-confdef", "--force-confold"];
 
 /// The number of attempts to get apt's lock, ten minutes in total. Debian's timers run apt too.
@@ -132,10 +134,15 @@ pub(super) fn install_files(packages: &[PathBuf], progress: &dyn Fn(&str)) -> Re
     run(apt().args(["install", "--fix-broken"]).args(packages), progress)
 }
 
+/// Returns dpkg's list of all packages with their versions and states.
+pub(super) fn database() -> Option<Vec<u8>> {
+    fs::read(DATABASE).ok()
+}
+
 /// Returns the time at which dpkg last wrote its database, which it does in every installation,
 /// even one that fails.
 pub(super) fn last_dpkg_run() -> Option<SystemTime> {
-    fs::metadata("/var/lib/dpkg/status").ok()?.modified().ok()
+    fs::metadata(DATABASE).ok()?.modified().ok()
 }
 
 /// Finishes an interrupted installation. Call it before installing.

@@ -13,6 +13,7 @@ use k3s_server_k3s::repair::unpacked;
 
 impl ActionHandler for Upgrade {
     fn perform(&self, context: &JobContext<'_>) -> Result<FollowUp, String> {
+        let at_start = (apt::database(), installed_k3s());
         if self.uses_apt() {
             boot_packages::note_booted();
             apt::prepare(context.progress);
@@ -21,7 +22,13 @@ impl ActionHandler for Upgrade {
         let software = || (apt::last_dpkg_run(), installed_k3s());
         let before = software();
         let result = install(self, context);
-        if result.is_err() && software() == before {
+        let is_unchanged = match result {
+            Ok(FollowUp::Nothing) => (apt::database(), installed_k3s()) == at_start,
+            Ok(FollowUp::RestartK3s | FollowUp::Reboot) => false,
+            // A script that fails again leaves the same database, but has run.
+            Err(_) => software() == before,
+        };
+        if is_unchanged {
             (context.unchanged)();
         }
         result

@@ -56,8 +56,12 @@ pub(crate) fn step(
         (K3sSource::Patch, Some(from)) if is_new_patch(from, to, history) => Ok(Step::Replace),
         (K3sSource::Patch, _) => Ok(Step::Leave),
         (_, Some(from)) => refusal(from, to).map_or(Ok(Step::Replace), Err),
-        (_, None) => Err(format!("{} does not report a K3s version", program::path().display())),
+        (_, None) => Err(unknown_version()),
     }
+}
+
+fn unknown_version() -> String {
+    format!("{} does not report a K3s version", program::path().display())
 }
 
 fn is_new_patch(from: K3sVersion, to: K3sVersion, history: &K3sHistory) -> bool {
@@ -100,7 +104,8 @@ pub(super) fn replace(
     if !program::is_installed() {
         return Ok(FollowUp::Nothing);
     }
-    let present = installed_k3s();
+    // A custom build names no release, and gets no patches. A binary that names nothing has failed.
+    let present = program::version().ok_or_else(unknown_version)?.parse().ok();
     match step(to, source, present, previous().exists(), &software::k3s_history(context.env))? {
         // Delete the binary saved by an earlier upgrade, so that this step cannot revert to it.
         Step::Leave => return delete_previous(context.env).map(|()| FollowUp::Nothing),
