@@ -323,11 +323,9 @@ impl<'a> JobRunner<'a> {
 
     fn facts(&self) -> RootFacts {
         let of_host = RootFacts {
-            kept_back: crate::rollout::record::upgrade::kept_back(),
-            updated: crate::rollout::record::upgrade::last_updated(),
             drain_seconds: self.drain_seconds(),
             boot: Some(boot()),
-            ..RootFacts::default()
+            ..super::software::observe(self.env, self.config)
         };
         if self.k3s_unit().is_none() {
             return of_host;

@@ -10,4 +10,4 @@ pub mod job_runner;
 pub(crate) mod leftovers;
 pub(crate) mod mailbox;
 mod pod_check;
-pub mod software;
+pub(crate) mod software;

@@ -29,7 +29,7 @@ const UNFINISHED_JOB: &str = "/var/lib/k3s-server-turn/unfinished.json";
 const LISTED_MAX: usize = 20;
 
 /// Brings the records up to date, and returns the facts about the software.
-pub fn observe(env: &Env, config: &Config) -> RootFacts {
+pub(super) fn observe(env: &Env, config: &Config) -> RootFacts {
     boot_packages::note_booted();
 
     let k3s = installed_k3s();

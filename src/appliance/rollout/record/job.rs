@@ -168,6 +168,9 @@ pub struct RootFacts {
     /// The failure of the latest finished job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<JobFailure>,
+    /// The id of the latest finished job, if that job has provably changed nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unchanged_job: Option<u64>,
     /// The node's `drain-timeout` in seconds, if it is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain_seconds: Option<u64>,

@@ -9,27 +9,13 @@
 mod signed;
 
 use std::fmt;
-use std::os::unix::fs::MetadataExt as _;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::signed::{
     FileStatement, KeyPair, PublicKey, SignedStatement, UpgradeFileKind, is_file_name,
 };
-use crate::boards::probe::KEPT_BACK;
 use k3s_server_k3s::release::K3sVersion;
-
-pub(crate) fn kept_back() -> Vec<String> {
-    let text = std::fs::read_to_string(KEPT_BACK).unwrap_or_default();
-    // Limit the list, because every report carries it.
-    text.split_whitespace().take(20).map(str::to_owned).collect()
-}
-
-/// Returns the time at which apt's updates were last installed, in Unix seconds. Only a successful
-/// run writes the file.
-pub(crate) fn last_updated() -> Option<i64> {
-    Some(std::fs::metadata(KEPT_BACK).ok()?.mtime())
-}
 
 /// The software that every node should install. The format must stay compatible, because the next
 /// release reads it in the middle of a rollout.
