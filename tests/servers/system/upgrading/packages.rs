@@ -3,7 +3,7 @@
 
 use k3s_server::versions::{FORMAT_HOLD_KEY, PRETEND};
 
-use super::k3s::{PATCH, program, version};
+use super::k3s::{FIRST, PATCH, program, version};
 use super::repository::{Repository, checksum, package};
 use crate::support::events::{EventId, Marker};
 use crate::support::fixes::quoted;
@@ -189,7 +189,7 @@ fn file_reaches_only_boards_where_root_has_trusted_the_key() {
 }
 
 #[test]
-fn auto_upgrade_begins_once_per_window_and_outlasts_an_outage() {
+fn auto_upgrade_begins_once_per_window_outlasts_an_outage_and_respects_a_downgrade() {
     let lab = cluster(1, 0);
     let (host, repository) = (&lab.hosts[0], Repository::of(&lab.hosts));
     install_first(&lab.hosts);
@@ -223,6 +223,102 @@ fn auto_upgrade_begins_once_per_window_and_outlasts_an_outage() {
     wait_until_healthy(host, 1);
     succeeds(host, &["restart"]);
     assert_eq!(logged(host, EventId::AutoUpgradeBegun).len(), 1);
+
+    assert_downgrades_last_until_the_next_patch(host, &repository);
+}
+
+/// Continues with a server that has installed [`PATCH`] in a window that is still open.
+fn assert_downgrades_last_until_the_next_patch(host: &Host, repository: &Repository) {
+    const NEXT_PATCH: &str = "v1.36.5+k3s1";
+    set_step_timeout(host, UNIT, 600);
+    repository.release(FIRST, &program(FIRST, true));
+
+    assert!(succeeds(host, &["upgrade", "--k3s", FIRST]).contains(PATCH));
+    host.shell("k3s-server restore --yes $(find /var/lib/k3s-server -name 'pre-upgrade-*' | sort | head -n 1)");
+    run_window(host, repository, 3);
+    assert_eq!(version(host), FIRST);
+
+    succeeds(host, &["upgrade", "--k3s", PATCH]);
+    assert_eq!(version(host), PATCH);
+
+    // A binary that is replaced by hand counts even before K3s has restarted.
+    host.write("/usr/local/bin/k3s", program(FIRST, true));
+    run_window(host, repository, 4);
+    assert!(host.shell("k3s --version").contains(FIRST));
+
+    repository.release(NEXT_PATCH, &program(NEXT_PATCH, true));
+    repository.put("channels/v1.36", NEXT_PATCH);
+    run_window(host, repository, 5);
+    assert_eq!(version(host), NEXT_PATCH);
+}
+
+/// Makes the server forget that it has used the open window, and waits for the end of the next
+/// upgrade, which must install this version of `app`.
+fn run_window(host: &Host, repository: &Repository, app: u32) {
+    repository.publish("app", app, &[]);
+    host.run(&["systemctl", "restart", UNIT]);
+    wait_until_healthy(host, 1);
+    host.ctl(&["del", "/k3s-server/auto-upgrade"]);
+
+    until("apt's update is installed", || installed(host) == format!("{app} installed"));
+    succeeds(host, &["rollout", "status", "--watch"]);
+}
+
+#[test]
+fn upgrade_needs_space_passes_a_closed_repository_and_boots_the_operators_kernel() {
+    let mut lab = cluster(1, 0);
+    let vendor = Repository::unknown_to(&lab.hosts);
+    let system = Repository::of(&lab.hosts);
+    let host = &lab.hosts[0];
+    let install = |name: &str, scripts: &[(&str, &str)]| {
+        host.write("/root/own.deb", package(name, 1, scripts));
+        host.command(&["dpkg", "--install", "/root/own.deb"]);
+    };
+    for name in ["app", "tool", "linux-image-9.1.0-1"] {
+        install(name, &[]);
+    }
+
+    // The vendor closes its repository while apt's list offers an update from it.
+    host.write(
+        "/etc/apt/sources.list.d/vendor.list",
+        format!("deb [trusted=yes] {}/ ./\n", vendor.url),
+    );
+    system.publish("app", 2, &[]);
+    vendor.publish("tool", 2, &[]);
+    host.run(&["apt-get", "update"]);
+    std::fs::remove_dir_all(vendor.directory()).unwrap();
+
+    // The system's repository is reachable only through the proxy.
+    host.write("/etc/apt/sources.list", "deb [trusted=yes] http://system.invalid/ ./\n");
+    let proxy = format!("HTTP_PROXY={}\nNO_PROXY={}\n", system.url, host.parts.address);
+    host.write("/etc/default/k3s-server", proxy);
+
+    host.shell("mkdir -p /boot/firmware; mount -t tmpfs -o size=1m full /boot/firmware");
+    let (code, output) = follow(host, &["upgrade"]);
+    assert!(code == 1 && output.contains("/boot/firmware"), "{output}");
+    assert_eq!(installed(host), "1 installed");
+    host.run(&["umount", "/boot/firmware"]);
+    succeeds(host, &["rollout", "cancel"]);
+
+    install("raspi-firmware", &[("postinst", "test -e /corrected")]);
+    let (code, output) = follow(host, &["reboot"]);
+    assert!(code == 1 && output.contains("raspi-firmware"), "{output}");
+    host.shell(&format!("touch /corrected; {}", quoted(&output, "dpkg")));
+    // Only the kernel is left to need a reboot.
+    host.run(&["dpkg", "--purge", "raspi-firmware"]);
+    succeeds(host, &["rollout", "cancel"]);
+
+    succeeds(host, &["upgrade", "--no-wait"]);
+    let host = &mut lab.hosts[0];
+    host.wait_for_shutdown();
+    host.switch_on();
+    host.booted();
+
+    assert_eq!([installed(host), host.shell("head -c 1 /opt/tool")], ["2 installed", "1"]);
+    until("the repository is named", || {
+        let status = host.status();
+        status.condition("repository-failing").is_some_and(|it| it.sentence.contains(&vendor.url))
+    });
 }
 
 #[test]

@@ -77,6 +77,8 @@ impl Repository {
                 let lines = BufReader::new(&stream).lines().map_while(Result::ok);
                 let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
                 let path = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or("/");
+                // The server also acts as the proxy for one name.
+                let path = path.trim_start_matches("http://system.invalid");
                 let body = fs::read(root.join(path[1..].replace("%2B", "+")));
                 let status = if body.is_ok() { "200 OK" } else { "404 Not Found" };
                 let body = body.unwrap_or_default();
