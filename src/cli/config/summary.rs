@@ -43,7 +43,14 @@ pub(super) fn print(preview: &Preview, view: &RolloutView, out: &mut dyn Write) 
     if let Some(old) = preview.change.address.as_ref().and_then(|address| address.from) {
         writeln!(out, "Kubeconfigs and `server` settings with {old} stop working.")?;
     }
-    writeln!(out, "One board changes at a time, and pods keep running.")
+    writeln!(out, "One board changes at a time, and pods keep running.")?;
+    if !preview.k3s_restarts.is_empty() {
+        writeln!(
+            out,
+            "If K3s takes over 40 s to restart, its pods leave their Services meanwhile."
+        )?;
+    }
+    Ok(())
 }
 
 fn print_keys(preview: &Preview, out: &mut dyn Write) -> io::Result<()> {
