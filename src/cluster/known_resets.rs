@@ -10,7 +10,7 @@
 use std::io;
 use std::path::Path;
 
-use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::env::{Env, kept_file, small_file};
 use k3s_server_base::proto::node::{Reset, Resets};
 use prost::Message;
 
@@ -33,12 +33,10 @@ pub async fn keep(env: &Env, dir: &Path, resets: &[Reset]) -> io::Result<()> {
             one.left.clear();
         }
     }
-    if all == load(env, dir) {
-        return Ok(());
-    } else if all.is_empty() {
+    if all.is_empty() {
         return small_file::remove(&*env.disk, &dir.join(FILE));
     }
-    small_file::replace(env, &dir.join(FILE), &encode(&Resets { all })).await
+    kept_file::ensure(env, &dir.join(FILE), &encode(&Resets { all })).await
 }
 
 /// Writes a new random number to the file [`YIELDED`], so that the handover detects the replaced
@@ -50,8 +48,8 @@ pub async fn record_data_replaced(env: &Env, dir: &Path) -> io::Result<()> {
 
 /// Returns the records in the file, or none if the file cannot be read.
 pub fn load(env: &Env, dir: &Path) -> Vec<Reset> {
-    let bytes = small_file::read(&*env.disk, &dir.join(FILE)).ok().flatten();
-    bytes.and_then(|bytes| decode::<Resets>(&bytes)).unwrap_or_default().all
+    let content = kept_file::read(&*env.disk, &dir.join(FILE), |bytes| Ok(decode::<Resets>(bytes)));
+    content.hint().flatten().unwrap_or_default().all
 }
 
 /// Returns the id of the newest restore, given the contents of the file.

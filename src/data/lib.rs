@@ -12,4 +12,6 @@ pub mod import;
 
 pub mod backup;
 
+pub mod essential_files;
+
 pub mod restore;

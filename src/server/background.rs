@@ -27,6 +27,7 @@ use k3s_server_cluster::start_check::ProbeClient;
 use k3s_server_cluster::token::rotation;
 use k3s_server_data::backup;
 use k3s_server_data::data_dir::scrub::{self, Scrubber};
+use k3s_server_data::essential_files::watch::FileWatch;
 use k3s_server_data::recovery::instance_end::stopped;
 use k3s_server_data::recovery::{copied_card, split_brain};
 use k3s_server_k3s::node_sync;
@@ -105,6 +106,9 @@ impl TaskInputs<'_> {
             current: password.clone(),
         };
         tasks.spawn("track token rotation", token.follow(self.node()));
+
+        let files = FileWatch::new(&self.context.env, &dir.path, pki, password);
+        tasks.spawn("verify identity and credentials", files.run());
 
         let names = self.context.dbus_state.names.subscribe();
         let address = self.context.cluster_address.watch();

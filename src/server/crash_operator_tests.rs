@@ -5,6 +5,9 @@
 //!
 //! Each board runs the real restart loop on its own thread.
 
+#[path = "crash_file_tests.rs"]
+mod damaged_files;
+
 use std::cell::Cell;
 use std::thread;
 use std::time::Instant;

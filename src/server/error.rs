@@ -16,6 +16,7 @@ use k3s_server_cluster::token::{EstablishTokenError, ExistingClusterToken, Obtai
 use k3s_server_data::conversion::ConversionError;
 use k3s_server_data::conversion::description::ImportRefusal;
 use k3s_server_data::data_dir::DataDirError;
+use k3s_server_data::essential_files::RebuildError;
 use k3s_server_data::recovery::instance_end::RecoveryError;
 use k3s_server_data::recovery::reset_flag::ResetRefused;
 use k3s_server_data::restore::RestoreError;
@@ -32,6 +33,9 @@ pub enum RunError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
+    /// The card has lost a file that cannot be rebuilt.
+    #[error(transparent)]
+    Rebuild(#[from] RebuildError),
     /// Raft did not start.
     #[error(transparent)]
     Start(#[from] StartError),
@@ -179,6 +183,12 @@ impl RunError {
     pub fn remedy(&self) -> Option<String> {
         match self {
             Self::DataDir(error) => Some(error.remedy()),
+            Self::Rebuild(error) => Some(error.fix.clone()),
+            Self::Adopt(AdoptError::Io { .. } | AdoptError::Unusable(_)) => Some(
+                "run `k3s-server check` as root, which finds files with the wrong owner; if it \
+                 finds none, check whether the card is full or read-only"
+                    .to_owned(),
+            ),
             Self::Pki(error) => Some(error.remedy().to_owned()),
             Self::Listen(error) => Some(error.remedy()),
             Self::Upstream { .. } => EventId::UpstreamConflict.remedy().map(str::to_owned),
@@ -247,6 +257,7 @@ impl RunError {
             Self::Flags(error) | Self::CompareFlags(flags::EstablishFlagsError::Flags(error)) => {
                 error.is_configuration()
             }
+            Self::Rebuild(error) => error.is_refused,
             Self::Join(error) => !error.is_transient(),
             Self::Import(error) => !error.is_transient(),
             Self::Restore(error) => error.is_configuration(),

@@ -393,12 +393,11 @@ fn as_root_commands_leave_the_directory_of_the_service_account_alone() {
 }
 
 #[test]
-fn damaged_identity_is_named() {
+fn damaged_identity_is_rebuilt_and_a_foreign_one_is_named() {
     let file = |db: &Path| db.join("node.json");
-    refused_when(|db| fs::write(file(db), "garbage").unwrap(), &["node.json"]);
-    refused_when(|db| truncate(&file(db), 0), &["node.json"]);
-    refused_when(|db| truncate(&file(db), 1 << 20), &["node.json"]);
-    refused_when(|db| fs::remove_file(file(db)).unwrap(), &["node.json"]);
+    served_when(|db| fs::write(file(db), "garbage").unwrap());
+    served_when(|db| truncate(&file(db), 1 << 20));
+    served_when(|db| fs::remove_file(file(db)).unwrap());
     // A restart cannot help, because the data needs another release.
     refused_as(
         CONFIGURATION,
@@ -517,18 +516,18 @@ fn a_log_whose_header_went_back_in_time_is_not_taken_for_empty() {
 }
 
 #[test]
-fn damaged_certificates_are_named() {
+fn damaged_certificates_are_issued_again_or_named() {
     let tls = |db: &Path, name: &str| db.join("tls").join(name);
-    for name in ["ca.crt", "server.crt", "client.crt"] {
-        let path = format!("tls/{name}");
-        refused_when(|db| fs::write(tls(db, name), "x").unwrap(), &[&path]);
-        refused_when(|db| truncate(&tls(db, name), 0), &[&path]);
-        refused_when(|db| truncate(&tls(db, name), 1 << 20), &[&path, "1048576"]);
-        refused_when(|db| garble(&tls(db, name), 100, 40), &[&path]);
-    }
+    served_when(|db| {
+        truncate(&tls(db, "server.crt"), 1 << 20);
+        garble(&tls(db, "client.crt"), 100, 40);
+        fs::remove_file(tls(db, "peer.key")).unwrap();
+    });
+    refused_when(|db| truncate(&tls(db, "ca.crt"), 1 << 20), &["tls/ca.crt", "1048576"]);
+    refused_when(|db| garble(&tls(db, "ca.crt"), 100, 40), &["tls/ca.crt"]);
+    refused_when(|db| fs::write(tls(db, "ca.key"), "x").unwrap(), &["tls/ca.key"]);
     for name in ["ca.key", "server.key", "peer.key"] {
         let path = format!("tls/{name}");
-        refused_when(|db| fs::write(tls(db, name), "x").unwrap(), &[&path]);
         let open = fs::Permissions::from_mode(0o644);
         refused_when(
             |db| fs::set_permissions(tls(db, name), open).unwrap(),

@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use k3s_server_base::env::{Env, small_file, threads};
+use k3s_server_base::env::{Env, kept_file, threads};
 use k3s_server_base::task_health;
 use k3s_server_host::http_client::{self, HostAddresses, KnownHosts};
 use k3s_server_settings::config::Secret;
@@ -29,8 +29,8 @@ pub(super) async fn remember(
     may_write: impl Fn() -> bool,
 ) {
     let path = directory.join(FILE);
-    let bytes = small_file::read(&*env.disk, &path).ok().flatten().unwrap_or_default();
-    let mut stored: HostAddresses = serde_json::from_slice(&bytes).unwrap_or_default();
+    let content = kept_file::read(&*env.disk, &path, kept_file::json);
+    let mut stored: HostAddresses = content.hint().unwrap_or_default();
     hosts.addresses().clone_from(&stored);
 
     let mut next_lookup = env.clock.now();
@@ -43,11 +43,10 @@ pub(super) async fn remember(
 
         let current = hosts.addresses().clone();
         if current != stored && may_write() {
-            let bytes = serde_json::to_vec(&current).unwrap_or_default();
-            if let Err(error) = small_file::replace(env, &path, &bytes).await {
-                tracing::warn!(%error, "cannot write {}", path.display());
+            match kept_file::ensure_json(env, &path, &current).await {
+                Ok(()) => stored = current,
+                Err(error) => tracing::debug!(%error, "cannot write {} yet", path.display()),
             }
-            stored = current;
         }
         task_health::rest(&*env.clock, CHECK_INTERVAL).await;
     }

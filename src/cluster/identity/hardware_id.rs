@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
+use k3s_server_base::env::kept_file;
 use k3s_server_base::env::small_file;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::hardware;
@@ -58,9 +59,7 @@ impl HardwareId {
     /// Logs a message if the data was on other hardware when this node last took part in the
     /// cluster.
     pub fn log_if_moved(&self, env: &Env, directory: &Path) {
-        // An unreadable file is treated as absent. Code that depends on the card reports read
-        // errors.
-        let before = Self::load(env, directory).ok().flatten().unwrap_or_default();
+        let before = Self::load(env, directory).unwrap_or_default();
         match before.change_to(self) {
             Some(HardwareChange::DataCopied { from, to }) => announce!(
                 EventId::CardCopied,
@@ -79,7 +78,7 @@ impl HardwareId {
 
     /// Returns whether the data was last used in another board, or `None` without serial numbers.
     pub fn is_other_board(&self, env: &Env, directory: &Path) -> Option<bool> {
-        Some(Self::load(env, directory).ok()??.board? != *self.board.as_ref()?)
+        Some(Self::load(env, directory)?.board? != *self.board.as_ref()?)
     }
 
     /// Writes the hardware ids to the data directory if they have changed. A failure is only
@@ -91,16 +90,15 @@ impl HardwareId {
     }
 
     async fn try_store(&self, env: &Env, directory: &Path) -> io::Result<()> {
-        if Self::load(env, directory)?.unwrap_or_default() == *self {
+        if Self::load(env, directory).unwrap_or_default() == *self {
             return Ok(());
         }
         let text = serde_json::to_vec(self)?;
         small_file::replace(env, &directory.join(FILE), &text).await
     }
 
-    fn load(env: &Env, directory: &Path) -> io::Result<Option<Self>> {
-        let found = small_file::read(&*env.disk, &directory.join(FILE))?;
-        Ok(found.and_then(|text| serde_json::from_slice(&text).ok()))
+    fn load(env: &Env, directory: &Path) -> Option<Self> {
+        kept_file::read(&*env.disk, &directory.join(FILE), kept_file::json).hint()
     }
 
     fn change_to(&self, now: &Self) -> Option<HardwareChange> {
@@ -153,7 +151,7 @@ mod tests {
         let dir = Path::new("/db");
         let disk = FaultDisk::with_dir(dir);
         let env = testkit::env(&disk, &ManualClock::new(), 1);
-        let load = || HardwareId::load(&env, dir).unwrap();
+        let load = || HardwareId::load(&env, dir);
         testkit::wait(HardwareId::default().store(&env, dir));
         assert_eq!(load(), None, "no file is written if no id is known");
 

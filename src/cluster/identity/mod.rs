@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use k3s_server_base::env::Env;
+use k3s_server_base::env::kept_file::{self, Cause, Content};
 use k3s_server_base::env::small_file;
 use k3s_server_base::types::{ClusterId, NodeId};
 
@@ -155,6 +156,12 @@ struct IdentityFile {
     check: u32,
 }
 
+/// The one field of `node.json` that every later format has too.
+#[derive(Deserialize)]
+struct FormatField {
+    format: u32,
+}
+
 /// Returns the bytes that the checksum of format version 1 covers.
 fn id_bytes(identity: &Identity) -> Vec<u8> {
     let mut bytes = identity.cluster.get().to_le_bytes().to_vec();
@@ -210,31 +217,31 @@ impl Identity {
         Self { cluster, node: random_node(env), epoch: 0, phase: MembershipPhase::Bootstrapping }
     }
 
-    /// Reads the identity from a data directory. Returns `None` if the node has no identity yet.
-    pub fn load(env: &Env, dir: &Path) -> Result<Option<Self>, IdentityError> {
-        let path = dir.join(FILE);
-        let shown = || path.display().to_string();
-        let damaged = |found: String| IdentityError::Damaged { path: shown(), found };
-        let bytes = match small_file::read(&*env.disk, &path) {
-            Ok(Some(bytes)) => bytes,
-            Ok(None) => return Ok(None),
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                return Err(damaged(error.to_string()));
+    /// Reads the identity file of a data directory.
+    pub fn read(env: &Env, dir: &Path) -> Content<Self> {
+        kept_file::read(&*env.disk, &dir.join(FILE), |bytes| {
+            let FormatField { format } = kept_file::json(bytes)?;
+            if format > FORMAT {
+                return Err(Cause::Newer(format));
             }
-            Err(source) => return Err(IdentityError::Io { path: shown(), source }),
-        };
-        let document: IdentityFile =
-            serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
-        if !(FORMAT_OLDEST..=FORMAT).contains(&document.format) {
-            return Err(IdentityError::Format { path: shown(), found: document.format });
-        }
-        document.identity().map(Some).map_err(damaged)
+            kept_file::json::<IdentityFile>(bytes)?.identity().map_err(Cause::Damaged)
+        })
     }
 
-    /// Writes the identity atomically and durably.
-    pub async fn store(self, env: &Env, dir: &Path) -> Result<(), IdentityError> {
-        let path = dir.join(FILE);
-        let io = |source| IdentityError::Io { path: path.display().to_string(), source };
+    /// Reads the identity from a data directory. Returns `None` if the node has no identity yet.
+    pub fn load(env: &Env, dir: &Path) -> Result<Option<Self>, IdentityError> {
+        Self::read(env, dir).into_result().map_err(|unusable| {
+            let path = unusable.path.display().to_string();
+            match unusable.cause {
+                Cause::Damaged(found) => IdentityError::Damaged { path, found },
+                Cause::Newer(found) => IdentityError::Format { path, found },
+                Cause::Inaccessible(source) => IdentityError::Io { path, source },
+            }
+        })
+    }
+
+    /// Returns the contents of the identity file.
+    pub fn encode(self) -> Vec<u8> {
         let document = IdentityFile {
             format: FORMAT,
             cluster: self.cluster.to_string(),
@@ -244,10 +251,18 @@ impl Identity {
             replaces: self.phase.replaces().map(|node| node.to_string()),
             check: check(&self),
         };
-        let mut text =
-            serde_json::to_vec_pretty(&document).map_err(|error| io(io::Error::other(error)))?;
+        let Ok(mut text) = serde_json::to_vec_pretty(&document) else {
+            unreachable!("strings and integers can always be serialized")
+        };
         text.push(b'\n');
-        small_file::replace(env, &path, &text).await.map_err(io)
+        text
+    }
+
+    /// Writes the identity atomically and durably.
+    pub async fn store(self, env: &Env, dir: &Path) -> Result<(), IdentityError> {
+        let path = dir.join(FILE);
+        let io = |source| IdentityError::Io { path: path.display().to_string(), source };
+        small_file::replace(env, &path, &self.encode()).await.map_err(io)
     }
 
     /// Increments the epoch and stores it durably, so that no two starts from this card share an
@@ -335,7 +350,7 @@ mod tests {
     #[test]
     fn error_for_a_newer_format_names_both_versions() {
         let dir = tempfile::tempdir().unwrap();
-        let text = r#"{"format":9,"cluster":"1","node":"2","check":0}"#;
+        let text = r#"{"format":9,"ids":[1,2]}"#;
         std::fs::write(dir.path().join(FILE), text).unwrap();
         let error = Identity::load(&host::env(), dir.path()).unwrap_err();
         assert!(

@@ -27,6 +27,7 @@ use crate::identity::{self, Identity, IdentityError, MembershipPhase};
 use crate::pki::{Pki, PkiError};
 use crate::token::{self, ObtainError};
 use k3s_server_base::env::Env;
+use k3s_server_base::env::kept_file::{self, Cause, Content, Unusable};
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout::{TLS, TOKEN};
 use k3s_server_base::proto::node::StoredMembership;
@@ -36,7 +37,7 @@ use k3s_server_settings::critical_flags::MatchedFlags;
 /// The name of the marker file that exists while a join is in progress.
 const MARKER: &str = "joining";
 /// The name of the file that holds the last known membership.
-const CONTACTS: &str = "contacts";
+pub const CONTACTS: &str = "contacts";
 /// The format version of the contacts file, which holds this byte, a checksum and the membership.
 const CONTACTS_VERSION: u8 = 1;
 
@@ -55,13 +56,9 @@ pub enum AdoptError {
     /// `node.json` could not be read or written.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The contacts file is damaged.
-    #[error("{path} is damaged: {found}")]
-    Contacts {
-        path: PathBuf,
-        /// A description of the damage.
-        found: &'static str,
-    },
+    /// A file cannot be read.
+    #[error(transparent)]
+    Unusable(#[from] Unusable),
 }
 
 fn failed(path: PathBuf) -> impl FnOnce(io::Error) -> AdoptError {
@@ -107,7 +104,7 @@ pub async fn undo_unfinished(env: &Env, dir: &Path) -> Result<bool, AdoptError> 
         }
         return Ok(false);
     }
-    let finished = Identity::load(env, dir)?.is_some();
+    let finished = env.disk.exists(&dir.join(identity::FILE)).map_err(failed(dir.to_owned()))?;
     if !finished {
         Pki::forget(env, &dir.join(TLS))?;
         for name in [TOKEN, CONTACTS, identity::FILE] {
@@ -122,32 +119,21 @@ pub async fn undo_unfinished(env: &Env, dir: &Path) -> Result<bool, AdoptError> 
     Ok(!finished)
 }
 
-/// Writes the membership to the contacts file, so that a node without a log can find the members.
+/// Makes the contacts file hold the membership, so that a node without a usable log and state can
+/// find the members.
 pub async fn store_contacts(
     env: &Env,
     dir: &Path,
     membership: &StoredMembership,
 ) -> Result<(), AdoptError> {
-    let message = membership.encode_to_vec();
-    let mut bytes = vec![CONTACTS_VERSION];
-    bytes.extend(crc32c::crc32c(&message).to_le_bytes());
-    bytes.extend(message);
     let path = dir.join(CONTACTS);
-    small_file::replace(env, &path, &bytes).await.map_err(failed(path))
+    kept_file::ensure(env, &path, &encode_contacts(membership)).await.map_err(failed(path))
 }
 
-/// Updates the contacts file if the membership has changed. The file remains readable when the
-/// state and the log are damaged.
-pub async fn update_contacts(
-    env: &Env,
-    dir: &Path,
-    membership: &StoredMembership,
-) -> Result<(), AdoptError> {
-    // An unreadable file is rewritten.
-    if contacts(env, dir).ok().flatten().as_ref() == Some(membership) {
-        return Ok(());
-    }
-    store_contacts(env, dir, membership).await
+/// Returns the contents of the contacts file.
+pub fn encode_contacts(membership: &StoredMembership) -> Vec<u8> {
+    let message = membership.encode_to_vec();
+    [&[CONTACTS_VERSION][..], &crc32c::crc32c(&message).to_le_bytes(), &message].concat()
 }
 
 /// Returns whether the contacts file lists any member other than `own`.
@@ -160,23 +146,20 @@ pub fn has_others(env: &Env, dir: &Path, own: NodeId) -> bool {
 /// Reads the membership from the contacts file, which is written at the join and at each membership
 /// change. Returns `None` if there is no such file.
 pub fn contacts(env: &Env, dir: &Path) -> Result<Option<StoredMembership>, AdoptError> {
-    let path = dir.join(CONTACTS);
-    let bytes = small_file::read(&*env.disk, &path).map_err(failed(path.clone()))?;
-    let Some(bytes) = bytes else { return Ok(None) };
-    let damaged = |found| AdoptError::Contacts { path: path.clone(), found };
-    let Some((&version, rest)) = bytes.split_first() else {
-        return Err(damaged("the file is empty"));
-    };
-    if version != CONTACTS_VERSION {
-        return Err(damaged("this release does not support the file's format version"));
-    }
-    let Some((check, message)) = rest.split_first_chunk() else {
-        return Err(damaged("the file is too short"));
-    };
-    if u32::from_le_bytes(*check) != crc32c::crc32c(message) {
-        return Err(damaged("the checksum does not match the contents"));
-    }
-    StoredMembership::decode(message)
-        .map(Some)
-        .map_err(|_| damaged("the file does not contain a valid list of members"))
+    Ok(read_contacts(env, dir).into_result()?)
+}
+
+/// Reads the contacts file. Another version counts as damage, because the file is only a copy of
+/// what the log and the state have.
+pub fn read_contacts(env: &Env, dir: &Path) -> Content<StoredMembership> {
+    kept_file::read(&*env.disk, &dir.join(CONTACTS), |bytes| {
+        let parts = bytes.strip_prefix(&[CONTACTS_VERSION]).and_then(<[u8]>::split_first_chunk);
+        let Some((check, message)) = parts else {
+            return Err(Cause::damaged("it does not begin with a known version and a checksum"));
+        };
+        if u32::from_le_bytes(*check) != crc32c::crc32c(message) {
+            return Err(Cause::damaged("the checksum does not match the contents"));
+        }
+        StoredMembership::decode(message).map_err(Cause::damaged)
+    })
 }

@@ -113,7 +113,7 @@ pub struct Enrolled {
     /// The contents of `ca.crt`.
     pub authority_pem: Bytes,
     /// The contents of `ca.key`.
-    pub(super) authority_key_pem: Bytes,
+    pub authority_key_pem: Bytes,
     /// The membership as known to the server that responded.
     pub membership: StoredMembership,
     /// The cluster's encoded critical flags, or no bytes if none are recorded.

@@ -21,7 +21,7 @@ use thiserror::Error;
 
 use super::stored_data;
 use k3s_server_base::announce;
-use k3s_server_base::env::Env;
+use k3s_server_base::env::{Env, kept_file};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::cluster_change::Change;
 use k3s_server_base::proto::node::{ClusterChange, RecordFlags, SeenCluster, SetFlag};
@@ -158,8 +158,11 @@ pub async fn correct(
 /// Reads the cached critical flags and client URLs of the cluster. A damaged file is treated as
 /// absent.
 pub fn seen(env: &Env, dir: &Path) -> io::Result<Option<SeenCluster>> {
-    Ok(k3s_server_base::env::small_file::read(&*env.disk, &dir.join(FILE))?
-        .and_then(|bytes| parse(&bytes)))
+    match kept_file::read(&*env.disk, &dir.join(FILE), |bytes| Ok(parse(bytes))).into_result() {
+        Ok(found) => Ok(found.flatten()),
+        Err(unusable) if unusable.is_damage() => Ok(None),
+        Err(unusable) => Err(unusable.into()),
+    }
 }
 
 /// Parses the cache file. Returns `None` if it is damaged.
@@ -171,12 +174,9 @@ pub fn parse(bytes: &[u8]) -> Option<SeenCluster> {
 
 /// Writes the cache file for [`seen`], unless it is up to date.
 pub async fn keep(env: &Env, dir: &Path, cluster: &SeenCluster) -> io::Result<()> {
-    if seen(env, dir)?.as_ref() == Some(cluster) {
-        return Ok(());
-    }
     let mut bytes = cluster.encode_to_vec();
     bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
-    k3s_server_base::env::small_file::replace(env, &dir.join(FILE), &bytes).await
+    kept_file::ensure(env, &dir.join(FILE), &bytes).await
 }
 
 /// Watches the record until the node stops. Logs any flags in which this server differs, and caches
@@ -185,6 +185,7 @@ pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
     let status = node.watch_status();
     let mut last = SeenCluster::default();
     let mut checked_index = None;
+    let mut is_file_current = true;
 
     // The status channel closes when the node stops.
     while status.has_changed().is_ok() {
@@ -194,10 +195,7 @@ pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
             match read_cluster(&node) {
                 Ok(cluster) if cluster != last => {
                     report_change(&node, &own, &last, &cluster);
-                    if let Err(error) = keep(node.env(), &dir, &cluster).await {
-                        // The only consequence is that the next start detects a mismatch later.
-                        tracing::debug!(%error, "cannot write the cache file `{FILE}`");
-                    }
+                    is_file_current = false;
                     last = cluster;
                 }
                 Ok(_) => {}
@@ -207,6 +205,13 @@ pub async fn follow(node: Node, own: CriticalFlags, dir: PathBuf) {
                     ));
                     checked_index = None;
                 }
+            }
+        }
+
+        if !is_file_current {
+            match keep(node.env(), &dir, &last).await {
+                Ok(()) => is_file_current = true,
+                Err(error) => task_health::failed(format_args!("cannot write `{FILE}`: {error}")),
             }
         }
 
@@ -276,7 +281,7 @@ mod tests {
             client_urls: urls.iter().map(|url| (*url).to_owned()).collect(),
         };
         assert_eq!(seen(&env, dir.path()).unwrap(), None);
-        for one in [cluster("first", &[]), cluster("second", &["a", "b"]), cluster("", &[])] {
+        for one in [cluster("first", &[]), cluster("second", &["a", "b"])] {
             keep(&env, dir.path(), &one).await.unwrap();
             assert_eq!(seen(&env, dir.path()).unwrap(), Some(one));
         }

@@ -39,7 +39,7 @@ pub mod admission;
 #[cfg(test)]
 mod join_tests;
 
-pub use adopt::{AdoptError, adopt, contacts, has_others, undo_unfinished, update_contacts};
+pub use adopt::{AdoptError, adopt, contacts, has_others, store_contacts, undo_unfinished};
 pub use dial::NetworkDialer;
 pub use enrol::{Enrolled, Enrolment, JoinError};
 pub use plan::{PlanError, StartPlan, remedy_of_removal, start_plan};

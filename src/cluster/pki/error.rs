@@ -105,10 +105,7 @@ pub enum PkiError {
 }
 
 fn authority(path: &Path) -> String {
-    format!(
-        "restore {} from a backup of this node, or copy the file from another server of the cluster",
-        path.display()
-    )
+    format!("copy {} from another server of the cluster", path.display())
 }
 
 impl PkiError {
@@ -133,8 +130,8 @@ impl PkiError {
                 authority(path)
             }
             Self::KeyDamaged { path, .. } | Self::CertificateDamaged { path, .. } => format!(
-                "restore {} from a backup of this node, or move both the certificate and its \
-                 key away and start again; a new pair is issued if this node has ca.key",
+                "move {} and the other file of its pair away, and start again; a new pair is \
+                 issued if this node has ca.key",
                 path.display()
             ),
             Self::KeyMismatch { certificate, .. } | Self::WrongAuthority { certificate, .. } => {

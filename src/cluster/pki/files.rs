@@ -7,16 +7,13 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
 
-use k3s_server_base::env::{Disk, Open};
+use k3s_server_base::env::Disk;
 
 use super::PkiError;
 use k3s_server_base::env::small_file;
 
 /// The extensions of temporary files, as used by this release and by older ones.
 const UNFINISHED: [&str; 2] = ["new", "tmp"];
-
-/// The maximum size of a certificate or key file. Real ones are far smaller.
-const FILE_BYTES_MAX: u64 = 64 * 1024;
 
 fn failed(path: &Path, doing: &'static str) -> impl FnOnce(io::Error) -> PkiError {
     let path = path.to_owned();
@@ -56,21 +53,7 @@ pub(super) fn sync(disk: &dyn Disk, dir: &Path) -> Result<(), PkiError> {
 
 /// Reads a file. Returns `None` if it does not exist.
 pub(super) fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>, PkiError> {
-    let file = match disk.open(path, Open::Read) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed(path, "opened")(error)),
-    };
-    let length = file.len().map_err(failed(path, "read"))?;
-    if FILE_BYTES_MAX < length {
-        let error = io::Error::other(format!(
-            "the file is too large: found {length} bytes, expected a few hundred"
-        ));
-        return Err(failed(path, "read")(error));
-    }
-    let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];
-    file.read_at(&mut bytes, 0).map_err(failed(path, "read"))?;
-    Ok(Some(bytes))
+    small_file::read(disk, path).map_err(failed(path, "read"))
 }
 
 /// Reads a private key file, and fails if any user but the owner has access to it.

@@ -16,8 +16,8 @@
 //! hexadecimal ([`CertificateIdentity`]). Addresses and host names are included for clients that
 //! check them; peers check the URI only, so that a node may change its address.
 //!
-//! `issue` and [`validity`] decide what goes into a certificate and when it is due; `files` is the
-//! only part that touches the disk; `tls` turns the result into rustls configurations.
+//! `issue` and [`validity`] decide what goes into a certificate and when it is due; `files` and
+//! [`inspect`] touch the disk; `tls` turns the result into rustls configurations.
 //!
 //! # Invariants
 //!
@@ -42,6 +42,7 @@ mod error;
 mod files;
 mod first_contact;
 mod identity;
+pub mod inspect;
 mod issue;
 mod names;
 pub mod renewal;
@@ -56,7 +57,7 @@ pub use error::{NamesError, PkiError};
 pub use first_contact::{introduced, unverified_client_config};
 pub use identity::{CertificateIdentity, CertificateOwner, CertificateRole, WrongIdentity};
 pub use names::Names;
-pub use store::{ClientPaths, IssuedCertificate, Pki, check_authority_pair};
+pub use store::{ClientPaths, IssuedCertificate, Pki, check_authority_pair, is_authority_pair};
 pub use temporary::{NO_CLUSTER, TemporaryAuthority};
 pub use tls::{ALPN_JOIN, ALPN_RAW_STREAM, Port};
 pub use validity::{CertificateClock, IssueReason, clock_is_unset};

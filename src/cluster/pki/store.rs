@@ -25,6 +25,7 @@ use super::{
     renewal,
 };
 use k3s_server_base::task_health;
+use k3s_server_settings::config::Secret;
 
 /// A newly issued certificate, as it is reported in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,7 +151,7 @@ impl Pki {
         if authority.ends().saturating_sub(dir.now()) < validity::AUTHORITY_RENEWAL_WINDOW {
             dir.renew_authority(authority).await?;
         }
-        if !authority.can_sign {
+        if authority.key.is_none() {
             return Ok(all_issued);
         }
         for pair in pairs.iter_mut() {
@@ -218,11 +219,16 @@ impl Pki {
         &self.0.authority.pem
     }
 
-    /// Reads `ca.key`, for a joining server that has proved that it knows the token. Returns `None`
-    /// if this node does not have the key.
+    /// Returns the contents of `ca.key` as the start has verified them, so that later damage reaches
+    /// no backup and no joining server. Returns `None` if this node does not have the key.
     pub fn authority_key_pem(&self) -> Result<Option<Vec<u8>>, PkiError> {
-        let dir = &self.0.dir;
-        files::read(&*dir.env.disk, &dir.authority_key())
+        let Inner { dir, authority, .. } = &*self.0;
+        let key = match &authority.key {
+            Some(key) => Some(key.clone()),
+            // The operator may have put the key back since the start.
+            None => dir.read_authority_key(&authority.certificate)?,
+        };
+        Ok(key.map(|key| key.expose().into()))
     }
 
     /// Returns the paths of the CA certificate and of a role's certificate and key.
@@ -280,7 +286,8 @@ struct Authority {
     certificate: CertificateDer<'static>,
     /// The expiry of the current certificate, in Unix time.
     ends: AtomicI64,
-    can_sign: bool,
+    /// The contents of `ca.key`, if this node has that file.
+    key: Option<Secret>,
 }
 
 impl Authority {
@@ -405,14 +412,7 @@ impl Dir {
     ) -> Result<Authority, PkiError> {
         let path = self.authority_certificate();
         let ends = self.check_certificate(&path, &certificate)?;
-        let key_path = self.authority_key();
-        let key = self.read_key(&key_path)?;
-        if let Some(key) = &key {
-            check_match(&path, &certificate, &key_path, key)?;
-            rcgen::Issuer::from_ca_cert_der(&certificate, key)
-                .map_err(|error| PkiError::CertificateDamaged { path, found: error.to_string() })?;
-        }
-        let path = self.authority_certificate();
+        let key = self.read_authority_key(&certificate)?;
         let now = self.now();
         if key.is_none() && ends < now {
             return Err(PkiError::Expired { path, not_after: ends, now });
@@ -422,8 +422,24 @@ impl Dir {
             pem: String::from_utf8_lossy(original).into_owned(),
             certificate: parse_certificate(&path, original)?,
             ends: ends.into(),
-            can_sign: key.is_some(),
+            key,
         })
+    }
+
+    /// Reads `ca.key`, and checks that it can sign for `certificate`.
+    fn read_authority_key(
+        &self,
+        certificate: &CertificateDer<'static>,
+    ) -> Result<Option<Secret>, PkiError> {
+        let path = self.authority_certificate();
+        let key_path = self.authority_key();
+        let Some(pem) = files::read_secret(&*self.env.disk, &key_path)? else { return Ok(None) };
+
+        let key = parse_key(&key_path, &pem)?;
+        check_match(&path, certificate, &key_path, &key)?;
+        rcgen::Issuer::from_ca_cert_der(certificate, &key)
+            .map_err(|error| PkiError::CertificateDamaged { path, found: error.to_string() })?;
+        Ok(Some(Secret::new(String::from_utf8_lossy(&pem).into_owned())))
     }
 
     /// Checks that a certificate is this cluster's CA. Returns its expiry in Unix time.
@@ -487,7 +503,7 @@ impl Dir {
         wanted: &Names,
     ) -> Result<Option<IssueReason>, PkiError> {
         let now = self.now();
-        if authority.can_sign {
+        if authority.key.is_some() {
             return Ok(validity::due(facts, wanted, authority.ends(), now));
         }
         if facts.not_after < now {
@@ -623,6 +639,11 @@ pub fn check_authority_pair(
 ) -> Result<(), PkiError> {
     let certificate = parse_certificate(path, pem)?;
     check_match(path, &certificate, key_path, &parse_key(key_path, key_pem)?)
+}
+
+/// Returns whether a certificate and a key parse and belong together.
+pub fn is_authority_pair(pem: &[u8], key_pem: &[u8]) -> bool {
+    check_authority_pair((Path::new("ca.crt"), pem), (Path::new("ca.key"), key_pem)).is_ok()
 }
 
 /// Checks that the key belongs to the certificate.

@@ -20,6 +20,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use k3s_server_base::announce;
+use k3s_server_base::env::kept_file;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::events::EventId;
 use k3s_server_base::mutants::{Mutant, is_planted};
@@ -91,7 +92,12 @@ impl Inbox {
         held: watch::Sender<Option<Order>>,
     ) -> io::Result<Self> {
         let path = dir.join(FILE);
-        let stored = small_file::read(&*env.disk, &path)?.and_then(|bytes| decode::<Order>(&bytes));
+        let content = kept_file::read(&*env.disk, &path, |bytes| Ok(decode::<Order>(bytes)));
+        let stored = match content.into_result() {
+            Ok(stored) => stored.flatten(),
+            Err(unusable) if unusable.is_damage() => None,
+            Err(unusable) => return Err(unusable.into()),
+        };
         let mut order = stored.filter(|order| order.node == node.get());
         if let Some(expired) = order.take_if(|order| has_expired(order, starts)) {
             tracing::warn!(

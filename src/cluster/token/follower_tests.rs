@@ -103,3 +103,32 @@ async fn server_that_starts_with_unapplied_entries_applies_a_rotation() {
     tokio::time::sleep(30 * SECOND).await;
     assert!(current.password().equals(&new));
 }
+
+#[tokio::test(start_paused = true)]
+async fn full_card_ends_the_previous_token_at_once_and_stores_the_new_one_later() {
+    let dir = Path::new(DIR);
+    let disk = FaultDisk::with_dir(dir);
+    let env = disk.env();
+    let node = single_voter(&env).await;
+    let (pki, _) = Pki::establish(&env, &dir.join("tls"), OWNER, &Names::loopback()).await.unwrap();
+    let authority = AuthorityHash::of(pki.authority_pem().as_bytes());
+    let old = super::establish(&env, dir, None, authority).await.unwrap().password;
+    let new = Token::parse("the-second-password").unwrap().password;
+    let key = pki.authority_key_pem().unwrap().unwrap();
+    put(&node, rotation::KEY, rotation::seal(&*env.entropy, &key, authority, &new)).await;
+    tokio::time::sleep(10 * SECOND).await;
+    let stored = || super::load(&env, dir).unwrap().unwrap().password;
+
+    disk.set_free(0);
+    let current = rotation::Current::new(old.clone());
+    let follower = rotation::Follower { dir: DIR.into(), pki, current: current.clone() };
+    tokio::spawn(follower.follow(node.clone()));
+    tokio::time::sleep(10 * SECOND).await;
+    assert!(current.password().equals(&new));
+    assert!(stored().equals(&old));
+
+    disk.set_free(1 << 20);
+    tokio::time::sleep(10 * SECOND).await;
+    assert!(stored().equals(&new));
+    assert!(super::former(&env, dir)[0].equals(&old));
+}

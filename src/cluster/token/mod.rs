@@ -12,7 +12,7 @@
 //! - A [`Password`] has at least [`PASSWORD_CHARACTERS_MIN`] characters.
 //! - An agent's token cannot join a server.
 
-pub(crate) mod former_tokens;
+pub mod former_tokens;
 pub mod rotation;
 pub mod sealed;
 
@@ -26,6 +26,7 @@ use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use k3s_server_base::announce;
+use k3s_server_base::env::kept_file::{self, Cause, Content, Unusable};
 use k3s_server_base::env::small_file;
 use k3s_server_base::env::{Env, account};
 use k3s_server_base::events::{EventId, fields};
@@ -293,6 +294,11 @@ impl Token {
         Self { authority: Some(authority), password }
     }
 
+    /// Returns the contents of the token file. Never log the result.
+    pub fn encode(&self) -> Vec<u8> {
+        format!("{}\n", self.text().expose()).into_bytes()
+    }
+
     /// Formats the token as operators copy it. Never log the result.
     fn text(&self) -> Secret {
         let password = self.password.expose();
@@ -366,6 +372,9 @@ pub enum ObtainError {
         #[source]
         error: TokenError,
     },
+    /// The card has lost the stored token.
+    #[error(transparent)]
+    Damaged(Unusable),
     /// The file did not appear.
     #[error("the token file {path} still does not exist after {} s", FILE_WAIT.as_secs())]
     Missing { path: PathBuf },
@@ -379,6 +388,9 @@ impl ObtainError {
     pub fn remedy(&self) -> String {
         match self {
             Self::Token { error, .. } => error.remedy().to_owned(),
+            Self::Damaged(_) => {
+                "run `k3s-server check`, which shows how the file is rebuilt".to_owned()
+            }
             Self::Missing { path } => {
                 format!(
                     "write the token to {}, or set `token-file` to the file that contains it",
@@ -449,9 +461,14 @@ async fn obtain_file(env: &Env, path: &Path) -> Result<Token, ObtainError> {
 fn read(env: &Env, path: &Path) -> Result<Option<Token>, ObtainError> {
     let io = |source| ObtainError::Io { path: path.to_owned(), source };
     let Some(bytes) = small_file::read(&*env.disk, path).map_err(io)? else { return Ok(None) };
+    warn_if_exposed(env, path).map_err(io)?;
+    parse(path, &bytes).map(Some)
+}
+
+fn warn_if_exposed(env: &Env, path: &Path) -> io::Result<()> {
     // Group read access is allowed, because the service reads a file that root owns through its own
     // group.
-    if let Some(mode) = env.disk.mode(path).map_err(io)?
+    if let Some(mode) = env.disk.mode(path)?
         && mode & 0o027 != 0
     {
         announce!(
@@ -461,7 +478,7 @@ fn read(env: &Env, path: &Path) -> Result<Option<Token>, ObtainError> {
             path.display()
         );
     }
-    parse(path, &bytes).map(Some)
+    Ok(())
 }
 
 fn parse(path: &Path, bytes: &[u8]) -> Result<Token, ObtainError> {
@@ -473,14 +490,31 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Token, ObtainError> {
 
 /// Reads the token from the data directory, if there is one.
 pub fn load(env: &Env, dir: &Path) -> Result<Option<Token>, ObtainError> {
-    read(env, &dir.join(TOKEN))
+    let path = dir.join(TOKEN);
+    let io = |source| ObtainError::Io { path: path.clone(), source };
+    match read_stored(env, dir) {
+        Content::Intact(token) => {
+            warn_if_exposed(env, &path).map_err(io)?;
+            Ok(Some(token))
+        }
+        Content::Absent => Ok(None),
+        Content::Unusable(Unusable { cause: Cause::Inaccessible(error), .. }) => Err(io(error)),
+        Content::Unusable(unusable) => Err(ObtainError::Damaged(unusable)),
+    }
+}
+
+/// Reads the token file of the data directory. Only the final newline shows that the password is
+/// complete.
+pub fn read_stored(env: &Env, dir: &Path) -> Content<Token> {
+    kept_file::read(&*env.disk, &dir.join(TOKEN), |bytes| {
+        Token::parse(&kept_file::lines(bytes)?).map_err(Cause::damaged)
+    })
 }
 
 /// Writes the token to the data directory, as a single line in a file with mode 0600.
 pub async fn store(env: &Env, dir: &Path, token: &Token) -> Result<(), ObtainError> {
     let path = dir.join(TOKEN);
-    let line = Secret::new(format!("{}\n", token.text().expose()));
-    small_file::replace(env, &path, line.expose().as_bytes())
+    kept_file::ensure(env, &path, &token.encode())
         .await
         .map_err(|source| ObtainError::Io { path, source })
 }

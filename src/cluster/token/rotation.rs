@@ -134,7 +134,7 @@ pub fn recorded(view: &ReadTxn, pki: &Pki) -> Result<Option<Password>, StoreErro
 
 /// Returns the values that may hold the password, newest first. If a restored backup has no
 /// rotation, or one of another cluster, the record of the restore holds the password.
-fn values(view: &ReadTxn) -> Result<Vec<Bytes>, StoreError> {
+pub fn values(view: &ReadTxn) -> Result<Vec<Bytes>, StoreError> {
     let rotated = view.get(KEY, None)?.map(|found| found.value);
     let restored = apply::resets(view)?.into_iter().rfind(|reset| !reset.token.is_empty());
     Ok(rotated.into_iter().chain(restored.map(|reset| reset.token)).collect())
@@ -208,7 +208,7 @@ impl Follower {
         let status = node.watch_status();
         let end_at_start = status.borrow().last_index;
         let mut checked_index = None;
-        let mut seen = Vec::new();
+        let mut adopted = Vec::new();
 
         // The log's progress does not wake a receiver of the status, so the loop polls it.
         while status.has_changed().is_ok() {
@@ -219,10 +219,15 @@ impl Follower {
             if has_replayed && checked_index != Some(applied) {
                 checked_index = Some(applied);
                 match node.store().read().and_then(|view| values(&view)) {
-                    Ok(found) if found != seen => {
-                        self.adopt(node.env(), &found).await;
-                        seen = found;
-                    }
+                    Ok(found) if found != adopted => match self.adopt(node.env(), &found).await {
+                        Ok(()) => adopted = found,
+                        Err(error) => {
+                            task_health::failed(format_args!(
+                                "cannot store the new token: {error}"
+                            ));
+                            checked_index = None;
+                        }
+                    },
                     Ok(_) => {}
                     Err(error) => {
                         task_health::failed(format_args!(
@@ -238,9 +243,9 @@ impl Follower {
     }
 
     /// Makes the newest of the encrypted passwords this server's token.
-    async fn adopt(&self, env: &Env, values: &[Bytes]) {
+    async fn adopt(&self, env: &Env, values: &[Bytes]) -> Result<(), ObtainError> {
         if values.is_empty() || !matches!(self.pki.authority_key_pem(), Ok(Some(_))) {
-            return;
+            return Ok(());
         }
 
         let authority = AuthorityHash::of(self.pki.authority_pem().as_bytes());
@@ -249,22 +254,27 @@ impl Follower {
                 "ignoring the token in the datastore, because this cluster's CA key cannot \
                  decrypt it"
             );
-            return;
+            return Ok(());
         };
-        let before = self.current.password();
-        if before.equals(&password) {
-            return;
-        }
 
-        match replace(env, &self.dir, &before, Token::full(authority, password.clone())).await {
-            Ok(()) => {
-                self.current.set(password);
-                tracing::info!(
-                    "the cluster's token was rotated; joining servers must use the new token"
-                );
-            }
-            Err(error) => tracing::error!(%error, "cannot store the cluster's new token"),
+        let before = self.current.password();
+        let in_file = super::read_stored(env, &self.dir).hint().map(|token| token.password);
+        let previous = in_file.unwrap_or_else(|| before.clone());
+        let token = Token::full(authority, password.clone());
+        let stored = if previous.equals(&password) {
+            super::store(env, &self.dir, &token).await
+        } else {
+            replace(env, &self.dir, &previous, token).await
+        };
+
+        // The previous token may have leaked, so it ends even if the card is full.
+        if !before.equals(&password) {
+            self.current.set(password);
+            tracing::info!(
+                "the cluster's token was rotated; joining servers must use the new token"
+            );
         }
+        stored
     }
 }
 

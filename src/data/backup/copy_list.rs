@@ -14,7 +14,7 @@ use std::io;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::env::{Env, kept_file, small_file};
 
 use super::catalog::ListedFile;
 
@@ -34,8 +34,8 @@ fn line(entry: &ListedFile) -> String {
 
 impl CopyList {
     pub(super) fn load(env: &Env, db_dir: &Path) -> Self {
-        let bytes = small_file::read(&*env.disk, &db_dir.join(FILE)).ok().flatten();
-        Self(bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default())
+        let text = kept_file::read(&*env.disk, &db_dir.join(FILE), kept_file::text).hint();
+        Self(text.unwrap_or_default())
     }
 
     pub(super) fn has(&self, entry: &ListedFile) -> bool {

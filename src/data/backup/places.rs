@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::env::{Env, kept_file};
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_base::types::NodeId;
 use k3s_server_settings::config::S3;
@@ -66,13 +66,26 @@ const fn rank(count: u64) -> u64 {
 pub(super) struct LargerRetention(BTreeMap<u64, PlaceRetention>);
 
 impl LargerRetention {
-    pub(super) fn load(env: &Env, db_dir: &Path) -> Self {
-        let bytes = small_file::read(&*env.disk, &db_dir.join(FILE)).ok().flatten();
-        bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+    /// Reads the file. If it is unusable, each of `others` counts as keeping all backups in the
+    /// places of `own` until it reports again.
+    pub(super) fn load(env: &Env, db_dir: &Path, own: &PlaceRetention, others: &[NodeId]) -> Self {
+        match kept_file::read(&*env.disk, &db_dir.join(FILE), kept_file::json).into_result() {
+            Ok(stored) => stored.unwrap_or_default(),
+            Err(unusable) => {
+                tracing::warn!("{unusable}; no backup is deleted until every server has reported");
+                let keeps_all: PlaceRetention =
+                    own.keys().map(|place| (place.clone(), 0)).collect();
+                Self(others.iter().map(|id| (id.get(), keeps_all.clone())).collect())
+            }
+        }
     }
 
     pub(super) async fn store(&self, env: &Env, db_dir: &Path) -> io::Result<()> {
-        small_file::replace(env, &db_dir.join(FILE), &serde_json::to_vec(self)?).await
+        let path = db_dir.join(FILE);
+        if self.0.is_empty() && !env.disk.exists(&path)? {
+            return Ok(());
+        }
+        kept_file::ensure_json(env, &path, self).await
     }
 
     /// Takes over what servers have just reported, and forgets those that are no longer members.
@@ -95,5 +108,28 @@ impl LargerRetention {
     pub(super) fn of(&self, place: &str, own: usize) -> usize {
         let all = self.0.values().filter_map(|it| it.get(place).copied()).chain([own as u64]);
         all.max_by_key(|count| rank(*count)).and_then(|count| count.try_into().ok()).unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k3s_server_base::testkit::FaultDisk;
+
+    #[test]
+    fn damaged_file_keeps_all_backups_until_the_other_server_reports() {
+        let dir = Path::new("db");
+        let disk = FaultDisk::with_files(&[(dir.join(FILE), vec![0; 20])].into());
+        let own = PlaceRetention::from([(CARDS.to_owned(), 5)]);
+        let server = NodeId::new(2);
+
+        let mut larger = LargerRetention::load(&disk.env(), dir, &own, &[server]);
+        larger.update(&own, &[], &[server]);
+        assert_eq!(larger.of(CARDS, 5), 0);
+
+        let retention = own.clone();
+        let report = ServerBackups { server, files: Vec::new(), available_bytes: None, retention };
+        larger.update(&own, &[report], &[server]);
+        assert_eq!(larger.of(CARDS, 5), 5);
     }
 }

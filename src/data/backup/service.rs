@@ -45,7 +45,7 @@ struct Inner {
     busy: Arc<tokio::sync::Mutex<()>>,
     errors: Mutex<BTreeMap<BackupStage, String>>,
     db_dir: PathBuf,
-    larger_retention: tokio::sync::Mutex<LargerRetention>,
+    larger_retention: tokio::sync::Mutex<Option<LargerRetention>>,
 }
 
 /// A stage of the backup process whose failure is tracked separately.
@@ -104,7 +104,7 @@ impl BackupService {
             busy: Arc::default(),
             errors: Mutex::default(),
             db_dir: config.db_dir.clone(),
-            larger_retention: LargerRetention::load(env, &config.db_dir).into(),
+            larger_retention: tokio::sync::Mutex::default(),
         }))
     }
 
@@ -166,13 +166,16 @@ impl BackupService {
 
     /// Remembers the retention that servers have just reported, and returns that of all members.
     pub(super) async fn larger_retention(&self, reports: &[ServerBackups]) -> LargerRetention {
-        let members: Vec<_> = self.node().status().members.iter().map(|it| it.id).collect();
-        let mut known = self.0.larger_retention.lock().await;
-        let before = known.clone();
-        known.update(&self.retention(), reports, &members);
-        if *known != before
-            && let Err(error) = known.store(&self.0.env, &self.0.db_dir).await
-        {
+        let Inner { env, db_dir, .. } = &*self.0;
+        let status = self.node().status();
+        let others: Vec<_> =
+            status.members.iter().map(|it| it.id).filter(|id| *id != status.node).collect();
+        let own = self.retention();
+
+        let mut loaded = self.0.larger_retention.lock().await;
+        let known = loaded.get_or_insert_with(|| LargerRetention::load(env, db_dir, &own, &others));
+        known.update(&own, reports, &others);
+        if let Err(error) = known.store(env, db_dir).await {
             tracing::warn!("cannot record the other servers' retention of backups: {error}");
         }
         known.clone()

@@ -25,6 +25,7 @@ use super::description::{
     ETCD_FILE, ImportRefusal, SQLITE_INDEX, SourceDescription, first_log_index,
 };
 use k3s_server_base::env::Env;
+use k3s_server_base::env::kept_file::{self, Content};
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout;
 use k3s_server_base::proto::node as wire;
@@ -169,9 +170,13 @@ fn check(stage: &ImportStage) -> u32 {
 /// Returns the stage of the import in a data directory, or `None` if there is no import.
 pub fn load(env: &Env, dir: &Path) -> Result<Option<ImportStage>, ConversionError> {
     let path = dir.join(MANIFEST);
-    let bytes = small_file::read(&*env.disk, &path).map_err(ConversionError::io(&path))?;
-    let document = bytes.and_then(|bytes| serde_json::from_slice::<Document>(&bytes).ok());
-    // Treat an unreadable manifest as absent, so that the import starts over.
+    let document =
+        match kept_file::read(&*env.disk, &path, kept_file::json::<Document>).into_result() {
+            Ok(document) => document,
+            // The import starts over, because its source is unchanged.
+            Err(unusable) if unusable.is_damage() => None,
+            Err(unusable) => return Err(ConversionError::io(&path)(unusable.into())),
+        };
     let document = document
         .filter(|document| document.format == FORMAT && document.check == check(&document.stage));
     Ok(document.map(|document| document.stage))
@@ -264,6 +269,14 @@ fn tidy(env: &Env, dir: &Path) -> Result<(), ConversionError> {
     remove(env, dir, &|_| true)
 }
 
+/// Returns whether the directory has an identity file, even a damaged one.
+pub(crate) fn has_identity(env: &Env, dir: &Path) -> Result<bool, ConversionError> {
+    if matches!(Identity::read(env, dir), Content::Unusable(file) if file.is_damage()) {
+        return Ok(true);
+    }
+    Ok(Identity::load(env, dir)?.is_some())
+}
+
 /// Installs a verified state as a node, or completes an interrupted installation. Returns the
 /// installed import, if this call installed one.
 pub async fn install(env: &Env, dir: &Path) -> Result<Option<ConvertedState>, ConversionError> {
@@ -271,7 +284,7 @@ pub async fn install(env: &Env, dir: &Path) -> Result<Option<ConvertedState>, Co
     let converted = match stage {
         None => return tidy(env, dir).map(|()| None),
         // The node exists already: drop the import's record, report nothing.
-        Some(_) if Identity::load(env, dir)?.is_some() => return clear(env, dir).map(|()| None),
+        Some(_) if has_identity(env, dir)? => return clear(env, dir).map(|()| None),
         Some(ImportStage::Converted(converted)) => converted,
         Some(ImportStage::Nothing | ImportStage::Refused(_) | ImportStage::Copied(..)) => {
             return Ok(None);

@@ -153,10 +153,13 @@ impl DataDirError {
                 "the data is untouched; install the release that the other servers run, or a later one"
                     .to_owned()
             }
-            Self::Identity(_) | Self::Orphan { .. } => {
-                "restore node.json from a backup of this node; without one, move the directory away and start as a new node"
-                    .to_owned()
+            Self::Identity(IdentityError::Damaged { .. }) => {
+                "start k3s-server, which rebuilds node.json from the log".to_owned()
             }
+            Self::Orphan { path, .. } => format!(
+                "put node.json and the log back; otherwise run `k3s-server restore {path}` to \
+                 continue with the data that is left, or `k3s-server restore BACKUP`"
+            ),
             Self::Store(_) => {
                 "if other servers are running, remove this node from the cluster and join it \
                  again; on a single server, restore a backup"
@@ -296,21 +299,29 @@ impl LockedDataDir {
         let Self { path, lock, space } = self;
         let created =
             !env.disk.exists(&path.join(STATE)).map_err(|source| directory_error(&path, source))?;
+
+        // A crash after this step leaves at most an empty state, which the next start continues.
         let memory = hardware::memory_bytes(Path::new("/")).unwrap_or_default();
         let cache_bytes = limits::state_cache_bytes(memory);
         let options = mvcc::StoreOptions { cache_bytes, drain: DrainOn::Thread };
         let store = Store::open(env, &path.join(STATE), &options)?;
         store.set_space_low(*space.space().borrow() == SpaceState::Low);
+
+        // The check precedes the opening of the log, which would create a missing one.
         consistency::check(env, &path, &store, identity)
             .map_err(|error| check_error(&path, error))?;
+
         let BatchTuning { linger, fill_pause, .. } = *tuning;
         let slots_min = Timings::of_process().wal_slots_min;
         let options =
             wal::WalOptions { linger, slots_min, fill_pause, ..wal::WalOptions::default() };
         let (wal, recovery, writer) = open_log(env, &path, &store, identity, options).await?;
         refuse_newer(&path, &store, &wal)?;
+
+        // Nothing is appended to the log until its format is accepted and it matches the state.
         raft::reconcile(&wal, store.read()?.applied())?;
         writer.spawn_thread().map_err(|source| directory_error(&path, source))?;
+
         // Ignore errors: the store itself reports a full or failing card.
         drop(store.settled().await);
         let rejoining = Arc::default();

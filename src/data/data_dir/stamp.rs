@@ -4,8 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use k3s_server_base::env::small_file;
-use k3s_server_base::env::{Env, Open};
+use k3s_server_base::env::{Env, kept_file, small_file};
 use k3s_server_base::types::unix_seconds;
 
 /// Reads the recorded time. Returns `None` if the file is missing or cannot be parsed.
@@ -14,15 +13,13 @@ pub fn read(env: &Env, path: &Path) -> io::Result<Option<SystemTime>> {
     Ok(seconds.and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds))))
 }
 
-/// Reads the file's single short line, or an empty string if the file is missing.
+/// Reads the file's single short line, or an empty string if the file is missing or damaged.
 pub(super) fn read_line(env: &Env, path: &Path) -> io::Result<String> {
-    if !env.disk.exists(path)? {
-        return Ok(String::new());
+    match kept_file::read(&*env.disk, path, kept_file::text).into_result() {
+        Ok(text) => Ok(text.unwrap_or_default().trim().to_owned()),
+        Err(unusable) if unusable.is_damage() => Ok(String::new()),
+        Err(unusable) => Err(unusable.into()),
     }
-    let file = env.disk.open(path, Open::Read)?;
-    let mut text = vec![0; usize::try_from(file.len()?.min(64)).unwrap_or(64)];
-    file.read_at(&mut text, 0)?;
-    Ok(String::from_utf8_lossy(&text).trim().to_owned())
 }
 
 /// Durably records a time.

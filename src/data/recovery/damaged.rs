@@ -3,11 +3,9 @@
 //! The server quarantines its data and rejoins empty under a new id. A server without other voters
 //! stops instead, because the damaged data may be the only copy.
 
-use std::io;
 use std::path::Path;
 
 use futures_util::FutureExt as _;
-use nix::errno::Errno;
 
 use super::instance_end::AfterInstance;
 use super::instance_end::RecoveryError;
@@ -15,6 +13,7 @@ use super::quarantine;
 use crate::data_dir::DataDirError;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
+use k3s_server_base::env::kept_file::is_card_error;
 use k3s_server_base::events::EventId;
 use k3s_server_base::layout::{STATE, log_dir};
 use k3s_server_base::proto::node::StoredMembership;
@@ -66,9 +65,9 @@ pub fn is_damage(error: &DataDirError) -> bool {
         DataDirError::Damaged { .. } => true,
         DataDirError::Store(
             StoreError::Io(error) | StoreError::Open(StateOpenError::Io(error)),
-        ) => is_unreadable(error),
+        ) => is_card_error(error),
         DataDirError::Store(error) => error.is_damage(),
-        DataDirError::Wal(wal::WalOpenError::Io { source, .. }) => is_unreadable(source),
+        DataDirError::Wal(wal::WalOpenError::Io { source, .. }) => is_card_error(source),
         DataDirError::Mismatch { mismatch, .. } => mismatch.is_loss(),
         DataDirError::Wal(_)
         | DataDirError::Directory { .. }
@@ -81,11 +80,6 @@ pub fn is_damage(error: &DataDirError) -> bool {
         | DataDirError::Newer { .. }
         | DataDirError::Orphan { .. } => false,
     }
-}
-
-/// Returns whether the error means that the card cannot return what was written.
-fn is_unreadable(error: &io::Error) -> bool {
-    matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EIO | Errno::EUCLEAN))
 }
 
 /// Returns the membership from the first readable source: the state, the log, or the contacts file.

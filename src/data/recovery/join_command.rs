@@ -86,17 +86,19 @@ pub fn run(
         }
     };
     let dir: &Path = &config.db_dir;
-    let Some(previous) = Identity::load(env, dir)? else {
-        return Err(JoinCommandError::Nothing(dir.display().to_string()));
+    let cluster = match Identity::load(env, dir) {
+        Ok(Some(previous)) => format!("the cluster {}", previous.cluster),
+        Ok(None) => return Err(JoinCommandError::Nothing(dir.display().to_string())),
+        Err(IdentityError::Damaged { .. }) => "its cluster".to_owned(),
+        Err(error) => return Err(error.into()),
     };
     if let Some(why) = refusal() {
         return Err(JoinCommandError::Refused(why));
     }
     let question = format!(
-        "WARNING: This server leaves the cluster {} and replaces its data with the data of \
+        "WARNING: This server leaves {cluster} and replaces its data with the data of \
          {server}.\nThe old data is quarantined in {}. To undo this, run `k3s-server \
          restore NAME` with a name from `k3s-server quarantine list`.\nContinue?",
-        previous.cluster,
         dir.display()
     );
     if !yes && !confirm(&question) {

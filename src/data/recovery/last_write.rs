@@ -10,7 +10,7 @@
 
 use std::path::Path;
 
-use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::env::{Env, kept_file, small_file};
 use k3s_server_base::layout::log_dir;
 use k3s_server_base::types::{LogId, unix_seconds};
 use k3s_server_raft::Node;
@@ -34,8 +34,8 @@ fn prefix(end: LogId) -> String {
 }
 
 fn saved(env: &Env, dir: &Path, end: LogId) -> Option<u64> {
-    let line = small_file::read(&*env.disk, &dir.join(FILE)).ok()??;
-    std::str::from_utf8(&line).ok()?.strip_prefix(&prefix(end))?.trim_end().parse().ok()
+    let line = kept_file::read(&*env.disk, &dir.join(FILE), kept_file::lines).hint()?;
+    line.strip_prefix(&prefix(end))?.trim_end().parse().ok()
 }
 
 /// Returns the time of the last write to the log in `dir`, whose last entry is `end`.

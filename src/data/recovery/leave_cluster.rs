@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use super::quarantine::move_files;
 use super::reset_flag;
 use k3s_server_base::env::Env;
+use k3s_server_base::env::kept_file::{self, Content};
 use k3s_server_base::env::small_file;
 use k3s_server_base::layout::{FORMER, FORMER_TOKENS, LOG, STATE, TLS, TOKEN};
 use k3s_server_cluster::identity;
@@ -86,9 +87,16 @@ pub fn is_requested(env: &Env, dir: &Path) -> Result<bool, AdoptError> {
 
 /// Returns whether some files may already have been moved.
 pub fn has_begun(env: &Env, dir: &Path) -> Result<bool, AdoptError> {
-    let path = dir.join(REQUEST);
-    let named = small_file::read(&*env.disk, &path).map_err(failed(&path))?;
-    Ok(named.is_some_and(|name| !name.is_empty()))
+    match read_request(env, dir).into_result() {
+        Ok(name) => Ok(name.is_some_and(|name| !name.is_empty())),
+        // Only a request that names a directory has content to lose.
+        Err(unusable) if unusable.is_damage() => Ok(true),
+        Err(unusable) => Err(unusable.into()),
+    }
+}
+
+fn read_request(env: &Env, dir: &Path) -> Content<String> {
+    kept_file::read(&*env.disk, &dir.join(REQUEST), kept_file::text)
 }
 
 /// Quarantines all files of the cluster, and returns the quarantine directory.
@@ -122,10 +130,11 @@ pub async fn leave(
 /// done so. Returns that name.
 async fn commit_to_directory(env: &Env, dir: &Path) -> Result<String, AdoptError> {
     let request = dir.join(REQUEST);
-    let stored =
-        small_file::read(&*env.disk, &request).map_err(failed(&request))?.unwrap_or_default();
-    if !stored.is_empty() {
-        return Ok(String::from_utf8_lossy(&stored).into_owned());
+    match read_request(env, dir) {
+        Content::Intact(name) if name.starts_with(FORMER) => return Ok(name),
+        Content::Unusable(unusable) if !unusable.is_damage() => return Err(unusable.into()),
+        // If the name is lost, the remaining files go to a directory of their own.
+        Content::Intact(_) | Content::Absent | Content::Unusable(_) => {}
     }
 
     let name = match Identity::load(env, dir) {
@@ -209,6 +218,20 @@ mod tests {
         }
         assert!(files.contains_key(Path::new("db/former-a-7/node.json")));
         assert_eq!(files.len(), OLD.len() + STAYING.len() + 1, "{files:?}");
+    }
+
+    #[test]
+    fn damaged_request_is_still_carried_out() {
+        let dir = Path::new(DIR);
+        for damage in testkit::disk::Damage::ALL {
+            let (disk, env) = fixture(1);
+            testkit::wait(commit_to_directory(&env, dir)).unwrap();
+            disk.damage(&dir.join(REQUEST), damage);
+
+            let moved_to = testkit::wait(leave(&env, dir, ReplacementSource::Cluster)).unwrap();
+
+            assert_eq!(moved_to, dir.join("former-a-7"), "{damage:?}");
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! daemon requests it.
 
 use std::path::Path;
+use std::time::Duration;
 
 use k3s_server_base::announce;
 use k3s_server_base::env::{Env, small_file};
@@ -19,6 +20,8 @@ use k3s_server_store::mvcc::Store;
 use super::instance_end::{AfterInstance, RecoveryError};
 use super::rejoin::Rejoin;
 use k3s_server_host::root_requests::RootRequest;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Gives this node a new id, under which it joins the side that it was ordered to join.
 pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<AfterInstance, RecoveryError> {
@@ -39,22 +42,33 @@ pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<AfterInstance
 }
 
 /// Records the restores in the node's data for K3s. Called before the node reports that it is
-/// ready.
-pub async fn note(env: &Env, dir: &Path, store: &Store) {
+/// ready. Returns whether that is done.
+pub async fn note(env: &Env, dir: &Path, store: &Store) -> bool {
     // After a downgrade, an earlier release would take this file as proof that it has not served.
     drop(small_file::remove(&*env.disk, &dir.join("served")));
-    // A read error is ignored, because the store reports it and stops the node.
-    let resets = store.read().and_then(|view| apply::resets(&view)).unwrap_or_default();
-    notify_k3s(env, dir, &resets).await;
+    // The store reports a read error, and stops the node.
+    let Ok(resets) = store.read().and_then(|view| apply::resets(&view)) else { return false };
+    notify_k3s(env, dir, &resets).await
 }
 
-async fn notify_k3s(env: &Env, dir: &Path, resets: &[Reset]) {
+/// Repeats a failed [`note`] until it succeeds.
+pub async fn retry_note(env: &Env, dir: &Path, store: &Store) {
+    loop {
+        env.clock.sleep(RETRY_INTERVAL).await;
+        if note(env, dir, store).await {
+            return;
+        }
+    }
+}
+
+async fn notify_k3s(env: &Env, dir: &Path, resets: &[Reset]) -> bool {
     let mut notified = known_resets::keep(env, dir, resets).await;
     let has_yielded = env.disk.exists(&dir.join(known_resets::YIELDED)).unwrap_or(false);
     if has_yielded || resets.iter().any(|one| one.restored) {
         notified = notified.and_then(|()| RootRequest::Handover.make());
     }
-    if let Err(error) = notified {
-        tracing::warn!(%error, "cannot record the restore for K3s; the next start retries");
+    if let Err(error) = &notified {
+        tracing::warn!(%error, "cannot record the restore for K3s; this is retried");
     }
+    notified.is_ok()
 }

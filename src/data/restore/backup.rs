@@ -11,6 +11,7 @@ use std::sync::Arc;
 use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_base::layout::FORMER;
 use k3s_server_base::proto::node::Credentials;
+use k3s_server_cluster::pki::is_authority_pair;
 use k3s_server_cluster::token::{self, Password, Token, sealed};
 use k3s_server_settings::config::{Config, Secret, TokenSource};
 use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, FlagsError, Mismatches};
@@ -49,13 +50,14 @@ pub struct RestoreRequest {
 }
 
 impl RestoreRequest {
-    /// Opens `named`: a file, the name of a backup on this server or in S3, or a quarantine
-    /// directory.
+    /// Opens `named`: a file, the name of a backup on this server or in S3, a quarantine
+    /// directory, or the data directory itself, whose credentials may be lost.
     pub async fn open(config: &Config, env: &Env, named: &Path) -> Result<Self, RestoreError> {
         let mut file = None;
         let mut quarantine_dir = None;
         if let Some(path) = Self::find_on_disk(config, env, named) {
-            if path.is_dir() && crate::recovery::quarantined::is_quarantine_name(&path) {
+            let is_quarantine = crate::recovery::quarantined::is_quarantine_name(&path);
+            if path.is_dir() && (is_quarantine || path == config.db_dir) {
                 quarantine_dir = Some(std::path::absolute(&path).unwrap_or(path));
             } else {
                 file = Some((path.clone(), open(env, &path)?));
@@ -187,6 +189,8 @@ pub(super) enum BackupSecrets {
     None,
     /// The CA of a k3s-server cluster.
     Authority(Option<(Password, Credentials)>),
+    /// A CA that the card had lost when the backup was made.
+    DamagedAuthority(Password),
     /// K3s' own keys, in a snapshot of its etcd.
     OfK3s(Option<Password>),
 }
@@ -267,6 +271,7 @@ impl LoadedBackup {
     pub(super) const fn password(&self) -> Option<&Password> {
         match &self.secrets {
             BackupSecrets::Authority(Some((password, _)))
+            | BackupSecrets::DamagedAuthority(password)
             | BackupSecrets::OfK3s(Some(password)) => Some(password),
             BackupSecrets::None | BackupSecrets::Authority(None) | BackupSecrets::OfK3s(None) => {
                 None
@@ -289,9 +294,10 @@ impl LoadedBackup {
             BackupSecrets::OfK3s(None) if for_k3s => {
                 Err(RestoreError::TokenOfK3s(self.path.clone()))
             }
-            BackupSecrets::None | BackupSecrets::Authority(Some(_)) | BackupSecrets::OfK3s(_) => {
-                Ok(())
-            }
+            BackupSecrets::None
+            | BackupSecrets::Authority(Some(_))
+            | BackupSecrets::DamagedAuthority(_)
+            | BackupSecrets::OfK3s(_) => Ok(()),
         }
     }
 
@@ -299,6 +305,9 @@ impl LoadedBackup {
     pub(super) fn describe(&self) -> String {
         let token = match (&self.secrets, self.password()) {
             (BackupSecrets::None, _) => "it contains no CA, so this server's CA is kept",
+            (BackupSecrets::DamagedAuthority(_), _) => {
+                "its CA is damaged, so this server's CA is kept, and a new card gets a new one"
+            }
             (_, None) => {
                 "it needs the token from the time of the backup, which this server does not have"
             }
@@ -352,10 +361,18 @@ fn secrets(
         && let Some(authority) = &origin.authority
     {
         let about = origin.cluster.get().to_be_bytes();
-        return BackupSecrets::Authority(passwords.iter().find_map(|password| {
+        let opened = passwords.iter().find_map(|password| {
             let opened = sealed::open(password, &about, authority).ok()?;
             Some((password.clone(), Credentials::decode(&opened[..]).ok()?))
-        }));
+        });
+        return match opened {
+            Some((password, ca))
+                if !is_authority_pair(&ca.authority_pem, &ca.authority_key_pem) =>
+            {
+                BackupSecrets::DamagedAuthority(password)
+            }
+            opened => BackupSecrets::Authority(opened),
+        };
     }
     let opens = passwords.iter().find(|password| bootstrap.opens_with(&password.text()));
     let is_known = of_k3s.is_some_and(|secret| bootstrap.opens_with(secret.expose()));

@@ -4,9 +4,11 @@
 use std::path::Path;
 
 use k3s_server_base::env::Env;
+use k3s_server_base::layout::TLS;
 use k3s_server_base::proto::node::Credentials;
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::known_resets;
+use k3s_server_cluster::pki::is_authority_pair;
 use k3s_server_cluster::start_check::CommandCredentials;
 use k3s_server_cluster::token::{self, Password};
 use k3s_server_cluster::{join, start_check};
@@ -17,6 +19,7 @@ use super::board_objects::BoardObjects;
 use super::error::RestoreError;
 use super::replaced_history::ReplacedHistory;
 use crate::data_dir::{LockedDataDir, medium_of, tuning};
+use crate::essential_files;
 use crate::recovery::{damaged, last_write};
 use k3s_server_k3s::credentials;
 
@@ -34,17 +37,14 @@ pub(super) struct LocalData {
 impl LocalData {
     /// Reads only the small files beside the log and the state, which works while the server runs.
     pub(super) fn from_small_files(env: &Env, dir: &Path) -> Result<Self, RestoreError> {
-        let Some(identity) = Identity::load(env, dir)? else { return Ok(Self::default()) };
+        let Some(identity) = essential_files::identity::load_or_infer(env, dir)? else {
+            return Ok(Self::default());
+        };
         let contacts = join::contacts(env, dir).ok().flatten().unwrap_or_default();
         let members = start_check::members(&contacts);
         let mut history = ReplacedHistory::default();
         history.add_own(&members, known_resets::load(env, dir), Vec::new());
-        let authority = credentials::read(dir).ok().map(|taken| Credentials {
-            cluster: identity.cluster.get(),
-            authority_pem: taken.authority.into(),
-            authority_key_pem: taken.key.into(),
-            ..Credentials::default()
-        });
+        let authority = read_authority(dir, identity);
         let password = token::load(env, dir).ok().flatten().map(|token| token.password);
         let identity = Some(identity);
         Ok(Self {
@@ -80,10 +80,11 @@ impl LocalData {
         locked: LockedDataDir,
     ) -> Result<Self, RestoreError> {
         let path = locked.path.clone();
-        let identity = locked.identity(env)?;
         let here = Self::from_small_files(env, &path)?;
         // A joining node has nothing beyond its small files.
-        let Some(identity) = identity.filter(|one| !one.phase.joins()) else { return Ok(here) };
+        let Some(identity) = here.identity.filter(|one| !one.phase.joins()) else {
+            return Ok(here);
+        };
         let tuning = tuning(config.storage_medium, medium_of(&path), config.wal_linger);
         let log_modified = last_write::log_modified(env, &path);
         let dir = match locked.open(env, identity, &tuning).await {
@@ -100,4 +101,19 @@ impl LocalData {
         let Some((history, members)) = read else { return Ok(here) };
         Ok(Self { members, history, objects, ..here })
     }
+}
+
+/// Returns the CA if its files are intact, whatever has happened to the token.
+fn read_authority(dir: &Path, identity: Identity) -> Option<Credentials> {
+    let certificate = credentials::read_below(dir, &[TLS, "ca.crt"]).ok()?;
+    let key = credentials::read_below(dir, &[TLS, "ca.key"]).ok()?;
+    if !is_authority_pair(&certificate, &key) {
+        return None;
+    }
+    Some(Credentials {
+        cluster: identity.cluster.get(),
+        authority_pem: certificate.into(),
+        authority_key_pem: key.into(),
+        ..Credentials::default()
+    })
 }

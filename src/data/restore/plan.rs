@@ -260,7 +260,7 @@ fn choose_authority(
 
     let of_backup = match &backup.secrets {
         BackupSecrets::Authority(opened) => opened.as_ref().map(|(_, authority)| authority.clone()),
-        BackupSecrets::None | BackupSecrets::OfK3s(_) => None,
+        BackupSecrets::None | BackupSecrets::DamagedAuthority(_) | BackupSecrets::OfK3s(_) => None,
     };
     let backup_cluster = of_backup.as_ref().map(cluster_of);
     // A damaged card may have lost the CA that the backup contains.

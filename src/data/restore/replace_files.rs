@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 use crate::recovery::leave_cluster::{self, ReplacementSource};
 use k3s_server_base::env::Env;
 use k3s_server_base::layout::{RESTORING, STATE};
-use k3s_server_cluster::identity::Identity;
 use k3s_server_store::mvcc::DrainOn;
 
 use crate::conversion::convert::{self, ConversionSummary, TargetNode};
@@ -78,7 +77,7 @@ pub async fn prepare(
 
 /// Runs steps 3 and 4. Returns the quarantine directory, if there was old data.
 pub async fn replace(env: &Env, dir: &Path) -> Result<Option<PathBuf>, ConversionError> {
-    if Identity::load(env, dir)?.is_some() {
+    if stage::has_identity(env, dir)? {
         leave_cluster::request(env, dir).await?;
     }
     finish(env, dir).await

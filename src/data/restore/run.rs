@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::Path;
 
-use k3s_server_base::env::Env;
+use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::layout::LOCK;
 use k3s_server_base::proto::etcdserverpb::DeleteRangeRequest;
 use k3s_server_base::proto::node::{Credentials, Reset};
 use k3s_server_base::types::{ClusterId, unix_millis};
-use k3s_server_cluster::identity::{Identity, MembershipPhase};
+use k3s_server_cluster::identity::{self, Identity, MembershipPhase};
 use k3s_server_cluster::join;
 use k3s_server_cluster::token::{self, AuthorityHash, Password, rotation};
 use k3s_server_raft::Member;
@@ -26,7 +26,7 @@ use super::{replace_files, report};
 use crate::conversion::convert::{ConversionSummary, RestoreAdjustments, TargetNode};
 use crate::conversion::stage::RestoredCredentials;
 use crate::conversion::{ConversionError, ConversionProgress};
-use crate::data_dir::LockedDataDir;
+use crate::data_dir::{DataDirError, LockedDataDir};
 use crate::recovery::leave_cluster::{self, ReplacementSource};
 use crate::recovery::reset_flag;
 
@@ -104,6 +104,11 @@ impl Restore<'_> {
 
         let locked = LockedDataDir::take(env, dir)?;
         finish_interrupted(env, dir).await?;
+        if matches!(locked.identity(env), Err(DataDirError::Orphan { .. })) {
+            // Only data with an identity file is quarantined. An empty one counts as damaged.
+            let path = dir.join(identity::FILE);
+            small_file::replace(env, &path, b"").await.map_err(RestoreError::io(&path))?;
+        }
         let here = LocalData::read(self.config, env, locked).await?;
 
         // Reading the data has released the lock.

@@ -101,12 +101,19 @@ impl FinalStartup {
         if let ControlFlow::Break(next) = self.settle().await? {
             return Ok(next);
         }
-        restored::note(&env, &path, &store).await;
+        let is_noted = restored::note(&env, &path, &store).await;
         settled.set();
+
+        let remaining_work = async {
+            stale_image::log_diverged_writes(env.clone(), path.clone(), store.clone()).await;
+            if !is_noted {
+                restored::retry_note(&env, &path, &store).await;
+            }
+        };
         let stopped = stopped(stopping);
         tokio::pin!(stopped);
         tokio::select! {
-            () = stale_image::log_diverged_writes(env, path, store) => stopped.await,
+            () = remaining_work => stopped.await,
             () = &mut stopped => {}
         }
         Ok(AfterInstance::Stop)

@@ -24,6 +24,7 @@ use k3s_server_cluster::listen::Listeners;
 use k3s_server_cluster::token;
 use k3s_server_data::conversion::stage;
 use k3s_server_data::data_dir::LockedDataDir;
+use k3s_server_data::essential_files;
 use k3s_server_data::recovery::instance_end::AfterInstance;
 use k3s_server_data::recovery::{leave_cluster, quarantine};
 use k3s_server_settings::config::{Config, StartMode};
@@ -40,12 +41,16 @@ pub(super) async fn identify(
 ) -> Result<ControlFlow<AfterInstance, Identity>, RunError> {
     let ProcessContext { env, phases, .. } = context;
     let path = &locked.path;
+    essential_files::identity::rebuild(env, path).await?;
     finish_pending_operations(config, env, path).await?;
 
     let stored_identity = locked.identity(env)?;
     let plan = start_plan(stored_identity.as_ref(), config)?;
     if let Some(note) = plan.note() {
         tracing::info!("{note}");
+    }
+    if let Some(identity) = stored_identity {
+        essential_files::credentials::rebuild(config, env, identity).await?;
     }
     if matches!(plan, StartPlan::Continue { .. }) {
         early_flags_check::refuse_differing_flags(config, env, flags).await?;

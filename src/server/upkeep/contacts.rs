@@ -30,10 +30,10 @@ pub(crate) async fn keep(node: Node, peer_records: Arc<PeerRecords>, dir: PathBu
             let stored = node.store().read().ok().and_then(|view| stored::membership(&view).ok());
             if let Some(mut stored) = stored.filter(|stored| stored.log_id.is_some()) {
                 add(&mut stored, &now.1);
-                if let Err(error) = join::update_contacts(node.env(), &dir, &stored).await {
-                    tracing::debug!(%error, "cannot save the member list");
+                match join::store_contacts(node.env(), &dir, &stored).await {
+                    Ok(()) => kept = Some(now),
+                    Err(error) => task_health::failed(error),
                 }
-                kept = Some(now);
             }
         }
         tokio::select! {

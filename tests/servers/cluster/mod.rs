@@ -26,6 +26,7 @@ mod identity;
 mod joining;
 mod links;
 mod lost_board;
+mod lost_files;
 mod membership;
 mod messages;
 mod moved_directory;

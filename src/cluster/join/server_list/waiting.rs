@@ -21,6 +21,7 @@ use crate::peers;
 use crate::pki::{NO_CLUSTER, TemporaryAuthority};
 use crate::start_check::discovery_request::PreviousMember;
 use crate::token::rotation::Current;
+use k3s_server_base::env::kept_file;
 use k3s_server_base::env::{BoxFuture, Env, small_file};
 use k3s_server_base::metrics::ConnectionMetrics;
 use k3s_server_base::proto::node::{BootstrapObstacle, Credentials, WaitingServer};
@@ -155,8 +156,12 @@ impl<'a> ListedServer<'a> {
     }
 
     fn stored_vote(&self, list: &str) -> io::Result<Option<SocketAddr>> {
-        let bytes = small_file::read(&*self.survey.env.disk, &self.vote_file)?.unwrap_or_default();
-        let text = String::from_utf8_lossy(&bytes);
+        let stored = kept_file::read(&*self.survey.env.disk, &self.vote_file, kept_file::text);
+        let text = match stored.into_result() {
+            Ok(text) => text.unwrap_or_default(),
+            Err(unusable) if unusable.is_damage() => return Ok(None),
+            Err(unusable) => return Err(unusable.into()),
+        };
         let vote = text.trim_end().split_once('\n').filter(|(_, stored)| *stored == list);
         Ok(vote.and_then(|(address, _)| address.parse().ok()))
     }

@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
+use k3s_server_base::layout::{Kind, MAP};
+
 use super::{assert_serves_data, copy, corrupt, failed_start, move_away};
 use super::{run, shell, template, text, with_data};
 use crate::commands::bare;
@@ -20,23 +22,36 @@ fn owner(path: &Path) -> u32 {
     fs::metadata(path).unwrap().uid()
 }
 
+/// Runs the `restore` of the server's own data that a failed start suggests.
+fn restore_as_printed(server: &Machine) {
+    let fix = expect_fix(&failed_start(server), &["k3s-server restore"]);
+    let command = quoted(&fix, "k3s-server restore");
+    run(&format!("{command} --yes --config {}", text(&server.config())));
+}
+
 #[test]
-fn damaged_identity_file_is_restored() {
+fn state_without_identity_and_log_is_kept_by_the_printed_restore() {
     let mut server = with_data("");
-    let file = server.db_dir().join("node.json");
-    fs::write(&file, "garbage").unwrap();
-    expect_fix(&failed_start(&server), &["node.json"]);
-    fs::copy(template().join("node.json"), &file).unwrap();
+    fs::remove_file(server.db_dir().join("node.json")).unwrap();
+    fs::remove_dir_all(server.db_dir().join("wal")).unwrap();
+    restore_as_printed(&server);
     assert_serves_data(&mut server);
 }
 
 #[test]
-fn directory_without_an_identity_file_is_moved_away() {
+fn backup_is_restored_over_damaged_files() {
     let mut server = with_data("");
-    fs::remove_file(server.db_dir().join("node.json")).unwrap();
-    expect_fix(&failed_start(&server), &["node.json"]);
-    move_away(server.db_dir());
-    server.up();
+    let token = server.token();
+    server.set(&format!("token: {token}\n"));
+    for entry in MAP.iter().filter(|entry| matches!(entry.kind, Kind::Essential | Kind::Record)) {
+        fs::write(server.db_dir().join(entry.name), [0; 100]).unwrap();
+    }
+    let backup = fs::read_dir(server.db_dir().join("backups")).unwrap().next().unwrap().unwrap();
+
+    server.run(&["restore", "--yes", text(&backup.path())]);
+
+    assert_serves_data(&mut server);
+    assert_eq!(server.token(), token);
 }
 
 #[test]
@@ -185,19 +200,6 @@ fn readable_key_is_protected_by_the_printed_command() {
 }
 
 #[test]
-fn damaged_certificate_pair_is_issued_again_once_removed() {
-    let mut server = with_data("");
-    for name in ["server.crt", "server.key", "peer.crt", "client.crt"] {
-        let damaged = server.tls_dir().join(name);
-        fs::write(&damaged, "x").unwrap();
-        expect_fix(&failed_start(&server), &[text(&damaged)]);
-        fs::remove_file(damaged.with_extension("crt")).unwrap();
-        fs::remove_file(damaged.with_extension("key")).unwrap();
-        assert_serves_data(&mut server);
-    }
-}
-
-#[test]
 fn mismatched_key_is_fixed_by_removing_the_named_file() {
     let mut server = with_data("");
     let tls = server.tls_dir();
@@ -221,25 +223,27 @@ fn directory_with_foreign_certificates_is_moved_away() {
     server.up();
 }
 
-/// Unlike the other pairs, the CA cannot be issued again, so it needs a fix of its own.
 #[test]
-fn damaged_ca_is_restored() {
+fn damaged_ca_comes_from_a_backup() {
     let mut server = with_data("");
-    let fix_for = |server: &Machine, file: &Path| {
-        expect_fix(&failed_start(server), &[text(file)]).replace(text(file), "FILE")
-    };
-    let leaf = server.tls_dir().join("peer.crt");
-    fs::write(&leaf, "x").unwrap();
-    let leaf_fix = fix_for(&server, &leaf);
-    fs::copy(template().join("tls/peer.crt"), &leaf).unwrap();
-    for (name, is_missing) in [("ca.crt", false), ("ca.crt", true), ("ca.key", false)] {
-        let file = server.tls_dir().join(name);
-        fs::write(&file, "x").unwrap();
-        if is_missing {
-            fs::remove_file(&file).unwrap();
-        }
-        assert_ne!(fix_for(&server, &file), leaf_fix);
-        fs::copy(template().join("tls").join(name), &file).unwrap();
+    let key = server.tls_dir().join("ca.key");
+    fs::write(&key, "x").unwrap();
+    fs::remove_file(server.tls_dir().join("ca.crt")).unwrap();
+    assert_mentions(&server.run(&["check"]), &[text(&key), "backups/kept"]);
+
+    assert_serves_data(&mut server);
+
+    assert_eq!(fs::read(key).unwrap(), fs::read(template().join("tls/ca.key")).unwrap());
+}
+
+#[test]
+fn credentials_without_a_source_are_replaced_by_the_printed_restore() {
+    for name in ["tls/ca.key", "token"] {
+        let mut server = with_data("");
+        fs::remove_dir_all(server.db_dir().join("backups")).unwrap();
+        fs::write(server.db_dir().join(name), "").unwrap();
+        assert_ne!(server.cli(&["check"]).status, 0);
+        restore_as_printed(&server);
         assert_serves_data(&mut server);
     }
 }
