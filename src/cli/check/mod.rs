@@ -4,6 +4,7 @@
 //! [`outcome`] makes the prediction, [`rights`] checks file permissions, and [`report`] prints the
 //! result.
 
+mod lost_files;
 mod outcome;
 mod registries;
 mod report;
@@ -27,8 +28,8 @@ use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join::{self, flags};
 use k3s_server_cluster::pki::CertificateOwner;
-use k3s_server_data::data_dir;
 use k3s_server_data::recovery::configured_server::{ServerRelation, closest_relation};
+use k3s_server_data::{data_dir, essential_files};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{carry, conflicts, differences, in_force, lost_settings};
 use k3s_server_k3s::handover::own_authority;
@@ -90,6 +91,10 @@ pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(),
     problems.extend(k3s_warnings(&config, &effective));
     if !args.would_start {
         problems.extend(registries::warning(&config, &paths));
+    }
+    // The board's scripts would blame the configuration for a damaged card.
+    if !is_worker && !args.would_start {
+        problems.extend(lost_files::problems(&config));
     }
 
     // A worker has no datastore, and its K3s gets the critical flags from a server.
@@ -199,7 +204,7 @@ fn evaluate(
     server_named: bool,
     trusts_disk: bool,
 ) -> CheckOutcome {
-    let identity = Identity::load(&host::env(), &config.db_dir);
+    let identity = essential_files::identity::load_or_infer(&host::env(), &config.db_dir);
     let on_disk = identity.as_ref().ok().copied().flatten();
     let seen = flags::seen(&host::env(), &config.db_dir).ok().flatten().unwrap_or_default();
     let others = seen.client_urls;

@@ -73,6 +73,7 @@ fn running_server_backs_up_the_intact_key_and_writes_it_back() {
     zero(&machine, "tls/ca.key");
     machine.run(&["etcd-snapshot", "save"]);
     machine.wait_until("has written the key back", |_| fs::read(&path).unwrap() == key);
+    machine.wait_until("reports its card", |it| it.cli_status().has("card-damaged"));
 
     // Now only the backup has the key.
     machine.stop();
