@@ -132,7 +132,12 @@ impl TaskInputs<'_> {
         let rollouts =
             RolloutCoordinator::new(self.node(), boards.clone()).with_db_dir(config.db_dir.clone());
         worker_endpoint.get_or_init(|| {
-            Box::new(WorkerEndpoint::new(rollouts.clone(), password.clone(), self.config))
+            Box::new(WorkerEndpoint::new(
+                rollouts.clone(),
+                self.live.decoded.clone(),
+                password.clone(),
+                self.config,
+            ))
         });
 
         tasks.spawn(
@@ -242,6 +247,7 @@ impl TaskInputs<'_> {
         let watched = IoCheckInputs {
             node: self.node(),
             boards: boards.clone(),
+            decoded: self.live.decoded.clone(),
             config: self.config.clone(),
             path: self.checked.dir.path.clone(),
             damaged_locations: Arc::new(move || scrubbing.damaged()),

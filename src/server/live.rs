@@ -17,6 +17,7 @@ use k3s_server_base::limits;
 use k3s_server_base::timings::Timings;
 use k3s_server_data::backup::BackupService;
 use k3s_server_data::backup::source;
+use k3s_server_k3s::node_sync::decoded::DecodedObjects;
 use k3s_server_raft::{self as raft, Node, NodeParts};
 use k3s_server_settings::config::Config;
 use k3s_server_store::watch::{Hub, Limits as WatchLimits};
@@ -31,6 +32,7 @@ pub(super) struct LiveNode {
     pub(super) backups: BackupService,
     pub(super) boards: ReportRegistry,
     pub(super) lifecycle: NodeFailureController,
+    pub(super) decoded: DecodedObjects,
 }
 
 impl LiveNode {
@@ -49,8 +51,9 @@ impl LiveNode {
         let backups = BackupService::new(config, env, source);
         let run = env.entropy.next_u64();
         let boards = ReportRegistry::new(node.watch_status(), Arc::clone(&env.clock), run);
-        let lifecycle = NodeFailureController::new(node.clone(), boards.clone());
-        Ok(Self { node, hub, leases, backups, boards, lifecycle })
+        let decoded = DecodedObjects::default();
+        let lifecycle = NodeFailureController::new(node.clone(), boards.clone(), decoded.clone());
+        Ok(Self { node, hub, leases, backups, boards, lifecycle, decoded })
     }
 
     /// Returns the components that handle requests from other servers.

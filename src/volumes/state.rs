@@ -525,7 +525,7 @@ impl VolumeClusterState {
 
     /// Updates what changes without a write to the datastore.
     pub fn refresh(&mut self, reports: &[ReportedBoard], now: i64) {
-        let view = RolloutView::of(reports);
+        let view = RolloutView::shared(reports);
         self.has_rollout = view.rollout.is_some();
         self.boards = boards(reports, &view);
         self.now = now;
@@ -694,7 +694,7 @@ fn boards(reports: &[ReportedBoard], view: &RolloutView) -> Vec<VolumeHost> {
         let address = report.member.peer_urls.iter().find_map(|url| store_address(url));
         VolumeHost {
             name: name.clone(),
-            node: node(name, report.section::<RolloutReport>().map(|it| it.board).as_ref()),
+            node: node(name, report.shared_section::<RolloutReport>().as_ref().map(|it| &it.board)),
             is_server: true,
             is_up: report.has_reported && report.silent_for < silence::UNREACHABLE,
             silent_for: report.silent_for,

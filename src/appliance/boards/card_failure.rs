@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::reports::{ReportRegistry, ReportSection};
+use super::reports::ReportRegistry;
+use super::server_report::ReportSection;
 
 /// The time that the report gets to reach the other servers, before the connections are closed.
 const SEND_TIME: Duration = Duration::from_millis(300);

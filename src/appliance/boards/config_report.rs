@@ -5,7 +5,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::reports::{ReportSection, ReportedBoard};
+use super::reports::ReportedBoard;
+use super::server_report::ReportSection;
 use super::silence;
 use k3s_server_settings::config::ServerUrl;
 

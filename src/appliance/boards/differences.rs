@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::reports::ReportSection;
+use super::server_report::ReportSection;
 
 /// Something that the cluster has, and a board does not.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

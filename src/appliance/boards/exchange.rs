@@ -13,7 +13,8 @@ use futures_util::stream::FuturesUnordered;
 use tonic::transport::Channel;
 
 use super::record::RecordError;
-use super::reports::{ReportRegistry, ReportedBoard, ServerReport};
+use super::reports::{ReportRegistry, ReportedBoard};
+use super::server_report::{ReportMessage, ServerReport};
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BoardReport, BoardsReply, Nothing};
 use k3s_server_base::task_health;
@@ -71,25 +72,41 @@ pub async fn exchange(boards: ReportRegistry, transport: Arc<dyn Transport>) {
 }
 
 async fn call(boards: &ReportRegistry, transport: &dyn Transport, to: Member) -> NodeId {
-    let own = boards.own_report().encode().into();
-    let response = transport.call(&to, Method::Report, own, CALL_TIMEOUT);
-    match tokio::time::timeout(CALL_TIMEOUT, response).await {
-        Ok(Ok(response)) => {
-            boards.record_report(to.id, ServerReport::decode(&response).unwrap_or_default())
+    loop {
+        let request = boards.message_for(to.id);
+        let Some(response) = send(transport, &to, &request).await else {
+            // The peer may return with an earlier release, which reads only whole reports.
+            boards.forget_acknowledgement(to.id);
+            return to.id;
+        };
+
+        // A peer that has restarted cannot use the changes, and gets the whole report at once.
+        let was_useless = request.is_partial() && response.acknowledged.is_none();
+        boards.record_report(to.id, response);
+        if !was_useless {
+            return to.id;
         }
-        // The peer runs an older release without reports. Record that it is reachable.
-        Ok(Err(CallError::Refused(Refused::Malformed(_)))) => {
-            boards.record_report(to.id, ServerReport::default())
-        }
-        Ok(Err(_)) | Err(_) => {}
     }
-    to.id
+}
+
+async fn send(
+    transport: &dyn Transport,
+    to: &Member,
+    request: &ReportMessage,
+) -> Option<ReportMessage> {
+    let response = transport.call(to, Method::Report, request.encode().into(), CALL_TIMEOUT);
+    match tokio::time::timeout(CALL_TIMEOUT, response).await {
+        Ok(Ok(response)) => Some(ReportMessage::decode(&response)),
+        // The peer runs an older release without reports, but it is reachable.
+        Ok(Err(CallError::Refused(Refused::Malformed(_)))) => Some(ReportMessage::default()),
+        Ok(Err(_)) | Err(_) => None,
+    }
 }
 
 /// Handles a peer's exchange request: stores its report and returns the local one.
 pub fn handle_exchange(boards: &ReportRegistry, from: NodeId, request: &[u8]) -> Bytes {
-    boards.record_report(from, ServerReport::decode(request).unwrap_or_default());
-    boards.own_report().encode().into()
+    boards.record_report(from, ReportMessage::decode(request));
+    boards.message_for(from).encode().into()
 }
 
 /// Builds the response to a command's request for all reports.
@@ -100,7 +117,7 @@ pub fn reply(boards: &ReportRegistry) -> BoardsReply {
         own: board.is_own,
         silent_millis: u64::try_from(board.silent_for.as_millis()).unwrap_or(u64::MAX),
         heard: board.has_reported,
-        report: board.report.encode().into(),
+        report: board.report.message(None).encode().into(),
     };
     BoardsReply { boards: boards.all().into_iter().map(report).collect() }
 }
@@ -118,7 +135,10 @@ pub async fn fetch_reports_on(channel: Channel) -> Result<Vec<ReportedBoard>, Re
         is_own: one.own,
         silent_for: Duration::from_millis(one.silent_millis),
         has_reported: one.heard,
-        report: Arc::new(ServerReport::decode(&one.report).unwrap_or_default()),
+        report: Arc::new(
+            ServerReport::received(ReportMessage::decode(&one.report), None).unwrap_or_default(),
+        ),
+        summary: None,
     };
     Ok(reply.into_inner().boards.into_iter().map(board).collect())
 }

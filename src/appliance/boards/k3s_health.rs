@@ -9,7 +9,8 @@ use tokio::time::timeout;
 
 use super::k3s_probe::ReadinessProbe;
 use super::kubelet_uptime::{KUBELET_HEALTH_PORT, KubeletUptime};
-use super::reports::{ReportRegistry, ReportSection};
+use super::reports::ReportRegistry;
+use super::server_report::ReportSection;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::run_dir;
 use k3s_server_base::task_health;

@@ -10,6 +10,7 @@
 //! # Invariants
 //!
 //! - Reports exist only in memory. They need no quorum, and neither read from nor write to a card.
+//! - A server gets only the sections that have changed since the version that it has acknowledged.
 //! - A release treats a section that it does not know or cannot parse as absent.
 
 pub mod card_failure;
@@ -25,9 +26,11 @@ pub mod poweroff_request;
 pub mod probe;
 pub mod record;
 mod reports;
+mod server_report;
 pub mod silence;
 pub mod volume_jobs;
 
 pub use exchange::{exchange, fetch_reports, fetch_reports_on, handle_exchange, reply};
 pub use k3s_health::{K3sHealth, K3sState, K3sWatch, api_address};
-pub use reports::{ReportChanges, ReportRegistry, ReportSection, ReportedBoard};
+pub use reports::{ReportChanges, ReportRegistry, ReportedBoard};
+pub use server_report::ReportSection;

@@ -56,6 +56,11 @@ pub fn published_boards() -> BoardList {
     run_dir::own().and_then(|own| read(own, BOARDS)).unwrap_or_default()
 }
 
+/// Returns a checksum of the published boards, by which a server sees that a worker has its list.
+pub fn boards_checksum() -> Option<u32> {
+    Some(crc32c::crc32c(&read_below(run_dir::own()?, &[BOARDS]).ok()?))
+}
+
 /// Publishes the boards of the cluster. A board that is not reporting keeps its last boot id, so
 /// that a request still reaches it after a short outage.
 pub fn publish_boards(mut boards: BoardList) {
@@ -82,10 +87,15 @@ pub fn relay(
     let own = run_dir::own()?;
     let boot = boot?;
     let _guard = UPDATE.lock().unwrap_or_else(PoisonError::into_inner);
-    let now = now();
-    let received = received.into_iter().map(|request| request.shifted(now));
     let known = read(own, MERGED);
     let of_root = read(run_dir::TURN, MERGED);
+    let mut received = received.into_iter().peekable();
+    if known.is_none() && of_root.is_none() && received.peek().is_none() {
+        return None;
+    }
+
+    let now = now();
+    let received = received.map(|request| request.shifted(now));
     let merged = PoweroffRequest::merged(known.clone(), received.chain(of_root), boot, now);
     if merged != known
         && let Err(error) = write(own, MERGED, merged.as_ref())

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::reports::ReportSection;
+use super::server_report::ReportSection;
 
 /// The longest time for which the others wait for a board to confirm the request. A worker reports
 /// every 5 s, and may first try servers that are off.

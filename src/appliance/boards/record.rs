@@ -11,7 +11,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use k3s_server_base::env::threads;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::{RangeRequest, TxnRequest};
 use k3s_server_base::proto::mvccpb::KeyValue;
@@ -100,7 +99,7 @@ pub fn get<R: ClusterRecord>(node: &Node) -> Result<RevisedRecord<R>, RecordErro
 
 /// Reads a record directly from a store, for use before the node runs.
 pub fn get_stored<R: ClusterRecord>(store: &Store) -> Result<RevisedRecord<R>, RecordError> {
-    found(threads::blocking(|| store.read()?.get(&key::<R>(), None))?)
+    found(store.beside_writer(|| store.read()?.get(&key::<R>(), None))?)
 }
 
 /// Writes the record, or deletes it if `value` is `None`, unless it has changed since `revision`.

@@ -1,48 +1,17 @@
 //! Holds the newest report of every server, and the time at which it arrived.
 
+use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::sync::watch;
 
+use super::server_report::{ReportMessage, ReportSection, ReportVersion, ServerReport};
+use super::silence;
 use k3s_server_base::env::Clock;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::{Member, Status};
-
-/// One named part of a server's report. Other releases read it, so a new field needs a default.
-pub trait ReportSection: Serialize + DeserializeOwned {
-    /// The section's name in the report. It must never change.
-    const NAME: &'static str;
-}
-
-/// The sections that one server has published.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct ServerReport {
-    /// A random id that changes at every start of the server.
-    run: u64,
-    /// The number of changes during this run. It orders reports, because requests and responses may
-    /// arrive out of order.
-    version: u64,
-    sections: BTreeMap<String, Value>,
-}
-
-impl ServerReport {
-    pub(super) fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).unwrap_or_default()
-    }
-
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        serde_json::from_slice(bytes).ok()
-    }
-
-    const fn replaces(&self, known: &Self) -> bool {
-        self.run != known.run || self.version > known.version
-    }
-}
 
 /// One member and its latest report, as known to the observing server.
 #[derive(Clone, Debug)]
@@ -56,6 +25,8 @@ pub struct ReportedBoard {
     /// Whether any report has arrived since the observing server started.
     pub has_reported: bool,
     pub(super) report: Arc<ServerReport>,
+    /// The summary that all boards of one registry share.
+    pub(super) summary: Option<SummarySlot>,
 }
 
 impl ReportedBoard {
@@ -63,20 +34,78 @@ impl ReportedBoard {
     pub fn new(member: Member, is_own: bool) -> Self {
         let silent_for = Duration::ZERO;
         let report = Arc::default();
-        Self { member, is_own, silent_for, has_reported: true, report }
+        Self { member, is_own, silent_for, has_reported: true, report, summary: None }
     }
 
     /// Adds a section to the report.
     #[must_use]
     pub fn with<S: ReportSection>(mut self, section: &S) -> Self {
-        let value = serde_json::to_value(section).unwrap_or_default();
-        Arc::make_mut(&mut self.report).sections.insert(S::NAME.to_owned(), value);
+        Arc::make_mut(&mut self.report).set(section);
+        self.summary = None;
         self
     }
 
     /// Returns the section that the member published last, however old it is.
     pub fn section<S: ReportSection>(&self) -> Option<S> {
-        S::deserialize(self.report.sections.get(S::NAME)?).ok()
+        self.shared_section().map(Arc::unwrap_or_clone)
+    }
+
+    /// Returns a section like [`Self::section`], without copying it.
+    pub fn shared_section<S: ReportSection>(&self) -> Option<Arc<S>> {
+        self.report.get()
+    }
+
+    /// Returns whether the member has reported within [`silence::UNRESPONSIVE`].
+    pub fn is_responding(&self) -> bool {
+        self.has_reported && self.silent_for < silence::UNRESPONSIVE
+    }
+
+    /// Returns the result of `build`, which runs only if a member, a report or
+    /// [`Self::is_responding`] has changed since the last call. It must depend on nothing else.
+    pub(crate) fn summarize<T: Send + Sync + 'static>(
+        boards: &[Self],
+        build: fn(&[Self]) -> T,
+    ) -> Arc<T> {
+        let slots: Option<Vec<_>> = boards.iter().map(|board| board.summary.as_ref()).collect();
+        let Some(slot) = slots.and_then(|mut slots| slots.pop()) else {
+            return Arc::new(build(boards));
+        };
+
+        let inputs: Vec<_> = boards.iter().map(SummaryInput::of).collect();
+        let mut last = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(summary) = &*last
+            && summary.inputs == inputs
+            && let Ok(value) = Arc::clone(&summary.value).downcast()
+        {
+            return value;
+        }
+
+        let value = Arc::new(build(boards));
+        *last = Some(Summary { inputs, value: Arc::<T>::clone(&value) });
+        value
+    }
+}
+
+type SummarySlot = Arc<Mutex<Option<Summary>>>;
+
+/// The last result of [`ReportedBoard::summarize`].
+#[derive(Debug)]
+pub(super) struct Summary {
+    inputs: Vec<SummaryInput>,
+    value: Arc<dyn Any + Send + Sync>,
+}
+
+#[derive(Debug, PartialEq)]
+struct SummaryInput {
+    member: Member,
+    report: ReportVersion,
+    is_responding: bool,
+}
+
+impl SummaryInput {
+    fn of(board: &ReportedBoard) -> Self {
+        let is_responding = board.is_responding();
+        Self { member: board.member.clone(), report: board.report.id, is_responding }
     }
 }
 
@@ -85,6 +114,14 @@ struct ReceivedReport {
     at: Instant,
     /// The latest report, or `None` if none has arrived yet.
     report: Option<Arc<ServerReport>>,
+    /// The version of the local report that the server has, according to its last message.
+    acknowledged: Option<ReportVersion>,
+}
+
+impl ReceivedReport {
+    const fn awaited(at: Instant) -> Self {
+        Self { at, report: None, acknowledged: None }
+    }
 }
 
 /// A shared handle to the newest report of every server.
@@ -95,6 +132,7 @@ pub struct ReportRegistry {
     own: watch::Sender<Arc<ServerReport>>,
     /// The other servers' reports. Subscribers are also notified when the local report changes.
     others: watch::Sender<BTreeMap<NodeId, ReceivedReport>>,
+    summary: SummarySlot,
 }
 
 impl std::fmt::Debug for ReportRegistry {
@@ -121,19 +159,16 @@ impl ReportRegistry {
     /// Creates an empty set of reports for the node with this status. `run` must be a random
     /// number.
     pub fn new(status: watch::Receiver<Status>, clock: Arc<dyn Clock>, run: u64) -> Self {
-        let own = watch::Sender::new(Arc::new(ServerReport { run, ..ServerReport::default() }));
-        Self { status, clock, own, others: watch::Sender::default() }
+        let own = watch::Sender::new(Arc::new(ServerReport::new(run)));
+        Self { status, clock, own, others: watch::Sender::default(), summary: Arc::default() }
     }
 
     /// Sets a section of the local report. A change is sent to the other servers immediately.
     pub fn publish<S: ReportSection>(&self, section: &S) {
-        let value = serde_json::to_value(section).unwrap_or_default();
         let has_changed = self.own.send_if_modified(|report| {
-            let is_new = report.sections.get(S::NAME) != Some(&value);
+            let is_new = report.get::<S>().as_deref() != Some(section);
             if is_new {
-                let report = Arc::make_mut(report);
-                report.version += 1;
-                report.sections.insert(S::NAME.to_owned(), value);
+                Arc::make_mut(report).set(section);
             }
             is_new
         });
@@ -144,7 +179,12 @@ impl ReportRegistry {
 
     /// Returns a section of the local report.
     pub fn own<S: ReportSection>(&self) -> Option<S> {
-        S::deserialize(self.own_report().sections.get(S::NAME)?).ok()
+        self.own_shared().map(Arc::unwrap_or_clone)
+    }
+
+    /// Returns a section of the local report, without copying it.
+    pub fn own_shared<S: ReportSection>(&self) -> Option<Arc<S>> {
+        self.own_report().get()
     }
 
     /// Returns every member with its report, sorted by name.
@@ -167,6 +207,7 @@ impl ReportRegistry {
                 silent_for: received.map_or(Duration::ZERO, |it| now.duration_since(it.at)),
                 has_reported: report.is_some(),
                 report: report.cloned().unwrap_or_default(),
+                summary: Some(Arc::clone(&self.summary)),
             });
         }
 
@@ -207,32 +248,62 @@ impl ReportRegistry {
         self.others.send_if_modified(|received| {
             received.retain(|id, _| others.contains(id));
             for id in others {
-                received.entry(*id).or_insert(ReceivedReport { at, report: None });
+                received.entry(*id).or_insert(ReceivedReport::awaited(at));
             }
             false
         });
     }
 
-    pub(super) fn record_report(&self, from: NodeId, report: ServerReport) {
+    /// Returns the message that brings a server's copy of the local report up to date.
+    pub(super) fn message_for(&self, server: NodeId) -> ReportMessage {
+        let own = self.own_report();
+        let others = self.others.borrow();
+        let received = others.get(&server);
+
+        let mut message = own.message(received.and_then(|it| it.acknowledged));
+        message.acknowledged = received.and_then(|it| Some(it.report.as_ref()?.id));
+        message
+    }
+
+    /// Records a server's message. Only one that leaves its report up to date ends its silence.
+    pub(super) fn record_report(&self, from: NodeId, message: ReportMessage) {
         let at = self.clock.now();
-        self.others.send_if_modified(|received| {
-            let one = received.entry(from).or_insert(ReceivedReport { at, report: None });
-            one.at = at;
-            let is_new = one.report.as_ref().is_none_or(|known| report.replaces(known));
-            if is_new {
-                one.report = Some(Arc::new(report));
+        self.others.send_if_modified(|others| {
+            let received = others.entry(from).or_insert(ReceivedReport::awaited(at));
+            received.acknowledged = message.acknowledged;
+
+            let known = received.report.as_deref();
+            if known.is_some_and(|known| known.id.includes(message.version())) {
+                received.at = at;
+                return false;
             }
-            is_new
+
+            let Some(report) = ServerReport::received(message, known) else { return false };
+            received.at = at;
+            received.report = Some(Arc::new(report));
+            true
+        });
+    }
+
+    /// Makes the next message to a server a whole report.
+    pub(super) fn forget_acknowledgement(&self, server: NodeId) {
+        self.others.send_if_modified(|others| {
+            if let Some(received) = others.get_mut(&server) {
+                received.acknowledged = None;
+            }
+            false
         });
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde::{Deserialize, Serialize};
+
     use super::*;
     use k3s_server_base::testkit::ManualClock;
 
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
     struct Fan(u32);
 
     impl ReportSection for Fan {
@@ -247,8 +318,33 @@ mod tests {
         ReportRegistry::new(watch::channel(status).1, Arc::<ManualClock>::clone(clock), run)
     }
 
-    fn sent(from: &ReportRegistry) -> ServerReport {
-        ServerReport::decode(&from.own_report().encode()).unwrap()
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Led(bool);
+
+    impl ReportSection for Led {
+        const NAME: &'static str = "led";
+    }
+
+    fn sent(from: &ReportRegistry) -> ReportMessage {
+        ReportMessage::decode(&from.own_report().message(None).encode())
+    }
+
+    /// Delivers one message, and returns its bytes as text.
+    fn send(from: &ReportRegistry, to: &ReportRegistry) -> String {
+        let bytes = from.message_for(to.status().node).encode();
+        to.record_report(from.status().node, ReportMessage::decode(&bytes));
+        String::from_utf8(bytes).unwrap()
+    }
+
+    /// Returns two servers, of which the first has acknowledged the report of the second.
+    fn pair(clock: &Arc<ManualClock>) -> [ReportRegistry; 2] {
+        let first = boards(1, 7, clock);
+        let second = boards(2, 8, clock);
+        second.publish(&Fan(1));
+        second.publish(&Led(true));
+        send(&second, &first);
+        send(&first, &second);
+        [first, second]
     }
 
     #[test]
@@ -284,9 +380,72 @@ mod tests {
         clock.advance(Duration::from_secs(5));
         assert_eq!(seen(), [(true, 0), (false, 5)]);
 
-        first.record_report(other, ServerReport::default());
+        first.record_report(other, ReportMessage::default());
         clock.advance(Duration::from_secs(2));
         first.expect(&[other]);
         assert_eq!(seen(), [(true, 0), (true, 2)]);
+    }
+
+    #[test]
+    fn only_a_changed_section_is_sent_and_decoded_again() {
+        let [first, second] = pair(&Arc::new(ManualClock::new()));
+        let led = first.all()[1].shared_section::<Led>().unwrap();
+
+        second.publish(&Led(true));
+        second.publish(&Fan(2));
+        let expected = concat!(
+            r#"{"run":8,"version":3,"changes":{"since":2,"sections":{"fan":2}},"#,
+            r#""acknowledged":{"run":7,"version":0}}"#
+        );
+        assert_eq!(send(&second, &first), expected);
+        assert_eq!(first.all()[1].section(), Some(Fan(2)));
+        assert!(Arc::ptr_eq(&led, &first.all()[1].shared_section().unwrap()));
+    }
+
+    #[test]
+    fn restarted_server_ignores_changes_and_then_gets_the_whole_report() {
+        let clock = Arc::new(ManualClock::new());
+        let [_, second] = pair(&clock);
+        let restarted = boards(1, 9, &clock);
+
+        send(&second, &restarted);
+        assert!(!restarted.all()[1].has_reported);
+
+        send(&restarted, &second);
+        send(&second, &restarted);
+        assert_eq!(restarted.all()[1].section(), Some(Led(true)));
+    }
+
+    #[test]
+    fn earlier_release_sends_and_gets_whole_reports() {
+        let [first, second] = pair(&Arc::new(ManualClock::new()));
+        let released = br#"{"run":5,"version":4,"sections":{"fan":3}}"#;
+
+        second.record_report(NodeId::new(1), ReportMessage::decode(released));
+        assert_eq!(second.all()[0].section(), Some(Fan(3)));
+        let whole = r#"{"run":8,"version":2,"sections":{"fan":1,"led":true},"#;
+        assert!(send(&second, &first).starts_with(whole));
+    }
+
+    #[test]
+    fn summary_is_built_again_after_a_change_or_a_silence_and_not_otherwise() {
+        let clock = Arc::new(ManualClock::new());
+        let [first, second] = pair(&clock);
+        let summary = || {
+            ReportedBoard::summarize(&first.all(), |all| (all[1].is_responding(), all[1].section()))
+        };
+
+        let before = summary();
+        send(&second, &first);
+        assert!(Arc::ptr_eq(&before, &summary()));
+
+        second.publish(&Fan(2));
+        send(&second, &first);
+        assert_eq!(*summary(), (true, Some(Fan(2))));
+
+        clock.advance(silence::UNRESPONSIVE);
+        assert_eq!(*summary(), (false, Some(Fan(2))));
+        send(&second, &first);
+        assert_eq!(*summary(), (true, Some(Fan(2))));
     }
 }

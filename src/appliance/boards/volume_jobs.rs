@@ -9,7 +9,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::reports::ReportSection;
+use super::server_report::ReportSection;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
 use k3s_server_k3s::credentials::read_below;

@@ -44,7 +44,7 @@ const RESTART_BACKOFF: Duration = Duration::from_secs(5);
 const OBSTACLE_LOG_DELAY: Duration = Duration::from_secs(10);
 
 /// The part of the rollout report section that this task reads.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct RolloutSection {
     is_leaving: bool,

@@ -41,7 +41,8 @@ pub struct ClusterOverview {
 
 impl ClusterOverview {
     pub(super) fn of(reports: &[ReportedBoard]) -> Self {
-        let RolloutView { boards, rollout, .. } = RolloutView::of(reports);
+        let view = RolloutView::shared(reports);
+        let boards = &view.boards;
         let facts =
             || boards.iter().filter_map(|one| Some((&one.name, &one.state.as_ref()?.facts)));
         let ends =
@@ -49,7 +50,7 @@ impl ClusterOverview {
         let workers = boards.iter().filter(|board| board.is_worker);
         Self {
             address: cluster_address::AddressOverview::of(reports),
-            rollout,
+            rollout: view.rollout.clone(),
             workers: workers.map(|one| (one_line(&one.name), one.state.is_some())).collect(),
             certificates: ends.collect(),
             authority_end: facts().filter_map(|(_, facts)| facts.authority_end).min(),

@@ -28,7 +28,7 @@ use crate::boards::{api_address, record};
 use crate::cluster_address;
 use crate::rollout::RolloutView;
 use k3s_server_cluster::start_check::PeerRecords;
-use k3s_server_k3s::node_sync::volumes;
+use k3s_server_k3s::node_sync::decoded::DecodedObjects;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::Config;
 
@@ -45,6 +45,7 @@ pub struct IoCheckInputs {
     pub node: Node,
     /// The reports of all servers.
     pub boards: ReportRegistry,
+    pub decoded: DecodedObjects,
     pub config: Config,
     /// The data directory.
     pub path: PathBuf,
@@ -104,7 +105,7 @@ pub async fn run_io_checks(watched: IoCheckInputs) {
 }
 
 fn stored(
-    IoCheckInputs { node, boards, config, .. }: &IoCheckInputs,
+    IoCheckInputs { node, boards, decoded, config, .. }: &IoCheckInputs,
     pods: &mut PodWatch,
 ) -> Result<SlowFacts, StoreError> {
     let view = node.store().read()?;
@@ -115,9 +116,9 @@ fn stored(
     facts.has_published_token = super::published_token::is_in_use(node.env(), &config.db_dir);
     facts.exposes_secrets = super::security_advice::exposes_secrets(&view, config)?;
 
-    let cluster = RolloutView::of(&boards.all());
+    let cluster = RolloutView::shared(&boards.all());
     let own_node = cluster.board(&config.node_name).map_or(&*config.node_name, node_of);
-    probe::request(config, VolumeDirectories::of_node(&volumes::stored(&view)?, own_node));
+    probe::request(config, VolumeDirectories::of_node(&decoded.volumes(&view)?, own_node));
     let nodes = boards.own().unwrap_or_default();
     facts.pods = Arc::new(pods.check(&view, &nodes, &cluster.boards, node.env().clock.now())?);
 

@@ -122,7 +122,7 @@ pub(super) fn evaluate(reports: &[ReportedBoard]) -> Vec<Finding> {
 
     let mut differing = Vec::from_iter(differences(&servers));
     differing.extend(files.iter().filter_map(|(name, file)| unapplied(name, &file.unapplied)));
-    if !differing.is_empty() && !are_servers_changing(&missed, &RolloutView::of(reports)) {
+    if !differing.is_empty() && !are_servers_changing(&missed, &RolloutView::shared(reports)) {
         found.extend(differing);
     }
 

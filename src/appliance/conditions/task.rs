@@ -163,7 +163,7 @@ impl Checker {
 
         let reports = self.inputs.boards.all();
         let overview = HealthOverview::of(&reports);
-        let view = RolloutView::of(&reports);
+        let view = RolloutView::shared(&reports);
         self.update_facts(&overview, slow, now);
         self.update_certificates(&overview);
 

@@ -16,7 +16,7 @@ use k3s_server_base::timings::Timings;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The report section with a server's background task conditions.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct TaskConditions(pub(super) Vec<Condition>);
 
 impl ReportSection for TaskConditions {

@@ -22,11 +22,12 @@ use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
 use k3s_server_base::types::NodeId;
 use k3s_server_k3s::generated_config::lease_policy::{self, ELECTED};
+use k3s_server_k3s::node_sync::decoded::DecodedObjects;
+use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::{self, NodeObject};
-use k3s_server_k3s::objects::{Object as _, each_stored};
 use k3s_server_k3s::service::runs;
 use k3s_server_raft::{self as raft, Role, fence};
-use k3s_server_store::mvcc::{ReadTxn, StoreError};
+use k3s_server_store::mvcc::{ReadTxn, StoreError, StoreView as _};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -68,7 +69,7 @@ impl ReportSection for NodesSeen {
 struct StoredObjects {
     leases: BTreeMap<String, ControllerLease>,
     /// Each Node with the revision of its kubelet's lease.
-    nodes: Vec<(NodeObject, i64)>,
+    nodes: Vec<(Arc<NodeObject>, i64)>,
     fence: Option<i64>,
 }
 
@@ -78,6 +79,7 @@ pub struct NodeFailureController {
     node: raft::Node,
     store: FailoverWriter,
     boards: ReportRegistry,
+    decoded: DecodedObjects,
     prober: Arc<Prober>,
     /// The handover's runtime directory, or `None` without systemd.
     directory: Option<PathBuf>,
@@ -85,10 +87,10 @@ pub struct NodeFailureController {
 
 impl NodeFailureController {
     /// Creates the controller, and publishes its first report.
-    pub fn new(node: raft::Node, boards: ReportRegistry) -> Self {
+    pub fn new(node: raft::Node, boards: ReportRegistry, decoded: DecodedObjects) -> Self {
         let store = FailoverWriter(node.clone());
         let directory = run_dir::of_handover();
-        let controller = Self { node, store, boards, prober: Arc::default(), directory };
+        let controller = Self { node, store, boards, decoded, prober: Arc::default(), directory };
         controller.report(BTreeSet::new());
         controller
     }
@@ -106,7 +108,9 @@ impl NodeFailureController {
                 self.publish_nodes(&stored);
                 let servers: Vec<_> = self.boards.all().iter().map(server).collect();
                 let has_k3s = has_k3s(&servers);
-                let check = self.store.read(move |view| readability::check(view, has_k3s));
+                let decoded = self.decoded.clone();
+                let check =
+                    self.store.read(move |view| readability::check(view, &decoded, has_k3s));
                 if let Some(unreadable) = check.await {
                     self.boards.publish(&unreadable);
                 }
@@ -179,7 +183,8 @@ impl NodeFailureController {
 
     async fn stored(&self) -> Option<StoredObjects> {
         let own = self.node.status().node;
-        self.store.read(move |view| stored(view, own)).await
+        let decoded = self.decoded.clone();
+        self.store.read(move |view| stored(view, &decoded, own)).await
     }
 
     /// Returns `None` while the cluster powers off, because no board is left to fail over to.
@@ -233,7 +238,7 @@ impl NodeFailureController {
 
     /// Publishes [`NodesSeen`].
     fn publish_nodes(&self, stored: &StoredObjects) {
-        let seen = |(node, _): &(NodeObject, i64)| {
+        let seen = |(node, _): &(Arc<NodeObject>, i64)| {
             let is_ready = node.is_ready() && mark_of(node).is_none();
             let has_agent_token = k3s_server_k3s::worker::uses_agent_token(node);
             let must_report = k3s_server_k3s::worker::must_report(node);
@@ -267,7 +272,7 @@ fn has_k3s(servers: &[MemberState]) -> bool {
 
 /// Selects the Nodes to probe: all workers, and the servers whose reports are missing.
 fn probe_targets(
-    nodes: &[(NodeObject, i64)],
+    nodes: &[(Arc<NodeObject>, i64)],
     servers: &[MemberState],
 ) -> BTreeMap<String, ProbeTarget> {
     let mut targets = BTreeMap::new();
@@ -275,6 +280,7 @@ fn probe_targets(
         return targets;
     }
 
+    let shared = shared_addresses(nodes);
     for (node, kubelet) in nodes {
         let server = server_of(servers, &node.metadata.name);
         if server.is_some_and(|server| server.is_reporting) {
@@ -285,7 +291,7 @@ fn probe_targets(
         let others = node
             .addresses()
             .into_iter()
-            .filter(|address| *address != primary && is_unique(*address, nodes));
+            .filter(|address| *address != primary && !shared.contains(address));
         let addresses = [primary].into_iter().chain(others).collect();
 
         let target = ProbeTarget { addresses, kubelet: *kubelet, is_server: server.is_some() };
@@ -295,23 +301,31 @@ fn probe_targets(
     targets
 }
 
-/// Returns whether only one Node has `address`. An address that several Nodes share, such as that
-/// of their router, identifies no board.
-fn is_unique(address: IpAddr, nodes: &[(NodeObject, i64)]) -> bool {
-    nodes.iter().filter(|(node, _)| node.addresses().contains(&address)).count() == 1
+/// Returns the addresses that several Nodes have, such as that of their router. They identify no
+/// board.
+fn shared_addresses(nodes: &[(Arc<NodeObject>, i64)]) -> BTreeSet<IpAddr> {
+    let mut seen = BTreeSet::new();
+    let mut shared = BTreeSet::new();
+    for address in nodes.iter().flat_map(|(node, _)| BTreeSet::from_iter(node.addresses())) {
+        if !seen.insert(address) {
+            shared.insert(address);
+        }
+    }
+    shared
 }
 
 /// Combines each stored Node with the result of its probe and with the report of its board.
 fn observed_nodes(
-    nodes: &[(NodeObject, i64)],
+    nodes: &[(Arc<NodeObject>, i64)],
     servers: &[MemberState],
     probes: &BTreeMap<String, Reachability>,
     reports: &[ReportedBoard],
 ) -> BTreeMap<String, ObservedNode> {
-    let states = RolloutView::of(reports).boards.into_iter().filter_map(|board| board.state);
+    let view = RolloutView::shared(reports);
+    let states = view.boards.iter().filter_map(|board| board.state.as_ref());
     let shutting_down: Vec<_> = states
         .filter(|state| state.is_shutting_down)
-        .filter_map(|state| state.facts.node)
+        .filter_map(|state| state.facts.node.as_ref())
         .collect();
     let mut observed_nodes = BTreeMap::new();
 
@@ -335,7 +349,11 @@ fn observed_nodes(
     observed_nodes
 }
 
-fn stored(view: &ReadTxn, own: NodeId) -> Result<StoredObjects, StoreError> {
+fn stored(
+    view: &ReadTxn,
+    decoded: &DecodedObjects,
+    own: NodeId,
+) -> Result<StoredObjects, StoreError> {
     let lease = |path: String| view.get(&schema::KubernetesLease::key(&path), None);
     let mut stored = StoredObjects::default();
 
@@ -352,13 +370,10 @@ fn stored(view: &ReadTxn, own: NodeId) -> Result<StoredObjects, StoreError> {
         }
     }
 
-    let mut nodes = Vec::new();
-    each_stored(view, NodeObject::PREFIX, &mut |found| {
-        nodes.extend(NodeObject::read(&found.value))
-    })?;
-    for node in nodes {
-        let kubelet = lease(format!("{KUBELETS}{}", node.metadata.name))?;
-        stored.nodes.push((node, kubelet.map_or(0, |lease| lease.mod_revision)));
+    for node in decoded.nodes(view)?.readable {
+        let key = schema::KubernetesLease::key(&format!("{KUBELETS}{}", node.metadata.name));
+        let kubelet = view.entry(&key, view.revision())?;
+        stored.nodes.push((node, kubelet.map_or(0, |lease| lease.at.main)));
     }
 
     stored.fence = view.get(&fence::key(own), None)?.map(|fence| fence.mod_revision);

@@ -5,8 +5,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::boards::ReportSection;
-use k3s_server_k3s::objects::schema::{NodeObject, Pod};
-use k3s_server_k3s::objects::{Object, each_stored, find_stored, range_of};
+use k3s_server_k3s::node_sync::decoded::DecodedObjects;
+use k3s_server_k3s::objects::schema::Pod;
+use k3s_server_k3s::objects::{Object, find_stored, range_of};
 use k3s_server_store::mvcc::{KeyRange, ReadTxn, StoreError};
 
 /// The part of a Node's key that follows the API server's `etcd-prefix`.
@@ -33,18 +34,17 @@ impl ReportSection for UnreadableObjects {
 
 /// Checks all Nodes and the first pod. The search for another prefix visits keys of any kind, so it
 /// is made only if the server `has_k3s`.
-pub(super) fn check(view: &ReadTxn, has_k3s: bool) -> Result<UnreadableObjects, StoreError> {
-    let mut has_nodes = false;
-    let mut is_readable = true;
-    each_stored(view, NodeObject::PREFIX, &mut |node| {
-        has_nodes = true;
-        is_readable &= NodeObject::read(&node.value).is_some();
-    })?;
-    if !is_readable {
+pub(super) fn check(
+    view: &ReadTxn,
+    decoded: &DecodedObjects,
+    has_k3s: bool,
+) -> Result<UnreadableObjects, StoreError> {
+    let nodes = decoded.nodes(view)?;
+    if nodes.unreadable_count > 0 {
         return Ok(UnreadableObjects::Nodes);
     }
 
-    if has_nodes {
+    if !nodes.readable.is_empty() {
         let first_pod = find_stored(view, &range_of(Pod::PREFIX), |_| true)?;
         if first_pod.is_some_and(|pod| Pod::read(&pod.value).is_none()) {
             return Ok(UnreadableObjects::Pods);
@@ -98,7 +98,10 @@ mod tests {
                 Ok(())
             });
             written.unwrap();
-            assert_eq!(check(&store.read().unwrap(), true).unwrap(), expected);
+            assert_eq!(
+                check(&store.read().unwrap(), &DecodedObjects::default(), true).unwrap(),
+                expected
+            );
         }
     }
 }

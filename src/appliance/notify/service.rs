@@ -112,7 +112,7 @@ impl Drop for PublishedView {
 }
 
 /// The report section of a server that has a `notify-url`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SenderSection {
     /// The number of failures since the server's last successful delivery.
@@ -126,7 +126,7 @@ impl ReportSection for SenderSection {
 }
 
 /// The report section of a server that has a `heartbeat-url`.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct HeartbeatSection {
     /// The number of failures since the server's last successful heartbeat.
     failures: u32,
@@ -155,7 +155,7 @@ fn is_sender(
 }
 
 fn notification_rank(board: &ReportedBoard) -> Option<u32> {
-    Some(board.section::<SenderSection>()?.failures / FAILURES_BEFORE_FAILOVER)
+    Some(board.shared_section::<SenderSection>()?.failures / FAILURES_BEFORE_FAILOVER)
 }
 
 fn heartbeat_rank(board: &ReportedBoard) -> Option<u32> {
@@ -165,8 +165,10 @@ fn heartbeat_rank(board: &ReportedBoard) -> Option<u32> {
 /// Returns the names of the servers that run without a `notify-url`.
 pub fn without_receiver(all: &[ReportedBoard]) -> Vec<&str> {
     let has_reported = |board: &&ReportedBoard| board.section::<K3sHealth>().is_some();
-    let lacking =
-        all.iter().filter(has_reported).filter(|one| one.section::<SenderSection>().is_none());
+    let lacking = all
+        .iter()
+        .filter(has_reported)
+        .filter(|one| one.shared_section::<SenderSection>().is_none());
     lacking.map(|board| board.member.name.as_str()).collect()
 }
 

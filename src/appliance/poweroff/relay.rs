@@ -18,7 +18,7 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(200);
 pub async fn run(reports: ReportRegistry) {
     loop {
         let all = reports.all();
-        let view = RolloutView::of(&all);
+        let view = RolloutView::shared(&all);
         poweroff_files::publish_boards(boards(&view, reports.own().unwrap_or_default()));
         let own = all.iter().find(|board| board.is_own);
         let boot = own.and_then(|own| view.state(&own.member.name)?.facts.boot.as_deref());

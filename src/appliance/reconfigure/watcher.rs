@@ -128,7 +128,7 @@ impl ConfigWatcher {
     fn compare(&self) -> Fallible<Option<(ClusterSettings, SharedValues)>> {
         let Some(flags) = apply::flags(&self.node.store().read()?)? else { return Ok(None) };
         let cluster = ClusterSettings {
-            view: self.rollouts.view(),
+            view: self.rollouts.view().as_ref().clone(),
             flags: ClusterFlags::decode(&flags)?,
             address: record::get(&self.node)?.value.unwrap_or_default(),
             last: self.last_change(|_| true)?.unwrap_or_default(),

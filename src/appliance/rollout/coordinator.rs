@@ -66,8 +66,7 @@ struct LoopState {
     logged: Option<String>,
 }
 
-/// The data that one iteration reads from the store. It is read in one go, because each blocking
-/// read moves the other tasks to another thread.
+/// The data that one iteration reads from the store.
 struct StoredRecords {
     rollout: Result<RevisedRecord<Rollout>, RecordError>,
     workers: RevisedRecord<RegisteredWorkers>,
@@ -102,8 +101,8 @@ impl RolloutCoordinator {
     }
 
     /// Returns the state of all nodes, as known to this server.
-    pub fn view(&self) -> RolloutView {
-        RolloutView::of(&self.boards.all())
+    pub fn view(&self) -> Arc<RolloutView> {
+        RolloutView::shared(&self.boards.all())
     }
 
     /// Starts a rollout.
@@ -146,7 +145,8 @@ impl RolloutCoordinator {
     }
 
     async fn iterate(&self, loop_state: &mut LoopState) -> Result<(), RolloutError> {
-        let StoredRecords { rollout, workers, last_reset } = threads::blocking(|| self.stored())?;
+        let StoredRecords { rollout, workers, last_reset } =
+            self.node.store().beside_writer(|| self.stored())?;
         // Reporting and urgent certificate renewal continue even if the record cannot be parsed.
         let readable = match rollout {
             Err(error @ RecordError::Unreadable(..)) => {

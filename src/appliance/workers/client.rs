@@ -97,6 +97,8 @@ struct Worker<'a> {
     known: Membership,
     /// The server that responded last.
     last: Option<SocketAddr>,
+    /// The open connection to that server. A TLS handshake costs it more than a report.
+    session: Option<WorkerSession>,
     proof_after: Instant,
     proof_backoff: Duration,
     claim: NameClaim,
@@ -246,6 +248,7 @@ impl<'a> Worker<'a> {
             env,
             known,
             last: None,
+            session: None,
             proof_after: env.clock.now(),
             proof_backoff: PROOF_BACKOFF_MIN,
             claim,
@@ -291,7 +294,7 @@ impl<'a> Worker<'a> {
 
     /// Makes the servers forget this worker, and deletes its key.
     async fn return_key(&mut self, session: &WorkerSession) -> Result<(), String> {
-        if self.known.authority == session.authority().to_string() {
+        if self.is_of_known_cluster(session) {
             let request = WorkerRequest {
                 name: self.config.node_name.clone(),
                 returned_key: Some(self.known.key.clone()),
@@ -351,6 +354,16 @@ impl<'a> Worker<'a> {
         address: SocketAddr,
         state: &BoardState,
     ) -> Result<WorkerResponse, String> {
+        if let Some(session) = self.session.take() {
+            // A server that is off is given up as soon as with a new connection.
+            let sent = session.send(encode(&self.request(&session, state)));
+            let result = tokio::time::timeout(CONNECT_TIMEOUT, sent).await.map_err(text)?;
+            // The server closes each connection after a minute. A refusal is repeated below.
+            if let Ok(bytes) = result {
+                return self.accept_response(address, session, &bytes).await;
+            }
+        }
+
         let opened = tokio::time::timeout(CONNECT_TIMEOUT, WorkerSession::open(self.env, address));
         let session = opened.await.map_err(|_| "the connection timed out")?.map_err(text)?;
         if self.has_agent_token {
@@ -360,10 +373,23 @@ impl<'a> Worker<'a> {
 
         let sent = tokio::time::timeout(REPORT_TIMEOUT, self.send_report(&session, state));
         let bytes = sent.await.map_err(text)??;
-        let response: WorkerResponse = serde_json::from_slice(&bytes).map_err(text)?;
+        self.accept_response(address, session, &bytes).await
+    }
+
+    /// Decodes a server's response, and prefers that server from now on.
+    async fn accept_response(
+        &mut self,
+        address: SocketAddr,
+        session: WorkerSession,
+        bytes: &[u8],
+    ) -> Result<WorkerResponse, String> {
+        let response: WorkerResponse = serde_json::from_slice(bytes).map_err(text)?;
 
         self.update_membership(session.authority().to_string(), &response).await;
         self.last = Some(address);
+        if response.keeps_connection {
+            self.session = Some(session);
+        }
         self.name_problem = None;
         self.token_problem = None;
         self.set_refused(false).await;
@@ -405,13 +431,12 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Authenticates with the worker's key if the server belongs to the known cluster and still
-    /// accepts the key, and otherwise with the token.
-    async fn send_report(
-        &mut self,
-        session: &WorkerSession,
-        state: &BoardState,
-    ) -> Result<Vec<u8>, String> {
+    fn is_of_known_cluster(&self, session: &WorkerSession) -> bool {
+        self.known.authority == session.authority().to_string()
+    }
+
+    /// Returns the report for the server of a session.
+    fn request(&self, session: &WorkerSession, state: &BoardState) -> WorkerRequest {
         let mut request = WorkerRequest {
             name: self.config.node_name.clone(),
             claim: self.claim,
@@ -422,16 +447,28 @@ impl<'a> Worker<'a> {
 
         // A server of another cluster must not get the key. Its refusal shows that it supports
         // workers.
-        let is_known = self.known.authority == session.authority().to_string();
-        if is_known {
+        if self.is_of_known_cluster(session) {
             request.key.clone_from(&self.known.key);
             request.state = state.clone();
             request.addresses = addresses();
+            request.boards_checksum = poweroff_files::boards_checksum();
             let proof = self.token().map(|token| trust::token_proof(&token.password, &request.key));
             request.token_proof = Some(proof.unwrap_or_default());
             request.was_token_confirmed = request.token_proof == self.known.confirmed_proof;
         }
         request.poweroff = poweroff_files::relay(request.state.facts.boot.as_deref(), None);
+        request
+    }
+
+    /// Authenticates with the worker's key if the server belongs to the known cluster and still
+    /// accepts the key, and otherwise with the token.
+    async fn send_report(
+        &mut self,
+        session: &WorkerSession,
+        state: &BoardState,
+    ) -> Result<Vec<u8>, String> {
+        let is_known = self.is_of_known_cluster(session);
+        let request = self.request(session, state);
 
         match session.send(encode(&request)).await {
             Ok(response) if is_known => return Ok(response.to_vec()),

@@ -40,8 +40,8 @@ use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, Password, Token};
 use k3s_server_k3s::existing_config::shared_values::{Leftovers, SettingDigests};
 use k3s_server_k3s::node_sync::address;
+use k3s_server_k3s::node_sync::decoded::DecodedObjects;
 use k3s_server_k3s::node_sync::password;
-use k3s_server_k3s::node_sync::volumes;
 use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject};
 use k3s_server_k3s::release::K3sVersion;
@@ -49,7 +49,7 @@ use k3s_server_k3s::service::registries::RegistriesFile;
 use k3s_server_k3s::worker::agent_password;
 use k3s_server_settings::config::Config;
 
-/// The maximum number of workers. Every server's report lists all of them, every second.
+/// The maximum number of workers. Every server's report lists all of them.
 const WORKERS_MAX: usize = 64;
 
 /// The maximum number of refused servers in a report.
@@ -79,6 +79,8 @@ pub(super) struct WorkerRequest {
     /// The key of a worker that now has an agent token. It is not sent as `key`, because a release
     /// before 0.7.0 would take the request for a report, and might respond with the servers' token.
     pub(super) returned_key: Option<String>,
+    /// See [`poweroff_files::boards_checksum`].
+    pub(super) boards_checksum: Option<u32>,
 }
 
 impl WorkerRequest {
@@ -107,7 +109,8 @@ pub(super) struct WorkerResponse {
     /// Whether the worker has a volume to back up or to restore.
     pub(super) has_volume_jobs: bool,
     pub(super) volumes: Option<Vec<VolumeDirectories>>,
-    /// The boards of the cluster, for a `poweroff` that is run on the worker.
+    /// The boards of the cluster, for a `poweroff` that is run on the worker. The list is empty if
+    /// the worker has it already.
     pub(super) boards: BoardList,
     pub(super) poweroff: Option<PoweroffRequest>,
     /// The critical flags that a worker's K3s fetches, if all servers have the same.
@@ -123,11 +126,15 @@ pub(super) struct WorkerResponse {
     pub(super) k3s_agent_password: Option<String>,
     /// Whether any board has settings in its `registries.yaml`.
     pub(super) uses_registries: bool,
+    /// Whether the worker may keep the connection for its next report. On a release before 0.8.0,
+    /// it would take one of the few slots for joining servers.
+    pub(super) keeps_connection: bool,
 }
 
 /// The handler of workers' registrations and reports.
 pub struct WorkerEndpoint {
     server: RolloutCoordinator,
+    decoded: DecodedObjects,
     /// The password of the cluster's token.
     password: Current,
     config: Config,
@@ -174,10 +181,16 @@ fn read_agent_token(config: &Config) -> AgentToken {
 }
 
 impl WorkerEndpoint {
-    pub fn new(server: RolloutCoordinator, password: Current, config: &Config) -> Self {
+    pub fn new(
+        server: RolloutCoordinator,
+        decoded: DecodedObjects,
+        password: Current,
+        config: &Config,
+    ) -> Self {
         let grants_from = server.node.env().clock.now() + Timings::of_process().pause(BOOT_TIME);
         Self {
             server,
+            decoded,
             password,
             config: config.clone(),
             names: Mutex::new(WorkerNames::new(grants_from)),
@@ -417,7 +430,7 @@ impl WorkerEndpoint {
 
     /// Returns the directories of a Node's volumes, or `None` if the store cannot be read.
     fn volumes_of(&self, node: &str) -> Option<Vec<VolumeDirectories>> {
-        let all = blocking(|| volumes::stored(&self.server.node.store().read().ok()?).ok())?;
+        let all = blocking(|| self.decoded.volumes(&self.server.node.store().read().ok()?).ok())?;
         Some(VolumeDirectories::of_node(&all, node))
     }
 
@@ -445,8 +458,10 @@ impl WorkerEndpoint {
     /// Records a worker's state, and returns what the worker has to do.
     async fn assign_jobs(&self, request: &WorkerRequest) -> WorkerResponse {
         let WorkerRequest { name, state, addresses, poweroff, .. } = request;
-        let own = self.server.boards.own::<RolloutReport>().unwrap_or_default().board;
-        if let Some(poweroff) = poweroff_files::relay(own.facts.boot.as_deref(), poweroff.clone()) {
+        let own = self.server.boards.own_shared::<RolloutReport>().unwrap_or_default();
+        if let Some(poweroff) =
+            poweroff_files::relay(own.board.facts.boot.as_deref(), poweroff.clone())
+        {
             // The rest may wait for a quorum, and no job is to start now.
             self.server.visited(name, state.clone());
             return WorkerResponse { poweroff: Some(poweroff), ..WorkerResponse::default() };
@@ -455,7 +470,8 @@ impl WorkerEndpoint {
         if let Some(node) = &state.facts.node
             && !addresses.is_empty()
         {
-            address::forget_of_worker(&self.server.node, node.as_str(), addresses).await;
+            address::forget_of_worker(&self.server.node, &self.decoded, node.as_str(), addresses)
+                .await;
         }
 
         let view = self.server.view();
@@ -468,10 +484,12 @@ impl WorkerEndpoint {
 
         let volume_jobs = self.server.boards.own::<VolumeJobs>().unwrap_or_default();
         let has_volume_jobs = volume_jobs.boards.contains(name);
+        let has_boards = request.boards_checksum == poweroff_files::boards_checksum();
         WorkerResponse {
             order,
             has_volume_jobs,
-            boards: poweroff_files::published_boards(),
+            keeps_connection: true,
+            boards: if has_boards { BoardList::new() } else { poweroff_files::published_boards() },
             k3s_flags: view.flags_for_workers(),
             is_busy: view.rollout.is_some(),
             ..WorkerResponse::default()
@@ -518,8 +536,9 @@ impl WorkerHandler for WorkerEndpoint {
                 .iter()
                 .any(|it| it.has_registries(RegistriesFile::Configured));
             response.k3s_version = k3s_version::of_servers(&boards.all());
-            let own = boards.own::<RolloutReport>();
-            response.k3s_authority = own.and_then(|report| report.board.facts.authority_hash);
+            let own = boards.own_shared::<RolloutReport>();
+            response.k3s_authority =
+                own.and_then(|report| report.board.facts.authority_hash.clone());
             Ok(serde_json::to_vec(&response).unwrap_or_default().into())
         })
     }

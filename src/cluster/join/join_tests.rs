@@ -134,8 +134,14 @@ impl RecordingClient {
     fn to(server: &Server, binding: ChannelBinding, fixture: &Fixture) -> Self {
         let remote = SocketAddr::from(([192, 168, 1, 9], 40_000));
         let local = SocketAddr::from(([192, 168, 1, 1], 2380));
-        let caller =
-            Caller { remote, local, identity: None, binding: Some(binding), is_raw_stream: false };
+        let caller = Caller {
+            remote,
+            local,
+            identity: None,
+            binding: Some(binding),
+            is_raw_stream: false,
+            worker_mark: crate::pki::WorkerMark::default(),
+        };
         let (sent, begun) = (Arc::clone(&fixture.sent), Arc::clone(&fixture.begun));
         Self {
             join_service: Arc::clone(&server.join_service),

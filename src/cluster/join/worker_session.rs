@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 use super::pake::{ExchangeContext, Joiner, PakeError};
 use super::service::{JoinService, join_caller};
 use crate::peers;
-use crate::pki::{self, CertificateClock};
+use crate::pki::{self, Caller, CertificateClock};
 use crate::token::{AuthorityHash, Password};
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::proto::node::join_client::JoinClient;
@@ -35,7 +35,7 @@ const REQUEST_BYTES_MAX: usize = 16 * 1024;
 /// A handler for the messages of workers.
 pub trait WorkerHandler: Send + Sync + 'static {
     /// Handles one message. `knows_token` is true if the caller proved on this connection that it
-    /// knows the token.
+    /// knows the token. Otherwise it must fail unless the message has the key of a worker.
     fn handle_message(
         &self,
         knows_token: bool,
@@ -67,11 +67,15 @@ impl WorkerListener {
 impl Visits for WorkerListener {
     async fn visit(&self, request: Request<VisitRequest>) -> Result<Response<VisitReply>, Status> {
         let caller = join_caller(&request)?;
+        let mark = request.extensions().get::<Caller>().map(|it| it.worker_mark.clone());
         let VisitRequest { session, confirmation, message } = request.into_inner();
         let handler =
             self.handler.get().ok_or_else(|| Status::unavailable("this server is starting"))?;
         if session.is_empty() {
             let message = handler.handle_message(false, message).await?;
+            if let Some(mark) = mark {
+                mark.set();
+            }
             return Ok(Response::new(VisitReply { confirmation: Bytes::new(), message }));
         }
         let (confirmed, confirmation) =

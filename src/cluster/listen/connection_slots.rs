@@ -73,6 +73,16 @@ impl ConnectionLimits {
         handshakes_per_address: 4,
         evictable_after: Some(Duration::from_secs(5)),
     };
+    /// The limits for authenticated workers, which keep their connections. There are two for each
+    /// of 64 workers, which may share one address behind a router.
+    pub const WORKERS: Self = Self {
+        total: 128,
+        for_loopback: 0,
+        per_address: 128,
+        handshakes: 1,
+        handshakes_per_address: 1,
+        evictable_after: None,
+    };
     /// The limits of the metrics and health port.
     pub const OBSERVERS: Self = Self {
         total: 64,
@@ -259,6 +269,15 @@ impl ConnectionSlot {
             counts.evictable.insert(self.number, EvictableConnection { address, since: now, end });
         }
         true
+    }
+
+    /// Exchanges the slot of an established connection for one of `slots`, if one is free.
+    pub fn move_to(&mut self, slots: &ConnectionSlots, now: Instant) {
+        if let Some(mut slot) = slots.enter(self.address, now)
+            && slot.established(now)
+        {
+            *self = slot;
+        }
     }
 
     /// Exempts an established connection from eviction, because its caller has authenticated.

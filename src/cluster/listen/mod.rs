@@ -45,7 +45,9 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
-use crate::pki::{ALPN_JOIN, ALPN_RAW_STREAM, Caller, CertificateIdentity, ChannelBinding};
+use crate::pki::{
+    ALPN_JOIN, ALPN_RAW_STREAM, Caller, CertificateIdentity, ChannelBinding, WorkerMark,
+};
 use k3s_server_base::announce;
 use k3s_server_base::env::threads::blocking_steps;
 use k3s_server_base::events::{EventId, fields};
@@ -282,11 +284,7 @@ impl Listeners {
     /// Dropping the members' stream closes the sockets for both.
     pub fn accept_peers(self, configs: InboundPeers, metrics: ConnectionMetrics) -> PeersIncoming {
         let (sender, joiners) = mpsc::channel(QUEUE);
-        let for_joiners = JoinAcceptor {
-            tls: configs.joiners,
-            slots: ConnectionSlots::new(ConnectionLimits::JOINERS),
-            sender,
-        };
+        let for_joiners = JoinAcceptor::new(configs.joiners, sender);
         let nodes =
             self.run(Some(configs.nodes), Some(for_joiners), ConnectionLimits::PEERS, metrics);
         let joiners = IncomingConnections {
@@ -312,8 +310,7 @@ impl Listeners {
             floating: self.floating.clone(),
         };
         let (sender, receiver) = mpsc::channel(QUEUE);
-        let slots = ConnectionSlots::new(ConnectionLimits::JOINERS);
-        let for_joiners = JoinAcceptor { tls, slots, sender };
+        let for_joiners = JoinAcceptor::new(tls, sender);
         let accepting = duplicate.run(None, Some(for_joiners), ConnectionLimits::PEERS, metrics);
         Ok(IncomingConnections { receiver, ..accepting })
     }
@@ -467,7 +464,16 @@ struct Acceptor {
 struct JoinAcceptor {
     tls: Arc<ServerConfig>,
     slots: ConnectionSlots,
+    worker_slots: ConnectionSlots,
     sender: mpsc::Sender<AcceptedConnection>,
+}
+
+impl JoinAcceptor {
+    fn new(tls: Arc<ServerConfig>, sender: mpsc::Sender<AcceptedConnection>) -> Self {
+        let slots = ConnectionSlots::new(ConnectionLimits::JOINERS);
+        let worker_slots = ConnectionSlots::new(ConnectionLimits::WORKERS);
+        Self { tls, slots, worker_slots, sender }
+    }
 }
 
 /// The reaction to a failed `accept`.
@@ -599,7 +605,14 @@ impl Acceptor {
     ) -> io::Result<()> {
         tune(&stream)?;
         let local = stream.local_addr()?;
-        let caller = Caller { remote, local, identity: None, binding: None, is_raw_stream: false };
+        let caller = Caller {
+            remote,
+            local,
+            identity: None,
+            binding: None,
+            is_raw_stream: false,
+            worker_mark: WorkerMark::default(),
+        };
         if self.tls.is_none() && self.for_joiners.is_none() {
             return self.enqueue(&self.sender, Io::Plain(stream), caller, slot).await;
         }
@@ -661,11 +674,13 @@ impl Acceptor {
         }
         let eviction: Eviction = Box::pin(slot.evicted());
         self.metrics.accepted.inc();
-        let open = OpenGuard { _slot: slot, gauge: self.metrics.open.clone() };
+        let open = OpenGuard { slot, gauge: self.metrics.open.clone() };
         open.gauge.inc();
         // The server may have stopped meanwhile; then this connection is dropped.
         let outbox = Outbox::new(&outbox::BUFFER_PERMITS);
-        let connection = AcceptedConnection { io, outbox, info: caller, eviction, _open: open };
+        let worker_slots = self.for_joiners.as_ref().map(|it| it.worker_slots.clone());
+        let connection =
+            AcceptedConnection { io, outbox, info: caller, eviction, worker_slots, open };
         let _server_stopped = to.send(connection).await.is_err();
         Ok(())
     }
@@ -704,7 +719,7 @@ enum Io {
 /// A guard that counts an open connection and releases its slot on drop.
 #[derive(Debug)]
 struct OpenGuard {
-    _slot: ConnectionSlot,
+    slot: ConnectionSlot,
     gauge: prometheus_client::metrics::gauge::Gauge,
 }
 
@@ -724,7 +739,9 @@ pub struct AcceptedConnection {
     outbox: Outbox,
     info: Caller,
     eviction: Eviction,
-    _open: OpenGuard,
+    /// The slots to which the connection moves if a worker authenticates on it.
+    worker_slots: Option<ConnectionSlots>,
+    open: OpenGuard,
 }
 
 impl fmt::Debug for AcceptedConnection {
@@ -757,6 +774,12 @@ impl AsyncRead for AcceptedConnection {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.info.worker_mark.is_set()
+            && let Some(slots) = self.worker_slots.take()
+        {
+            self.open.slot.move_to(&slots, tokio::time::Instant::now().into_std());
+        }
+
         if self.eviction.as_mut().poll(cx).is_ready() {
             // A completed future must not be polled again, so replace it with a ready one.
             self.eviction = Box::pin(std::future::ready(()));

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
 
 use rustls::{ConnectionCommon, Error};
 
@@ -35,6 +36,20 @@ impl fmt::Debug for ChannelBinding {
     }
 }
 
+/// The mark of a connection on which a worker has authenticated with its key. Clones share it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WorkerMark(Arc<OnceLock<()>>);
+
+impl WorkerMark {
+    pub fn set(&self) {
+        self.0.get_or_init(|| ());
+    }
+
+    pub fn is_set(&self) -> bool {
+        self.0.get().is_some()
+    }
+}
+
 /// The remote end of an accepted connection. tonic adds it to the extensions of each request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
@@ -48,4 +63,5 @@ pub struct Caller {
     pub binding: Option<ChannelBinding>,
     /// Whether the caller negotiated [`super::ALPN_RAW_STREAM`].
     pub is_raw_stream: bool,
+    pub worker_mark: WorkerMark,
 }

@@ -51,7 +51,7 @@ mod temporary;
 mod tls;
 pub mod validity;
 
-pub use caller::{Caller, ChannelBinding};
+pub use caller::{Caller, ChannelBinding, WorkerMark};
 pub use client_files::{ClientFilesError, call_with_authority, call_with_files};
 pub use error::{NamesError, PkiError};
 pub use first_contact::{introduced, unverified_client_config};

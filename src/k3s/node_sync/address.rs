@@ -12,6 +12,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::decoded::DecodedObjects;
 use crate::datastore_error::DatastoreError;
 use crate::network::own_address::is_gone;
 use crate::objects::schema::NodeObject;
@@ -39,9 +40,19 @@ pub async fn forget_former(
 
 /// Removes a worker's stale address from its Node, given the addresses in the worker's report. A
 /// failure is retried with the next report.
-pub async fn forget_of_worker(server: &raft::Node, node: &str, has: &[IpAddr]) -> Option<()> {
-    let stored =
-        threads::blocking(|| server.store().read()?.get(&NodeObject::key(node), None)).ok()??;
+pub async fn forget_of_worker(
+    server: &raft::Node,
+    decoded: &DecodedObjects,
+    node: &str,
+    has: &[IpAddr],
+) -> Option<()> {
+    let store = server.store();
+    let current = store.beside_writer(|| decoded.node(&store.read()?, node)).ok()??;
+    if has.contains(&current.address()?) {
+        return None;
+    }
+
+    let stored = threads::blocking(|| store.read()?.get(&NodeObject::key(node), None)).ok()??;
     let is_worker = !NodeObject::read(&stored.value)?.is_server();
     let (change, previous) =
         forgetting(&stored.value, |address| is_worker && !has.contains(&address))?;

@@ -14,6 +14,7 @@
 //!   no current member has that name.
 
 pub mod address;
+pub mod decoded;
 pub mod departure;
 pub mod drain;
 mod drain_plan;

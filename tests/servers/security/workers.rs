@@ -1,5 +1,9 @@
 //! A worker's key speaks only for that worker, and the operator can take it away.
 
+use k3s_server::client::block_on;
+use k3s_server::env::host;
+use k3s_server::join::worker_session::WorkerSession;
+use k3s_server::listen::ConnectionLimits;
 use k3s_server::token::Token;
 use serde_json::{Value, json};
 use tonic::Code;
@@ -100,4 +104,24 @@ fn worker_that_changes_to_the_agent_token_loses_its_key() {
     assert!(send_blocking(server, None, &json!({ "name": "pi-6", "returned_key": key })).is_err());
     send_blocking(server, None, &json!({ "name": "pi-5", "returned_key": key })).unwrap();
     assert_eq!(registered(server), ["pi-6"]);
+}
+
+#[test]
+fn workers_keep_more_connections_than_joining_servers_may_have() {
+    let cluster = Cluster::of(1, "");
+    let server = cluster.any();
+    let request = json!({ "name": "pi-4", "key": register(server, "pi-4") }).to_string();
+    let address = server.at(2380).parse().unwrap();
+
+    let reports = async {
+        let mut sessions = Vec::new();
+        for _ in 0..=ConnectionLimits::JOINERS.total {
+            let session = WorkerSession::open(&host::env(), address).await.unwrap();
+            session.send(request.clone().into()).await.unwrap();
+            sessions.push(session);
+        }
+        sessions[0].send(request.clone().into()).await.unwrap()
+    };
+    let response: Value = serde_json::from_slice(&block_on(reports).unwrap()).unwrap();
+    assert_eq!(response["keeps_connection"], true);
 }

@@ -2,6 +2,7 @@
 //! built from these sections.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,6 @@ use super::job::{BoardState, JobOutcome, RolloutJob};
 use super::plan::{Backlog, Rollout};
 use super::settings::BoardSettings;
 use super::window::WindowState;
-use crate::boards::silence;
 use crate::boards::{ReportSection, ReportedBoard};
 use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::shared_values::SettingDigests;
@@ -118,6 +118,11 @@ pub struct RolloutView {
 }
 
 impl RolloutView {
+    /// Returns the view of these reports. All tasks of a server share it until a report changes.
+    pub fn shared(boards: &[ReportedBoard]) -> Arc<Self> {
+        ReportedBoard::summarize(boards, Self::of)
+    }
+
     /// Builds the view from the servers' reports.
     pub fn of(boards: &[ReportedBoard]) -> Self {
         let mut view = Self::default();
@@ -126,7 +131,7 @@ impl RolloutView {
 
         for board in boards {
             let name = board.member.name.clone();
-            let is_reachable = board.has_reported && board.silent_for < silence::UNRESPONSIVE;
+            let is_reachable = board.is_responding();
             let report = if is_reachable { board.section::<RolloutReport>() } else { None };
             let Some(report) = report else {
                 view.boards.push(RolloutBoard {
@@ -272,7 +277,7 @@ fn merge_worker_states(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::boards::K3sState;
+    use crate::boards::{K3sState, silence};
     use k3s_server_raft::Member;
 
     fn server(name: &str) -> ReportedBoard {
