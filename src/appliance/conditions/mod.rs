@@ -25,6 +25,7 @@ mod cluster_checks;
 mod cluster_feature_checks;
 mod condition;
 pub mod formatting;
+pub(crate) mod groups;
 mod history;
 mod io_checks;
 mod joins;
@@ -65,6 +66,7 @@ pub(crate) mod examples;
 
 pub use cluster_feature_checks::ClusterOverview;
 pub use condition::{Condition, Kind, Severity};
+pub use groups::ConditionGroup;
 pub use history::{CardUsage, UsageGraph};
 pub use io_checks::{IoCheckInputs, IoCheckResults, run_io_checks};
 pub use monitor::{BlockedStartup, ConditionMonitor, MonitorSnapshot};

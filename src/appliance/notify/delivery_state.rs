@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::causes::{explains, outlasts_its_cause};
-use crate::conditions::{Condition, Kind};
+use crate::conditions::groups::belong_together;
+use crate::conditions::{Condition, ConditionGroup, Kind};
 
 /// The maximum number of times that the delay before a "resolved" notification is doubled. It
 /// doubles each time the condition recurs.
@@ -40,7 +41,25 @@ pub(super) struct SentNotification {
     pub(super) condition: Condition,
 }
 
+/// The entries that are sent as one notification.
+#[derive(Debug)]
+pub(super) struct DueNotification {
+    pub(super) first: SentNotification,
+    others: Vec<SentNotification>,
+}
+
+impl DueNotification {
+    pub(super) fn group(&self) -> ConditionGroup {
+        let others = self.others.iter().map(|other| other.condition.clone()).collect();
+        ConditionGroup { first: self.first.condition.clone(), others }
+    }
+}
+
 impl SentNotification {
+    fn belongs_with(&self, other: &Self) -> bool {
+        self.is_over == other.is_over && belong_together(&self.condition, &other.condition)
+    }
+
     fn is_open_on_unreachable_server(&self, active: &[Condition]) -> bool {
         let board = &self.condition.board;
         !self.is_over && active.iter().any(|it| it.is(Kind::ServerAway) && it.board == *board)
@@ -113,6 +132,8 @@ impl Observation {
 pub(super) struct ConditionNotifier {
     delay: Duration,
     seen: BTreeMap<String, Observation>,
+    /// The time of the last observation.
+    observed_at: Option<Instant>,
     pub(super) delivery_state: DeliveryState,
 }
 
@@ -130,7 +151,12 @@ impl ConditionNotifier {
     /// Creates a notifier that reports a condition once it has lasted for `delay`, and reports it
     /// as resolved once it has been absent for `delay`.
     pub(super) fn new(delay: Duration) -> Self {
-        Self { delay, seen: BTreeMap::new(), delivery_state: DeliveryState::default() }
+        Self {
+            delay,
+            seen: BTreeMap::new(),
+            observed_at: None,
+            delivery_state: DeliveryState::default(),
+        }
     }
 
     /// Merges another server's delivery state, keeping the newer entry for each condition.
@@ -164,6 +190,7 @@ impl ConditionNotifier {
 
     /// Updates the observations with the currently active conditions.
     pub(super) fn observe(&mut self, now: Instant, conditions: &[Condition]) {
+        self.observed_at = Some(now);
         let active: BTreeMap<String, &Condition> =
             conditions.iter().map(|condition| (key(condition), condition)).collect();
         for key in active.keys().chain(self.delivery_state.0.keys()) {
@@ -224,30 +251,57 @@ impl ConditionNotifier {
     }
 
     /// Returns the next notification to send: the most urgent new condition, or else a resolved
-    /// one.
-    pub(super) fn due(&self, now: Instant) -> Option<SentNotification> {
+    /// one, together with the same condition of other boards.
+    pub(super) fn due(&self, now: Instant) -> Option<DueNotification> {
+        let due = self.due_within(now, Duration::ZERO);
+        let ready = due.iter().filter(|entry| !self.awaits_other_ends(entry, &due, now));
+        let first = ready.rev().max_by_key(|it| (!it.is_over, it.condition.severity))?.clone();
+
+        // Boards that fail together are noticed some seconds apart, and the first must not wait.
+        let mut others = self.due_within(now, self.delay / 2);
+        others.retain(|other| first.belongs_with(other));
+        Some(DueNotification { first, others })
+    }
+
+    /// Returns whether a condition has also ended on another board, whose notification is due
+    /// soon. Boards that get their power back together need different times to boot.
+    fn awaits_other_ends(
+        &self,
+        entry: &SentNotification,
+        due: &[SentNotification],
+        now: Instant,
+    ) -> bool {
+        if !entry.is_over {
+            return false;
+        }
+        let upcoming = self.due_within(now, self.delay * 2);
+        upcoming.iter().any(|other| entry.belongs_with(other) && !due.contains(other))
+    }
+
+    /// Returns the entries that are due after the time `ahead`, if nothing changes until then.
+    fn due_within(&self, now: Instant, ahead: Duration) -> Vec<SentNotification> {
+        let then = now + ahead;
         let due = self.seen.iter().filter_map(|(key, seen)| {
             let sent_notification = self.delivery_state.0.get(key);
             match &seen.alarm {
+                Some(_) if seen.alarm_for + ahead < self.delay => None,
                 Some(alarm) if seen.cause.is_some() || self.awaits_cause(alarm) => None,
-                Some(alarm) => self.begin(seen, alarm, sent_notification),
-                None if now < seen.had_effect_at + self.delay => None,
-                None => self.end(now.duration_since(seen.at), sent_notification?),
+                Some(alarm) => Self::begin(seen, alarm, sent_notification),
+                // The condition is still a notice, is unknown, or still has an effect.
+                None if Some(seen.at.max(seen.had_effect_at)) >= self.observed_at => None,
+                None if then < seen.had_effect_at + self.delay => None,
+                None => self.end(then.duration_since(seen.at), sent_notification?),
             }
         });
-        due.rev().max_by_key(|sent_notification| {
-            (!sent_notification.is_over, sent_notification.condition.severity)
-        })
+        due.collect()
     }
 
     fn begin(
-        &self,
         seen: &Observation,
         alarm: &Condition,
         sent_notification: Option<&SentNotification>,
     ) -> Option<SentNotification> {
         let (count, flaps) = match sent_notification {
-            _ if seen.alarm_for < self.delay => return None,
             None => (0, 0),
             Some(sent_notification) if sent_notification.is_over && seen.was_stable => {
                 (sent_notification.count, 0)
@@ -282,8 +336,12 @@ impl ConditionNotifier {
     }
 
     /// Records that the receiver accepted a notification.
-    pub(super) fn delivered(&mut self, sent_notification: SentNotification) {
-        self.merge(DeliveryState([(key(&sent_notification.condition), sent_notification)].into()));
+    pub(super) fn delivered(&mut self, DueNotification { first, mut others }: DueNotification) {
+        // The entry of a cause covers its effects, and ends with the last of them.
+        others.retain(|other| other.is_over || !explains(&first.condition, &other.condition));
+
+        let entries = others.into_iter().chain([first]);
+        self.merge(DeliveryState(entries.map(|entry| (key(&entry.condition), entry)).collect()));
     }
 }
 
@@ -321,14 +379,15 @@ mod tests {
             for _ in 0..seconds {
                 self.1 += Duration::from_secs(1);
                 self.0.observe(self.1, conditions);
-                while let Some(sent_notification) = self.0.due(self.1) {
+                while let Some(due) = self.0.due(self.1) {
+                    let sent_notification = &due.first;
                     let state = if sent_notification.is_over {
                         "end"
                     } else {
                         sent_notification.condition.severity.word()
                     };
                     sent.push(format!("{state} {}", sent_notification.condition.id));
-                    self.0.delivered(sent_notification);
+                    self.0.delivered(due);
                     self.0.observe(self.1, conditions);
                 }
             }
@@ -491,5 +550,31 @@ mod tests {
         second.0.merge(first.0.delivery_state.clone());
         assert_eq!(second.lasts(900, &failing[1..]), NOTHING);
         assert_eq!(second.lasts(60, &[]), ["end k3s-not-ready"]);
+    }
+
+    #[test]
+    fn boards_that_fail_together_give_one_notification_and_one_that_stays_off_ends_alone() {
+        let mut run = Run::new();
+        let all: Vec<_> = (0..10).map(|it| on(&format!("w-{it}"), Kind::WorkerAway)).collect();
+        for count in 1..=10 {
+            assert_eq!(run.lasts(1, &all[..count]), NOTHING);
+        }
+        assert_eq!(run.lasts(DELAY - 9, &all), ["warning worker-away"]);
+        assert_eq!(run.lasts(600, &all), NOTHING);
+
+        for count in (1..10).rev() {
+            assert_eq!(run.lasts(10, &all[..count]), NOTHING);
+        }
+        assert_eq!(run.lasts(600, &all[..1]), ["end worker-away"]);
+        assert_eq!(run.lasts(600, &[]), ["end worker-away"]);
+    }
+
+    #[test]
+    fn end_does_not_wait_for_a_board_whose_condition_has_become_a_notice() {
+        let mut run = Run::new();
+        run.lasts(60, &["pi-1", "pi-2"].map(|it| on(it, Kind::ServerAway)));
+        let in_rollout = [condition(Kind::ServerAway, Notice)];
+        assert_eq!(run.lasts(DELAY, &in_rollout), ["end server-away"]);
+        assert_eq!(run.lasts(DELAY, &[]), ["end server-away"]);
     }
 }

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
-use super::delivery_state::SentNotification;
+use super::delivery_state::DueNotification;
 use crate::conditions::{Condition, Severity};
 use k3s_server_settings::config::MessageFormat;
 
@@ -15,6 +15,9 @@ const TEXT_BYTES_MAX: usize = 3_700;
 
 /// The maximum length of `content` that Discord accepts.
 const DISCORD_CHARACTERS_MAX: usize = 2_000;
+
+/// The most boards that a title names.
+const TITLE_BOARDS_MAX: usize = 3;
 
 #[derive(Clone, Debug)]
 enum NotificationSubject {
@@ -27,6 +30,8 @@ enum NotificationSubject {
 #[derive(Clone, Debug)]
 pub struct Notification {
     about: NotificationSubject,
+    /// The names of the affected boards.
+    boards: Vec<String>,
     /// The name of the sending server.
     server: String,
 }
@@ -41,26 +46,26 @@ pub(super) struct FormattedRequest {
 impl Notification {
     /// Creates the notification that `k3s-server notify test` sends.
     pub fn test(server: &str) -> Self {
-        Self { about: NotificationSubject::Test, server: server.to_owned() }
+        Self { about: NotificationSubject::Test, boards: Vec::new(), server: server.to_owned() }
     }
 
-    pub(super) fn of(sent_notification: &SentNotification, server: &str) -> Self {
-        let about = if sent_notification.is_over {
-            NotificationSubject::End
-        } else {
-            NotificationSubject::Begin
-        };
-        Self { about: about(sent_notification.condition.clone()), server: server.to_owned() }
+    pub(super) fn of(due: &DueNotification, server: &str) -> Self {
+        let about =
+            if due.first.is_over { NotificationSubject::End } else { NotificationSubject::Begin };
+        let group = due.group();
+        let boards = group.boards().into_iter().map(str::to_owned).collect();
+        Self { about: about(group.summary()), boards, server: server.to_owned() }
     }
 
     pub(super) fn title(&self) -> String {
-        let subject =
-            |one: &Condition| one.board.clone().unwrap_or_else(|| "the cluster".to_owned());
+        let subject = match &self.boards[..] {
+            [] => "the cluster".to_owned(),
+            boards if boards.len() <= TITLE_BOARDS_MAX => boards.join(", "),
+            boards => format!("{} boards", boards.len()),
+        };
         match &self.about {
-            NotificationSubject::Begin(one) => {
-                format!("K3s {}: {}", one.severity.word(), subject(one))
-            }
-            NotificationSubject::End(one) => format!("K3s resolved: {}", subject(one)),
+            NotificationSubject::Begin(one) => format!("K3s {}: {subject}", one.severity.word()),
+            NotificationSubject::End(_) => format!("K3s resolved: {subject}"),
             NotificationSubject::Test => format!("K3s test: {}", self.server),
         }
     }
@@ -133,6 +138,7 @@ impl Notification {
                     "state": state,
                     "condition": condition.map(|one| &one.id),
                     "board": condition.map(|one| &one.board),
+                    "boards": self.boards,
                     "severity": condition.map(|one| one.severity),
                     "since": condition.map(|one| one.since),
                     "server": self.server,
@@ -170,6 +176,7 @@ mod tests {
         };
         let message = Notification {
             about: NotificationSubject::Begin(condition),
+            boards: vec![name.to_owned()],
             server: "pi-1".to_owned(),
         };
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::delivery_state::{ConditionNotifier, DeliveryState, SentNotification};
+use super::delivery_state::{ConditionNotifier, DeliveryState, DueNotification};
 use super::message::Notification;
 use super::post::{self, DeliveryError, DeliveryReceipt};
 use super::receiver_address;
@@ -267,12 +267,12 @@ impl NotifyService {
     /// Tries once to send `due`, and records the result in `state`.
     async fn deliver(
         &self,
-        due: SentNotification,
+        due: DueNotification,
         receiver: NotificationReceiver,
         state: &mut SenderState,
     ) {
         let message = Notification::of(&due, &self.name);
-        let what = format!("\"{}\" ({})", message.title(), due.condition.id);
+        let what = format!("\"{}\" ({})", message.title(), due.first.condition.id);
         let hosts = self.hosts.clone();
 
         match run_on_thread(move || post::send(&receiver, &message, &hosts)).await {

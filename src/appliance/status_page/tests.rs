@@ -43,7 +43,8 @@ fn worst_page(text: &str) -> String {
             (Some(stopped), vec![(hostile(), true)]);
         for number in 0..50 {
             let name = format!("{step}-{number}");
-            let mut one = condition(Kind::BackupFailed, Some(&name), Severity::Warning, 0);
+            let since = i64::try_from(number).unwrap() * 3_600;
+            let mut one = condition(Kind::BackupFailed, Some(&name), Severity::Warning, since);
             one.sentence = hostile();
             one.remedy =
                 k3s_server_base::fix_steps::numbered(vec![format!("`{text}`"); 1 + number % 2]);
@@ -82,4 +83,20 @@ fn largest_page_shows_a_day_of_each_card_in_less_than_100_kb() {
     assert_eq!(page.matches("24 h ago").count(), 7 * 2);
     assert_eq!(page.matches("datastore <b>337.5 MiB</b>").count(), 7);
     assert_eq!(page.matches("other writes <b>82.4 MiB</b>").count(), 7);
+}
+
+#[test]
+fn boards_that_fail_together_do_not_displace_another_condition() {
+    let mut overview = HealthOverview::of(&[board(1)]);
+    for number in 0..12 {
+        let name = format!("w-{number}");
+        overview.conditions.push(condition(Kind::WorkerAway, Some(&name), Severity::Warning, 0));
+    }
+    overview.conditions.push(condition(Kind::TooHot, Some("pi-1"), Severity::Warning, 0));
+    let monitor = ConditionMonitor::new("pi-1", Arc::new(ManualClock::new()));
+    monitor.show(overview);
+
+    let page = page("pi-1", &monitor.snapshot(), &PhaseReport::default()).into_string();
+    assert_eq!(page.matches(" · worker-away").count(), 1);
+    assert!(page.contains("w-10, w-11") && page.contains(" · too-hot"), "{page}");
 }

@@ -8,7 +8,9 @@ use k3s_server_base::systemd::phase::PhaseReport;
 
 use super::board::board;
 use crate::conditions::formatting::{one_line, size, span, to_the_minute};
-use crate::conditions::{ClusterOverview, Condition, HealthOverview, MonitorSnapshot, Severity};
+use crate::conditions::{
+    ClusterOverview, Condition, ConditionGroup, HealthOverview, MonitorSnapshot, Severity,
+};
 use crate::rollout::Rollout;
 use crate::rollout::board::certificates::day;
 
@@ -122,7 +124,8 @@ fn summary(overview: &HealthOverview) -> String {
 }
 
 fn cluster(overview: &HealthOverview, snapshot: &MonitorSnapshot) -> Markup {
-    let unshown = overview.conditions.len().saturating_sub(CONDITIONS_MAX);
+    let groups = ConditionGroup::all(&overview.conditions);
+    let unshown = groups.len().saturating_sub(CONDITIONS_MAX);
     // List servers with problems first, because a phone shows only one panel at a time.
     let mut boards: Vec<_> = overview.boards.iter().collect();
     boards.sort_by_key(|board| {
@@ -136,8 +139,8 @@ fn cluster(overview: &HealthOverview, snapshot: &MonitorSnapshot) -> Markup {
             section {
                 h2 { "Conditions" }
                 ul.conditions {
-                    @for one in overview.conditions.iter().take(CONDITIONS_MAX) {
-                        (condition(one, snapshot.wall))
+                    @for group in groups.iter().take(CONDITIONS_MAX) {
+                        (condition(&group.summary(), snapshot.wall))
                     }
                 }
                 @if unshown > 0 { p.quiet { "And " (unshown) " more; run k3s-server status to see all." } }

@@ -7,11 +7,16 @@ use serde_json::{Value as Json, json};
 use crate::cli::member::{self, ClusterMembers};
 use crate::cli::table;
 use k3s_server_appliance::conditions::formatting::{one_line, size, to_the_minute};
-use k3s_server_appliance::conditions::{BoardOverview, ClusterOverview, Condition, HealthOverview};
+use k3s_server_appliance::conditions::{
+    BoardOverview, ClusterOverview, Condition, ConditionGroup, HealthOverview,
+};
 use k3s_server_appliance::rollout::board::certificates::day;
 use k3s_server_base::fix_steps;
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
+
+/// The most volumes without a copy that are named.
+const NAMED_VOLUMES_MAX: usize = 10;
 
 /// Prints the overview. The health summary and the conditions come last, because the end of a long
 /// output is what stays visible in a terminal.
@@ -42,7 +47,8 @@ pub(super) fn print(
     }
 
     writeln!(out, "{}", overview.headline())?;
-    overview.conditions.iter().try_for_each(|one| condition(one, out))
+    let groups = ConditionGroup::all(&overview.conditions);
+    groups.iter().try_for_each(|group| condition(&group.summary(), out))
 }
 
 /// Prints how many volumes have a copy, which ones have none, and the size of old copies.
@@ -57,9 +63,20 @@ fn print_volumes(
         writeln!(out, "volumes: {} with a copy; see `k3s-server volume list`", copied.len())?;
     }
 
-    for (node, list) in volumes::by_node(&uncopied) {
-        let text = format!("on {}, without a copy: {list}", one_line(&node));
-        writeln!(out, "{}", hanging("volumes: ", &text))?;
+    let (unreachable, uncopied): (Vec<_>, Vec<_>) =
+        uncopied.into_iter().partition(|volume| has_unreachable_copy(volume, overview));
+    if !unreachable.is_empty() {
+        let count = unreachable.len();
+        writeln!(out, "volumes: {count} whose copy is unreachable; see `k3s-server volume list`")?;
+    }
+
+    if uncopied.len() > NAMED_VOLUMES_MAX {
+        writeln!(out, "volumes: {} without a copy; see `k3s-server volume list`", uncopied.len())?;
+    } else {
+        for (node, list) in volumes::by_node(&uncopied) {
+            let text = format!("on {}, without a copy: {list}", one_line(&node));
+            writeln!(out, "{}", hanging("volumes: ", &text))?;
+        }
     }
 
     if let Some(space) = overview.old_copies_bytes.map(size) {
@@ -71,6 +88,12 @@ fn print_volumes(
 
 fn has_copy(volume: &LocalVolume, overview: &HealthOverview) -> bool {
     overview.volumes.iter().any(|known| known.name == volume.name && known.has_copy)
+}
+
+fn has_unreachable_copy(volume: &LocalVolume, overview: &HealthOverview) -> bool {
+    let known = overview.volumes.iter().filter(|known| known.name == volume.name);
+    let mut copies = known.flat_map(|known| &known.copies);
+    copies.any(|copy| copy.is_unreachable && !copy.is_unverified && copy.target != volume.node)
 }
 
 fn shared(shared: &ClusterOverview) -> Vec<(&'static str, String)> {
@@ -181,7 +204,9 @@ mod tests {
 
     use super::*;
     use k3s_server_appliance::boards::{K3sHealth, K3sState};
-    use k3s_server_appliance::conditions::{BoardMeasurements, Severity};
+    use k3s_server_appliance::conditions::{
+        BoardMeasurements, Severity, VolumeCopy, VolumeOverview,
+    };
 
     #[test]
     fn all_boards_are_one_table_and_each_condition_has_its_remedy() {
@@ -196,7 +221,7 @@ mod tests {
             free_bytes: Some(20 << 30),
             ..BoardMeasurements::default()
         };
-        let k3s = Some(K3sHealth { state: K3sState::Ready, restarts: 0 });
+        let k3s = Some(K3sHealth { state: K3sState::Ready, ..K3sHealth::default() });
         let overview = HealthOverview {
             boards: vec![
                 BoardOverview { measurements: Some(measurements), k3s, ..named("pi-1") },
@@ -231,6 +256,26 @@ mod tests {
             WARNING: pi-2 (10.0.0.2) does not answer (server-away, since 2027-01-15 08:00
                      UTC)
               fix: check its cable
+        "#]]
+        .assert_eq(&String::from_utf8(out).unwrap());
+    }
+
+    #[test]
+    fn many_volumes_are_counted_and_an_unreachable_copy_is_not_called_missing() {
+        let volume = |number| {
+            let [node, claim, size, path] = ["pi-1", "apps/db", "2Gi", "/d"].map(String::from);
+            LocalVolume { node, claim, name: format!("pv-{number}"), size, path }
+        };
+        let copy = VolumeCopy { target: "pi-2".into(), is_unreachable: true, ..Default::default() };
+        let known =
+            VolumeOverview { name: "pv-0".into(), copies: vec![copy], ..Default::default() };
+        let overview = HealthOverview { volumes: vec![known], ..HealthOverview::default() };
+
+        let mut out = Vec::new();
+        print_volumes(&overview, &Vec::from_iter((0..100).map(volume)), &mut out).unwrap();
+        expect![[r#"
+            volumes: 1 whose copy is unreachable; see `k3s-server volume list`
+            volumes: 99 without a copy; see `k3s-server volume list`
         "#]]
         .assert_eq(&String::from_utf8(out).unwrap());
     }

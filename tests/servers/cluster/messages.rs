@@ -56,8 +56,11 @@ impl Receiver {
     fn states(&self, condition: &str, board: Option<&str>) -> Vec<String> {
         let inbox = self.inbox();
         let all = inbox.taken.iter().map(|(_, body)| serde_json::from_str::<Value>(body).unwrap());
-        let those =
-            all.filter(|one| one["condition"] == condition && one["board"].as_str() == board);
+        let is_about_board = |one: &Value| match board {
+            Some(name) => one["boards"].as_array().unwrap().contains(&name.into()),
+            None => one["board"].is_null(),
+        };
+        let those = all.filter(|one| one["condition"] == condition && is_about_board(one));
         // A warning that becomes critical is delivered again.
         let mut expected: Vec<_> =
             those.map(|one| (one["state"].clone(), one["severity"].clone())).collect();

@@ -1,0 +1,125 @@
+//! Combines the conditions that one cause raises on several boards, so that `status`, the status
+//! page and notifications show them once. JSON, metrics and D-Bus keep an entry for each board.
+
+use super::condition::Condition;
+
+/// The time within which conditions count as having begun together.
+const TOGETHER_SECONDS: u64 = 60;
+
+/// The most descriptions in one entry, if they differ in more than the board's name.
+const SENTENCES_MAX: usize = 3;
+
+/// Conditions of one kind and severity that began together and have the same fix.
+#[derive(Clone, Debug)]
+pub struct ConditionGroup {
+    pub first: Condition,
+    pub others: Vec<Condition>,
+}
+
+impl ConditionGroup {
+    /// Groups conditions, in the order of each group's first one.
+    pub fn all(conditions: &[Condition]) -> Vec<Self> {
+        let mut groups: Vec<Self> = Vec::new();
+        for condition in conditions {
+            match groups.iter_mut().find(|group| belong_together(&group.first, condition)) {
+                Some(group) => group.others.push(condition.clone()),
+                None => groups.push(Self { first: condition.clone(), others: Vec::new() }),
+            }
+        }
+        groups
+    }
+
+    fn members(&self) -> impl Iterator<Item = &Condition> {
+        [&self.first].into_iter().chain(&self.others)
+    }
+
+    /// Returns the names of the affected boards.
+    pub fn boards(&self) -> Vec<&str> {
+        self.members().filter_map(|condition| condition.board.as_deref()).collect()
+    }
+
+    /// Returns the first condition, with a description and a fix that cover all boards.
+    pub fn summary(&self) -> Condition {
+        let mut summary = self.first.clone();
+        if self.others.is_empty() {
+            return summary;
+        }
+
+        summary.sentence = self.sentence();
+        if self.others.iter().any(|other| other.remedy != self.first.remedy) {
+            summary.remedy.push_str("; do the same for each of the other boards");
+        }
+        summary
+    }
+
+    fn sentence(&self) -> String {
+        let boards = self.boards();
+        if self.others.iter().all(|other| are_alike(&self.first, other, |it| &it.sentence)) {
+            let others = boards[1..].join(", ");
+            return format!("{}. The same applies to {others}", self.first.sentence);
+        }
+
+        let shown: Vec<_> = self.members().take(SENTENCES_MAX).map(|it| &*it.sentence).collect();
+        let text = shown.join(". ");
+        match &boards[shown.len()..] {
+            [] => text,
+            rest => format!("{text}. This also affects {}", rest.join(", ")),
+        }
+    }
+}
+
+/// Returns whether two conditions are shown as one entry.
+pub(crate) fn belong_together(first: &Condition, other: &Condition) -> bool {
+    first.id == other.id
+        && first.severity == other.severity
+        && first.board != other.board
+        && first.since.abs_diff(other.since) <= TOGETHER_SECONDS
+        && are_alike(first, other, |it| &it.remedy)
+}
+
+/// Returns whether two conditions of boards have a text that differs at most in the board's name.
+fn are_alike(first: &Condition, other: &Condition, text: fn(&Condition) -> &str) -> bool {
+    let Some(first_board) = first.board.as_deref() else { return false };
+    let Some(other_board) = other.board.as_deref() else { return false };
+    text(first) == text(other) || text(first).split(first_board).eq(text(other).split(other_board))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conditions::examples::condition;
+    use crate::conditions::{Kind, Severity};
+
+    fn away(name: &str) -> Condition {
+        Condition {
+            sentence: format!("{name} is off"),
+            remedy: format!("run `forget {name}`"),
+            ..condition(Kind::WorkerAway, Some(name), Severity::Warning, 0)
+        }
+    }
+
+    #[test]
+    fn entry_names_every_board_and_has_one_fix() {
+        let mut all = ["w-1", "w-10", "w-2", "w-3"].map(away);
+        let summary = ConditionGroup::all(&all)[0].summary();
+        assert_eq!(summary.sentence, "w-1 is off. The same applies to w-10, w-2, w-3");
+        assert_eq!(summary.remedy, "run `forget w-1`; do the same for each of the other boards");
+
+        all[1].sentence = "w-10 is slow".to_owned();
+        let summary = ConditionGroup::all(&all)[0].summary();
+        assert_eq!(summary.sentence, "w-1 is off. w-10 is slow. w-2 is off. This also affects w-3");
+    }
+
+    #[test]
+    fn another_kind_severity_start_or_fix_gives_another_entry() {
+        for other in [
+            Condition { id: Kind::TooHot.id().to_owned(), ..away("w-2") },
+            Condition { severity: Severity::Critical, ..away("w-2") },
+            Condition { since: 61, ..away("w-2") },
+            Condition { remedy: "mount its disk".to_owned(), ..away("w-2") },
+            Condition { board: None, ..away("w-1") },
+        ] {
+            assert_eq!(ConditionGroup::all(&[away("w-1"), other]).len(), 2);
+        }
+    }
+}
