@@ -52,6 +52,8 @@ pub struct K3sHealth {
     pub state: K3sState,
     /// The number of automatic restarts by systemd since K3s was last started explicitly.
     pub restarts: u32,
+    /// Whether K3s is down because it has not been started since the boot.
+    pub awaits_first_start: bool,
 }
 
 impl ReportSection for K3sHealth {
@@ -96,6 +98,8 @@ pub struct K3sWatch {
     is_worker: bool,
     probe: ReadinessProbe,
     has_accepted: bool,
+    /// Whether there has been any sign of a start of K3s.
+    has_started: bool,
     /// The time and result of the last lookup of K3s' installation.
     installed: Option<(Instant, Option<K3sInstallation>)>,
     health: K3sHealth,
@@ -110,6 +114,7 @@ impl K3sWatch {
             is_worker,
             probe,
             has_accepted: false,
+            has_started: false,
             installed: None,
             kubelet: KubeletUptime::default(),
             health: K3sHealth::default(),
@@ -146,8 +151,13 @@ impl K3sWatch {
 
         let state =
             state(Observations { is_expected, run, serves, has_accepted: self.has_accepted });
-        let restarts = runs::restarts(&notes).unwrap_or(self.health.restarts);
-        self.health = K3sHealth { state, restarts };
+        let restarts = runs::restarts(&notes);
+        self.has_started |= run.is_some() || restarts.is_some() || self.has_accepted;
+        self.health = K3sHealth {
+            state,
+            restarts: restarts.unwrap_or(self.health.restarts),
+            awaits_first_start: state == K3sState::Down && !self.has_started,
+        };
         self.health
     }
 

@@ -120,9 +120,17 @@ impl HealthOverview {
             None
         } else if has(K3sState::Starting) && !is_late {
             Some("Kubernetes is starting.")
+        } else if self.awaits_first_start() && !is_late {
+            Some("Kubernetes has not started yet.")
         } else {
             Some("Kubernetes is down.")
         }
+    }
+
+    /// Returns whether no server has started its K3s since its boot.
+    fn awaits_first_start(&self) -> bool {
+        let mut all = self.boards.iter().filter_map(|board| board.k3s);
+        all.all(|k3s| k3s.awaits_first_start || k3s.state == K3sState::Absent)
     }
 
     /// Returns the boards whose K3s or Node is not ready, even within a grace period.
@@ -440,7 +448,7 @@ mod tests {
         let own = vec![condition(Kind::K3sNotReady, Some("pi-1"), Severity::Notice, 0)];
         let section = ConditionsSection { own, ..ConditionsSection::default() };
         for (state, expected) in [(K3sState::Starting, 1), (K3sState::Ready, 0)] {
-            let report = board(1).with(&section).with(&K3sHealth { state, restarts: 0 });
+            let report = board(1).with(&section).with(&K3sHealth { state, ..K3sHealth::default() });
             assert_eq!(HealthOverview::of(&[report]).conditions.len(), expected);
         }
     }
@@ -474,11 +482,25 @@ mod tests {
         ] {
             let own = severity.map(|it| condition(Kind::K3sNotReady, Some("pi-1"), it, 0));
             let section = ConditionsSection { own: Vec::from_iter(own), ..Default::default() };
-            let [first, second] = states.map(|state| K3sHealth { state, restarts: 0 });
+            let [first, second] = states.map(|state| K3sHealth { state, ..K3sHealth::default() });
             let overview =
                 HealthOverview::of(&[board(1).with(&section).with(&first), board(2).with(&second)]);
             assert!(overview.headline().starts_with(expected), "{}", overview.headline());
             assert_eq!(overview.is_healthy(), is_healthy, "{states:?}");
+        }
+    }
+
+    #[test]
+    fn k3s_before_its_first_start_is_called_down_only_after_the_grace_period() {
+        let k3s = K3sHealth { state: K3sState::Down, restarts: 0, awaits_first_start: true };
+        for (severity, expected) in [
+            (Severity::Notice, "Kubernetes has not started yet."),
+            (Severity::Warning, "Kubernetes is down."),
+        ] {
+            let own = vec![condition(Kind::K3sNotReady, Some("pi-1"), severity, 0)];
+            let section = ConditionsSection { own, ..Default::default() };
+            let overview = HealthOverview::of(&[board(1).with(&section).with(&k3s)]);
+            assert!(overview.headline().starts_with(expected) && !overview.is_healthy());
         }
     }
 }
