@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 
@@ -30,11 +29,11 @@ use k3s_server_base::timings::Timings;
 use k3s_server_base::{run_dir, task_health};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::AuthorityHash;
+use k3s_server_k3s::node_sync::decoded::KeysVersion;
 use k3s_server_k3s::objects::{self, secret};
 use k3s_server_k3s::storage::disks;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, S3Texts};
-use k3s_server_store::mvcc::StoreView as _;
 
 /// The file in the daemon's runtime directory that keeps the store running.
 const STORE_FILE: &str = "volume-store";
@@ -85,8 +84,7 @@ pub async fn run(node: Node, boards: ReportRegistry, config: Config) {
 
 impl Monitor {
     async fn iterate(&mut self) -> Result<()> {
-        let policy =
-            blocking(|| record::get::<BackupPolicy>(&self.node)).cannot("read the policy")?;
+        let policy = record::get::<BackupPolicy>(&self.node).cannot("read the policy")?;
         if self.remembered.is_none() {
             self.remembered = blocking(|| self.read_remembered());
         }
@@ -176,10 +174,11 @@ impl Monitor {
         let reports = boards.all();
         cache.refresh(node, &reports)?;
         let state = &cache.state;
+        let with_jobs = schedule::nodes_with_jobs(state);
         let busy = state
             .boards
             .iter()
-            .filter(|it| survey::is_due(state, it) || schedule::next_job(state, &it.node).is_some())
+            .filter(|it| survey::is_due(state, it) || with_jobs.contains(&&*it.node))
             .map(|board| board.name.clone());
         let jobs = VolumeJobs { boards: busy.collect(), has_s3, bucket, makes_surveys: true };
         boards.publish(&jobs);
@@ -298,13 +297,6 @@ struct StateCache {
     reported_at: i64,
 }
 
-/// A summary of a set of keys that changes with every write and every deletion.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct KeysVersion {
-    count: usize,
-    latest_revision: i64,
-}
-
 impl StateCache {
     /// Returns the boards without the time since their last report, which changes constantly.
     fn comparable_boards(&self) -> Vec<VolumeHost> {
@@ -316,17 +308,7 @@ impl StateCache {
         let view = node.store().read().cannot("read the datastore")?;
         let now = unix(node.env().clock.wall());
 
-        let mut version = KeysVersion::default();
-        for prefix in PREFIXES {
-            let counted =
-                view.visit(&objects::range_of(prefix), view.revision(), &mut |_, entry| {
-                    version.count += 1;
-                    version.latest_revision = version.latest_revision.max(entry.at.main);
-                    Ok(ControlFlow::Continue(()))
-                });
-            counted.cannot("read the datastore")?;
-        }
-
+        let version = KeysVersion::of(&view, &PREFIXES).cannot("read the datastore")?;
         if self.version == Some(version) {
             let boards_before = self.comparable_boards();
             self.state.refresh(reports, now);

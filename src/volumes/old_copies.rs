@@ -261,6 +261,13 @@ pub fn tidied(
         tidied.held_by = None;
     }
 
+    // During an upgrade, a store of a release before 0.8.0 would write these entries again.
+    if !state.is_format_held
+        && let Some(volume) = state.volumes.get(name)
+    {
+        tidied.drop_unrelated_boards(&volume.node);
+    }
+
     // The cluster cannot delete the files of these repositories, so it only drops their entries.
     tidied.repositories.retain(|it| {
         !(retention::is_wholly_forgotten(state, name, it) && is_only_listed(state, it))

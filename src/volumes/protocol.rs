@@ -133,6 +133,9 @@ pub struct VolumeJob {
     /// Whether no pod gets the directory at `path` on this node, so that it does not change.
     #[serde(default)]
     pub is_unused: bool,
+    /// Whether a survey is not expected to find the volume on this board.
+    #[serde(default)]
+    pub is_of_other_node: bool,
     /// The restores of the app's other volumes. No directory is replaced before all are fetched.
     #[serde(default)]
     pub restored_with: Vec<Self>,

@@ -197,6 +197,12 @@ pub struct VolumeDirectory {
 }
 
 impl VolumeDirectory {
+    /// Returns whether a board's directories of a volume show that it has nothing of that volume:
+    /// no files, no history and no renamed directory.
+    pub fn show_nothing<'a>(directories: impl IntoIterator<Item = &'a Self>) -> bool {
+        directories.into_iter().all(|it| it.state == DirectoryState::Missing && it.past.is_empty())
+    }
+
     /// Returns a text that names this directory, and no later one at the same path.
     pub fn key(&self) -> String {
         format!("{} {}:{}", self.identity, self.node, self.path.display())
@@ -553,6 +559,15 @@ impl VolumeRecord {
         self.directories.extend(found.iter().map(own));
         self.directories.sort_by(|a, b| (&a.node, &a.path).cmp(&(&b.node, &b.path)));
         self.forgotten_directories.retain(|key| self.directories.iter().any(|it| it.key() == *key));
+    }
+
+    /// Drops the entries of the boards that have nothing of the volume, except for the node that
+    /// should have it.
+    pub fn drop_unrelated_boards(&mut self, own_node: &str) {
+        let by_node = self.directories.chunk_by(|one, next| one.node == next.node);
+        let related =
+            by_node.filter(|it| it[0].node == own_node || !VolumeDirectory::show_nothing(*it));
+        self.directories = related.flatten().cloned().collect();
     }
 
     /// Returns the request if it is still pending.

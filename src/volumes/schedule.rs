@@ -112,6 +112,23 @@ pub fn next_job(state: &VolumeClusterState, node: &str) -> Option<VolumeJob> {
     requested.or_else(|| quarantine_job(state, node)).or_else(|| scheduled_backup(state, node))
 }
 
+/// Returns the nodes for which [`next_job`] has a job. Unless a request or a move involves other
+/// boards, it reads each volume once.
+pub fn nodes_with_jobs(state: &VolumeClusterState) -> Vec<&str> {
+    let mut nodes = Vec::new();
+    for volume in state.volumes.values() {
+        let record = state.record(&volume.name);
+        if record.pending(state.now).is_some() || !record.former_nodes.is_empty() {
+            let all = state.boards.iter().map(|board| board.node.as_str());
+            return all.filter(|node| next_job(state, node).is_some()).collect();
+        }
+        if due_target(state, volume).is_some() {
+            nodes.push(volume.node.as_str());
+        }
+    }
+    nodes
+}
+
 /// Returns the job that renames the directory of a volume that has moved away from a node.
 fn quarantine_job(state: &VolumeClusterState, node: &str) -> Option<VolumeJob> {
     let moved = state.volumes.values().find(|volume| {

@@ -11,7 +11,7 @@ use crate::protocol::{
 };
 use crate::records::{
     BackupTarget, BoardSurvey, DirectoryState, FOUND_WITHOUT_VOLUME, START_TIMEOUT, SURVEY_PREFIX,
-    VolumeRecord,
+    VolumeDirectory, VolumeRecord,
 };
 use crate::state::{Volume, VolumeClusterState, VolumeHost};
 use crate::{history, jobs, retention, schedule};
@@ -178,6 +178,7 @@ fn directory_jobs(
         }
 
         let mut job = schedule::job_of(state, volume, &board.node, VolumeTask::List);
+        job.is_of_other_node = volume.node != board.node;
         if !being_read.contains(&volume.name) {
             job.forgotten_directories.clone_from(&record.forgotten_directories);
         }
@@ -222,6 +223,16 @@ fn deleted_volumes(state: &VolumeClusterState) -> impl Iterator<Item = Volume> {
     })
 }
 
+/// Returns whether a board has to report the directories that it has found for a job. It does not
+/// report that it lacks the volume of another board.
+pub fn needs_report(job: &VolumeJob, found: &[VolumeDirectory]) -> bool {
+    let recorded = job.directories.iter().filter(|directory| directory.node == job.node);
+    if job.is_of_other_node && VolumeDirectory::show_nothing(recorded.clone().chain(found)) {
+        return false;
+    }
+    !recorded.eq(found)
+}
+
 /// Returns the name and the new record of the volume that a node's finding is about, unless the
 /// finding is outdated or the node may not report it.
 pub fn apply(
@@ -250,6 +261,7 @@ pub fn apply(
             {
                 jobs::clear_directory_failures(&mut record);
             }
+            record.drop_unrelated_boards(&volume.node);
             jobs::note_directory_change(state, volume, &mut record);
             record.claim.clone_from(&volume.claim);
             Some((name, record))

@@ -6,15 +6,15 @@ use crate::carry_over::RememberedVolumes;
 use crate::failure::{VolumeFailure, VolumeFailureKind};
 use crate::generations::{self, BASE_TAG, ResticSnapshot, StoredGeneration};
 use crate::pods::ClaimUser;
-use crate::protocol::{JobResult, Retention, SessionRequest, VolumeTask};
+use crate::protocol::{JobResult, Retention, SessionRequest, SurveyFinding, VolumeTask};
 use crate::records::{
-    BackupPolicy, BackupTarget, BoardSurvey, Generation, Repository, RestoreOrder, VolumeAction,
-    VolumeRecord, VolumeRequest,
+    BackupPolicy, BackupTarget, BoardSurvey, DirectoryState, Generation, Repository, RestoreOrder,
+    VolumeAction, VolumeDirectory, VolumeRecord, VolumeRequest,
 };
 use crate::restore::advice::VolumeRestore;
 use crate::restore::command::{self, GenerationChoice, RestoreCommand};
 use crate::state::{Volume, VolumeClusterState, VolumeHost};
-use crate::{jobs, report, retention, schedule};
+use crate::{jobs, old_copies, report, retention, schedule, survey};
 use k3s_server_appliance::conditions::Severity;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
@@ -533,4 +533,38 @@ fn the_schedules_backup_after_a_restore_completes_only_the_request_for_that_back
     assert!(!is_completed(true, true, false), "the target lacks the restored data");
     assert!(!is_completed(true, false, true), "the backup has not ended");
     assert!(!is_completed(false, false, false), "the operator wants a new generation");
+}
+
+#[test]
+fn board_is_recorded_only_for_a_volume_that_it_has_or_should_have() {
+    let state = cluster();
+    for (node, directory_state, is_recorded) in [
+        ("pi-1", DirectoryState::Missing, true),
+        ("pi-4", DirectoryState::Missing, false),
+        ("pi-4", DirectoryState::Empty, true),
+        ("pi-4", DirectoryState::Present, true),
+    ] {
+        let found = vec![VolumeDirectory {
+            node: node.into(),
+            state: directory_state,
+            ..Default::default()
+        }];
+        let (mut job, _) = survey::next(&state, node).unwrap().volumes.remove(0);
+        assert_eq!(survey::needs_report(&job, &found), is_recorded);
+
+        // Release 0.7.0 reports and records every directory.
+        let released = VolumeRecord { directories: found.clone(), ..VolumeRecord::default() };
+        let tidied = old_copies::tidied(&state, "pv", &released).unwrap();
+        let finding = SurveyFinding::Directories {
+            volume: "pv".into(),
+            claim: String::new(),
+            found: found.clone(),
+        };
+        let (_, record) = survey::apply(&state, node, finding).unwrap();
+        assert_eq!(record.directories == found, is_recorded);
+        assert_eq!(tidied.directories, record.directories);
+
+        job.directories = record.directories;
+        assert!(!survey::needs_report(&job, &found));
+    }
 }

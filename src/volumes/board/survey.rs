@@ -15,6 +15,7 @@ use crate::protocol::{
     RepositoryContent, SessionRequest, SurveyFinding, SurveyJob, SurveyedTarget, VolumeJob,
 };
 use crate::retention::{DeletableSnapshots, ForgottenDirectory};
+use crate::survey::needs_report;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
 
@@ -47,7 +48,7 @@ pub(super) fn run(client: &StoreClient, scratch: &Path) -> Result<()> {
         let inspection = if examines { Inspection::Files } else { Inspection::Records };
         let mut found = directories::find(&job, inspection);
         found.sort_by(|a, b| a.path.cmp(&b.path));
-        if !found.iter().eq(job.directories.iter().filter(|it| it.node == job.node)) {
+        if needs_report(&job, &found) {
             let finding =
                 SurveyFinding::Directories { volume: job.volume, claim: job.claim, found };
             client.ask::<()>(None, "survey-finding", &finding)??;

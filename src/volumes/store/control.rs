@@ -122,7 +122,9 @@ impl Call<'_> {
     }
 
     async fn finding(&self, finding: SurveyFinding) -> HandlerResult {
-        if let Some((name, record)) = survey::apply(&self.state, &self.node, finding) {
+        if let Some((name, record)) = survey::apply(&self.state, &self.node, finding)
+            && (record != *self.state.record(&name) || !self.state.records.contains_key(&name))
+        {
             self.commit(self.state.replacing(&name, Some(&record))).await?;
         }
         Ok(json(&()))
