@@ -181,6 +181,32 @@ fn masked_unit_is_reported_until_its_fix_is_applied() {
     lab.hosts[0].run(&["systemctl", "is-active", "k3s-server-turn.path"]);
 }
 
+#[test]
+fn inotify_limit_is_only_raised_and_a_failed_path_unit_is_reported_until_it_recovers() {
+    const PATH_UNIT: &str = "k3s-server-turn.path";
+    const CAUSE: &str = "/run/systemd/system/k3s-server-turn.path.d/fails.conf";
+    let lab = server(10);
+    let host = &lab.hosts[0];
+
+    // The real limit belongs to the machine that runs the test, so a file is mounted over it.
+    host.shell("touch /run/limit; mount --bind /run/limit /proc/sys/fs/inotify/max_user_instances");
+    for (before, after) in [("128", "8192"), ("65536", "65536")] {
+        host.shell(&format!("echo {before} >/run/limit; systemctl restart {UNIT}"));
+        assert_eq!(host.shell("cat /run/limit").trim(), after);
+    }
+
+    // A path that always exists exceeds the trigger limit after every start.
+    host.write(CAUSE, "[Path]\nPathExists=/\nTriggerLimitBurst=1\nTriggerLimitIntervalSec=1h\n");
+    host.shell(&format!("systemctl daemon-reload; systemctl restart --no-block {PATH_UNIT}"));
+    until("the unit is reported", || {
+        host.status().condition("unit-failed").is_some_and(|it| it.sentence.contains(PATH_UNIT))
+    });
+
+    host.shell(&format!("rm {CAUSE}; systemctl daemon-reload"));
+    until("the unit recovers", || property(host, PATH_UNIT, "ActiveState") == "active");
+    until("the condition ends", || !host.status().has("unit-failed"));
+}
+
 /// Shows that [`is_noticed`] can be false: this server reports a missing unit only after a day.
 #[test]
 fn fault_that_the_server_does_not_report_counts_as_unnoticed() {

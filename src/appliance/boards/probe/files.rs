@@ -152,6 +152,9 @@ pub struct ProbeResults {
     /// The missing input files, or `None` if the check hangs or the release has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missing_files: Option<MissingFiles>,
+    /// The path units that had failed at the last check.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failed_units: Vec<String>,
     /// Whether the probe has published no recent results.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_probe: bool,

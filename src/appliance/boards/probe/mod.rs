@@ -9,6 +9,7 @@
 //! The daemon names the directories, and reads the results (`files`). `service` assigns the
 //! directories to their mounts (`mounts`), and checks each mount on its own thread (`file_system`).
 //! Its loop also repeats a handover that has missed a change of K3s' files.
+//! It starts failed `path_units` again, too.
 //!
 //! # Invariants
 //!
@@ -21,6 +22,7 @@ mod file_system;
 mod files;
 mod input_files;
 mod mounts;
+mod path_units;
 mod service;
 
 pub use files::{

@@ -13,6 +13,7 @@ use super::files::{
 };
 use super::input_files::{MissingFiles, find_lost_config};
 use super::mounts::{self, UsedMount};
+use super::path_units;
 use k3s_server_base::hardware;
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
@@ -22,6 +23,9 @@ use k3s_server_k3s::repair::runtime_state;
 use k3s_server_k3s::service::registries::{FaultyRegistries, RegistriesFile};
 
 const INTERVAL: Duration = Duration::from_secs(10);
+
+/// The interval between checks of the path units, each of which starts a process.
+const UNITS_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The time between the start of the checks and the publication of their results.
 const RESULT_DELAY: Duration = Duration::from_millis(500);
@@ -79,6 +83,8 @@ pub fn run() -> io::Result<()> {
     let mut registries = BackgroundCheck::default();
     let mut faulty_registries = BackgroundCheck::default();
     let mut lost_config = BackgroundCheck::default();
+    let mut failed_units = BackgroundCheck::default();
+    let mut units_checked = Instant::now();
     let timings = Timings::of_process();
 
     loop {
@@ -108,6 +114,10 @@ pub fn run() -> io::Result<()> {
         faulty_registries
             .start(CHECK_TIMEOUT, |_| FaultyRegistries::of_board(&K3sPaths::default()))?;
         lost_config.start(CHECK_TIMEOUT, |_| find_lost_config())?;
+        if now >= units_checked + timings.pause(UNITS_INTERVAL) {
+            units_checked = now;
+            failed_units.start(CHECK_TIMEOUT, |_| path_units::start_failed())?;
+        }
         damage.start(WRITE_TIMEOUT, move |_| runtime_state::find_damage(&request.k3s))?;
         thread::sleep(RESULT_DELAY);
 
@@ -118,6 +128,7 @@ pub fn run() -> io::Result<()> {
         let mut results = ProbeResults {
             damaged_state,
             missing_files,
+            failed_units: failed_units.result().cloned().unwrap_or_default(),
             registries: registries.result().copied().flatten(),
             faulty_registries: faulty_registries.result().cloned().flatten(),
             lost_config: lost_config.result().cloned().flatten(),
