@@ -115,6 +115,8 @@ kinds! {
     K3sVersionsMixed = "k3s-versions-mixed",
     /// The cluster's minor version of K3s gets no more security fixes, or soon will not.
     K3sEndOfSupport = "k3s-end-of-support",
+    /// A board's release of Debian gets no more security fixes, or soon will not.
+    DebianEndOfSupport = "debian-end-of-support",
     /// The scheduled backup is hours overdue.
     BackupOld = "backup-old",
     /// A server's last attempt to make or upload a backup failed.
@@ -187,6 +189,10 @@ kinds! {
     Unknown = "unknown",
     /// One of the package's systemd units, or a file under `/run`, is missing.
     FilesMissing = "files-missing",
+    /// One of the package's path units keeps failing.
+    UnitFailed = "unit-failed",
+    /// The last upgrade had to leave out an apt repository.
+    RepositoryFailing = "repository-failing",
     /// apt kept back some updates during the last upgrade.
     UpdatesKeptBack = "updates-kept-back",
     /// A board that was installed from the image has had no update for a long time.

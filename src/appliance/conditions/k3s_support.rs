@@ -32,10 +32,15 @@ pub(super) fn evaluate(
 ) -> Option<Finding> {
     let is_wanted = config.boolean("warn-end-of-support");
     let version = k3s_version::of_servers(reports).filter(|_| is_wanted)?;
+    finding(version, clocks(boards))
+}
+
+/// Returns each server's time, and whether that time comes from a time server.
+pub(super) fn clocks(boards: &[BoardOverview]) -> Vec<(i64, bool)> {
     let measured = boards.iter().filter_map(|board| board.measurements.as_ref());
     match Timings::of_process().support_clock {
-        Some(fixed) => finding(version, [(fixed, true)]),
-        None => finding(version, measured.map(|it| (it.clock, it.is_synchronized))),
+        Some(fixed) => vec![(fixed, true)],
+        None => measured.map(|it| (it.clock, it.is_synchronized)).collect(),
     }
 }
 
@@ -46,34 +51,44 @@ fn end_of_support(version: K3sVersion) -> Option<i64> {
     Some(end.ok()?.to_zoned_datetime(TimeZone::UTC).ok()?.timestamp().as_second())
 }
 
-/// Checks a version against each server's time, and whether that time comes from a time server.
-/// Without a time server, the earliest clock counts, and it raises only a notice.
-fn finding(version: K3sVersion, clocks: impl IntoIterator<Item = (i64, bool)>) -> Option<Finding> {
+/// Returns a finding about `subject` if its support ends soon, according to the [`clocks`]. Without
+/// a time server, the earliest clock counts, and it raises only a notice.
+pub(super) fn ending(
+    kind: Kind,
+    subject: &str,
+    end: i64,
+    fix: &str,
+    clocks: Vec<(i64, bool)>,
+) -> Option<Finding> {
     let (now, is_trusted) =
         clocks.into_iter().min_by_key(|(now, is_trusted)| (!is_trusted, *now))?;
-    let end = end_of_support(version)?;
     let left = SignedDuration::from_secs(end.saturating_sub(now));
     if left > NOTICE_BEFORE {
         return None;
     }
 
-    let channel = version.channel();
     let sentence = if now < end {
-        format!("K3s {channel} gets security fixes only until about {}", day(end))
+        format!("{subject} gets security fixes only until about {}", day(end))
     } else {
-        format!("K3s {channel} has had no security fixes since about {}", day(end))
+        format!("{subject} has had no security fixes since about {}", day(end))
     };
-
-    let next = version.next_minor().channel();
     let fix = fix_steps::numbered([
-        &format!("read K3s' release notes for {next}, and run `k3s-server upgrade --k3s {next}`"),
+        fix,
         "or stay on this version: add `warn-end-of-support: false` to the configuration, and run \
          `k3s-server config apply`",
     ]);
 
     let is_urgent = is_trusted && left <= WARNING_BEFORE;
     let severity = if is_urgent { Severity::Warning } else { Severity::Notice };
-    Some(Finding::new(Kind::K3sEndOfSupport, sentence, &fix).with(severity))
+    Some(Finding::new(kind, sentence, &fix).with(severity))
+}
+
+fn finding(version: K3sVersion, clocks: Vec<(i64, bool)>) -> Option<Finding> {
+    let subject = format!("K3s {}", version.channel());
+    let next = version.next_minor().channel();
+    let fix =
+        format!("read K3s' release notes for {next}, and run `k3s-server upgrade --k3s {next}`");
+    ending(Kind::K3sEndOfSupport, &subject, end_of_support(version)?, &fix, clocks)
 }
 
 #[cfg(test)]

@@ -38,6 +38,7 @@ mod metrics;
 pub(crate) mod missed_changes;
 pub mod missing_servers;
 mod monitor;
+mod operating_system;
 mod overview;
 mod pods;
 mod probe_checks;

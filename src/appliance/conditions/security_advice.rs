@@ -87,8 +87,8 @@ fn overdue_updates(boards: &[RolloutBoard], now: i64) -> Option<Finding> {
         "No update has been installed on {} for at least {DAYS_WITHOUT_UPDATE_MAX} days",
         names.join(", ")
     );
-    let fix =
-        "run `k3s-server upgrade`; `auto-upgrade: \"Sun 03:00\"` in your file does that every week";
+    let fix = "run `k3s-server upgrade`; `auto-upgrade: \"Sun 03:00 Europe/Berlin\"` in your file, with \
+         your time zone, does that every week";
     Some(notice(Kind::UpdatesOverdue, sentence, &[fix]))
 }
 

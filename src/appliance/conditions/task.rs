@@ -235,6 +235,7 @@ impl Checker {
         findings.extend(super::rollouts::evaluate(view));
         findings.extend(super::rollouts::overdue(reports));
         findings.extend(super::k3s_versions::evaluate(reports, view));
+        findings.extend(super::operating_system::evaluate(&view.boards, &overview.boards, config));
         findings.extend(super::k3s_support::evaluate(reports, &overview.boards, config));
         findings.extend(super::server_settings::evaluate(reports));
         findings
