@@ -14,6 +14,7 @@ use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::cluster_address;
 use crate::rollout::board::certificates::{day, is_overdue};
+use crate::rollout::record::window::UpgradeSchedule;
 use crate::rollout::{Rollout, RolloutState, RolloutView};
 
 /// The grace period for problems with the cluster address: a booting server has neither a network
@@ -31,6 +32,8 @@ pub struct ClusterOverview {
     pub address: Option<cluster_address::AddressOverview>,
     /// The current rollout, if one is unfinished.
     pub rollout: Option<Rollout>,
+    /// The next window of `auto-upgrade`, if a server has one.
+    pub auto_upgrade: Option<UpgradeSchedule>,
     /// The name of each worker, and whether it is reachable.
     pub workers: Vec<(String, bool)>,
     /// The earliest expiry of a K3s certificate on each reachable node, in Unix seconds.
@@ -50,6 +53,7 @@ impl ClusterOverview {
         let workers = boards.iter().filter(|board| board.is_worker);
         Self {
             address: cluster_address::AddressOverview::of(reports),
+            auto_upgrade: UpgradeSchedule::earliest(reports),
             rollout: view.rollout.clone(),
             workers: workers.map(|one| (one_line(&one.name), one.state.is_some())).collect(),
             certificates: ends.collect(),

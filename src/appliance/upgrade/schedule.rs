@@ -25,9 +25,12 @@ use crate::boards::ReportRegistry;
 use crate::boards::record::{self, ClusterRecord, RecordError};
 use crate::rollout::record::timeouts::Timeouts;
 use crate::rollout::record::upgrade::Upgrade;
-use crate::rollout::record::window::{LocalWindow, OverdueUpgrades, WINDOW_LENGTH, WindowState};
+use crate::rollout::record::window::{
+    LocalWindow, OverdueUpgrades, UpgradeSchedule, WINDOW_LENGTH, WindowState,
+};
 use crate::rollout::{AUTO_UPGRADE, Rollout, RolloutCoordinator, RolloutState, RolloutView};
 use k3s_server_base::task_health;
+use k3s_server_base::types::unix_seconds;
 use k3s_server_k3s::install::newest_patch;
 use k3s_server_k3s::release::{CHANNELS, K3sVersion};
 
@@ -108,8 +111,13 @@ impl UpgradeScheduler {
     async fn iterate(&self, progress: &mut WindowProgress) -> Result<(), RecordError> {
         let clock = &*self.node.env().clock;
         let view = self.rollouts.view();
+        if view.history.is_none() {
+            return Ok(());
+        }
+        self.publish_schedule(&view)?;
+
         let state = self.window.state(clock);
-        if view.history.is_none() || state == WindowState::Unknown {
+        if state == WindowState::Unknown {
             return Ok(());
         }
 
@@ -134,6 +142,19 @@ impl UpgradeScheduler {
         if log.has_channel_error() && !is_open {
             self.query_channel(progress).await?;
         }
+        Ok(())
+    }
+
+    fn publish_schedule(&self, view: &RolloutView) -> Result<(), RecordError> {
+        let times = &self.window.times;
+        let Some(next) = times.next(self.node.env().clock.wall()) else { return Ok(()) };
+        let log = record::get::<UpdateLog>(&self.node)?.value.unwrap_or_default();
+
+        self.boards.publish(&UpgradeSchedule {
+            next_window: unix_seconds(next),
+            next_window_local: times.format(next).unwrap_or_default(),
+            withdrawn_k3s: log.withdrawn_k3s(view),
+        });
         Ok(())
     }
 

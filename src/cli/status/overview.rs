@@ -113,6 +113,9 @@ fn shared(shared: &ClusterOverview) -> Vec<(&'static str, String)> {
     if let Some(summary) = shared.rollout_summary() {
         lines.push(("rollout", summary));
     }
+    if let Some(schedule) = &shared.auto_upgrade {
+        lines.push(("upgrades", one_line(&schedule.to_string())));
+    }
     if let Some((name, end)) = shared.certificates.iter().min_by_key(|(_, end)| **end) {
         let text = format!("the first K3s certificate expires on {}, on {name}", day(*end));
         lines.push(("certificates", text));
@@ -189,6 +192,7 @@ pub(super) fn as_json(overview: &HealthOverview, volumes: &[LocalVolume]) -> Jso
             "done": rollout.done,
             "steps": rollout.steps.len(),
         })),
+        "auto_upgrade": shared.auto_upgrade,
         "failing_pods": overview.failing_pods.count,
         "volumes": volumes,
         "old_volume_copies_bytes": overview.old_copies_bytes,

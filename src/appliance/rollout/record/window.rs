@@ -1,13 +1,15 @@
 //! Determines whether the window of `auto-upgrade` is open.
 
+use std::fmt;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use crate::boards::ReportSection;
+use crate::boards::{ReportSection, ReportedBoard};
 use k3s_server_base::env::Clock;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::clock_is_unset;
+use k3s_server_k3s::release::K3sVersion;
 use k3s_server_settings::config::{Config, UpgradeWindow};
 
 /// The length of a maintenance window.
@@ -35,6 +37,40 @@ pub struct OverdueUpgrades {
 
 impl ReportSection for OverdueUpgrades {
     const NAME: &'static str = "overdue-upgrades";
+}
+
+/// The report section of a server with a window, about what comes next.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpgradeSchedule {
+    /// The time at which the next window opens, in Unix seconds.
+    pub next_window: u64,
+    /// The same time as text, in the window's time zone and with its name.
+    pub next_window_local: String,
+    /// The release that is left out, because the operator has gone back from it.
+    pub withdrawn_k3s: Option<K3sVersion>,
+}
+
+impl ReportSection for UpgradeSchedule {
+    const NAME: &'static str = "upgrade-schedule";
+}
+
+impl UpgradeSchedule {
+    /// Returns the schedule of the responding server whose window opens first.
+    pub(crate) fn earliest(reports: &[ReportedBoard]) -> Option<Self> {
+        let responding = reports.iter().filter(|server| server.is_responding());
+        responding.filter_map(ReportedBoard::section::<Self>).min_by_key(|it| it.next_window)
+    }
+}
+
+impl fmt::Display for UpgradeSchedule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the next window opens on {}", self.next_window_local)?;
+        match self.withdrawn_k3s {
+            Some(release) => write!(f, "; it leaves out K3s {release}, from which you went back"),
+            None => Ok(()),
+        }
+    }
 }
 
 /// The window in this server's configuration.

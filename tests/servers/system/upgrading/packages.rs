@@ -237,6 +237,9 @@ fn assert_downgrades_last_until_the_next_patch(host: &Host, repository: &Reposit
     host.shell("k3s-server restore --yes $(find /var/lib/k3s-server -name 'pre-upgrade-*' | sort | head -n 1)");
     run_window(host, repository, 3);
     assert_eq!(version(host), FIRST);
+    let schedule = &host.status().json["cluster"]["auto_upgrade"];
+    assert_eq!(schedule["withdrawn_k3s"], PATCH);
+    assert!(schedule["next_window_local"].as_str().unwrap().ends_with(" UTC"), "{schedule}");
 
     succeeds(host, &["upgrade", "--k3s", PATCH]);
     assert_eq!(version(host), PATCH);
