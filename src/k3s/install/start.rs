@@ -63,7 +63,8 @@ fn is_ready_worker(config: &Config) -> bool {
     let node = || program::own_node(config, &EffectiveConfig::of(config, &K3sPaths::default()));
     worker::is_worker(config)
         && units::runs(K3S_AGENT)
-        && Kubectl::of_kubelet(config).is_some_and(|kubectl| kubectl.is_ready(&node()))
+        && Kubectl::of_kubelet(config)
+            .is_some_and(|kubectl| matches!(kubectl.is_ready(&node()), Ok(true)))
 }
 
 /// Waits for the start that [`begin`] has requested. `config` is `None` if it cannot be loaded.

@@ -98,11 +98,16 @@ impl Drain<'_> {
             let budget = pod.budget.as_ref().map(|budget| budget.name.clone()).unwrap_or_default();
             return Err(DrainError::Budget { pod: pod.path(), budget });
         }
-        let terminating = || pods.iter().find(|pod| pod.is_terminating && !pod.stays);
+        if let Some(pod) = pass.evicted {
+            return Ok(Some(pod.path()));
+        }
+
+        let terminating = pods.iter().find(|pod| pod.is_terminating && !pod.stays);
         // Pods never finish terminating while their kubelet is down.
-        let waited_for =
-            pass.evicted.or_else(|| terminating().filter(|_| self.kubectl.is_ready(self.node)));
-        Ok(waited_for.map(PlannedPod::path))
+        if terminating.is_some() && matches!(self.kubectl.is_ready(self.node), Ok(false)) {
+            return Ok(None);
+        }
+        Ok(terminating.map(PlannedPod::path))
     }
 
     fn cluster_state(&self) -> io::Result<DrainInputs> {

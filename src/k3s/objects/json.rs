@@ -1,12 +1,15 @@
-//! Converts the API server's JSON to the types of `schema`, as far as `placement` reads them.
+//! Converts the API server's JSON to the types of `schema`, as far as `placement` and `app`
+//! read them.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
 
+use super::app::AppPod;
+use super::progress::{ContainerStatus, PodProgress};
 use super::schema::{
-    NodeObject, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, ObjectCondition, PodSpec,
-    Taint, Toleration,
+    NodeObject, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, ObjectCondition,
+    ObjectMeta, OwnerReference, Pod, PodSpec, Taint, Time, Toleration,
 };
 
 /// Returns the elements of an array, or none for any other value.
@@ -51,8 +54,6 @@ pub fn node(object: &Json) -> NodeObject {
         value: text(&it["value"]),
         effect: text(&it["effect"]),
     };
-    let condition =
-        |it: &Json| ObjectCondition { kind: text(&it["type"]), status: text(&it["status"]) };
     let mut node = NodeObject::default();
     node.metadata.name = text(&object["metadata"]["name"]);
     node.metadata.labels = labels(&object["metadata"]["labels"]);
@@ -80,4 +81,54 @@ pub fn pod_spec(spec: &Json) -> PodSpec {
         &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"],
     );
     pod
+}
+
+/// Converts a pod; see [`AppPod::of`].
+pub fn app_pod(object: &Json) -> Option<AppPod> {
+    let status = &object["status"];
+    let mut pod = Pod { metadata: metadata(&object["metadata"]), ..Pod::default() };
+    pod.spec.node_name = text(&object["spec"]["nodeName"]);
+    pod.status.phase = text(&status["phase"]);
+    pod.status.conditions = items(&status["conditions"]).iter().map(condition).collect();
+
+    let containers = |field: &str| items(&status[field]).iter().map(container_status).collect();
+    let mut progress = PodProgress::default();
+    progress.spec.priority_class = text(&object["spec"]["priorityClassName"]);
+    progress.status.containers = containers("containerStatuses");
+    progress.status.init_containers = containers("initContainerStatuses");
+
+    AppPod::of(&pod, &progress)
+}
+
+fn condition(condition: &Json) -> ObjectCondition {
+    ObjectCondition { kind: text(&condition["type"]), status: text(&condition["status"]) }
+}
+
+fn metadata(metadata: &Json) -> ObjectMeta {
+    let owner = |owner: &Json| OwnerReference {
+        kind: text(&owner["kind"]),
+        name: text(&owner["name"]),
+        uid: text(&owner["uid"]),
+        is_controller: owner["controller"] == true,
+    };
+    ObjectMeta {
+        name: text(&metadata["name"]),
+        namespace: text(&metadata["namespace"]),
+        labels: labels(&metadata["labels"]),
+        owners: items(&metadata["ownerReferences"]).iter().map(owner).collect(),
+        // Only the presence of this time is read.
+        deletion_timestamp: metadata["deletionTimestamp"].as_str().map(|_| Time::default()),
+        ..ObjectMeta::default()
+    }
+}
+
+fn container_status(status: &Json) -> ContainerStatus {
+    let mut container = ContainerStatus { is_ready: status["ready"] == true, ..Default::default() };
+    if let Some(waiting) = status["state"].get("waiting") {
+        container.state.waiting.get_or_insert_default().reason = text(&waiting["reason"]);
+    }
+    if let Some(end) = status["state"].get("terminated") {
+        container.state.terminated.get_or_insert_default().reason = text(&end["reason"]);
+    }
+    container
 }

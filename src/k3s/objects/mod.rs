@@ -14,6 +14,7 @@
 //! - An object is written only if it has not changed since it was read.
 //! - An object that cannot be decoded, such as an encrypted one, is never changed.
 
+pub mod app;
 mod compression;
 pub mod finalizer;
 pub mod json;

@@ -1,5 +1,5 @@
 //! The fields in which Kubernetes records why a pod does not run, numbered as in its
-//! `generated.proto`. They are apart from [`super::schema`], because only the conditions need them.
+//! `generated.proto`. They are apart from [`super::schema`], because few readers need them.
 #![allow(missing_docs, reason = "the fields are documented by Kubernetes")]
 
 use prost::Message;
@@ -10,12 +10,21 @@ use super::schema::{Pod, PresenceMarker};
 /// `Pod`
 #[derive(Clone, PartialEq, Message)]
 pub struct PodProgress {
+    #[prost(message, required, tag = "2")]
+    pub spec: PodPriority,
     #[prost(message, required, tag = "3")]
     pub status: ProgressStatus,
 }
 
 impl Object for PodProgress {
     const PREFIX: &'static str = Pod::PREFIX;
+}
+
+/// `PodSpec`
+#[derive(Clone, PartialEq, Message)]
+pub struct PodPriority {
+    #[prost(string, tag = "24")]
+    pub priority_class: String,
 }
 
 /// `PodStatus`
@@ -49,6 +58,8 @@ pub struct ContainerStatus {
     pub state: ContainerState,
     #[prost(message, required, tag = "3")]
     pub last_state: ContainerState,
+    #[prost(bool, tag = "4")]
+    pub is_ready: bool,
 }
 
 /// `ContainerState`

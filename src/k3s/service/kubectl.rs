@@ -13,6 +13,8 @@ use k3s_server_settings::config::{Config, EnvVariables, MergedSettings, read_unn
 
 const KUBECONFIG: &str = "cred/admin.kubeconfig";
 
+const QUERY_TIMEOUT: &str = "--request-timeout=20s";
+
 /// The `kubectl` of this board's K3s, with one kubeconfig.
 #[derive(Clone, Debug)]
 pub struct Kubectl {
@@ -66,11 +68,19 @@ impl Kubectl {
         Err(io::Error::other(format!("kubectl: {}: {last}", output.status)))
     }
 
-    /// Returns whether an API server reports a Node as Ready.
-    pub fn is_ready(&self, node: &str) -> bool {
+    /// Returns whether a Node exists and is Ready. An error means that this is unknown.
+    pub fn is_ready(&self, node: &str) -> io::Result<bool> {
         let status = r#"--output=jsonpath={.status.conditions[?(@.type=="Ready")].status}"#;
-        let output = self.run(&["get", "node", "--request-timeout=10s", status, "--", node]);
-        output.is_ok_and(|output| output.trim() == "True")
+        let output =
+            self.run(&["get", "node", "--ignore-not-found", QUERY_TIMEOUT, status, "--", node])?;
+        Ok(output.trim() == "True")
+    }
+
+    /// Returns the object or the list that `kubectl get` finds with these arguments.
+    pub fn get(&self, arguments: &[&str]) -> io::Result<serde_json::Value> {
+        let output =
+            self.run(&[&["get"], arguments, &["--output=json", QUERY_TIMEOUT]].concat())?;
+        Ok(serde_json::from_str(&output)?)
     }
 
     /// Marks a Node as unschedulable.

@@ -4,11 +4,15 @@ use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use crate::BoardRole;
 use crate::service::detect::{K3sInstallation, USUAL_PROGRAM};
 use crate::service::effective::EffectiveConfig;
 use k3s_server_settings::config::Config;
+
+const VERSION_ATTEMPTS: u32 = 3;
+const VERSION_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns the path of this board's K3s, or the default path if none is installed.
 pub fn path() -> PathBuf {
@@ -22,8 +26,21 @@ pub fn version() -> Option<String> {
     version_of(&path())
 }
 
-/// Returns the release of the binary at any path. K3s selects its function by `argv[0]`.
+/// Returns the release of the binary at any path. A failed call is repeated, because a board that is
+/// short of memory may refuse or kill a process.
 pub fn version_of(program: &Path) -> Option<String> {
+    for _ in 1..VERSION_ATTEMPTS {
+        let version = query_version(program);
+        if version.is_some() || !program.exists() {
+            return version;
+        }
+        std::thread::sleep(VERSION_INTERVAL);
+    }
+    query_version(program)
+}
+
+/// Runs the binary once. K3s selects its function by `argv[0]`.
+fn query_version(program: &Path) -> Option<String> {
     let mut command = Command::new(program);
     let output = command.arg0("k3s").arg("--version").stdin(Stdio::null()).output().ok()?;
     version_in(&String::from_utf8_lossy(&output.stdout))
@@ -71,6 +88,19 @@ mod tests {
             Some("v1.36.3+k3s1")
         );
         assert_eq!(version_in("sh: no such command\n"), None);
+    }
+
+    #[test]
+    fn failed_query_of_the_version_is_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let program = dir.path().join("k3s");
+        let script = "#!/bin/sh\nmkdir \"$0.ran\" || echo k3s version v1.36.3+k3s1";
+        // A file that this process has written may still be open in another test's child.
+        let mut write = Command::new("sh");
+        write.args(["-c", r#"echo "$0" >"$1"; chmod +x "$1""#, script]).arg(&program);
+        assert!(write.status().unwrap().success());
+
+        assert_eq!(version_of(&program).as_deref(), Some("v1.36.3+k3s1"));
     }
 
     #[test]

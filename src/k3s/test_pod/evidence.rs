@@ -8,6 +8,12 @@ use crate::objects::json::{items, text};
 /// The conditions under which the kubelet refuses ordinary pods, but still starts static ones.
 const PRESSURES: [&str; 3] = ["DiskPressure", "MemoryPressure", "PIDPressure"];
 
+/// The parts of an error that show a policy's refusal, as opposed to an unreachable API server.
+const ADMISSION_ERRORS: [&str; 4] = ["webhook", "PodSecurity", "denied request", "quota"];
+
+/// The errors with which a pull fails while the internet is down.
+const NETWORK_ERRORS: [&str; 3] = ["dial tcp", "timeout", "deadline exceeded"];
+
 /// The length limit of the kubelet's reason, which becomes part of a longer message.
 const REASON_CHARACTERS_MAX: usize = 200;
 
@@ -17,7 +23,16 @@ pub enum PodStartError {
     /// The test does not work on this board, so other pods may well start.
     #[error("{0}")]
     Untestable(String),
-    /// The Node accepts no new pod, or the kubelet reaches no API server.
+    /// The kubelet has not taken up the pod, as with another directory of static pods.
+    #[error("{0}")]
+    Unreported(String),
+    /// The API server, the journal or the registry has not responded, so the result is unknown.
+    #[error("{0}")]
+    Unanswered(String),
+    /// The Node has as many pods as it allows.
+    #[error("{0}")]
+    Full(String),
+    /// The Node is not ready, or is under pressure.
     #[error("{0}")]
     NotAccepted(String),
     /// The kubelet has tried to start the pod.
@@ -47,7 +62,7 @@ pub(super) fn check_node(node: &Json, pods: &[Json]) -> Result<(), PodStartError
     let limit = text(&node["status"]["allocatable"]["pods"]).replace('k', "000");
     let active = pods.iter().filter(|pod| !has_ended(pod)).count();
     if limit.parse().is_ok_and(|limit: usize| active >= limit) {
-        return refusal(&format!("has {active} pods, and allows {limit}"));
+        return Err(PodStartError::Full(format!("its Node has {active} pods, and allows {limit}")));
     }
     Ok(())
 }
@@ -69,15 +84,33 @@ pub(super) fn is_running(pod: &Json) -> bool {
 
 /// Explains why the pod `name` does not run, from its mirror pod and K3s' log.
 pub(super) fn explain(mirror_pod: Option<&Json>, log: &str, name: &str) -> PodStartError {
-    let logged = logged_error(log, name);
+    let logged = logged_error(log, name, "Error syncing pod");
     if mirror_pod.is_none() && logged.is_none() {
-        // The kubelet has another directory of static pods, or a policy refuses the mirror pod.
-        return PodStartError::Untestable("its kubelet does not report static pods".to_owned());
+        return match refusal(log, name) {
+            Some(why) => PodStartError::Untestable(format!("the test pod was refused: {why}")),
+            None => PodStartError::Unreported("its kubelet does not report static pods".to_owned()),
+        };
     }
 
     let reason = logged.as_deref().or_else(|| reported_error(mirror_pod?));
     let reason = reason.unwrap_or("the kubelet has not started a test pod in time");
-    PodStartError::Failed(reason.chars().take(REASON_CHARACTERS_MAX).collect())
+    if reason.contains("failed to pull") && NETWORK_ERRORS.iter().any(|it| reason.contains(it)) {
+        return PodStartError::Unanswered(shortened(reason));
+    }
+    PodStartError::Failed(shortened(reason))
+}
+
+/// Returns the reason for which an admission policy has refused the mirror pod, if one has.
+pub(super) fn refusal(log: &str, name: &str) -> Option<String> {
+    let error = logged_error(log, name, "Failed creating a mirror pod")?;
+    if !ADMISSION_ERRORS.iter().any(|part| error.contains(part)) {
+        return None;
+    }
+    Some(shortened(error.trim_start_matches("Internal error occurred: ")))
+}
+
+fn shortened(reason: &str) -> String {
+    reason.chars().take(REASON_CHARACTERS_MAX).collect()
 }
 
 fn reported_error(pod: &Json) -> Option<&str> {
@@ -87,8 +120,8 @@ fn reported_error(pod: &Json) -> Option<&str> {
 
 /// Returns the cause in the kubelet's last error about a pod. A pod's status does not show why its
 /// sandbox cannot be created.
-fn logged_error(log: &str, name: &str) -> Option<String> {
-    let line = log.lines().rfind(|it| it.contains(name) && it.contains("Error syncing pod"))?;
+fn logged_error(log: &str, name: &str, message: &str) -> Option<String> {
+    let line = log.lines().rfind(|it| it.contains(name) && it.contains(message))?;
     let (_, error) = line.split_once(" err=\"")?;
     let (error, _) = error.rsplit_once("\" pod=")?;
 
@@ -156,7 +189,23 @@ mod tests {
         assert_eq!(explain(Some(&pod), MISSING_RESOLV_CONF, "test-2"), failed("back-off"));
         assert!(matches!(
             explain(None, MISSING_RESOLV_CONF, "test-2"),
-            PodStartError::Untestable(_)
+            PodStartError::Unreported(_)
         ));
+    }
+
+    #[test]
+    fn refused_mirror_pod_and_unreachable_registry_are_no_failure_of_the_board() {
+        let line =
+            |message, error| format!(r#""{message}" err="{error}" pod="kube-system/test-1""#);
+        let refused = line("Failed creating a mirror pod", r#"failed calling webhook \"a.b\""#);
+        let error = explain(None, &refused, "test-1");
+        assert!(matches!(error, PodStartError::Untestable(why) if why.ends_with("webhook a.b")));
+
+        let both = format!("{refused}\n{MISSING_RESOLV_CONF}");
+        assert!(matches!(explain(None, &both, "test-1"), PodStartError::Failed(_)));
+        assert_eq!(refusal(&line("Failed creating a mirror pod", "EOF"), "test-1"), None);
+
+        let offline = line("Error syncing pod", "failed to pull image: dial tcp: no route to host");
+        assert!(matches!(explain(None, &offline, "test-1"), PodStartError::Unanswered(_)));
     }
 }

@@ -12,10 +12,10 @@
 
 mod evidence;
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
 use serde_json::{Value as Json, json};
 
@@ -25,7 +25,7 @@ use crate::service::effective::EffectiveConfig;
 use crate::service::kubectl::Kubectl;
 use crate::service::{program, units};
 use crate::{BoardRole, K3sPaths};
-use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::env::{Env, kept_file, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_settings::config::Config;
 
@@ -41,13 +41,29 @@ const LABEL: &str = "k3s-server.io/test-pod";
 const MANIFEST: &str = "agent/pod-manifests/k3s-server-test.json";
 const UNFINISHED_MANIFEST: &str = "agent/pod-manifests/.k3s-server-test.json";
 
+/// The user of the sandbox image.
+const USER: u32 = 65535;
+
+/// The reaction to a policy that refuses the mirror pod, without which the pod's status is unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnRefusal {
+    End,
+    /// The webhook may be down because this board starts no pods, which K3s' log will then show.
+    Wait,
+}
+
 /// Starts a pod, waits up to `timeout` for its container to run, and deletes it.
-pub fn start(config: &Config, env: &Env, timeout: Duration) -> Result<(), PodStartError> {
+pub fn start(
+    config: &Config,
+    env: &Env,
+    timeout: Duration,
+    on_refusal: OnRefusal,
+) -> Result<(), PodStartError> {
     let pod = TestPod::of_board(config, env)?;
     let deadline = env.clock.now() + timeout;
     pod.retry_until(deadline, || pod.check_node())?;
 
-    let result = pod.create().and_then(|()| pod.wait_until_running(timeout));
+    let result = pod.create().and_then(|()| pod.wait_until_running(timeout, on_refusal));
     remove(&config.data_dir);
     pod.wait_until_deleted();
     result
@@ -62,6 +78,10 @@ pub fn remove(data_dir: &Path) {
             tracing::warn!("cannot delete {}: {error}", path.display());
         }
     }
+}
+
+fn unanswered(error: impl ToString) -> PodStartError {
+    PodStartError::Unanswered(error.to_string())
 }
 
 struct TestPod<'a> {
@@ -81,7 +101,8 @@ impl<'a> TestPod<'a> {
         let kubectl = Kubectl::of_kubelet(config).ok_or_else(|| untestable("it has no kubelet"))?;
 
         let containerd = config.data_dir.join("agent/etc/containerd/config.toml");
-        let image = evidence::sandbox_image(&fs::read_to_string(containerd).unwrap_or_default());
+        let content = kept_file::read(&*env.disk, &containerd, kept_file::text).into_result();
+        let image = content.map_err(unanswered)?.as_deref().and_then(evidence::sandbox_image);
         let image = image.ok_or_else(|| untestable("its runtime's sandbox image is unknown"))?;
 
         Ok(Self {
@@ -97,7 +118,7 @@ impl<'a> TestPod<'a> {
 
     /// Checks that the Node would accept an ordinary pod.
     fn check_node(&self) -> Result<(), PodStartError> {
-        let node = self.get(&["node", &self.node])?;
+        let node = self.kubectl.get(&["node", &self.node]).map_err(unanswered)?;
         let others = self.pods(&format!("!{LABEL}"))?;
         evidence::check_node(&node, items(&others["items"]))
     }
@@ -117,6 +138,14 @@ impl<'a> TestPod<'a> {
                     "name": "pause",
                     "image": self.image,
                     "imagePullPolicy": "IfNotPresent",
+                    // The Pod Security Standard `restricted` requires these.
+                    "securityContext": {
+                        "runAsNonRoot": true,
+                        "runAsUser": USER,
+                        "allowPrivilegeEscalation": false,
+                        "capabilities": { "drop": ["ALL"] },
+                        "seccompProfile": { "type": "RuntimeDefault" },
+                    },
                 }],
             },
         });
@@ -124,20 +153,35 @@ impl<'a> TestPod<'a> {
         let unfinished = self.data_dir.join(UNFINISHED_MANIFEST);
         fs::write(&unfinished, manifest.to_string())
             .and_then(|()| fs::rename(&unfinished, self.data_dir.join(MANIFEST)))
-            .map_err(|error| PodStartError::Untestable(format!("cannot write {MANIFEST}: {error}")))
+            .map_err(|error| PodStartError::Unreported(format!("cannot write {MANIFEST}: {error}")))
     }
 
-    fn wait_until_running(&self, timeout: Duration) -> Result<(), PodStartError> {
+    fn wait_until_running(
+        &self,
+        timeout: Duration,
+        on_refusal: OnRefusal,
+    ) -> Result<(), PodStartError> {
         let deadline = self.env.clock.now() + timeout;
-        let last_seen = self.retry_until(deadline, || match self.mirror_pod() {
-            Ok(Some(pod)) if evidence::is_running(&pod) => Ok(()),
-            other => Err(other),
-        });
-
-        match last_seen {
-            Ok(()) => Ok(()),
-            Err(pod) => Err(evidence::explain(pod?.as_ref(), &self.journal(), &self.name)),
+        loop {
+            let is_late = self.env.clock.now() >= deadline;
+            match self.mirror_pod() {
+                Ok(Some(pod)) if evidence::is_running(&pod) => return Ok(()),
+                Ok(Some(pod)) if is_late => {
+                    // The status already shows the failure, and the log only adds its reason.
+                    let log = self.journal().unwrap_or_default();
+                    return Err(evidence::explain(Some(&pod), &log, &self.name));
+                }
+                Ok(None) if is_late || (on_refusal == OnRefusal::End && self.is_refused()) => {
+                    return Err(evidence::explain(None, &self.journal()?, &self.name));
+                }
+                Err(error) if is_late => return Err(error),
+                Ok(_) | Err(_) => std::thread::sleep(Timings::of_process().pause(POLL)),
+            }
         }
+    }
+
+    fn is_refused(&self) -> bool {
+        self.journal().is_ok_and(|log| evidence::refusal(&log, &self.name).is_some())
     }
 
     fn wait_until_deleted(&self) {
@@ -156,24 +200,19 @@ impl<'a> TestPod<'a> {
     /// Lists pods of this Node, which are the only ones that a kubelet may list.
     fn pods(&self, labels: &str) -> Result<Json, PodStartError> {
         let on_node = format!("--field-selector=spec.nodeName={}", self.node);
-        self.get(&["pods", "--all-namespaces", &on_node, &format!("--selector={labels}")])
-    }
-
-    fn get(&self, arguments: &[&str]) -> Result<Json, PodStartError> {
-        let arguments = [&["get"], arguments, &["--output=json", "--request-timeout=20s"]].concat();
-        self.kubectl
-            .run(&arguments)
-            .and_then(|output| serde_json::from_str(&output).map_err(io::Error::other))
-            .map_err(|error| PodStartError::NotAccepted(error.to_string()))
+        let selector = format!("--selector={labels}");
+        self.kubectl.get(&["pods", "--all-namespaces", &on_node, &selector]).map_err(unanswered)
     }
 
     /// Returns the end of K3s' log. The kubelet's credentials may not read the pod's events.
-    fn journal(&self) -> String {
+    fn journal(&self) -> Result<String, PodStartError> {
         let arguments = ["--boot", "--output=cat", "--lines=5000", "--unit", self.unit];
-        match Command::new("journalctl").args(arguments).output() {
-            Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
-            Err(_) => String::new(),
+        let output = Command::new("journalctl").args(arguments).output();
+        let output = output.map_err(|error| unanswered(format!("journalctl: {error}")))?;
+        if !output.status.success() {
+            return Err(unanswered(format!("journalctl: {}", output.status)));
         }
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     fn retry_until<E>(
