@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use prost::Message as _;
 
 use super::board::agent::BoardAgent;
+use super::drained_apps;
 use super::leader::decisions::Leader;
 use super::leader::rules::waiting;
 use super::leader::sequencing;
@@ -360,6 +361,11 @@ impl RolloutCoordinator {
     async fn take(&self, loop_state: &LoopState, job: &RolloutJob) {
         if !job.task.runs_on_any_server() && self.node.status().role == Role::Leader {
             self.node.leave_leadership().await;
+        }
+        if let JobTask::Drain(node) = &job.task
+            && let Err(error) = drained_apps::record_before_drain(&self.node, node).await
+        {
+            tracing::warn!(%error, "could not record the apps that must return from the drain of {node}");
         }
         if let Some(order) = self.due_now(&job.board).await {
             loop_state.local.order(&order);

@@ -28,6 +28,7 @@
 pub mod record;
 
 pub mod board;
+pub(crate) mod drained_apps;
 pub mod leader;
 
 pub mod command;
@@ -38,10 +39,12 @@ pub(crate) mod test_cluster;
 
 pub use board::agent::BoardAgent;
 pub use board::mailbox::Mailbox;
+pub use board::step_check;
 pub use coordinator::RolloutCoordinator;
 pub use record::action::{
     ActionHandler, EncryptStep, FollowUp, JobContext, NodeName, RolloutAction,
 };
+pub use record::apps;
 pub use record::check::PodCheckState;
 pub use record::error::{RolloutError, stopped_remedy};
 pub use record::job::{

@@ -33,6 +33,8 @@ pub enum DrainError {
         pod: String,
         /// The name of the budget.
         budget: String,
+        /// Whether the drain may have evicted other pods.
+        has_evicted: bool,
     },
     /// The API server did not respond, or refused a request for another reason.
     #[error(transparent)]
@@ -58,16 +60,23 @@ pub struct Drain<'a> {
     pub is_wanted: &'a dyn Fn() -> bool,
 }
 
+/// What a drain remembers from one pass to the next.
+#[derive(Default)]
+struct EarlierPasses {
+    uids: Option<Vec<String>>,
+    has_evicted: bool,
+}
+
 impl Drain<'_> {
     /// Runs the drain. Calls `progress` whenever the reason for waiting changes.
     pub fn run(&self, clock: &dyn Clock, progress: &mut dyn FnMut(&str)) -> Result<(), DrainError> {
         let deadline = clock.now() + self.timeout;
         let mut reported = String::new();
-        let mut uids = None;
+        let mut passes = EarlierPasses::default();
 
         while (self.is_wanted)() {
             let is_late = deadline <= clock.now();
-            let reason = match self.pass(&mut uids) {
+            let reason = match self.pass(&mut passes) {
                 Ok(None) => return Ok(()),
                 // All pods are evicted. One that is still terminating stops with its node.
                 Ok(Some(_)) if is_late => return Ok(()),
@@ -88,15 +97,24 @@ impl Drain<'_> {
     ///
     /// Only the pods of the first pass count, whose `uids` are recorded here: the replacement of a
     /// pod that tolerates the cordon may be scheduled to the same node.
-    fn pass(&self, uids: &mut Option<Vec<String>>) -> Result<Option<String>, DrainError> {
+    fn pass(&self, earlier: &mut EarlierPasses) -> Result<Option<String>, DrainError> {
         let mut pods = drain_plan::plan(self.node, &self.cluster_state()?);
-        let uids = uids.get_or_insert_with(|| pods.iter().map(|pod| pod.uid.clone()).collect());
+        let uids =
+            earlier.uids.get_or_insert_with(|| pods.iter().map(|pod| pod.uid.clone()).collect());
         pods.retain(|pod| uids.contains(&pod.uid));
         let mut api = self.kubectl;
-        let pass = drain_plan::evict_allowed(&pods, self.ignores_budgets, &mut api)?;
+        let pass = drain_plan::evict_allowed(&pods, self.ignores_budgets, &mut api);
+        // A pass that has failed may have evicted pods before its error.
+        earlier.has_evicted |= !pass.as_ref().is_ok_and(|pass| pass.evicted.is_none());
+
+        let pass = pass?;
         if let Some(pod) = pass.blocked {
             let budget = pod.budget.as_ref().map(|budget| budget.name.clone()).unwrap_or_default();
-            return Err(DrainError::Budget { pod: pod.path(), budget });
+            return Err(DrainError::Budget {
+                pod: pod.path(),
+                budget,
+                has_evicted: earlier.has_evicted,
+            });
         }
         if let Some(pod) = pass.evicted {
             return Ok(Some(pod.path()));

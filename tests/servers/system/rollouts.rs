@@ -24,7 +24,10 @@ ctl() {
     tls=/var/lib/k3s-server/tls
     etcdctl --command-timeout=30s --cacert=$tls/ca.crt --cert=$tls/client.crt --key=$tls/client.key "$@"
 }
-case $3 in */kubelet.kubeconfig) cat "$3"; exit ;; esac
+case "$3 $5" in
+*"/kubelet.kubeconfig node") cat "$3"; exit ;;
+*"/kubelet.kubeconfig pods") echo '{}'; exit ;;
+esac
 case "$1 $4 $5" in
 "kubectl get nodes") printf 'node/a\nnode/b\n' && exit ;;
 "kubectl get node") node=$(ctl get --print-value-only "/node/$6") || exit; echo "${node:-"{}"}"; exit ;;

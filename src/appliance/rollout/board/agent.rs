@@ -80,8 +80,8 @@ pub struct BoardAgent {
     running_job: Option<(u64, Instant)>,
     /// The time at which the settings were read, the job that had ended by then, and the settings.
     settings: Option<(Instant, Option<u64>, BoardSettings)>,
-    /// Whether the latest facts say that a test pod has not started.
-    has_pod_failure: bool,
+    /// Whether the latest facts say that the check of a step should be repeated.
+    repeats_check: bool,
 }
 
 impl BoardAgent {
@@ -94,7 +94,7 @@ impl BoardAgent {
             facts_requested: None,
             renews_alone: None,
             repaired: None,
-            has_pod_failure: false,
+            repeats_check: false,
             config: None,
             window: None,
             running_job: None,
@@ -121,12 +121,17 @@ impl BoardAgent {
     }
 
     /// Asks the root unit to refresh its facts daily, whenever K3s has become ready, and every few
-    /// minutes while K3s is down, as they may show the cause. The unit then also repeats a test pod
-    /// that has failed.
+    /// minutes while K3s is down, as they may show the cause. The unit then also repeats a check
+    /// that has failed, or that follows an upgrade.
     fn refresh_facts(&mut self, k3s: K3sState, now: Instant) {
         let is_ready = k3s == K3sState::Ready;
-        let age_max =
-            if k3s == K3sState::Down || self.has_pod_failure { FACTS_AGE_MAX } else { DAILY };
+        let age_max = if self.repeats_check {
+            Timeouts::of_process().step / 2
+        } else if k3s == K3sState::Down {
+            FACTS_AGE_MAX
+        } else {
+            DAILY
+        };
 
         if let Some(request) = &mut self.facts_requested {
             let has_become_ready = is_ready && !request.was_ready;
@@ -151,7 +156,7 @@ impl BoardAgent {
         let root = self.mailbox.state();
         let lacks_root = root.is_none();
         let RootState { facts, job } = root.unwrap_or_default();
-        self.has_pod_failure = facts.pod_failure().is_some();
+        self.repeats_check = facts.pod_check.as_ref().is_some_and(|it| it.wants_repeat());
         let today = certificate_time(self.env.clock.wall());
         let is_due = facts.certificates_end.is_some_and(|end| certificates::is_due(end, today));
         let wants_renewal = self.renews && is_due && is_ready;

@@ -8,6 +8,8 @@
 //! - A drain or an uncordon is not continued after a reboot. Another server may have taken it over,
 //!   and a late drain would leave the node cordoned forever.
 //! - A finished job is never run again.
+//! - What worked is stored before a job changes anything. From then on, a full card stops neither
+//!   the check nor the rollback.
 
 use std::cell::{Cell, RefCell};
 use std::fs;
@@ -18,11 +20,14 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::boot_packages;
 use super::certificates;
 use super::cordon::{cordon, uncordon};
 use super::hung_job;
 use super::mailbox::FileMailbox;
-use super::pod_check::{self, ExpectedNode, PodCheck};
+use super::observer::Observer;
+use super::pod_check::PodCheck;
+use super::step_check::{self, Answer, Baseline, Before, Observation};
 use crate::boards::kubelet_uptime::KubeletUptime;
 use crate::rollout::record::action::{
     ActionHandler, FollowUp, JobContext, NodeName, RolloutAction,
@@ -33,7 +38,7 @@ use crate::rollout::record::error::REVERTED;
 use crate::rollout::record::job::{
     JobFailure, JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState,
 };
-use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::env::{Env, kept_file, small_file};
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::block_on;
@@ -89,13 +94,30 @@ struct UnfinishedJob {
     performed: Option<FollowUp>,
     /// The failure because of which the job is being undone.
     failed: Option<String>,
-    /// Whether the Node was ready before the job, and so must be ready afterwards. A Node without a
-    /// pod network never is.
+    /// What worked before the job, once that has been observed.
+    #[serde(default)]
+    before: Option<Baseline>,
+    /// The part of `before` that release 0.7.0 stores and reads.
     #[serde(default)]
     was_node_ready: bool,
     /// Whether K3s ran its own flannel before the job.
     #[serde(default)]
     had_flannel: bool,
+}
+
+/// The effect of a job on the pod network.
+#[derive(Clone, Copy)]
+enum PodNetwork {
+    Kept,
+    /// The operator installs another network plugin afterwards, and no pod starts until then.
+    Replaced,
+}
+
+/// The reason why a board does not work after an action.
+enum StepFailure {
+    OfChange(String),
+    /// The API server responds only since the change, so a rollback might undo a repair.
+    OfUnknownAge(String),
 }
 
 /// The stored outcome of the last job.
@@ -105,6 +127,8 @@ struct FinishedJob {
     state: JobState,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     failure: Option<JobFailure>,
+    #[serde(default)]
+    is_unchanged: bool,
 }
 
 impl FinishedJob {
@@ -116,7 +140,7 @@ impl FinishedJob {
             _ => None,
         };
         let state = JobState { id: order.id, activity: String::new(), outcome: Some(outcome) };
-        Self { state, failure }
+        Self { state, failure, is_unchanged: !has_changed }
     }
 }
 
@@ -137,12 +161,9 @@ pub struct JobRunner<'a> {
     handler_for: &'a dyn Fn(&RolloutAction) -> Box<dyn ActionHandler>,
     files: FileMailbox,
     state: RefCell<RootState>,
-    /// Whether the handler has stated that its failure has left the board unchanged.
+    check: PodCheck<'a>,
+    /// Whether the job is known to have changed nothing.
     is_unchanged: Cell<bool>,
-}
-
-fn read<T: DeserializeOwned>(name: &str) -> Option<T> {
-    serde_json::from_slice(&fs::read(Path::new(DIRECTORY).join(name)).ok()?).ok()
 }
 
 /// Returns the kernel's random id of the current boot.
@@ -168,6 +189,7 @@ impl<'a> JobRunner<'a> {
             handler_for,
             files: FileMailbox::of_root(),
             state: RefCell::default(),
+            check: PodCheck::load(env, Path::new(DIRECTORY)),
             is_unchanged: Cell::new(false),
         }
     }
@@ -178,9 +200,10 @@ impl<'a> JobRunner<'a> {
         RootRequest::ReadCertificates.take()?;
         baseline::publish(self.env, self.config);
 
-        let last: Option<JobState> = read(LAST);
+        let last: Option<JobState> = self.read(LAST);
         let has_ended = |order: &JobOrder| last.as_ref().is_some_and(|last| last.id == order.id);
-        let unfinished = read::<UnfinishedJob>(UNFINISHED)
+        let unfinished = self
+            .read::<UnfinishedJob>(UNFINISHED)
             .filter(|job| !has_ended(&job.order))
             .filter(|job| !job.order.task.runs_on_any_server() || job.boot == boot());
 
@@ -211,13 +234,13 @@ impl<'a> JobRunner<'a> {
     }
 
     fn new_job(&self, order: JobOrder) -> UnfinishedJob {
-        let was_node_ready = !order.task.runs_on_any_server() && self.is_node_ready();
         UnfinishedJob {
             order,
             boot: boot(),
             performed: None,
             failed: None,
-            was_node_ready,
+            before: None,
+            was_node_ready: false,
             had_flannel: has_run_flannel(&self.config.data_dir),
         }
     }
@@ -238,12 +261,12 @@ impl<'a> JobRunner<'a> {
         test_pod::remove(&self.config.data_dir);
 
         let is_idle = job.is_none();
-        let mut last = read(LAST);
+        let mut last = self.read(LAST);
         if let Some(mut job) = job {
             self.publish_started(&job)?;
             let result =
                 hung_job::keep_certificates_valid(self.config, self.env, || self.execute(&mut job));
-            let outcome = match result? {
+            let outcome = match result {
                 Ok(outcome) => outcome,
                 Err(why) => JobOutcome::Failed(one_line(&why)),
             };
@@ -253,7 +276,7 @@ impl<'a> JobRunner<'a> {
             }
 
             let ended = FinishedJob::new(&job.order, outcome, !self.is_unchanged.get());
-            self.store(LAST, &ended)?;
+            self.store_outcome(&ended)?;
             last = Some(ended);
         }
         let path = Path::new(DIRECTORY).join(UNFINISHED);
@@ -267,19 +290,58 @@ impl<'a> JobRunner<'a> {
             tracing::warn!("cannot publish the agent-token for new workers: {error}");
         }
 
-        if is_idle {
-            let has_recovered = self.pod_check().repeat_if_failed()?;
-            if has_recovered {
-                self.publish_finished(read(LAST))?;
-            }
+        if is_idle && self.should_repeat_check() {
+            self.repeat_check();
+            self.publish_finished(self.read(LAST))?;
         }
         Ok(())
+    }
+
+    fn should_repeat_check(&self) -> bool {
+        // A K3s that is starting would look harmed, and the board's report already shows its state.
+        let is_steady = |unit| first_unsteady(&[unit], steady_time()).is_none();
+        self.check.has_problem()
+            || (self.check.is_repeat_due() && self.k3s_unit().is_none_or(is_steady))
+    }
+
+    fn repeat_check(&self) {
+        self.check.repeat(&self.observer(&|_| ()));
+    }
+
+    /// Stores a job's outcome. On a full card, the job's own record makes space for it, because the
+    /// next run would otherwise repeat a change that was just reverted.
+    fn store_outcome(&self, ended: &FinishedJob) -> io::Result<()> {
+        if self.store(LAST, ended).is_err() {
+            small_file::remove(&*self.env.disk, &Path::new(DIRECTORY).join(UNFINISHED))?;
+            self.store_if_possible(LAST, ended);
+        }
+        Ok(())
+    }
+
+    fn store_if_possible(&self, name: &str, value: &impl Serialize) {
+        if let Err(error) = self.store(name, value) {
+            tracing::warn!("cannot write {DIRECTORY}/{name}: {error}");
+        }
+    }
+
+    /// Reads a record. The daemon orders a job again if its record is lost, and the check then still
+    /// has that job's baseline.
+    fn read<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+        let path = Path::new(DIRECTORY).join(name);
+        let stored = kept_file::read(&*self.env.disk, &path, kept_file::json).into_result();
+        stored.unwrap_or_else(|error| {
+            tracing::warn!("the record of a job is lost: {error}");
+            None
+        })
     }
 
     fn publish_finished(&self, last: Option<FinishedJob>) -> io::Result<()> {
         let mut state = RootState { facts: self.facts(), job: None };
         if let Some(last) = last {
             state.facts.failure = last.failure;
+            if last.is_unchanged {
+                state.facts.unchanged_job = Some(last.state.id);
+            }
             state.job = Some(last.state);
         }
         self.files.show(&state)
@@ -287,7 +349,7 @@ impl<'a> JobRunner<'a> {
 
     /// Ends the running job as failed, from outside the unit. Returns its task, if there is a job.
     pub fn abort(&self) -> io::Result<Option<JobTask>> {
-        let Some(job) = read::<UnfinishedJob>(UNFINISHED) else { return Ok(None) };
+        let Some(job) = self.read::<UnfinishedJob>(UNFINISHED) else { return Ok(None) };
 
         // The outcome is stored first, so that no later run continues the job.
         let outcome = JobOutcome::Failed("the operator has aborted the job".to_owned());
@@ -338,7 +400,7 @@ impl<'a> JobRunner<'a> {
             node: node.filter(|_| !self.config.boolean("disable-agent")),
             k3s: program::version().and_then(|version| version.parse().ok()),
             encryption_keys: Some(EncryptionKeys::read(&self.config.data_dir)),
-            pod_check: self.pod_check().state(),
+            pod_check: self.check.state(),
             ..certificates::with_dates(self.config, of_host)
         }
     }
@@ -347,46 +409,89 @@ impl<'a> JobRunner<'a> {
         self.config.duration("drain-timeout").map(|timeout| timeout.as_secs())
     }
 
-    /// Runs a job. The outer error concerns root's own files; the inner one fails the job.
-    fn execute(&self, job: &mut UnfinishedJob) -> io::Result<Result<JobOutcome, String>> {
-        self.progress(&job.order.task.to_string());
-        let done = match job.order.task.clone() {
-            JobTask::Act(action) => return self.act_with_pod_check(job, &action),
-            JobTask::Reboot if job.boot == boot() => self.reboot(),
-            JobTask::Reboot => self.follow(FollowUp::Nothing, job.was_node_ready),
-            JobTask::Drain(node) => self.drain(&job.order, &node),
-            JobTask::Uncordon(node) => self.with_retries(uncordon, &node),
+    fn execute(&self, job: &mut UnfinishedJob) -> Result<JobOutcome, String> {
+        let task = job.order.task.clone();
+        if step_check::is_checked(&task) && job.before.is_none() {
+            self.begin_check(job)?;
+        }
+
+        self.progress(&task.to_string());
+        match task {
+            JobTask::Act(action) => return self.act(job, &*(self.handler_for)(&action)),
+            JobTask::Reboot if job.boot == boot() => self.reboot()?,
+            JobTask::Reboot => {
+                self.wait_until_ready(None)?;
+                self.conclude_check(job, self.pod_network(job))?;
+            }
+            JobTask::Drain(node) => self.drain(&job.order, &node)?,
+            JobTask::Uncordon(node) => self.with_retries(uncordon, &node)?,
+        }
+        Ok(JobOutcome::Done)
+    }
+
+    fn observer<'o>(&'o self, progress: &'o dyn Fn(&str)) -> Observer<'o> {
+        Observer { config: self.config, env: self.env, progress }
+    }
+
+    /// Finds out and stores what works before the job changes anything.
+    fn begin_check(&self, job: &mut UnfinishedJob) -> Result<(), String> {
+        let is_from_earlier_release = job.was_node_ready || job.performed.is_some();
+        if is_from_earlier_release {
+            job.before = Some(self.check.earlier_baseline(&job.order, job.was_node_ready));
+            return Ok(());
+        }
+
+        // A power cut may have interrupted the first observation. A K3s that is only starting must
+        // not count as broken, and one that stays down is observed as such.
+        if job.boot != boot() {
+            drop(self.wait_until_ready(Some(EXITS_MAX)));
+        }
+
+        self.is_unchanged.set(true);
+        let before = self.check.begin(&job.order, || match self.k3s_unit() {
+            Some(_) => self.observer(&|activity| self.progress(activity)).present_state(),
+            None => Observation::untestable("it has no K3s"),
+        })?;
+        job.was_node_ready = before.node == Before::Worked;
+        job.before = Some(before);
+
+        if let Err(error) = self.store(UNFINISHED, job) {
+            self.check.withdraw();
+            return Err(format!("{DIRECTORY}: {error}"));
+        }
+        self.is_unchanged.set(false);
+        Ok(())
+    }
+
+    /// Fails unless what worked before the job is seen working.
+    fn conclude_check(&self, job: &UnfinishedJob, network: PodNetwork) -> Result<(), String> {
+        let Some(before) = &job.before else { return Ok(()) };
+        let after = match network {
+            PodNetwork::Kept => {
+                self.observer(&|activity| self.progress(activity)).after_change(before)
+            }
+            PodNetwork::Replaced => Observation::untestable("the pod network is being replaced"),
         };
-        Ok(done.map(|()| JobOutcome::Done))
+
+        match self.check.conclude(job.order.id, before, &after).problem() {
+            Some(why) => Err(why.to_owned()),
+            None => Ok(()),
+        }
     }
 
-    fn pod_check(&self) -> PodCheck<'_> {
-        let file = Path::new(DIRECTORY).join(pod_check::FILE);
-        PodCheck { config: self.config, env: self.env, file }
-    }
-
-    fn act_with_pod_check(
-        &self,
-        job: &mut UnfinishedJob,
-        action: &RolloutAction,
-    ) -> io::Result<Result<JobOutcome, String>> {
-        if pod_check::applies_to(action, job.was_node_ready) && self.k3s_unit().is_some() {
-            self.pod_check().before_change(job.order.id, job.was_node_ready)?;
-        }
-
-        let result = self.act(job, &*(self.handler_for)(action))?;
-        if result.is_err() {
-            // Pods should start again if the change was reverted.
-            self.pod_check().repeat_if_failed()?;
-        }
-        Ok(result)
+    /// Returns whether the restarted K3s has turned flannel off, which a worker learns in no other
+    /// way. An upgrade is no reason for that.
+    fn pod_network(&self, job: &UnfinishedJob) -> PodNetwork {
+        let is_upgrade = job.before.as_ref().is_some_and(|before| before.change.is_upgrade());
+        let has_lost_flannel = job.had_flannel && !has_run_flannel(&self.config.data_dir);
+        if has_lost_flannel && !is_upgrade { PodNetwork::Replaced } else { PodNetwork::Kept }
     }
 
     fn act(
         &self,
         job: &mut UnfinishedJob,
         handler: &dyn ActionHandler,
-    ) -> io::Result<Result<JobOutcome, String>> {
+    ) -> Result<JobOutcome, String> {
         let token = job.order.token.as_deref().and_then(|token| Token::parse(token).ok());
         let token = token.map(|token| token.password.text());
         let settings = job.order.settings.clone();
@@ -411,22 +516,45 @@ impl<'a> JobRunner<'a> {
                 job.failed = Some(why);
                 FollowUp::Nothing
             }
-            Err(why) => return Ok(Err(why)),
+            Err(why) => {
+                if self.is_unchanged.get() {
+                    self.check.withdraw();
+                }
+                return Err(why);
+            }
         };
         job.performed = Some(follow_up);
-        self.store(UNFINISHED, job)?;
+        self.store_if_possible(UNFINISHED, job);
+
+        // A retry finds nothing to install, although its first attempt has changed the board.
+        if follow_up != FollowUp::Nothing || self.check.is_retry() {
+            self.is_unchanged.set(false);
+        }
 
         let with_node = job.was_node_ready && handler.keeps_node_ready(&context);
         if job.failed.is_none() {
-            job.failed = self.verify(handler, &context, follow_up, job).err();
+            match self.verify(handler, &context, follow_up, job) {
+                Ok(()) => {}
+                Err(StepFailure::OfChange(why)) => job.failed = Some(why),
+                Err(StepFailure::OfUnknownAge(why)) => {
+                    return Err(format!(
+                        "{why}; the change was kept, because Kubernetes did not respond before it"
+                    ));
+                }
+            }
         }
         let Some(why) = &job.failed else {
             let needs_reboot = follow_up == FollowUp::Reboot;
-            return Ok(Ok(if needs_reboot { JobOutcome::NeedsReboot } else { JobOutcome::Done }));
+            return Ok(if needs_reboot { JobOutcome::NeedsReboot } else { JobOutcome::Done });
         };
 
-        self.store(UNFINISHED, job)?;
-        Ok(Err(self.revert(handler, &context, why, with_node)))
+        self.store_if_possible(UNFINISHED, job);
+        let why = self.revert(handler, &context, why, with_node);
+        if follow_up == FollowUp::RestartK3s && self.check.has_problem() {
+            // The board should work again if the change was reverted.
+            self.repeat_check();
+        }
+        Err(why)
     }
 
     /// Puts a performed action into effect, and checks that the board works with it.
@@ -436,29 +564,30 @@ impl<'a> JobRunner<'a> {
         context: &JobContext<'_>,
         follow_up: FollowUp,
         job: &UnfinishedJob,
-    ) -> Result<(), String> {
+    ) -> Result<(), StepFailure> {
         let fails_early = handler.reverts_any_failure() && follow_up == FollowUp::RestartK3s;
         let exits_max = if fails_early { Some(EXITS_MAX) } else { None };
 
-        self.restart_if_needed(follow_up)?;
-        self.wait_until_ready(exits_max)?;
+        self.restart_if_needed(follow_up).map_err(StepFailure::OfChange)?;
+        self.wait_until_ready(exits_max).map_err(StepFailure::OfChange)?;
 
-        // A worker learns only from its restarted K3s that the servers have turned flannel off.
-        let has_lost_flannel = job.had_flannel && !has_run_flannel(&self.config.data_dir);
-        let node = if has_lost_flannel || !handler.keeps_node_ready(context) {
-            ExpectedNode::WithoutNetwork
-        } else if job.was_node_ready {
-            self.wait_for_node()?;
-            ExpectedNode::Ready
+        let network = if handler.keeps_node_ready(context) {
+            self.pod_network(job)
         } else {
-            ExpectedNode::NotReady
+            PodNetwork::Replaced
         };
-        if follow_up == FollowUp::RestartK3s {
-            self.pod_check().after_change(context.job, node, context.progress)?;
+        if self.is_unchanged.get() {
+            self.check.withdraw();
+        } else if let Err(why) = self.conclude_check(job, network) {
+            return Err(if job.was_node_ready {
+                StepFailure::OfChange(why)
+            } else {
+                StepFailure::OfUnknownAge(why)
+            });
         }
 
         // This comes last, because an upgrade's check deletes the previous K3s.
-        handler.check(context)
+        handler.check(context).map_err(StepFailure::OfChange)
     }
 
     /// Undoes an action that has failed for the reason `why`. Returns the text for the operator.
@@ -502,40 +631,27 @@ impl<'a> JobRunner<'a> {
         Ok(())
     }
 
-    fn is_node_ready(&self) -> bool {
-        let node =
-            program::own_node(self.config, &EffectiveConfig::of(self.config, &K3sPaths::default()));
-        Kubectl::of_kubelet(self.config).is_some_and(|kubectl| kubectl.is_ready(&node))
-    }
-
-    /// Waits until the Node is ready. K3s keeps running even if an update has broken the container
-    /// runtime or the pod network.
     fn wait_for_node(&self) -> Result<(), String> {
-        let timings = Timings::of_process();
-        let began = self.env.clock.now();
-        let mut is_shown = false;
-        while !self.is_node_ready() {
-            if began + timings.rollout_step_timeout <= self.env.clock.now() {
-                let seconds = timings.rollout_step_timeout.as_secs();
-                return Err(format!("its Node has not become ready in {seconds} s"));
-            }
-            if !std::mem::replace(&mut is_shown, true) {
-                self.progress("is waiting for its Node to become ready");
-            }
-            std::thread::sleep(timings.pause(KUBECTL_INTERVAL));
+        let limit = Timings::of_process().rollout_step_timeout;
+        if self.observer(&|activity| self.progress(activity)).wait_for_node(limit) == Answer::Works
+        {
+            return Ok(());
         }
-        Ok(())
+        Err(format!("its Node was not seen ready in {} s", limit.as_secs()))
     }
 
     /// Reboots the board. The shutdown ends this process, so a return is always an error.
     fn reboot(&self) -> Result<(), String> {
+        boot_packages::check_bootable()?;
         systemctl::run(&["--no-block", "reboot"]).map_err(|error| error.to_string())?;
         std::thread::sleep(Timings::usual().rollout_step_timeout);
         Err("the board did not reboot".to_owned())
     }
 
     fn drain(&self, order: &JobOrder, node: &NodeName) -> Result<(), String> {
-        if !self.with_retries(cordon, node)? {
+        let is_cordoned = self.with_retries(cordon, node);
+        self.is_unchanged.set(is_cordoned.is_err());
+        if !is_cordoned? {
             return Ok(());
         }
         let usual = Timings::of_process().rollout_step_timeout / 2;
@@ -552,7 +668,8 @@ impl<'a> JobRunner<'a> {
         };
         let progress = &mut |waits: &str| self.progress(&format!("{}: {waits}", order.task));
         drain.run(&*self.env.clock, progress).map_err(|error| match error {
-            DrainError::Budget { .. } => {
+            DrainError::Budget { has_evicted, .. } => {
+                self.is_unchanged.set(!has_evicted);
                 format!(
                     "{error}; to reboot anyway, run `k3s-server rollout resume --ignore-budgets`"
                 )
@@ -585,8 +702,7 @@ impl<'a> JobRunner<'a> {
     /// of their readiness. Fails early once K3s has exited `exits_max` times.
     fn wait_until_ready(&self, exits_max: Option<u32>) -> Result<(), String> {
         let timings = Timings::of_process();
-        let seconds = std::env::var(STEADY).ok().and_then(|text| text.parse().ok());
-        let steady = Duration::from_secs(seconds.unwrap_or_default());
+        let steady = steady_time();
         let began = self.env.clock.now();
         let units: Vec<&str> = [systemctl::DATASTORE].into_iter().chain(self.k3s_unit()).collect();
         let mut shown = String::new();
@@ -640,6 +756,11 @@ impl<'a> JobRunner<'a> {
     }
 }
 
+fn steady_time() -> Duration {
+    let seconds = std::env::var(STEADY).ok().and_then(|text| text.parse().ok());
+    Duration::from_secs(seconds.unwrap_or_default())
+}
+
 /// A unit that has not been ready for long enough.
 struct UnsteadyUnit {
     unit: &'static str,
@@ -662,8 +783,13 @@ fn first_unsteady(units: &[&'static str], steady: Duration) -> Option<UnsteadyUn
 /// Returns the name of K3s' unit, or `None` if K3s is not installed or the unit is masked.
 fn k3s_unit(is_worker: bool) -> Option<&'static str> {
     let unit = if is_worker { systemctl::K3S_AGENT } else { systemctl::K3S };
-    let is_loaded = || systemctl::property("LoadState", unit).is_ok_and(|state| state == "loaded");
-    (program::is_installed() && is_loaded()).then_some(unit)
+    if !program::is_installed() || !systemctl::is_booted() {
+        return None;
+    }
+
+    // A failed query prints nothing, and does not show that the unit is missing.
+    let state = systemctl::property("LoadState", unit).unwrap_or_default();
+    if state.is_empty() || state == "loaded" { Some(unit) } else { None }
 }
 
 /// Returns how long a unit has been active, or `None` if it is inactive or a restart is pending.

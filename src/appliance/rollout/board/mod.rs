@@ -9,5 +9,7 @@ mod hung_job;
 pub mod job_runner;
 pub(crate) mod leftovers;
 pub(crate) mod mailbox;
+mod observer;
 mod pod_check;
 pub(crate) mod software;
+pub mod step_check;

@@ -1,194 +1,131 @@
-//! Checks that a new pod can start after a step has changed K3s' settings or version.
-//!
-//! A [test pod](test_pod) runs before and after the change, and the step fails if only the first
-//! one starts. Otherwise a board that is already broken could never get the setting that fixes it.
-//!
-//! # Invariants
-//!
-//! - The first result is stored before the change. After a power cut, the damage of the change
-//!   would otherwise count as the board's previous state.
+//! Runs the check around this board's steps, and keeps its state on the card. `observer` finds out
+//! what works, and `step_check` decides what that means.
 
-use std::io;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::cell::RefCell;
+use std::path::{Path, PathBuf};
 
-use crate::rollout::record::action::RolloutAction;
-use crate::rollout::record::check::PodCheckState;
-use crate::rollout::record::upgrade::Upgrade;
-use k3s_server_base::env::{Env, small_file};
-use k3s_server_base::timings::Timings;
+use super::observer::Observer;
+use super::step_check::{self, Observation};
+use crate::rollout::record::check::{Baseline, Before, CheckResult, PodCheckState, UpgradeCheck};
+use crate::rollout::record::job::JobOrder;
+use crate::rollout::record::timeouts::Timeouts;
+use k3s_server_base::env::{Env, kept_file};
+use k3s_server_base::types::unix_seconds;
 use k3s_server_cluster::client::block_on;
-use k3s_server_k3s::test_pod::{self, PodStartError};
-use k3s_server_settings::config::Config;
 
-/// The file with the [`PodCheckState`], in root's state directory.
-pub(super) const FILE: &str = "pod-check.json";
-
-const NONE_BEFORE: &str = "none could start there before the change either";
-const NEW_NETWORK: &str = "the pod network is being replaced";
-
-impl PodCheckState {
-    fn observe(&mut self, result: &Result<(), PodStartError>) {
-        match result {
-            Ok(()) | Err(PodStartError::Untestable(_)) => self.failure = None,
-            Err(PodStartError::Failed(why)) => self.failure = Some(why.clone()),
-            // No pod was tried, and other conditions describe such a Node.
-            Err(PodStartError::NotAccepted(_)) => {}
-        }
-    }
-
-    /// Decides on the step, given the result of the test after the change.
-    fn conclude(&mut self, result: Result<(), PodStartError>) -> Result<(), String> {
-        self.observe(&result);
-        self.unchecked = match result {
-            Ok(()) => None,
-            Err(PodStartError::Untestable(why)) => Some(why),
-            Err(why) if self.could_start_before => return Err(format!("no new pod starts: {why}")),
-            Err(_) => Some(NONE_BEFORE.to_owned()),
-        };
-        Ok(())
-    }
-}
-
-/// Returns whether an action may change K3s' settings or version.
-pub(super) fn applies_to(action: &RolloutAction, is_node_ready: bool) -> bool {
-    // A plain restart gives a worker the servers' new flags, and any board its edits by hand.
-    if *action == RolloutAction::RestartK3s {
-        return is_node_ready;
-    }
-    matches!(
-        action,
-        RolloutAction::ApplyFlags
-            | RolloutAction::ApplySettings
-            | RolloutAction::Upgrade(Upgrade::K3s(..))
-    )
-}
-
-/// Returns the time that a pod gets if its failure stops no rollout.
-fn short_timeout() -> Duration {
-    Timings::of_process().rollout_step_timeout / 5
-}
-
-/// Returns the time after which a pod fails the step. A new K3s may first pull its sandbox image.
-fn long_timeout() -> Duration {
-    Timings::of_process().rollout_step_timeout / 2
-}
+const FILE: &str = "pod-check.json";
 
 /// The check on this board.
 pub(super) struct PodCheck<'a> {
-    pub(super) config: &'a Config,
-    pub(super) env: &'a Env,
-    pub(super) file: PathBuf,
+    env: &'a Env,
+    file: PathBuf,
+    /// The current state, which is reported even if the card is too full to store it.
+    state: RefCell<Option<PodCheckState>>,
+    /// The check of the latest upgrade when this process started.
+    earlier_upgrade: Option<UpgradeCheck>,
 }
 
-impl PodCheck<'_> {
+impl<'a> PodCheck<'a> {
+    /// Reads the state from root's state directory. A running job has its own copy of its baseline,
+    /// so a damaged file does not switch its check off.
+    pub(super) fn load(env: &'a Env, directory: &Path) -> Self {
+        let file = directory.join(FILE);
+        let stored = kept_file::read(&*env.disk, &file, kept_file::json).into_result();
+        let state: Option<PodCheckState> = stored.unwrap_or_else(|error| {
+            tracing::warn!("the result of this board's last check is unknown: {error}");
+            None
+        });
+        let earlier_upgrade = state.as_ref().and_then(|state| state.upgrade.clone());
+        Self { env, file, state: RefCell::new(state), earlier_upgrade }
+    }
+
     pub(super) fn state(&self) -> Option<PodCheckState> {
-        small_file::read_json(&self.file)
+        self.state.borrow().clone()
     }
 
-    /// Records whether a pod can start before a job changes anything.
-    pub(super) fn before_change(&self, job: u64, is_node_ready: bool) -> io::Result<()> {
-        if self.state().is_some_and(|state| state.job == job) {
-            return Ok(());
-        }
-
-        let mut state = PodCheckState { job, ..PodCheckState::default() };
-        if is_node_ready {
-            let result = test_pod::start(self.config, self.env, short_timeout());
-            state.could_start_before = result.is_ok();
-            state.observe(&result);
-        }
-        self.store(&state)
-    }
-
-    /// Fails if the job has made the board unable to start pods. Does nothing for a job without a
-    /// [`Self::before_change`].
-    pub(super) fn after_change(
+    /// See [`step_check::begin`].
+    pub(super) fn begin(
         &self,
-        job: u64,
-        node: ExpectedNode,
-        progress: &dyn Fn(&str),
-    ) -> Result<(), String> {
-        let Some(mut state) = self.state().filter(|state| state.job == job) else { return Ok(()) };
+        order: &JobOrder,
+        observe: impl FnOnce() -> Observation,
+    ) -> Result<Baseline, String> {
+        self.update(|state| step_check::begin(state, order.id, &order.task, observe))
+    }
 
-        let result = match node {
-            ExpectedNode::WithoutNetwork => Err(PodStartError::Untestable(NEW_NETWORK.to_owned())),
-            ExpectedNode::NotReady => {
-                Err(PodStartError::Untestable("it had no ready Node before".to_owned()))
-            }
-            ExpectedNode::Ready => {
-                progress("is checking that a new pod starts");
-                let timeout =
-                    if state.could_start_before { long_timeout() } else { short_timeout() };
-                test_pod::start(self.config, self.env, timeout)
-            }
-        };
-
-        let decision = state.conclude(result);
-        if let Some(why) = &state.unchecked {
-            tracing::info!("it was not checked that a new pod starts on this board: {why}");
+    /// Returns the baseline of a job that release 0.7.0 or an earlier one has begun.
+    pub(super) fn earlier_baseline(&self, order: &JobOrder, was_node_ready: bool) -> Baseline {
+        let has_started =
+            self.state().is_some_and(|it| it.job == order.id && it.could_start_before);
+        Baseline {
+            change: step_check::change_of(&order.task),
+            node: if was_node_ready { Before::Worked } else { Before::Untestable },
+            pod: if has_started { Before::Worked } else { Before::Untestable },
+            add_ons: Some([].into()),
         }
-        self.store(&state).map_err(|error| format!("{}: {error}", self.file.display()))?;
-        decision
     }
 
-    /// Repeats a test that has failed, because its cause may be gone. Returns whether the state has
-    /// changed.
-    pub(super) fn repeat_if_failed(&self) -> io::Result<bool> {
-        let Some(mut state) = self.state().filter(|state| state.failure.is_some()) else {
-            return Ok(false);
-        };
+    /// Decides on the job `job`.
+    pub(super) fn conclude(&self, job: u64, before: &Baseline, after: &Observation) -> CheckResult {
+        self.update(|state| {
+            if state.job != job {
+                step_check::adopt(state, job, before);
+            }
 
-        state.observe(&test_pod::start(self.config, self.env, short_timeout()));
-        if state.failure.is_some() {
-            return Ok(false);
-        }
-        self.store(&state)?;
-        Ok(true)
+            let result = step_check::conclude(state, before, after);
+            if let Some(why) = &state.unchecked {
+                tracing::info!("it was not checked that a new pod starts on this board: {why}");
+            }
+            result
+        })
     }
 
-    fn store(&self, state: &PodCheckState) -> io::Result<()> {
-        block_on(small_file::replace(self.env, &self.file, &serde_json::to_vec(state)?))?
+    /// Returns whether an earlier attempt has left an upgrade that has yet to pass.
+    pub(super) fn is_retry(&self) -> bool {
+        self.earlier_upgrade.as_ref().is_some_and(|upgrade| !upgrade.has_passed())
     }
-}
 
-/// The state that a board's Node should have after a change.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum ExpectedNode {
-    Ready,
-    /// The Node was not ready before the change, or the board has none.
-    NotReady,
-    /// The operator installs another network plugin afterwards.
-    WithoutNetwork,
-}
+    /// Ends the check of a job that has changed nothing, so that no later fault is attributed to it.
+    pub(super) fn withdraw(&self) {
+        self.update(|state| state.upgrade.clone_from(&self.earlier_upgrade));
+    }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    pub(super) fn has_problem(&self) -> bool {
+        self.state().is_some_and(|state| state.has_problem())
+    }
 
-    #[test]
-    fn step_fails_only_if_a_pod_could_start_before_and_cannot_now() {
-        let failed = Err(PodStartError::Failed("no file".to_owned()));
-        let full = Err(PodStartError::NotAccepted("full".to_owned()));
-        let untestable = Err(PodStartError::Untestable("no image".to_owned()));
+    /// Returns whether it is time to look for late harm. The unit also runs for other reasons, and
+    /// those runs must not use up the repeats.
+    pub(super) fn is_repeat_due(&self) -> bool {
+        let now = unix_seconds(self.env.clock.wall());
+        let age_min = (Timeouts::of_process().step / 4).as_secs();
+        self.state().is_some_and(|it| it.wants_repeat() && it.observed.abs_diff(now) >= age_min)
+    }
 
-        for (could_start_before, result, succeeds, unchecked, failure) in [
-            (true, Ok(()), true, None, None),
-            (false, Ok(()), true, None, None),
-            (true, failed.clone(), false, None, Some("no file")),
-            (false, failed, true, Some(NONE_BEFORE), Some("no file")),
-            (true, full, false, None, Some("earlier")),
-            (true, untestable, true, Some("no image"), None),
-        ] {
-            let mut state = PodCheckState {
-                could_start_before,
-                failure: Some("earlier".to_owned()),
-                ..PodCheckState::default()
+    /// Observes the board again, outside a job.
+    pub(super) fn repeat(&self, observer: &Observer<'_>) {
+        self.update(|state| {
+            let now = match &state.upgrade {
+                Some(upgrade) if upgrade.is_open() => observer.again(&upgrade.before),
+                _ => observer.present_state(),
             };
+            step_check::repeat(state, &now);
 
-            assert_eq!(state.conclude(result).is_ok(), succeeds, "{state:?}");
-            assert_eq!(state.unchecked.as_deref(), unchecked);
-            assert_eq!(state.failure.as_deref(), failure);
+            if let Some(why) = state.upgrade.as_ref().and_then(|it| it.result.problem()) {
+                tracing::warn!("since this board's last upgrade, {why}");
+            }
+        });
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut PodCheckState) -> T) -> T {
+        let mut state = self.state().unwrap_or_default();
+        let result = change(&mut state);
+        state.observed = unix_seconds(self.env.clock.wall());
+
+        let stored = block_on(kept_file::ensure_json(self.env, &self.file, &state));
+        if let Err(error) = stored.flatten() {
+            tracing::warn!("cannot write {}: {error}", self.file.display());
         }
+        self.state.replace(Some(state));
+        result
     }
 }

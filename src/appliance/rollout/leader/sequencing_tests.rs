@@ -346,7 +346,8 @@ fn stop_by_a_budget_or_a_removed_server_is_told_from_a_failed_board() {
         scenario.report(Some(JobOutcome::Failed(why)));
         scenario
     };
-    let budget = DrainError::Budget { pod: "a/osd".into(), budget: "osd".into() };
+    let budget =
+        DrainError::Budget { pod: "a/osd".into(), budget: "osd".into(), has_evicted: true };
     let mut removed = Scenario::of(RolloutAction::Reboot);
     removed.view.boards.retain(|board| board.name != "c");
     removed.settle();

@@ -1,5 +1,7 @@
 //! The result of the check around a step, as a board stores and reports it.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 const REASON_CHARACTERS_MAX: usize = 120;
@@ -10,11 +12,23 @@ const REASON_CHARACTERS_MAX: usize = 120;
 pub struct PodCheckState {
     /// The id of the job that was checked.
     pub job: u64,
+    /// The part of `before` that release 0.7.0 stores and reads.
     pub could_start_before: bool,
+    /// What worked before that job.
+    pub before: Option<Baseline>,
     /// The reason why the job went on although no pod was seen starting.
     pub unchecked: Option<String>,
     /// The kubelet's reason for not starting the latest test pod.
     pub failure: Option<String>,
+    /// Whether the latest test pod was seen running.
+    pub has_started_pod: bool,
+    /// Whether the job is part of an upgrade, and has failed only for lack of an answer.
+    pub is_unanswered: bool,
+    /// Whether the latest upgrade has not begun, because the queries before it failed.
+    pub is_postponed: bool,
+    pub upgrade: Option<UpgradeCheck>,
+    /// The time of the latest observation, in Unix seconds of the board's clock.
+    pub observed: u64,
 }
 
 impl PodCheckState {
@@ -22,5 +36,103 @@ impl PodCheckState {
     pub(crate) fn printable_reason(&self) -> Option<String> {
         let printable = self.unchecked.as_ref()?.chars().filter(|it| !it.is_control());
         Some(printable.take(REASON_CHARACTERS_MAX).collect())
+    }
+
+    /// Returns whether the board should observe itself again, outside a job.
+    pub fn wants_repeat(&self) -> bool {
+        self.failure.is_some() || self.upgrade.as_ref().is_some_and(UpgradeCheck::is_open)
+    }
+
+    /// Returns whether the latest test pod or the latest upgrade has not passed.
+    pub fn has_problem(&self) -> bool {
+        self.failure.is_some() || self.upgrade.as_ref().is_some_and(|it| !it.has_passed())
+    }
+}
+
+/// The check of a board's latest upgrade, which goes on after its job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpgradeCheck {
+    /// The id of the job that has installed the upgrade, or has rebooted for it.
+    pub job: u64,
+    pub before: Baseline,
+    pub result: CheckResult,
+    /// The number of further observations that look for late harm.
+    pub repeats_left: u32,
+}
+
+impl UpgradeCheck {
+    pub fn has_passed(&self) -> bool {
+        self.result == CheckResult::Passed
+    }
+
+    /// Returns whether a new observation may still change the result.
+    pub fn is_open(&self) -> bool {
+        !self.has_passed() || self.repeats_left > 0
+    }
+}
+
+/// The result of comparing a board with its [`Baseline`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CheckResult {
+    /// What worked before still works.
+    Passed,
+    /// Something fails that was not known to be broken.
+    Harmed(String),
+    /// Something worked before, and it is unknown whether it still does.
+    Unanswered(String),
+}
+
+impl CheckResult {
+    /// Returns the reason why the check has not passed.
+    pub fn problem(&self) -> Option<&str> {
+        match self {
+            Self::Passed => None,
+            Self::Harmed(why) | Self::Unanswered(why) => Some(why),
+        }
+    }
+}
+
+/// What worked on a board before a change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Baseline {
+    pub change: ChangeKind,
+    pub node: Before,
+    pub pod: Before,
+    /// The add-ons that worked, or `None` if they could not be listed.
+    pub add_ons: Option<BTreeSet<String>>,
+}
+
+/// The kinds of change that the check distinguishes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ChangeKind {
+    /// Packages, and the reboot that they need.
+    Apt,
+    /// A release of K3s, which also replaces the images of the add-ons.
+    K3s,
+    /// Settings, a restart or a reboot.
+    Other,
+}
+
+impl ChangeKind {
+    pub fn is_upgrade(self) -> bool {
+        self != Self::Other
+    }
+}
+
+/// The state of the Node or of the test pod before a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Before {
+    Worked,
+    Failed,
+    Untestable,
+    Unknown,
+}
+
+impl Before {
+    pub const fn may_have_worked(self) -> bool {
+        matches!(self, Self::Worked | Self::Unknown)
     }
 }

@@ -2,6 +2,7 @@
 //! reports. Other releases read most of these types.
 
 pub(crate) mod action;
+pub mod apps;
 pub mod baseline;
 pub mod check;
 pub mod encryption_keys;

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::apps::AppReport;
+use super::check::{CheckResult, PodCheckState};
 use super::fetched_flags;
 use super::job::{BoardState, JobOutcome, RolloutJob};
 use super::plan::{Backlog, Rollout};
@@ -115,6 +117,8 @@ pub struct RolloutView {
     pub worker_versions: BTreeMap<String, K3sVersion>,
     /// See [`RolloutReport::backlog`].
     pub backlog: Backlog,
+    /// The observing server's report on the apps, or `None` if their state is unknown.
+    pub apps: Option<AppReport>,
 }
 
 impl RolloutView {
@@ -154,6 +158,7 @@ impl RolloutView {
 
             if board.is_own {
                 view.rollout = report.rollout;
+                view.apps = board.section::<Option<AppReport>>().flatten();
                 view.history = report.history;
                 view.worker_versions = report.worker_versions;
                 view.backlog = report.backlog;
@@ -207,6 +212,27 @@ impl RolloutView {
     /// Returns the outcome of a job, if its node has reported one.
     pub fn outcome(&self, job: &RolloutJob) -> Option<&JobOutcome> {
         self.state(&job.board)?.job.as_ref().filter(|last| last.id == job.id)?.outcome.as_ref()
+    }
+
+    fn check(&self, name: &str) -> Option<&PodCheckState> {
+        self.state(name)?.facts.pod_check.as_ref()
+    }
+
+    /// Returns whether what worked before a board's latest upgrade still works, if that is known.
+    pub fn upgrade_check(&self, name: &str) -> Option<&CheckResult> {
+        Some(&self.check(name)?.upgrade.as_ref()?.result)
+    }
+
+    /// Returns whether an upgrade's job has failed only because its check has got no answer.
+    pub fn is_unanswered(&self, job: &RolloutJob) -> bool {
+        self.check(&job.board).is_some_and(|check| check.job == job.id && check.is_unanswered)
+    }
+
+    /// Returns whether a board has started its latest test pod, if that is known.
+    pub fn starts_pods(&self, name: &str) -> Option<bool> {
+        let check = self.check(name)?;
+        let is_known = check.has_started_pod || check.failure.is_some();
+        if is_known { Some(check.has_started_pod) } else { None }
     }
 
     pub fn servers(&self) -> impl Iterator<Item = &RolloutBoard> {

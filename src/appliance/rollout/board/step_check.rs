@@ -1,0 +1,321 @@
+//! Decides whether a step has harmed its board: what worked before must work afterwards. That means
+//! the Node, a new pod, and K3s' add-ons. Performs no I/O.
+//!
+//! | before | works afterwards | fails afterwards | unknown afterwards |
+//! |---|---|---|---|
+//! | worked | passed | harmed | unanswered |
+//! | unknown | passed | harmed | passed |
+//! | failed, or untestable | passed | passed | passed |
+//!
+//! # Invariants
+//!
+//! - The damage of an upgrade never counts as the board's previous state: its reboot and its retry
+//!   are compared with the state before its first attempt.
+//! - Any other job is compared with the state just before it, so a broken board can be repaired.
+
+use std::collections::BTreeMap;
+
+use crate::rollout::record::action::RolloutAction;
+pub use crate::rollout::record::check::{Baseline, Before, ChangeKind, CheckResult};
+use crate::rollout::record::check::{PodCheckState, UpgradeCheck};
+use crate::rollout::record::job::JobTask;
+pub use k3s_server_k3s::objects::app::PodTrouble;
+use k3s_server_k3s::test_pod::PodStartError;
+
+/// The number of observations after an upgrade has passed. They outlast the leader's watch.
+const REPEATS: u32 = 8;
+
+/// The greatest distance between the job ids of an update and of its reboot. Each rollout counts up
+/// from a random id, and only drains and uncordons lie between the two.
+const JOBS_IN_STEP_MAX: u64 = 16;
+
+/// The result of testing the Node or a new pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    Works,
+    Fails(String),
+    /// The test does not apply to this board.
+    Untestable(String),
+    /// The query has failed, although it was repeated.
+    Unknown(String),
+}
+
+impl Answer {
+    /// Interprets a test pod. `before` is `None` for the test before a change.
+    pub fn of_test_pod(result: Result<(), PodStartError>, before: Option<&Baseline>) -> Self {
+        let Err(error) = result else { return Self::Works };
+        let has_worked = before.is_some_and(|it| it.pod == Before::Worked);
+        let is_upgrade = before.is_some_and(|it| it.change.is_upgrade());
+
+        match error {
+            PodStartError::Failed(why) | PodStartError::NotAccepted(why) => Self::Fails(why),
+            PodStartError::Unanswered(why) => Self::Unknown(why),
+            // Only a setting moves the directory of static pods, or lowers the limit of pods.
+            PodStartError::Unreported(why) if has_worked && is_upgrade => Self::Unknown(why),
+            PodStartError::Full(why) if has_worked && !is_upgrade => Self::Fails(why),
+            PodStartError::Unreported(why)
+            | PodStartError::Full(why)
+            | PodStartError::Untestable(why) => Self::Untestable(why),
+        }
+    }
+
+    const fn as_before(&self) -> Before {
+        match self {
+            Self::Works => Before::Worked,
+            Self::Fails(_) => Before::Failed,
+            Self::Untestable(_) => Before::Untestable,
+            Self::Unknown(_) => Before::Unknown,
+        }
+    }
+}
+
+/// Each add-on with the worst problem of its pods, or the error of the query.
+pub type AddOns = Result<BTreeMap<String, Option<PodTrouble>>, String>;
+
+/// The state of a board at one time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Observation {
+    pub node: Answer,
+    pub pod: Answer,
+    pub add_ons: AddOns,
+}
+
+impl Observation {
+    /// Returns the observation of a board on which nothing can be tested.
+    pub fn untestable(why: &str) -> Self {
+        let answer = Answer::Untestable(why.to_owned());
+        Self { node: answer.clone(), pod: answer, add_ons: Ok(BTreeMap::new()) }
+    }
+
+    fn failed_query(&self) -> Option<&str> {
+        match (&self.node, &self.pod) {
+            (Answer::Unknown(why), _) | (Answer::Works, Answer::Unknown(why)) => Some(why),
+            _ => None,
+        }
+    }
+
+    fn as_baseline(&self, change: ChangeKind) -> Baseline {
+        let node = self.node.as_before();
+        if !node.may_have_worked() {
+            return Baseline { change, node, pod: node, add_ons: Some([].into()) };
+        }
+
+        let add_ons = self.add_ons.as_ref().ok().map(|add_ons| {
+            let working = add_ons.iter().filter(|(_, trouble)| trouble.is_none());
+            working.map(|(name, _)| name.clone()).collect()
+        });
+        Baseline { change, node, pod: self.pod.as_before(), add_ons }
+    }
+}
+
+/// Returns whether the check surrounds a job, as it does all that change or reboot their board.
+pub const fn is_checked(task: &JobTask) -> bool {
+    !task.runs_on_any_server()
+}
+
+/// Returns the kind of change that a job makes by itself.
+pub fn change_of(task: &JobTask) -> ChangeKind {
+    let JobTask::Act(RolloutAction::Upgrade(upgrade)) = task else { return ChangeKind::Other };
+    if upgrade.uses_apt() { ChangeKind::Apt } else { ChangeKind::K3s }
+}
+
+/// Returns what must work after a job, or the reason why the job should be tried again later.
+pub fn begin(
+    state: &mut PodCheckState,
+    job: u64,
+    task: &JobTask,
+    observe: impl FnOnce() -> Observation,
+) -> Result<Baseline, String> {
+    if state.job == job
+        && let Some(before) = &state.before
+    {
+        return Ok(before.clone());
+    }
+
+    let before = match &state.upgrade {
+        Some(upgrade) if is_reboot_for(upgrade, job, task) => upgrade.before.clone(),
+        _ => new_baseline(state, change_of(task), &observe())?,
+    };
+    adopt(state, job, &before);
+    Ok(before)
+}
+
+/// Makes `job` the one that is being checked.
+pub(super) fn adopt(state: &mut PodCheckState, job: u64, before: &Baseline) {
+    // An upgrade of another kind must not make the board forget the harm of an earlier one.
+    let earlier = state.upgrade.as_ref();
+    let may_replace = earlier.is_none_or(|it| it.has_passed() || it.before.change == before.change);
+    if before.change.is_upgrade() && may_replace {
+        let result = CheckResult::Unanswered("its upgrade has not been checked yet".to_owned());
+        let repeats_left = if before.node == Before::Worked { REPEATS } else { 0 };
+        state.upgrade = Some(UpgradeCheck { job, before: before.clone(), result, repeats_left });
+    }
+
+    state.job = job;
+    state.could_start_before = before.pod == Before::Worked;
+    state.before = Some(before.clone());
+    state.unchecked = None;
+    state.is_unanswered = false;
+}
+
+fn is_reboot_for(upgrade: &UpgradeCheck, job: u64, task: &JobTask) -> bool {
+    *task == JobTask::Reboot && job.wrapping_sub(upgrade.job) <= JOBS_IN_STEP_MAX
+}
+
+fn new_baseline(
+    state: &mut PodCheckState,
+    change: ChangeKind,
+    now: &Observation,
+) -> Result<Baseline, String> {
+    note_test_pod(state, &now.pod);
+    if !change.is_upgrade() {
+        return Ok(now.as_baseline(change));
+    }
+
+    // If the earlier state is unknown, a retry is the operator's only way to go on.
+    if let Some(earlier) = &state.upgrade
+        && !earlier.has_passed()
+        && earlier.before.change == change
+        && earlier.before.node == Before::Worked
+    {
+        return Ok(with_gaps_filled(earlier.before.clone(), now.as_baseline(change)));
+    }
+
+    // The second attempt goes ahead, because the upgrade may be what repairs the board.
+    let was_postponed = std::mem::take(&mut state.is_postponed);
+    if !was_postponed && let Some(why) = now.failed_query() {
+        state.is_postponed = true;
+        return Err(format!("cannot find out what works before the upgrade: {why}"));
+    }
+    Ok(now.as_baseline(change))
+}
+
+/// Returns the earlier baseline, with the present state of the parts that it does not show working.
+fn with_gaps_filled(mut earlier: Baseline, present: Baseline) -> Baseline {
+    if earlier.pod != Before::Worked {
+        earlier.pod = present.pod;
+    }
+    earlier.add_ons = earlier.add_ons.or(present.add_ons);
+    earlier
+}
+
+/// Decides on the job that [`begin`] was last called for.
+pub fn conclude(state: &mut PodCheckState, before: &Baseline, after: &Observation) -> CheckResult {
+    let result = compare(before, after);
+    note_test_pod(state, &after.pod);
+
+    state.unchecked = match result {
+        CheckResult::Passed => unchecked_reason(before, &after.pod),
+        CheckResult::Harmed(_) | CheckResult::Unanswered(_) => None,
+    };
+    if let Some(upgrade) = &mut state.upgrade
+        && upgrade.job == state.job
+    {
+        upgrade.result = result.clone();
+        state.is_unanswered = matches!(result, CheckResult::Unanswered(_));
+    }
+    result
+}
+
+/// Records an observation outside a job, which may show late harm or a recovery.
+pub fn repeat(state: &mut PodCheckState, now: &Observation) {
+    note_test_pod(state, &now.pod);
+
+    if let Some(upgrade) = &mut state.upgrade
+        && upgrade.is_open()
+    {
+        upgrade.result = compare(&upgrade.before, now);
+        if upgrade.has_passed() {
+            upgrade.repeats_left = upgrade.repeats_left.saturating_sub(1);
+        }
+    }
+}
+
+fn note_test_pod(state: &mut PodCheckState, pod: &Answer) {
+    state.has_started_pod = *pod == Answer::Works;
+    match pod {
+        Answer::Works | Answer::Untestable(_) => state.failure = None,
+        Answer::Fails(why) => state.failure = Some(why.clone()),
+        Answer::Unknown(_) => {}
+    }
+}
+
+fn unchecked_reason(before: &Baseline, pod: &Answer) -> Option<String> {
+    // Nobody expects a pod on a board without a kubelet.
+    if before.node == Before::Untestable {
+        return None;
+    }
+
+    match pod {
+        Answer::Works => None,
+        Answer::Fails(_) => Some("none could start there before the change either".to_owned()),
+        Answer::Untestable(why) | Answer::Unknown(why) => Some(why.clone()),
+    }
+}
+
+fn compare(before: &Baseline, after: &Observation) -> CheckResult {
+    worst([
+        compare_part(before.node, &after.node, "its Node is not ready", "its Node is ready"),
+        compare_part(before.pod, &after.pod, "no new pod starts", "a new pod starts"),
+        compare_add_ons(before, &after.add_ons),
+    ])
+}
+
+fn compare_part(before: Before, after: &Answer, failure: &str, question: &str) -> CheckResult {
+    match (before, after) {
+        (Before::Worked | Before::Unknown, Answer::Fails(why)) => {
+            CheckResult::Harmed(format!("{failure}: {why}"))
+        }
+        (Before::Worked, Answer::Unknown(why)) => {
+            CheckResult::Unanswered(format!("cannot find out whether {question}: {why}"))
+        }
+        _ => CheckResult::Passed,
+    }
+}
+
+/// Compares the add-ons. One that has no pod any more was disabled, or has left a worker.
+pub fn compare_add_ons(before: &Baseline, after: &AddOns) -> CheckResult {
+    match after {
+        Ok(add_ons) => worst(add_ons.iter().map(|(name, now)| compare_add_on(before, name, *now))),
+        Err(why) if before.add_ons.as_ref().is_some_and(|worked| !worked.is_empty()) => {
+            CheckResult::Unanswered(format!("cannot find out whether K3s' add-ons work: {why}"))
+        }
+        Err(_) => CheckResult::Passed,
+    }
+}
+
+fn compare_add_on(before: &Baseline, name: &str, trouble: Option<PodTrouble>) -> CheckResult {
+    let Some(trouble) = trouble else { return CheckResult::Passed };
+    if before.add_ons.as_ref().is_some_and(|worked| !worked.contains(name)) {
+        return CheckResult::Passed;
+    }
+
+    let why = format!("the add-on {name} {trouble}");
+    match trouble {
+        PodTrouble::Crashing | PodTrouble::Unready => CheckResult::Harmed(why),
+        // It is unknown whether the new image works, but the internet is no fault of the release.
+        PodTrouble::Starting | PodTrouble::NoImage if before.change == ChangeKind::K3s => {
+            CheckResult::Unanswered(why)
+        }
+        // A drain has moved the pod, and the servers report it if it does not return.
+        PodTrouble::Starting | PodTrouble::NoImage | PodTrouble::Unscheduled => CheckResult::Passed,
+    }
+}
+
+/// Returns the first harm, or else the first missing answer.
+fn worst(results: impl IntoIterator<Item = CheckResult>) -> CheckResult {
+    let mut worst = CheckResult::Passed;
+    for result in results {
+        if matches!(result, CheckResult::Harmed(_)) {
+            return result;
+        }
+        if worst == CheckResult::Passed {
+            worst = result;
+        }
+    }
+    worst
+}
+
+#[cfg(test)]
+#[path = "step_check_tests.rs"]
+mod tests;

@@ -1,0 +1,130 @@
+//! Tests of the decisions around a step.
+
+use super::*;
+use crate::rollout::test_cluster::{UPDATES, k3s};
+
+const UPDATE: JobTask = JobTask::Act(UPDATES);
+const RESTART: JobTask = JobTask::Act(RolloutAction::RestartK3s);
+
+/// Parses one sign each for the Node, the pod and an add-on: `+` works, `-` fails, `?` is unknown,
+/// `/` is untestable or disabled, and `i` has no image.
+fn seen(signs: &str) -> Observation {
+    let answer = |sign: &str| match sign {
+        "+" => Answer::Works,
+        "-" => Answer::Fails(String::new()),
+        "?" => Answer::Unknown(String::new()),
+        _ => Answer::Untestable(String::new()),
+    };
+    let dns = |trouble| Ok([("dns".to_owned(), trouble)].into());
+    let add_ons = match &signs[2..] {
+        "+" => dns(None),
+        "-" => dns(Some(PodTrouble::Crashing)),
+        "i" => dns(Some(PodTrouble::NoImage)),
+        "?" => Err(String::new()),
+        _ => Ok([].into()),
+    };
+    Observation { node: answer(&signs[..1]), pod: answer(&signs[1..2]), add_ons }
+}
+
+fn run(state: &mut PodCheckState, job: u64, task: &JobTask, signs: [&str; 2]) -> &'static str {
+    assert!(is_checked(task));
+    let Ok(before) = begin(state, job, task, || seen(signs[0])) else { return "postponed" };
+    match conclude(state, &before, &seen(signs[1])) {
+        CheckResult::Passed => "passed",
+        CheckResult::Harmed(_) => "harmed",
+        CheckResult::Unanswered(_) => "unanswered",
+    }
+}
+
+#[test]
+fn what_worked_before_any_step_must_work_afterwards() {
+    for (signs, expected) in [
+        (["+++", "+++"], "passed"),
+        (["+++", "-??"], "harmed"),
+        (["+++", "+-+"], "harmed"),
+        (["+++", "+?-"], "harmed"),
+        (["++?", "++-"], "harmed"),
+        (["+++", "???"], "unanswered"),
+        (["+++", "+?+"], "unanswered"),
+        (["+++", "++?"], "unanswered"),
+        (["+++", "+//"], "passed"),
+        (["+--", "+--"], "passed"),
+        (["+/i", "+?-"], "passed"),
+        (["-??", "+--"], "passed"),
+    ] {
+        for task in [UPDATE, RESTART, JobTask::Reboot, JobTask::Act(k3s("1.36.4"))] {
+            let result = run(&mut PodCheckState::default(), 1, &task, signs);
+            assert_eq!(result, expected, "{task}: {signs:?}");
+        }
+    }
+}
+
+#[test]
+fn outage_of_the_internet_is_no_harm() {
+    for (task, expected) in [(UPDATE, "passed"), (JobTask::Act(k3s("1.36.4")), "unanswered")] {
+        assert_eq!(run(&mut PodCheckState::default(), 1, &task, ["+++", "++i"]), expected);
+    }
+}
+
+#[test]
+fn failed_queries_postpone_an_upgrade_once_and_excuse_no_failure() {
+    for (after, expected) in [("-??", "harmed"), ("+++", "passed"), ("???", "passed")] {
+        let state = &mut PodCheckState::default();
+        assert_eq!(run(state, 100, &RESTART, ["???", after]), expected);
+        assert_eq!(run(state, 200, &UPDATE, ["???", after]), "postponed");
+        assert_eq!(run(state, 201, &UPDATE, ["???", after]), expected);
+    }
+}
+
+#[test]
+fn damage_of_an_update_is_the_previous_state_only_for_other_changes() {
+    let state = &mut PodCheckState::default();
+    let broken = ["+-+", "+-+"];
+    assert_eq!(run(state, 100, &UPDATE, ["+++", "+++"]), "passed");
+    assert_eq!(run(state, 102, &JobTask::Reboot, broken), "harmed");
+
+    assert_eq!(run(state, 200, &RESTART, broken), "passed");
+    assert_eq!(run(state, 300, &JobTask::Reboot, broken), "passed");
+    assert_eq!(run(state, 400, &JobTask::Act(k3s("1.36.4")), broken), "passed");
+
+    assert_eq!(run(state, 500, &UPDATE, broken), "harmed");
+    assert_eq!(run(state, 600, &UPDATE, ["+-+", "+++"]), "passed");
+    assert_eq!(run(state, 700, &UPDATE, broken), "passed");
+}
+
+#[test]
+fn job_that_begins_again_keeps_its_baseline() {
+    let state = &mut PodCheckState::default();
+    begin(state, 1, &RESTART, || seen("+++")).unwrap();
+    assert_eq!(run(state, 1, &RESTART, ["+-+", "+-+"]), "harmed");
+}
+
+#[test]
+fn repeats_find_late_harm_and_recovery_and_then_end() {
+    let state = &mut PodCheckState::default();
+    run(state, 1, &UPDATE, ["+++", "+++"]);
+
+    for _ in 0..REPEATS * 2 {
+        repeat(state, &seen("++-"));
+        assert!(state.has_problem());
+    }
+    for _ in 0..REPEATS {
+        assert!(state.wants_repeat());
+        repeat(state, &seen("+++"));
+        assert!(!state.has_problem());
+    }
+    assert!(!state.wants_repeat());
+}
+
+#[test]
+fn full_node_and_unreported_pod_depend_on_the_change() {
+    for (change, full, unreported) in [
+        (ChangeKind::Apt, Before::Untestable, Before::Unknown),
+        (ChangeKind::Other, Before::Failed, Before::Untestable),
+    ] {
+        let before = seen("+++").as_baseline(change);
+        let answer = |error| Answer::of_test_pod(Err(error), Some(&before)).as_before();
+        assert_eq!(answer(PodStartError::Full(String::new())), full);
+        assert_eq!(answer(PodStartError::Unreported(String::new())), unreported);
+    }
+}

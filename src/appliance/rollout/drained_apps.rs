@@ -1,0 +1,278 @@
+//! Remembers which apps were ready before a drain, until each one has returned.
+//!
+//! The list is a record in the datastore, because the reboot that follows may be that of the only
+//! server. The server that drains adds to it, and every server removes the apps that have returned.
+//!
+//! # Invariants
+//!
+//! - No app is removed during its board's step, because a pod keeps its status while its board
+//!   reboots.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use serde::{Deserialize, Serialize};
+
+use super::record::action::NodeName;
+use super::record::apps::{MissingApp, TroubledPod};
+use super::record::plan::Rollout;
+use super::record::timeouts::Timeouts;
+use crate::boards::record::{self, ClusterRecord, RecordError};
+use k3s_server_base::env::threads::blocking;
+use k3s_server_base::types::unix_seconds;
+use k3s_server_k3s::objects::app::{AppId, AppPod, PodTrouble};
+use k3s_server_k3s::objects::schema::Pod;
+use k3s_server_k3s::objects::{Object as _, each_stored};
+use k3s_server_raft::Node;
+use k3s_server_store::mvcc::{ReadTxn, StoreError};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct DrainedApps {
+    apps: Vec<DrainedApp>,
+}
+
+impl ClusterRecord for DrainedApps {
+    const NAME: &'static str = "drained-apps";
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct DrainedApp {
+    id: AppId,
+    /// The number of the app's ready pods on all Nodes before the drain.
+    ready: usize,
+    drain: DrainStart,
+    /// See [`MissingApp::is_overdue`]. It is stored, so that a restart does not end the warning.
+    is_overdue: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct DrainStart {
+    rollout: u64,
+    board: String,
+    /// The time in Unix seconds.
+    at: i64,
+}
+
+impl DrainedApps {
+    /// Adds the apps that have a ready pod on `node`.
+    fn add(&mut self, drain: &DrainStart, node: &str, pods: &[AppPod]) {
+        for pod in pods.iter().filter(|pod| pod.is_ready && pod.node == node) {
+            // A repeated drain must not lower the number from before its first attempt.
+            let is_known = |app: &DrainedApp| app.id == pod.app && app.drain.board == drain.board;
+            if !self.apps.iter().any(is_known) {
+                let ready = pods.iter().filter(|it| it.is_ready && it.app == pod.app).count();
+                let id = pod.app.clone();
+                self.apps.push(DrainedApp { id, ready, drain: drain.clone(), is_overdue: false });
+            }
+        }
+    }
+}
+
+impl DrainedApp {
+    fn has_returned(&self, present: &PresentApps) -> bool {
+        let pods = present.pods.iter().filter(|pod| pod.app == self.id);
+        // The operator may have deleted the app since the drain, or scaled it down.
+        let wanted = present.replicas.get(&self.id).copied().unwrap_or(pods.clone().count());
+        pods.filter(|pod| pod.is_ready).count() >= self.ready.min(wanted)
+    }
+
+    fn describe(&self, pods: &[AppPod]) -> MissingApp {
+        let unready = pods.iter().filter(|pod| pod.app == self.id && !pod.is_ready);
+        MissingApp {
+            app: self.id.to_string(),
+            kind: self.id.kind.clone(),
+            board: self.drain.board.clone(),
+            rollout: self.drain.rollout,
+            since: self.drain.at,
+            is_overdue: self.is_overdue,
+            pod: unready.max_by_key(|pod| pod.trouble).map(|pod| TroubledPod {
+                name: pod.name.clone(),
+                node: pod.node.clone(),
+                trouble: pod.trouble.unwrap_or(PodTrouble::Unready),
+            }),
+        }
+    }
+}
+
+/// The present state of the recorded apps.
+#[derive(Default)]
+struct PresentApps {
+    pods: Vec<AppPod>,
+    replicas: BTreeMap<AppId, usize>,
+}
+
+impl PresentApps {
+    fn read(view: &ReadTxn, record: &DrainedApps) -> Result<Self, StoreError> {
+        let mut present = Self::default();
+        let namespaces: BTreeSet<_> = record.apps.iter().map(|app| &app.id.namespace).collect();
+        for namespace in namespaces {
+            present.pods.extend(stored_pods(view, &format!("{}{namespace}/", Pod::PREFIX))?);
+        }
+
+        for app in &record.apps {
+            if let Some(replicas) = app.id.replicas(view)? {
+                present.replicas.insert(app.id.clone(), replicas);
+            }
+        }
+        Ok(present)
+    }
+}
+
+/// Returns the pods of apps under a key prefix. Blocks.
+pub(crate) fn stored_pods(view: &ReadTxn, prefix: &str) -> Result<Vec<AppPod>, StoreError> {
+    let mut pods = Vec::new();
+    each_stored(view, prefix, &mut |stored| pods.extend(AppPod::read(&stored.value)))?;
+    Ok(pods)
+}
+
+/// Records the apps on the Node that the current step is about to drain.
+pub(super) async fn record_before_drain(
+    node: &Node,
+    drained: &NodeName,
+) -> Result<(), RecordError> {
+    let Some(rollout) = record::get::<Rollout>(node)?.value else { return Ok(()) };
+    let Some(board) = rollout.current_node() else { return Ok(()) };
+    let at = unix_seconds(node.env().clock.wall()).cast_signed();
+    let drain = DrainStart { rollout: rollout.id, board: board.to_owned(), at };
+    let pods = blocking(|| stored_pods(&node.store().read()?, Pod::PREFIX))?;
+
+    loop {
+        let stored = record::get::<DrainedApps>(node)?;
+        let before = stored.value.unwrap_or_default();
+        let mut next = before.clone();
+        next.add(&drain, drained.as_str(), &pods);
+
+        if next == before || record::swap(node, stored.revision, Some(&next)).await? {
+            return Ok(());
+        }
+    }
+}
+
+/// The time at which this server saw the step end, for each app and drained board.
+#[derive(Debug, Default)]
+pub(crate) struct ReturnWatch(BTreeMap<(AppId, String), Instant>);
+
+impl ReturnWatch {
+    /// Removes the apps that have returned from the record, and returns the other ones.
+    pub(crate) async fn check(&mut self, node: &Node) -> Result<Vec<MissingApp>, RecordError> {
+        let stored = record::get::<DrainedApps>(node)?;
+        let Some(before) = stored.value else {
+            self.0.clear();
+            return Ok(Vec::new());
+        };
+
+        let rollout = record::get::<Rollout>(node)?.value;
+        let in_step = rollout.as_ref().and_then(Rollout::current_node);
+        let present = blocking(|| PresentApps::read(&node.store().read()?, &before))?;
+        let next = self.review(&before, &present, in_step, node.env().clock.now());
+
+        if next != before {
+            // After a conflict, the next check reads what the other server has written.
+            let value = if next.apps.is_empty() { None } else { Some(&next) };
+            record::swap(node, stored.revision, value).await?;
+        }
+        Ok(next.apps.iter().map(|app| app.describe(&present.pods)).collect())
+    }
+
+    /// Returns the next record. `in_step` is the board whose step is in progress.
+    fn review(
+        &mut self,
+        record: &DrainedApps,
+        present: &PresentApps,
+        in_step: Option<&str>,
+        now: Instant,
+    ) -> DrainedApps {
+        let step_ends = std::mem::take(&mut self.0);
+        let mut next = DrainedApps::default();
+
+        for mut app in record.apps.iter().cloned() {
+            if in_step == Some(&app.drain.board) {
+                next.apps.push(app);
+            } else if !app.has_returned(present) {
+                let key = (app.id.clone(), app.drain.board.clone());
+                let step_end = step_ends.get(&key).copied().unwrap_or(now);
+                self.0.insert(key, step_end);
+
+                app.is_overdue |= now >= step_end + Timeouts::of_process().step;
+                next.apps.push(app);
+            }
+        }
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn pod(app: &str, node: &str, trouble: Option<PodTrouble>) -> AppPod {
+        AppPod {
+            app: AppId { namespace: "home".into(), kind: "Deployment".into(), name: app.into() },
+            name: format!("{app}-1"),
+            node: node.into(),
+            is_add_on: false,
+            is_ready: trouble.is_none(),
+            trouble,
+        }
+    }
+
+    /// Returns the record after two attempts to drain `a`, which had one of two pods of `dns`.
+    fn drained() -> DrainedApps {
+        let pods = [
+            pod("dns", "b", None),
+            pod("dns", "a", None),
+            pod("broken", "a", Some(PodTrouble::Crashing)),
+            pod("elsewhere", "b", None),
+        ];
+        let drain = DrainStart { board: "a".into(), ..DrainStart::default() };
+        let mut record = DrainedApps::default();
+        record.add(&drain, "a", &pods);
+        record.add(&drain, "a", &pods[1..]);
+        record
+    }
+
+    #[test]
+    fn app_is_missing_until_it_has_its_ready_pods_again_or_no_longer_wants_them() {
+        let stuck = Some(PodTrouble::NoImage);
+        assert_eq!(drained().apps.len(), 1);
+
+        for (troubles, replicas, in_step, missing) in [
+            (vec![None, None], Some(2), None, 0),
+            (vec![None, None], Some(2), Some("a"), 1),
+            (vec![None, None, stuck], Some(3), Some("b"), 0),
+            (vec![None, stuck], Some(2), None, 1),
+            (vec![None, stuck], None, None, 1),
+            (vec![None], Some(2), None, 1),
+            (vec![None], Some(1), None, 0),
+            (vec![], None, None, 0),
+        ] {
+            let present = PresentApps {
+                pods: troubles.iter().map(|trouble| pod("dns", "b", *trouble)).collect(),
+                replicas: replicas.iter().map(|it| (pod("dns", "b", None).app, *it)).collect(),
+            };
+            let next = ReturnWatch::default().review(&drained(), &present, in_step, Instant::now());
+            assert_eq!(next.apps.len(), missing, "{troubles:?} {replicas:?} {in_step:?}");
+        }
+    }
+
+    #[test]
+    fn app_is_overdue_ten_minutes_after_the_step_and_stays_so_after_a_restart() {
+        let pods = vec![pod("dns", "b", Some(PodTrouble::NoImage))];
+        let present = PresentApps { pods, ..PresentApps::default() };
+        let mut watch = ReturnWatch::default();
+        let mut record = drained();
+        let start = Instant::now();
+
+        for (minute, in_step) in [(0, Some("a")), (20, None), (29, None), (30, None)] {
+            assert!(!record.apps[0].is_overdue);
+            record = watch.review(&record, &present, in_step, start + Duration::from_mins(minute));
+        }
+
+        let record = ReturnWatch::default().review(&record, &present, None, start);
+        let missing = record.apps[0].describe(&present.pods);
+        assert!(missing.is_overdue);
+        assert_eq!(missing.pod.unwrap().trouble, PodTrouble::NoImage);
+    }
+}
