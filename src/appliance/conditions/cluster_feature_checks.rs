@@ -21,9 +21,9 @@ use crate::rollout::{Rollout, RolloutState, RolloutView};
 /// link nor the address unit for a while.
 const OBSTACLE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// The grace period for an unreachable worker. It exceeds the time that a worker needs to boot
-/// after a power cut, or to connect to another server.
-const WORKER_GRACE_PERIOD: Duration = Duration::from_mins(3);
+/// The time for which an unreachable worker is only a notice. It exceeds the time that a worker
+/// needs to boot after a power cut, or to connect to another server.
+const WORKER_WARNING_AFTER: Duration = Duration::from_mins(3);
 
 /// The state of the cluster address, rollout, workers and certificates, according to the reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -122,8 +122,8 @@ fn unreachable_worker(name: &str) -> Finding {
     );
     let sentence = format!("The worker {name} is not responding");
     let finding = Finding::new(Kind::WorkerAway, sentence, &remedy);
-    let grace_period = Timings::of_process().pause(WORKER_GRACE_PERIOD);
-    Finding { board: Some(name.to_owned()), grace_period, ..finding }
+    let warning_after = Timings::of_process().pause(WORKER_WARNING_AFTER);
+    Finding { board: Some(name.to_owned()), warning_after, ..finding }
 }
 
 fn ending(what: &str, end: i64, wall: i64, remedy: &str) -> Option<Finding> {

@@ -101,8 +101,10 @@ kinds! {
     NodeNotReady = "node-not-ready",
     /// Pods that cannot run elsewhere are waiting for a Node.
     PodsWaiting = "pods-waiting",
-    /// A Node is ready, but does not start its pods.
+    /// A Node is ready, but does not start its pods, or one of K3s' add-ons fails on it.
     PodsNotStarting = "pods-not-starting",
+    /// An app was ready before a rollout drained its board, and has not been ready since.
+    AppNotReturned = "app-not-returned",
     /// A board has no `registries.yaml`, although another board has one.
     RegistriesMissing = "registries-missing",
     /// K3s cannot use a board's `registries.yaml`, or a part of it.

@@ -15,7 +15,8 @@ use k3s_server_store::mvcc::StoreError;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use super::kubernetes::node_of;
+use super::apps::AppWatch;
+use super::kubernetes::{self, node_of};
 use super::missing_servers::{self, GivenUp};
 use super::pods::{PodFacts, PodWatch};
 use super::quota::QuotaUsage;
@@ -75,6 +76,8 @@ pub(super) struct SlowFacts {
     pub(super) has_published_token: bool,
     pub(super) exposes_secrets: bool,
     pub(super) old_servicelb_namespace: Option<String>,
+    /// See [`kubernetes::awaits_first_node`].
+    pub(super) awaits_first_node: bool,
     pub(super) pods: Arc<PodFacts>,
 }
 
@@ -88,6 +91,7 @@ pub async fn run_io_checks(watched: IoCheckInputs) {
     let IoCheckInputs { node, path, io_results, .. } = &watched;
     let mut quota = QuotaWatch::default();
     let mut pods = PodWatch::default();
+    let mut apps = AppWatch::default();
     loop {
         let has_data = node.store().read().is_ok_and(|view| view.applied().is_some());
         match blocking(|| stored(&watched, &mut pods)) {
@@ -99,6 +103,8 @@ pub async fn run_io_checks(watched: IoCheckInputs) {
             }
             Err(error) => task_health::failed(error),
         }
+        apps.publish(node, &watched.boards).await;
+
         let pause = if has_data { CHECK_INTERVAL } else { EMPTY_STORE_CHECK_INTERVAL };
         task_health::rest(&*node.env().clock, Timings::of_process().pause(pause)).await;
     }
@@ -114,6 +120,7 @@ fn stored(
     facts.joins = record::get(node).ok().and_then(|found| found.value).unwrap_or_default();
     facts.old_servicelb_namespace = super::setting_needs::old_servicelb_namespace(&view)?;
     facts.has_published_token = super::published_token::is_in_use(node.env(), &config.db_dir);
+    facts.awaits_first_node = kubernetes::awaits_first_node(&view)?;
     facts.exposes_secrets = super::security_advice::exposes_secrets(&view, config)?;
 
     let cluster = RolloutView::shared(&boards.all());

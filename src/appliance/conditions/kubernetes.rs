@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use k3s_server_base::timings::Timings;
+use k3s_server_k3s::objects::schema::NodeObject;
+use k3s_server_k3s::objects::{Object as _, find_stored, range_of};
+use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
 use super::condition::{Kind, Severity};
 use super::formatting::one_line;
@@ -16,10 +19,24 @@ use crate::rollout::{BoardState, RolloutBoard};
 /// starts.
 const NODE_WARNING_AFTER: Duration = Duration::from_mins(2);
 
+/// The key of an object that an API server creates at its first start.
+const SYSTEM_NAMESPACE: &[u8] = b"/registry/namespaces/kube-system";
+
+/// Returns whether Kubernetes uses this store, and has no Node. An empty [`NodesSeen`] does not show
+/// that, because the Nodes may be undecodable, or not read yet. Blocks.
+pub(super) fn awaits_first_node(view: &ReadTxn) -> Result<bool, StoreError> {
+    let node = find_stored(view, &range_of(NodeObject::PREFIX), |_| true)?;
+    Ok(node.is_none() && view.get(SYSTEM_NAMESPACE, None)?.is_some())
+}
+
 /// Returns the problems with K3s on `boards` and with the Kubernetes Nodes.
-pub(super) fn evaluate(boards: &[RolloutBoard], nodes: &NodesSeen) -> Vec<Finding> {
+pub(super) fn evaluate(
+    boards: &[RolloutBoard],
+    nodes: &NodesSeen,
+    awaits_first_node: bool,
+) -> Vec<Finding> {
     let mut findings: Vec<_> =
-        boards.iter().flat_map(|board| board_findings(board, nodes)).collect();
+        boards.iter().flat_map(|board| board_findings(board, nodes, awaits_first_node)).collect();
     if has_k3s(boards) {
         findings.extend(unready_nodes(boards, nodes));
     }
@@ -27,7 +44,11 @@ pub(super) fn evaluate(boards: &[RolloutBoard], nodes: &NodesSeen) -> Vec<Findin
 }
 
 /// Returns the problems that the report of `board` shows.
-fn board_findings(board: &RolloutBoard, NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
+fn board_findings(
+    board: &RolloutBoard,
+    NodesSeen(nodes): &NodesSeen,
+    awaits_first_node: bool,
+) -> Vec<Finding> {
     let Some(state) = &board.state else { return Vec::new() };
     let name = &one_line(&board.name);
 
@@ -40,12 +61,14 @@ fn board_findings(board: &RolloutBoard, NodesSeen(nodes): &NodesSeen) -> Vec<Fin
     findings.extend(kept_back(name, state));
     findings.extend(test_pod_failed(name, state));
 
-    let should_have_node = state.k3s == K3sState::Ready && !nodes.is_empty();
+    let should_have_node = state.k3s == K3sState::Ready && (awaits_first_node || !nodes.is_empty());
     if should_have_node
         && let Some(node) = &state.facts.node
         && !nodes.contains_key(node.as_str())
     {
-        findings.push(not_ready(node.as_str(), "is not registered"));
+        // At its first start, K3s imports its images before it starts the kubelet.
+        let finding = not_ready(node.as_str(), "is not registered");
+        findings.push(Finding { warning_after: K3S_STARTING, ..finding });
     }
 
     findings.into_iter().map(|finding| finding.on(name)).collect()
@@ -191,7 +214,7 @@ mod tests {
         let ready = NodeSeen { is_ready: true, ..NodeSeen::default() };
         let nodes =
             [("pi-1".to_owned(), ready)].into_iter().chain(node.map(|it| ("pi-2".to_owned(), it)));
-        let found = evaluate(&boards, &NodesSeen(nodes.collect()));
+        let found = evaluate(&boards, &NodesSeen(nodes.collect()), false);
         assert!(found.iter().all(|one| one.board.as_deref() == Some("pi-2")), "{found:?}");
         found.iter().map(|one| one.kind.id()).collect()
     }
@@ -205,6 +228,18 @@ mod tests {
         assert_eq!(condition_ids(Some(Ready), false, node(false)), ["node-not-ready"]);
         assert_eq!(condition_ids(Some(Ready), false, None), ["node-not-ready"]);
         assert_eq!(condition_ids(None, false, node(false)), [""; 0]);
+    }
+
+    #[test]
+    fn ready_k3s_is_reported_while_the_cluster_has_no_node_at_all() {
+        let mut state = BoardState { k3s: K3sState::Ready, ..BoardState::default() };
+        state.facts.node = "pi-1".parse().ok();
+        let boards = [RolloutBoard { state: Some(state), ..RolloutBoard::default() }];
+
+        for awaits_first_node in [true, false] {
+            let found = evaluate(&boards, &NodesSeen::default(), awaits_first_node);
+            assert_eq!(found.iter().any(|it| it.kind == Kind::NodeNotReady), awaits_first_node);
+        }
     }
 
     #[test]

@@ -16,9 +16,10 @@
 //! - Missing information is itself a condition: a server that sends no report never counts as
 //!   healthy.
 //! - Each server checks itself, so all servers show the same description and start time for it.
-//! - Nothing here needs a quorum, and nothing is written to a card.
+//! - Only `apps` needs a quorum, and writes: it updates the record of the apps after a drain.
 //! - No description contains a secret, because the status page has no authentication.
 
+mod apps;
 mod backups;
 mod certificate_dates;
 mod cluster_checks;

@@ -17,12 +17,13 @@ use k3s_server_base::timings::Timings;
 use k3s_server_raft::majority;
 
 /// The conditions that are expected on the node that a rollout is currently working on.
-const EXPECTED_DURING_ROLLOUT: [Kind; 7] = [
+const EXPECTED_DURING_ROLLOUT: [Kind; 8] = [
     Kind::ServerAway,
     Kind::WorkerAway,
     Kind::K3sNotReady,
     Kind::NodeNotReady,
     Kind::PodsWaiting,
+    Kind::PodsNotStarting,
     Kind::LinkBroken,
     Kind::Unknown,
 ];
@@ -97,6 +98,8 @@ impl HealthOverview {
     pub fn severity(&self) -> Option<Severity> {
         let is_degraded = !self.is_healthy()
             || !self.unready_boards().is_empty()
+            || self.has(Kind::WorkerAway)
+            || self.has(Kind::AppNotReturned)
             || !self.boards_not_starting_pods().is_empty();
         self.alarm().or(is_degraded.then_some(Severity::Notice))
     }
@@ -148,8 +151,12 @@ impl HealthOverview {
             .collect()
     }
 
+    fn has(&self, kind: Kind) -> bool {
+        self.conditions.iter().any(|condition| condition.is(kind))
+    }
+
     pub fn has_quorum(&self) -> bool {
-        !self.conditions.iter().any(|condition| condition.is(Kind::NoQuorum))
+        !self.has(Kind::NoQuorum)
     }
 
     /// Returns the summary line: whether the cluster is healthy, and how many server failures it
@@ -170,6 +177,10 @@ impl HealthOverview {
             (None, Some(attention)) => attention,
             (None, None) if !not_starting.is_empty() => {
                 &format!("Pods do not start on {not_starting}.")
+            }
+            (None, None) if self.has(Kind::WorkerAway) => "Not every worker is responding.",
+            (None, None) if self.has(Kind::AppNotReturned) => {
+                "Apps have not returned from a drain yet."
             }
             (None, None) if self.has_unchecked_volumes => "The volumes have not been checked yet.",
             (None, None) if unready.is_empty() => "All is well.",
@@ -354,6 +365,7 @@ mod tests {
     use crate::boards::K3sHealth;
     use crate::boards::silence::UNREACHABLE;
     use crate::conditions::examples::{board, condition};
+    use crate::conditions::tracker::FindingTracker;
 
     fn condition_lines(overview: &HealthOverview) -> Vec<String> {
         let line = |one: &Condition| format!("{} {:?} {}", one.id, one.board, one.since);
@@ -368,6 +380,20 @@ mod tests {
         let overview = HealthOverview::of(&[board(1).with(&section)]);
 
         assert!(overview.headline().starts_with("Pods do not start on pi-1."));
+        assert_eq!(overview.severity(), Some(Severity::Notice));
+    }
+
+    #[test]
+    fn unreachable_worker_is_never_called_well() {
+        let workers = vec![("pi-4".to_owned(), false)];
+        let shared = ClusterOverview { workers, ..ClusterOverview::default() };
+        let found = shared.evaluate(&[].into(), |_| 0);
+        let cluster = FindingTracker::default().update(found, std::time::Instant::now(), 0);
+        let section = ConditionsSection { cluster, ..ConditionsSection::default() };
+
+        let overview = HealthOverview::of(&[board(1).with(&section)]);
+
+        assert!(!overview.headline().contains("All is well"));
         assert_eq!(overview.severity(), Some(Severity::Notice));
     }
 

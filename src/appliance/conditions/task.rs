@@ -243,7 +243,7 @@ impl Checker {
 
         // Nodes and pods.
         let nodes = boards.own().unwrap_or_default();
-        findings.extend(kubernetes::evaluate(&view.boards, &nodes));
+        findings.extend(kubernetes::evaluate(&view.boards, &nodes, slow.awaits_first_node));
         findings.extend(super::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
         findings.extend(setup_checks::evaluate(&view.boards, &nodes));
         findings.extend(setup_checks::unmanaged_workers(&nodes));
@@ -257,6 +257,7 @@ impl Checker {
             self.facts.wall,
         ));
         findings.extend(pods::evaluate(&slow.pods, view, &boards.own().unwrap_or_default(), now));
+        findings.extend(super::apps::evaluate(view));
         findings.extend(super::memory_checks::evaluate(&view.boards));
 
         findings

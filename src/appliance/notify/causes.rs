@@ -10,20 +10,33 @@ const EFFECTS: [(Kind, &[Kind]); 7] = [
     (Kind::K3sNotReady, OF_A_FAILED_K3S),
     (Kind::K3sRestarting, OF_A_FAILED_K3S),
     (Kind::RolloutStopped, &[Kind::SettingsOutdated, Kind::SettingsDiffer]),
-    (Kind::NodeNotReady, &[Kind::PodsWaiting]),
+    (Kind::NodeNotReady, &[Kind::PodsWaiting, Kind::AppNotReturned]),
 ];
 
 const OF_A_LOST_BOARD: &[Kind] = &[
     Kind::K3sNotReady,
     Kind::NodeNotReady,
     Kind::PodsWaiting,
+    Kind::AppNotReturned,
     Kind::VolumeBackupOverdue,
     Kind::VolumeRestoreWaiting,
     Kind::VolumeDirectoryMissing,
 ];
 
-const OF_A_FAILED_K3S: &[Kind] =
-    &[Kind::K3sNotReady, Kind::K3sRestarting, Kind::NodeNotReady, Kind::PodsWaiting];
+const OF_A_FAILED_K3S: &[Kind] = &[
+    Kind::K3sNotReady,
+    Kind::K3sRestarting,
+    Kind::NodeNotReady,
+    Kind::PodsWaiting,
+    Kind::AppNotReturned,
+];
+
+/// The time between a rollout's stop and the start of the conditions that its failed step raises.
+/// The stop lasts until the operator acts, and must not hide a later fault.
+const STEP_WITHIN_SECONDS: u64 = 900;
+
+const OF_A_FAILED_STEP: &[Kind] =
+    &[Kind::NodeNotReady, Kind::PodsWaiting, Kind::PodsNotStarting, Kind::AppNotReturned];
 
 /// The conditions that one cause raises on several boards, and that one command ends on all.
 const SHARED: [Kind; 2] = [Kind::AddressUnusable, Kind::VolumeDirectoryMissing];
@@ -39,6 +52,9 @@ pub(super) fn explains(cause: &Condition, effect: &Condition) -> bool {
             && cause.remedy.lines().next() == effect.remedy.lines().next()
             && cause.since.abs_diff(effect.since) <= SHARED_WITHIN_SECONDS;
     }
+    if cause.is(Kind::RolloutStopped) && OF_A_FAILED_STEP.iter().any(|kind| effect.is(*kind)) {
+        return cause.since.abs_diff(effect.since) <= STEP_WITHIN_SECONDS;
+    }
     let mut effects = EFFECTS.iter().filter(|(kind, _)| cause.is(*kind)).flat_map(|(_, all)| *all);
     cause.board == effect.board && effects.any(|kind| effect.is(*kind))
 }
@@ -48,4 +64,19 @@ pub(super) fn explains(cause: &Condition, effect: &Condition) -> bool {
 pub(super) fn outlasts_its_cause(effect: &Condition) -> bool {
     let is_of_k3s = effect.is(Kind::K3sNotReady) || effect.is(Kind::NodeNotReady);
     !effect.is_alarm() || !(is_of_k3s || effect.is_independent)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conditions::Severity::Warning;
+    use crate::conditions::examples::condition;
+
+    #[test]
+    fn stopped_rollout_explains_only_the_pods_that_failed_with_it() {
+        let stop = condition(Kind::RolloutStopped, None, Warning, 1000);
+        let pods = |since| condition(Kind::PodsNotStarting, Some("pi-2"), Warning, since);
+        assert!(explains(&stop, &pods(700)));
+        assert!(!explains(&stop, &pods(5000)));
+    }
 }

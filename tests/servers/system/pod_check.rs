@@ -1,4 +1,6 @@
-//! The test pod with which a rollout step proves that its board can still start pods.
+//! The check that what worked before a rollout step still works after it.
+
+use k3s_server::k3s::objects::stored;
 
 use crate::support::events::assert_mentions;
 use crate::system::applying::DROPIN;
@@ -9,6 +11,7 @@ use crate::system::rollouts::{
     TURN, WRAPPER, assert_stopped, cluster, set_step_timeout, status, succeeds,
 };
 use crate::system::scenario::CONFIG;
+use crate::system::upgrading::repository::{Repository, package};
 
 const AGENT: &str = "/var/lib/rancher/k3s/agent";
 const KEPT: &str = "/root/kept.yaml";
@@ -103,4 +106,63 @@ fn restart_that_turns_flannel_off_is_not_checked() {
     host.run(&["systemctl", "daemon-reload"]);
 
     assert_mentions(&succeeds(host, &["restart"]), &["not checked"]);
+}
+
+/// Responses that precede [`KUBELET`]. One query fails after `/query-fails` was created, and CoreDNS
+/// crashes while `/run/dns-fails` exists.
+const ADD_ON: &str = r#"
+case $* in
+*jsonpath*) ! rm /query-fails 2>/dev/null || exit 1 ;;
+*--namespace=kube-system*)
+    state='"ready":true'
+    [ ! -e /run/dns-fails ] || state='"state":{"waiting":{"reason":"CrashLoopBackOff"}}'
+    echo '{"items":[{"metadata":{"namespace":"kube-system","name":"coredns"},
+        "spec":{"nodeName":"pi-1","priorityClassName":"system-cluster-critical"},
+        "status":{"containerStatuses":[{'"$state"'}]}}]}'; exit ;;
+esac
+"#;
+
+/// Stores an object that a real K3s has written, after moving it to this host.
+fn store_object(host: &Host, key: &str, object: &[u8]) {
+    host.write("/root/object", object);
+    host.shell(&format!(
+        "cd /var/lib/k3s-server/tls; LC_ALL=C sed s/pi-2/pi-1/g /root/object |
+         etcdctl --command-timeout=60s --cacert=ca.crt --cert=client.crt --key=client.key put {key}"
+    ));
+}
+
+#[test]
+fn add_on_and_app_must_return_from_the_reboot_after_an_update() {
+    const POD: &str = "/registry/pods/default/web";
+    let mut lab = server_with_kubelet();
+    let repository = Repository::of(&lab.hosts);
+    let host = &mut lab.hosts[0];
+    let evicts =
+        WRAPPER.replace("ctl put \"/drained", &format!("ctl del {POD} >&2; ctl put \"/drained"));
+    fake::install(host, evicts.replacen('\n', &format!("{ADD_ON}{KUBELET}"), 1));
+    store_object(host, POD, stored::POD);
+    store_object(host, "/registry/deployments/default/web-pi-1", stored::REPLICA_SET);
+
+    host.write("/root/first.deb", package("kernel", 1, &[]));
+    host.shell("dpkg --install /root/first.deb && touch /query-fails");
+    let harms = "echo 'f! /run/dns-fails' >/etc/tmpfiles.d/dns.conf; touch /run/reboot-required";
+    repository.publish("kernel", 2, &[("postinst", harms)]);
+
+    succeeds(host, &["upgrade", "--no-wait"]);
+    host.wait_for_shutdown();
+    host.switch_on();
+    host.booted();
+
+    until("the add-on is checked", || status(host).to_string().contains("add-on"));
+    until("the rollout stops", || status(host)["rollout"]["state"] == "stopped");
+    assert_stopped(host, &["pi-1", "kube-system/coredns"]);
+    let missing = until("the app is missed", || {
+        Some(host.status().condition("app-not-returned")?.sentence.clone())
+    });
+    assert_mentions(&missing, &["default/web-pi-1"]);
+
+    store_object(host, POD, stored::POD);
+    until("the app has returned", || host.value("/k3s-server/drained-apps").is_empty());
+    host.shell(&format!("rm /run/dns-fails; systemctl start {TURN}"));
+    succeeds(host, &["rollout", "resume"]);
 }

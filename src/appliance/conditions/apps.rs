@@ -1,0 +1,260 @@
+//! Reports K3s' failing add-ons, and the apps that have not returned from a drain.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::condition::{Kind, Severity};
+use super::formatting::{one_line, shell_word};
+use super::kubernetes::{board_of, has_k3s, is_down};
+use super::tracker::Finding;
+use crate::boards::ReportRegistry;
+use crate::boards::record::RecordError;
+use crate::node_failure::NodesSeen;
+use crate::rollout::apps::{AppReport, FailingAddOn, MissingApp, TroubledPod};
+use crate::rollout::drained_apps::{ReturnWatch, stored_pods};
+use crate::rollout::{RolloutBoard, RolloutView};
+use k3s_server_base::env::threads::blocking;
+use k3s_server_base::task_health;
+use k3s_server_k3s::objects::Object as _;
+use k3s_server_k3s::objects::app::{ADD_ON_NAMESPACE, AppPod, PodTrouble};
+use k3s_server_k3s::objects::schema::Pod;
+use k3s_server_raft::Node;
+
+/// The time that a running add-on gets to pass its readiness probe.
+const READY_TIME: Duration = Duration::from_mins(2);
+
+/// The time for which a failing pod must work to count as recovered, because a pod in a crash loop
+/// may be ready for a moment.
+const RECOVERY_TIME: Duration = Duration::from_secs(30);
+
+/// The time for which a failing add-on is only a notice. An add-on may exit a few times while the
+/// API server starts.
+const WARNING_AFTER: Duration = Duration::from_mins(3);
+
+/// The state that a server keeps between two checks of the apps.
+#[derive(Debug, Default)]
+pub(super) struct AppWatch {
+    drained: ReturnWatch,
+    /// The add-ons' pods that do not serve, by name.
+    failures: BTreeMap<String, PodFailure>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct PodFailure {
+    first_seen: Instant,
+    last_seen: Instant,
+    trouble: PodTrouble,
+}
+
+impl AppWatch {
+    /// Checks the local store, and publishes the result in this server's report.
+    pub(super) async fn publish(&mut self, node: &Node, reports: &ReportRegistry) {
+        if !reports.has_leader() {
+            return reports.publish(&None::<AppReport>);
+        }
+
+        match self.check(node, reports).await {
+            Ok(report) => reports.publish(&Some(report)),
+            Err(error) => {
+                reports.publish(&None::<AppReport>);
+                // A failed proposal means a lost quorum, which has its own condition.
+                if !matches!(error, RecordError::Propose(_)) {
+                    task_health::failed(error);
+                }
+            }
+        }
+    }
+
+    async fn check(
+        &mut self,
+        node: &Node,
+        reports: &ReportRegistry,
+    ) -> Result<AppReport, RecordError> {
+        let prefix = format!("{}{ADD_ON_NAMESPACE}/", Pod::PREFIX);
+        let mut pods = blocking(|| stored_pods(&node.store().read()?, &prefix))?;
+
+        let view = RolloutView::shared(&reports.all());
+        let nodes = reports.own().unwrap_or_default();
+        pods.retain(|pod| pod.is_add_on && is_working(&pod.node, &nodes, &view.boards));
+
+        let failing_add_ons = self.failing_add_ons(&pods, node.env().clock.now());
+        Ok(AppReport { drained: self.drained.check(node).await?, failing_add_ons })
+    }
+
+    fn failing_add_ons(&mut self, pods: &[AppPod], now: Instant) -> Vec<FailingAddOn> {
+        let earlier = std::mem::take(&mut self.failures);
+        let mut failing = Vec::new();
+
+        for pod in pods {
+            let known = earlier.get(&pod.name).copied();
+            let Some(failure) = next_failure(known, pod.trouble, now) else { continue };
+            self.failures.insert(pod.name.clone(), failure);
+
+            let PodFailure { first_seen, last_seen, trouble } = failure;
+            if trouble != PodTrouble::Unready || last_seen >= first_seen + READY_TIME {
+                failing.push(FailingAddOn {
+                    app: pod.app.to_string(),
+                    pod: TroubledPod { name: pod.name.clone(), node: pod.node.clone(), trouble },
+                });
+            }
+        }
+        failing
+    }
+}
+
+/// Returns whether the status of a Node's pods is current. Other conditions describe other Nodes.
+fn is_working(node: &str, NodesSeen(nodes): &NodesSeen, boards: &[RolloutBoard]) -> bool {
+    has_k3s(boards)
+        && nodes.get(node).is_some_and(|seen| seen.is_ready)
+        && !board_of(boards, node).is_some_and(is_down)
+}
+
+fn next_failure(
+    known: Option<PodFailure>,
+    trouble: Option<PodTrouble>,
+    now: Instant,
+) -> Option<PodFailure> {
+    match trouble {
+        // A pull may take any time, and `pods` reports a Node that does not start its pods.
+        None | Some(PodTrouble::Unscheduled | PodTrouble::Starting) => {
+            known.filter(|known| now < known.last_seen + RECOVERY_TIME)
+        }
+        Some(trouble) => Some(PodFailure {
+            first_seen: known.map_or(now, |known| known.first_seen),
+            last_seen: now,
+            trouble: known.map_or(trouble, |known| known.trouble.max(trouble)),
+        }),
+    }
+}
+
+/// Returns the findings for this server's report on the apps.
+pub(super) fn evaluate(view: &RolloutView) -> Vec<Finding> {
+    let Some(report) = &view.apps else { return Vec::new() };
+    let in_step = view.rollout.as_ref().and_then(|rollout| rollout.current_node());
+
+    let mut by_board = BTreeMap::<&str, Vec<_>>::new();
+    for app in &report.drained {
+        if app.is_overdue || in_step != Some(&app.board) {
+            by_board.entry(&app.board).or_default().push(app);
+        }
+    }
+    let mut findings: Vec<_> = by_board.values().map(|apps| not_returned(apps)).collect();
+
+    for add_on in &report.failing_add_ons {
+        let mut finding = add_on_fails(add_on, &view.boards);
+        // One cause gives one warning.
+        if report.drained.iter().any(|missing| missing.app == add_on.app) {
+            finding.severity = Severity::Notice;
+        }
+        findings.push(finding);
+    }
+
+    // The first finding for a board is shown.
+    findings.sort_by_key(|finding| finding.severity == Severity::Notice);
+    findings
+}
+
+fn add_on_fails(FailingAddOn { app, pod }: &FailingAddOn, boards: &[RolloutBoard]) -> Finding {
+    let board = one_line(board_of(boards, &pod.node).map_or(&pod.node, |board| &board.name));
+    let sentence = one_line(&format!("The add-on {app} fails on {board}: it {}", pod.trouble));
+    let finding = Finding::new(Kind::PodsNotStarting, sentence, &fix(ADD_ON_NAMESPACE, pod));
+    Finding { warning_after: WARNING_AFTER, ..finding.on(&board) }
+}
+
+/// Describes at least one app from the drain of the same board.
+fn not_returned(apps: &[&MissingApp]) -> Finding {
+    let first = apps.iter().find(|app| app.is_overdue).unwrap_or(&apps[0]);
+    let MissingApp { app, board, .. } = first;
+    let (namespace, _) = app.split_once('/').unwrap_or_default();
+
+    let cause = match &first.pod {
+        Some(pod) if pod.node.is_empty() => format!("its pod {}", pod.trouble),
+        Some(pod) => format!("its pod on {} {}", pod.node, pod.trouble),
+        None => format!("its {} has created no new pod", first.kind),
+    };
+    let mut sentence = format!("The app {app} has not returned from the drain of {board}: {cause}");
+    let others: Vec<_> = apps.iter().filter(|it| it.app != *app).map(|it| &*it.app).collect();
+    if !others.is_empty() {
+        sentence = format!("{sentence}; also missing: {}", others.join(", "));
+    }
+
+    let fix = match &first.pod {
+        Some(pod) => fix(namespace, pod),
+        None => format!("run `kubectl get events -n {}` to see the reason", shell_word(namespace)),
+    };
+    let severity = if first.is_overdue { Severity::Warning } else { Severity::Notice };
+    Finding::new(Kind::AppNotReturned, one_line(&sentence), &fix)
+        .with(severity)
+        .on(&one_line(board))
+}
+
+fn fix(namespace: &str, pod: &TroubledPod) -> String {
+    let name = format!("-n {} {}", shell_word(namespace), shell_word(&pod.name));
+    let describe = format!("run `kubectl describe pod {name}` to see the reason");
+    match pod.trouble {
+        PodTrouble::NoImage => format!(
+            "{describe}; to pull an image, that board needs its registry, and a name server \
+             outside the cluster"
+        ),
+        PodTrouble::Crashing | PodTrouble::Unready => {
+            format!("{describe}, and `kubectl logs {name}` for its output")
+        }
+        PodTrouble::Unscheduled | PodTrouble::Starting => describe,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PodTrouble::*;
+    use super::*;
+    use k3s_server_k3s::objects::stored;
+
+    #[test]
+    fn add_on_fails_throughout_a_crash_loop_but_not_while_it_starts() {
+        let mut watch = AppWatch::default();
+        let start = Instant::now();
+        for (second, trouble, failing) in [
+            (0, Some(Starting), 0),
+            (900, Some(Starting), 0),
+            (910, Some(Unready), 0),
+            (1030, Some(Unready), 1),
+            (1100, None, 0),
+            (1200, Some(Crashing), 1),
+            (1210, None, 1),
+            (1220, Some(Unready), 1),
+            (1250, None, 0),
+            (1300, Some(NoImage), 1),
+        ] {
+            let pod = AppPod { trouble, ..AppPod::read(stored::POD).unwrap() };
+            let found = watch.failing_add_ons(&[pod], start + Duration::from_secs(second));
+            assert_eq!(found.len(), failing, "second {second}");
+        }
+    }
+
+    #[test]
+    fn one_warning_names_the_app_and_the_cause() {
+        let app = "kube-system/coredns".to_owned();
+        let pod = TroubledPod { name: "coredns-1".into(), node: "pi-2".into(), trouble: NoImage };
+        let failing = FailingAddOn { app: app.clone(), pod: pod.clone() };
+        let missing = MissingApp { app, pod: Some(pod), ..MissingApp::default() };
+        let overdue = MissingApp { is_overdue: true, ..missing.clone() };
+
+        for (drained, expected) in [
+            (vec![], vec![Kind::PodsNotStarting]),
+            (vec![missing], vec![]),
+            (vec![overdue], vec![Kind::AppNotReturned]),
+        ] {
+            let apps = Some(AppReport { drained, failing_add_ons: vec![failing.clone()] });
+            let found = evaluate(&RolloutView { apps, ..RolloutView::default() });
+            for Finding { sentence, .. } in &found {
+                assert!(
+                    sentence.contains(&failing.app) && sentence.contains("image"),
+                    "{sentence}"
+                );
+            }
+
+            let warnings = found.iter().filter(|it| it.severity == Severity::Warning);
+            assert_eq!(warnings.map(|it| it.kind).collect::<Vec<_>>(), expected);
+        }
+    }
+}
