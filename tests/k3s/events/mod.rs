@@ -22,6 +22,7 @@ mod volume_annotations;
 mod volume_apps;
 mod volume_pauses;
 mod volumes;
+mod windows;
 
 use crate::scene::Scene;
 
@@ -218,6 +219,11 @@ pub const EVENTS: &[Event] = &[
         catching_up::interrupted_encryption,
     ),
     ours("encryption", "`flags set secrets-encryption`, off and on", rollouts::encryption),
+    with_addons(
+        "windows",
+        "`auto-upgrade` with a good update, and one that breaks the runtime",
+        windows::good_and_bad_update,
+    ),
     // This event is the last, because its Secrets stay in the history until a compaction.
     ours("large-lists", "all API servers start with 420 MB of Secrets", large_lists::large_lists),
 ];

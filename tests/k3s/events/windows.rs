@@ -1,0 +1,162 @@
+//! Two windows of `auto-upgrade` with the shipped timings: a good update, and one that breaks the
+//! container runtime.
+
+use std::time::{Duration, Instant};
+
+use super::one_file::remove_upgrade_window;
+use super::volumes::ALL_KINDS;
+use crate::apps;
+use crate::home::{BOARDS, CONFIG, SERVERS, unit, until};
+use crate::scene::Scene;
+use crate::support::wait::until_within;
+use crate::system::host::Host;
+
+const WINDOW_LENGTH: Duration = Duration::from_hours(4);
+
+const PACKAGE: &str = "lab-runtime";
+const REPOSITORY: &str = "/var/local/repository";
+const APT_SETTINGS: &str = "/etc/apt/apt.conf.d/90local-repository";
+const NEEDS_REBOOT: &str = "touch /run/reboot-required";
+
+/// With this drop-in, containerd starts and the Node is ready, but no container can be created.
+const DROP_IN: &str = "/var/lib/rancher/k3s/agent/etc/containerd/config-v3.toml.d/broken.toml";
+const BROKEN_RUNTIME: &str = "version = 3\n\
+    [plugins.'io.containerd.cri.v1.runtime'.containerd.runtimes.runc.options]\n\
+    BinaryName = '/bin/false'\n";
+
+pub fn good_and_bad_update(scene: &mut Scene<'_>) {
+    scene.expect_notifications(&["rollout-stopped"]);
+    for at in 0..BOARDS.len() {
+        scene.may_delete(&ALL_KINDS, at);
+        install_first_version(scene.host(at));
+    }
+
+    good_window(scene);
+    let broken = bad_window(scene);
+
+    scene.host(broken).shell(&format!("rm {DROP_IN}; systemctl restart {}", unit(broken)));
+    for host in &scene.lab.hosts {
+        remove_upgrade_window(host);
+        publish(host, 4, "");
+    }
+    scene.wait_for_nodes();
+    scene.run(&["upgrade"]);
+    assert_eq!(boards_with(scene, 4).len(), BOARDS.len());
+
+    for host in &scene.lab.hosts {
+        host.shell(&format!("dpkg --purge {PACKAGE}; rm -r {APT_SETTINGS} {REPOSITORY}"));
+    }
+}
+
+fn good_window(scene: &mut Scene<'_>) {
+    open_window(scene, 2, NEEDS_REBOOT);
+
+    assert_eq!(follow_window(scene, "done"), [0, 1, 2, 3]);
+    assert_eq!(boards_with(scene, 2).len(), BOARDS.len());
+    scene.wait_until_well();
+    assert_eq!(scene.messages.since(scene.began), []);
+    scene.note(format!("the good window took {} s", scene.began.elapsed().as_secs()));
+}
+
+/// Returns the board that has got the update.
+fn bad_window(scene: &mut Scene<'_>) -> usize {
+    apps::put_in_order(&scene.api);
+    open_window(scene, 3, &format!("cat >{DROP_IN} <<END\n{BROKEN_RUNTIME}END\n{NEEDS_REBOOT}"));
+
+    let rebooted = follow_window(scene, "stopped");
+    let [broken] = rebooted[..] else { panic!("expected one reboot, found {rebooted:?}") };
+    scene.wait_for_notification("rollout-stopped");
+
+    // A retry or a second warning would come within this time.
+    let stopped = Instant::now();
+    std::thread::sleep(Duration::from_mins(12));
+    assert_eq!(boards_with(scene, 3), [broken]);
+    assert_eq!(scene.messages.since(scene.began).len(), 1);
+    assert_eq!(scene.clients.app.failures(stopped).0, 0);
+    let dns = scene.api.get("/apis/apps/v1/namespaces/kube-system/deployments/coredns");
+    assert_eq!(dns["status"]["readyReplicas"], 1);
+
+    let conditions = scene.conditions();
+    let stop = conditions.iter().find(|condition| condition["id"] == "rollout-stopped").unwrap();
+    assert!(stop["sentence"].to_string().contains(BOARDS[broken]), "{stop}");
+    assert!(stop["remedy"].to_string().contains("k3s-server rollout resume"), "{stop}");
+    broken
+}
+
+/// Publishes a version, and moves the window to the present.
+fn open_window(scene: &Scene<'_>, version: u32, postinst: &str) {
+    scene.lab.hosts.iter().for_each(|host| publish(host, version, postinst));
+    let claim = "/k3s-server/auto-upgrade";
+    let had_window = !scene.host(0).value(claim).is_empty();
+
+    let line = format!("auto-upgrade: \"{} UTC\"", jiff::Timestamp::now().strftime("%a %H:%M"));
+    for at in SERVERS {
+        scene.host(at).shell(&format!(
+            "sed -i /^auto-upgrade:/d {CONFIG}; echo '{line}' >>{CONFIG}; systemctl restart k3s-server"
+        ));
+    }
+
+    // Two windows within four hours would count as one.
+    if had_window {
+        scene.host(0).ctl(&["del", claim]);
+    }
+    until_within(WINDOW_LENGTH, "the window opens", || rollout_state(scene) == "running");
+}
+
+/// Boots each board that shuts down until the rollout ends as expected. Returns those boards.
+fn follow_window(scene: &mut Scene<'_>, expected: &str) -> Vec<usize> {
+    let mut rebooted = Vec::new();
+    until_within(WINDOW_LENGTH, "the rollout ends", || {
+        for at in 0..BOARDS.len() {
+            if scene.host(at).command(&["true"]).0 != 0 {
+                scene.wait_for_shutdown(at);
+                scene.power_on(at);
+                rebooted.push(at);
+            }
+        }
+        ["done", "stopped", "cancelled"].contains(&&*rollout_state(scene))
+    });
+
+    assert_eq!(rollout_state(scene), expected, "{}", scene.rollout_status());
+    until("no node is cordoned", || !BOARDS.iter().any(|it| apps::is_cordoned(&scene.api, it)));
+    rebooted.sort_unstable();
+    rebooted
+}
+
+fn rollout_state(scene: &Scene<'_>) -> String {
+    scene.rollout_status()["rollout"]["state"].as_str().unwrap_or_default().to_owned()
+}
+
+fn boards_with(scene: &Scene<'_>, version: u32) -> Vec<usize> {
+    let installed = |at| scene.host(at).run(&["dpkg-query", "-Wf", "${Version}", PACKAGE]);
+    (0..BOARDS.len()).filter(|at| installed(*at) == version.to_string()).collect()
+}
+
+/// Installs the package, and makes a directory on the board apt's only source.
+fn install_first_version(host: &Host) {
+    let list = format!("{REPOSITORY}/sources.list");
+    host.write(&list, format!("deb [trusted=yes] copy:{REPOSITORY} ./\n"));
+    host.write(
+        APT_SETTINGS,
+        format!("Dir::Etc::SourceList {list};\nDir::Etc::SourceParts /dev/null;\n"),
+    );
+
+    publish(host, 1, "");
+    host.shell(&format!("dpkg --install {REPOSITORY}/1.deb"));
+}
+
+fn publish(host: &Host, version: u32, postinst: &str) {
+    let control = format!(
+        "Package: {PACKAGE}\nVersion: {version}\nArchitecture: all\n\
+         Maintainer: a test <a@test.invalid>\nDescription: a test\n"
+    );
+    host.write(&format!("{REPOSITORY}/tree/DEBIAN/control"), &control);
+    host.write(&format!("{REPOSITORY}/tree/DEBIAN/postinst"), format!("#!/bin/sh\n{postinst}\n"));
+
+    let file = format!("{version}.deb");
+    host.shell(&format!(
+        "cd {REPOSITORY} && chmod -R 755 . && dpkg-deb --build tree {file} &&
+         printf '{control}Filename: {file}\\nSize: %s\\nSHA256: %.64s\\n' \
+             $(stat -c %s {file}) \"$(sha256sum {file})\" >Packages"
+    ));
+}
