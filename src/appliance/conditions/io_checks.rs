@@ -70,6 +70,7 @@ pub(super) struct SlowFacts {
     pub(super) last_reset: Option<Reset>,
     pub(super) left_behind: Vec<MissingServers>,
     pub(super) last_resync: Option<(String, SystemTime)>,
+    pub(super) lost_files: Vec<PathBuf>,
     /// The cluster address, if this server holds it and its K3s accepts connections only on another
     /// address.
     pub(super) refuses_at: Option<SocketAddr>,
@@ -121,6 +122,8 @@ fn stored(
     facts.old_servicelb_namespace = super::setting_needs::old_servicelb_namespace(&view)?;
     facts.has_published_token = super::published_token::is_in_use(node.env(), &config.db_dir);
     facts.awaits_first_node = kubernetes::awaits_first_node(&view)?;
+    let wall = super::formatting::unix(node.env().clock.wall());
+    facts.lost_files = super::lost_files::recent(&config.db_dir, wall);
     facts.exposes_secrets = super::security_advice::exposes_secrets(&view, config)?;
 
     let cluster = RolloutView::shared(&boards.all());

@@ -34,6 +34,7 @@ mod k3s_support;
 mod k3s_versions;
 mod kubernetes;
 mod local_checks;
+mod lost_files;
 mod memory_checks;
 mod metrics;
 pub(crate) mod missed_changes;

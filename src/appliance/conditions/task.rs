@@ -197,6 +197,7 @@ impl Checker {
 
         let mut findings = local_checks::evaluate(&self.facts, &self.own, now);
         findings.extend(resets::data_quarantined(name, slow, node.env().clock.wall()));
+        findings.extend(super::lost_files::finding(name, &slow.lost_files, &findings));
         if self.sensors.is_volatile {
             findings.push(setup_checks::volatile_datastore(name));
         }

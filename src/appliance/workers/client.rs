@@ -1,7 +1,6 @@
 //! A worker's part in rollouts. The worker reports to a server every few seconds, and passes the
 //! job in the response to root's unit.
 
-use std::fs;
 use std::net::IpAddr;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,7 +22,7 @@ use crate::rollout::board::agent::BoardAgent;
 use crate::rollout::board::leftovers;
 use crate::rollout::record::fetched_flags;
 use crate::rollout::record::job::BoardState;
-use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::env::{Env, kept_file, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::worker_session::{WorkerRequestError, WorkerSession};
 use k3s_server_cluster::peers::names;
@@ -234,14 +233,22 @@ fn text(error: impl ToString) -> String {
 
 impl<'a> Worker<'a> {
     fn new(config: &'a Config, env: &'a Env) -> Self {
-        let bytes = fs::read(config.db_dir.join(MEMBERSHIP_FILE)).unwrap_or_default();
-        let mut known: Membership = serde_json::from_slice(&bytes).unwrap_or_default();
+        let stored =
+            kept_file::read(&*env.disk, &config.db_dir.join(MEMBERSHIP_FILE), kept_file::json);
+        let mut known: Membership = match stored.into_result() {
+            Ok(known) => known.unwrap_or_default(),
+            Err(unusable) => {
+                tracing::warn!("{unusable}; this worker registers again with its token");
+                Membership::default()
+            }
+        };
         if known.configured != config.named_servers_text() {
             known.servers.clear();
         }
 
-        let refused = fs::read_to_string(config.db_dir.join(REFUSED_NAME_FILE));
-        let was_refused = refused.is_ok_and(|name| name == config.node_name);
+        let refused =
+            kept_file::read(&*env.disk, &config.db_dir.join(REFUSED_NAME_FILE), kept_file::text);
+        let was_refused = refused.hint().is_some_and(|name| name == config.node_name);
         let claim = NameClaim { id: env.entropy.next_u64(), was_refused };
         Self {
             config,
@@ -423,11 +430,13 @@ impl<'a> Worker<'a> {
             known.k3s.set_authority(hash);
         }
 
-        if known != self.known {
-            self.known = known;
-            if let Err(error) = self.keep().await {
-                tracing::warn!(%error, "cannot write {}", self.file().display());
-            }
+        let has_changed = known != self.known;
+        self.known = known;
+        // Each report retries a failed write, so only the first failure is logged.
+        if let Err(error) = self.keep().await
+            && has_changed
+        {
+            tracing::warn!(%error, "cannot write {}", self.file().display());
         }
     }
 
@@ -538,16 +547,18 @@ impl<'a> Worker<'a> {
     /// Stores whether the name was refused. After a power cut, this board may start before the
     /// worker that has the name.
     async fn set_refused(&mut self, is_refused: bool) {
-        if std::mem::replace(&mut self.claim.was_refused, is_refused) == is_refused {
-            return;
-        }
+        let has_changed = self.claim.was_refused != is_refused;
+        self.claim.was_refused = is_refused;
+
         let path = self.config.db_dir.join(REFUSED_NAME_FILE);
         let stored = if is_refused {
-            small_file::replace(self.env, &path, self.config.node_name.as_bytes()).await
+            kept_file::ensure(self.env, &path, self.config.node_name.as_bytes()).await
         } else {
             small_file::remove(&*self.env.disk, &path)
         };
-        if let Err(error) = stored {
+        if let Err(error) = stored
+            && has_changed
+        {
             tracing::warn!(%error, "cannot update {}", path.display());
         }
     }
@@ -581,6 +592,6 @@ impl<'a> Worker<'a> {
 
     async fn keep(&self) -> std::io::Result<()> {
         self.env.disk.create_dir_all(&self.config.db_dir)?;
-        small_file::replace(self.env, &self.file(), &serde_json::to_vec(&self.known)?).await
+        kept_file::ensure_json(self.env, &self.file(), &self.known).await
     }
 }
