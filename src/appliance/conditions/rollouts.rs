@@ -38,7 +38,8 @@ pub(crate) fn evaluate(view: &RolloutView) -> Vec<Finding> {
     found.extend(view.boards.iter().filter_map(|board| stuck_job(board, view)));
     found.extend(view.backlog.watched.iter().filter_map(|watched| barred(watched, view)));
 
-    let unplanned = view.backlog.missed.iter().filter(|it| !is_planned(it, view));
+    let of_members = view.backlog.missed.iter().filter(|it| view.board(&it.board).is_some());
+    let unplanned = of_members.filter(|it| !is_planned(it, view));
     let mut lacking: Vec<_> = unplanned.map(|it| missed(it, view)).collect();
     lacking.sort_by_key(|finding| finding.severity == Severity::Notice);
     found.extend(lacking);
@@ -102,6 +103,10 @@ fn waiting(rollout: &Rollout, view: &RolloutView) -> Option<Finding> {
 
     let with_backlog = Rollout { backlog: view.backlog.clone(), ..rollout.clone() };
     let is_barred = barring::bar(&with_backlog, rollout.step()?, view).is_some();
+    if !is_barred && waiting::planned_wait(&with_backlog, rollout.step()?, view).is_some() {
+        return None;
+    }
+
     let blocked = match waiting::current_blocker(&with_backlog, view) {
         // The bar of a board that was removed or replaced ends only by a command.
         Some(why) if is_barred => finding(
@@ -208,7 +213,7 @@ fn missed(missed: &MissedUpgrade, view: &RolloutView) -> Finding {
     let sentence = one_line(&format!("{name} has missed {}, {reason}", missed.upgrade));
     let newest = view.servers().filter_map(|server| server.state.as_ref()?.facts.k3s).max();
     let remedy = match missed.upgrade {
-        // `upgrade` refuses a version that is older than a server's.
+        // `upgrade` would refuse this version, or take the servers back to it.
         Upgrade::K3s(version, _) if newest > Some(version) => {
             format!("run `{}` on {name}", crate::k3s_version::install_command(version))
         }

@@ -5,9 +5,9 @@ use super::plans::encrypts;
 use super::preview::ClusterSettings;
 use super::secrets::RemainingSecrets;
 use crate::boards::record::{self, RecordError, RevisedRecord};
-use crate::rollout::leader::rules::barring;
+use crate::rollout::leader::rules::{barring, missed_settings};
 use crate::rollout::leader::sequencing;
-use crate::rollout::record::settings::{SealedChange, SettingsChange};
+use crate::rollout::record::settings::{ChangeVersion, SealedChange, SettingsChange};
 use crate::rollout::record::settled::Subject;
 use crate::rollout::{
     JobOutcome, Rollout, RolloutAction, RolloutError, RolloutPlan, RolloutState, RolloutView,
@@ -29,6 +29,7 @@ pub struct ApplySession<'a> {
     sealed_revision: i64,
     /// The id of the rollout with which the last change was stored.
     sealed_rollout: u64,
+    next_version: ChangeVersion,
 }
 
 async fn fetch_record(connection: &ClientTarget) -> Result<ClusterFlags, RecordError> {
@@ -80,8 +81,11 @@ impl<'a> ApplySession<'a> {
         let sealed = record::get_through::<SealedChange>(connection).await?;
         let flags = fetch_record(connection).await?;
         let sealed_rollout = sealed.value.as_ref().map_or(0, |change| change.rollout);
+        let number = sealed.value.as_ref().map_or(0, |change| change.version.number);
         let last = sealed.value.and_then(|it| it.open(key)).unwrap_or_default();
         let view = command::view(connection).await?;
+        let next_version =
+            ChangeVersion { number: number.saturating_add(1), history: view.history };
 
         let unfinished = rollout.value.as_ref().and_then(|it| unfinished_apply(it, sealed_rollout));
         let has_reached_a_board = unfinished.is_some_and(|it| has_reached_a_board(it, &view));
@@ -101,6 +105,7 @@ impl<'a> ApplySession<'a> {
             rollout,
             sealed_revision: sealed.revision,
             sealed_rollout,
+            next_version,
         })
     }
 
@@ -121,7 +126,13 @@ impl<'a> ApplySession<'a> {
     /// Stores a file that changes no board, so that the next one is compared with it.
     pub async fn remember(&self, env: &Env, change: &SettingsChange) -> Result<(), RolloutError> {
         let in_force = SettingsChange { previous_file: change.file.clone(), ..change.clone() };
-        let sealed = SealedChange::new(&*env.entropy, self.key, self.sealed_rollout, &in_force);
+        let sealed = SealedChange::new(
+            &*env.entropy,
+            self.key,
+            self.sealed_rollout,
+            self.next_version,
+            &in_force,
+        );
 
         if record::swap_through(self.connection, self.sealed_revision, Some(&sealed)).await? {
             Ok(())
@@ -162,6 +173,9 @@ impl<'a> ApplySession<'a> {
             rollout.limit_to(Subject::Flags, before.value.as_ref());
         }
 
+        if change.edits.is_some() {
+            missed_settings::overrule_edits(&mut rollout, &self.cluster.view);
+        }
         if let (Some(file), Some(last_file)) = (&change.file, &self.cluster.last.file)
             && change.edits.is_some()
             && file.values == last_file.values
@@ -169,7 +183,7 @@ impl<'a> ApplySession<'a> {
             barring::keep_for_same_settings(&mut rollout, &self.cluster.view);
         }
 
-        let sealed = SealedChange::new(&*env.entropy, self.key, id, change);
+        let sealed = SealedChange::new(&*env.entropy, self.key, id, self.next_version, change);
         let both = record::swap_both_through(
             self.connection,
             (self.sealed_revision, &sealed),

@@ -10,10 +10,10 @@ use prost::Message as _;
 
 use super::board::agent::BoardAgent;
 use super::drained_apps;
+use super::leader::card_records::CardRecords;
 use super::leader::decisions::Leader;
-use super::leader::rules::waiting;
+use super::leader::rules::{missed_settings, waiting};
 use super::leader::sequencing;
-use super::leader::suspect_upgrades::SuspectUpgrades;
 use super::record::action::RolloutAction;
 use super::record::error::RolloutError;
 use super::record::job::{BoardState, JobOrder, JobTask, RolloutJob};
@@ -60,7 +60,7 @@ pub struct RolloutCoordinator {
 struct LoopState {
     local: BoardAgent,
     leader: Leader,
-    suspect_upgrades: Option<SuspectUpgrades>,
+    card_records: Option<CardRecords>,
     is_leaving: bool,
     workers_reviewed: Option<Instant>,
     /// The rollout summary that was logged last.
@@ -122,10 +122,7 @@ impl RolloutCoordinator {
         let mut loop_state = LoopState {
             local,
             leader: Leader::new(self.step_timeout),
-            suspect_upgrades: self
-                .db_dir
-                .as_ref()
-                .map(|dir| SuspectUpgrades::read(&self.node, dir)),
+            card_records: self.db_dir.as_ref().map(|dir| CardRecords::read(&self.node, dir)),
             is_leaving: false,
             workers_reviewed: None,
             logged: None,
@@ -190,11 +187,11 @@ impl RolloutCoordinator {
             loop_state.local.renew_if_urgent(name, &report.board);
         }
 
-        if let Some(suspect_upgrades) = &mut loop_state.suspect_upgrades
+        if let Some(card_records) = &mut loop_state.card_records
             && let Some(stored) = &readable
-            && report.board.datastore_problem.is_none()
+            && (report.leads || report.board.datastore_problem.is_none())
         {
-            suspect_upgrades.reconcile(&self.node, stored, &view).await?;
+            card_records.reconcile(&self.node, stored, &view).await?;
         }
 
         if !report.leads {
@@ -385,19 +382,24 @@ impl RolloutCoordinator {
         let drain_seconds = view.drain_seconds();
         let is_worker = view.board(name)?.is_worker;
         let settings = (order.task == JobTask::Act(RolloutAction::ApplySettings))
-            .then(|| self.settings(&rollout));
+            .then(|| self.settings(&rollout, &view, name));
         let settings =
             settings.flatten().map(|change| change.for_step(is_worker, rollout.done == 0));
         Some(JobOrder { settings, ignores_budgets, drain_seconds, ..order })
     }
 
-    fn settings(&self, rollout: &Rollout) -> Option<SettingsChange> {
+    fn settings(
+        &self,
+        rollout: &Rollout,
+        view: &RolloutView,
+        name: &str,
+    ) -> Option<SettingsChange> {
         let sealed = record::get::<SealedChange>(&self.node).ok()?.value?;
         let key = threads::blocking(|| credentials::read(self.db_dir.as_ref()?).ok())?.key;
         let change = sealed.open(&key)?;
 
         if rollout.origin() == Origin::CatchUp {
-            return Some(change.catching_up());
+            return Some(missed_settings::change_for(&change, view.board(name)?, rollout, view));
         }
         if sealed.rollout == rollout.id { Some(change) } else { None }
     }

@@ -29,6 +29,8 @@ pub(crate) enum Fault {
     NoInternet,
     Fails,
     Hangs,
+    /// The board needs a reboot afterwards.
+    NewKernel,
 }
 
 /// Each board's name is one letter. Those from `w` on are workers.
@@ -38,6 +40,10 @@ pub(crate) struct TestCluster {
     pub(crate) leader: Leader,
     pub(crate) now: Instant,
     pub(crate) faults: BTreeMap<&'static str, Fault>,
+    /// Whether upgrades change their boards. Otherwise an automatic one watches none.
+    pub(crate) has_new_software: bool,
+    pub(crate) refuses_drains: bool,
+    pub(crate) drains: usize,
     revision: i64,
     switched_off: BTreeMap<String, BoardState>,
 }
@@ -64,6 +70,9 @@ impl TestCluster {
             leader: Leader::new(Duration::from_mins(10)),
             now: Instant::now(),
             faults: BTreeMap::new(),
+            has_new_software: false,
+            refuses_drains: false,
+            drains: 0,
             revision: 1,
             switched_off: BTreeMap::new(),
         }
@@ -153,10 +162,16 @@ impl TestCluster {
             .find_map(|board| sequencing::due(self.record.as_ref()?, &self.view, &board.name));
         let Some(job) = due.cloned() else { return String::new() };
         let fault = self.faults.get(job.board.as_str()).copied();
+        let is_drain = matches!(job.task, JobTask::Drain(_));
+        let is_refused = is_drain && self.refuses_drains;
+        let unchanged_job = if self.has_new_software { None } else { Some(job.id) };
+        self.drains += usize::from(is_drain);
         let state = self.state(&job.board);
 
         let outcome = match (&job.task, fault) {
             (JobTask::Act(RolloutAction::Upgrade(_)), Some(Fault::Hangs)) => None,
+            (JobTask::Act(UPDATES), Some(Fault::NewKernel)) => Some(JobOutcome::NeedsReboot),
+            _ if is_refused => Some(JobOutcome::Failed("a budget refuses".to_owned())),
             (JobTask::Act(action @ RolloutAction::Upgrade(_)), Some(fault)) => {
                 state.facts.failure = Some(JobFailure {
                     job: job.id,
@@ -166,6 +181,12 @@ impl TestCluster {
                 Some(JobOutcome::Failed("apt failed".to_owned()))
             }
             _ => {
+                if let JobTask::Act(RolloutAction::Upgrade(Upgrade::K3s(version, _))) = job.task {
+                    state.facts.withdrawn_k3s =
+                        state.facts.k3s.filter(|earlier| *earlier > version);
+                    state.facts.k3s = Some(version);
+                }
+                state.facts.unchanged_job = unchanged_job;
                 state.k3s = K3sState::Ready;
                 state.wants_renewal = false;
                 Some(JobOutcome::Done)

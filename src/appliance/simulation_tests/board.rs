@@ -5,8 +5,11 @@ use std::ops::{Index, IndexMut};
 
 use super::script::{Seconds, Topic};
 use crate::boards::K3sState;
+use crate::k3s_history::K3sHistory;
+use crate::rollout::record::check::{Baseline, PodCheckState};
 use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::{JobFailure, JobState, JobTask, RolloutAction};
+use k3s_server_k3s::existing_config::shared_values::SettingDigests;
 use k3s_server_k3s::release::K3sVersion;
 
 pub(super) const NEVER: Seconds = Seconds::MAX;
@@ -48,6 +51,10 @@ impl IndexMut<Topic> for Versions {
     }
 }
 
+pub(super) fn setting_digests(version: u64) -> SettingDigests {
+    [("kubelet-arg".to_owned(), version.to_string())].into()
+}
+
 pub(super) fn k3s_release(version: u64) -> K3sVersion {
     format!("v1.{}.{}+k3s1", version / MINOR, version % MINOR).parse().unwrap()
 }
@@ -58,8 +65,8 @@ pub(super) fn k3s_number(release: &str) -> u64 {
 }
 
 /// Returns whether Kubernetes allows this change of version.
-pub(super) const fn is_k3s_upgrade(from: u64, to: u64) -> bool {
-    to >= from && to / MINOR <= from / MINOR + 1
+pub(super) const fn is_allowed_k3s_change(from: u64, to: u64) -> bool {
+    to / MINOR == from / MINOR || to / MINOR == from / MINOR + 1
 }
 
 pub(super) const fn topic_of(action: &RolloutAction) -> Topic {
@@ -92,6 +99,12 @@ pub(super) struct RunningJob {
     /// before it changes anything.
     pub(super) change: Option<Change>,
     pub(super) ends_at: Seconds,
+    /// What worked before the job, if it is checked.
+    pub(super) before: Option<Baseline>,
+    /// Whether the board lacked the job's version.
+    pub(super) is_new: bool,
+    /// Whether K3s worked before the job.
+    pub(super) has_served: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,6 +119,8 @@ pub(super) struct Board {
     pub(super) is_worker: bool,
     /// Whether the server was removed, or the worker's Node was deleted.
     pub(super) is_removed: bool,
+    /// Whether a restore has removed the server, which joins again at its next start.
+    pub(super) rejoins: bool,
 
     pub(super) off_until: Option<Seconds>,
     pub(super) booted_at: Seconds,
@@ -132,6 +147,37 @@ pub(super) struct Board {
     pub(super) last_job: Option<JobState>,
     pub(super) last_failure: Option<JobFailure>,
     pub(super) next_job_fault: Option<JobFault>,
+    pub(super) unchanged_job: Option<u64>,
+
+    pub(super) pod_fault: Option<PodFault>,
+    pub(super) failing_queries: u64,
+    pub(super) check: PodCheckState,
+    /// The next repetition of the check that may have another result.
+    pub(super) repeats_check_at: Option<Seconds>,
+
+    pub(super) k3s_history: K3sHistory,
+    pub(super) baseline: SettingDigests,
+    pub(super) choices: Choices,
+}
+
+/// A change after which no new pod starts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PodFault {
+    pub(super) change: Change,
+    pub(super) delay: Seconds,
+    /// The time at which the fault begins, or `None` until the board has rebooted.
+    pub(super) begins_at: Option<Seconds>,
+}
+
+/// The operator's last actions on a board, which only the checks read.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Choices {
+    /// Whether the operator has chosen the board's settings since the last apply.
+    pub(super) has_own_settings: bool,
+    /// The release of K3s from which the board has gone back.
+    pub(super) left_k3s: Option<u64>,
+    /// Whether the operator has rebooted the board, because its drain was refused.
+    pub(super) is_rebooted: bool,
 }
 
 impl Board {
@@ -142,6 +188,7 @@ impl Board {
             on_card: versions,
             in_k3s: versions,
             k3s: K3sState::Ready,
+            baseline: setting_digests(versions[Topic::Settings]),
             ..Self::default()
         }
     }
@@ -156,6 +203,20 @@ impl Board {
 
     pub(super) fn serves(&self) -> bool {
         self.is_on() && self.k3s == K3sState::Ready
+    }
+
+    pub(super) fn starts_pods(&self, now: Seconds) -> bool {
+        let fault_begins = self.pod_fault.and_then(|fault| fault.begins_at);
+        self.serves() && fault_begins.is_none_or(|time| now < time)
+    }
+
+    pub(super) fn replace_k3s(&mut self, version: u64) {
+        let present = self.on_card[Topic::K3s];
+        self.k3s_history.note(k3s_release(present));
+        if version != present {
+            self.choices.left_k3s = if version < present { Some(present) } else { None };
+        }
+        self.on_card[Topic::K3s] = version;
     }
 
     pub(super) fn hangs(&self) -> bool {
@@ -178,6 +239,7 @@ impl Board {
 
         let job_ends = self.job.as_ref().map_or(NEVER, |job| job.ends_at);
         let dies = self.dies.map_or(NEVER, |(time, _)| time);
-        job_ends.min(dies).min(self.reports_hang_at.unwrap_or(NEVER))
+        let check = if self.job.is_none() { self.repeats_check_at } else { None };
+        job_ends.min(dies).min(check.unwrap_or(NEVER)).min(self.reports_hang_at.unwrap_or(NEVER))
     }
 }

@@ -7,7 +7,7 @@ use super::world::{STEP_TIMEOUT, Violation, World, WrongRule};
 use crate::reconfigure::catch_up;
 use crate::rollout::leader::decisions::Leader;
 use crate::rollout::leader::sequencing;
-use crate::rollout::record::upgrade::{K3sSource, Upgrade};
+use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::{AUTO_UPGRADE, JobTask, Rollout, RolloutPlan, RolloutState};
 use crate::upgrade::window;
 
@@ -28,6 +28,7 @@ impl World {
 
             if self.has_window && matches!(self.now % DAY, WINDOW_OPENS | WINDOW_CLOSES) {
                 self.started_in_window.clear();
+                self.notes.refused_drains.clear();
                 self.mark_all_changed();
             }
         }
@@ -178,14 +179,10 @@ impl World {
     fn scheduled_upgrades(&self) -> Vec<Upgrade> {
         let patch = self.outside.newest[Topic::K3s];
         let is_in_channel = patch / MINOR == self.on_servers(Topic::K3s) / MINOR;
-        let is_needed =
-            self.boards.iter().any(|board| !board.is_removed && board.on_card[Topic::K3s] < patch);
+        let is_offered = is_in_channel && self.now >= self.outside.offline_until;
 
-        let mut upgrades = vec![Upgrade::Updates];
-        if is_in_channel && is_needed && self.now >= self.outside.offline_until {
-            upgrades.push(Upgrade::K3s(k3s_release(patch), K3sSource::Patch));
-        }
-        upgrades
+        let newest = if is_offered { Some(k3s_release(patch)) } else { None };
+        window::wanted(&self.view, &self.store.update_log, newest)
     }
 
     fn catch_up(&mut self) {
@@ -232,11 +229,8 @@ impl World {
     }
 
     pub(super) fn write(&mut self, mut next: Rollout) {
-        if self.wrong_rule == Some(WrongRule::ForgetsMissedChanges) {
-            next.backlog.missed.clear();
-        }
-        if self.wrong_rule == Some(WrongRule::ForgetsHarmedBoards) {
-            next.backlog.watched.clear();
+        if let Some(rule) = self.wrong_rule {
+            forget(&mut next, rule);
         }
         // Only commands read the previous rollout, and copying it would slow every decision down.
         next.backlog.previous = None;
@@ -259,5 +253,21 @@ impl World {
         if before.is_none_or(|before| before.id != next.id || before.state != next.state) {
             self.log(format_args!("{}", next.summary()));
         }
+    }
+}
+
+/// Removes from the record what a wrong rule would not store.
+fn forget(record: &mut Rollout, rule: WrongRule) {
+    let backlog = &mut record.backlog;
+    if rule == WrongRule::ForgetsMissedChanges {
+        backlog.missed.clear();
+    } else if rule == WrongRule::ForgetsHarmedBoards {
+        backlog.watched.clear();
+    } else if rule == WrongRule::WatchesNoBoard {
+        backlog.watched.iter_mut().for_each(|watched| watched.is_first = false);
+    } else if rule == WrongRule::OutlastsWindow {
+        backlog.missed.iter_mut().for_each(|missed| missed.is_of_window = false);
+    } else if rule == WrongRule::RepeatsDrains {
+        record.failed_drains.clear();
     }
 }

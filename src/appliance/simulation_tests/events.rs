@@ -15,6 +15,8 @@ impl World {
 
         match event {
             Event::Command(command) => self.run_command(command),
+            Event::Manual(action) => self.act_by_hand(action),
+            Event::QueriesFail(target, count) => self.target_mut(target).failing_queries = count,
             Event::NewUpdates { needs_reboot, defect } => {
                 let version = self.publish(Topic::Updates, defect);
                 if needs_reboot {
@@ -114,18 +116,24 @@ impl World {
         };
     }
 
-    /// Goes back to the backup. The cluster keeps its token, and the boards keep their cards.
+    /// Goes back to the backup, including its token. The boards keep their cards, and the other
+    /// servers are no members until they have restarted.
     fn restore(&mut self) {
-        let token = self.store.wanted[Topic::Token];
+        let Some(first) = self.servers().find(|server| server.is_on()) else { return };
+        let first = self.position(&first.name);
+        let settings = self.store.wanted[Topic::Settings];
         let suspect = barring::suspect_upgrades(self.store.rollout.as_ref(), &self.view);
-        self.store = self.backup.clone();
-        if !suspect.is_empty() {
-            self.store.rollout = Some(barring::carry_over(self.store.rollout.as_ref(), &suspect));
-        }
-        self.store.wanted[Topic::Token] = token;
-        self.store.cancelled.extend(Topic::ALL);
 
         self.history += 1;
+        self.store = self.backup.clone();
+        let restored = self.store.rollout.as_ref();
+        if restored.is_some() || !suspect.is_empty() {
+            self.store.rollout = Some(barring::carry_over(restored, &suspect, self.history));
+        }
+        self.store.wanted[Topic::Settings] = settings;
+        self.store.cancelled.extend(Topic::ALL);
+
+        self.leading_board = first;
         self.revision += 1;
         self.leader = Leader::new(STEP_TIMEOUT);
         self.refresh_record();
@@ -137,13 +145,37 @@ impl World {
             board.is_cordoned = cordoned.as_ref().is_some_and(|node| node.as_str() == board.name);
             // The backup cannot know what an update has done since.
             board.dies = None;
-            if !board.is_worker {
+            if let Some(fault) = board.pod_fault
+                && board.check.failure.is_none()
+            {
+                self.notes.victims.remove(&fault.change);
+            }
+
+            if at == first {
                 self.start_k3s(at);
+            } else if !self.boards[at].is_worker && !self.boards[at].is_removed {
+                self.switch_off(at, self.now + 2 * MINUTE);
+                self.boards[at].is_removed = true;
+                self.boards[at].rejoins = true;
             }
         }
 
         self.notes.cancelled_steps.clear();
         self.notes.excused.extend(Topic::ALL);
+    }
+
+    /// Makes a server a member again. No rollout since the restore has known of it, so the operator
+    /// gives it their software.
+    pub(super) fn rejoin(&mut self, at: usize) {
+        let board = &mut self.boards[at];
+        board.rejoins = false;
+        board.is_removed = false;
+
+        for topic in Topic::ALL {
+            if topic.is_software() && !self.store.cancelled.contains(&topic) {
+                board.on_card.raise(topic, self.store.wanted[topic]);
+            }
+        }
     }
 
     /// Lets the temporary faults pass, and withdraws the bad versions. Dead boards, hung jobs and
@@ -165,6 +197,7 @@ impl World {
         self.notes.victims.clear();
         for board in &mut self.boards {
             board.next_job_fault = None;
+            board.failing_queries = 0;
             board.dies = None;
         }
     }

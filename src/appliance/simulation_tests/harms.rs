@@ -24,9 +24,12 @@ impl World {
         }
 
         let victim = job.change.and_then(|change| self.notes.victims.get(&change));
-        let is_new = job.change.is_some_and(|change| board.on_card[change.topic] != change.version);
-        if is_new && victim.is_some_and(|victim| *victim != at) {
+        if job.is_new && victim.is_some_and(|victim| *victim != at) {
             return Some(Violation::BadChangeSpread);
+        }
+
+        if self.reverts_operator(at, job) {
+            return Some(Violation::OperatorReverted);
         }
 
         match &job.task {
@@ -63,13 +66,18 @@ impl World {
     }
 
     fn has_evictable_pods(&self, board: &Board) -> bool {
-        board.serves() && !board.is_drained && self.servers().any(Board::serves)
+        let is_only_node = self.servers().count() == 1
+            && self.boards.iter().all(|other| other.name == board.name || !other.is_on());
+        board.serves() && !board.is_drained && !is_only_node && self.servers().any(Board::serves)
     }
 
     fn harm_of_drain(&self, drained: &Board) -> Option<Violation> {
         let rollout = self.store.rollout.as_ref()?;
         // A drain that is no longer wanted is delivered only to be aborted.
         sequencing::wanted_delegated_job(rollout)?;
+        if self.notes.refused_drains.contains(&(self.position(&drained.name), rollout.id)) {
+            return Some(Violation::EvictedAgain);
+        }
         if rollout.ignores_budgets {
             return Some(Violation::RebootWithoutDrain);
         }
@@ -145,6 +153,11 @@ impl World {
         let topics = self.current_topics();
         self.notes.requested.extend(self.current_id());
         self.notes.failures.clear();
+        self.notes.refused_drains.clear();
+        for topic in &topics {
+            self.notes.requested_topics.insert(*topic);
+            self.replace_choices(*topic);
+        }
         self.notes.cancelled_steps.retain(|step| !topics.contains(&topic_of(&step.action)));
 
         // The operator may insist on a change, unless its victim is still a dead member.

@@ -1,16 +1,19 @@
 //! Models what a board does by itself: it boots, starts K3s, and runs its job.
 
 use super::board::{
-    Change, JobFault, KEY, KEY_FILE, MINOR, NEVER, RunningJob, is_k3s_upgrade, k3s_number, topic_of,
+    Change, JobFault, KEY, KEY_FILE, NEVER, RunningJob, k3s_number, k3s_release, setting_digests,
+    topic_of,
 };
 use super::script::{Defect, HOUR, MINUTE, Seconds, Topic};
-use super::world::{STEP_TIMEOUT, World};
+use super::world::{IDS_PER_ROLLOUT, STEP_TIMEOUT, World};
 use crate::boards::K3sState;
 use crate::rollout::leader::decisions::Leader;
-use crate::rollout::record::upgrade::{K3sSource, Upgrade};
+use crate::rollout::record::baseline;
+use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::{
     EncryptStep, JobFailure, JobOutcome, JobState, JobTask, RolloutAction, RolloutJob,
 };
+use crate::upgrade::k3s;
 
 const JOB_TIME: Seconds = 40;
 const REBOOT_TIME: Seconds = MINUTE;
@@ -37,6 +40,8 @@ impl World {
         } else if let Some(job) = board.job.clone() {
             let result = self.perform(at, &job);
             self.end_job(at, result);
+        } else {
+            self.repeat_check(at);
         }
     }
 
@@ -71,6 +76,10 @@ impl World {
         if let Some(job) = &mut board.job {
             job.ends_at = now + JOB_TIME;
         }
+        if board.rejoins {
+            self.rejoin(at);
+        }
+        self.begin_pod_fault(at);
         self.start_k3s(at);
     }
 
@@ -92,7 +101,7 @@ impl World {
         }
 
         let is_token_refused =
-            board.is_worker && board.on_card[Topic::Token] < api_server[Topic::Token];
+            board.is_worker && board.on_card[Topic::Token] != api_server[Topic::Token];
         board.k3s = if board.broken_by.is_some() {
             K3sState::Down
         } else if is_token_refused {
@@ -100,6 +109,7 @@ impl World {
         } else {
             K3sState::Ready
         };
+        self.schedule_check(at);
     }
 
     pub(super) fn start_job(
@@ -108,13 +118,24 @@ impl World {
         RolloutJob { id, board: name, task }: RolloutJob,
     ) {
         self.log(format_args!("{name} {task}"));
+        let checked = self.begin_check(at, id, &task);
         let change = match &task {
+            _ if checked.is_err() => None,
             JobTask::Act(action) => self.change_by(action, at),
             JobTask::Reboot => Some(Change { topic: Topic::Reboot, version: 0 }),
             JobTask::Drain(_) | JobTask::Uncordon(_) => None,
         };
         let now = self.now;
-        let mut job = RunningJob { id, task, change, ends_at: now + JOB_TIME };
+        let board = &self.boards[at];
+        let mut job = RunningJob {
+            id,
+            task,
+            change,
+            ends_at: now + JOB_TIME,
+            before: checked.unwrap_or_default(),
+            is_new: change.is_some_and(|it| board.on_card[it.topic] != it.version),
+            has_served: board.serves(),
+        };
         self.check_job_is_harmless(at, &job);
 
         if !job.task.runs_on_any_server() {
@@ -157,21 +178,28 @@ impl World {
                 files[0].to_string().split(' ').nth(1)?.parse().ok()?
             }
             Some(Upgrade::K3s(release, source)) => {
-                let version = k3s_number(&release.to_string());
-                let is_newer_patch = version > present && version / MINOR == present / MINOR;
-                if *source == K3sSource::Patch && !is_newer_patch { present } else { version }
+                let history = self.k3s_history(&self.boards[at]);
+                let has_previous = false;
+                match k3s::step(
+                    *release,
+                    source,
+                    Some(k3s_release(present)),
+                    has_previous,
+                    &history,
+                )
+                .ok()?
+                {
+                    k3s::Step::Replace => k3s_number(&release.to_string()),
+                    k3s::Step::Leave | k3s::Step::Finish => present,
+                }
             }
         };
-
-        if topic == Topic::K3s && !is_k3s_upgrade(present, version) {
-            return None;
-        }
         Some(Change { topic, version })
     }
 
     fn perform(&mut self, at: usize, job: &RunningJob) -> JobResult {
         match &job.task {
-            JobTask::Drain(node) => return self.drain(self.position(node.as_str())),
+            JobTask::Drain(node) => return self.drain(self.position(node.as_str()), job.id),
             JobTask::Uncordon(node) => {
                 let board = self.board_mut(self.position(node.as_str()));
                 board.is_cordoned = false;
@@ -190,11 +218,20 @@ impl World {
             }
         }
 
-        if self.boards[at].serves() { Ok(()) } else { Err("K3s has not become ready") }
+        if !self.boards[at].serves() {
+            return Err("K3s has not become ready");
+        }
+        if let Some(before) = &job.before
+            && !self.passes_check(at, before)
+        {
+            return Err("the board has not passed its check");
+        }
+        Ok(())
     }
 
-    fn drain(&mut self, at: usize) -> JobResult {
+    fn drain(&mut self, at: usize, job: u64) -> JobResult {
         if self.now < self.outside.budget_refuses_until {
+            self.notes.refused_drains.insert((at, job - job % IDS_PER_ROLLOUT));
             return Err("the disruption budget shop/db refuses");
         }
         self.board_mut(at).is_drained = true;
@@ -210,7 +247,11 @@ impl World {
             return Err("the job has failed halfway");
         }
 
-        match self.outside.defects.get(&change).copied() {
+        let defect = self.outside.defects.get(&change).copied();
+        if defect.is_none() {
+            self.board_mut(at).pod_fault.take_if(|fault| fault.change.topic == topic);
+        }
+        match defect {
             Some(Defect::Reverted) => {
                 self.note_victim(at, change);
                 return Err("the change was reverted");
@@ -228,9 +269,10 @@ impl World {
                 self.board_mut(at).broken_by = None;
                 self.start_k3s(at);
             }
-            None => {}
+            Some(Defect::StopsPods(_)) | None => {}
         }
 
+        let is_new = self.boards[at].on_card[topic] != version;
         let kernel = self.outside.kernel;
         let flags = self.store.wanted[Topic::Flags];
         let board = self.board_mut(at);
@@ -239,8 +281,17 @@ impl World {
             board.needs_reboot |= board.on_card[topic] < kernel;
         } else if topic == Topic::Settings {
             board.on_card[Topic::Flags] = flags;
+            baseline::observe(&mut board.baseline, &setting_digests(version), |_| true);
+        } else if topic == Topic::K3s {
+            board.replace_k3s(version);
         }
         board.on_card[topic] = version;
+
+        if let Some(Defect::StopsPods(delay)) = defect
+            && is_new
+        {
+            self.stop_pods(at, change, delay);
+        }
         Ok(())
     }
 
@@ -282,6 +333,10 @@ impl World {
         board.last_job =
             Some(JobState { id: job.id, activity: String::new(), outcome: Some(outcome) });
 
+        let has_installed_nothing =
+            result.is_ok() && !job.is_new && job.change.is_some_and(|it| it.topic.is_software());
+        board.unchanged_job = if has_installed_nothing { Some(job.id) } else { None };
+
         if result.is_err() {
             if let JobTask::Act(action) = job.task {
                 board.last_failure =
@@ -293,6 +348,7 @@ impl World {
             self.notes.completed.insert(change.topic);
             self.notes.failures.clear();
         }
+        self.schedule_check(at);
     }
 }
 

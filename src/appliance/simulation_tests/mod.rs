@@ -1,14 +1,17 @@
-//! Simulates days of rollouts around the product's decisions, and checks two properties: no job
-//! does harm ([`harms`]), and every board gets what was asked for ([`outcome`]).
+//! Simulates days of rollouts around the product's decisions, and checks three properties: no job
+//! does harm ([`harms`]), every board gets what was asked for ([`outcome`]), and the operator's
+//! last action stands ([`manual`]).
 //!
 //! `ROLLOUT_SEED=7` repeats one run, and `ROLLOUT_SEEDS=10000` makes more of them.
 //! docs/internals/rollout-simulation.md says what is real, and what is a model.
 
 mod board;
+mod checks;
 mod daemons;
 mod events;
 mod harms;
 mod jobs;
+mod manual;
 mod operator;
 mod outcome;
 mod reports;
@@ -91,7 +94,7 @@ fn rollouts_do_no_harm_and_leave_no_board_behind() {
     assert!(count < SEEDS || completed == Topic::ALL.into(), "only {completed:?} were rolled out");
 }
 
-/// The seeds keep their meaning only as long as [`Script::draw`] does not change.
+/// The seeds keep their meaning only as long as [`Script::of_single_events`] does not change.
 #[test]
 fn runs_that_have_found_a_bug_pass() {
     for (seed, bug) in [
@@ -103,7 +106,7 @@ fn runs_that_have_found_a_bug_pass() {
         (6_244, "a job that is barred after its assignment waits forever"),
         (6_813, "an upgrade that skips every board is forgotten"),
     ] {
-        assert_eq!(violation_of(&Script::draw(seed), None), None, "seed {seed}: {bug}");
+        assert_eq!(violation_of(&Script::of_single_events(seed), None), None, "seed {seed}: {bug}");
     }
 }
 
@@ -115,6 +118,14 @@ fn each_wrong_rule_violates_a_property() {
         (WrongRule::ForgetsMissedChanges, Violation::DifferenceUnreported),
         (WrongRule::ForgetsHarmedBoards, Violation::BadChangeSpread),
         (WrongRule::OverlooksAbsentServers, Violation::QuorumLost),
+        (WrongRule::LeavesAptUnchecked, Violation::BadChangeSpread),
+        (WrongRule::TakesSilenceForFailure, Violation::BadChangeSpread),
+        (WrongRule::WatchesNoBoard, Violation::BadChangeSpread),
+        (WrongRule::ForgetsDowngrades, Violation::OperatorReverted),
+        (WrongRule::OutlastsWindow, Violation::OperatorReverted),
+        (WrongRule::ForgetsEdits, Violation::OperatorReverted),
+        (WrongRule::TrustsAppliedFile, Violation::OperatorReverted),
+        (WrongRule::RepeatsDrains, Violation::EvictedAgain),
     ] {
         let is_detected = (0..SEEDS).map(Script::draw).any(|script| {
             violation_of(&script, Some(rule)) == Some(expected)

@@ -1,11 +1,12 @@
 //! Models the operator, who runs commands, and at the very end does what the conditions print.
 
-use super::board::{Board, MINOR, is_k3s_upgrade, k3s_number, k3s_release, topic_of};
+use super::board::{Board, MINOR, is_allowed_k3s_change, k3s_number, k3s_release, topic_of};
 use super::reports::FLAG;
 use super::script::{Command, Defect, HOUR, Target, Topic};
 use super::world::World;
 use crate::conditions::Finding;
 use crate::reconfigure::plans;
+use crate::rollout::leader::rules::missed_settings;
 use crate::rollout::leader::sequencing::{self, OperatorRequest};
 use crate::rollout::record::upgrade::{K3sSource, SignedStatement, Upgrade};
 use crate::rollout::{PassScope, RolloutAction, RolloutPlan};
@@ -26,6 +27,13 @@ impl World {
             Command::ApplyFile(defect) => {
                 let version = self.publish(Topic::Settings, defect);
                 self.apply_file(version);
+            }
+            Command::ApplyEditedFile => self.apply_file(self.outside.newest[Topic::Settings]),
+            Command::DowngradeK3s => {
+                if let Some(version) = self.previous_patch() {
+                    self.upgrade_k3s(version);
+                    self.backup.wanted[Topic::K3s] = 0;
+                }
             }
             Command::SetFlag => {
                 let version = self.publish(Topic::Flags, None);
@@ -116,7 +124,7 @@ impl World {
     }
 
     fn upgrade_k3s(&mut self, version: u64) {
-        if self.servers().all(|server| is_k3s_upgrade(server.on_card[Topic::K3s], version)) {
+        if self.servers().all(|server| is_allowed_k3s_change(server.on_card[Topic::K3s], version)) {
             self.upgrade(Upgrade::K3s(k3s_release(version), K3sSource::Release), version);
         }
     }
@@ -130,7 +138,13 @@ impl World {
             RolloutAction::ApplySettings,
             PassScope::Boards(names),
         );
-        self.roll_out(&plan, Topic::Settings, version);
+        if !self.begin(&plan) {
+            return;
+        }
+
+        self.store.wanted[Topic::Settings] = version;
+        self.replace_choices(Topic::Settings);
+        missed_settings::overrule_edits(self.store.rollout.as_mut().unwrap(), &self.view);
     }
 
     fn has_file(&self, board: &Board, version: u64) -> bool {
@@ -175,7 +189,7 @@ impl World {
     /// work.
     pub(super) fn repair(&mut self, at: usize) {
         let board = &self.boards[at];
-        if board.is_removed || board.serves() {
+        if board.is_removed || board.starts_pods(self.now) {
             return;
         }
 
@@ -183,6 +197,7 @@ impl World {
             self.replace_card(at);
         } else {
             self.board_mut(at).broken_by = None;
+            self.board_mut(at).pod_fault = None;
             self.start_k3s(at);
         }
         self.log(format_args!("the operator repairs board {at}"));
@@ -224,7 +239,7 @@ impl World {
             ["upgrade", "--deb", "FILE"] => self.upgrade_package(wanted[Topic::Package]),
             ["upgrade", "--k3s", release] => self.upgrade_k3s(k3s_number(release)),
             ["k3s", "install", "--version", release, "--replace"] => {
-                self.board_mut(board.unwrap()).on_card[Topic::K3s] = k3s_number(release);
+                self.board_mut(board.unwrap()).replace_k3s(k3s_number(release));
                 self.start_k3s(board.unwrap());
             }
             ["config", "apply", ..] => self.apply_file(wanted[Topic::Settings]),

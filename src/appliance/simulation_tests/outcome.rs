@@ -32,6 +32,10 @@ struct Lack {
     topic: Topic,
 }
 
+const fn may_drain(topic: Topic) -> bool {
+    matches!(topic, Topic::Reboot | Topic::Updates | Topic::Package)
+}
+
 impl World {
     pub(super) fn check_outcome(&mut self) {
         for _ in 0..UNATTENDED_DAYS {
@@ -78,6 +82,7 @@ impl World {
         let wanted = self.store.wanted[topic];
         match topic {
             Topic::Updates if self.has_window => board.on_card[topic] < self.outside.newest[topic],
+            Topic::Settings if board.choices.has_own_settings => false,
             // A cancelled upgrade leaves a difference only if it has reached a board.
             _ if topic.is_software() && self.store.cancelled.contains(&topic) => {
                 board.on_card[topic] < wanted.min(self.store.installed[topic])
@@ -134,6 +139,8 @@ impl World {
             || (topic == Topic::Flags && excused.contains(&Topic::Settings));
 
         is_excused
+            || (topic == Topic::Settings && self.lacks_source_of_settings())
+            || (!self.has_window && may_drain(topic) && self.outside.budget_refuses_until > 0)
             || board.hangs()
             || self.k3s_needs_operator(board)
             || self.would_endanger_cluster(topic)
@@ -152,10 +159,13 @@ impl World {
         let servers = self.servers().count();
         let working = self.servers().filter(|server| server.serves() && !server.hangs()).count();
 
-        let nodes = self.boards.iter().filter(|board| !board.is_removed).count();
+        let nodes = self
+            .boards
+            .iter()
+            .filter(|board| !board.is_removed && (board.is_on() || !board.is_worker))
+            .count();
         let ready_nodes = self.boards.iter().filter(|board| board.serves()).count();
-        let may_drain = matches!(topic, Topic::Reboot | Topic::Updates | Topic::Package);
-        if may_drain && nodes > 1 && ready_nodes < 2 {
+        if may_drain(topic) && nodes > 1 && ready_nodes < 2 {
             return true;
         }
 
@@ -223,7 +233,7 @@ impl World {
         self.violate(Violation::FixDoesNotWork, self.all_lacks());
     }
 
-    fn unfinished_topics(&self) -> Vec<Topic> {
+    pub(super) fn unfinished_topics(&self) -> Vec<Topic> {
         self.store.rollout.iter().flat_map(Rollout::unfinished).flat_map(topics_of).collect()
     }
 

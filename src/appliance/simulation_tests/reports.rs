@@ -1,17 +1,18 @@
 //! Translates the simulated boards into the reports and records that the product's decisions read.
 
-use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use super::board::{Board, KEY, KEY_FILE, Versions, k3s_release};
-use super::script::{EVENTS_MAX, Topic, WINDOW};
+use super::board::{Board, KEY, KEY_FILE, Versions, k3s_release, setting_digests};
+use super::script::{Topic, VERSIONS_MAX, WINDOW};
 use super::world::{World, WrongRule};
 use crate::boards::ReportedBoard;
 use crate::boards::config_report::{FileReport, UnappliedSetting};
 use crate::boards::differences::Difference;
 use crate::conditions::{Finding, examples};
+use crate::k3s_history::K3sHistory;
 use crate::k3s_version::InstalledK3s;
 use crate::reconfigure::catch_up::{self, DesiredState};
+use crate::rollout::record::baseline;
 use crate::rollout::record::encryption_keys::{EncryptionKeys, IDENTITY};
 use crate::rollout::record::settings::BoardSettings;
 use crate::rollout::record::window::OverdueUpgrades;
@@ -42,7 +43,7 @@ struct ParsedSettings {
 fn parse_settings() -> Vec<ParsedSettings> {
     let mut versions: Vec<ParsedSettings> = Vec::new();
 
-    for version in 0..=EVENTS_MAX {
+    for version in 0..=VERSIONS_MAX {
         let text = format!("kubelet-arg: [max-pods={}]", 100 + version);
         let layers = [config::read_layer("config.yaml", text.as_bytes()).0];
         let merged = MergedSettings::merge(&layers, &[], &EnvVariables::new());
@@ -68,12 +69,13 @@ fn parsed(versions: &Versions, topic: Topic) -> &'static ParsedSettings {
 }
 
 fn settings_of(board: &Board) -> BoardSettings {
+    let digests = setting_digests(board.on_card[Topic::Settings]);
     let mut k3s =
         K3sStart { token: Some(board.in_k3s[Topic::Token].to_string()), ..K3sStart::default() };
     let mut settings = BoardSettings {
         entries: Some(parsed(&board.on_card, Topic::Settings).entries.clone()),
         token: Some(board.on_card[Topic::Token].to_string()),
-        edited: Some(BTreeSet::new()),
+        edited: Some(baseline::differing_keys(&board.baseline, &digests)),
         configures_k3s: true,
         ..BoardSettings::default()
     };
@@ -85,11 +87,13 @@ fn settings_of(board: &Board) -> BoardSettings {
         settings.files = parsed(&board.on_card, Topic::Flags).flags.clone();
         k3s.given = flags_in_k3s;
     }
+    settings.files.extend(digests);
 
     BoardSettings { k3s: Some(k3s), ..settings }
 }
 
-fn facts_of(board: &Board) -> RootFacts {
+fn facts_of(board: &Board, history: &K3sHistory) -> RootFacts {
+    let release = k3s_release(board.on_card[Topic::K3s]);
     let keys = match board.in_k3s[Topic::Encryption] {
         KEY => vec!["aescbc:key".to_owned(), IDENTITY.to_owned()],
         KEY_FILE => vec![IDENTITY.to_owned()],
@@ -98,7 +102,11 @@ fn facts_of(board: &Board) -> RootFacts {
 
     RootFacts {
         node: board.name.parse().ok(),
-        k3s: Some(k3s_release(board.on_card[Topic::K3s])),
+        k3s: Some(release),
+        withdrawn_k3s: history.withdrawn(release),
+        boot: Some(board.booted_at.to_string()),
+        pod_check: Some(board.check.clone()),
+        unchanged_job: board.unchanged_job,
         updated: board.updated_at.map(u64::cast_signed),
         failure: board.last_failure.clone(),
         encryption_keys: Some(EncryptionKeys(keys)),
@@ -107,6 +115,13 @@ fn facts_of(board: &Board) -> RootFacts {
 }
 
 impl World {
+    pub(super) fn k3s_history(&self, board: &Board) -> K3sHistory {
+        if self.wrong_rule == Some(WrongRule::ForgetsDowngrades) {
+            return K3sHistory::default();
+        }
+        board.k3s_history.clone()
+    }
+
     fn state_of(&self, board: &Board) -> BoardState {
         let job = match &board.job {
             Some(job) => {
@@ -119,7 +134,7 @@ impl World {
         BoardState {
             k3s: board.k3s,
             settings: Some(settings_of(board)),
-            facts: facts_of(board),
+            facts: facts_of(board, &self.k3s_history(board)),
             job,
             is_job_hung: board.hangs() && board.reports_hang_at.is_none(),
             keeps_backlog: true,
@@ -196,6 +211,11 @@ impl World {
             desired.settings.file = Some(parsed(wanted, Topic::Settings).file.clone());
         }
 
+        if self.wrong_rule == Some(WrongRule::TrustsAppliedFile) {
+            let mut view = self.view.clone();
+            view.boards[0].state = Some(self.state_of(&Board::new(String::new(), false, *wanted)));
+            return catch_up::differences(&desired, self.store.rollout.as_ref(), &view);
+        }
         catch_up::differences(&desired, self.store.rollout.as_ref(), &self.view)
     }
 

@@ -14,7 +14,10 @@ pub(super) const WINDOW: &str = "03:00 UTC";
 pub(super) const WINDOW_OPENS: Seconds = 3 * HOUR;
 pub(super) const WINDOW_CLOSES: Seconds = 7 * HOUR;
 
-pub(super) const EVENTS_MAX: u64 = 10;
+const EVENTS_MAX: u64 = 10;
+
+/// An upper bound for the versions of one topic in a run, including those of its sequences.
+pub(super) const VERSIONS_MAX: u64 = EVENTS_MAX + 4;
 
 /// Returns the first time after `now` at which the clock shows `time_of_day`.
 pub(super) const fn next_daily(time_of_day: Seconds, now: Seconds) -> Seconds {
@@ -68,6 +71,9 @@ pub(super) enum Defect {
     BreaksK3s,
     /// The board stops for good, this long after the end of its job.
     KillsBoard(Seconds),
+    /// The Node stays ready, but no new pod starts from this long after the job, or after the
+    /// reboot that it needs.
+    StopsPods(Seconds),
 }
 
 /// The board that an event concerns.
@@ -82,20 +88,46 @@ pub(super) enum Target {
 pub(super) enum Command {
     Upgrade,
     UpgradePackage(Option<Defect>),
-    UpgradeK3s { is_minor: bool, defect: Option<Defect> },
+    UpgradeK3s {
+        is_minor: bool,
+        defect: Option<Defect>,
+    },
     ApplyFile(Option<Defect>),
     SetFlag,
     RotateToken,
     Encrypt,
     Restart(Option<Target>),
     Reboot(Option<Target>),
+    /// `upgrade --k3s` with the previous patch release.
+    DowngradeK3s,
+    /// `config apply` with the file that the operator has tried by hand.
+    ApplyEditedFile,
     Pause,
     Cancel,
+}
+
+/// An action of the operator outside any rollout.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ManualAction {
+    /// Gives all running boards a new value.
+    TryValue,
+    /// Returns a board, or else all running servers, to the value before the applied one.
+    EditBack(Option<Target>),
+    /// Writes a new card with the file that a server has now.
+    NewerCard(Target),
+    /// Installs the previous patch release on all running servers.
+    DowngradeK3s,
+    Reboot(Target),
+    TurnWindowOff,
+    TurnWindowOn,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
     Command(Command),
+    Manual(ManualAction),
+    /// This many of the board's next queries get no response.
+    QueriesFail(Target, u64),
     NewUpdates {
         needs_reboot: bool,
         defect: Option<Defect>,
@@ -129,7 +161,25 @@ pub(super) struct Script {
 }
 
 impl Script {
+    /// Draws single events, and mixes up to two sequences of related ones into them.
     pub(super) fn draw(seed: u64) -> Self {
+        let mut script = Self::of_single_events(seed);
+        let random = &mut Random::new(!seed);
+
+        for _ in 0..random.below(3) {
+            let mut time = HOUR + random.below(2 * HOUR);
+            for event in draw_sequence(random, script.servers + script.workers) {
+                if random.percent(90) {
+                    script.events.push((time, event));
+                }
+                time += *random.pick(&[MINUTE, 12 * MINUTE, 20 * MINUTE, 2 * HOUR]);
+            }
+        }
+        script.events.sort_by_key(|(time, _)| *time);
+        script
+    }
+
+    pub(super) fn of_single_events(seed: u64) -> Self {
         let random = &mut Random::new(seed);
         let mut script = Self {
             servers: *random.pick(&[1, 2, 3, 3, 3, 3, 3, 5]),
@@ -151,6 +201,47 @@ impl Script {
             script.events.push((time, draw_event(random, script.servers + script.workers)));
         }
         script
+    }
+}
+
+/// Draws events that matter only in this order, which single events would too rarely have.
+fn draw_sequence(random: &mut Random, boards: usize) -> Vec<Event> {
+    use Event::Manual;
+    let target = Target::Board(random.index(boards));
+    let off = Event::Off(target, 10 * HOUR);
+    let defect = Some(Defect::StopsPods(*random.pick(&[0, 10 * MINUTE])));
+    let bad_updates = Event::NewUpdates { needs_reboot: random.percent(50), defect };
+    let failing_queries =
+        Event::QueriesFail(*random.pick(&[target, Target::Latest]), 1 + random.below(2));
+    let downgrade =
+        *random.pick(&[Manual(ManualAction::DowngradeK3s), Event::Command(Command::DowngradeK3s)]);
+
+    match random.below(9) {
+        0 => vec![bad_updates, failing_queries],
+        1 => vec![failing_queries, bad_updates, Event::Command(Command::Upgrade), failing_queries],
+        2 => vec![Event::NewK3sPatch(defect), Manual(ManualAction::TurnWindowOn)],
+        3 => vec![
+            off,
+            Event::Command(Command::UpgradeK3s { is_minor: false, defect: None }),
+            downgrade,
+        ],
+        4 => vec![Event::NewK3sPatch(None), Event::Backup, downgrade, Event::Restore],
+        5 => vec![Manual(ManualAction::TurnWindowOn), off, Manual(ManualAction::TurnWindowOff)],
+        6 => vec![
+            Manual(ManualAction::TryValue),
+            Event::Command(Command::ApplyEditedFile),
+            Manual(ManualAction::EditBack(Some(target))),
+        ],
+        7 => vec![
+            Event::Command(Command::ApplyFile(None)),
+            Manual(ManualAction::EditBack(None)),
+            Manual(ManualAction::NewerCard(target)),
+        ],
+        _ => vec![
+            Event::BudgetRefuses(10 * HOUR),
+            Event::Command(Command::Reboot(Some(target))),
+            Manual(ManualAction::Reboot(target)),
+        ],
     }
 }
 

@@ -34,6 +34,22 @@ pub(super) enum WrongRule {
     ForgetsHarmedBoards,
     /// The decisions take no notice of servers that are off.
     OverlooksAbsentServers,
+    /// As in 0.7.0, no check surrounds apt's updates and reboots.
+    LeavesAptUnchecked,
+    /// As in 0.7.0, a failed query before a step means that the Node was broken.
+    TakesSilenceForFailure,
+    /// As in 0.7.0, an automatic upgrade goes on right after its first board.
+    WatchesNoBoard,
+    /// As in 0.7.0, no card remembers the release from which it has gone back.
+    ForgetsDowngrades,
+    /// As in 0.7.0, what a board has missed in a window outlasts `auto-upgrade`.
+    OutlastsWindow,
+    /// As in 0.7.0, only a step changes the baseline of the settings.
+    ForgetsEdits,
+    /// As in 0.7.0, a catch-up assumes that a server has the applied settings.
+    TrustsAppliedFile,
+    /// As in 0.7.0, a refused drain is retried like any other obstacle.
+    RepeatsDrains,
 }
 
 /// The contents of the datastore, which a restore replaces.
@@ -83,6 +99,10 @@ pub(super) struct Notes {
     pub(super) failures: Vec<(Seconds, u64)>,
     /// The topics of all steps that have succeeded.
     pub(super) completed: BTreeSet<Topic>,
+    /// The topics of all rollouts that the operator has started or resumed.
+    pub(super) requested_topics: BTreeSet<Topic>,
+    /// The boards and rollouts whose drains were refused since the last window or command.
+    pub(super) refused_drains: BTreeSet<(usize, u64)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,6 +113,8 @@ pub(super) enum Violation {
     RebootWithoutDrain,
     NoNodeForPods,
     BadChangeSpread,
+    OperatorReverted,
+    EvictedAgain,
     OutsideWindow,
     StartedAfterCancel,
     RetriedTooOften,

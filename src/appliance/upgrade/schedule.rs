@@ -22,6 +22,7 @@ use super::begin::{self, BeginError};
 use super::installed::InstalledSoftware;
 use super::window::{self, UpdateLog};
 use crate::boards::ReportRegistry;
+use crate::boards::differences::Differences;
 use crate::boards::record::{self, ClusterRecord, RecordError};
 use crate::rollout::record::timeouts::Timeouts;
 use crate::rollout::record::upgrade::Upgrade;
@@ -194,6 +195,7 @@ impl UpgradeScheduler {
         }
         if !self.has_waited_since(progress.last_attempt)
             || self.boards.own::<InstalledSoftware>().is_none()
+            || self.may_have_outdated_window()
         {
             return Ok(());
         }
@@ -229,6 +231,17 @@ impl UpgradeScheduler {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether this server is about to get another `auto-upgrade`, which the operator may
+    /// have turned off while it was away.
+    fn may_have_outdated_window(&self) -> bool {
+        let Some(Differences(mut pending)) = self.boards.own() else { return true };
+        pending.retain(|difference| difference.resolution.is_automatic());
+
+        let status = self.node.status();
+        let own = status.member(status.node);
+        own.is_some_and(|own| Differences(pending).has_missed(&own.name, "auto-upgrade"))
     }
 
     /// Returns the upgrades of this window that have not started.

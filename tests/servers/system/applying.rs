@@ -134,6 +134,41 @@ fn file_reaches_servers_and_a_worker_that_was_off_and_restarts_only_what_it_must
 }
 
 #[test]
+fn edit_back_by_hand_stays_and_the_good_file_works_after_a_restore() {
+    let lab = cluster(1, 1);
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+    let first_day = file(server);
+    let with = |lines: &str| format!("{first_day}{lines}\n");
+    let edit = |host: &Host, unit: &str, pods: u32| {
+        host.shell(&format!("sed -i -E 's/max-pods=[0-9]+/max-pods={pods}/' {CONFIG}; systemctl restart {UNIT} {unit}"));
+        wait_until_healthy(server, 2);
+    };
+    applies(server, &with("kubelet-arg: [max-pods=100]"), "--yes");
+
+    let good = with("kubelet-arg: [max-pods=120]");
+    edit(server, K3S, 120);
+    edit(worker, AGENT, 120);
+    // Without `--yes`, only a file that changes nothing succeeds.
+    until("both boards report the edit", || apply(server, &good, "").0 == 0);
+    edit(worker, AGENT, 100);
+
+    // The fix of a difference that the cluster is going to end begins with "wait".
+    let (sentence, fix) = wait_for_condition(server, "settings-outdated");
+    assert!(sentence.contains("pi-2") && fix.starts_with("run "), "{sentence}: {fix}");
+    assert_mentions(&file(worker), &["max-pods=100"]);
+
+    succeeds(server, &["etcd-snapshot", "save"]);
+    applies(server, &with("kubelet-arg: [max-pods=12, v=9]"), "--yes");
+    server.shell("k3s-server restore --yes /var/lib/k3s-server/backups/on-demand* 2>&1");
+    wait_until_healthy(server, 2);
+    applies(server, &good, "--yes");
+
+    for text in [server, worker].map(file) {
+        assert!(text.contains("max-pods=120") && !text.contains("v=9"), "{text}");
+    }
+}
+
+#[test]
 fn refused_or_unconfirmed_file_changes_nothing() {
     let lab = cluster(1, 0);
     let (host, kept) = (&lab.hosts[0], file(&lab.hosts[0]));

@@ -24,7 +24,8 @@ pub struct DesiredState {
 }
 
 impl DesiredState {
-    /// Returns what a board lacks. Whatever it does not report counts as no difference.
+    /// Returns what a board lacks apart from the file's settings. Whatever it does not report
+    /// counts as no difference.
     pub(super) fn lacks_of(&self, board: &RolloutBoard, view: &RolloutView) -> Vec<Lack> {
         let Some(settings) = board.settings() else { return Vec::new() };
         let mut lacks = Vec::new();
@@ -34,11 +35,6 @@ impl DesiredState {
         }
         if self.is_other_token(settings.k3s.as_ref().and_then(|start| start.token.as_ref())) {
             lacks.push(Lack::TokenInK3s);
-        }
-
-        let missed = self.settings.missed_keys(settings, board.is_worker);
-        if !missed.is_empty() {
-            lacks.push(Lack::Settings(missed.into_iter().map(str::to_owned).collect()));
         }
 
         if board.is_worker {

@@ -3,6 +3,7 @@
 use super::comparison::DesiredState;
 use crate::boards::K3sState;
 use crate::boards::differences::{Difference, Lack, Resolution};
+use crate::rollout::leader::rules::missed_settings;
 use crate::rollout::leader::sequencing;
 use crate::rollout::leader::sequencing::TRIAL_ID;
 use crate::rollout::record::baseline;
@@ -51,27 +52,56 @@ pub fn differences(
     let mut found = Vec::new();
 
     for board in &view.boards {
-        let mut lacks = desired.lacks_of(board, view);
-        if last.is_some_and(|last| has_unreported_old_token(last, board)) {
-            lacks.push(Lack::TokenInK3s);
-        }
-
-        for lack in lacks {
+        for (lack, possible) in lacks_of(desired, board, last, view) {
+            let is_allowed = last.is_some_and(|last| allows_catch_up(last, view, board, &lack));
             let resolution = if last.is_some_and(|last| will_supply(last, &lack)) {
                 Resolution::Rollout
-            } else if is_hand_edit(board, &lack) {
-                Resolution::HandEdit
-            } else if last.is_some_and(|last| allows_catch_up(last, view, board, &lack))
-                && desired.is_on_a_server(&lack, view)
-            {
-                Resolution::CatchUp
-            } else {
+            } else if possible == Resolution::CatchUp && !is_allowed {
                 Resolution::Command
+            } else {
+                possible
             };
             found.push(Difference { board: board.name.clone(), lack, resolution });
         }
     }
 
+    found
+}
+
+/// Returns what a board lacks, each with the resolution that the boards' files allow.
+fn lacks_of(
+    desired: &DesiredState,
+    board: &RolloutBoard,
+    last: Option<&Rollout>,
+    view: &RolloutView,
+) -> Vec<(Lack, Resolution)> {
+    let mut lacks = desired.lacks_of(board, view);
+    if last.is_some_and(|last| has_unreported_old_token(last, board)) {
+        lacks.push(Lack::TokenInK3s);
+    }
+
+    let mut found = Vec::new();
+    for lack in lacks {
+        let resolution = if is_hand_edit(board, &lack) {
+            Resolution::HandEdit
+        } else if desired.is_on_a_server(&lack, view) {
+            Resolution::CatchUp
+        } else {
+            Resolution::Command
+        };
+        found.push((lack, resolution));
+    }
+
+    let settings = missed_settings::compare(&desired.settings, board, last, view);
+    for (keys, resolution) in [
+        (settings.missed, Resolution::CatchUp),
+        (settings.edited, Resolution::HandEdit),
+        (settings.without_source, Resolution::Command),
+    ] {
+        if !keys.is_empty() {
+            found.push((Lack::Settings(keys.into_iter().map(str::to_owned).collect()), resolution));
+        }
+    }
     found
 }
 
@@ -202,11 +232,13 @@ pub fn newly_settled(
         }
 
         if subjects != before {
+            next.settled.edits.clear();
             next.settled.history = view.history;
             next.settled.subjects = subjects;
         }
     }
 
+    missed_settings::note_edits(&mut next, view);
     if next == *last { None } else { Some(next) }
 }
 

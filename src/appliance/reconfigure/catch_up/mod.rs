@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - Only a change whose rollout has succeeded goes to another board.
-//! - A value that the operator has edited on a board is never overwritten.
+//! - Only a change whose rollout has succeeded goes to another board, and only while a server has it.
+//! - A value that the operator has edited on a board stays, unless a file was applied since.
 //! - A catch-up that has not ended its difference is not repeated while the board stays on.
 
 mod comparison;

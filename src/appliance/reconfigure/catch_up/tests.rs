@@ -8,6 +8,7 @@ use crate::boards::K3sState;
 use crate::boards::differences::{Difference, Lack, Resolution};
 use crate::conditions::missed_changes;
 use crate::reconfigure::{plans, records};
+use crate::rollout::leader::rules::missed_settings;
 use crate::rollout::leader::sequencing::{self, OperatorRequest};
 use crate::rollout::record::encryption_keys::EncryptionKeys;
 use crate::rollout::record::settings::{BoardSettings, SettingsChange};
@@ -99,6 +100,15 @@ impl Cluster {
             keeps_backlog: true,
             ..BoardState::default()
         });
+    }
+
+    fn edit(&mut self, at: usize, file: &str, key: &str) {
+        self.boot(at, file, "new");
+        self.settings(at).edited = Some([key.to_owned()].into());
+    }
+
+    fn add_to_file(&mut self, key: &str, value: &str) {
+        self.desired.settings.file.as_mut().unwrap().set(key, vec![value.to_owned()]);
     }
 
     fn state(&mut self, at: usize) -> &mut BoardState {
@@ -270,7 +280,7 @@ fn only_the_last_api_server_waits_for_the_window() {
     cluster.state(LEADER).window = Some(WindowState::Closed);
     assert!(decide(&cluster.differences(), &cluster.last, &cluster.view).is_some());
 
-    cluster.view.boards.remove(SERVER);
+    cluster.state(SERVER).k3s = K3sState::default();
     assert_eq!(cluster.lead(), None);
 
     cluster.state(LEADER).window = Some(WindowState::Open);
@@ -354,4 +364,61 @@ fn flags_are_recorded_early_only_while_a_running_apply_lacks_a_server() {
 
     cluster.cancel();
     assert!(!records::are_needed_early(&cluster.last, &cluster.view));
+}
+
+#[test]
+fn new_card_gets_what_the_servers_have_and_no_line_that_was_deleted_by_hand() {
+    let mut cluster = Cluster::new();
+    cluster.add_to_file("auto-upgrade", "Sun 03:00 UTC");
+    cluster.edit(LEADER, APPLIED, "auto-upgrade");
+    assert_eq!(cluster.lead(), None);
+    assert!(cluster.differences().iter().all(|it| it.resolution == Resolution::HandEdit));
+
+    cluster.boot(SERVER, FIRST_DAY, "new");
+    assert_eq!(cluster.lead(), Some(RolloutAction::ApplySettings));
+    let Cluster { desired, view, last } = &cluster;
+    let change = missed_settings::change_for(&desired.settings, &view.boards[SERVER], last, view);
+    assert_eq!(change.file.unwrap().order, ["kubelet-arg"]);
+}
+
+#[test]
+fn value_that_the_servers_have_replaced_by_hand_is_not_copied() {
+    let mut cluster = Cluster::new();
+    for server in [LEADER, SERVER] {
+        cluster.edit(server, "kubelet-arg: [max-pods=300]", "kubelet-arg");
+    }
+
+    cluster.boot(WORKER, FIRST_DAY, "new");
+    cluster.assert_needs("settings-outdated", "config apply");
+}
+
+#[test]
+fn list_of_servers_is_copied_only_over_an_earlier_one() {
+    for (on_card, expected) in [("old", Some(RolloutAction::ApplySettings)), ("a, b", None)] {
+        let mut cluster = Cluster::new();
+        cluster.add_to_file("cluster-servers", "a");
+        let earlier = vec![shared_values::digest(&["old".to_owned()])];
+        cluster.desired.settings.replaced.insert("cluster-servers".to_owned(), earlier);
+
+        for (at, list) in [(LEADER, "a"), (SERVER, on_card), (WORKER, "a")] {
+            cluster.boot(at, &format!("{APPLIED}\ncluster-servers: [{list}]"), "new");
+        }
+        assert_eq!(cluster.lead(), expected, "{on_card}");
+    }
+}
+
+#[test]
+fn missed_apply_replaces_an_earlier_edit_and_not_a_later_one() {
+    for (at_return, expected) in [(FIRST_DAY, Some(RolloutAction::ApplySettings)), ("", None)] {
+        let mut cluster = Cluster::new();
+        cluster.edit(WORKER, FIRST_DAY, "kubelet-arg");
+        assert_eq!(cluster.lead(), None);
+
+        cluster.view.boards[WORKER].state = None;
+        cluster.run(RolloutAction::ApplySettings);
+        missed_settings::overrule_edits(&mut cluster.last, &cluster.view);
+
+        cluster.edit(WORKER, at_return, "kubelet-arg");
+        assert_eq!(cluster.lead(), expected);
+    }
 }

@@ -1,4 +1,4 @@
-//! Tests the three rules with sequences of faults and commands.
+//! Tests the rules with sequences of faults and commands.
 
 use super::*;
 use crate::boards::K3sState;
@@ -55,9 +55,7 @@ fn retries_slow_down_to_about_one_a_day() {
 fn absent_worker_holds_nothing_up_and_catches_up_in_the_window() {
     let mut cluster = in_window("abcw");
     cluster.switch_off("w");
-    for (name, action) in
-        [(AUTO_UPGRADE, UPDATES), ("token rotate", ApplyToken), ("reboot", Reboot)]
-    {
+    for (name, action) in [("upgrade", UPDATES), ("token rotate", ApplyToken), ("reboot", Reboot)] {
         assert_eq!(cluster.roll_out(name, action), "abc");
         assert_eq!(cluster.summary(), format!("{name}: 3 of 3 done, without w"));
     }
@@ -92,7 +90,7 @@ fn step_waits_for_the_quorum_the_last_api_server_and_a_node_for_its_pods() {
         ("abc", &["c"], RestartK3s, "ab"),
         ("abcde", &["c"], Reboot, "abde"),
         ("abcde", &["c", "d"], Reboot, ""),
-        ("aw", &["w"], Reboot, ""),
+        ("aw", &["w"], Reboot, "a"),
         ("aw", &["w"], RestartK3s, "a"),
     ] {
         let mut cluster = TestCluster::of(boards);
@@ -383,7 +381,7 @@ fn update_that_has_killed_a_board_stays_barred_after_a_restore() {
     cluster.run_minutes(60);
 
     let suspect = suspect_upgrades(cluster.record.as_ref(), &cluster.view);
-    cluster.store(carry_over(None, &suspect));
+    cluster.store(carry_over(None, &suspect, 1));
     cluster.run_minutes(60);
 
     assert_updates_barred(&mut cluster);

@@ -4,8 +4,11 @@
 //! Start with [`transitions`]. [`sequencing`] chooses among them by the [`rules`], and [`decisions`]
 //! adds the timers and the rollouts that need no operator.
 
+pub(super) mod card_records;
 pub mod decisions;
 pub mod rules;
 pub mod sequencing;
-pub(super) mod suspect_upgrades;
 mod transitions;
+
+#[cfg(test)]
+mod unattended_tests;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::rules::waiting::{self, current_blocker, is_held_back};
-use super::rules::{barring, failures, missed};
+use super::rules::{barring, drains, failures, first_board, missed, superseded};
 use crate::boards::K3sState;
-use crate::rollout::record::action::RolloutAction;
+use crate::rollout::record::action::{ActionKind, RolloutAction};
 use crate::rollout::record::error::{CANCELLED_BY_RESTORE, LEFT_THE_CLUSTER, RolloutError};
 use crate::rollout::record::job::{JobOutcome, JobTask, RolloutJob};
 use crate::rollout::record::plan::{
@@ -15,6 +15,7 @@ use crate::rollout::record::plan::{
     StepStage, StopCause,
 };
 use crate::rollout::record::timeouts::Timeouts;
+use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::record::view::{RolloutBoard, RolloutView};
 use crate::rollout::record::window::WindowState;
 use k3s_server_base::mutants::{Mutant, is_planted};
@@ -74,6 +75,7 @@ pub fn begin(
         }
     } else {
         barring::accept(&mut rollout);
+        superseded::note_request(&mut rollout, view);
         if current_bar(&rollout, view).is_some() {
             waiting::choose_startable(&mut rollout, view);
         }
@@ -110,6 +112,14 @@ fn precedence(board: &RolloutBoard, view: &RolloutView) -> Precedence {
     }
 }
 
+/// Returns the position of a responding board among those that an earlier rollout has left without
+/// apt's updates. They go first, so that windows which end early still reach every board.
+fn place_among_left(board: &RolloutBoard, view: &RolloutView) -> Option<usize> {
+    board.state.as_ref()?;
+    let mut missed = view.backlog.missed.iter().filter(|it| it.cause != MissCause::Cancelled);
+    missed.position(|it| it.board == board.name && it.upgrade == Upgrade::Updates)
+}
+
 fn planned_steps(plan: &RolloutPlan, view: &RolloutView) -> Result<Vec<PlannedStep>, RolloutError> {
     let mut boards: Vec<&RolloutBoard> = view.boards.iter().collect();
     boards.sort_by_key(|board| (board.is_worker, precedence(board, view)));
@@ -128,13 +138,17 @@ fn planned_steps(plan: &RolloutPlan, view: &RolloutView) -> Result<Vec<PlannedSt
             });
         }
 
-        let chosen = boards.iter().filter(|board| match &pass.on {
+        let chosen = boards.iter().copied().filter(|board| match &pass.on {
             PassScope::All => true,
             PassScope::Servers => !board.is_worker,
             PassScope::Workers => board.is_worker,
             PassScope::OneServer => one_server.is_some_and(|server| server.name == board.name),
             PassScope::Boards(names) => names.contains(&board.name),
         });
+        let mut chosen: Vec<_> = chosen.collect();
+        if pass.action.kind() == ActionKind::Updates {
+            chosen.sort_by_key(|board| place_among_left(board, view).unwrap_or(usize::MAX));
+        }
         for board in chosen {
             steps.push(PlannedStep { board: board.name.clone(), action: pass.action.clone() });
         }
@@ -203,6 +217,7 @@ fn cancel_if_restored(rollout: &mut Rollout, history: u32) {
         return;
     }
 
+    barring::forget_restored(rollout, history);
     for deferred in std::mem::take(&mut rollout.backlog.deferred) {
         missed::record_dropped(rollout, deferred, MissCause::Cancelled);
     }
@@ -250,6 +265,12 @@ pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&
     }
 
     let job = rollout.job.as_ref().filter(is_new)?;
+    if rollout.stage == StepStage::Acting
+        && superseded::reason(rollout, rollout.step()?, &rollout.backlog.missed, view).is_some()
+    {
+        return None;
+    }
+
     // A report that names the job is newer than the previous step.
     let has_fresh_reports =
         view.servers().all(|it| it.state.is_none() || it.known_job == Some(job.id));
@@ -262,7 +283,7 @@ pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&
 /// Returns whether the next step is an automatic upgrade, and the window is not open.
 fn waits_for_window(rollout: &Rollout, view: &RolloutView) -> bool {
     rollout.is_unattended_upgrade()
-        && !view.may_disrupt()
+        && !waiting::is_allowed_by_window(rollout, view)
         && waiting::is_between_steps(rollout, view)
 }
 
@@ -275,7 +296,9 @@ fn needs_new_drain(rollout: &Rollout, view: &RolloutView) -> bool {
 
     let state = rollout.step().and_then(|step| view.state(&step.board));
     let has_node = state.is_some_and(|state| state.facts.node.is_some());
-    let can_drain = has_node && choose_delegate(rollout, view).is_some();
+    let can_drain = has_node
+        && choose_delegate(rollout, view).is_some()
+        && !drains::is_only_node(rollout, view);
     let is_being_uncordoned = rollout.delegated_job.is_some();
 
     is_being_uncordoned || (rollout.cordoned.is_none() && can_drain)
@@ -303,7 +326,7 @@ pub fn describe_activity(rollout: &Rollout, view: &RolloutView) -> Option<String
         return Some(format!("{board} {}", working.activity));
     }
     let why = match rollout.stage {
-        StepStage::Returning => view.board(board)?.unhealthy_reason(),
+        StepStage::Returning => barring::harm(rollout.step()?, view),
         StepStage::Waiting if rollout.state == RolloutState::Paused => None,
         StepStage::Waiting | StepStage::Acting | StepStage::Draining | StepStage::Rebooting => {
             current_blocker(rollout, view)
@@ -325,8 +348,11 @@ fn delay_reason(rollout: &Rollout, view: &RolloutView) -> Option<(StopCause, Str
         StepStage::Waiting => Some((StopCause::Obstacle, current_bar(rollout, view)?)),
         // Nothing has been done to the board yet.
         StepStage::Draining if is_silent && step.action == RolloutAction::Reboot => obstacle(),
+        StepStage::Returning if view.is_healthy(&step.board) && view.awaits_answer(&step.board) => {
+            Some((StopCause::Obstacle, barring::harm(step, view)?))
+        }
         stage if is_silent || stage == StepStage::Returning => {
-            Some((StopCause::BoardFailed, board.unhealthy_reason()?))
+            Some((StopCause::BoardFailed, barring::harm(step, view)?))
         }
         StepStage::Acting
             if rollout.state == RolloutState::Running && is_held_back(rollout, view) =>
@@ -398,6 +424,9 @@ pub fn step(
     cancel_if_restored(&mut next, view.history?);
     barring::review(&mut next, view, &waited.proven);
     missed::review(&mut next, view);
+    superseded::review(&mut next, view);
+    drains::review(&mut next, view, &waited.absent);
+    first_board::review(&mut next, view);
 
     if !next.is_over() {
         follow_delegated_job(&mut next, view, waited, timeouts);
@@ -442,9 +471,15 @@ fn avoid_waiting(
         return;
     }
 
-    let can_start = waiting::choose_startable(rollout, view);
-    if !can_start && waiting::may_skip(rollout, view, &waited.absent) {
+    if waiting::choose_startable(rollout, view) {
+        return;
+    }
+    if waiting::may_skip(rollout, view, &waited.absent) {
         rollout.skip_step();
+    } else if let Some(step) = rollout.step()
+        && let Some(why) = drains::earlier_failure(rollout, step, view)
+    {
+        rollout.stop(StopCause::Obstacle, why);
     }
 }
 
@@ -453,7 +488,7 @@ fn avoid_waiting(
 fn stop_if_server_left(rollout: &mut Rollout, view: &RolloutView) {
     while let Some(at) = rollout.servers.iter().position(|name| view.board(name).is_none()) {
         let name = rollout.servers.remove(at);
-        if rollout.is_active() || rollout.awaits_retry() {
+        if rollout.is_active() || rollout.has_met_obstacle() {
             rollout.stop(StopCause::ServerLeft, format!("{name} {LEFT_THE_CLUSTER}"));
         }
     }
@@ -471,10 +506,14 @@ fn follow_delegated_job(
         Some(_) if wanted_delegated_job(rollout).is_none() => true,
         Some(JobOutcome::Failed(why)) => {
             let was_active = rollout.is_active();
-            rollout.stop_if_active(
-                StopCause::Obstacle,
-                format!("the job \"{} {}\" failed: {why}", delegated_job.board, delegated_job.task),
-            );
+            let why =
+                format!("the job \"{} {}\" failed: {why}", delegated_job.board, delegated_job.task);
+            if matches!(delegated_job.task, JobTask::Drain(_))
+                && !view.has_changed_nothing(&delegated_job)
+            {
+                drains::note_failure(rollout, view, why.clone());
+            }
+            rollout.stop_if_active(StopCause::Obstacle, why);
             was_active || may_retry
         }
         Some(JobOutcome::Done | JobOutcome::NeedsReboot) => {
@@ -521,10 +560,15 @@ fn follow_job(rollout: &mut Rollout, view: &RolloutView) {
         return;
     };
 
+    let is_unchanged = job.task != JobTask::Reboot && view.has_changed_nothing(&job);
+    if !is_unchanged {
+        first_board::note_change(rollout);
+    }
+
     if let JobOutcome::Failed(why) = outcome {
-        let failure = view.state(&job.board).and_then(|state| state.facts.failure.as_ref());
-        let is_unchanged = failure.is_some_and(|it| it.job == job.id && !it.has_changed);
-        let cause = if is_unchanged { StopCause::Obstacle } else { StopCause::BoardFailed };
+        // A board without an answer stays suspect, and keeps the change from the others.
+        let is_harmless = view.has_changed_nothing(&job) || view.is_unanswered(&job);
+        let cause = if is_harmless { StopCause::Obstacle } else { StopCause::BoardFailed };
         rollout.stop(cause, format!("{}: {why}", job.board));
     } else if let RolloutState::Stopped(why) = rollout.state.clone()
         && rollout.stop_cause == Some(StopCause::BoardFailed)
@@ -601,34 +645,35 @@ fn choose_delegate<'v>(rollout: &Rollout, view: &'v RolloutView) -> Option<&'v s
 }
 
 fn advance(rollout: &mut Rollout, view: &RolloutView) {
-    let Some(PlannedStep { board: name, action }) = rollout.step().cloned() else { return };
+    let Some(step) = rollout.step().cloned() else { return };
     if rollout.delegated_job.is_some() {
         return;
     }
-    let Some(board) = view.board(&name) else { return skip_removed_node(rollout, view) };
+    let Some(board) = view.board(&step.board) else { return skip_removed_node(rollout, view) };
 
     let is_safe = current_blocker(rollout, view).is_none() && !waits_for_window(rollout, view);
     let runner = choose_delegate(rollout, view);
     let is_clear = rollout.cordoned.is_none() || runner.is_none();
     match rollout.stage {
         StepStage::Waiting if is_safe && is_clear && rollout.state == RolloutState::Running => {
-            if action == RolloutAction::Reboot {
+            if step.action == RolloutAction::Reboot {
                 rollout.begin_draining();
             } else {
-                rollout.assign_action(action);
+                rollout.assign_action(step.action);
             }
         }
         StepStage::Draining if is_safe && is_clear => {
             let node = board.state.as_ref().and_then(|state| state.facts.node.clone());
             match node.zip(runner) {
-                Some((node, server)) => {
+                Some((node, server)) if !drains::is_only_node(rollout, view) => {
+                    drains::note_start(rollout, view);
                     rollout.delegate(server, JobTask::Drain(node.clone()));
                     rollout.cordoned = Some(node);
                 }
-                None => rollout.assign_reboot(),
+                Some(_) | None => rollout.assign_reboot(),
             }
         }
-        StepStage::Returning if is_clear && board.unhealthy_reason().is_none() => {
+        StepStage::Returning if is_clear && barring::harm(&step, view).is_none() => {
             barring::watch(rollout, StepResult::Succeeded);
             missed::settle(rollout);
             rollout.end_step();

@@ -5,7 +5,7 @@
 //!  Running ───────────────> Paused       resume leads back to Running
 //!   │ │ │        stop
 //!   │ │ └─────────────────> Stopped      resume, or the retry of an obstacle, leads back to Running
-//!   │ │          cancel
+//!   │ │   cancel, drop_step
 //!   │ └───────────────────> Cancelled    also from Paused and Stopped
 //!   │   end_step, skip_step
 //!   └─────────────────────> Done         after the last step
@@ -41,6 +41,7 @@ impl Rollout {
     pub(super) fn resume(&mut self) {
         self.state = RolloutState::Running;
         self.is_resumed = true;
+        self.failed_drains.clear();
         barring::accept(self);
     }
 
@@ -165,11 +166,29 @@ impl Rollout {
     pub(super) fn end_step(&mut self) {
         if let Some(step) = self.steps.get(self.done) {
             self.retry.take_if(|retry| retry.step.has_target_of(step));
+            if step.action == RolloutAction::ApplySettings {
+                self.settled.edits.remove(&step.board);
+            }
         }
 
         self.done += 1;
         self.restart_step();
         self.finish_if_complete();
+    }
+
+    /// Removes a step that is no longer wanted, and cancels the rollout if it was the last one.
+    pub(super) fn drop_step(&mut self, position: usize, why: &str) {
+        if position == self.done {
+            self.restart_step();
+        }
+        let step = self.steps.remove(position);
+        self.retry.take_if(|retry| retry.step.has_target_of(&step));
+
+        if self.step().is_none() {
+            let cause =
+                if self.is_automatic() { MissCause::WindowClosed } else { MissCause::Cancelled };
+            self.cancel(cause, why);
+        }
     }
 
     /// Goes on without the current step, which has not started.

@@ -177,6 +177,50 @@ pub struct Rollout {
     /// The boards whose steps have ended although no new pod was seen starting, with the reasons.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unchecked_pods: BTreeMap<String, String>,
+    /// The state of the boards when the operator asked for a reboot or a release of K3s.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub at_request: BTreeMap<String, BoardAtRequest>,
+    /// The drains that have failed after they evicted a pod, by board.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub failed_drains: BTreeMap<String, FailedDrain>,
+    /// The steps in which an automatic upgrade has changed its first board.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub first_changes: Vec<PlannedStep>,
+}
+
+/// The facts by which a rollout notices that the operator has since acted on a board by hand.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BoardAtRequest {
+    pub boot: Option<String>,
+    pub k3s: Option<K3sVersion>,
+}
+
+/// A drain that would evict the same apps again at each retry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedDrain {
+    pub why: String,
+    pub retry: DrainRetry,
+}
+
+/// The time at which the cluster repeats a [`FailedDrain`] by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DrainRetry {
+    /// The open window has had its attempt.
+    AfterThisWindow,
+    WhenWindowOpens,
+    /// The cluster has no window.
+    Never,
+}
+
+/// The automatic drains of the open window.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WindowDrains {
+    /// The id of the rollout that has drained each board.
+    pub boards: BTreeMap<String, u64>,
+    /// Whether an app has not returned from one of these drains in time.
+    pub has_lost_app: bool,
 }
 
 /// The kind of event that has stopped a rollout.
@@ -216,6 +260,12 @@ pub struct Backlog {
     pub missed: Vec<MissedUpgrade>,
     /// The previous rollout if it has ended, for a command that is still following it.
     pub previous: Option<Box<Rollout>>,
+    pub window_drains: WindowDrains,
+    /// Whether a single server has waited long enough for its workers, which are all silent.
+    pub are_workers_absent: bool,
+    /// The [`Rollout::history`] in which the watched steps of a backup were last discarded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored_in: Option<u32>,
 }
 
 /// A step that may have harmed its board.
@@ -227,6 +277,20 @@ pub struct WatchedStep {
     /// The id of the step's latest job, if it is known.
     pub job: Option<u64>,
     pub result: StepResult,
+    /// Whether this is the first board that an automatic upgrade has changed, for which the others
+    /// wait.
+    #[serde(default)]
+    pub is_first: bool,
+    /// The last job that the board has reported since, by which its card is recognized.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job_on_card: Option<u64>,
+}
+
+impl WatchedStep {
+    /// Creates an entry whose rollout and job are unknown.
+    pub(crate) const fn new(step: PlannedStep, result: StepResult) -> Self {
+        Self { step, rollout: None, job: None, result, is_first: false, job_on_card: None }
+    }
 }
 
 /// What is known about the effect of a step on its board.
@@ -248,6 +312,9 @@ pub struct MissedUpgrade {
     pub board: String,
     pub upgrade: Upgrade,
     pub cause: MissCause,
+    /// Whether only `auto-upgrade` has asked for the upgrade, so that it ends with that setting.
+    #[serde(default)]
+    pub is_of_window: bool,
 }
 
 /// The reason why a board lacks an upgrade, which decides how it gets it.
@@ -265,6 +332,11 @@ pub enum MissCause {
 }
 
 impl PlannedStep {
+    /// Returns whether the step may need a drain and a reboot.
+    pub(crate) fn may_drain(&self) -> bool {
+        self.action == RolloutAction::Reboot || self.action.upgrade().is_some_and(Upgrade::uses_apt)
+    }
+
     /// Returns whether both steps change the same thing on the same board.
     pub(crate) fn has_target_of(&self, other: &Self) -> bool {
         self.board == other.board && self.action.kind() == other.action.kind()
@@ -296,9 +368,16 @@ impl Rollout {
         matches!(self.state, RolloutState::Stopped(_))
     }
 
+    /// Returns whether the rollout has stopped although no board has failed.
+    pub(crate) fn has_met_obstacle(&self) -> bool {
+        self.is_stopped() && self.stop_cause == Some(StopCause::Obstacle)
+    }
+
     /// Returns whether the rollout has stopped, and will be retried without the operator.
     pub fn awaits_retry(&self) -> bool {
-        self.is_stopped() && self.stop_cause == Some(StopCause::Obstacle)
+        let mut drains = self.remaining().iter().map(|step| self.failed_drains.get(&step.board));
+        self.has_met_obstacle()
+            && drains.any(|drain| drain.is_none_or(|it| it.retry != DrainRetry::Never))
     }
 
     /// Returns the error that describes a stopped rollout and its fix.

@@ -175,11 +175,22 @@ impl SettingsChange {
 }
 
 /// The record with the latest [`SettingsChange`]. It is written together with its rollout.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedChange {
     /// The id of the rollout.
     pub rollout: u64,
     sealed: String,
+    #[serde(default)]
+    pub version: ChangeVersion,
+}
+
+/// The position of a change among all that were stored. Release 0.7.0 stores none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeVersion {
+    /// A number that grows with each change.
+    pub number: u64,
+    /// The cluster's history in which the change was made.
+    pub history: Option<u32>,
 }
 
 impl ClusterRecord for SealedChange {
@@ -188,9 +199,30 @@ impl ClusterRecord for SealedChange {
 
 impl SealedChange {
     /// Encrypts a change. `key` is the contents of `ca.key`.
-    pub fn new(entropy: &dyn Entropy, key: &[u8], rollout: u64, change: &SettingsChange) -> Self {
+    pub fn new(
+        entropy: &dyn Entropy,
+        key: &[u8],
+        rollout: u64,
+        version: ChangeVersion,
+        change: &SettingsChange,
+    ) -> Self {
         let plain = serde_json::to_vec(change).unwrap_or_default();
-        Self { rollout, sealed: hex::encode(rotation::seal_bytes(entropy, key, PURPOSE, plain)) }
+        Self {
+            rollout,
+            version,
+            sealed: hex::encode(rotation::seal_bytes(entropy, key, PURPOSE, plain)),
+        }
+    }
+
+    /// Returns the record that replaces the restored one, unless that is newer. It may be, because
+    /// the server that has kept this one may have been off.
+    pub(crate) fn carried_over(&self, stored: Option<&Self>, history: u32) -> Option<Self> {
+        let stored = stored.map(|change| change.version).unwrap_or_default();
+        if stored.history == Some(history) || stored.number > self.version.number {
+            return None;
+        }
+        // The restored rollout record does not know how far this change has got.
+        Some(Self { rollout: 0, ..self.clone() })
     }
 
     /// Decrypts the change. Returns `None` after a restore into a cluster with another CA.
@@ -256,4 +288,30 @@ impl BoardSettings {
 
 fn last_k3s_start() -> Option<K3sStart> {
     K3sStart::read(&run_dir::of_handover()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kept_change_replaces_only_an_earlier_one() {
+        let change = |number, history| SealedChange {
+            rollout: 7,
+            sealed: String::new(),
+            version: ChangeVersion { number, history: Some(history) },
+        };
+        let of_0_7_0 = serde_json::from_str(r#"{"rollout":7,"sealed":"00"}"#).unwrap();
+
+        for (case, stored, is_replaced) in [
+            ("a backup from before the first apply", None, true),
+            ("a backup of 0.7.0", Some(of_0_7_0), true),
+            ("an earlier file", Some(change(4, 1)), true),
+            ("a file that this server has missed", Some(change(6, 1)), false),
+            ("a file from after the restore", Some(change(1, 2)), false),
+        ] {
+            let carried = change(5, 1).carried_over(stored.as_ref(), 2);
+            assert_eq!(carried.is_some(), is_replaced, "{case}");
+        }
+    }
 }

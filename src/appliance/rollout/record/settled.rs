@@ -3,7 +3,7 @@
 //! Each rollout inherits it from its predecessor, so a cancellation or a failure outlasts later
 //! rollouts. A record without it, as 0.6.0 writes, allows only what that rollout has completed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -74,4 +74,16 @@ pub struct SettledChanges {
     pub attempts: BTreeSet<Attempt>,
     /// The boards whose step of a token rollout is not done. Release 0.6.0 reports no token.
     pub without_token: BTreeSet<String>,
+    /// The edits by hand that each board has last reported.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub edits: BTreeMap<String, SeenEdits>,
+}
+
+/// A board's edits by hand. The record orders them and `config apply` without a clock.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeenEdits {
+    /// The digest of the edited keys and their values.
+    pub digest: String,
+    /// Whether the operator has applied a file since, while the board was off.
+    pub is_overruled: bool,
 }

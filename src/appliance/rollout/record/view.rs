@@ -255,6 +255,26 @@ impl RolloutView {
         self.servers().filter_map(|server| server.state.as_ref()?.window).max()
     }
 
+    /// Returns whether every server is known to have no window. One that is starting reports none.
+    pub fn is_without_window(&self) -> bool {
+        let mut states = self.servers().map(|server| server.state.as_ref());
+        self.window().is_none()
+            && states.all(|state| state.is_some_and(|it| it.datastore_problem.is_none()))
+    }
+
+    /// Returns whether the check of the board's last upgrade lacks only an answer.
+    pub fn awaits_answer(&self, name: &str) -> bool {
+        matches!(self.upgrade_check(name), Some(CheckResult::Unanswered(_)))
+    }
+
+    /// Returns whether a finished job has provably installed, written and evicted nothing.
+    pub fn has_changed_nothing(&self, job: &RolloutJob) -> bool {
+        let Some(BoardState { facts, .. }) = self.state(&job.board) else { return false };
+        // Release 0.7.0 reports this only with a failure.
+        facts.unchanged_job == Some(job.id)
+            || facts.failure.as_ref().is_some_and(|it| it.job == job.id && !it.has_changed)
+    }
+
     /// Returns whether the cluster may start a disruptive step by itself now.
     pub fn may_disrupt(&self) -> bool {
         self.window().is_none_or(|state| state == WindowState::Open)

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use crate::rollout::record::action::RolloutAction;
+use crate::rollout::record::check::{ChangeKind, CheckResult};
 use crate::rollout::record::error::CANCELLED_BY_RESTORE;
 use crate::rollout::record::job::BoardState;
 use crate::rollout::record::plan::{PlannedStep, Rollout, RolloutState, StepResult, WatchedStep};
@@ -25,7 +26,29 @@ pub fn suspicion(watched: &WatchedStep, view: &RolloutView) -> Option<String> {
             Some(format!("{name} was removed or replaced after the same change"))
         }
         StepResult::Started | StepResult::Succeeded => {
-            Some(format!("after the same change, {}", view.board(name)?.unhealthy_reason()?))
+            Some(format!("after the same change, {}", harm(&watched.step, view)?))
+        }
+    }
+}
+
+/// Returns a sentence that says what does not work on the board after this step.
+pub fn harm(step: &PlannedStep, view: &RolloutView) -> Option<String> {
+    view.board(&step.board)?.unhealthy_reason().or_else(|| failed_check(step, view))
+}
+
+/// Returns a sentence about what worked before this upgrade, and is not seen to work now.
+pub fn failed_check(step: &PlannedStep, view: &RolloutView) -> Option<String> {
+    let kind = if step.action.upgrade()?.uses_apt() { ChangeKind::Apt } else { ChangeKind::K3s };
+    let check = view.state(&step.board)?.facts.pod_check.as_ref()?.upgrade.as_ref()?;
+    // What an upgrade of the other kind has broken was broken before this one.
+    if check.before.change != kind {
+        return None;
+    }
+
+    match &check.result {
+        CheckResult::Passed => None,
+        CheckResult::Harmed(why) | CheckResult::Unanswered(why) => {
+            Some(format!("{} fails its check: {why}", step.board))
         }
     }
 }
@@ -55,7 +78,8 @@ fn repeats(
         _ => false,
     };
     // The cluster assumes that another version is a correction only if the board has recovered.
-    let is_doubtful = rollout.is_automatic() && !view.is_healthy(&watched.step.board);
+    let has_recovered = view.is_healthy(&watched.step.board) && harm(&watched.step, view).is_none();
+    let is_doubtful = rollout.is_automatic() && !has_recovered;
     watched.rollout == Some(rollout.id) || is_same_software || is_doubtful
 }
 
@@ -95,15 +119,22 @@ pub fn watch(rollout: &mut Rollout, mut result: StepResult) {
     let Some(step) = rollout.step().cloned() else { return };
     let all = &mut rollout.backlog.watched;
 
+    let mut is_first = false;
     if let Some(position) = all.iter().position(|watched| watched.step.has_target_of(&step)) {
         let earlier = all.remove(position);
+        is_first = earlier.is_first;
         if earlier.result == StepResult::Failed && result == StepResult::Started {
             result = StepResult::Failed;
         }
     }
 
     let job = rollout.job.as_ref().map(|job| job.id);
-    all.push(WatchedStep { step, rollout: Some(rollout.id), job, result });
+    all.push(WatchedStep {
+        rollout: Some(rollout.id),
+        job,
+        is_first,
+        ..WatchedStep::new(step, result)
+    });
 }
 
 /// Lifts the bars that the operator overrides by starting or resuming this rollout: those of lost
@@ -142,7 +173,8 @@ pub fn keep_for_same_settings(rollout: &mut Rollout, view: &RolloutView) {
 pub fn review(rollout: &mut Rollout, view: &RolloutView, proven: &BTreeSet<String>) {
     for watched in std::mem::take(&mut rollout.backlog.watched) {
         if let Some(result) = reviewed_result(&watched, rollout, view, proven) {
-            rollout.backlog.watched.push(WatchedStep { result, ..watched });
+            let job_on_card = job_on_card(&watched, result, view).or(watched.job_on_card);
+            rollout.backlog.watched.push(WatchedStep { result, job_on_card, ..watched });
         }
     }
 
@@ -151,6 +183,14 @@ pub fn review(rollout: &mut Rollout, view: &RolloutView, proven: &BTreeSet<Strin
             adopt_reported_failure(&mut rollout.backlog.watched, &board.name, state);
         }
     }
+}
+
+/// Returns the last job on a card that has completed a watched upgrade.
+fn job_on_card(watched: &WatchedStep, result: StepResult, view: &RolloutView) -> Option<u64> {
+    if result != StepResult::Succeeded || watched.step.action.upgrade().is_none() {
+        return None;
+    }
+    Some(view.state(&watched.step.board)?.job.as_ref()?.id)
 }
 
 /// Returns the new result of a watched step, or `None` if it needs no more watching.
@@ -172,7 +212,8 @@ fn reviewed_result(
 
     // After a restore, a board is gone only until it has joined again with the same card.
     let reported_job = view.state(name).and_then(|state| state.job.as_ref());
-    let has_same_card = reported_job.is_some_and(|job| watched.job == Some(job.id));
+    let has_same_card =
+        reported_job.is_some_and(|job| [watched.job, watched.job_on_card].contains(&Some(job.id)));
     if watched.result == StepResult::BoardLost && has_same_card {
         return Some(StepResult::Succeeded);
     }
@@ -183,7 +224,8 @@ fn reviewed_result(
         return if may_be_repeated { Some(StepResult::BoardLost) } else { None };
     }
 
-    if watched.result != StepResult::Failed && proven.contains(name) {
+    let is_proven = proven.contains(name) && failed_check(&watched.step, view).is_none();
+    if watched.result != StepResult::Failed && is_proven {
         return None;
     }
 
@@ -203,13 +245,33 @@ pub fn suspect_upgrades(record: Option<&Rollout>, view: &RolloutView) -> Vec<Wat
     steps
 }
 
-/// Returns a restored record with the [`suspect_upgrades`] from before the restore.
-pub fn carry_over(restored: Option<&Rollout>, suspect: &[WatchedStep]) -> Rollout {
+/// Returns whether the record's watched steps describe the cards as they were at a backup.
+fn is_from_backup(record: &Rollout, history: u32) -> bool {
+    record.history != history && record.backlog.restored_in != Some(history)
+}
+
+/// Stops watching the steps of a backup. Its failures stay, because new cards know no better.
+pub fn forget_restored(record: &mut Rollout, history: u32) {
+    if is_from_backup(record, history) {
+        record.backlog.restored_in = Some(history);
+        let watched = &mut record.backlog.watched;
+        watched.retain(|it| matches!(it.result, StepResult::Failed | StepResult::BoardLost));
+    }
+}
+
+/// Returns a restored record with the [`suspect_upgrades`] from before the restore. Those of the
+/// first server replace the backup's, and later servers add theirs.
+pub fn carry_over(restored: Option<&Rollout>, suspect: &[WatchedStep], history: u32) -> Rollout {
     let mut record = restored.cloned().unwrap_or_else(|| Rollout {
         name: "upgrade".to_owned(),
         state: RolloutState::Cancelled(CANCELLED_BY_RESTORE.to_owned()),
         ..Rollout::default()
     });
+
+    if is_from_backup(&record, history) {
+        record.backlog.restored_in = Some(history);
+        record.backlog.watched.clear();
+    }
 
     let all = &mut record.backlog.watched;
     for watched in suspect {
@@ -233,11 +295,15 @@ fn adopt_reported_failure(all: &mut Vec<WatchedStep>, name: &str, state: &BoardS
         return;
     }
 
+    if state.facts.pod_check.as_ref().is_some_and(|it| it.job == failure.job && it.is_unanswered) {
+        return;
+    }
+
     let step = PlannedStep { board: name.to_owned(), action: failure.action.clone() };
     let job = Some(failure.job);
     match all.iter_mut().find(|watched| watched.step.has_target_of(&step)) {
         Some(watched) if watched.job == job => watched.result = StepResult::Failed,
         Some(_) => {}
-        None => all.push(WatchedStep { step, rollout: None, job, result: StepResult::Failed }),
+        None => all.push(WatchedStep { job, ..WatchedStep::new(step, StepResult::Failed) }),
     }
 }

@@ -16,7 +16,6 @@ use crate::rollout::record::plan::{
 };
 use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::record::view::RolloutView;
-use crate::rollout::record::window::WindowState;
 
 /// The number of times that the delay before a retry doubles: from ten minutes to 21 hours.
 const DOUBLINGS_MAX: u32 = 7;
@@ -31,10 +30,8 @@ pub fn migrated(record: &Rollout) -> Rollout {
 
     for step in record.steps.iter().take(record.done).cloned() {
         let watched = WatchedStep {
-            step,
             rollout: Some(record.id),
-            job: None,
-            result: StepResult::Succeeded,
+            ..WatchedStep::new(step, StepResult::Succeeded)
         };
         rollout.backlog.watched.push(watched);
     }
@@ -106,6 +103,7 @@ pub fn drop_corrected(rollout: &mut Rollout) {
         if rollout.is_automatic() {
             // The condition lasts from one window to the next, so that it is notified only once.
             rollout.retry = earlier.retry.clone().map(|retry| Retry { count: 0, ..retry });
+            rollout.failed_drains.extend(earlier.failed_drains.clone());
         }
         // The boards still differ if the new rollout is cancelled before its first step.
         let cause =
@@ -192,6 +190,7 @@ fn prepare_retry(rollout: &mut Rollout, view: &RolloutView) {
         .any(|it| it.step == *step && it.result == StepResult::Failed);
     if independent > 0
         && !has_failed
+        && barring::failed_check(step, view).is_none()
         && matches!(rollout.stage, StepStage::Waiting | StepStage::Draining)
     {
         rollout.restart_step();
@@ -201,12 +200,8 @@ fn prepare_retry(rollout: &mut Rollout, view: &RolloutView) {
 
 /// Returns whether the window allows the cluster to continue this rollout by itself.
 fn may_continue_now(rollout: &Rollout, view: &RolloutView) -> bool {
-    if rollout.origin() == Origin::Window {
-        return view.window() == Some(WindowState::Open);
-    }
-
     let Some(step) = rollout.step() else { return false };
     let is_disruptive = rollout.origin() == Origin::CatchUp
         || matches!(step.action, RolloutAction::Reboot | RolloutAction::Upgrade(_));
-    !is_disruptive || view.may_disrupt()
+    !is_disruptive || waiting::is_allowed_by_window(rollout, view)
 }

@@ -1,13 +1,17 @@
-//! Rule 3 for upgrades: what a board has missed is not forgotten.
+//! Rule 3 for upgrades: what a board has missed is not forgotten. It catches up only while the
+//! servers still have that release, or the window that it has missed is still open.
+
+use std::cmp::Ordering;
 
 use crate::rollout::record::action::RolloutAction;
-use crate::rollout::record::job::JobOutcome;
+use crate::rollout::record::job::{JobOutcome, RootFacts};
 use crate::rollout::record::plan::{
     CATCH_UP, MissCause, MissedUpgrade, Origin, PassScope, PlannedStep, Rollout, RolloutPlan,
     StepStage, WatchedStep,
 };
 use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::record::view::RolloutView;
+use crate::rollout::record::window::WindowState;
 
 /// Records the upgrades that a rollout leaves undone as it ends.
 pub fn record(rollout: &mut Rollout, cause: MissCause) {
@@ -24,11 +28,22 @@ pub fn record(rollout: &mut Rollout, cause: MissCause) {
         let has_reached_a_board = rollout.origin() == Origin::CatchUp
             || rollout.steps.iter().take(started).any(|step| step.action == action);
         if has_reached_a_board && let RolloutAction::Upgrade(upgrade) = action {
-            let missed = &mut rollout.backlog.missed;
-            missed.retain(|earlier| earlier.board != board || !upgrade.includes(&earlier.upgrade));
-            missed.push(MissedUpgrade { board, upgrade, cause });
+            let is_of_window = rollout.origin() == Origin::Window;
+            add(&mut rollout.backlog.missed, MissedUpgrade { board, upgrade, cause, is_of_window });
         }
     }
+}
+
+/// Adds an entry in place of those that it includes.
+fn add(all: &mut Vec<MissedUpgrade>, new: MissedUpgrade) {
+    // The operator's request must outlast the window.
+    let mut same = all.iter().filter(|it| it.board == new.board && it.upgrade == new.upgrade);
+    if new.is_of_window && new.cause != MissCause::Cancelled && same.any(|it| !it.is_of_window) {
+        return;
+    }
+
+    all.retain(|earlier| earlier.board != new.board || !new.upgrade.includes(&earlier.upgrade));
+    all.push(new);
 }
 
 /// Records the upgrades that a deferred rollout leaves undone as `current` drops it.
@@ -57,15 +72,78 @@ pub fn settle(rollout: &mut Rollout) {
     }
 }
 
-/// Drops the entries of boards that have left, or that report that they have the upgrade.
+/// Drops the entries that a board no longer needs, and leaves those of a closed window to the next.
 pub fn review(rollout: &mut Rollout, view: &RolloutView) {
-    rollout.backlog.missed.retain(|missed| {
-        let installed = view.state(&missed.board).and_then(|state| state.facts.k3s);
-        let is_installed =
-            matches!(missed.upgrade, Upgrade::K3s(version, _) if installed >= Some(version));
-        let has_finished = rollout.backlog.watched.iter().any(|it| has_supplied(it, missed, view));
-        view.board(&missed.board).is_some() && !is_installed && !has_finished
-    });
+    let all = std::mem::take(&mut rollout.backlog.missed);
+
+    for mut missed in all.iter().cloned() {
+        // After a restore, a server is gone only until it has joined again.
+        let may_return =
+            rollout.backlog.restored_in == view.history && missed.cause == MissCause::Cancelled;
+        let has_left = view.board(&missed.board).is_none() && !may_return;
+        let has_finished = rollout.backlog.watched.iter().any(|it| has_supplied(it, &missed, view));
+        let needs_window = missed.is_of_window && missed.cause != MissCause::Cancelled;
+        let is_turned_off = needs_window && view.is_without_window();
+        if has_left || has_finished || is_turned_off || is_obsolete_k3s(&missed, &all, view) {
+            continue;
+        }
+
+        if needs_window && view.window() == Some(WindowState::Closed) {
+            missed.cause = MissCause::WindowClosed;
+        }
+        rollout.backlog.missed.push(missed);
+    }
+}
+
+/// Returns the facts of the responding servers that have not missed this upgrade themselves.
+fn source_servers<'v>(
+    upgrade: &Upgrade,
+    all: &[MissedUpgrade],
+    view: &'v RolloutView,
+) -> Vec<&'v RootFacts> {
+    let mut sources = Vec::new();
+    for server in view.servers() {
+        let has_missed = all.iter().any(|it| it.board == server.name && it.upgrade == *upgrade);
+        if !has_missed && let Some(state) = &server.state {
+            sources.push(&state.facts);
+        }
+    }
+    sources
+}
+
+/// Returns whether the board has the release of K3s, or the operator has chosen another one.
+fn is_obsolete_k3s(missed: &MissedUpgrade, all: &[MissedUpgrade], view: &RolloutView) -> bool {
+    let Upgrade::K3s(version, _) = missed.upgrade else { return false };
+    let servers = source_servers(&missed.upgrade, all, view);
+    if servers.iter().any(|server| server.k3s < Some(version) && server.has_withdrawn(version)) {
+        return true;
+    }
+
+    let Some(own) = view.state(&missed.board).map(|state| &state.facts) else { return false };
+    let Some(installed) = own.k3s else { return false };
+    match installed.cmp(&version) {
+        Ordering::Equal => true,
+        Ordering::Less => own.has_withdrawn(version),
+        // A board goes back only from a release that the servers have left too.
+        Ordering::Greater => {
+            let is_unknown = servers.iter().all(|server| server.k3s.is_none());
+            let is_left =
+                servers.iter().any(|it| it.k3s == Some(version) && it.has_withdrawn(installed));
+            missed.upgrade.is_scheduled() || !(is_left || is_unknown)
+        }
+    }
+}
+
+/// Returns whether the cluster may install the missed upgrade by itself now.
+fn is_due(missed: &MissedUpgrade, all: &[MissedUpgrade], view: &RolloutView) -> bool {
+    let is_on_a_server = match missed.upgrade {
+        Upgrade::K3s(version, _) => {
+            source_servers(&missed.upgrade, all, view).iter().any(|it| it.k3s >= Some(version))
+        }
+        Upgrade::Updates | Upgrade::Packages(_) => true,
+    };
+    let has_its_window = !missed.is_of_window || view.window() == Some(WindowState::Open);
+    missed.cause == MissCause::Absent && is_on_a_server && has_its_window
 }
 
 /// Returns whether a job that was running at the cancellation has installed the upgrade.
@@ -97,7 +175,10 @@ pub fn catch_up_plans(record: &Rollout, view: &RolloutView, steady: &[&str]) -> 
 
         // A board gets the minor versions of K3s in order.
         let is_next = !earlier_steps.iter().any(|earlier| earlier.has_target_of(&step));
-        if is_next && missed.cause == MissCause::Absent && steady.contains(&missed.board.as_str()) {
+        if is_next
+            && is_due(missed, &record.backlog.missed, view)
+            && steady.contains(&missed.board.as_str())
+        {
             plans.push(RolloutPlan::one(
                 CATCH_UP,
                 action,

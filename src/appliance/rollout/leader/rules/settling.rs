@@ -57,6 +57,9 @@ impl Rollout {
             settled.subjects = before.settled_subjects(history);
             settled.attempts = before.settled.attempts.clone();
             settled.without_token = before.boards_without_token();
+            if before.settled.history == history {
+                settled.edits = before.settled.edits.clone();
+            }
         }
 
         let changing = self.subjects();

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use super::barring;
+use super::{barring, drains, first_board};
 use crate::boards::K3sState;
 use crate::rollout::record::action::{ActionKind, RolloutAction};
 use crate::rollout::record::job::BoardState;
 use crate::rollout::record::plan::{Origin, PlannedStep, Rollout, StepStage};
 use crate::rollout::record::view::{RolloutBoard, RolloutView};
+use crate::rollout::record::window::WindowState;
 use k3s_server_raft::majority;
 
 /// Returns the reason why the rollout's current step cannot go on now.
@@ -34,6 +35,8 @@ fn step_blocker(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Op
         barring::bar(rollout, step, view),
         older_release(board, &step.action, view),
         job_in_progress(view, reboots),
+        drains::earlier_failure(rollout, step, view),
+        planned_wait(rollout, step, view),
     ];
 
     if !board.is_worker && (reboots || step.action.may_stop_datastore()) {
@@ -46,12 +49,20 @@ fn step_blocker(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Op
     // A step cannot take away a K3s that does not serve, and may repair it.
     if state.k3s == K3sState::Ready {
         reasons.push(no_other_api_server(board, view));
-        if reboots && state.facts.node.is_some() {
+        if reboots && state.facts.node.is_some() && !drains::is_only_node(rollout, view) {
             reasons.push(no_node_for_pods(board, view));
             reasons.push(no_server_to_drain(view));
         }
     }
     reasons.into_iter().flatten().next()
+}
+
+/// Returns the reason for a wait that is part of every automatic upgrade, and needs no operator.
+pub fn planned_wait(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Option<String> {
+    if !rollout.is_unattended_upgrade() || !is_between_steps(rollout, view) {
+        return None;
+    }
+    drains::wait_for_apps(rollout, step, view).or_else(|| first_board::wait(rollout, step))
 }
 
 /// Returns whether an automatic upgrade should leave the board alone. With a K3s that is already
@@ -250,6 +261,7 @@ pub fn may_skip(rollout: &Rollout, view: &RolloutView, absent: &BTreeSet<String>
     same_role.all(|step| {
         absent.contains(&step.board)
             || is_unfit_for_upgrade(rollout, step, view)
+            || drains::is_postponed(rollout, step)
             || needs_absent_server(rollout, step, view, absent)
     })
 }
@@ -289,4 +301,12 @@ pub fn may_renew_alone(view: &RolloutView, name: &str) -> bool {
     }
     let mut states = view.servers().filter_map(|server| server.state.as_ref());
     !states.any(|state| state.is_making_progress() && state.has_broken_k3s())
+}
+
+/// Returns whether the window allows the cluster to start a disruptive step of this rollout.
+pub fn is_allowed_by_window(rollout: &Rollout, view: &RolloutView) -> bool {
+    if rollout.origin() == Origin::Window {
+        return view.window() == Some(WindowState::Open);
+    }
+    view.may_disrupt()
 }

@@ -1,0 +1,53 @@
+//! Lets an automatic upgrade watch the first board that it has changed before it changes another,
+//! because some harm shows only after minutes.
+
+use crate::rollout::record::action::ActionKind;
+use crate::rollout::record::plan::{Origin, PlannedStep, Rollout, StepResult};
+use crate::rollout::record::view::RolloutView;
+use crate::rollout::record::window::WindowState;
+
+/// Records that the job of the current step has changed its board.
+pub fn note_change(rollout: &mut Rollout) {
+    let Some(step) = rollout.step().cloned() else { return };
+
+    // A catch-up installs what the servers have, except that apt may have newer packages by then.
+    let is_untried =
+        rollout.origin() == Origin::Window || step.action.kind() == ActionKind::Updates;
+    // A board that has not finished its step, as without its reboot, has not shown every harm.
+    let mut done = rollout.steps.iter().take(rollout.done);
+    let has_first = done.any(|it| it.action == step.action && rollout.first_changes.contains(it));
+    if !rollout.is_unattended_upgrade() || !is_untried || has_first {
+        return;
+    }
+
+    for watched in &mut rollout.backlog.watched {
+        watched.is_first |= watched.step == step;
+    }
+    if !rollout.first_changes.contains(&step) {
+        rollout.first_changes.push(step);
+    }
+}
+
+/// Returns the reason why the step of an automatic upgrade waits for another board.
+pub fn wait(rollout: &Rollout, step: &PlannedStep) -> Option<String> {
+    let first = rollout.backlog.watched.iter().find(|watched| {
+        watched.is_first
+            && watched.step.action == step.action
+            && watched.step.board != step.board
+            && matches!(watched.result, StepResult::Started | StepResult::Succeeded)
+    })?;
+    Some(format!("{} was upgraded first, and must stay healthy for 30 minutes", first.step.board))
+}
+
+/// Ends the wait with its window. Otherwise a board that is never steady would end all updates.
+pub fn review(rollout: &mut Rollout, view: &RolloutView) {
+    if view.window() == Some(WindowState::Closed) {
+        for watched in &mut rollout.backlog.watched {
+            watched.is_first = false;
+        }
+        rollout.first_changes.clear();
+        for deferred in &mut rollout.backlog.deferred {
+            deferred.first_changes.clear();
+        }
+    }
+}

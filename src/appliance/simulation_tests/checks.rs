@@ -1,0 +1,123 @@
+//! Runs the product's check around each job, on observations of the boards' true state.
+
+use super::board::{Change, PodFault, topic_of};
+use super::script::{MINUTE, Seconds, Topic};
+use super::world::{World, WrongRule};
+use crate::rollout::step_check::{self, Answer, Baseline, ChangeKind, CheckResult, Observation};
+use crate::rollout::{JobTask, Origin};
+
+const REPEAT_INTERVAL: Seconds = 5 * MINUTE;
+
+impl World {
+    fn observe(&mut self, at: usize) -> Observation {
+        let board = &mut self.boards[at];
+        if board.failing_queries > 0 {
+            board.failing_queries -= 1;
+            let why = "the request has timed out".to_owned();
+            let unknown = Answer::Unknown(why.clone());
+            return Observation { node: unknown.clone(), pod: unknown, add_ons: Err(why) };
+        }
+
+        let answer = |works| if works { Answer::Works } else { Answer::Fails("broken".to_owned()) };
+        Observation {
+            node: answer(board.serves()),
+            pod: answer(board.starts_pods(self.now)),
+            add_ons: Ok([].into()),
+        }
+    }
+
+    /// Returns what must work after a job that is checked, or an error if the job is postponed.
+    pub(super) fn begin_check(
+        &mut self,
+        at: usize,
+        job: u64,
+        task: &JobTask,
+    ) -> Result<Option<Baseline>, String> {
+        let is_exempt = self.wrong_rule == Some(WrongRule::LeavesAptUnchecked)
+            && (*task == JobTask::Reboot || step_check::change_of(task) == ChangeKind::Apt);
+        if is_exempt || !step_check::is_checked(task) {
+            return Ok(None);
+        }
+
+        let mut observation = self.observe(at);
+        if self.wrong_rule == Some(WrongRule::TakesSilenceForFailure)
+            && let Answer::Unknown(why) = observation.node.clone()
+        {
+            observation.node = Answer::Fails(why);
+        }
+        step_check::begin(&mut self.board_mut(at).check, job, task, || observation).map(Some)
+    }
+
+    pub(super) fn passes_check(&mut self, at: usize, before: &Baseline) -> bool {
+        let after = self.observe(at);
+        step_check::conclude(&mut self.board_mut(at).check, before, &after) == CheckResult::Passed
+    }
+
+    /// Lets a board repeat its check. To save time, the repetitions without news are left out.
+    pub(super) fn schedule_check(&mut self, at: usize) {
+        let board = &mut self.boards[at];
+        let fault_begins = board.pod_fault.and_then(|fault| fault.begins_at);
+
+        if board.check.has_problem() {
+            board.repeats_check_at = Some(self.now + REPEAT_INTERVAL);
+        } else if let Some(time) = fault_begins
+            && board.check.wants_repeat()
+        {
+            board.repeats_check_at = Some(time.max(self.now) + REPEAT_INTERVAL);
+        }
+    }
+
+    pub(super) fn repeat_check(&mut self, at: usize) {
+        let observation = self.observe(at);
+        let board = self.board_mut(at);
+        board.repeats_check_at = None;
+        step_check::repeat(&mut board.check, &observation);
+
+        if !matches!(observation.pod, Answer::Fails(_)) {
+            self.schedule_check(at);
+        }
+    }
+
+    /// Plants the fault of a change that was just installed.
+    pub(super) fn stop_pods(&mut self, at: usize, change: Change, delay: Seconds) {
+        // The board has one check for everything that apt installs.
+        self.notes.excused.extend([change.topic, Topic::Package]);
+        self.excuse_recent_steps(at);
+        if self.boards[at].pod_fault.is_some() {
+            return;
+        }
+
+        self.board_mut(at).pod_fault = Some(PodFault { change, delay, begins_at: None });
+        if change.topic != Topic::Updates || !self.boards[at].needs_reboot {
+            self.begin_pod_fault(at);
+        }
+    }
+
+    /// Starts a planted fault. If the cluster can notice it, it must reach no other board.
+    pub(super) fn begin_pod_fault(&mut self, at: usize) {
+        let Some(fault) = &mut self.boards[at].pod_fault else { return };
+        if fault.begins_at.is_some() {
+            return;
+        }
+        fault.begins_at = Some(self.now + fault.delay);
+        let PodFault { change, delay, .. } = *fault;
+        self.excuse_recent_steps(at);
+
+        let board = &self.boards[at];
+        let Some((rollout, job)) = self.store.rollout.as_ref().zip(board.job.as_ref()) else {
+            return;
+        };
+        let is_in_its_step = rollout.has_issued(job.id)
+            && rollout.step().is_some_and(|step| topic_of(&step.action) == change.topic);
+        let is_watched = rollout.origin() == Origin::Window
+            && !self.notes.requested.contains(&rollout.id)
+            && rollout.steps[..rollout.done]
+                .iter()
+                .all(|step| topic_of(&step.action) != change.topic);
+
+        let is_observable = job.has_served && board.failing_queries == 0;
+        if is_in_its_step && is_observable && (delay == 0 || is_watched) {
+            self.note_victim(at, change);
+        }
+    }
+}
