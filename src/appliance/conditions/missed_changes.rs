@@ -1,11 +1,13 @@
 //! Reports the boards that lack the cluster's settings, token or encryption key.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::condition::{Kind, Severity};
 use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::boards::differences::{Difference, Lack, Resolution};
+use crate::rollout::RolloutView;
 use k3s_server_base::timings::Timings;
 
 /// The time for which a difference is a notice, because the reports may lag behind a change.
@@ -19,6 +21,11 @@ const SETTINGS_FIX: &str = "run `k3s-server config apply FILE` with your current
 const TOKEN_FIX: &str = "run `k3s-server token --show | k3s-server token rotate --new-token-file /dev/stdin` \
     as root, which gives the cluster's token to every board, and put that token into your own copy \
     of the file too";
+const TOKEN_OF_FILES_FIX: &str = "if a restore has brought back an older token, save the token of \
+    your file alone as FILE, and run `k3s-server token rotate --new-token-file FILE` as root, which \
+    also lets workers with that token back in; if the files have the older token, run \
+    `k3s-server token --show | k3s-server token rotate --new-token-file /dev/stdin` as root, and \
+    update your own copy too";
 const ENCRYPTION_FIX: &str =
     "run `k3s-server flags set secrets-encryption true`, which completes the encryption";
 
@@ -37,6 +44,28 @@ pub(crate) fn evaluate(differences: &[Difference]) -> Vec<Finding> {
         (Kind::EncryptionUnfinished, ENCRYPTION_FIX),
     ];
     fixes.into_iter().filter_map(|(kind, fix)| finding(kind, &of_kind(kind), fix)).collect()
+}
+
+/// Replaces the fix of `token-outdated` if the files of all servers agree on another token. The
+/// usual fix would then spread a restored token, which may have leaked. A cancelled rotation looks
+/// the same, so the fix covers both cases.
+pub(super) fn offer_token_of_files(
+    findings: &mut [Finding],
+    differences: &[Difference],
+    view: &RolloutView,
+) {
+    let tokens: BTreeSet<_> = view.server_settings().filter_map(|it| it.token.as_ref()).collect();
+    let needs_command = differences.iter().any(|difference| {
+        let is_server = view.servers().any(|server| server.name == difference.board);
+        is_server && difference.lack == Lack::TokenInFile && !difference.resolution.is_automatic()
+    });
+    if tokens.len() != 1 || !needs_command {
+        return;
+    }
+
+    for finding in findings.iter_mut().filter(|it| it.kind == Kind::TokenOutdated) {
+        finding.remedy = TOKEN_OF_FILES_FIX.to_owned();
+    }
 }
 
 const fn kind_of(lack: &Lack) -> Option<Kind> {

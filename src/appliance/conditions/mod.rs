@@ -78,6 +78,7 @@ pub use pods::PodList;
 pub use probe_checks::of_local_probe;
 pub use recent::RecentEvent;
 pub use sections::{BackupSummary, BoardMeasurements, MissingServers};
+pub use server_settings::keys_agreed_by_servers;
 pub use servers::BoardOverview;
 pub use task::run;
 pub use task_checks::publish_task_conditions;

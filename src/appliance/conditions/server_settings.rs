@@ -108,6 +108,17 @@ impl ServerSettings {
     }
 }
 
+/// Returns the compared keys for which several servers report a value, and all the same one.
+pub fn keys_agreed_by_servers(reports: &[ReportedBoard]) -> Vec<String> {
+    let servers: Vec<ServerSettings> = reports.iter().filter_map(ReportedBoard::section).collect();
+    let [first, _, ..] = &servers[..] else { return Vec::new() };
+
+    let mut agreed = first.digests.clone();
+    agreed
+        .retain(|key, digest| servers.iter().all(|server| server.digests.get(key) == Some(digest)));
+    agreed.into_keys().collect()
+}
+
 /// Compares the servers that report their settings, which those of earlier releases do not.
 pub(super) fn evaluate(reports: &[ReportedBoard]) -> Vec<Finding> {
     let servers: BTreeMap<&str, ServerSettings> =
@@ -119,6 +130,7 @@ pub(super) fn evaluate(reports: &[ReportedBoard]) -> Vec<Finding> {
     let own_report = reports.iter().find(|report| report.is_own);
     let Differences(missed) = own_report.and_then(ReportedBoard::section).unwrap_or_default();
     found.extend(missed_changes::evaluate(&missed));
+    missed_changes::offer_token_of_files(&mut found, &missed, &RolloutView::shared(reports));
 
     let mut differing = Vec::from_iter(differences(&servers));
     differing.extend(files.iter().filter_map(|(name, file)| unapplied(name, &file.unapplied)));

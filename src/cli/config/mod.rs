@@ -20,6 +20,7 @@ use super::failure::CommandFailure;
 use super::flags;
 use super::options::{ConfigFlags, OutputFormat, TextOrJson};
 use k3s_server_appliance::cluster_address::setting;
+use k3s_server_appliance::{boards, conditions};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{self, ClientTarget};
 use k3s_server_cluster::pki::renewal;
@@ -140,7 +141,9 @@ fn new_board(
         K3sSetting::new("server", vec![server_url(config, args, address)?])
     };
 
-    let mut shared = shared::settings(config, k3s, &[]);
+    // Without reports, no value of K3s' own configuration is known to be on other servers too.
+    let reports = client::block_on(boards::fetch_reports(&connection))?.unwrap_or_default();
+    let mut shared = shared::settings(config, k3s, &conditions::keys_agreed_by_servers(&reports));
     if let Some(address) = address {
         shared.common.insert(0, K3sSetting::new("cluster-address", vec![address.to_string()]));
     }
