@@ -7,7 +7,6 @@
 
 use std::fs;
 use std::net::Ipv4Addr;
-use std::path::Path;
 
 use super::flags::{self, until};
 use crate::boards::record;
@@ -16,24 +15,25 @@ use crate::rollout::record::settings::{SettingsChange, Transition};
 use crate::rollout::record::settled::Subject;
 use crate::rollout::{JobContext, Rollout, RolloutAction, RolloutState, RolloutView, StepStage};
 use k3s_server_base::env::small_file;
+use k3s_server_base::state_dir::{TURN, turn_file};
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::Flag;
 
 /// The file with the address that K3s adds to its certificate before the cluster moves to it.
-const NEXT_ADDRESS: &str = "/var/lib/k3s-server-turn/next-address";
+const NEXT_ADDRESS: &str = "next-address";
 
 /// Returns the address to which this board's step is about to move the cluster. Needs root.
 pub fn next_address(config: &Config) -> Option<Ipv4Addr> {
-    let next: Ipv4Addr = fs::read_to_string(NEXT_ADDRESS).ok()?.parse().ok()?;
+    let next: Ipv4Addr = fs::read_to_string(turn_file(NEXT_ADDRESS)).ok()?.parse().ok()?;
     // A job that was aborted leaves the file behind.
     config.cluster_address.filter(|in_file| *in_file == next)
 }
 
 pub(super) fn forget_next_address() -> Result<(), String> {
-    small_file::withdraw(Path::new(NEXT_ADDRESS))
+    small_file::withdraw(&turn_file(NEXT_ADDRESS))
         .map(drop)
-        .map_err(|error| format!("{NEXT_ADDRESS}: {error}"))
+        .map_err(|error| format!("{TURN}/{NEXT_ADDRESS}: {error}"))
 }
 
 /// Stores what K3s needs for its restart, unless an earlier step has done so.
@@ -51,12 +51,12 @@ pub(super) fn store_before_restart(
             let text = next.to_string();
             let written = block_on(small_file::replace(
                 context.env,
-                Path::new(NEXT_ADDRESS),
+                &turn_file(NEXT_ADDRESS),
                 text.as_bytes(),
             ));
             written
                 .and_then(|result| result)
-                .map_err(|error| format!("{NEXT_ADDRESS}: {error}"))?;
+                .map_err(|error| format!("{TURN}/{NEXT_ADDRESS}: {error}"))?;
         }
         Some(Transition { from, to }) => replace_address(config, from, to)?,
         None => {}

@@ -24,6 +24,7 @@ use crate::rollout::{ActionHandler, FollowUp, JobContext};
 use k3s_server_base::env::kept_file::{self, Unusable};
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
+use k3s_server_base::state_dir::{TURN, turn_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::unix_seconds;
 use k3s_server_cluster::client::block_on;
@@ -38,7 +39,7 @@ use k3s_server_settings::config::keys::find;
 use k3s_server_settings::critical_flags::{CriticalFlags, Flag};
 
 /// The file with the [`UndoRecord`] of the latest step. Only root can read it.
-const UNDO_FILE: &str = "/var/lib/k3s-server-turn/settings-undo.json";
+const UNDO_FILE: &str = "settings-undo.json";
 
 /// The extensions of the copies that stay beside a changed file: as it was before a step, and as it
 /// was when a step failed.
@@ -86,7 +87,7 @@ impl UndoRecord {
     /// Returns the record of this job, or `None` if the job has changed nothing yet.
     fn load(context: &JobContext<'_>) -> Result<Option<Self>, Unusable> {
         let content =
-            kept_file::read(&*context.env.disk, Path::new(UNDO_FILE), kept_file::json::<Self>);
+            kept_file::read(&*context.env.disk, &turn_file(UNDO_FILE), kept_file::json::<Self>);
         Ok(content.into_result()?.filter(|record| record.job == context.job))
     }
 
@@ -103,7 +104,7 @@ impl UndoRecord {
             Ok(None) => {}
             // The damaged record may be that of an earlier job, so it must not block this one.
             Err(unusable) if unusable.is_damage() => {
-                tracing::warn!("replacing {UNDO_FILE}, which is damaged");
+                tracing::warn!("replacing {TURN}/{UNDO_FILE}, which is damaged");
                 record.lacks_previous_files =
                     record.files.shared_values() == edited.shared_values();
             }
@@ -111,7 +112,7 @@ impl UndoRecord {
         }
 
         let bytes = serde_json::to_vec(&record)?;
-        block_on(small_file::replace(context.env, Path::new(UNDO_FILE), &bytes))??;
+        block_on(small_file::replace(context.env, &turn_file(UNDO_FILE), &bytes))??;
         Ok(record)
     }
 
@@ -167,7 +168,7 @@ impl ActionHandler for ApplySettingsHandler {
         let edited = change.apply_to(&files)?;
         file_check::check_step(&files.shared_values(), &edited.shared_values())?;
         let undo = UndoRecord::load_or_create(context, &files, &edited, change)
-            .map_err(|error| format!("{UNDO_FILE}: {error}"))?;
+            .map_err(|error| format!("{TURN}/{UNDO_FILE}: {error}"))?;
 
         if !context.is_worker {
             wait_for_daemon(context)?;
@@ -210,7 +211,7 @@ impl ActionHandler for ApplySettingsHandler {
             Ok(Some(undo)) if !undo.lacks_previous_files => undo,
             Ok(Some(_)) | Err(_) => {
                 return Err(format!(
-                    "the board has not returned to its previous settings, because {UNDO_FILE} \
+                    "the board has not returned to its previous settings, because {TURN}/{UNDO_FILE} \
                      was unreadable; run `k3s-server config apply FILE` with your previous file"
                 ));
             }
@@ -357,7 +358,7 @@ fn writes_key(context: &JobContext<'_>, name: &str) -> bool {
 /// Returns the reason that K3s has logged for an exit during this step.
 fn k3s_exit_reason(context: &JobContext<'_>) -> Option<String> {
     UndoRecord::load(context).ok().flatten()?;
-    let began = fs::metadata(UNDO_FILE).ok()?.modified().ok()?;
+    let began = fs::metadata(turn_file(UNDO_FILE)).ok()?.modified().ok()?;
     let secrets = exit_reason::secrets(&shared_values::read_again(context.config));
     exit_reason::since(unix_seconds(began), &secrets)
 }

@@ -16,6 +16,7 @@ use super::repositories;
 use crate::boards::probe::KEPT_BACK;
 use crate::rollout::board::software::{self, FAILING_REPOSITORIES};
 use k3s_server_base::env::Env;
+use k3s_server_base::state_dir::{TURN, turn_file};
 use k3s_server_base::timings::Timings;
 
 const DATABASE: &str = "/var/lib/dpkg/status";
@@ -79,9 +80,9 @@ fn last_output() -> String {
     String::from_utf8_lossy(&fs::read(OUTPUT).unwrap_or_default()).into_owned()
 }
 
-fn store(env: &Env, path: &str, list: &str) -> Result<(), String> {
-    software::store(env, Path::new(path), list.as_bytes())
-        .map_err(|error| format!("{path}: {error}"))
+fn store(env: &Env, name: &str, list: &str) -> Result<(), String> {
+    software::store(env, &turn_file(name), list.as_bytes())
+        .map_err(|error| format!("{TURN}/{name}: {error}"))
 }
 
 /// Removes old kernels, which weekly upgrades would otherwise accumulate until the card is full.

@@ -33,7 +33,7 @@ use k3s_server_k3s::release::Checksum;
 
 /// The directory for upgrades. It is outside the data directory, which the unprivileged daemon
 /// owns.
-const HOME: &str = "/var/lib/k3s-server-upgrade";
+const HOME: &str = k3s_server_base::state_dir::UPGRADE;
 const FILES: &str = "/var/lib/k3s-server-upgrade/files";
 
 /// The maximum file size, which keeps an upload from filling the cards.

@@ -13,7 +13,7 @@ use crate::rollout::record::upgrade::{KeyPair, PublicKey};
 
 /// The file of trusted keys, one per line. Root writes it. The daemon reads it, so that a command
 /// can check in advance which servers would reject a file.
-pub const TRUSTED: &str = "/etc/k3s/upgrade-keys";
+pub const TRUSTED: &str = k3s_server_base::state_dir::TRUSTED_KEYS;
 
 /// The file with the seed of the private key, which only root can read.
 const OWN: &str = "/var/lib/k3s-server-upgrade/key";

@@ -31,7 +31,7 @@ const PROTECTED: [&str; 21] = [
     "/usr/sbin",
     "/var/lib/dpkg",
     "/var/lib/k3s-server",
-    "/var/lib/k3s-server-volumes",
+    k3s_server_base::state_dir::VOLUMES,
     "/var/lib/rancher/k3s/agent",
     "/var/lib/rancher/k3s/data",
     "/var/lib/rancher/k3s/server",

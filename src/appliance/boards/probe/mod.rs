@@ -34,4 +34,4 @@ pub use service::run;
 
 /// The file in which the root unit lists the packages that apt kept back during the last upgrade.
 /// Its date tells the probe when the board was last updated.
-pub(crate) const KEPT_BACK: &str = "/var/lib/k3s-server-turn/kept-back";
+pub(crate) const KEPT_BACK: &str = "kept-back";

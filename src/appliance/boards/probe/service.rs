@@ -16,6 +16,7 @@ use super::mounts::{self, UsedMount};
 use super::path_units;
 use k3s_server_base::hardware;
 use k3s_server_base::run_dir;
+use k3s_server_base::state_dir::turn_file;
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::handover::watched_files;
@@ -157,7 +158,8 @@ fn image_updated_at() -> Option<i64> {
     }
 
     let lists = PACKAGES.map(|package| format!("/var/lib/dpkg/info/{package}.list"));
-    let files = lists.iter().map(String::as_str).chain([IMAGE_MARKER, super::KEPT_BACK]);
+    let markers = [PathBuf::from(IMAGE_MARKER), turn_file(super::KEPT_BACK)];
+    let files = lists.iter().map(PathBuf::from).chain(markers);
     files.filter_map(|file| Some(fs::metadata(file).ok()?.mtime())).max()
 }
 

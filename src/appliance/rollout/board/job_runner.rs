@@ -57,7 +57,7 @@ use k3s_server_k3s::worker::agent_password;
 use k3s_server_settings::config::Config;
 
 /// Root's state directory, which holds the running job and the outcome of the last one.
-const DIRECTORY: &str = "/var/lib/k3s-server-turn";
+const DIRECTORY: &str = k3s_server_base::state_dir::TURN;
 const UNFINISHED: &str = "unfinished.json";
 const LAST: &str = "last.json";
 

@@ -11,19 +11,20 @@ use crate::boards::probe::KEPT_BACK;
 use crate::k3s_history::K3sHistory;
 use crate::rollout::record::job::RootFacts;
 use k3s_server_base::env::{Env, kept_file, small_file};
+use k3s_server_base::state_dir::{TURN, turn_file};
 use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::pki::certificates;
 use k3s_server_k3s::release::K3sVersion;
 use k3s_server_k3s::service::program;
 use k3s_server_settings::config::Config;
 
-const K3S_HISTORY: &str = "/var/lib/k3s-server-turn/k3s-history.json";
+const K3S_HISTORY: &str = "k3s-history.json";
 
 /// The file with the URLs of the repositories that the last upgrade had to leave out.
-pub(crate) const FAILING_REPOSITORIES: &str = "/var/lib/k3s-server-turn/failing-repositories";
+pub(crate) const FAILING_REPOSITORIES: &str = "failing-repositories";
 
 /// The file that exists while a job runs.
-const UNFINISHED_JOB: &str = "/var/lib/k3s-server-turn/unfinished.json";
+const UNFINISHED_JOB: &str = "unfinished.json";
 
 /// The length limit of a list that every report carries.
 const LISTED_MAX: usize = 20;
@@ -39,10 +40,10 @@ pub(super) fn observe(env: &Env, config: &Config) -> RootFacts {
     }
 
     RootFacts {
-        kept_back: read_list(env, Path::new(KEPT_BACK)),
-        failing_repositories: read_list(env, Path::new(FAILING_REPOSITORIES)),
+        kept_back: read_list(env, &turn_file(KEPT_BACK)),
+        failing_repositories: read_list(env, &turn_file(FAILING_REPOSITORIES)),
         // Only a successful run of apt writes the file.
-        updated: fs::metadata(KEPT_BACK).ok().map(|file| file.mtime()),
+        updated: fs::metadata(turn_file(KEPT_BACK)).ok().map(|file| file.mtime()),
         withdrawn_k3s: k3s.and_then(|installed| k3s_history(env).withdrawn(installed)),
         debian: fs::read_to_string("/etc/os-release").ok().as_deref().and_then(debian_release),
         ..RootFacts::default()
@@ -73,12 +74,12 @@ pub(crate) fn installed_k3s() -> Option<K3sVersion> {
 /// Reads this card's history. A damaged one begins again, because the other boards and the
 /// datastore also know a withdrawn release.
 pub(crate) fn k3s_history(env: &Env) -> K3sHistory {
-    kept_file::read(&*env.disk, Path::new(K3S_HISTORY), kept_file::json).hint().unwrap_or_default()
+    kept_file::read(&*env.disk, &turn_file(K3S_HISTORY), kept_file::json).hint().unwrap_or_default()
 }
 
 /// Records the installed release, unless a running job may still roll it back.
 pub(crate) fn note_k3s_outside_job(env: &Env, installed: Option<K3sVersion>) {
-    if !Path::new(UNFINISHED_JOB).exists() {
+    if !turn_file(UNFINISHED_JOB).exists() {
         note_k3s(env, installed);
     }
 }
@@ -94,8 +95,8 @@ pub(crate) fn note_k3s(env: &Env, installed: Option<K3sVersion>) {
     }
 
     let bytes = serde_json::to_vec(&history).map_err(io::Error::from);
-    if let Err(error) = bytes.and_then(|bytes| store(env, Path::new(K3S_HISTORY), &bytes)) {
-        tracing::warn!("cannot write {K3S_HISTORY}: {error}");
+    if let Err(error) = bytes.and_then(|bytes| store(env, &turn_file(K3S_HISTORY), &bytes)) {
+        tracing::warn!("cannot write {TURN}/{K3S_HISTORY}: {error}");
     }
 }
 

@@ -16,10 +16,10 @@ use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::shared_values::{self, SettingDigests};
 use k3s_server_settings::config::{Config, MergedSettings, keys};
 
-const DIRECTORY: &str = "/var/lib/k3s-server-turn";
+const DIRECTORY: &str = k3s_server_base::state_dir::TURN;
 
 /// The name of the file in [`DIRECTORY`], and of the daemon's copy in root's runtime directory.
-const FILE: &str = "settings-baseline.json";
+const FILE: &str = k3s_server_base::state_dir::SETTINGS_BASELINE;
 
 /// The key of the token's digest, whether it comes from `token` or from `token-file`.
 pub const TOKEN: &str = "token";
