@@ -15,6 +15,7 @@ use crate::changes::{self, VolumeChanges};
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::protocol::store_address;
 use crate::records::{BackupPolicy, BoardSurvey};
+use crate::routine_writes::{self, WriteEffect};
 use crate::sealing::Sealer;
 use crate::state::{self, PREFIXES, VolumeClusterState, VolumeHost};
 use crate::store::StoreSettings;
@@ -25,6 +26,7 @@ use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_appliance::conditions::{Condition, Kind, Severity, VolumeReport};
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::env::{host, small_file};
+use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::{run_dir, task_health};
 use k3s_server_cluster::client::ClientTarget;
@@ -34,6 +36,7 @@ use k3s_server_k3s::objects::{self, secret};
 use k3s_server_k3s::storage::disks;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, S3Texts};
+use k3s_server_store::mvcc::ReadTxn;
 
 /// The file in the daemon's runtime directory that keeps the store running.
 const STORE_FILE: &str = "volume-store";
@@ -46,6 +49,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The seconds after which a report is computed again although only the time has changed.
 const REPORT_AGE_MAX: u64 = 30;
+
+const BEFORE_ALL_WRITES: i64 = 0;
 
 /// The task's state between two iterations.
 struct Monitor {
@@ -309,27 +314,42 @@ impl StateCache {
         let now = unix(node.env().clock.wall());
 
         let version = KeysVersion::of(&view, &PREFIXES).cannot("read the datastore")?;
-        if self.version == Some(version) {
-            let boards_before = self.comparable_boards();
-            self.state.refresh(reports, now);
-            let is_recent = now.abs_diff(self.reported_at) < REPORT_AGE_MAX;
-            if is_recent && self.comparable_boards() == boards_before {
-                return Ok(());
+        let effect = match self.version.take() {
+            Some(known) if known == version => WriteEffect::None,
+            Some(known) if known.count == version.count => {
+                let writes = read_keys(&view, known.latest_revision)?;
+                routine_writes::apply(&mut self.state, &writes)?
             }
-        } else {
-            let mut keys = Vec::new();
-            for prefix in PREFIXES {
-                objects::each_stored(&view, prefix, &mut |stored| keys.push(stored))
-                    .cannot("read the datastore")?;
-            }
-            self.state = VolumeClusterState::new(&keys, reports, now)?;
-            self.version = Some(version);
+            Some(_) | None => WriteEffect::NeedsRebuild,
+        };
+
+        if effect == WriteEffect::NeedsRebuild {
+            self.state =
+                VolumeClusterState::new(&read_keys(&view, BEFORE_ALL_WRITES)?, reports, now)?;
+        }
+        self.version = Some(version);
+
+        let boards_before = self.comparable_boards();
+        self.state.refresh(reports, now);
+        let is_recent = now.abs_diff(self.reported_at) < REPORT_AGE_MAX;
+        if effect == WriteEffect::None && is_recent && self.comparable_boards() == boards_before {
+            return Ok(());
         }
 
         self.report = report::summary(&self.state);
         self.reported_at = now;
         Ok(())
     }
+}
+
+/// Returns the keys of the state that were written after a revision.
+fn read_keys(view: &ReadTxn, since: i64) -> Result<Vec<KeyValue>> {
+    let mut keys = Vec::new();
+    for prefix in PREFIXES {
+        objects::each_changed_since(view, prefix, since, &mut |stored| keys.push(stored))
+            .cannot("read the datastore")?;
+    }
+    Ok(keys)
 }
 
 /// Returns this server's settings for S3, together with those in the Secret that they name.

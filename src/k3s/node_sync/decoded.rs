@@ -13,8 +13,8 @@ use k3s_server_store::mvcc::{KeyEntry, ReadTxn, StoreError, StoreView as _};
 /// A summary of a set of keys that changes with every write and every deletion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeysVersion {
-    count: usize,
-    latest_revision: i64,
+    pub count: usize,
+    pub latest_revision: i64,
 }
 
 impl KeysVersion {
