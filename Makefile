@@ -10,7 +10,7 @@
 .POSIX:
 PROFILE =
 ARCH =
-.PHONY: demo run check test test-servers test-system test-k3s test-memory test-robustness test-arm64 deb repository release image test-install test-image test-board fmt lint audit bench bench-programs bench-address bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
+.PHONY: demo run check test test-servers test-system test-k3s test-memory test-robustness test-arm64 deb repository release image test-install test-image test-board fmt lint audit bench bench-programs bench-address bench-idle bench-sd bench-k3s bench-shared bench-bulk bench-volumes build setup test-harness transcripts sim sim-mutants cuts clean-demo
 
 # These two use the unoptimised build, which `cargo test` shares. RELEASE=1 builds the optimised one.
 demo:
@@ -168,6 +168,11 @@ bench-k3s:
 bench-volumes: bench-programs
 	$(BENCH) on-cards typical-a1 $(MEASURED) \
 		bench/volumes.py ours=$(MEASURED) app=$(APP) scale=$(SCALE) trials=$(TRIALS) day=$(DAY) k3s=$(K3S)
+
+# Measures an idle cluster beside etcd. SIZE is usual, large or 64-workers. Needs root.
+bench-idle: setup
+	cargo build --locked --profile $${PROFILE:-release}
+	bench/idle.py $(MEASURED) $${SIZE:-usual} $${ETCD:+--etcd "$$ETCD"}
 
 # Measures an fsync on an emulated card during an image pull, a database and a reader, with and without each setting
 # of the board package. Needs root, and 20 minutes. ROUNDS, CARDS and ONLY as above.
