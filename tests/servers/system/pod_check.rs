@@ -59,7 +59,8 @@ fn setting_with_which_no_pod_starts_is_reverted_even_after_a_power_cut() {
 
     succeeds(host, &["config", "apply", "--yes", "--no-wait", KEPT]);
     until("the second pod waits", || host.command(&["test", "-e", "/run/pod-waits"]).0 == 0);
-    host.shell("sync -f /");
+    // The card also loses the record of the check.
+    host.shell(": >/var/lib/k3s-server-turn/pod-check.json; sync -f /");
     lab.hosts[0].power_cut();
     lab.boot_all();
 
