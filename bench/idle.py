@@ -107,7 +107,9 @@ class Board:
 
     def start(self, command, stdin=subprocess.DEVNULL):
         with open(self.directory / "log", "a") as log:
-            return subprocess.Popen([*self.enter, *command.split()], stdin=stdin, stdout=log, stderr=log)
+            # Linux divides the processor among sessions first. On a busy machine, one share does not sustain a quorum.
+            has_own_share = self.is_server or "volume agent" in command
+            return subprocess.Popen([*self.enter, *command.split()], stdin=stdin, stdout=log, stderr=log, start_new_session=has_own_share)
 
     def write(self, name, text, mode=0o644):
         path = self.root / name.lstrip("/")
@@ -304,10 +306,12 @@ def measure(clusters, seconds):
 
 
 def isolate():
-    """Runs this script again as the first process of new namespaces, so that all boards end with it."""
+    """Runs this script again in new namespaces, so that all boards end with it."""
     if WORK_VARIABLE not in os.environ:
         with tempfile.TemporaryDirectory(prefix="bench-idle-", dir="/var/tmp") as directory:
             command = ["setpriv", "--pdeathsig=KILL", "unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
+            # The shell reaps the orphans of restic's sandboxes.
+            command += ["sh", "-c", '"$@"; exit $?', "sh"]
             sys.exit(subprocess.call([*command, sys.executable, "-u", *sys.argv], env={**os.environ, WORK_VARIABLE: directory}))
 
     def abort(failure):
