@@ -232,7 +232,6 @@ pub fn repeat(state: &mut PodCheckState, now: &Observation) {
 }
 
 fn note_test_pod(state: &mut PodCheckState, pod: &Answer) {
-    state.has_started_pod = *pod == Answer::Works;
     match pod {
         Answer::Works | Answer::Untestable(_) => state.failure = None,
         Answer::Fails(why) => state.failure = Some(why.clone()),

@@ -20,8 +20,6 @@ pub struct PodCheckState {
     pub unchecked: Option<String>,
     /// The kubelet's reason for not starting the latest test pod.
     pub failure: Option<String>,
-    /// Whether the latest test pod was seen running.
-    pub has_started_pod: bool,
     /// Whether the job is part of an upgrade, and has failed only for lack of an answer.
     pub is_unanswered: bool,
     /// Whether the latest upgrade has not begun, because the queries before it failed.

@@ -228,13 +228,6 @@ impl RolloutView {
         self.check(&job.board).is_some_and(|check| check.job == job.id && check.is_unanswered)
     }
 
-    /// Returns whether a board has started its latest test pod, if that is known.
-    pub fn starts_pods(&self, name: &str) -> Option<bool> {
-        let check = self.check(name)?;
-        let is_known = check.has_started_pod || check.failure.is_some();
-        if is_known { Some(check.has_started_pod) } else { None }
-    }
-
     pub fn servers(&self) -> impl Iterator<Item = &RolloutBoard> {
         self.boards.iter().filter(|board| !board.is_worker)
     }
