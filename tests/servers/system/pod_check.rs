@@ -164,6 +164,6 @@ fn add_on_and_app_must_return_from_the_reboot_after_an_update() {
 
     store_object(host, POD, stored::POD);
     until("the app has returned", || host.value("/k3s-server/drained-apps").is_empty());
-    host.shell(&format!("rm /run/dns-fails; systemctl start {TURN}"));
+    host.shell(&format!("rm /run/dns-fails; systemctl restart {TURN}"));
     succeeds(host, &["rollout", "resume"]);
 }
