@@ -100,8 +100,8 @@ impl World {
             }
         }
 
-        let is_token_refused =
-            board.is_worker && board.on_card[Topic::Token] != api_server[Topic::Token];
+        let accepted = api_server[Topic::Token]..=wanted[Topic::Token];
+        let is_token_refused = board.is_worker && !accepted.contains(&board.on_card[Topic::Token]);
         board.k3s = if board.broken_by.is_some() {
             K3sState::Down
         } else if is_token_refused {
@@ -344,7 +344,7 @@ impl World {
             }
             self.check_failure_is_quiet(job.id);
         } else if let Some(change) = job.change {
-            self.store.installed.raise(change.topic, change.version);
+            self.store.installed[change.topic] = change.version;
             self.notes.completed.insert(change.topic);
             self.notes.failures.clear();
         }

@@ -244,7 +244,7 @@ impl World {
         }
 
         // The step may fail because of a K3s that had failed before.
-        if self.k3s_needs_operator(&self.boards[at]) {
+        if self.k3s_needs_operator(&self.boards[at]) || self.boards[at].pod_fault.is_some() {
             self.excuse_recent_steps(at);
         }
     }

@@ -172,6 +172,14 @@ fn new_baseline(
         return Ok(now.as_baseline(change));
     }
 
+    // The board may have recovered from an upgrade of another kind, whose check then gives way.
+    if let Some(earlier) = &mut state.upgrade
+        && !earlier.has_passed()
+        && earlier.before.change != change
+    {
+        earlier.result = compare(&earlier.before, now);
+    }
+
     // If the earlier state is unknown, a retry is the operator's only way to go on.
     if let Some(earlier) = &state.upgrade
         && !earlier.has_passed()
