@@ -14,7 +14,7 @@ use crate::system::rollouts::{TURN, cluster, follow, set_step_timeout, succeeds}
 use crate::system::scenario::CONFIG;
 
 const AGENT: &str = "k3s-agent.service";
-pub const FIRST: &str = "v1.36.3+k3s1";
+const FIRST: &str = "v1.36.3+k3s1";
 pub const PATCH: &str = "v1.36.4+k3s1";
 const MINOR: &str = "v1.37.0+k3s1";
 

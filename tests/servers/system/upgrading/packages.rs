@@ -3,7 +3,7 @@
 
 use k3s_server::versions::{FORMAT_HOLD_KEY, PRETEND};
 
-use super::k3s::{FIRST, PATCH, program, version};
+use super::k3s::{PATCH, program, version};
 use super::repository::{Repository, checksum, package};
 use crate::support::events::{EventId, Marker};
 use crate::support::fixes::quoted;
@@ -229,14 +229,16 @@ fn auto_upgrade_begins_once_per_window_outlasts_an_outage_and_respects_a_downgra
 
 /// Continues with a server that has installed [`PATCH`] in a window that is still open.
 fn assert_downgrades_last_until_the_next_patch(host: &Host, repository: &Repository) {
+    // A download of the pinned release would need the checksum of the real K3s.
+    const EARLIER: &str = "v1.36.2+k3s1";
     const NEXT_PATCH: &str = "v1.36.5+k3s1";
     set_step_timeout(host, UNIT, 600);
-    repository.release(FIRST, &program(FIRST, true));
+    repository.release(EARLIER, &program(EARLIER, true));
 
-    assert!(succeeds(host, &["upgrade", "--k3s", FIRST]).contains(PATCH));
+    assert!(succeeds(host, &["upgrade", "--k3s", EARLIER]).contains(PATCH));
     host.shell("k3s-server restore --yes $(find /var/lib/k3s-server -name 'pre-upgrade-*' | sort | head -n 1)");
     run_window(host, repository, 3);
-    assert_eq!(version(host), FIRST);
+    assert_eq!(version(host), EARLIER);
     let schedule = &host.status().json["cluster"]["auto_upgrade"];
     assert_eq!(schedule["withdrawn_k3s"], PATCH);
     assert!(schedule["next_window_local"].as_str().unwrap().ends_with(" UTC"), "{schedule}");
@@ -245,9 +247,9 @@ fn assert_downgrades_last_until_the_next_patch(host: &Host, repository: &Reposit
     assert_eq!(version(host), PATCH);
 
     // A binary that is replaced by hand counts even before K3s has restarted.
-    host.write("/usr/local/bin/k3s", program(FIRST, true));
+    host.write("/usr/local/bin/k3s", program(EARLIER, true));
     run_window(host, repository, 4);
-    assert!(host.shell("k3s --version").contains(FIRST));
+    assert!(host.shell("k3s --version").contains(EARLIER));
 
     repository.release(NEXT_PATCH, &program(NEXT_PATCH, true));
     repository.put("channels/v1.36", NEXT_PATCH);
