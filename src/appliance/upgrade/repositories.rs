@@ -1,7 +1,7 @@
 //! Determines from the output of a failed `apt-get update` which repositories are the cause. apt
 //! has no other interface for that.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// One suite of a repository. apt prints its URL without a password.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,14 +21,10 @@ impl<'a> Source<'a> {
         Some(Self { url: words.next()?, suite: words.next()?.split('/').next()? })
     }
 
-    /// Returns whether a line reports that this source has failed. One that has expired or changed
-    /// its label is downloaded, and appears only in the final errors.
-    fn fails_in(self, line: &'a str) -> bool {
+    /// Returns whether a line is one of the final errors, and concerns this source. One that has
+    /// expired or changed its label appears only there, because its download succeeds.
+    fn fails_in(self, line: &str) -> bool {
         let Self { url, suite } = self;
-        if line.starts_with("Err:") {
-            return Self::of_line(line) == Some(self);
-        }
-
         let mentions = [
             format!("{url} {suite} "),
             format!("{url} {suite}/"),
@@ -40,14 +36,30 @@ impl<'a> Source<'a> {
     }
 }
 
+/// Returns the source of each failed download. apt numbers its downloads, and may print an error
+/// for each compression that it tries, so only the last result of a number counts.
+fn failed_downloads(output: &str) -> Vec<Source<'_>> {
+    let mut failed = BTreeMap::new();
+    for line in output.lines() {
+        let number = line.split([':', ' ']).nth(1);
+        if line.starts_with("Err:") {
+            failed.insert(number, line);
+        } else if ["Hit:", "Get:", "Ign:"].iter().any(|result| line.starts_with(result)) {
+            failed.remove(&number);
+        }
+    }
+    failed.into_values().filter_map(Source::of_line).collect()
+}
+
 /// Returns the URLs of the failed repositories, if another one on the network has worked. Returns
 /// `None` for an outage of all, and for a failure that no repository explains.
 pub(super) fn partial_failure(output: &str) -> Option<BTreeSet<&str>> {
+    let undelivered = failed_downloads(output);
     let mut failed = BTreeSet::new();
     let mut has_any_worked = false;
 
     for source in output.lines().filter_map(Source::of_line) {
-        if output.lines().any(|line| source.fails_in(line)) {
+        if undelivered.contains(&source) || output.lines().any(|line| source.fails_in(line)) {
             failed.insert(source.url);
         } else if source.url.contains("://") {
             has_any_worked = true;
@@ -59,8 +71,7 @@ pub(super) fn partial_failure(output: &str) -> Option<BTreeSet<&str>> {
 
 /// Returns whether downloads have failed, but only from the repositories with these URLs.
 pub(super) fn explain_errors(failing: &[String], output: &str) -> bool {
-    let errors = output.lines().filter(|line| line.starts_with("Err:"));
-    let sources: Vec<_> = errors.filter_map(Source::of_line).collect();
+    let sources = failed_downloads(output);
     !sources.is_empty() && sources.iter().all(|source| failing.iter().any(|url| url == source.url))
 }
 
@@ -68,7 +79,8 @@ pub(super) fn explain_errors(failing: &[String], output: &str) -> bool {
 mod tests {
     use super::*;
 
-    const WORKS: &str = "Hit:1 http://a.test/debian trixie InRelease\n";
+    const WORKS: &str =
+        "Err:1 http://a.test ./ Packages\nGet:1 http://a.test ./ Packages [204 B]\n";
     const LOCAL: &str = "Get:1 file:/etc/apt/mirrors/debian.list Mirrorlist [30 B]\n";
 
     #[test]
