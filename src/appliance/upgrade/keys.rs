@@ -26,7 +26,7 @@ pub fn trusted() -> Vec<PublicKey> {
 }
 
 fn listed(text: &str) -> Vec<PublicKey> {
-    // Earlier releases derived a key from a zeroed file, and trusted it. Anybody can sign with it.
+    // Earlier releases derived a key from a zeroed file, and trusted it. That key is no secret.
     let of_zeros = KeyPair::of_seed(&[0; SEED_BYTES]).map(|pair| pair.public());
     let keys = text.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok());
     keys.filter(|key| Some(key) != of_zeros.as_ref()).collect()

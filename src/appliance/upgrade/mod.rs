@@ -3,7 +3,7 @@
 //! # Structure
 //!
 //! A command, or the `auto-upgrade` window (`schedule`), requests an
-//! [`Upgrade`](crate::rollout::record::upgrade::Upgrade). [`begin`] does the preparation: the checks
+//! [`Upgrade`](crate::rollout::record::upgrade::Upgrade). [`begin`] prepares it with the checks
 //! against each server's [`InstalledSoftware`], the backup, and the hold on the data format. In
 //! each node's step, the root unit runs the `handler`, which uses [`apt`] or `k3s`. [`files`]
 //! downloads a file from the server that it was uploaded to, and [`keys`] determines whose
