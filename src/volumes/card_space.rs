@@ -27,7 +27,7 @@ pub const PRUNE_IMAGES: &str = "k3s crictl rmi --prune";
 
 /// Returns the time to wait before `bytes` are written to a card with `free` of `capacity` bytes.
 ///
-/// A copy that reached the reserve before the kubelet's next check would fail and be pruned, and the
+/// A copy that hit the reserve before the kubelet's next check would fail and be pruned, and the
 /// kubelet would never see a reason to delete images.
 pub fn delay_for_image_collection(bytes: u64, free: u64, capacity: u64) -> Duration {
     if free >= capacity / 100 * IMAGE_COLLECTION_PERCENT {

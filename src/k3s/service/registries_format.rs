@@ -1,6 +1,6 @@
 //! Checks the text of `registries.yaml` against the way in which K3s reads it.
 //!
-//! K3s uses YAML 1.1, reads only the first document, accepts repeated keys, and ignores unknown ones.
+//! K3s uses YAML 1.1, reads one document, accepts repeated keys, and ignores unknown ones.
 //! A message names a line and never quotes it, because even a key may be a part of a password.
 
 use std::fmt;

@@ -1,6 +1,6 @@
 //! Reads the last copy of a configuration file in place of a file that has lost its settings.
 //!
-//! A save on a full SD card, or a power cut after an edit, leaves a file empty or filled with zeros.
+//! A save on a full SD card, or a power cut after an edit, leaves a file empty or full of zeros.
 //! With the defaults, a worker would bootstrap a cluster, and a server would delete backups. Root
 //! therefore keeps a copy of each file in [`DIRECTORY`].
 
