@@ -219,7 +219,7 @@ impl Pki {
         &self.0.authority.pem
     }
 
-    /// Returns the contents of `ca.key` as the start has verified them, so that later damage reaches
+    /// Returns the contents of `ca.key` as the start verified them, so that later damage reaches
     /// no backup and no joining server. Returns `None` if this node does not have the key.
     pub fn authority_key_pem(&self) -> Result<Option<Vec<u8>>, PkiError> {
         let Inner { dir, authority, .. } = &*self.0;
