@@ -2,7 +2,7 @@
 //!
 //! 1. On a worker, resolve a `.local` server name ([`resolve_server`]).
 //! 2. Write K3s' files ([`Handover`]).
-//! 3. Publish the lease policy, K3s' variables, the configuration conflicts and the inputs' digests.
+//! 3. Publish the lease policy, K3s' variables, the configuration conflicts and the inputs.
 //! 4. Remove from the datastore what would block K3s: finalizers, an old node password or address.
 //! 5. Stop the K3s of the other role, and start that of this one.
 
