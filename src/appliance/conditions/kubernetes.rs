@@ -22,7 +22,7 @@ const NODE_WARNING_AFTER: Duration = Duration::from_mins(2);
 /// The key of an object that an API server creates at its first start.
 const SYSTEM_NAMESPACE: &[u8] = b"/registry/namespaces/kube-system";
 
-/// Returns whether Kubernetes uses this store, and has no Node. An empty [`NodesSeen`] does not show
+/// Returns whether Kubernetes uses this store and has no Node. An empty [`NodesSeen`] does not show
 /// that, because the Nodes may be undecodable, or not read yet. Blocks.
 pub(super) fn awaits_first_node(view: &ReadTxn) -> Result<bool, StoreError> {
     let node = find_stored(view, &range_of(NodeObject::PREFIX), |_| true)?;

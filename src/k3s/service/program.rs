@@ -26,7 +26,7 @@ pub fn version() -> Option<String> {
     version_of(&path())
 }
 
-/// Returns the release of the binary at any path. A failed call is repeated, because a board that is
+/// Returns the release of the binary at any path. A failed call is repeated, because a board
 /// short of memory may refuse or kill a process.
 pub fn version_of(program: &Path) -> Option<String> {
     for _ in 1..VERSION_ATTEMPTS {

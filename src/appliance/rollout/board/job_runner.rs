@@ -324,7 +324,7 @@ impl<'a> JobRunner<'a> {
         }
     }
 
-    /// Reads a record. The daemon orders a job again if its record is lost, and the check then still
+    /// Reads a record. The daemon orders a job again if its record is lost, and the check still
     /// has that job's baseline.
     fn read<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         let path = Path::new(DIRECTORY).join(name);

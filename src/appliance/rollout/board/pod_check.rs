@@ -84,7 +84,7 @@ impl<'a> PodCheck<'a> {
         self.earlier_upgrade.as_ref().is_some_and(|upgrade| !upgrade.has_passed())
     }
 
-    /// Ends the check of a job that has changed nothing, so that no later fault is attributed to it.
+    /// Ends the check of a job that has changed nothing, so no later fault is attributed to it.
     pub(super) fn withdraw(&self) {
         self.update(|state| state.upgrade.clone_from(&self.earlier_upgrade));
     }

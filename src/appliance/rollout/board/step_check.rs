@@ -248,7 +248,7 @@ fn note_test_pod(state: &mut PodCheckState, pod: &Answer) {
 }
 
 fn unchecked_reason(before: &Baseline, pod: &Answer) -> Option<String> {
-    // Nobody expects a pod on a board without a kubelet.
+    // A board without a kubelet is not expected to run pods.
     if before.node == Before::Untestable {
         return None;
     }
