@@ -54,7 +54,7 @@ pub mod state;
 pub mod apps;
 pub mod choice;
 pub mod password;
-mod routine_writes;
+pub mod routine_writes;
 pub mod sealing;
 
 pub mod changes;
