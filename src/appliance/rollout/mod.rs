@@ -7,8 +7,8 @@
 //! - [`leader`] advances it based on the nodes' reports ([`RolloutView`]), and starts the rollouts
 //!   that need no operator.
 //! - [`board`] runs a job as root, with the [`ActionHandler`] of its [`RolloutAction`].
-//! - A server's [`RolloutCoordinator`] connects these parts, and [`command`] does so for the command
-//!   line. Workers take part through the module `workers`.
+//! - A server's [`RolloutCoordinator`] connects these parts, and [`command`] does so for the
+//!   command line. Workers take part through the module `workers`.
 //!
 //! Draining or uncordoning a node is a *delegated job*, which any server can run. Workers are not
 //! permitted to drain, and a node that is powered off cannot uncordon itself.

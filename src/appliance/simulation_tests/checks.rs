@@ -49,6 +49,11 @@ impl World {
     }
 
     pub(super) fn passes_check(&mut self, at: usize, before: &Baseline) -> bool {
+        // Only an upgrade is retried for lack of an answer. Any other step stops its rollout.
+        if self.boards[at].failing_queries > 0 && !before.change.is_upgrade() {
+            self.excuse_recent_steps(at);
+        }
+
         let after = self.observe(at);
         step_check::conclude(&mut self.board_mut(at).check, before, &after) == CheckResult::Passed
     }

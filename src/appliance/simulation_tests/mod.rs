@@ -110,6 +110,20 @@ fn runs_that_have_found_a_bug_pass() {
     }
 }
 
+/// The seeds keep their meaning only as long as [`Script::draw`] does not change.
+#[test]
+fn runs_that_have_spread_late_harm_pass() {
+    for (seed, bug) in [
+        (1_664, "the open check of a reverted K3s keeps apt's updates from being watched"),
+        (2_634, "the retry of an earlier command overtakes the watch"),
+        (3_524, "a release of K3s replaces the check of apt's updates"),
+        (6_029, "an automatic retry lifts a bar as if the operator had asked for it"),
+        (6_178, "a check is not repeated if its first query has failed"),
+    ] {
+        assert_eq!(violation_of(&Script::draw(seed), None), None, "seed {seed}: {bug}");
+    }
+}
+
 #[test]
 fn each_wrong_rule_violates_a_property() {
     for (rule, expected) in [

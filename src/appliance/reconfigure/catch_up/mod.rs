@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! - Only a change whose rollout has succeeded goes to another board, and only while a server has it.
+//! - Only a change whose rollout has succeeded goes to another board, while a server has it.
 //! - A value that the operator has edited on a board stays, unless a file was applied since.
 //! - A catch-up that has not ended its difference is not repeated while the board stays on.
 

@@ -67,7 +67,7 @@ pub(crate) fn with_dates(config: &Config, facts: RootFacts) -> RootFacts {
     }
 }
 
-/// The handler of [`RolloutAction::RenewCertificates`](crate::rollout::RolloutAction::RenewCertificates).
+/// The handler of [`crate::rollout::RolloutAction::RenewCertificates`].
 #[derive(Clone, Copy, Debug)]
 pub struct RenewCertificatesHandler;
 

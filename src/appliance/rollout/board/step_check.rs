@@ -147,7 +147,7 @@ pub(super) fn adopt(state: &mut PodCheckState, job: u64, before: &Baseline) {
     let may_replace = earlier.is_none_or(|it| it.has_passed() || it.before.change == before.change);
     if before.change.is_upgrade() && may_replace {
         let result = CheckResult::Unanswered("its upgrade has not been checked yet".to_owned());
-        let repeats_left = if before.node == Before::Worked { REPEATS } else { 0 };
+        let repeats_left = if before.node.may_have_worked() { REPEATS } else { 0 };
         state.upgrade = Some(UpgradeCheck { job, before: before.clone(), result, repeats_left });
     }
 

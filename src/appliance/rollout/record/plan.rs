@@ -409,6 +409,12 @@ impl Rollout {
         self.origin() != Origin::Operator
     }
 
+    /// Returns whether the operator has started or resumed this rollout, and it has not stopped
+    /// since. An automatic retry is no decision of the operator.
+    pub(crate) fn is_attended(&self) -> bool {
+        self.is_resumed || (!self.is_automatic() && self.stop_cause.is_none())
+    }
+
     /// Returns whether the current step is an upgrade that the operator has not asked for just now.
     pub(crate) fn is_unattended_upgrade(&self) -> bool {
         let is_upgrade = self.step().is_some_and(|step| step.action.upgrade().is_some());

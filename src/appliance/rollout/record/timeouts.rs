@@ -27,7 +27,7 @@ pub struct Timeouts {
     pub window_retry: Duration,
     /// The time after which a job counts as hung. apt can take an hour on a slow card: 2 hours.
     pub job: Duration,
-    /// The time after which a step is reported as stuck, which exceeds that of any job: 130 minutes.
+    /// The time after which a step is reported as stuck, later than any job: 130 minutes.
     pub stuck_step: Duration,
 }
 

@@ -40,8 +40,8 @@ pub fn harm(step: &PlannedStep, view: &RolloutView) -> Option<String> {
 pub fn failed_check(step: &PlannedStep, view: &RolloutView) -> Option<String> {
     let kind = if step.action.upgrade()?.uses_apt() { ChangeKind::Apt } else { ChangeKind::K3s };
     let check = view.state(&step.board)?.facts.pod_check.as_ref()?.upgrade.as_ref()?;
-    // What an upgrade of the other kind has broken was broken before this one.
-    if check.before.change != kind {
+    // A board has one check. That of an earlier upgrade shows what was broken before this one.
+    if check.before.change != kind && !has_later_upgrade(step, view) {
         return None;
     }
 
@@ -51,6 +51,13 @@ pub fn failed_check(step: &PlannedStep, view: &RolloutView) -> Option<String> {
             Some(format!("{} fails its check: {why}", step.board))
         }
     }
+}
+
+/// Returns whether the board got another upgrade while this one was still being watched.
+fn has_later_upgrade(step: &PlannedStep, view: &RolloutView) -> bool {
+    let all = view.backlog.watched.iter().map(|watched| &watched.step);
+    let mut later = all.skip_while(|other| *other != step).skip(1);
+    later.any(|other| other.board == step.board && other.action.upgrade().is_some())
 }
 
 /// Returns whether the board has got another SD card since its step. Root keeps the outcome of its
@@ -94,10 +101,10 @@ pub fn is_suspect(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> 
 
 /// Returns the reason why the step's change must not reach its board.
 pub fn bar(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Option<String> {
-    let is_requested = !rollout.is_automatic() || rollout.is_resumed;
-    if is_requested && is_suspect(rollout, step, view) {
+    if rollout.is_attended() && is_suspect(rollout, step, view) {
         return None;
     }
+    let is_requested = !rollout.is_automatic() || rollout.is_resumed;
     let is_repair = is_requested && view.state(&step.board).is_some_and(BoardState::has_broken_k3s);
 
     for watched in &rollout.backlog.watched {

@@ -4,9 +4,9 @@
 //!    for the [`first_board`] of an upgrade, and [`drains`] are limited.
 //! 2. A failure blocks only itself ([`failures`]), and a change that may have harmed one board
 //!    reaches no other ([`barring`]).
-//! 3. An upgrade that a board has missed is not forgotten ([`missed`]). `reconfigure` derives missed
-//!    settings and tokens from the boards' reports, [`settling`] records which of them may be
-//!    caught up on, and [`missed_settings`] compares them with what the servers have now.
+//! 3. An upgrade that a board has missed is not forgotten ([`missed`]). `reconfigure` derives
+//!    missed settings and tokens from the reports, [`settling`] records which of them may
+//!    be caught up on, and [`missed_settings`] compares them with the servers' files.
 //! 4. A stored step does not outlast the operator's wish ([`superseded`]).
 
 pub mod barring;

@@ -59,7 +59,7 @@ fn step_blocker(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Op
 
 /// Returns the reason for a wait that is part of every automatic upgrade, and needs no operator.
 pub fn planned_wait(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Option<String> {
-    if !rollout.is_unattended_upgrade() || !is_between_steps(rollout, view) {
+    if rollout.is_attended() || !is_between_steps(rollout, view) {
         return None;
     }
     drains::wait_for_apps(rollout, step, view).or_else(|| first_board::wait(rollout, step))
