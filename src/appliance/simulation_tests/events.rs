@@ -172,7 +172,9 @@ impl World {
         board.is_removed = false;
 
         for topic in Topic::ALL {
-            if topic.is_software() && !self.store.cancelled.contains(&topic) {
+            let was_requested = !self.store.cancelled.contains(&topic)
+                || self.store.wanted[topic] != self.backup.wanted[topic];
+            if topic.is_software() && was_requested {
                 board.on_card.raise(topic, self.store.wanted[topic]);
             }
         }

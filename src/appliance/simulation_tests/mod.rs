@@ -119,6 +119,8 @@ fn runs_that_have_spread_late_harm_pass() {
         (3_524, "a release of K3s replaces the check of apt's updates"),
         (6_029, "an automatic retry lifts a bar as if the operator had asked for it"),
         (6_178, "a check is not repeated if its first query has failed"),
+        (8_889, "a later patch ends the watch of an earlier one, which then goes on"),
+        (9_787, "harm between two checks counts as the state before the next upgrade"),
     ] {
         assert_eq!(violation_of(&Script::draw(seed), None), None, "seed {seed}: {bug}");
     }

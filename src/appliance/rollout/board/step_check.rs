@@ -172,10 +172,11 @@ fn new_baseline(
         return Ok(now.as_baseline(change));
     }
 
-    // The board may have recovered from an upgrade of another kind, whose check then gives way.
+    // The earlier check is up to five minutes old. It gives way after a recovery, and late harm
+    // must not count as the state before this upgrade.
     if let Some(earlier) = &mut state.upgrade
-        && !earlier.has_passed()
-        && earlier.before.change != change
+        && earlier.is_open()
+        && now.node == Answer::Works
     {
         earlier.result = compare(&earlier.before, now);
     }

@@ -74,8 +74,17 @@ pub fn reason(
     }
 
     let Upgrade::K3s(version, source) = upgrade else { return None };
+    if upgrade.is_scheduled() && has_later_patch_begun(*version, view) {
+        return Some("because a later patch release is being installed".to_owned());
+    }
     let board = board_with_other_k3s(rollout, *version, source, view)?;
     Some(format!("because K3s on {board} was replaced by another release in the meantime"))
+}
+
+/// Returns whether a later window has begun another patch, whose steps end the watch of this one.
+fn has_later_patch_begun(version: K3sVersion, view: &RolloutView) -> bool {
+    let mut upgrades = view.backlog.watched.iter().filter_map(|it| it.step.action.upgrade());
+    upgrades.any(|it| matches!(it, Upgrade::K3s(other, K3sSource::Patch) if *other > version))
 }
 
 fn later_boot(rollout: &Rollout, board: &str, view: &RolloutView) -> Option<String> {
