@@ -30,7 +30,11 @@ pub(super) async fn plan(
     let sources = Sources { config, env, own, scratch };
     let mut repairs = Vec::new();
 
-    let authority = plan_authority(&sources, &mut repairs).await?;
+    let authority = match plan_authority(&sources, &mut repairs).await {
+        Ok(authority) => authority,
+        Err(_) if is_copy_without_credentials(&sources).await => None,
+        Err(error) => return Err(error),
+    };
     if let Some(authority) = authority {
         repairs.extend(plan_token(&sources, &authority).await?);
     }
@@ -38,6 +42,14 @@ pub(super) async fn plan(
     repairs.extend(plan_certificates(&sources));
     repairs.extend(plan_contacts(&sources).await?);
     Ok(repairs)
+}
+
+/// Returns whether this is a single server's data without `tls/` and `token`, which is how it is
+/// copied without secrets. Every release has created new credentials for such a directory.
+async fn is_copy_without_credentials(sources: &Sources<'_>) -> bool {
+    let Ok(files) = sources.env.disk.list(&sources.config.db_dir) else { return false };
+    let has_credentials = files.iter().any(|path| path.ends_with(TLS) || path.ends_with(TOKEN));
+    !has_credentials && sources.peers().await.is_empty()
 }
 
 /// Treats an absent file as damaged, except during a bootstrap, which is about to create it.

@@ -16,7 +16,7 @@
 //!
 //! - The log and the state stay in use. The node keeps its id, and passes the usual startup check,
 //!   which refuses a removed node and an old image.
-//! - No token, CA or id is generated.
+//! - No token, CA or id is generated in place of a damaged one.
 //! - A file of a newer release, or one that this process may not read, is left alone.
 //! - The damaged file is kept, and a condition reports it.
 
