@@ -89,6 +89,12 @@ fn damage_of_an_update_is_the_previous_state_only_for_other_changes() {
 
     assert_eq!(run(state, 500, &UPDATE, broken), "harmed");
     assert_eq!(run(state, 600, &UPDATE, ["+-+", "+++"]), "passed");
+
+    // A fault counts as the previous state only after the repeats that look for late harm.
+    assert_eq!(run(&mut state.clone(), 700, &UPDATE, broken), "harmed");
+    for _ in 0..REPEATS {
+        repeat(state, &seen("+++"));
+    }
     assert_eq!(run(state, 700, &UPDATE, broken), "passed");
 }
 
