@@ -260,7 +260,9 @@ impl<'a> JobRunner<'a> {
         // A power cut or an abort may have interrupted a test.
         test_pod::remove(&self.config.data_dir);
 
-        let is_idle = job.is_none();
+        // An uncordon follows a failed reboot, and must not swallow the request to check again.
+        let may_repeat_check =
+            job.as_ref().is_none_or(|job| matches!(job.order.task, JobTask::Uncordon(_)));
         let mut last = self.read(LAST);
         if let Some(mut job) = job {
             self.publish_started(&job)?;
@@ -290,7 +292,7 @@ impl<'a> JobRunner<'a> {
             tracing::warn!("cannot publish the agent-token for new workers: {error}");
         }
 
-        if is_idle && self.should_repeat_check() {
+        if may_repeat_check && self.should_repeat_check() {
             self.repeat_check();
             self.publish_finished(self.read(LAST))?;
         }
