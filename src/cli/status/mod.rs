@@ -6,8 +6,8 @@
 //! and its identity on disk.
 
 mod overview;
+mod server;
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::path::Path;
@@ -16,22 +16,22 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value as Json, json};
 
+use self::server::{running, server_json};
 use super::admin::AdminError;
 use super::call::CommandContext;
 use super::failure::{CommandFailure, Exit};
 use super::member::{self, ClusterMembers};
 use super::options::{OutputFormat, TableOrJson, TargetFlags};
 use k3s_server_appliance::boards::{self, silence};
-use k3s_server_appliance::conditions::formatting::{micros, size, to_the_minute};
+use k3s_server_appliance::conditions::formatting::size;
 use k3s_server_appliance::conditions::{self, HealthOverview};
 use k3s_server_base::env::{host, threads};
 use k3s_server_base::hardware::{self, BoardHardware, Card, Importance, Mount, THROTTLING_CELSIUS};
 use k3s_server_base::proto::node::admin_client::AdminClient;
-use k3s_server_base::proto::node::{BackupStatus, ServerStatus, ServerStatusRequest};
+use k3s_server_base::proto::node::{ServerStatus, ServerStatusRequest};
 use k3s_server_base::run_dir;
 use k3s_server_base::systemd::StartupPhase;
 use k3s_server_base::systemd::phase::PhaseReport;
-use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::{self, ClientTarget, ConnectionError};
 use k3s_server_cluster::identity::Identity;
@@ -495,80 +495,6 @@ fn line(text: &mut String, name: &str, value: &str) {
     let _always = writeln!(text, "{}", hanging(&format!("  {name:<11} "), value));
 }
 
-/// Formats the status that a running server reports.
-fn running(status: &ServerStatus) -> String {
-    let mut text = format!(
-        "{} is {} in term {}, k3s-server {}, pid {}\n",
-        status.name, status.role, status.term, status.release, status.pid
-    );
-    let ids =
-        format!("{}, this is node {}", ClusterId::new(status.cluster), NodeId::new(status.node));
-    line(&mut text, "cluster", &ids);
-
-    if !status.writes_wait.is_empty() {
-        line(&mut text, "leader", &format!("NONE: {}", status.writes_wait));
-        line(&mut text, "fix", &status.writes_wait_remedy);
-    } else if status.leader == 0 {
-        line(&mut text, "leader", "NONE: writes are blocked");
-    }
-    text.push_str(&broken_links(status));
-
-    line(&mut text, "log", &log_position(status));
-    line(&mut text, "datastore", &datastore_size(status));
-    line(&mut text, "fsyncs", &barriers(status));
-    line(&mut text, "written", &written_today(status));
-    line(&mut text, "memory", &size(status.resident_bytes));
-    if let Some(backups) = &status.backups {
-        line(&mut text, "backup", &backup(backups));
-    }
-
-    for alarm in &status.alarms {
-        line(&mut text, "ALARM", alarm);
-    }
-    if !status.notice.is_empty() {
-        line(&mut text, "note", &status.notice);
-    }
-    if !status.last_error.is_empty() {
-        line(&mut text, "last error", &last_error(status));
-    }
-    text
-}
-
-fn log_position(status: &ServerStatus) -> String {
-    let lag = status.committed.saturating_sub(status.applied);
-    let behind = if lag == 0 { String::new() } else { format!(" ({lag} behind)") };
-
-    format!(
-        "entry {} committed, {} applied{behind}, checkpoint at {}",
-        status.committed, status.applied, status.checkpoint
-    )
-}
-
-fn datastore_size(status: &ServerStatus) -> String {
-    let quota = match status.quota_bytes {
-        0 => String::new(),
-        quota => format!(" of {}", size(quota)),
-    };
-    format!("{}{quota}, revision {}", size(status.store_bytes), status.revision)
-}
-
-fn written_today(status: &ServerStatus) -> String {
-    let second_of_day = status.written_since.rem_euclid(86_400);
-    let hour = second_of_day / 3_600;
-    let minute = second_of_day % 3_600 / 60;
-
-    format!("{} today, since {hour:02}:{minute:02} UTC", size(status.written))
-}
-
-fn last_error(status: &ServerStatus) -> String {
-    let error = status.last_error.replace('\n', "; ");
-    match status.last_error_at {
-        // Older servers do not report the time of the error.
-        0 => error,
-        time => format!("{}, {error}", to_the_minute(time)),
-    }
-}
-
 fn unit_summary(unit: &UnitState) -> String {
     let restarts = match unit.restarts {
         0 => String::new(),
@@ -584,108 +510,6 @@ fn last_phase(report: &PhaseReport) -> String {
         None => ", exited".to_owned(),
     };
     format!("{}{end}: {}", report.phase.word(), report.detail)
-}
-
-/// Formats each broken link, followed by each distinct fix.
-fn broken_links(status: &ServerStatus) -> String {
-    let mut text = String::new();
-    for link in &status.broken_links {
-        let when =
-            (link.last_seen != 0).then(|| format!("; last seen {}", to_the_minute(link.last_seen)));
-        line(&mut text, "LINK", &(link.what.clone() + &when.unwrap_or_default()));
-    }
-    let remedies: BTreeSet<&str> = status.broken_links.iter().map(|link| &*link.remedy).collect();
-    for remedy in remedies {
-        line(&mut text, "fix", remedy);
-    }
-    text
-}
-
-/// Describes the newest backup, and any overdue or failed backup.
-fn backup(seen: &BackupStatus) -> String {
-    let mut text = match seen.name.as_str() {
-        "" => "none known".to_owned(),
-        name => {
-            let made = to_the_minute(seen.made);
-            let servers = seen.servers.join(", ");
-            format!("{made}, {}: {name} on {servers}", size(seen.bytes))
-        }
-    };
-    if 3_600 < seen.overdue_secs {
-        let _always = write!(text, "; the next one is {} hours OVERDUE", seen.overdue_secs / 3_600);
-    }
-    if !seen.trouble.is_empty() {
-        let _always = write!(text, "; the last attempt FAILED: {}", seen.trouble);
-    }
-    text
-}
-
-fn barriers(status: &ServerStatus) -> String {
-    if status.barriers == 0 {
-        return "none yet".to_owned();
-    }
-    format!(
-        "{}; p50 {}, p90 {}, p99 {}, max {}",
-        status.barriers,
-        micros(status.barrier_p50),
-        micros(status.barrier_p90),
-        micros(status.barrier_p99),
-        micros(status.barrier_slowest)
-    )
-}
-
-/// Returns `None` for zero and for an empty text, which is how protobuf represents an unset field.
-fn if_set<T: Default + PartialEq>(field: &T) -> Option<&T> {
-    if *field == T::default() { None } else { Some(field) }
-}
-
-fn server_json(status: &ServerStatus) -> Json {
-    json!({
-        "name": status.name,
-        "release": status.release,
-        "pid": status.pid,
-        "cluster": ClusterId::new(status.cluster).to_string(),
-        "node": NodeId::new(status.node).to_string(),
-        "role": status.role,
-        "leader": if_set(&status.leader).map(|id| NodeId::new(*id).to_string()),
-        "term": status.term,
-        "last": status.last,
-        "committed": status.committed,
-        "applied": status.applied,
-        "lag": status.committed.saturating_sub(status.applied),
-        "checkpoint": status.checkpoint,
-        "revision": status.revision,
-        "store_bytes": status.store_bytes,
-        "quota_bytes": if_set(&status.quota_bytes),
-        "barriers": {
-            "count": status.barriers,
-            "p50_micros": status.barrier_p50,
-            "p90_micros": status.barrier_p90,
-            "p99_micros": status.barrier_p99,
-            "slowest_micros": status.barrier_slowest,
-        },
-        "written_today_bytes": status.written,
-        "written_since": status.written_since,
-        "alarms": status.alarms,
-        "broken_links": status.broken_links.iter().map(|link| json!({
-            "what": link.what,
-            "fix": link.remedy,
-            "last_seen": if_set(&link.last_seen),
-        })).collect::<Vec<_>>(),
-        "notice": if_set(&status.notice),
-        "last_error": if_set(&status.last_error),
-        "last_error_at": if_set(&status.last_error_at),
-        "resident_bytes": status.resident_bytes,
-        "writes_wait": if_set(&status.writes_wait),
-        "backup": status.backups.as_ref().map(|seen| json!({
-            "name": seen.name,
-            "made": seen.made,
-            "bytes": seen.bytes,
-            "servers": seen.servers,
-            "overdue_seconds": seen.overdue_secs,
-            "trouble": if_set(&seen.trouble),
-        })),
-    })
 }
 
 fn supply_json(supply: PowerSupply) -> Json {
@@ -741,183 +565,4 @@ fn advice(board: &BoardHardware) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use expect_test::expect;
-
-    use super::*;
-    use k3s_server_base::hardware::{Medium, Missing};
-
-    fn status() -> ServerStatus {
-        ServerStatus {
-            cluster: 0xc1,
-            node: 0xa1,
-            name: "pi-1".to_owned(),
-            release: "0.1.0".to_owned(),
-            role: "follower".to_owned(),
-            leader: 0xa2,
-            term: 7,
-            last: 130,
-            committed: 120,
-            applied: 100,
-            checkpoint: 90,
-            revision: 5_678,
-            store_bytes: 13_000_000,
-            quota_bytes: 2 << 30,
-            barriers: 20_123,
-            barrier_p50: 4_000,
-            barrier_p90: 8_000,
-            barrier_p99: 512_000,
-            barrier_slowest: u64::MAX,
-            written: 312 << 20,
-            written_since: 86_400 * 20_000 + 9 * 3_600 + 12 * 60,
-            alarms: vec!["NOSPACE (a1)".to_owned()],
-            last_error: "the card refused a write".to_owned(),
-            last_error_at: 1_800_003_600,
-            notice: String::new(),
-            pid: 812,
-            resident_bytes: 19_000_000,
-            backups: Some(BackupStatus {
-                name: "etcd-snapshot-pi-1-1800000000".to_owned(),
-                made: 1_800_000_000,
-                bytes: 13_000_000,
-                servers: vec!["pi-1".to_owned(), "pi-2".to_owned()],
-                overdue_secs: 0,
-                trouble: "the card is full".to_owned(),
-            }),
-            ..ServerStatus::default()
-        }
-    }
-
-    fn board() -> BoardHardware {
-        BoardHardware {
-            model: Some("Raspberry Pi 4 Model B Rev 1.4".to_owned()),
-            card: Some(Card {
-                device: "mmcblk0".to_owned(),
-                medium: Medium::SdCard,
-                name: Some("SC32G".to_owned()),
-                identity: None,
-                bytes: Some(31_914_983_424),
-                used: None,
-                spare: None,
-            }),
-            mount: Some(Mount {
-                source: "/dev/mmcblk0p2".to_owned(),
-                point: "/".into(),
-                kind: "ext4".to_owned(),
-                options: vec!["noatime".to_owned(), "commit=60".to_owned()],
-            }),
-            missing: vec![Missing {
-                weight: Importance::Needed,
-                what: "the kernel's memory controller is off, and K3s does not start without it".to_owned(),
-                fix: "add ` cgroup_enable=memory` at the end of the one line in /boot/firmware/cmdline.txt, and reboot".to_owned(),
-            }],
-        }
-    }
-
-    fn page(server: Result<(ServerStatus, Option<ClusterMembers>), String>) -> Page {
-        Page {
-            quarantined: Vec::new(),
-            worker_of: None,
-            token_cost: None,
-            server,
-            overview: None,
-            volumes: Vec::new(),
-            configured: true,
-            report: Some(PhaseReport {
-                phase: StartupPhase::Failed,
-                detail: "1 setting differs\n  flag  here".to_owned(),
-                pid: 0,
-                exit: Some(78),
-            }),
-            unit: Some(UnitState {
-                active: "failed".to_owned(),
-                sub: "failed".to_owned(),
-                result: "exit-code".to_owned(),
-                ..UnitState::default()
-            }),
-            k3s: None,
-            has_k3s: false,
-            synchronized: Some(true),
-            disk: Disk { directory: "/var/lib/k3s-server".to_owned(), identity: Ok(None) },
-            board: board(),
-            celsius: None,
-            supply: None,
-            free_bytes: Some(20 << 30),
-        }
-    }
-
-    #[test]
-    fn a_running_server_is_one_page() {
-        let mut text = running(&status());
-        let page = page(Err(String::new()));
-        text.push_str(&page.surroundings());
-        text.push_str(&advice(&page.board));
-        expect![[r#"
-            pi-1 is follower in term 7, k3s-server 0.1.0, pid 812
-              cluster     c1, this is node a1
-              log         entry 120 committed, 100 applied (20 behind), checkpoint at 90
-              datastore   12.4 MiB of 2.0 GiB, revision 5678
-              fsyncs      20123; p50 4 ms, p90 8 ms, p99 512 ms, max more than 30 s
-              written     312.0 MiB today, since 09:12 UTC
-              memory      18.1 MiB
-              backup      2027-01-15 08:00 UTC, 12.4 MiB: etcd-snapshot-pi-1-1800000000 on
-                          pi-1, pi-2; the last attempt FAILED: the card is full
-              ALARM       NOSPACE (a1)
-              last error  2027-01-15 09:00 UTC, the card refused a write
-              board       Raspberry Pi 4 Model B Rev 1.4
-              card        SC32G, SD card, 29.7 GiB (mmcblk0), wear not reported
-              mount       /dev/mmcblk0p2 on /, ext4 noatime,commit=60, 20.0 GiB free
-              clock       synchronized with a time server
-            MISSING: the kernel's memory controller is off, and K3s does not start without
-                     it
-              fix: add ` cgroup_enable=memory` at the end of the one line in
-                   /boot/firmware/cmdline.txt, and reboot
-        "#]]
-        .assert_eq(&text);
-    }
-
-    #[test]
-    fn an_unresponsive_server_is_shown_with_its_last_phase() {
-        let page = page(Err("no server answers:\n  https://127.0.0.1:2379: refused".to_owned()));
-        assert!(!page.serves());
-        expect![[r#"
-            k3s-server is not responding
-              error       no server answers: https://127.0.0.1:2379: refused
-              unit        failed (failed), result exit-code
-              phase       failed, exit status 78: 1 setting differs
-                            flag  here
-              on disk     /var/lib/k3s-server: no datastore yet
-        "#]]
-        .assert_eq(&page.stopped(page.server.as_ref().err().map_or("", String::as_str)));
-        let json = page.as_json();
-        assert_eq!(json["serves"], json!(false));
-        assert_eq!(json["phase"]["exit"], json!(78));
-        assert_eq!(json["card"]["name"], json!("SC32G"));
-    }
-
-    #[test]
-    fn a_worker_is_healthy_without_a_datastore() {
-        let unit = |active: &str| UnitState { active: active.to_owned(), ..UnitState::default() };
-        let mut page = page(Err("a worker has no datastore".to_owned()));
-        page.worker_of = Some("https://pi-1:6443".to_owned());
-        let failed_start = page.report.take();
-        expect!["this board is a worker of https://pi-1:6443, and has no datastore\n"]
-            .assert_eq(&page.stopped("a worker has no datastore"));
-        assert!(!page.works());
-        assert!(page.surroundings().contains("K3s         not installed"));
-        page.k3s = Some(K3s { version: None, unit: unit("active") });
-        assert!(page.works() && !page.serves());
-        assert!(!page.surroundings().contains("not installed"));
-
-        page.report = failed_start;
-        assert!(!page.works() && page.stopped("").contains("1 setting differs"));
-    }
-
-    #[test]
-    fn json_has_numbers_and_not_sentences() {
-        let json = server_json(&status());
-        assert_eq!(json["lag"], json!(20));
-        assert_eq!(json["barriers"]["p99_micros"], json!(512_000));
-        assert_eq!(json["leader"], json!("a2"));
-    }
-}
+mod tests;
