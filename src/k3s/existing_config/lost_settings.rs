@@ -70,7 +70,7 @@ fn write_copy(path: &Path, text: &str) -> io::Result<()> {
         return Ok(());
     }
     let account = User::from_name(grant::SERVICE_ACCOUNT)?;
-    grant::replace(&copy, &text, account.map(|user| user.gid.as_raw()), 0o640)
+    grant::replace(&copy, &text, account.map(|user| user.gid.as_raw()), last_settings::COPY_MODE)
 }
 
 /// The evidence that a board has had settings which it now lacks.
@@ -116,15 +116,21 @@ fn find_evidence(loaded: &LoadedConfig, main: &Path, baseline: &Path) -> Option<
     let copy = copy_path(main);
     let is_intended =
         [content_of(main), content_of(&copy)].contains(&Some(FileContent::DeclaredEmpty));
-    if is_intended || has_settings_of_operator(loaded) {
+    if is_intended || has_settings(main) {
         return None;
     }
 
     // Root lets the daemon start because of the copy, so the daemon must not go on without it.
-    if fs::read(&copy).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+    let has_dropins = has_settings_of_operator(loaded);
+    if !has_dropins
+        && fs::read(&copy).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+    {
         return Some(Evidence::EarlierFile(copy));
     }
-    for earlier in [copy, main.with_file_name(ADOPTED_COPY)] {
+
+    // The operator may have changed to drop-ins long after the boot file was adopted.
+    let adopted = if has_dropins { None } else { Some(main.with_file_name(ADOPTED_COPY)) };
+    for earlier in std::iter::once(copy).chain(adopted) {
         let Ok(bytes) = fs::read(&earlier) else { continue };
         let (layer, _) = config::read_unnamed_layer(&bytes);
         if layer.assignments.iter().any(|assignment| lacks(config, assignment.key.name)) {
@@ -151,9 +157,12 @@ fn find_evidence(loaded: &LoadedConfig, main: &Path, baseline: &Path) -> Option<
 /// Returns whether a file has settings, apart from those that were carried over from K3s.
 fn has_settings_of_operator(loaded: &LoadedConfig) -> bool {
     let carried = config::carried_file(&loaded.request).unwrap_or_default();
-    let files = loaded.config.files().iter().map(Path::new).filter(|path| *path != carried);
-    let mut contents = files.filter_map(|path| last_settings::read(path).ok());
-    contents.any(|bytes| FileContent::of(&bytes) == FileContent::Settings)
+    let mut files = loaded.config.files().iter().map(Path::new).filter(|path| *path != carried);
+    files.any(has_settings)
+}
+
+fn has_settings(path: &Path) -> bool {
+    last_settings::read(path).is_ok_and(|bytes| FileContent::of(&bytes) == FileContent::Settings)
 }
 
 fn lacks(config: &Config, key: &str) -> bool {
@@ -212,6 +221,17 @@ mod tests {
     }
 
     #[test]
+    fn file_that_the_card_cannot_read_yields_its_copy() {
+        let board = Board::new(&[(COPY, SETTINGS)]);
+        // Reading the start of this file fails with EIO.
+        std::os::unix::fs::symlink("/proc/self/mem", board.path(MAIN)).unwrap();
+        let loaded = load(&board);
+
+        assert_eq!(loaded.config.text("etcd-snapshot-retention"), "30");
+        assert!(!config::lost_files(&loaded.request).is_empty());
+    }
+
+    #[test]
     fn board_without_a_copy_is_refused_only_if_it_has_had_settings() {
         let empty = (MAIN, "");
         let adopted = ("own/.adopted.yaml", SETTINGS);
@@ -227,6 +247,9 @@ mod tests {
             (vec![empty, worker, (COPY, "")], true),
             (vec![empty, digests], true),
             (vec![carried, (COPY, SETTINGS)], true),
+            (vec![(DROPIN, "debug: true\n"), (COPY, SETTINGS)], true),
+            (vec![empty, worker, (DROPIN, "debug: true\n")], true),
+            (vec![(DROPIN, SETTINGS), (COPY, SETTINGS)], false),
             (vec![empty, digests, carried], false),
             (vec![empty, adopted, (DROPIN, "debug: true\n")], false),
             (vec![empty, adopted, (COPY, SETTINGS)], false),

@@ -190,6 +190,12 @@ fn collect(path: &Path, sources: &mut Vec<SourceFile>, problems: &mut Problems) 
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => return false,
         Err(error) => {
+            if let Some(bytes) = last_settings::replacement_after(path, &error) {
+                problems.push(last_settings::warning(path));
+                sources.push(SourceFile { name, bytes, mode: last_settings::COPY_MODE });
+                return true;
+            }
+
             let fix = if error.kind() == io::ErrorKind::PermissionDenied {
                 account::remedy_to_read(path)
             } else {

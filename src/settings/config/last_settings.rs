@@ -10,10 +10,14 @@ use std::path::{Path, PathBuf};
 use super::origin::ValueOrigin;
 use super::problem::{Problem, ProblemKind};
 use super::text;
+use k3s_server_base::env::kept_file;
 use k3s_server_base::fix_steps::quoted;
 
 /// The directory of the copies, beside the main file.
 pub const DIRECTORY: &str = ".last-settings";
+
+/// The permissions of a copy.
+pub const COPY_MODE: u32 = 0o640;
 
 /// The line which states that a file has no settings on purpose.
 pub const NO_SETTINGS: &str = "# no settings";
@@ -94,15 +98,25 @@ pub fn replacement(path: &Path, bytes: &[u8]) -> Option<Vec<u8>> {
     fs::read(copy_path(path)).ok().filter(|copy| FileContent::of(copy) == FileContent::Settings)
 }
 
+/// Returns the copy that counts in place of a file that the card cannot read.
+pub(super) fn replacement_after(path: &Path, error: &std::io::Error) -> Option<Vec<u8>> {
+    if kept_file::is_card_error(error) { replacement(path, b"") } else { None }
+}
+
 /// Reads a file as the loader does: a file that has lost its settings yields its copy.
 pub fn read(path: &Path) -> std::io::Result<Vec<u8>> {
-    let bytes = fs::read(path)?;
-    Ok(replacement(path, &bytes).unwrap_or(bytes))
+    match fs::read(path) {
+        Ok(bytes) => Ok(replacement(path, &bytes).unwrap_or(bytes)),
+        Err(error) => replacement_after(path, &error).ok_or(error),
+    }
 }
 
 /// Returns whether a file's copy counts in its place.
 pub fn is_replaced(path: &Path) -> bool {
-    fs::read(path).is_ok_and(|bytes| replacement(path, &bytes).is_some())
+    match fs::read(path) {
+        Ok(bytes) => replacement(path, &bytes).is_some(),
+        Err(error) => replacement_after(path, &error).is_some(),
+    }
 }
 
 /// Returns the advice for a file that [`is_replaced`].
