@@ -207,12 +207,27 @@ impl ConditionNotifier {
             }
         }
 
+        self.close_past_events(now);
+
         for (key, condition) in active {
             let cause = self.open_cause(now, &key, condition);
             if let Some(of_cause) = cause.as_ref().and_then(|cause| self.seen.get_mut(cause)) {
                 of_cause.had_effect_at = now;
             }
             self.seen.entry(key).and_modify(|observation| observation.cause = cause);
+        }
+    }
+
+    /// Ends, without a notification, the past events that are no longer shown. The next change of
+    /// the token has the same text, and must be notified too.
+    fn close_past_events(&mut self, now: Instant) {
+        let absence = self.delay * STABLE_DELAYS;
+        for (key, sent) in &mut self.delivery_state.0 {
+            let is_gone = self.seen.get(key).is_some_and(|seen| now >= seen.at + absence);
+            if is_gone && !sent.is_over && sent.condition.is_past_event() {
+                sent.is_over = true;
+                sent.count += 1;
+            }
         }
     }
 
@@ -408,6 +423,18 @@ mod tests {
         assert_eq!(run.lasts(600, &full(Critical)), ["critical card-full"]);
         assert_eq!(run.lasts(600, &full(Warning)), NOTHING);
         assert_eq!(run.lasts(600, &[]), ["end card-full"]);
+    }
+
+    #[test]
+    fn later_change_of_the_token_is_notified_like_the_first() {
+        let mut run = Run::new();
+        let changed = [condition(Kind::TokenChanged, Notice)];
+        for _ in 0..2 {
+            assert_eq!(run.lasts(600, &changed), ["notice token-changed"]);
+            assert_eq!(run.lasts(600, &[]), NOTHING);
+            assert_eq!(run.lasts(600, &changed), NOTHING);
+            assert_eq!(run.lasts(7 * 3_600, &[]), NOTHING);
+        }
     }
 
     #[test]
