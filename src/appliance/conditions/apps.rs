@@ -196,7 +196,7 @@ fn fix(namespace: &str, pod: &TroubledPod) -> String {
             "{describe}; to pull an image, that board needs its registry, and a name server \
              outside the cluster"
         ),
-        PodTrouble::Crashing | PodTrouble::Unready => {
+        PodTrouble::Crashing | PodTrouble::Unready | PodTrouble::NotRestarted => {
             format!("{describe}, and `kubectl logs {name}` for its output")
         }
         PodTrouble::Unscheduled | PodTrouble::Starting => describe,

@@ -55,7 +55,14 @@ fn stopped(rollout: &Rollout) -> Option<Finding> {
     let RolloutState::Stopped(why) = &rollout.state else { return None };
     let state =
         if rollout.awaits_retry() { "has stopped, and will be retried" } else { "has stopped" };
-    Some(stop_finding(rollout, state, why, &rollout.stop_error()?.remedy()?))
+
+    let mut remedy = rollout.stop_error()?.remedy()?;
+    let upgrade = rollout.step().and_then(|step| step.action.upgrade());
+    if upgrade == Some(&Upgrade::Updates) && !rollout.awaits_retry() {
+        remedy += "; before you resume, keep a harmful package off the other boards with \
+                   `apt-mark hold PACKAGE` there";
+    }
+    Some(stop_finding(rollout, state, why, &remedy))
 }
 
 /// Continues the condition of a stop during a retry, so that each attempt is not notified again.

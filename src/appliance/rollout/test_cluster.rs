@@ -50,7 +50,8 @@ pub(crate) struct TestCluster {
 
 impl TestCluster {
     pub(crate) fn of(names: &str) -> Self {
-        let mut view = RolloutView { history: Some(1), ..RolloutView::default() };
+        let apps = Some(super::record::apps::AppReport::default());
+        let mut view = RolloutView { history: Some(1), apps, ..RolloutView::default() };
         for letter in names.chars() {
             let name = letter.to_string();
             let mut state =

@@ -9,6 +9,7 @@ use super::script::{
     DAY, Defect, HOUR, MINUTE, Script, Seconds, Topic, WINDOW_CLOSES, WINDOW_OPENS,
 };
 use crate::rollout::leader::decisions::Leader;
+use crate::rollout::record::apps::AppReport;
 use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::{PlannedStep, RegisteredWorkers, Rollout, RolloutView, WorkerNode};
 use crate::upgrade::window::UpdateLog;
@@ -206,7 +207,7 @@ impl World {
             leader: Leader::new(STEP_TIMEOUT),
             leading_board: 0,
             started_in_window: Vec::new(),
-            view: RolloutView::default(),
+            view: RolloutView { apps: Some(AppReport::default()), ..RolloutView::default() },
             changed_at: 0,
             compared_at: 0,
             notes: Notes::default(),

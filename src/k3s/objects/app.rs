@@ -72,6 +72,8 @@ pub enum PodTrouble {
     /// The kubelet is creating the pod, which includes the time to pull its images.
     Starting,
     NoImage,
+    /// The pod ran on its Node before a step, so it has its images, and has not started since.
+    NotRestarted,
     /// The containers run, but one fails its readiness probe.
     Unready,
     Crashing,
@@ -84,6 +86,7 @@ impl fmt::Display for PodTrouble {
             Self::Unscheduled => "fits on no node",
             Self::Starting => "has not started",
             Self::NoImage => "cannot pull its image",
+            Self::NotRestarted => "has not started again",
             Self::Unready => "runs, but is not ready",
             Self::Crashing => "has a container that exits or cannot start",
         })

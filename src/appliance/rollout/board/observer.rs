@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::step_check::{self, AddOns, Answer, Observation};
-use crate::rollout::record::check::{Baseline, Before, CheckResult};
+use crate::rollout::record::check::{Baseline, Before, ChangeKind, CheckResult};
 use crate::rollout::record::timeouts::Timeouts;
 use k3s_server_base::env::Env;
 use k3s_server_base::timings::Timings;
@@ -73,7 +73,11 @@ impl Observer<'_> {
             Answer::Works => Observation {
                 node: Answer::Works,
                 pod: self.test_pod(limits.pod, None),
-                add_ons: self.poll(limits.add_ons, || self.add_ons(), Result::is_ok),
+                add_ons: self.poll(
+                    limits.add_ons,
+                    || self.add_ons(ChangeKind::Other),
+                    Result::is_ok,
+                ),
             },
             Answer::Unknown(_) if self.is_k3s_down() => {
                 without_node(Answer::Fails("K3s is not running".to_owned()))
@@ -108,13 +112,13 @@ impl Observer<'_> {
         let pod = self.test_pod(limits.pod, Some(before));
         if before.pod == Before::Worked && matches!(pod, Answer::Fails(_)) {
             // The result is certain, and further waiting would only delay a rollback.
-            return Observation { node, pod, add_ons: self.add_ons() };
+            return Observation { node, pod, add_ons: self.add_ons(before.change) };
         }
 
         (self.progress)("is checking K3s' add-ons");
         let have_returned =
             |now: &AddOns| step_check::compare_add_ons(before, now) == CheckResult::Passed;
-        let add_ons = self.poll(limits.add_ons, || self.add_ons(), have_returned);
+        let add_ons = self.poll(limits.add_ons, || self.add_ons(before.change), have_returned);
         Observation { node, pod, add_ons }
     }
 
@@ -155,21 +159,26 @@ impl Observer<'_> {
     }
 
     /// Lists the add-ons twice, because a pod in a crash loop may be ready for a moment.
-    fn add_ons(&self) -> AddOns {
+    fn add_ons(&self, change: ChangeKind) -> AddOns {
         let mut add_ons = BTreeMap::new();
-        self.list_add_ons(&mut add_ons)?;
+        self.list_add_ons(change, &mut add_ons)?;
 
         if !add_ons.is_empty() {
             std::thread::sleep(Timings::of_process().pause(QUERY_INTERVAL));
-            self.list_add_ons(&mut add_ons)?;
+            self.list_add_ons(change, &mut add_ons)?;
         }
         Ok(add_ons)
     }
 
-    fn list_add_ons(&self, found: &mut BTreeMap<String, Option<PodTrouble>>) -> Result<(), String> {
+    fn list_add_ons(
+        &self,
+        change: ChangeKind,
+        found: &mut BTreeMap<String, Option<PodTrouble>>,
+    ) -> Result<(), String> {
+        let own_node = self.node_name();
         let namespace = format!("--namespace={ADD_ON_NAMESPACE}");
         let list = if BoardRole::of(self.config).is_worker() {
-            let on_node = format!("--field-selector=spec.nodeName={}", self.node_name());
+            let on_node = format!("--field-selector=spec.nodeName={own_node}");
             self.kubelet()?.get(&["pods", &namespace, &on_node])
         } else {
             Kubectl::of(self.config).get(&["pods", &namespace])
@@ -179,7 +188,7 @@ impl Observer<'_> {
         for pod in json::items(&list["items"]).iter().filter_map(json::app_pod) {
             if pod.is_add_on {
                 let worst = found.entry(pod.app.to_string()).or_default();
-                *worst = pod.trouble.max(*worst);
+                *worst = step_check::trouble_after(change, &pod, &own_node).max(*worst);
             }
         }
         Ok(())

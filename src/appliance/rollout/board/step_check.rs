@@ -19,6 +19,7 @@ use crate::rollout::record::action::RolloutAction;
 pub use crate::rollout::record::check::{Baseline, Before, ChangeKind, CheckResult};
 use crate::rollout::record::check::{PodCheckState, UpgradeCheck};
 use crate::rollout::record::job::JobTask;
+use k3s_server_k3s::objects::app::AppPod;
 pub use k3s_server_k3s::objects::app::PodTrouble;
 use k3s_server_k3s::test_pod::PodStartError;
 
@@ -281,6 +282,20 @@ fn compare_part(before: Before, after: &Answer, failure: &str, question: &str) -
     }
 }
 
+/// Returns the problem of an add-on's pod after a change on `own_node`. apt changes no image, and
+/// no drain moves a DaemonSet's pod, so nothing but the board can keep that pod from starting.
+pub(super) fn trouble_after(
+    change: ChangeKind,
+    pod: &AppPod,
+    own_node: &str,
+) -> Option<PodTrouble> {
+    let has_stayed = pod.app.kind == "DaemonSet" && pod.node == own_node;
+    if change == ChangeKind::Apt && has_stayed && pod.trouble == Some(PodTrouble::Starting) {
+        return Some(PodTrouble::NotRestarted);
+    }
+    pod.trouble
+}
+
 /// Compares the add-ons. One that has no pod any more was disabled, or has left a worker.
 pub fn compare_add_ons(before: &Baseline, after: &AddOns) -> CheckResult {
     match after {
@@ -300,7 +315,9 @@ fn compare_add_on(before: &Baseline, name: &str, trouble: Option<PodTrouble>) ->
 
     let why = format!("the add-on {name} {trouble}");
     match trouble {
-        PodTrouble::Crashing | PodTrouble::Unready => CheckResult::Harmed(why),
+        PodTrouble::Crashing | PodTrouble::Unready | PodTrouble::NotRestarted => {
+            CheckResult::Harmed(why)
+        }
         // It is unknown whether the new image works, but the internet is no fault of the release.
         PodTrouble::Starting | PodTrouble::NoImage if before.change == ChangeKind::K3s => {
             CheckResult::Unanswered(why)

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::rollout::test_cluster::{UPDATES, k3s};
+use k3s_server_k3s::objects::app::AppId;
 
 const UPDATE: JobTask = JobTask::Act(UPDATES);
 const RESTART: JobTask = JobTask::Act(RolloutAction::RestartK3s);
@@ -132,5 +133,28 @@ fn full_node_and_unreported_pod_depend_on_the_change() {
         let answer = |error| Answer::of_test_pod(Err(error), Some(&before)).as_before();
         assert_eq!(answer(PodStartError::Full(String::new())), full);
         assert_eq!(answer(PodStartError::Unreported(String::new())), unreported);
+    }
+}
+
+#[test]
+fn add_on_that_does_not_start_is_harm_only_where_neither_a_move_nor_a_pull_explains_it() {
+    for (change, kind, node, is_harm) in [
+        (ChangeKind::Apt, "DaemonSet", "own", true),
+        (ChangeKind::Apt, "DaemonSet", "other", false),
+        (ChangeKind::Apt, "Deployment", "own", false),
+        (ChangeKind::K3s, "DaemonSet", "own", false),
+    ] {
+        let pod = AppPod {
+            app: AppId { namespace: "kube-system".into(), kind: kind.into(), name: "lb".into() },
+            name: "lb-1".into(),
+            node: node.into(),
+            is_add_on: true,
+            is_ready: false,
+            trouble: Some(PodTrouble::Starting),
+        };
+        let before = Baseline { change, node: Before::Worked, pod: Before::Worked, add_ons: None };
+
+        let result = compare_add_on(&before, "lb", trouble_after(change, &pod, "own"));
+        assert_eq!(matches!(result, CheckResult::Harmed(_)), is_harm, "{change:?} {kind} {node}");
     }
 }

@@ -62,13 +62,17 @@ impl CardRecords {
     ) -> Result<(), RecordError> {
         let Some(history) = view.history else { return Ok(()) };
         let cluster = node.status().cluster.get();
-        let settings = record::get::<SealedChange>(node)?;
+        let settings = match record::get::<SealedChange>(node) {
+            // The task that watches the settings reports this, and rollouts must go on meanwhile.
+            Err(RecordError::Unreadable(..)) => None,
+            found => Some(found?),
+        };
 
         if let Some(kept) = &mut self.content
             && kept.cluster == cluster
             && kept.history != history
         {
-            if kept.carry_settings(node, &settings, history).await?
+            if kept.carry_settings(node, settings.as_ref(), history).await?
                 && kept.carry_steps(node, rollout, history).await?
             {
                 kept.history = history;
@@ -78,8 +82,12 @@ impl CardRecords {
         }
 
         let steps = barring::suspect_upgrades(rollout.value.as_ref(), view);
-        if self.content.is_some() || !steps.is_empty() || settings.value.is_some() {
-            self.keep(node, Content { cluster, history, steps, settings: settings.value }).await;
+        let settings = match settings {
+            Some(stored) => stored.value,
+            None => self.content.as_ref().and_then(|kept| kept.settings.clone()),
+        };
+        if self.content.is_some() || !steps.is_empty() || settings.is_some() {
+            self.keep(node, Content { cluster, history, steps, settings }).await;
         }
         Ok(())
     }
@@ -103,14 +111,15 @@ impl CardRecords {
 }
 
 impl Content {
-    /// Returns whether the datastore has these settings or later ones now.
+    /// Returns whether the datastore has these settings or later ones now. `restored` is `None` for
+    /// a record that cannot be parsed, which a later release may have written.
     async fn carry_settings(
         &self,
         node: &Node,
-        restored: &RevisedRecord<SealedChange>,
+        restored: Option<&RevisedRecord<SealedChange>>,
         history: u32,
     ) -> Result<bool, RecordError> {
-        let Some(kept) = &self.settings else { return Ok(true) };
+        let (Some(kept), Some(restored)) = (&self.settings, restored) else { return Ok(true) };
         let Some(next) = kept.carried_over(restored.value.as_ref(), history) else {
             return Ok(true);
         };

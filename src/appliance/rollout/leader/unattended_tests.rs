@@ -45,6 +45,18 @@ fn command_goes_ahead_of_a_watch_and_resume_ends_it() {
 }
 
 #[test]
+fn second_board_is_watched_too_if_the_first_had_no_test_pod() {
+    let mut cluster = in_window("abcw");
+    cluster.has_new_software = true;
+    assert_eq!(cluster.roll_out(AUTO_UPGRADE, UPDATES).len(), 1);
+    let unchecked = ["a", "b", "c"].map(|name| (name.to_owned(), "it is full".to_owned()));
+    cluster.record.as_mut().unwrap().unchecked_pods.extend(unchecked);
+
+    assert_eq!(cluster.run_minutes(40).len(), 1);
+    assert_eq!(cluster.run_minutes(30).len(), 2);
+}
+
+#[test]
 fn app_that_never_returns_lets_each_window_drain_the_next_board() {
     let mut cluster = in_window("abw");
     cluster.faults.extend(["a", "b", "w"].map(|name| (name, Fault::NewKernel)));
@@ -66,6 +78,18 @@ fn app_that_never_returns_lets_each_window_drain_the_next_board() {
         assert_eq!(cluster.drains, window + 1);
         open_next_window(&mut cluster);
     }
+}
+
+#[test]
+fn next_drain_waits_while_the_apps_of_the_last_one_are_unknown() {
+    let mut cluster = in_window("abw");
+    cluster.faults.extend(["a", "b", "w"].map(|name| (name, Fault::NewKernel)));
+    cluster.view.apps = None;
+    cluster.begin(AUTO_UPGRADE, UPDATES).unwrap();
+    assert_eq!(cluster.run_minutes(60), "aa");
+
+    cluster.view.apps = Some(AppReport::default());
+    assert_eq!(cluster.run_minutes(10), "bbww");
 }
 
 #[test]

@@ -71,7 +71,12 @@ pub fn wait_for_apps(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) 
         return None;
     }
 
-    let missing = missing_apps(&rollout.backlog.window_drains, view).next()?;
+    let drains = &rollout.backlog.window_drains;
+    if view.apps.is_none() && !drains.boards.is_empty() {
+        return Some("it is unknown whether the apps have returned from the last drain".to_owned());
+    }
+
+    let missing = missing_apps(drains, view).next()?;
     Some(format!("{} is not ready yet after the drain of {}", missing.app, missing.board))
 }
 

@@ -13,10 +13,7 @@ pub fn note_change(rollout: &mut Rollout) {
     // A catch-up installs what the servers have, except that apt may have newer packages by then.
     let is_untried =
         rollout.origin() == Origin::Window || step.action.kind() == ActionKind::Updates;
-    // A board that has not finished its step, as without its reboot, has not shown every harm.
-    let mut done = rollout.steps.iter().take(rollout.done);
-    let has_first = done.any(|it| it.action == step.action && rollout.first_changes.contains(it));
-    if !rollout.is_unattended_upgrade() || !is_untried || has_first {
+    if !rollout.is_unattended_upgrade() || !is_untried || has_first_board(rollout, &step) {
         return;
     }
 
@@ -26,6 +23,17 @@ pub fn note_change(rollout: &mut Rollout) {
     if !rollout.first_changes.contains(&step) {
         rollout.first_changes.push(step);
     }
+}
+
+/// Returns whether another board has been watched for the change of this step.
+fn has_first_board(rollout: &Rollout, step: &PlannedStep) -> bool {
+    // A board that has not finished its step, as without its reboot, has not shown every harm.
+    let done = rollout.steps.iter().take(rollout.done);
+    let watched: Vec<_> =
+        done.filter(|it| it.action == step.action && rollout.first_changes.contains(it)).collect();
+
+    // Nor has a board without a test pod. Only one more is watched, so that all fit in the window.
+    watched.len() > 1 || watched.iter().any(|it| !rollout.unchecked_pods.contains_key(&it.board))
 }
 
 /// Returns the reason why the step of an automatic upgrade waits for another board.
