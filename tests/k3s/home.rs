@@ -163,6 +163,8 @@ impl Home {
 
     /// Waits until a board that shuts down for a reboot is off.
     pub fn wait_for_shutdown(&mut self, at: usize) {
+        // A rollout may first have to finish the step of another board.
+        until("the board shuts down", || self.host(at).command(&["true"]).0 != 0);
         self.lab.hosts[at].wait_for_shutdown();
         self.lab.unplug(at);
     }

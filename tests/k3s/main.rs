@@ -6,7 +6,7 @@
 //! | variable | meaning |
 //! |---|---|
 //! | `K3S=FILE` | the K3s binary to use instead of a download |
-//! | `K3S_BEFORE=FILE` | an older K3s for `upgrade` to start from; by default it reinstalls the same one |
+//! | `K3S_BEFORE=FILE` | an older K3s for `upgrade` to start from; without it, no board changes |
 //! | `PACKAGES_BEFORE=DIRECTORY` | an earlier release for `upgrade-packages` to start from |
 //! | `IMAGES=DIRECTORY` | image archives, such as K3s' air-gap images; CoreDNS and `local-path` then run |
 //! | `ONLY=a,b` | only the events with these names |

@@ -83,9 +83,17 @@ pub fn bare_pod_budget(scene: &mut Scene<'_>) {
     scene.api.delete(BUDGETS, "keep-bare");
 }
 
+/// The operator has cordoned the server, and the worker has a budget that its cordon lifts.
 pub fn drain(scene: &mut Scene<'_>) {
+    let operator = StorageOperator::start(&scene.api, BOARDS[WORKER], false);
+    scene.host(0).run(&["kubectl", "cordon", "pi-3"]);
+
     scene.run(&["reboot", "pi-3", "pi-4", "--no-wait"]);
     complete_reboots(scene, &[2, WORKER]);
+
+    assert!(operator.remove(), "the instance manager was not evicted");
+    assert!(apps::is_cordoned(&scene.api, "pi-3"), "the rollout removed the operator's cordon");
+    scene.host(0).run(&["kubectl", "uncordon", "pi-3"]);
 }
 
 /// The volume comes from K3s' own provisioner. The pod must restart in place, before the uncordon.
@@ -106,13 +114,6 @@ pub fn local_path(scene: &mut Scene<'_>) {
     scene.api.delete(CLAIMS, "notes");
 }
 
-pub fn storage_budget(scene: &mut Scene<'_>) {
-    let operator = StorageOperator::start(&scene.api, BOARDS[WORKER], false);
-    scene.run(&["reboot", BOARDS[WORKER], "--no-wait"]);
-    complete_reboots(scene, &[WORKER]);
-    assert!(operator.remove(), "the instance manager was not evicted");
-}
-
 pub fn last_replica(scene: &mut Scene<'_>) {
     let operator = StorageOperator::start(&scene.api, BOARDS[WORKER], true);
     scene.may_delete(&EVICTED, WORKER);
@@ -120,14 +121,6 @@ pub fn last_replica(scene: &mut Scene<'_>) {
     assert!(scene.deleted().contains("db@pi-4"), "the apps are evicted before the wait");
     assert!(!operator.remove(), "the instance manager was evicted");
     cancel(scene, WORKER);
-}
-
-pub fn cordoned_by_operator(scene: &mut Scene<'_>) {
-    scene.host(0).run(&["kubectl", "cordon", BOARDS[WORKER]]);
-    scene.run(&["reboot", BOARDS[WORKER], "--no-wait"]);
-    complete_reboots(scene, &[WORKER]);
-    assert!(apps::is_cordoned(&scene.api, BOARDS[WORKER]), "the rollout removed the cordon");
-    scene.host(0).run(&["kubectl", "uncordon", BOARDS[WORKER]]);
 }
 
 /// CloudNativePG takes the label of the primary away as soon as its node is cordoned.

@@ -28,7 +28,9 @@ fn assert_no_test_pod_is_left(scene: &Scene<'_>) {
         !pods.iter().any(|pod| name(pod).starts_with("k3s-server-test"))
     });
     for host in &scene.lab.hosts {
-        assert_eq!(host.shell("ls -A /var/lib/rancher/k3s/agent/pod-manifests"), "");
+        // After an upgrade, a board starts another test pod every five minutes.
+        let manifests = || host.shell("ls -A /var/lib/rancher/k3s/agent/pod-manifests");
+        until("the manifest is gone", || manifests().is_empty());
     }
 }
 

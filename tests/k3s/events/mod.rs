@@ -11,9 +11,11 @@ mod house;
 mod jobs;
 mod large_lists;
 mod leaks;
+mod local_package;
 mod memory;
 mod notes;
 mod one_file;
+mod package_upgrade;
 mod periodic_writes;
 mod rollouts;
 mod settings;
@@ -65,10 +67,15 @@ pub const QUICK: [&str; 10] = [
 
 /// All events, in the order of a full run.
 pub const EVENTS: &[Event] = &[
-    ours("upgrade", "`upgrade --k3s`", rollouts::upgrade),
-    ours("upgrade-packages", "`upgrade --deb`, with volume backups", rollouts::upgrade_packages),
+    // These two come first, because an upgraded board repeats its test pod for 40 minutes.
     ours("first-day", "four new cards with one file", one_file::first_day),
     both("idle", "nothing, for 5 minutes", jobs::idle),
+    ours("upgrade", "`upgrade --k3s`", rollouts::upgrade),
+    ours(
+        "upgrade-packages",
+        "`upgrade --deb` with a barred update, an edit by hand and a worker that is off",
+        package_upgrade::upgrade_packages,
+    ),
     both("slow-k3s", "a server's K3s takes 90 s to restart", boards::slow_k3s),
     both("worker-k3s-away", "the worker's K3s is away for 43 s", boards::worker_k3s_away),
     both("reboot", "`systemctl reboot`, back after 55 s", boards::reboot),
@@ -107,13 +114,19 @@ pub const EVENTS: &[Event] = &[
     ours("five-servers", "two of five servers lose power", house::five_servers),
     ours("budget", "`reboot` against an app's budget", drains::budget),
     ours("bare-budget", "`reboot` against the budget of a bare pod", drains::bare_pod_budget),
-    ours("storage-budget", "`reboot` with a budget like Longhorn's", drains::storage_budget),
-    ours("last-replica", "`reboot` while that budget is never lifted", drains::last_replica),
+    ours(
+        "last-replica",
+        "`reboot` while a budget like Longhorn's is never lifted",
+        drains::last_replica,
+    ),
     ours("switchover", "`reboot` of a primary like CloudNativePG's", drains::switchover),
     ours("two-osds", "`reboot` of a node with two OSDs like Rook's", drains::two_osds),
-    ours("drain", "`reboot` of a server and the worker", drains::drain),
+    ours(
+        "drain",
+        "`reboot` of a cordoned server, and of a worker with a budget like Longhorn's",
+        drains::drain,
+    ),
     with_addons("local-path", "`reboot` of a node with a `local-path` volume", drains::local_path),
-    ours("cordoned", "`reboot` of a node that was cordoned by hand", drains::cordoned_by_operator),
     ours(
         "absent-worker",
         "`upgrade` with a worker that is off, and then deleted",

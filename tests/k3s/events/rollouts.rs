@@ -4,12 +4,11 @@ use std::fs;
 
 use serde_json::{Value as Json, json};
 
-use super::notes::Notes;
 use super::volumes::ALL_KINDS;
 use crate::home::{self, BOARDS, WORKER, eventually, unit, until};
 use crate::scene::Scene;
 
-fn trust_first_server(scene: &Scene<'_>) {
+pub fn trust_first_server(scene: &Scene<'_>) {
     let line = scene.run(&["upgrade", "trust"]);
     let line = line.lines().find(|line| line.contains("k3s-server upgrade trust ")).unwrap();
     let key = line.split_whitespace().last().unwrap();
@@ -20,48 +19,6 @@ fn trust_first_server(scene: &Scene<'_>) {
 
 fn board_count(scene: &Scene<'_>) -> Option<usize> {
     scene.rollout_status()["boards"].as_array().map(Vec::len)
-}
-
-/// Upgrades the packages while the worker is off, and again when it is back. Then restores a
-/// generation from before that, and changes to `cluster-servers`.
-pub fn upgrade_packages(scene: &mut Scene<'_>) {
-    const UPGRADE: &str = "k3s-server upgrade $(printf -- '--deb %s ' /root/*.deb)";
-    let notes = Notes::start(scene, "archive", WORKER);
-    trust_first_server(scene);
-    // The board package requests a reboot after its installation, and on a host with cgroup v1.
-    for host in &scene.lab.hosts {
-        let no_reboot = "DPkg::Post-Invoke { \"rm -f /run/reboot-required*\"; };\n";
-        host.write("/etc/apt/apt.conf.d/90no-reboot", no_reboot);
-    }
-    scene.setup.earlier_packages = None;
-    home::copy_packages(scene.host(0), None);
-
-    scene.may_delete(&ALL_KINDS, WORKER);
-    scene.host(WORKER).shell("sync -f /");
-    scene.cut_power(WORKER);
-    until("the worker is missed", || scene.has_condition("worker-away"));
-    // A release before 0.7.0 would wait for the worker.
-    scene.run(&["rollout", "forget", BOARDS[WORKER]]);
-    print!("{}", scene.host(0).shell(UPGRADE));
-
-    scene.power_on(WORKER);
-    until("the worker has registered again", || board_count(scene) == Some(BOARDS.len()));
-    scene.wait_for_nodes();
-    print!("{}", scene.host(0).shell(UPGRADE));
-
-    scene.note_duration();
-    for host in &scene.lab.hosts {
-        assert!(host.run(&["k3s-server", "--version"]).contains(env!("CARGO_PKG_VERSION")));
-    }
-    notes.write(scene, WORKER, "second");
-    scene.run(&["volume", "backup", notes.app]);
-    notes.restore(scene, &[notes.app, "--at", "1", "--restart"], WORKER, "first");
-    assert_eq!(scene.host(WORKER).shell(&format!("cat {}/note", notes.path)), "first");
-    notes.remove(scene);
-    for (at, host) in scene.lab.hosts.iter().enumerate() {
-        home::configure(host, at, false, &home::first_lines(at, &scene.setup));
-        host.run(&["systemctl", "restart", "k3s-server"]);
-    }
 }
 
 pub fn upgrade(scene: &mut Scene<'_>) {

@@ -232,8 +232,9 @@ pub fn adopt(scene: &mut Scene<'_>) {
     ));
     notes.scale(scene, 0);
     notes.write(scene, at, "empty");
-    let listed = scene.run(&["volume", "enable", &target, "--password-file=/root/password"]);
-    assert!(listed.contains("default/letters (pvc-lost)"), "{listed}");
+    scene.run(&["volume", "enable", &target, "--password-file=/root/password"]);
+    let listed = scene.run(&["volume", "list", notes.app]);
+    assert!(listed.contains("pvc-lost"), "{listed}");
     print!("{}", scene.run(&["volume", "restore", notes.app, "--from", "pvc-lost"]));
     notes.scale(scene, 1);
     notes.runs_with(scene, at, "first");

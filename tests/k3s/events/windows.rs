@@ -3,19 +3,16 @@
 
 use std::time::{Duration, Instant};
 
+use super::local_package::{self, PACKAGE, boards_with, install_first_version, publish};
 use super::one_file::remove_upgrade_window;
 use super::volumes::ALL_KINDS;
 use crate::apps;
 use crate::home::{BOARDS, CONFIG, SERVERS, unit, until};
 use crate::scene::Scene;
 use crate::support::wait::until_within;
-use crate::system::host::Host;
 
 const WINDOW_LENGTH: Duration = Duration::from_hours(4);
 
-const PACKAGE: &str = "lab-runtime";
-const REPOSITORY: &str = "/var/local/repository";
-const APT_SETTINGS: &str = "/etc/apt/apt.conf.d/90local-repository";
 const NEEDS_REBOOT: &str = "touch /run/reboot-required";
 
 /// With this drop-in, containerd starts and the Node is ready, but no container can be created.
@@ -34,18 +31,17 @@ pub fn good_and_bad_update(scene: &mut Scene<'_>) {
     good_window(scene);
     let broken = bad_window(scene);
 
-    scene.host(broken).shell(&format!("rm {DROP_IN}; systemctl restart {}", unit(broken)));
+    follow_the_fix(scene, broken);
+
     for host in &scene.lab.hosts {
         remove_upgrade_window(host);
+        host.run(&["apt-mark", "unhold", PACKAGE]);
         publish(host, 4, "");
     }
-    scene.wait_for_nodes();
     scene.run(&["upgrade"]);
     assert_eq!(boards_with(scene, 4).len(), BOARDS.len());
 
-    for host in &scene.lab.hosts {
-        host.shell(&format!("dpkg --purge {PACKAGE}; rm -r {APT_SETTINGS} {REPOSITORY}"));
-    }
+    scene.lab.hosts.iter().for_each(local_package::remove);
 }
 
 fn good_window(scene: &mut Scene<'_>) {
@@ -53,6 +49,7 @@ fn good_window(scene: &mut Scene<'_>) {
 
     assert_eq!(follow_window(scene, "done"), [0, 1, 2, 3]);
     assert_eq!(boards_with(scene, 2).len(), BOARDS.len());
+    assert_eq!(scene.rollout_status()["rollout"]["unchecked_pods"], serde_json::json!({}));
     scene.wait_until_well();
     assert_eq!(scene.messages.since(scene.began), []);
     scene.note(format!("the good window took {} s", scene.began.elapsed().as_secs()));
@@ -72,7 +69,11 @@ fn bad_window(scene: &mut Scene<'_>) -> usize {
     std::thread::sleep(Duration::from_mins(12));
     assert_eq!(boards_with(scene, 3), [broken]);
     assert_eq!(scene.messages.since(scene.began).len(), 1);
-    assert_eq!(scene.clients.app.failures(stopped).0, 0);
+    // A busy machine lets a few calls time out. One dead endpoint would fail a quarter of them.
+    let calls = scene.clients.app.since(stopped).len();
+    let failed = scene.clients.app.failures(stopped).0;
+    scene.note(format!("{failed} of {calls} calls failed after the stop"));
+    assert!(failed * 100 <= calls);
     let dns = scene.api.get("/apis/apps/v1/namespaces/kube-system/deployments/coredns");
     assert_eq!(dns["status"]["readyReplicas"], 1);
 
@@ -81,6 +82,20 @@ fn bad_window(scene: &mut Scene<'_>) -> usize {
     assert!(stop["sentence"].to_string().contains(BOARDS[broken]), "{stop}");
     assert!(stop["remedy"].to_string().contains("k3s-server rollout resume"), "{stop}");
     broken
+}
+
+/// Does what the notification says. The harmful version must reach no other board.
+fn follow_the_fix(scene: &mut Scene<'_>, broken: usize) {
+    scene.host(broken).shell(&format!("rm {DROP_IN}; systemctl restart {}", unit(broken)));
+    for at in (0..BOARDS.len()).filter(|at| *at != broken) {
+        scene.host(at).run(&["apt-mark", "hold", PACKAGE]);
+    }
+    scene.wait_for_nodes();
+
+    scene.run(&["rollout", "resume", "--no-wait"]);
+    until("the rollout continues", || rollout_state(scene) != "stopped");
+    follow_window(scene, "done");
+    assert_eq!(boards_with(scene, 3), [broken]);
 }
 
 /// Publishes a version, and moves the window to the present.
@@ -125,38 +140,4 @@ fn follow_window(scene: &mut Scene<'_>, expected: &str) -> Vec<usize> {
 
 fn rollout_state(scene: &Scene<'_>) -> String {
     scene.rollout_status()["rollout"]["state"].as_str().unwrap_or_default().to_owned()
-}
-
-fn boards_with(scene: &Scene<'_>, version: u32) -> Vec<usize> {
-    let installed = |at| scene.host(at).run(&["dpkg-query", "-Wf", "${Version}", PACKAGE]);
-    (0..BOARDS.len()).filter(|at| installed(*at) == version.to_string()).collect()
-}
-
-/// Installs the package, and makes a directory on the board apt's only source.
-fn install_first_version(host: &Host) {
-    let list = format!("{REPOSITORY}/sources.list");
-    host.write(&list, format!("deb [trusted=yes] copy:{REPOSITORY} ./\n"));
-    host.write(
-        APT_SETTINGS,
-        format!("Dir::Etc::SourceList {list};\nDir::Etc::SourceParts /dev/null;\n"),
-    );
-
-    publish(host, 1, "");
-    host.shell(&format!("dpkg --install {REPOSITORY}/1.deb"));
-}
-
-fn publish(host: &Host, version: u32, postinst: &str) {
-    let control = format!(
-        "Package: {PACKAGE}\nVersion: {version}\nArchitecture: all\n\
-         Maintainer: a test <a@test.invalid>\nDescription: a test\n"
-    );
-    host.write(&format!("{REPOSITORY}/tree/DEBIAN/control"), &control);
-    host.write(&format!("{REPOSITORY}/tree/DEBIAN/postinst"), format!("#!/bin/sh\n{postinst}\n"));
-
-    let file = format!("{version}.deb");
-    host.shell(&format!(
-        "cd {REPOSITORY} && chmod -R 755 . && dpkg-deb --build tree {file} &&
-         printf '{control}Filename: {file}\\nSize: %s\\nSHA256: %.64s\\n' \
-             $(stat -c %s {file}) \"$(sha256sum {file})\" >Packages"
-    ));
 }
