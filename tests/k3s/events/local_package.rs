@@ -5,7 +5,7 @@ use crate::scene::Scene;
 use crate::system::host::Host;
 
 pub const PACKAGE: &str = "lab-runtime";
-const REPOSITORY: &str = "/var/local/repository";
+const REPOSITORY: &str = "/var/lib/local-repository";
 const APT_SETTINGS: &str = "/etc/apt/apt.conf.d/90local-repository";
 
 /// Returns the boards on which this version is installed, even if its script has failed.
