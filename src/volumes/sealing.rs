@@ -5,6 +5,7 @@
 //! release, which could otherwise neither store nor request a backup.
 
 use std::ops::ControlFlow;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -52,6 +53,8 @@ pub fn conversion(state: &VolumeClusterState) -> Option<Conversion> {
 pub struct Sealer {
     /// The last attempt, if it has failed. It is not repeated with the same input.
     unreadable: Option<DecryptionAttempt>,
+    /// The device of the store's directory, and whether that device is in memory.
+    store_device: Option<(u64, bool)>,
 }
 
 /// The input of an attempt to decrypt the keyring with the token.
@@ -78,7 +81,7 @@ impl Sealer {
             }
             Err(failure) => Err(failure),
         };
-        let is_volatile = blocking(|| hardware::is_volatile(Path::new(STORE_DIRECTORY)));
+        let is_volatile = blocking(|| self.is_store_volatile());
         let is_password_unreadable = self.unreadable.is_some();
         boards.publish(&StoreFacts {
             is_volatile,
@@ -102,6 +105,21 @@ impl Sealer {
             Some((_, false)) | None => {}
         }
         Ok(())
+    }
+
+    /// Reads the mount table only for a new device, because every pod makes that table longer.
+    fn is_store_volatile(&mut self) -> bool {
+        let directory = Path::new(STORE_DIRECTORY);
+        let device = directory.ancestors().find_map(|path| Some(path.metadata().ok()?.dev()));
+        if let Some((known, is_volatile)) = self.store_device
+            && Some(known) == device
+        {
+            return is_volatile;
+        }
+
+        let is_volatile = hardware::is_volatile(directory);
+        self.store_device = device.map(|device| (device, is_volatile));
+        is_volatile
     }
 
     /// Returns the write that is due, with its conversion if it makes one. The keyring is also

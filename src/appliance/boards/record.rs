@@ -10,6 +10,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
+use tonic::transport::Channel;
 
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::{RangeRequest, TxnRequest};
@@ -117,25 +118,32 @@ pub async fn swap<R: ClusterRecord>(
 }
 
 async fn range<R: ClusterRecord>(
-    through: &ClientTarget,
+    channel: Channel,
     local: bool,
 ) -> Result<RevisedRecord<R>, RecordError> {
     let request = RangeRequest { key: key::<R>(), serializable: local, ..RangeRequest::default() };
-    found(KvClient::new(through.open().await?).range(request).await?.into_inner().kvs.pop())
+    found(KvClient::new(channel).range(request).await?.into_inner().kvs.pop())
 }
 
 /// Reads a record through a server's client API, with a linearizable read.
 pub async fn get_through<R: ClusterRecord>(
     through: &ClientTarget,
 ) -> Result<RevisedRecord<R>, RecordError> {
-    range(through, false).await
+    range(through.open().await?, false).await
 }
 
 /// Reads a record through a server's client API from that server's local state. Needs no quorum.
 pub async fn get_local_through<R: ClusterRecord>(
     through: &ClientTarget,
 ) -> Result<RevisedRecord<R>, RecordError> {
-    range(through, true).await
+    get_local_on(through.open().await?).await
+}
+
+/// Works like [`get_local_through`] on a connection that is already open.
+pub async fn get_local_on<R: ClusterRecord>(
+    channel: Channel,
+) -> Result<RevisedRecord<R>, RecordError> {
+    range(channel, true).await
 }
 
 /// Performs a [`swap`] through a server's client API.

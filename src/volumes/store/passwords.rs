@@ -6,6 +6,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tonic::transport::Channel;
+
 use super::keyring_backup::KeyringBackup;
 use super::keys::KnownKeys;
 use super::service::{StoreService, blocking};
@@ -31,10 +33,10 @@ pub(super) async fn run(service: Arc<StoreService>) {
     let mut retry_at = Some(Instant::now());
     let mut last_failure = None;
     let mut backup = KeyringBackup::default();
+    let mut connection = None;
 
     loop {
-        let record = record::get_local_through::<SealedKeyring>(&service.datastore).await;
-        let revision = record.ok().map(|record| record.revision).or(seen_revision);
+        let revision = keyring_revision(&service, &mut connection).await.or(seen_revision);
         let is_due = match retry_at {
             Some(time) => Instant::now() >= time,
             None => !service.outdated().is_empty(),
@@ -61,6 +63,18 @@ pub(super) async fn run(service: Arc<StoreService>) {
 
         tokio::time::sleep(timings.pause(INTERVAL)).await;
     }
+}
+
+/// Returns the revision of the keyring's record. A working connection is kept for the next call,
+/// because a handshake costs the daemon far more than the read.
+async fn keyring_revision(service: &StoreService, kept: &mut Option<Channel>) -> Option<i64> {
+    let channel = match kept.take() {
+        Some(channel) => channel,
+        None => service.datastore.open().await.ok()?,
+    };
+    let record = record::get_local_on::<SealedKeyring>(channel.clone()).await.ok()?;
+    *kept = Some(channel);
+    Some(record.revision)
 }
 
 /// Merges the keyrings of the files and the datastore, and then converts the repositories.
