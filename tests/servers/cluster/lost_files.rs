@@ -81,3 +81,22 @@ fn running_server_backs_up_the_intact_key_and_writes_it_back() {
     machine.up();
     assert_eq!(fs::read(&path).unwrap(), key);
 }
+
+#[test]
+fn server_with_a_damaged_identity_joins_another_cluster_on_command() {
+    let mut cluster = Cluster::of(1, "");
+    cluster.machines[0].put("kept", "yes");
+    cluster.add().configure("");
+    let lines = cluster.machines[1].joining(&cluster.machines[0]);
+    let lone = &mut cluster.machines[1];
+    lone.up();
+    lone.stop();
+    lone.configure(&lines);
+    zero(lone, "node.json");
+
+    lone.run(&["join", "--yes"]);
+    lone.up();
+
+    cluster.settled(2);
+    cluster.all_have("kept", "yes");
+}

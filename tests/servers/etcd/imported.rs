@@ -1,9 +1,9 @@
 //! Datastores of real K3s releases are imported, exported to a real etcd, and imported again.
 //!
-//! The samples are not part of the project: `$K3S_SAMPLES` names their directory. Each has a
-//! listing that was read from a running K3s, with one line about the datastore and then one line
-//! per key. In the listings of SQLite datastores, a lease is its length in seconds and there are no
-//! versions.
+//! The samples of K3s are not part of the project: `$K3S_SAMPLES` names their directory. Each has a
+//! listing that was read from the running datastore, with one line about the datastore and then one
+//! line per key. In the listings of SQLite datastores, a lease is its length in seconds and there
+//! are no versions.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,10 +32,9 @@ struct Sample {
     listing: PathBuf,
 }
 
-fn samples() -> Vec<Sample> {
+fn samples_in(directory: &Path) -> Vec<Sample> {
     let mut found = Vec::new();
-    let samples = require::input(SAMPLES);
-    for dir in [samples.clone(), samples.join("k3s-1.36")] {
+    for dir in [directory.to_owned(), directory.join("k3s-1.36")] {
         for entry in fs::read_dir(dir).into_iter().flatten() {
             let packed = entry.unwrap().path();
             let file = packed.file_name().unwrap().to_str().unwrap().to_owned();
@@ -211,9 +210,23 @@ fn restored(release: &Release, backup: &Path) -> Etcd {
 #[test]
 #[ignore = "needs datastores of K3s: K3S_SAMPLES=/path/to/directory"]
 fn k3s_datastores_survive_a_round_trip_through_etcd() {
-    let release = Release::newest();
-    let samples = samples();
+    let samples = samples_in(&require::input(SAMPLES));
     assert!(!samples.is_empty(), "{SAMPLES} names a directory without datastores of K3s");
+    round_trip(samples);
+}
+
+/// etcd 3.7.1 has written this data directory and this snapshot, with updated and deleted keys, a
+/// lease and a compaction. K3s 1.37 embeds that minor version.
+#[test]
+fn data_of_etcd_3_7_survives_a_round_trip() {
+    let samples =
+        samples_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/servers/etcd/samples"));
+    assert_eq!(samples.len(), 2);
+    round_trip(samples);
+}
+
+fn round_trip(samples: Vec<Sample>) {
+    let release = Release::newest();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for sample in samples {
         let dir = tempfile::tempdir().unwrap();
