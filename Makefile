@@ -44,7 +44,7 @@ test-servers:
 test-system: setup
 	@.ci/test system
 
-# Runs failures and maintenance on a real K3s with pods; see docs/reference/tested.md. Needs root, 12 GB of memory, and up to three hours.
+# Runs failures and maintenance on a real K3s with pods; see docs/reference/tested.md. Needs root, 12 GB of memory, and an estimated eight hours.
 #   make test-k3s                          downloads K3s with its add-ons' images; K3S=/path/to/k3s uses that binary
 #   make test-k3s QUICK=1                  the ten most valuable events
 #   make test-k3s ONLY=reboot,dead-worker  only these events
