@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::boot_packages;
 use super::certificates;
 use super::cordon::{cordon, uncordon};
+use super::exits::Exits;
 use super::hung_job;
 use super::mailbox::FileMailbox;
 use super::observer::Observer;
@@ -80,10 +81,6 @@ const KUBECTL_INTERVAL: Duration = Duration::from_secs(5);
 /// The length limit of a progress or failure text, which goes into the rollout record and into
 /// every report.
 const TEXT_CHARACTERS_MAX: usize = 1000;
-
-/// The number of exits after which K3s counts as unable to start with new settings. A busy board
-/// can make it exit once or twice.
-const EXITS_MAX: u32 = 5;
 
 /// The stored progress of a job.
 #[derive(Serialize, Deserialize)]
@@ -446,7 +443,7 @@ impl<'a> JobRunner<'a> {
         // A power cut may have interrupted the first observation. A K3s that is only starting must
         // not count as broken, and one that stays down is observed as such.
         if job.boot != boot() {
-            drop(self.wait_until_ready(Some(EXITS_MAX)));
+            drop(self.wait_until_ready(Some(Exits::default())));
         }
 
         self.is_unchanged.set(true);
@@ -568,10 +565,10 @@ impl<'a> JobRunner<'a> {
         job: &UnfinishedJob,
     ) -> Result<(), StepFailure> {
         let fails_early = handler.reverts_any_failure() && follow_up == FollowUp::RestartK3s;
-        let exits_max = if fails_early { Some(EXITS_MAX) } else { None };
+        let exits = if fails_early { Some(Exits::default()) } else { None };
 
         self.restart_if_needed(follow_up).map_err(StepFailure::OfChange)?;
-        self.wait_until_ready(exits_max).map_err(StepFailure::OfChange)?;
+        self.wait_until_ready(exits).map_err(StepFailure::OfChange)?;
 
         let network = if handler.keeps_node_ready(context) {
             self.pod_network(job)
@@ -701,14 +698,13 @@ impl<'a> JobRunner<'a> {
     }
 
     /// Waits until the datastore and K3s have been ready for the required time. Both notify systemd
-    /// of their readiness. Fails early once K3s has exited `exits_max` times.
-    fn wait_until_ready(&self, exits_max: Option<u32>) -> Result<(), String> {
+    /// of their readiness. With `exits`, fails early if K3s keeps exiting.
+    fn wait_until_ready(&self, mut exits: Option<Exits>) -> Result<(), String> {
         let timings = Timings::of_process();
         let steady = steady_time();
         let began = self.env.clock.now();
         let units: Vec<&str> = [systemctl::DATASTORE].into_iter().chain(self.k3s_unit()).collect();
         let mut shown = String::new();
-        let mut restarts_before = u32::MAX;
         let mut kubelet = KubeletUptime::default();
 
         loop {
@@ -724,13 +720,12 @@ impl<'a> JobRunner<'a> {
             }
 
             if unit != systemctl::DATASTORE
-                && let Some(exits) = exits_max
+                && let Some(exits) = &mut exits
                 && let Some(state) = state
             {
-                // systemd resets its counter at some point of a requested restart.
-                restarts_before = restarts_before.min(state.restarts);
+                let elapsed = self.env.clock.now() - began;
                 // systemd gives up by itself on a unit that has reached its start limit.
-                if state.restarts - restarts_before >= exits || state.stays("failed") {
+                if exits.should_give_up(state.restarts, elapsed) || state.stays("failed") {
                     return Err(format!(
                         "{unit} has exited repeatedly (see `journalctl -u {unit}`)"
                     ));

@@ -5,6 +5,7 @@ pub(crate) mod agent;
 pub mod boot_packages;
 pub mod certificates;
 mod cordon;
+mod exits;
 mod hung_job;
 pub mod job_runner;
 pub(crate) mod leftovers;
