@@ -56,12 +56,7 @@ fn stopped(rollout: &Rollout) -> Option<Finding> {
     let state =
         if rollout.awaits_retry() { "has stopped, and will be retried" } else { "has stopped" };
 
-    let mut remedy = rollout.stop_error()?.remedy()?;
-    let upgrade = rollout.step().and_then(|step| step.action.upgrade());
-    if upgrade == Some(&Upgrade::Updates) && !rollout.awaits_retry() {
-        remedy += "; before you resume, keep a harmful package off the other boards with \
-                   `apt-mark hold PACKAGE` there";
-    }
+    let remedy = rollout.stop_error()?.remedy()?;
     Some(stop_finding(rollout, state, why, &remedy))
 }
 

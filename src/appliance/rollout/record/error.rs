@@ -70,6 +70,9 @@ pub enum RolloutError {
     /// A node's step failed, or the node did not come back.
     #[error("the rollout has stopped: {0}")]
     Stopped(String),
+    /// A step with apt's updates failed, so a package may harm the next board, too.
+    #[error("the rollout has stopped: {0}")]
+    UpdateFailed(String),
     /// A step has met an obstacle, and has harmed no board.
     #[error("the rollout has stopped, and will be retried automatically: {0}")]
     Postponed(String),
@@ -104,6 +107,11 @@ impl RolloutError {
                 "upgrade that server to this release manually; this is needed only once".to_owned()
             }
             Self::Stopped(why) => stopped_remedy(why).to_owned(),
+            Self::UpdateFailed(why) => format!(
+                "{}; before you resume, keep a harmful package off the other boards with \
+                 `apt-mark hold PACKAGE` there",
+                stopped_remedy(why)
+            ),
             Self::Postponed(why) if why.contains(REFUSED_BY_BUDGET) => {
                 stopped_remedy(why).to_owned()
             }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::action::{ActionKind, NodeName, RolloutAction};
-use super::error::RolloutError;
+use super::error::{LEFT_THE_CLUSTER, RolloutError};
 use super::job::RolloutJob;
 use super::settled::SettledChanges;
 use super::upgrade::Upgrade;
@@ -383,8 +383,11 @@ impl Rollout {
     /// Returns the error that describes a stopped rollout and its fix.
     pub fn stop_error(&self) -> Option<RolloutError> {
         let RolloutState::Stopped(why) = self.state.clone() else { return None };
+        let upgrade = self.step().and_then(|step| step.action.upgrade());
         Some(if self.awaits_retry() {
             RolloutError::Postponed(why)
+        } else if upgrade == Some(&Upgrade::Updates) && !why.ends_with(LEFT_THE_CLUSTER) {
+            RolloutError::UpdateFailed(why)
         } else {
             RolloutError::Stopped(why)
         })
