@@ -48,6 +48,7 @@ test-system: setup
 #   make test-k3s                          downloads K3s with its add-ons' images; K3S=/path/to/k3s uses that binary
 #   make test-k3s QUICK=1                  the ten most valuable events
 #   make test-k3s ONLY=reboot,dead-worker  only these events
+#   make test-k3s PART=2/3                 the share of the second of three machines
 #   make test-k3s RESUME=1                 continues an interrupted or failed run; repeat its other variables
 #   make test-k3s IMAGES=DIRECTORY         image archives, such as K3s' air-gap images: adds CoreDNS and local-path
 #   make test-k3s STOCK=1                  on K3s' embedded etcd, for comparison

@@ -11,6 +11,7 @@
 //! | `IMAGES=DIRECTORY` | image archives, such as K3s' air-gap images; CoreDNS and `local-path` then run |
 //! | `ONLY=a,b` | only the events with these names |
 //! | `QUICK=1` | only the ten most valuable events |
+//! | `PART=2/3` | every third event, from the second on, to share a run among three machines |
 //! | `RESUME=1` | continues a run with the same variables: skips the events that have passed |
 //! | `TIMEOUT=SECONDS` | the limit of each wait, instead of 15 minutes |
 //! | `STOCK=1` | K3s' embedded etcd with its defaults, instead of our packages |
@@ -69,7 +70,19 @@ fn chosen(is_stock: bool) -> Vec<&'static Event> {
         let event = EVENTS.iter().find(|event| event.name == name);
         event.unwrap_or_else(|| panic!("found ONLY={name}, expected some of {}", names.join(",")))
     };
-    only.split(',').map(find).filter(|event| event.on_stock || !is_stock).collect()
+    let events = only.split(',').map(find).filter(|event| event.on_stock || !is_stock);
+
+    let (part, parts) = part();
+    events.skip(part - 1).step_by(parts).collect()
+}
+
+/// Returns the two numbers of `PART`.
+fn part() -> (usize, usize) {
+    let Some(text) = variable("PART") else { return (1, 1) };
+    match text.split_once('/').map(|(part, parts)| (part.parse(), parts.parse())) {
+        Some((Ok(part), Ok(parts))) if (1..=parts).contains(&part) => (part, parts),
+        _ => panic!("found PART={text}, expected a part and the number of parts, such as 2/3"),
+    }
 }
 
 fn main() -> ExitCode {
