@@ -105,6 +105,12 @@ async fn fetch_member_ids(
     Ok((own, removed(&records.collect::<Vec<_>>(), &names)))
 }
 
+/// Returns the names in the output of `kubectl delete nodes -o=name`. If no Node matches, kubectl
+/// prints a sentence there instead.
+fn deleted_nodes(output: &str) -> impl Iterator<Item = &str> {
+    output.lines().filter_map(|line| line.strip_prefix("node/"))
+}
+
 /// Deletes the Nodes of removed members, and labels this board's Node if it has one. Fails until
 /// K3s has registered that Node. Calls `report` for each deleted Node.
 pub fn settle(
@@ -118,7 +124,7 @@ pub fn settle(
     if !removed.is_empty() {
         let selector = format!("--selector={LABEL} in ({})", removed.join(","));
         let all = ["delete", "nodes", &selector, "--ignore-not-found", "--wait=false", "-o=name"];
-        kubectl.run(&all)?.lines().for_each(report);
+        deleted_nodes(&kubectl.run(&all)?).for_each(report);
     }
     let Some(node) = own_node else { return Ok(()) };
     kubectl.run(&["label", "--overwrite", "node", node, ROLE, &format!("{LABEL}={own}")]).map(drop)
@@ -144,5 +150,11 @@ mod tests {
         });
 
         assert_eq!(removed(&records, &["pi-1", "pi-3"]), ["2"]);
+    }
+
+    #[test]
+    fn only_nodes_that_kubectl_names_are_reported_as_deleted() {
+        assert_eq!(Vec::from_iter(deleted_nodes("node/pi-2\nnode/pi-3\n")), ["pi-2", "pi-3"]);
+        assert_eq!(deleted_nodes("No resources found\n").next(), None);
     }
 }
