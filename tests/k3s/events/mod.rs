@@ -17,6 +17,7 @@ mod notes;
 mod one_file;
 mod package_upgrade;
 mod periodic_writes;
+mod roles;
 mod rollouts;
 mod settings;
 mod stopping;
@@ -111,6 +112,7 @@ pub const EVENTS: &[Event] = &[
     ours("damaged-checkpoint", "`k3s repair` of the kubelet", health::damaged_checkpoint),
     ours("lost-password", "the worker loses its node password", health::lost_password),
     ours("same-name", "a second board, then a new card, has the worker's name", health::same_name),
+    ours("roles", "the worker changes its role twice, and is removed", roles::change_and_remove),
     ours("five-servers", "two of five servers lose power", house::five_servers),
     ours("budget", "`reboot` against an app's budget", drains::budget),
     ours("bare-budget", "`reboot` against the budget of a bare pod", drains::bare_pod_budget),

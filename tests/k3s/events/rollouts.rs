@@ -17,7 +17,7 @@ pub fn trust_first_server(scene: &Scene<'_>) {
         .for_each(|host| drop(host.run(&["k3s-server", "upgrade", "trust", key])));
 }
 
-fn board_count(scene: &Scene<'_>) -> Option<usize> {
+pub fn board_count(scene: &Scene<'_>) -> Option<usize> {
     scene.rollout_status()["boards"].as_array().map(Vec::len)
 }
 
