@@ -19,6 +19,11 @@ use k3s_server_settings::config::Config;
 const DATASTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn run(starts_k3s: bool, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
+    if starts_k3s {
+        sequence::stop_for_restore(&call.config()?, &call.paths())
+            .map_err(|error| failed(format!("cannot stop K3s for the restored data: {error}")))?;
+    }
+
     let inputs = read_inputs(call)?;
     let config = call.config_of_k3s()?;
     let sources = call.request();

@@ -12,8 +12,11 @@ use k3s_server_base::announce;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::Reset;
+use k3s_server_base::run_dir;
 use k3s_server_cluster::known_resets;
 use k3s_server_cluster::start_check::Restored;
+use k3s_server_k3s::generated_config::lease_policy;
+use k3s_server_k3s::service::runs;
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
 
@@ -22,6 +25,10 @@ use super::rejoin::Rejoin;
 use k3s_server_host::root_requests::RootRequest;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The longest time for which a handover that does not run keeps this server out of the cluster.
+const STOP_TIMEOUT: Duration = Duration::from_mins(1);
+const STOP_POLL: Duration = Duration::from_millis(200);
 
 /// Gives this node a new id, under which it joins the side that it was ordered to join.
 pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<AfterInstance, RecoveryError> {
@@ -36,9 +43,40 @@ pub async fn follow(rejoin: &Rejoin, restored: Restored) -> Result<AfterInstance
     let noted = known_resets::record_data_replaced(env, dir).await;
     noted.map_err(|error| RecoveryError::Failed(format!("{}: {error}", dir.display())))?;
     rejoin.begin_with_members(membership).await?;
-    // K3s must have stopped before this server responds with different data.
-    notify_k3s(env, dir, &resets).await;
+
+    if notify_k3s(env, dir, &resets).await
+        && let Some(handover_dir) = run_dir::of_handover()
+        && !wait_for_k3s_to_stop(env, &handover_dir).await
+    {
+        tracing::warn!(
+            "K3s has not stopped within {} s, so it gets the new data before its restart; \
+             `journalctl -u k3s-server-handover` shows why",
+            STOP_TIMEOUT.as_secs()
+        );
+    }
     Ok(AfterInstance::Restart)
+}
+
+/// Waits until the handover has stopped K3s, and returns `false` after [`STOP_TIMEOUT`].
+///
+/// A K3s that kept running would write to the new data with the keys of the old data. It would also
+/// hand the restored pods to kubelets that still have the old subnets.
+async fn wait_for_k3s_to_stop(env: &Env, handover_dir: &Path) -> bool {
+    let current_run = || runs::current(handover_dir).unwrap_or_default();
+    let old_run = current_run();
+    // The handover publishes no policy for a K3s that it leaves alone.
+    if old_run.is_empty() || lease_policy::read(handover_dir).is_none() {
+        return true;
+    }
+
+    let deadline = env.clock.now() + STOP_TIMEOUT;
+    while current_run() == old_run {
+        if deadline <= env.clock.now() {
+            return false;
+        }
+        env.clock.sleep(STOP_POLL).await;
+    }
+    true
 }
 
 /// Records the restores in the node's data for K3s. Called before the node reports that it is

@@ -1,6 +1,7 @@
 //! The steps of one handover, in their order.
 //!
-//! 1. On a worker, resolve a `.local` server name ([`resolve_server`]).
+//! 1. On a server, stop a K3s whose data is being replaced ([`stop_for_restore`]). On a worker,
+//!    resolve a `.local` server name ([`resolve_server`]).
 //! 2. Write K3s' files ([`Handover`]).
 //! 3. Publish the lease policy, K3s' variables, the configuration conflicts and the inputs.
 //! 4. Remove from the datastore what would block K3s: finalizers, an old node password or address.
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use thiserror::Error;
 
-use super::files::{Handover, HandoverError, HandoverOutcome};
+use super::files::{Handover, HandoverError, HandoverOutcome, last_restore};
 use super::inputs::HandoverInputs;
 use super::{finalizers, own_authority, watched_files};
 use crate::existing_config::{conflicts, differences, shared};
@@ -58,6 +59,17 @@ impl SequenceError {
 
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+/// Stops a K3s whose files are from before the last restore; [`HandoverSequence::run`] starts it
+/// again. This precedes every request to the datastore, which waits for that stop before it serves.
+pub fn stop_for_restore(config: &Config, paths: &K3sPaths) -> io::Result<()> {
+    // Without the drop-in, K3s is the operator's, or has not run yet.
+    let Ok(written) = std::fs::read_to_string(paths.file()) else { return Ok(()) };
+    if last_restore(&config.db_dir).is_some_and(|line| !written.contains(&line)) {
+        units::stop(K3S, Path::new(run_dir::HANDOVER))?;
+    }
+    Ok(())
 }
 
 /// Looks up the server of a worker, if it has a `.local` name, which K3s cannot resolve. With

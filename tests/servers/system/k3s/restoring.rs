@@ -95,6 +95,33 @@ fn one_command_restores_three_hosts_and_their_k3s() {
 }
 
 #[test]
+fn k3s_stops_before_its_server_serves_restored_data() {
+    const SLOW_HANDOVER: &str = "/run/systemd/system/k3s-server-handover.service.d/slow.conf";
+    let lab = boot(2);
+    form(&lab, "");
+    let [restoring, other] = &lab.hosts[..] else { unreachable!("two hosts") };
+    restoring.put("kept", "then");
+    save(restoring);
+    restoring.put("kept", "since");
+    // A handover that is still running would wait for the datastore, and delay the next one.
+    until("the first handovers have ended", || {
+        property(other, "k3s-server-handover", "ActiveState") == "inactive"
+    });
+    other.write(SLOW_HANDOVER, "[Service]\nExecStartPre=/bin/sleep 12\n");
+    other.run(&["systemctl", "daemon-reload"]);
+    let old_k3s = property(other, K3S, "MainPID");
+
+    restoring.run(&["k3s-server", "restore", BACKUP, "--yes"]);
+
+    until("the restored data", || {
+        other.etcdctl(&["get", "--print-value-only", "kept"]).1.trim() == "then"
+    });
+    assert_ne!(property(other, K3S, "MainPID"), old_k3s);
+    other.shell(&format!("rm {SLOW_HANDOVER} && systemctl daemon-reload"));
+    ready(other, K3S);
+}
+
+#[test]
 fn one_command_brings_a_backup_onto_a_new_card() {
     let lab = boot(1);
     form(&lab, "");
