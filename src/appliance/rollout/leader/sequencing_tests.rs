@@ -373,3 +373,23 @@ fn drain_is_not_reassigned_within_the_longest_drain_timeout_of_any_server() {
     scenario.wait(Duration::from_hours(7));
     assert_ne!(scenario.rollout.delegated_job, drain);
 }
+
+#[test]
+fn only_a_failed_update_advises_holding_a_package() {
+    let updates = || RolloutAction::Upgrade(Upgrade::Updates);
+    let failing = |action| {
+        let mut scenario = Scenario::of(action);
+        scenario.report(Some(JobOutcome::Failed("no pod starts".into())));
+        scenario
+    };
+    let mut removed = Scenario::of(updates());
+    removed.view.boards.retain(|board| board.name != "c");
+    removed.settle();
+
+    for (scenario, advises_holding) in
+        [(failing(updates()), true), (failing(RolloutAction::RestartK3s), false), (removed, false)]
+    {
+        let remedy = scenario.rollout.stop_error().unwrap().remedy().unwrap();
+        assert_eq!(remedy.contains("apt-mark hold"), advises_holding, "{remedy}");
+    }
+}
