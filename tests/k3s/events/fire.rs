@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use super::notes::Notes;
-use super::one_file::remove_upgrade_window;
 use crate::home::{self, BOARDS, CONFIG, SERVERS, WORKER, eventually, until};
 use crate::scene::Scene;
 use crate::storage::Storage;
@@ -12,11 +11,11 @@ use crate::support::fixes::quoted;
 /// The prefix of a pod subnet that no Node has.
 const OTHER_SUBNET: &str = "10.42.99.";
 
-/// Gives the servers these files, one after the other.
+/// Gives the boards these files, one after the other.
 fn reconfigure(scene: &Scene<'_>, files: &[String]) {
-    for at in SERVERS {
-        scene.host(at).write(CONFIG, &files[at]);
-        scene.host(at).run(&["systemctl", "restart", "k3s-server"]);
+    for (host, file) in scene.lab.hosts.iter().zip(files) {
+        host.write(CONFIG, file);
+        host.run(&["systemctl", "restart", "k3s-server"]);
     }
 }
 
@@ -97,7 +96,6 @@ pub fn fire(scene: &mut Scene<'_>) {
     assert!(!pods.contains(OTHER_SUBNET), "{pods}");
     assert!(lost_backups.iter().all(|name| bucket.names().contains(name)));
     reconfigure(scene, &before);
-    remove_upgrade_window(scene.host(WORKER));
     until("the key is gone", || scene.command(&["volume", "enable", "--no-second-target"]).0 == 0);
     scene.run(&["volume", "backup"]);
     notes.remove(scene);
