@@ -9,7 +9,7 @@ use crate::text::{self, Kind};
 const INDEFINITE: &[&str] =
     &["anybody", "anyone", "everybody", "everyone", "nobody", "somebody", "someone", "whoever"];
 
-/// Metaphors for which CONTRIBUTING.md gives a standard term.
+/// Metaphors that have a standard term.
 const RETIRED: &[&str] =
     &["ailment", "errand", "farewell", "knock", "mend", "patience", "standpoint", "teller"];
 
@@ -53,7 +53,7 @@ fn comments_name_the_part_that_acts() {
 
 #[test]
 fn comments_use_no_retired_word() {
-    assert_unused(RETIRED, "use the standard term from CONTRIBUTING.md");
+    assert_unused(RETIRED, "use the standard term; see Wording in CONTRIBUTING.md");
 }
 
 #[test]
