@@ -555,12 +555,18 @@ impl Node {
 
     /// Shuts the node down gracefully: transfers leadership, makes a checkpoint, stops openraft and
     /// closes the log. The node cannot be used afterwards.
+    ///
+    /// Every step runs even if an earlier one has failed, because the process may start another
+    /// node on the same directory, for example to replace a damaged state.
     pub async fn stop(&self) -> Result<(), StopError> {
         self.leave_leadership().await;
-        self.checkpoint().await?;
-        self.shared.raft.shutdown().await.map_err(|error| StopError::Raft(error.to_string()))?;
-        self.shared.wal.close().await.map_err(|error| StopError::Log(error.to_string()))?;
-        Ok(())
+        let checkpoint = self.checkpoint().await;
+        let shutdown = self.shared.raft.shutdown().await;
+        let closed = self.shared.wal.close().await;
+
+        checkpoint?;
+        shutdown.map_err(|error| StopError::Raft(error.to_string()))?;
+        closed.map_err(|error| StopError::Log(error.to_string()))
     }
 
     /// Returns whether openraft's main loop responds. The systemd watchdog depends on this check.

@@ -233,6 +233,7 @@ fn single_server_survives_each_damaged_file_and_a_full_card() {
 
 #[test]
 fn one_of_three_survives_each_damaged_file_and_a_full_card() {
+    let _turn = wait_for_turn();
     let cards = Cards::of_a_cluster();
     let mut others = cards.others(3);
     let processes: Vec<Process> = others.iter_mut().map(Process::start).collect();
@@ -252,4 +253,32 @@ fn lost_token_is_not_replaced_by_a_new_one() {
 
     assert!(matches!(subject.start("no token"), Err(RunError::Rebuild(_))));
     assert_eq!(subject.disk().content(&path_of(TOKEN)), None);
+}
+
+/// The daemon starts another instance after a damaged state, and each one that stayed would keep its
+/// threads and its caches.
+#[test]
+fn instance_that_cannot_stop_cleanly_or_is_dropped_releases_its_card() {
+    for is_stopped in [true, false] {
+        let mut server = Server::first_server(bootstrapped().0, subnet());
+        let env = server.env();
+        let card = Arc::downgrade(&env.disk);
+
+        // The runtime outlives the instance, as the daemon's does.
+        let runtime = runtime();
+        runtime.block_on(async {
+            let running = within("the start", Box::pin(server.settled(&env))).await.unwrap();
+            write(&running.node, "unsaved").await.unwrap();
+            drop(env);
+
+            if is_stopped {
+                server.card.disk.fail(Fault::power_loss(1));
+                assert!(stop(running).await.is_err());
+                within("the release of the card", until(|| card.strong_count() == 0)).await;
+            }
+        });
+
+        runtime.shutdown_timeout(SETTLED_WITHIN);
+        assert!(comes_to(SETTLED_WITHIN, || card.strong_count() == 0), "stopped: {is_stopped}");
+    }
 }

@@ -12,6 +12,8 @@ use std::cell::Cell;
 use std::thread;
 use std::time::Instant;
 
+use tokio::sync::{Semaphore, SemaphorePermit};
+
 use super::*;
 use crate::server::restart_loop::RestartLoop;
 use k3s_server_base::systemd::StopReason;
@@ -25,6 +27,14 @@ const CRASH_POINTS: usize = 4;
 const QUIET: Duration = Duration::from_secs(4);
 
 const ALL: [&str; 3] = ["pi-1", "pi-2", "pi-3"];
+
+/// The number of tests with whole clusters that may run at once. Each has up to twelve servers, so
+/// without a limit more cores would need more memory.
+static CLUSTER_TESTS: Semaphore = Semaphore::const_new(2);
+
+fn wait_for_turn() -> SemaphorePermit<'static> {
+    runtime().block_on(CLUSTER_TESTS.acquire()).unwrap()
+}
 
 /// One operator action.
 struct Action {
@@ -243,6 +253,7 @@ fn chosen(steps: usize, random: &mut Random) -> Vec<usize> {
 }
 
 fn assert_one_cluster_after_each_cut(action: &Action) {
+    let _turn = wait_for_turn();
     let (mut random, cards) = (chance(), Cards::of_a_cluster());
     let steps = cut(&cards, action, None, false, KEPT);
     assert!(40 < steps, "the action has only {steps} steps");
@@ -289,6 +300,7 @@ fn old_image_of_the_first_card_rejoins_despite_a_power_cut() {
 /// data must survive in a single-server cluster.
 #[test]
 fn reset_interrupted_at_any_step_finishes_when_repeated() {
+    let _turn = wait_for_turn();
     let (mut random, cards) = (chance(), Cards::of_a_cluster());
     let reset = |disk| Server::new(disk, cards.subnet, 1, "cluster-reset: true\n");
     let mut board = reset(cards.three[0].fork());

@@ -37,6 +37,7 @@ use k3s_server_data::recovery::{removal, stale_image};
 use k3s_server_host::telemetry::grpc;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, Quota};
+use k3s_server_store::mvcc::Store;
 use k3s_server_store::watch::Hub;
 
 /// The time that requests in progress get to finish when the server stops.
@@ -55,8 +56,21 @@ pub(super) struct RunningInstance {
     hub: Hub,
     pub(super) serving: JoinSet<Result<AfterInstance, RunError>>,
     background: Tasks,
-    store: k3s_server_store::mvcc::Store,
+    store: OwnedStore,
     lock: DataDirLock,
+}
+
+/// The store of an instance, which is abandoned if the instance ends without having closed it.
+///
+/// The space guard's thread holds a handle until the store is closed, so dropping the instance's
+/// handles would end neither that thread nor the write-behind. A close would be wrong here: the
+/// state may be written only after an fsync of the log.
+struct OwnedStore(Store);
+
+impl Drop for OwnedStore {
+    fn drop(&mut self) {
+        self.0.abandon();
+    }
 }
 
 /// The remaining startup steps of a node whose Raft is running, and the latch that is set when they
@@ -142,7 +156,7 @@ pub(super) async fn begin(
         hub,
         serving,
         background,
-        store: dir.store,
+        store: OwnedStore(dir.store),
         lock: dir.lock,
     };
     Ok(ControlFlow::Continue((running, unsettled)))
@@ -309,7 +323,7 @@ pub(super) async fn stop(mut running: RunningInstance) -> Result<(), RunError> {
     running.background.abort();
     running.node.stop().await?;
     drop((running.node, running.lifecycle));
-    running.store.close().await?;
+    running.store.0.close().await?;
     // Another process may now use the data directory.
     drop(running.lock);
     Ok(())

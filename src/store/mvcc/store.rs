@@ -435,7 +435,19 @@ impl Store {
         Engine::close(engine).await
     }
 
-    /// Returns whether [`Store::close`] was called.
+    /// Closes the file without writing anything more, which leaves it as a crash would. The store's
+    /// threads end, and later calls fail. Does nothing after [`Store::close`].
+    pub fn abandon(&self) {
+        let Ok(engine) = self.engine() else { return };
+        // This comes first, because it releases a writer that waits for the card.
+        engine.backend.fail(&BackendFailure::Abandoned);
+
+        let mut writer = self.writer();
+        writer.open = Open::Lost;
+        *self.slot() = None;
+    }
+
+    /// Returns whether [`Store::close`] or [`Store::abandon`] was called.
     pub fn is_closed(&self) -> bool {
         self.engine().is_err()
     }
