@@ -2,26 +2,16 @@
 //! several, Cargo requires the user to name one.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-/// Finds the manifests as Cargo does: in every directory except hidden ones and `target`.
-fn manifests(dir: &Path, out: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        let name = path.file_name().unwrap().to_str().unwrap();
-        if name == "Cargo.toml" {
-            out.push(path);
-        } else if path.is_dir() && !name.starts_with('.') && name != "target" {
-            manifests(&path, out);
-        }
-    }
-}
+use crate::project_files;
 
 #[test]
 fn one_program_can_be_installed_from_the_repository() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut all = Vec::new();
-    manifests(root, &mut all);
+    // Cargo looks in every directory of a clone, except hidden ones.
+    let mut all = project_files::all(root);
+    all.retain(|path| path.ends_with("Cargo.toml"));
     assert!(2 < all.len(), "{all:?}");
     let with_programs: Vec<_> = all
         .iter()
@@ -33,4 +23,17 @@ fn one_program_can_be_installed_from_the_repository() {
         })
         .collect();
     assert_eq!(with_programs, [&root.join("Cargo.toml")]);
+}
+
+#[test]
+fn files_of_a_demo_or_a_build_are_no_part_of_the_project() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path();
+    fs::write(root.join(".gitignore"), include_str!("../../.gitignore")).unwrap();
+    for directory in ["src", "demo", "fuzz/target", "bench/results", ".hidden"] {
+        fs::create_dir_all(root.join(directory)).unwrap();
+        fs::write(root.join(directory).join("Cargo.toml"), "").unwrap();
+    }
+
+    assert_eq!(project_files::all(root), [root.join("src/Cargo.toml")]);
 }

@@ -15,5 +15,7 @@ mod events;
 mod installing;
 mod key_reference;
 mod pki;
+#[path = "../tidy/project_files.rs"]
+mod project_files;
 mod prometheus;
 mod unit_file;

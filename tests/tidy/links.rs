@@ -3,22 +3,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Directories without pages of ours.
-const SKIPPED: &[&str] = &["target", ".git", "demo"];
-
-fn pages(dir: &Path, out: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        let name = path.file_name().unwrap().to_string_lossy();
-        if path.is_dir() && !SKIPPED.contains(&&*name) {
-            pages(&path, out);
-        } else if path.extension().is_some_and(|end| end == "md") {
-            out.push(path);
-        }
-    }
-    out.sort();
-}
-
 /// The lines outside of fenced code.
 fn prose(text: &str) -> impl Iterator<Item = &str> {
     let mut is_code = false;
@@ -74,8 +58,8 @@ fn is_missing(name: &str) -> bool {
 #[test]
 fn links_and_module_names_of_the_pages_are_right() {
     let root = crate::root();
-    let mut all = Vec::new();
-    pages(root, &mut all);
+    let mut all = crate::project_files::all(root);
+    all.retain(|path| path.extension().is_some_and(|end| end == "md"));
     assert!(all.len() > 10, "{all:?}");
     let mut errors = Vec::new();
     for page in &all {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 mod circles;
 mod links;
+mod project_files;
 mod sentences;
 mod text;
 mod wording;
