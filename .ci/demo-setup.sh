@@ -3,8 +3,16 @@
 SAY=demo
 . packaging/common.sh
 
+# The servers need no privileges, and the user's next demo must be able to replace their data.
+if is_under_sudo; then
+    give_to_builder demo
+    as_builder "$0"
+    exit
+fi
+
 # The first build takes some minutes, and later ones take seconds.
 make_target_directory
+limit_compilers
 if [ -n "${RELEASE:-}" ]; then
     as_builder cargo build --release --bin k3s-server
     profile=release

@@ -89,6 +89,39 @@ is_under_sudo() { [ "$(id -u)" = 0 ] && [ "${SUDO_USER:-root}" != root ] && [ "$
 builder_home() { if is_under_sudo; then getent passwd "$SUDO_USER" | cut -d : -f 6; else echo "${HOME:-/root}"; fi; }
 cargo_home() { echo "${CARGO_HOME:-$(builder_home)/.cargo}"; }
 
+# Prints the MiB of memory that new processes can get: the machine's available memory, or less in a cgroup with a limit.
+available_memory() {
+    memory_left=$(awk '/^MemAvailable:/ { print int($2 / 1024) }' /proc/meminfo)
+    # The line of version 1 comes before that of version 2, and has the limit if both exist.
+    own_cgroup=$(awk -F : '$2 ~ /(^|,)memory(,|$)/ { print "/memory" $3; exit } $1 == 0 { print $3 }' /proc/self/cgroup)
+    cgroup=/sys/fs/cgroup$own_cgroup
+    while [ "$cgroup" != /sys/fs ]; do
+        for limit_file in "$cgroup/memory.max" "$cgroup/memory.high" "$cgroup/memory.limit_in_bytes"; do
+            [ -r "$limit_file" ] || continue
+            # The page cache does not count, because the kernel reclaims it.
+            memory_left=$(awk -v limit="$(cat "$limit_file")" -v least="$memory_left" '
+                $1 ~ /^(anon|shmem|total_rss|total_shmem)$/ { used[$1] = $2 }
+                END {
+                    taken = "total_rss" in used ? used["total_rss"] + used["total_shmem"] : used["anon"] + used["shmem"]
+                    left = (limit - taken) / 1048576
+                    print limit != "max" && left < least ? int(left) : least
+                }' "$cgroup/memory.stat")
+        done
+        cgroup=${cgroup%/*}
+    done
+    echo "$memory_left"
+}
+
+# Prints how many jobs of this size fit into the cores and the available memory, and at least 1.
+jobs_that_fit() { # MiB for each
+    fitting=$(($(available_memory) / $1))
+    [ "$fitting" -le "$(nproc)" ] || fitting=$(nproc)
+    echo $((fitting > 1 ? fitting : 1))
+}
+
+# The largest packages take the compiler 1.5 GiB, and cargo would run one compiler for each core.
+limit_compilers() { export CARGO_BUILD_JOBS="${CARGO_BUILD_JOBS:-$(jobs_that_fit 1536)}"; }
+
 # Runs a command as the owner of the toolchain, so that root leaves no files in that user's home directory.
 as_builder() {
     if is_under_sudo; then
