@@ -19,6 +19,9 @@ use crate::world::{World, trace};
 /// The timeout of a client request. etcd's request timeout is of the same order.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The time that Kubernetes gives a request to its datastore.
+const KUBERNETES_TIMEOUT: Duration = Duration::from_secs(10);
+
 const KEYS: u64 = 8;
 
 /// A client that sends random requests to random nodes.
@@ -71,7 +74,7 @@ impl Client {
         let result = tokio::select! {
             biased;
             () = live.gone() => CallResult::Unknown,
-            result = send_request(live, command, key, expected) => result,
+            result = send_request(live, command, key, expected, REQUEST_TIMEOUT) => result,
         };
         trace!(
             self.world,
@@ -114,23 +117,38 @@ async fn write_one(
     key: Bytes,
     tag: Bytes,
 ) -> Result<CallResult, String> {
-    let began = history.begin(Some(tag.clone()));
-    let result = tokio::select! {
-        biased;
-        () = live.gone() => CallResult::Unknown,
-        result = send_request(live, Some(put(&key, &tag)), key.clone(), None) => result,
-    };
-    history.end(began, result.clone())?;
-    Ok(result)
+    call_once(live, history, key, Some(tag), REQUEST_TIMEOUT).await
 }
 
 /// Reads all keys, records the call and returns its result.
 pub(crate) async fn read_once(live: &NodeHandle, history: &History) -> Result<CallResult, String> {
-    let began = history.begin(None);
+    call_once(live, history, key(0), None, REQUEST_TIMEOUT).await
+}
+
+/// Writes the unique value `tag`, or reads all keys if there is none, and waits as long as
+/// Kubernetes does. Records the call, and returns whether it has succeeded.
+pub(crate) async fn call_like_kubernetes(
+    live: &NodeHandle,
+    history: &History,
+    tag: Option<Bytes>,
+) -> Result<bool, String> {
+    let result = call_once(live, history, key(0), tag, KUBERNETES_TIMEOUT).await?;
+    Ok(matches!(result, CallResult::Wrote { .. } | CallResult::Read { .. }))
+}
+
+async fn call_once(
+    live: &NodeHandle,
+    history: &History,
+    key: Bytes,
+    tag: Option<Bytes>,
+    timeout: Duration,
+) -> Result<CallResult, String> {
+    let command = tag.as_ref().map(|tag| put(&key, tag));
+    let began = history.begin(tag);
     let result = tokio::select! {
         biased;
         () = live.gone() => CallResult::Unknown,
-        result = read(live, Instant::now() + REQUEST_TIMEOUT) => result,
+        result = send_request(live, command, key, None, timeout) => result,
     };
     history.end(began, result.clone())?;
     Ok(result)
@@ -141,8 +159,9 @@ async fn send_request(
     command: Option<Command>,
     key: Bytes,
     expected: Option<Bytes>,
+    timeout: Duration,
 ) -> CallResult {
-    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let deadline = Instant::now() + timeout;
     let Some(command) = command else { return read(live, deadline).await };
     let swaps = matches!(command, Command::Txn(_));
     match live.node.propose(command, deadline.into_std()).await {

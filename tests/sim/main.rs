@@ -37,6 +37,7 @@ mod panics;
 mod partition;
 mod run;
 mod scenarios;
+mod slow_links;
 mod world;
 
 use std::process::ExitCode;

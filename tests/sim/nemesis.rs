@@ -15,6 +15,7 @@ use crate::cluster::Cluster;
 use crate::machine::Machine;
 use crate::network::LinkQuality;
 use crate::partition::Shape;
+use crate::slow_links::SlowLink;
 use crate::world::trace;
 
 /// The kinds of faults and operations that the nemesis injects.
@@ -73,6 +74,8 @@ pub(crate) struct Plan {
     pub(crate) every: Duration,
     /// Whether the clients only write Kubernetes leases.
     pub(crate) renews: bool,
+    /// The link of one server, which stays slow when the faults have ended.
+    pub(crate) slow_link: Option<SlowLink>,
 }
 
 impl Plan {
@@ -93,6 +96,11 @@ impl Plan {
             fault_kinds,
             every: Duration::from_millis(500 + random.below(4_000)),
             renews: random.percent(40),
+            slow_link: match random.below(10) {
+                0 => Some(SlowLink::NARROWEST),
+                1 => Some(SlowLink::Distant(Duration::from_millis(300 + random.below(701)))),
+                _ => None,
+            },
         }
     }
 }
@@ -112,6 +120,11 @@ pub(crate) struct Nemesis {
 impl Nemesis {
     /// Injects random faults for `duration`, or until a violation occurs.
     pub(crate) async fn run(&mut self, duration: Duration) {
+        if let Some(link) = self.plan.slow_link {
+            let machine = self.any();
+            self.cluster.sim.network.slow_down(machine.id, link);
+        }
+
         let end = tokio::time::Instant::now() + duration;
         let every = u64::try_from(self.plan.every.as_millis()).unwrap_or(1);
         while tokio::time::Instant::now() < end && !self.cluster.sim.world.is_violated() {

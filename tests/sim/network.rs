@@ -10,8 +10,8 @@
 //!
 //! - A crashed process neither sends nor receives messages.
 //! - `Unreachable` is returned only if the message was not delivered.
-//! - A stream delivers its messages in order and at most once, or it ends. Like TCP, it survives a
-//!   short cut.
+//! - A stream delivers its messages in order and at most once, or it ends.
+//! - Calls and streams survive a short cut, as they do with TCP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -24,7 +24,7 @@ use futures_util::{Stream, StreamExt as _};
 use k3s_server::env::BoxFuture;
 use k3s_server::raft::Member;
 use k3s_server::raft::transport::{
-    BoxStream, CallError, Method, Refused, RequestHandler, StreamMethod, Transport,
+    BoxStream, CallError, Method, Opening, Refused, RequestHandler, StreamMethod, Transport,
 };
 use k3s_server::testkit::Random;
 use k3s_server::types::NodeId;
@@ -33,10 +33,17 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::message_checker::MessageChecker;
+use crate::slow_links::{SlowLink, SlowLinks};
 use crate::world::{World, trace};
 
 /// The time for which TCP retransmits before it closes a connection.
 const TCP_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The interval at which TCP retransmits a lost message.
+const RETRANSMISSION: Duration = Duration::from_millis(200);
+
+/// The round trips of the TCP and TLS handshakes, which a lasting stream needs before it opens.
+const HANDSHAKE_ROUND_TRIPS: u32 = 2;
 
 /// The time that a probe takes to find that a host does not respond.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -85,6 +92,9 @@ pub(crate) struct Network {
 struct State {
     random: Random,
     quality: LinkQuality,
+    slow_links: SlowLinks,
+    /// The time at which part of a stream's message last arrived, by sender and receiver.
+    partial_arrivals: BTreeMap<(NodeId, NodeId), Instant>,
     cuts: BTreeSet<(u64, u64)>,
     /// The directions that lose large packets.
     narrow: BTreeSet<(NodeId, NodeId)>,
@@ -104,6 +114,8 @@ impl Network {
         let state = State {
             random: world.random(),
             quality: LinkQuality::default(),
+            slow_links: SlowLinks::default(),
+            partial_arrivals: BTreeMap::new(),
             cuts: BTreeSet::new(),
             narrow: BTreeSet::new(),
             closed: BTreeSet::new(),
@@ -163,6 +175,11 @@ impl Network {
         self.lock().quality = quality;
     }
 
+    /// Makes the link of a node slow. [`Self::heal`] does not change that.
+    pub(crate) fn slow_down(&self, node: NodeId, link: SlowLink) {
+        self.lock().slow_links.set(node, link);
+    }
+
     /// Blocks all messages from `from` to `to`.
     pub(crate) fn cut(&self, from: NodeId, to: NodeId) {
         self.lock().cuts.insert((from.get(), to.get()));
@@ -213,11 +230,33 @@ impl Network {
         Some((Incarnation { node, number: *number }, Arc::clone(answer)))
     }
 
-    fn delay(&self) -> Duration {
+    fn delay(&self, from: NodeId, to: NodeId) -> Duration {
         let mut state = self.lock();
         let LinkQuality { delay_min, delay_max, .. } = state.quality;
         let micros = u64::try_from((delay_max - delay_min).as_micros()).unwrap_or(0);
-        delay_min + Duration::from_micros(state.random.below(micros.max(1)))
+        let jitter = Duration::from_micros(state.random.below(micros.max(1)));
+        delay_min + jitter + state.slow_links.delay(from, to)
+    }
+
+    /// Passes a message through the narrow links in its way, one packet at a time, so that other
+    /// connections get their share. Calls `on_progress` after each packet but the last.
+    async fn transmit(&self, from: NodeId, to: NodeId, bytes: usize, on_progress: impl Fn()) {
+        let mut left = bytes;
+        while left > 0 {
+            let packet = left.min(PACKET_BYTES);
+            let Some(passed) = self.lock().slow_links.queue(from, to, packet) else { return };
+            sleep_until(passed).await;
+            left -= packet;
+            if left > 0 {
+                on_progress();
+            }
+        }
+    }
+
+    fn note_partial_arrival(&self, from: NodeId, to: NodeId) {
+        if !self.is_cut(from, to) {
+            self.lock().partial_arrivals.insert((from, to), Instant::now());
+        }
     }
 
     fn loses(&self) -> bool {
@@ -226,13 +265,11 @@ impl Network {
         percent != 0 && state.random.percent(percent)
     }
 
-    /// Waits for the transit time of one message. Returns false if the message is lost.
-    async fn carry(&self, from: NodeId, to: NodeId) -> bool {
-        let lost = self.is_cut(from, to) || self.loses();
-        sleep(self.delay()).await;
-        let arrives = !lost && !self.is_cut(from, to);
-        self.lock().messages += u64::from(arrives);
-        arrives
+    /// Returns a new connection's direction from `caller` to `callee`, and the opposite one.
+    fn connection(&self, caller: Incarnation, callee: Incarnation) -> (Link, Link) {
+        let resets = self.resets(caller.node, callee.node);
+        let link = |from, to| Link { network: self.clone(), from, to, callee: callee.node, resets };
+        (link(caller, callee), link(callee, caller))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -256,7 +293,7 @@ impl Network {
         trace!(self.world, "call {} -> {to} {method:?} {}", from.node, request.len());
         self.message_checker.on_request(from.node, method, &request);
         let Some((callee, answer)) = self.listener(to) else {
-            sleep(self.delay()).await;
+            sleep(self.delay(from.node, to)).await;
             return Err(CallError::Unreachable(format!("node {to} is not listening")));
         };
         let exchange = self.clone().exchange(from, callee, answer, method, request);
@@ -264,15 +301,12 @@ impl Network {
         let exchange = tokio::spawn(exchange);
         match tokio::time::timeout_at(deadline, exchange).await {
             Ok(Ok(Some(answer))) => answer.map_err(CallError::Refused),
-            Ok(Ok(None) | Err(_)) => {
-                sleep_until(deadline).await;
-                Err(CallError::Interrupted("the request timed out".to_owned()))
-            }
+            Ok(Ok(None) | Err(_)) => Err(CallError::Interrupted("connection reset".to_owned())),
             Err(_elapsed) => Err(CallError::Interrupted("the request timed out".to_owned())),
         }
     }
 
-    /// Delivers a request and its response. Returns `None` if either is lost.
+    /// Delivers a request and its response. Returns `None` if the connection breaks.
     async fn exchange(
         self,
         from: Incarnation,
@@ -281,10 +315,8 @@ impl Network {
         method: Method,
         request: Bytes,
     ) -> Option<Result<Bytes, Refused>> {
-        let arrived = self.carry(from.node, callee.node).await;
-        let is_dropped =
-            self.is_closed(callee.node) || self.is_too_large(from.node, callee.node, request.len());
-        if !arrived || is_dropped || !self.is_alive(callee) {
+        let (there, back) = self.connection(from, callee);
+        if !there.carry(request.len()).await {
             return None;
         }
         let reply = answer.handle_call(from.node, method, request.clone()).await;
@@ -294,8 +326,8 @@ impl Network {
         if let Ok(reply) = &reply {
             self.message_checker.on_response(callee.node, method, &request, reply);
         }
-        let arrived = self.carry(callee.node, from.node).await;
-        (arrived && self.is_alive(from)).then_some(reply)
+        let arrived = back.carry(reply.as_ref().map_or(0, Bytes::len)).await;
+        arrived.then_some(reply)
     }
 
     async fn open(
@@ -311,23 +343,14 @@ impl Network {
             return unreachable("this process has crashed");
         }
         let Some((callee, answer)) = self.listener(to) else {
-            sleep(self.delay()).await;
+            sleep(self.delay(from.node, to)).await;
             return unreachable("not listening");
         };
         trace!(self.world, "open {} -> {to} {method:?}", from.node);
-        if self.is_closed(to)
-            || !self.carry(from.node, to).await
-            || !self.carry(to, from.node).await
-        {
-            sleep(TCP_TIMEOUT).await;
-            return unreachable("the connection attempt timed out");
+        let (there, back) = self.connection(from, callee);
+        if !there.carry(0).await || !back.carry(0).await {
+            return unreachable("the connection attempt failed");
         }
-        if !self.is_alive(callee) {
-            return unreachable("connection reset");
-        }
-        let resets = self.resets(from.node, to);
-        let there = Link { network: self.clone(), from, to: callee, callee: to, resets };
-        let back = Link { network: self.clone(), from: callee, to: from, callee: to, resets };
         let (request_sender, incoming) = mpsc::channel(WINDOW);
         let (reply, replies) = mpsc::channel(WINDOW);
         let message_checker = self.message_checker.stream(callee.node, method);
@@ -417,6 +440,16 @@ struct Link {
 }
 
 impl Link {
+    /// Carries a single message. Returns false if the connection breaks or times out first.
+    async fn carry(&self, bytes: usize) -> bool {
+        let Self { network, from, to, .. } = self;
+        network.transmit(from.node, to.node, bytes, || {}).await;
+        sleep(network.delay(from.node, to.node)).await;
+        let arrives = self.gets_through(bytes).await;
+        network.lock().messages += u64::from(arrives);
+        arrives
+    }
+
     /// Carries a stream until it ends or the connection breaks.
     async fn pump(
         self,
@@ -425,12 +458,18 @@ impl Link {
     ) {
         let (sent, arriving) = mpsc::channel(WINDOW);
         let network = self.network.clone();
+        let from = self.from.node;
+        let to = self.to.node;
         let deliver = tokio::spawn(self.deliver(arriving, out));
         let _ends_with_this = AbortOnDrop(deliver.abort_handle());
         let mut at = Instant::now();
         loop {
             let message = messages.next().await;
-            at = at.max(Instant::now() + network.delay());
+            if let Some(Ok(bytes)) = &message {
+                let on_progress = || network.note_partial_arrival(from, to);
+                network.transmit(from, to, bytes.len(), on_progress).await;
+            }
+            at = at.max(Instant::now() + network.delay(from, to));
             let last = !matches!(message, Some(Ok(_)));
             let item = message.map_or(Item::End, Item::Message);
             if sent.send((at, item)).await.is_err() || last {
@@ -484,7 +523,7 @@ impl Link {
             if deadline < Instant::now() {
                 return false;
             }
-            sleep(Duration::from_millis(200)).await;
+            sleep(RETRANSMISSION).await;
         }
     }
 }
@@ -505,6 +544,18 @@ pub(crate) struct Wire {
     who: Incarnation,
 }
 
+impl Wire {
+    /// Returns the time by which slow links lengthen a round trip to the node.
+    fn round_trip(&self, node: NodeId) -> Duration {
+        self.network.lock().slow_links.delay(self.who.node, node) * 2
+    }
+
+    /// Returns whether a probe of the node's host ends before the response arrives.
+    fn is_too_distant(&self, node: NodeId) -> bool {
+        self.round_trip(node) > PROBE_TIMEOUT
+    }
+}
+
 impl Transport for Wire {
     fn call(
         &self,
@@ -516,18 +567,32 @@ impl Transport for Wire {
         Box::pin(self.network.clone().call(self.who, to.id, method, request, timeout))
     }
 
-    fn stream(
+    fn stream(&self, to: &Member, method: StreamMethod, requests: BoxStream<Bytes>) -> Opening {
+        Box::pin(self.network.clone().open(self.who, to.id, method, requests))
+    }
+
+    fn lasting_stream(
         &self,
         to: &Member,
         method: StreamMethod,
         requests: BoxStream<Bytes>,
-    ) -> BoxFuture<'static, Result<BoxStream<Result<Bytes, CallError>>, CallError>> {
-        Box::pin(self.network.clone().open(self.who, to.id, method, requests))
+    ) -> Opening {
+        let handshakes = self.round_trip(to.id) * HANDSHAKE_ROUND_TRIPS;
+        let opening = self.stream(to, method, requests);
+        Box::pin(async move {
+            sleep(handshakes).await;
+            opening.await
+        })
+    }
+
+    fn since_partial_message(&self, from: NodeId) -> Option<Duration> {
+        self.network.lock().partial_arrivals.get(&(from, self.who.node)).map(Instant::elapsed)
     }
 
     /// Completes when the node's process has exited and its host refuses connections. The refusal
     /// is only visible if neither direction of the link is cut.
     fn gone(&self, node: NodeId) -> BoxFuture<'static, ()> {
+        let wire = self.clone();
         let (network, who) = (self.network.clone(), self.who);
         Box::pin(async move {
             let now = network.lock().alive.get(&node.get()).copied();
@@ -535,19 +600,20 @@ impl Transport for Wire {
             let is_over = |ended: &BTreeMap<u64, u64>| now <= ended.get(&node.get()).copied();
             let has_exited = now.is_some() && ended.wait_for(is_over).await.is_ok();
             let is_cut = network.is_cut(who.node, node) || network.is_cut(node, who.node);
-            if !has_exited || is_cut || !network.is_alive(who) {
+            if !has_exited || is_cut || wire.is_too_distant(node) || !network.is_alive(who) {
                 return std::future::pending().await;
             }
-            sleep(network.delay()).await;
+            sleep(network.delay(who.node, node)).await;
         })
     }
 
     fn is_off(&self, node: NodeId) -> BoxFuture<'static, bool> {
+        let is_too_distant = self.is_too_distant(node);
         let (network, who) = (self.network.clone(), self.who);
         Box::pin(async move {
             let silent = |network: &Network| {
                 let is_cut = network.is_cut(who.node, node) || network.is_cut(node, who.node);
-                is_cut || network.lock().off.contains(&node.get())
+                is_cut || is_too_distant || network.lock().off.contains(&node.get())
             };
             let before = silent(&network);
             sleep(PROBE_TIMEOUT).await;

@@ -7,16 +7,16 @@ use bytes::Bytes;
 use k3s_server::testkit::Random;
 use tokio::task::JoinHandle;
 
-use crate::client::{Client, write_once};
+use crate::client::{Client, call_like_kubernetes};
 use crate::cluster::Cluster;
-use crate::history::{CallResult, Counts, History};
+use crate::history::{Counts, History};
 use crate::machine::raft_options;
 use crate::nemesis::{FaultCounts, Nemesis, Plan};
 use crate::oracle::Checked;
 use crate::world::{World, trace};
 
 /// The time within which a leader must exist after the last fault. The two constants below limit
-/// the next phases: a write through every node, and the convergence of all states.
+/// the next phases: a write and a read through every node, and the convergence of all states.
 const LEADER_WITHIN: Duration = Duration::from_secs(10);
 const WRITE_WITHIN: Duration = Duration::from_secs(15);
 const EQUAL_WITHIN: Duration = Duration::from_secs(60);
@@ -163,8 +163,8 @@ async fn recover(
     }
     trace!(world, "leader elected after {:.3} s", seconds(began));
     remove_nodes_with_lost_data(cluster).await;
-    write_through_all_nodes(world, cluster, history).await?;
-    trace!(world, "all nodes accept writes after {:.3} s", seconds(began));
+    call_through_all_nodes(world, cluster, history).await?;
+    trace!(world, "all nodes serve after {:.3} s", seconds(began));
     clients.iter().for_each(JoinHandle::abort);
     let converged = || {
         // A removal that timed out during the faults may be committed only now.
@@ -194,13 +194,13 @@ async fn remove_nodes_with_lost_data(cluster: &Cluster) {
     }
 }
 
-async fn write_through_all_nodes(
+async fn call_through_all_nodes(
     world: &World,
     cluster: &Cluster,
     history: &History,
 ) -> Result<(), String> {
     let deadline = tokio::time::Instant::now() + WRITE_WITHIN;
-    for machine in cluster.machines() {
+    let calls = cluster.machines().into_iter().map(|machine| async move {
         for attempt in 0.. {
             if world.is_violated() {
                 return Ok(());
@@ -210,7 +210,7 @@ async fn write_through_all_nodes(
             }
             if deadline < tokio::time::Instant::now() {
                 return Err(format!(
-                    "no write through node {} succeeded within {WRITE_WITHIN:?} after the \
+                    "node {} has not served a write and a read within {WRITE_WITHIN:?} after the \
                      election: {:?}",
                     machine.id,
                     cluster.statuses()
@@ -221,10 +221,13 @@ async fn write_through_all_nodes(
                 continue;
             };
             let tag = Bytes::from(format!("last-{}-{attempt}", machine.id));
-            if matches!(write_once(&live, history, tag).await?, CallResult::Wrote { .. }) {
+            if call_like_kubernetes(&live, history, Some(tag)).await?
+                && call_like_kubernetes(&live, history, None).await?
+            {
                 break;
             }
         }
-    }
-    Ok(())
+        Ok(())
+    });
+    futures_util::future::try_join_all(calls).await.map(drop)
 }

@@ -13,6 +13,7 @@ mod openraft;
 mod quorum;
 mod restore;
 mod rollout;
+mod slow_links;
 
 use std::time::Duration;
 
@@ -53,6 +54,11 @@ pub(crate) const NAMES: &[&str] = &[
     "a_leader_of_5_behind_a_firewall_resigns",
     "a_leader_stays_if_its_followers_cannot_elect",
     "a_leader_stays_while_the_cards_of_a_quorum_pause",
+    "a_majority_serves_with_a_distant_leader",
+    "a_majority_serves_with_a_distant_follower",
+    "a_majority_serves_with_all_servers_distant",
+    "a_majority_serves_with_a_narrow_link_to_the_leader",
+    "a_majority_serves_with_a_narrow_link_to_a_follower",
     "a_killed_leader_of_3_is_replaced_at_once",
     "a_killed_leader_of_5_is_replaced_at_once",
     "a_leader_of_3_that_is_switched_off_is_replaced_soon",
@@ -179,6 +185,7 @@ async fn scenario(name: String, world: World) {
         "founding_survives_a_power_cut_at_every_write" => bootstrap_with_power_cuts(&world).await,
         "joining_survives_a_power_cut_at_every_write" => join_with_power_cuts(&world).await,
         "leadership_offered_to_a_dead_node_comes_back" => scene.transfer_to_dead_node().await,
+        name if name.starts_with(slow_links::PREFIX) => scene.run_slow_link_scenario(name).await,
         name if name.starts_with(rollout::PREFIX) => scene.roll_out(name).await,
         name if name.starts_with(restore::PREFIX) => scene.operate(name).await,
         "the_address_moves_in_time_and_for_no_other_reason" => address::single_faults(&world),

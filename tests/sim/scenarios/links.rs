@@ -143,7 +143,7 @@ impl Scenario {
         self.end().await
     }
 
-    fn followers_of(&self, leader: NodeId) -> Vec<NodeId> {
+    pub(super) fn followers_of(&self, leader: NodeId) -> Vec<NodeId> {
         self.cluster.ids().into_iter().filter(|id| *id != leader).collect()
     }
 
