@@ -12,7 +12,7 @@ use netlink_packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::address::{AddressAttribute, AddressMessage, AddressScope, CacheInfo};
-use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage, Prop};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::libc;
 use nix::net::if_::if_nametoindex;
@@ -20,24 +20,35 @@ use socket2::{Socket, Type};
 
 use super::protocol::LIFETIME;
 
-/// The name of the interface. The board package makes NetworkManager and networkd ignore all names
-/// that begin with `k3s-`.
-pub const INTERFACE: &str = "k3s-address";
+/// The name of the interface. Calico takes the address of the newest interface for the Node's own,
+/// unless its name begins with `dummy` or a few other words.
+pub const INTERFACE: &str = "dummy-k3s";
+
+/// The interface's name up to release 0.8.0, which remains as its alternative name.
+const FORMER_NAME: &str = "k3s-address";
 
 /// Creates the interface unless it exists, and returns its index.
 pub(super) fn create() -> io::Result<u32> {
     if let Ok(index) = if_nametoindex(INTERFACE) {
         return Ok(index);
     }
-    let mut link = named();
+    // A unit of an earlier release that was killed has left its interface behind.
+    unless_gone(request(RouteNetlinkMessage::DelLink(named(FORMER_NAME)), 0))?;
+
+    let mut link = named(INTERFACE);
     link.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)]));
     request(RouteNetlinkMessage::NewLink(link), NLM_F_CREATE)?;
+
+    let mut link = named(INTERFACE);
+    link.attributes.push(LinkAttribute::PropList(vec![Prop::AltIfName(FORMER_NAME.to_owned())]));
+    // The address works without the second name, which a kernel before 5.5 does not support.
+    drop(request(RouteNetlinkMessage::NewLinkProp(link), NLM_F_CREATE));
     Ok(if_nametoindex(INTERFACE)?)
 }
 
 /// Deletes the interface if it exists.
 pub(super) fn delete() -> io::Result<()> {
-    unless_gone(request(RouteNetlinkMessage::DelLink(named()), 0))
+    unless_gone(request(RouteNetlinkMessage::DelLink(named(INTERFACE)), 0))
 }
 
 /// Adds or renews the address for its [`LIFETIME`]. The address is marked as deprecated from the
@@ -56,9 +67,9 @@ pub(super) fn remove(address: Ipv4Addr) -> io::Result<()> {
     unless_gone(request(RouteNetlinkMessage::DelAddress(on_interface(address, index)), 0))
 }
 
-fn named() -> LinkMessage {
+fn named(name: &str) -> LinkMessage {
     let mut link = LinkMessage::default();
-    link.attributes.push(LinkAttribute::IfName(INTERFACE.to_owned()));
+    link.attributes.push(LinkAttribute::IfName(name.to_owned()));
     link
 }
 
