@@ -6,6 +6,7 @@
 #[cfg(not(target_os = "linux"))]
 compile_error!("k3s-server builds and runs only on Linux: use a Debian virtual machine");
 
+pub mod backoff;
 pub mod crypto;
 pub mod isolation;
 pub mod layout;

@@ -45,6 +45,21 @@ pub const fn leader_silent_max(election_max: Duration) -> Duration {
     election_max.saturating_mul(2)
 }
 
+/// The longest round trip between two boards with which every call succeeds.
+pub const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+
+/// The time within which a board that is on accepts or refuses a connection. That takes one round
+/// trip for ARP and one for TCP, and does not depend on the board's load.
+pub const HOST_TIMEOUT: Duration = ROUND_TRIP_MAX.saturating_mul(3);
+
+/// The time without progress after which a connection, a call or a stream to another board is given
+/// up. The kernel closes a connection whose data stays unacknowledged for as long.
+///
+/// A shorter timeout would gain nothing. The retry would use the same connection, and on a slow link
+/// it would fail in the same way. Code that must decide sooner stops waiting, but lets the call go
+/// on.
+pub const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The time that a former leader waits for the members that hold entries which it has lost. It
 /// exceeds a board's boot time.
 pub const VOTE_GUARD_MAX: Duration = Duration::from_secs(60);

@@ -24,6 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::pki::{CertificateClock, ClientFilesError, ClientPaths, call_with_files};
 use k3s_server_base::env::{BoxFuture, host};
 use k3s_server_base::layout::TLS;
+use k3s_server_base::limits::{HOST_TIMEOUT, PEER_TIMEOUT};
 use k3s_server_base::mdns;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{FlagsReply, FlagsRequest};
@@ -32,20 +33,9 @@ use k3s_server_base::systemd::StartupPhase;
 use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_settings::config::Config;
 
-/// The connection timeout. A running server accepts much sooner, even on a slow board.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// The timeout of one request. It exceeds the server's own limit of 15 s, because the server's
 /// error explains the cause better.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The overall timeout for querying a list of servers. A server that is the leader, or knows the
-/// leader, responds much sooner.
-const ANY_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// The overall timeout for checking whether this server was removed. It is short because the result
-/// is nearly always negative.
-const REMOVED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The prefix of the error with which a server rejects a removed member's certificate. The reason
 /// for the removal follows. Other releases match this text, so it must not change.
@@ -178,7 +168,7 @@ impl ClientTarget {
             }
             None
         };
-        tokio::time::timeout(ANY_TIMEOUT, query).await.ok().flatten()
+        tokio::time::timeout(PEER_TIMEOUT, query).await.ok().flatten()
     }
 
     /// Returns the reason for this server's removal from the cluster, if it was removed. The first
@@ -197,7 +187,7 @@ impl ClientTarget {
             }
             None
         };
-        tokio::time::timeout(REMOVED_TIMEOUT, query).await.ok().flatten()
+        tokio::time::timeout(PEER_TIMEOUT, query).await.ok().flatten()
     }
 
     fn connector(&self, endpoint: &str) -> Result<Connector, ConnectionError> {
@@ -226,7 +216,7 @@ impl ClientTarget {
 async fn open(connector: Connector, timeout: Duration) -> Result<Channel, String> {
     // The connector holds the real address; this URI only supplies the `:authority` of requests.
     let endpoint = Endpoint::from_static("http://k3s-server")
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(PEER_TIMEOUT)
         .timeout(timeout)
         .user_agent(concat!("k3s-server/", env!("CARGO_PKG_VERSION")))
         .map_err(|error| error.to_string())?;
@@ -271,11 +261,15 @@ struct Connector {
 }
 
 impl Connector {
+    async fn connect_tcp(&self) -> io::Result<TcpStream> {
+        match mdns::socket_address(&self.host, self.port).await {
+            Some(address) => TcpStream::connect(address).await,
+            None => TcpStream::connect((self.host.as_str(), self.port)).await,
+        }
+    }
+
     async fn connect(self) -> io::Result<Box<dyn Stream>> {
-        let stream = match mdns::socket_address(&self.host, self.port).await {
-            Some(address) => TcpStream::connect(address).await?,
-            None => TcpStream::connect((self.host.as_str(), self.port)).await?,
-        };
+        let stream = tokio::time::timeout(HOST_TIMEOUT, self.connect_tcp()).await??;
         stream.set_nodelay(true)?;
         let Some((config, name)) = self.tls else { return Ok(Box::new(stream)) };
         Ok(Box::new(TlsConnector::from(config).connect(name, stream).await?))

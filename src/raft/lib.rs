@@ -31,6 +31,7 @@ pub mod storage;
 
 pub mod transport;
 
+mod late_responses;
 mod quorum;
 mod replication;
 mod requests;

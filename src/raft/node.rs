@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{ServerState, SnapshotPolicy};
@@ -15,6 +16,7 @@ use tokio::sync::{Mutex, RwLock, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::fence::Fences;
+use super::late_responses::LateResponses;
 use super::leadership::check_quorum::CheckQuorum;
 use super::leadership::failover::{Failover, LeaderMonitor};
 use super::leadership::lead;
@@ -130,6 +132,7 @@ pub(crate) struct Shared {
     quorum_monitor: QuorumMonitor,
     failover: Failover,
     link_check: LinkCheck,
+    late_probes: LateResponses<Bytes>,
     /// Each write that this leader has accepted holds a read guard, and a leadership transfer takes
     /// the write guard. This lets accepted writes finish first, because their outcome would be
     /// unknown if another leader were elected.
@@ -268,7 +271,8 @@ impl Node {
         };
         let checkpoints = tokio::spawn(checkpointer.run(receiver));
 
-        let (reads, reader) = Reader::new(raft.clone(), Arc::clone(&transport), id);
+        let (reads, reader) =
+            Reader::new(raft.clone(), Arc::clone(&transport), id, channels.status.clone());
 
         let shared = Shared {
             raft,
@@ -294,6 +298,7 @@ impl Node {
             quorum_monitor: QuorumMonitor::new(silent_max),
             failover: Failover::default(),
             link_check: LinkCheck::new(silent_max),
+            late_probes: LateResponses::default(),
             proposal_lock: Arc::default(),
             unchecked_bytes: Mutex::default(),
             stopping: AtomicBool::default(),
@@ -486,6 +491,10 @@ impl Node {
 
     pub(crate) fn link_check(&self) -> &LinkCheck {
         &self.shared.link_check
+    }
+
+    pub(crate) fn late_probes(&self) -> &LateResponses<Bytes> {
+        &self.shared.late_probes
     }
 
     pub(crate) fn failover(&self) -> &Failover {

@@ -167,7 +167,7 @@ pub trait Transport: Send + Sync + 'static {
     /// idle timeout.
     fn stream(&self, to: &Member, method: StreamMethod, requests: BoxStream<Bytes>) -> Opening;
 
-    /// Opens a long-lived, high-volume stream. It may take a second longer to open than other
+    /// Opens a long-lived, high-volume stream. It may take two round trips longer to open than other
     /// streams, and may only send requests while the caller polls for a reply.
     fn lasting_stream(
         &self,
@@ -176,6 +176,12 @@ pub trait Transport: Send + Sync + 'static {
         requests: BoxStream<Bytes>,
     ) -> Opening {
         self.stream(to, method, requests)
+    }
+
+    /// Returns the time since a part of an incomplete message last arrived on a lasting stream from
+    /// the node. On a narrow link, that is the only sign of progress for seconds.
+    fn since_partial_message(&self, _from: NodeId) -> Option<Duration> {
+        None
     }
 
     /// Returns a stream that yields a peer's id each time the peer announces itself, for example

@@ -15,6 +15,7 @@ use tonic::transport::Channel;
 use super::record::RecordError;
 use super::reports::{ReportRegistry, ReportedBoard};
 use super::server_report::{ReportMessage, ServerReport};
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BoardReport, BoardsReply, Nothing};
 use k3s_server_base::task_health;
@@ -25,8 +26,6 @@ use k3s_server_raft::{Member, member_from_wire, wire_member};
 
 /// The interval between exchanges with a server while the local report is unchanged.
 const INTERVAL: Duration = Duration::from_secs(1);
-
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Exchanges reports with every other member, for as long as the node runs. An unreachable member
 /// does not delay the others.
@@ -94,12 +93,11 @@ async fn send(
     to: &Member,
     request: &ReportMessage,
 ) -> Option<ReportMessage> {
-    let response = transport.call(to, Method::Report, request.encode().into(), CALL_TIMEOUT);
-    match tokio::time::timeout(CALL_TIMEOUT, response).await {
-        Ok(Ok(response)) => Some(ReportMessage::decode(&response)),
+    match transport.call(to, Method::Report, request.encode().into(), PEER_TIMEOUT).await {
+        Ok(response) => Some(ReportMessage::decode(&response)),
         // The peer runs an older release without reports, but it is reachable.
-        Ok(Err(CallError::Refused(Refused::Malformed(_)))) => Some(ReportMessage::default()),
-        Ok(Err(_)) | Err(_) => None,
+        Err(CallError::Refused(Refused::Malformed(_))) => Some(ReportMessage::default()),
+        Err(_) => None,
     }
 }
 

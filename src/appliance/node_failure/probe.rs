@@ -11,17 +11,23 @@ use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::decision::Reachability;
 use k3s_server_base::env::Clock;
+use k3s_server_base::limits::ROUND_TRIP_MAX;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Wi-Fi in power-saving mode can take several hundred milliseconds to respond.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
+/// The time for which a probe waits. It must end before the next one is due.
+const PROBE_TIMEOUT: Duration = ROUND_TRIP_MAX.saturating_add(Duration::from_millis(400));
+
+/// The time after which the other ports are tried too.
+const FALLBACK_DELAY: Duration = Duration::from_millis(350);
 
 /// The peer port is tried first. Nothing listens there on a worker, so the probe is not logged.
 const FIRST_PORTS: [u16; 1] = [2380];
@@ -157,28 +163,22 @@ impl Prober {
 
 /// Returns whether any of the addresses accepts or refuses a connection on any probed port.
 async fn responds(addresses: &[IpAddr]) -> bool {
-    let connect = async |address: IpAddr, port: u16| match timeout(
-        CONNECT_TIMEOUT,
-        TcpStream::connect((address, port)),
-    )
-    .await
-    {
-        Ok(Ok(_stream)) => true,
-        Ok(Err(error)) => error.kind() == ErrorKind::ConnectionRefused,
-        Err(_elapsed) => false,
-    };
-    for ports in [&FIRST_PORTS[..], &FALLBACK_PORTS] {
-        let mut attempts = Vec::new();
-        for address in addresses {
-            for port in ports {
-                attempts.push(connect(*address, *port));
-            }
-        }
-        if join_all(attempts).await.contains(&true) {
-            return true;
-        }
+    let mut attempts = FuturesUnordered::new();
+    for address in addresses {
+        attempts.extend(FIRST_PORTS.map(|port| responds_at(*address, port, Duration::ZERO)));
+        attempts.extend(FALLBACK_PORTS.map(|port| responds_at(*address, port, FALLBACK_DELAY)));
     }
-    false
+    timeout(PROBE_TIMEOUT, attempts.any(std::future::ready)).await.unwrap_or(false)
+}
+
+async fn responds_at(address: IpAddr, port: u16, delay: Duration) -> bool {
+    if !delay.is_zero() {
+        tokio::time::sleep(delay).await;
+    }
+    match TcpStream::connect((address, port)).await {
+        Ok(_stream) => true,
+        Err(error) => error.kind() == ErrorKind::ConnectionRefused,
+    }
 }
 
 /// The kernel's IPv4 neighbours, each with its MAC address unless resolution has failed.

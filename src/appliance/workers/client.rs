@@ -23,6 +23,7 @@ use crate::rollout::board::leftovers;
 use crate::rollout::record::fetched_flags;
 use crate::rollout::record::job::BoardState;
 use k3s_server_base::env::{Env, kept_file, small_file};
+use k3s_server_base::limits::{HOST_TIMEOUT, PEER_TIMEOUT};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::worker_session::{WorkerRequestError, WorkerSession};
 use k3s_server_cluster::peers::names;
@@ -44,9 +45,6 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval between two reports while the cluster powers off.
 const POWEROFF_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The timeout for a server that is off. The worker must reach the next server before its last
-/// report is too old.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The time for which a board that shuts down tries to report its shutdown.
@@ -335,7 +333,7 @@ impl<'a> Worker<'a> {
         let mut failures = Vec::new();
         for (host, port) in self.server_endpoints() {
             let found = names::addresses(&host, port);
-            let found = tokio::time::timeout(CONNECT_TIMEOUT, found).await;
+            let found = tokio::time::timeout(HOST_TIMEOUT, found).await;
             for address in found.into_iter().flatten().flatten() {
                 match self.report_to(address, state).await {
                     Ok(response) => return Ok(response),
@@ -362,16 +360,16 @@ impl<'a> Worker<'a> {
         state: &BoardState,
     ) -> Result<WorkerResponse, String> {
         if let Some(session) = self.session.take() {
-            // A server that is off is given up as soon as with a new connection.
+            // The worker must reach the next server before its last report is too old.
             let sent = session.send(encode(&self.request(&session, state)));
-            let result = tokio::time::timeout(CONNECT_TIMEOUT, sent).await.map_err(text)?;
+            let result = tokio::time::timeout(HOST_TIMEOUT, sent).await.map_err(text)?;
             // The server closes each connection after a minute. A refusal is repeated below.
             if let Ok(bytes) = result {
                 return self.accept_response(address, session, &bytes).await;
             }
         }
 
-        let opened = tokio::time::timeout(CONNECT_TIMEOUT, WorkerSession::open(self.env, address));
+        let opened = tokio::time::timeout(PEER_TIMEOUT, WorkerSession::open(self.env, address));
         let session = opened.await.map_err(|_| "the connection timed out")?.map_err(text)?;
         if self.has_agent_token {
             self.return_key(&session).await?;

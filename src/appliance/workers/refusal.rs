@@ -10,10 +10,8 @@ use k3s_server_cluster::peers::names;
 use k3s_server_cluster::{start_check, token};
 use k3s_server_settings::config::{Config, ServerUrl};
 
-/// The longest time by which the report delays the exit, and the part of it for one server.
+/// The longest time by which the report delays the exit.
 const TIMEOUT: Duration = Duration::from_secs(10);
-const SERVER_TIMEOUT: Duration = Duration::from_secs(4);
-
 /// Sends the refusal, with a proof of the token, to the first server that accepts it.
 pub async fn report(config: &Config, env: &Env, refusal: Refusal) {
     let refusal = Refusal {
@@ -51,7 +49,7 @@ async fn send(config: &Config, env: &Env, message: &[u8]) -> Option<()> {
             }
             None
         };
-        if let Ok(Some(_)) = tokio::time::timeout(SERVER_TIMEOUT, attempt).await {
+        if attempt.await.is_some() {
             return Some(());
         }
     }

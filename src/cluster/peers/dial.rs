@@ -35,16 +35,13 @@ use super::envelope::{self, ENVELOPE_BYTES_MAX};
 use super::tracked::{CloseGuard, Tracked};
 use super::traffic::{Connected, Traffic};
 use crate::pki::WrongIdentity;
+use k3s_server_base::limits::{HOST_TIMEOUT, PEER_TIMEOUT};
 use k3s_server_base::proto::node::peers_client::PeersClient;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::transport::{CallError, Refused};
 
-/// The time for which sent data may stay unacknowledged before the connection is closed. This
-/// detects a peer that has lost power.
-const USER_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// The idle time before an HTTP/2 ping. Together with [`PING_TIMEOUT`] it does not exceed
-/// [`USER_TIMEOUT`].
+/// [`PEER_TIMEOUT`].
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -52,10 +49,6 @@ pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// unread streams do not block the others.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
-
-/// The timeout for connecting, including the greeting. It is generous because a loaded Pi 3 signs
-/// slowly.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The header by which the response to a greeting offers raw streams. Earlier releases do not send
 /// it.
@@ -74,9 +67,11 @@ pub(super) async fn tls(
 
 /// Opens a TCP connection with the socket options that peer traffic needs.
 async fn tcp(address: SocketAddr) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(address).await?;
+    let stream = tokio::time::timeout(HOST_TIMEOUT, TcpStream::connect(address)).await;
+    let stream = stream.map_err(|_elapsed| io::Error::from(io::ErrorKind::TimedOut))??;
     stream.set_nodelay(true)?;
-    let timeout = u32::try_from(USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
+    // This detects a peer that has lost power.
+    let timeout = u32::try_from(PEER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     setsockopt(&stream, sockopt::TcpUserTimeout, &timeout)?;
     retransmit_linearly(&stream)?;
     Ok(stream)
@@ -315,7 +310,7 @@ pub(super) async fn connect(
         Ok(Link { client, guard, address, version, incarnation, offers_raw_streams, _connected })
     };
     let late = || Err(DialError::Failed("timed out".to_owned()));
-    tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| late())
+    tokio::time::timeout(PEER_TIMEOUT, connecting).await.unwrap_or_else(|_| late())
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 use tonic::transport::Channel;
@@ -13,12 +12,10 @@ use tonic::transport::Channel;
 use super::dial;
 use crate::pki::{self, ChannelBinding};
 use k3s_server_base::env::BoxFuture;
+use k3s_server_base::limits::PEER_TIMEOUT;
 
 /// The maximum size of a join message in either direction.
 pub const MESSAGE_BYTES_MAX: usize = 64 * 1024;
-
-/// The timeout for the TCP, TLS and HTTP/2 handshakes together.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to a server whose membership in the right cluster is not yet verified.
 #[derive(Debug)]
@@ -50,7 +47,7 @@ pub fn connect(address: SocketAddr) -> BoxFuture<'static, io::Result<JoinConnect
         Ok(JoinConnection { channel, chain, binding })
     };
     Box::pin(async {
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
+        let connected = tokio::time::timeout(PEER_TIMEOUT, connecting).await;
         connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     })
 }

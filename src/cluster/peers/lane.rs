@@ -25,6 +25,7 @@ use super::traffic::Traffic;
 use crate::pki::Pki;
 use k3s_server_base::env::Entropy;
 use k3s_server_base::events::fields;
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::mdns;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::transport::CallError;
@@ -33,7 +34,7 @@ use k3s_server_raft::transport::CallError;
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The timeout of one connection attempt across all addresses.
-const ATTEMPT_MAX: Duration = Duration::from_secs(12);
+const ATTEMPT_MAX: Duration = RESOLVE_TIMEOUT.saturating_add(PEER_TIMEOUT);
 
 /// The timeout for resolving a host name. An mDNS lookup of an unknown name never ends sooner.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -21,15 +21,13 @@ use crate::access::{self, Requester};
 use crate::pki::{Caller, CertificateRole};
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::proto::node::Envelope;
 use k3s_server_base::proto::node::peers_server::Peers as PeersService;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::transport::{
     BoxStream, CallError, Method, Refused, RequestHandler, StreamMethod,
 };
-
-/// The timeout for a stream's first envelope, which a caller sends immediately.
-const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time that a stream's handler gets to finish after its caller has disconnected.
 const GONE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -224,7 +222,7 @@ pub(super) async fn opening(
     requests: &mut (impl Stream<Item = Arrived> + Unpin),
 ) -> Result<Envelope, Refused> {
     let malformed = |text: &str| Refused::Malformed(text.to_owned());
-    let opening = tokio::time::timeout(OPENING_TIMEOUT, requests.next()).await;
+    let opening = tokio::time::timeout(PEER_TIMEOUT, requests.next()).await;
     let opening =
         opening.map_err(|_| malformed("timed out waiting for the stream's first message"))?;
     opening

@@ -1,9 +1,9 @@
 //! Counts the traffic to and from each peer, using etcd's metric names.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use k3s_server_base::metrics::{Histogram, MICROS, Page};
 use k3s_server_base::types::NodeId;
@@ -22,6 +22,8 @@ pub(super) struct Traffic {
     wrong_servers: AtomicU64,
     connections: AtomicU64,
     round_trips: Histogram,
+    /// The time at which a part of an incomplete message last arrived on a raw stream.
+    partial_message_at: Mutex<Option<Instant>>,
 }
 
 impl Default for Traffic {
@@ -36,6 +38,7 @@ impl Default for Traffic {
             wrong_servers: zero(),
             connections: zero(),
             round_trips: Histogram::new(&MICROS),
+            partial_message_at: Mutex::default(),
         }
     }
 }
@@ -47,6 +50,16 @@ impl Traffic {
 
     pub(super) fn received(&self, bytes: usize) {
         self.received_bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    pub(super) fn received_partial_message(&self) {
+        *self.partial_message_at.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(Instant::now());
+    }
+
+    pub(super) fn since_partial_message(&self) -> Option<Duration> {
+        let at = *self.partial_message_at.lock().unwrap_or_else(PoisonError::into_inner);
+        at.map(|at| at.elapsed())
     }
 
     /// Counts a failed call or stream to the peer.

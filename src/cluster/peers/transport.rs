@@ -29,6 +29,7 @@ use super::raw_stream;
 use super::traffic;
 use crate::pki::{CertificateRole, Pki};
 use k3s_server_base::env::{BoxFuture, Entropy};
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::metrics::Page;
 use k3s_server_base::proto::node::{self as wire, Envelope};
 use k3s_server_base::types::NodeId;
@@ -43,13 +44,6 @@ const LOOKUPS_MAX: usize = 8;
 /// The maximum number of tracked peers. Only holders of a cluster certificate are tracked, so it is
 /// never reached in practice.
 const NODES_MAX: usize = 256;
-
-/// The timeout for the callee to accept or refuse a stream, which needs no I/O.
-const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The timeout for opening a raw stream, after which gRPC is used instead. It is shorter than the
-/// leader's timeout for opening a stream.
-const RAW_STREAM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The capacity of the queue of received greetings. If it overflows, openraft's own retries find
 /// the peers that have returned.
@@ -305,6 +299,10 @@ impl Transport for Peers {
         })
     }
 
+    fn since_partial_message(&self, from: NodeId) -> Option<Duration> {
+        lock(&self.0.peers).get(&from)?.traffic.since_partial_message()
+    }
+
     fn peer_announcements(&self) -> BoxStream<NodeId> {
         let greetings = self.0.greetings.subscribe();
         Box::pin(stream::unfold(greetings, |mut greetings| async {
@@ -412,8 +410,7 @@ async fn lasting_stream(
 ) -> Result<BoxStream<Result<Bytes, CallError>>, CallError> {
     let link = peer.link(LanePurpose::Calls).await?;
     if link.offers_raw_streams {
-        let opened =
-            timeout(RAW_STREAM_TIMEOUT, raw_stream::caller::open(peer, &link, method)).await;
+        let opened = timeout(PEER_TIMEOUT, raw_stream::caller::open(peer, &link, method)).await;
         match opened.unwrap_or_else(|late| Err(late.into())) {
             Ok((raw_stream, first)) => {
                 envelope::parse_response(first)?;
@@ -474,7 +471,7 @@ async fn stream(
         };
         Ok(replies.into_inner())
     };
-    let Ok(opened) = timeout(STREAM_TIMEOUT, opening).await else {
+    let Ok(opened) = timeout(PEER_TIMEOUT, opening).await else {
         return Err(unreachable("timed out waiting for the peer to accept the stream".to_owned()));
     };
     let replies = opened?;

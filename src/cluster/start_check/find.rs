@@ -13,15 +13,13 @@ use tokio::time::Instant;
 
 use super::command_proof::{CommandCredentials, is_removal};
 use super::wire;
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::proto::node::{
     HelloReply, HelloRequest, Inventory, InventoryRequest, Order, OrderDenial,
 };
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_raft::Member;
 use k3s_server_raft::transport::{CallError, Method, Transport};
-
-/// The timeout for one response.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for an order, which the server writes to an SD card that may stall.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -89,24 +87,24 @@ impl ProbeClient {
     /// Notifies the server `to` that a backup is about to be restored on the server named `on`, and
     /// returns its response.
     pub async fn announce_restore(&self, to: &Member, on: &str) -> Option<HelloReply> {
-        self.call(to, HelloRequest { restores: on.to_owned(), ..self.request() }, RESPONSE_TIMEOUT)
+        self.call(to, HelloRequest { restores: on.to_owned(), ..self.request() }, PEER_TIMEOUT)
             .await
     }
 
     /// Reserves the server `to` for this process's `resolve-split`, and returns its response.
     pub async fn reserve_for_split(&self, to: &Member) -> Option<HelloReply> {
         let request = HelloRequest { reserves: true, ..self.request() };
-        self.call_with_retries(to, &request, RESPONSE_TIMEOUT * 5).await.ok()
+        self.call_with_retries(to, &request, PEER_TIMEOUT).await.ok()
     }
 
     /// Ends the reservation of [`ProbeClient::reserve_for_split`]. If this fails, it expires.
     pub async fn release(&self, to: &Member) {
-        self.call(to, HelloRequest { releases: true, ..self.request() }, RESPONSE_TIMEOUT).await;
+        self.call(to, HelloRequest { releases: true, ..self.request() }, PEER_TIMEOUT).await;
     }
 
     /// Returns the server's inventory, or `None` if it does not respond or its release has none.
     pub async fn inventory(&self, to: &Member, wanted: InventoryRequest) -> Option<Inventory> {
-        let timeout = if wanted.quarantined { INVENTORY_TIMEOUT } else { RESPONSE_TIMEOUT * 5 };
+        let timeout = if wanted.quarantined { INVENTORY_TIMEOUT } else { PEER_TIMEOUT };
         let request = HelloRequest { inventory: Some(wanted), ..self.request() };
         self.call_with_retries(to, &request, timeout).await.ok()?.inventory
     }
@@ -116,7 +114,7 @@ impl ProbeClient {
     pub async fn order_denial(&self, to: &Member, credentials: &CommandCredentials) -> OrderDenial {
         let proof = Some(credentials.proof(self.node, to.id));
         let request = HelloRequest { proof, ..self.request() };
-        match self.call_with_retries(to, &request, RESPONSE_TIMEOUT * 5).await {
+        match self.call_with_retries(to, &request, PEER_TIMEOUT).await {
             // A release before 0.7.0 would take the order, but does report the removal.
             Ok(reply) if is_removal(&reply.retired_reason) => OrderDenial::Removed,
             Ok(reply) => reply.order_denial(),
@@ -183,7 +181,7 @@ impl ProbeClient {
     }
 
     pub(super) async fn probe(&self, to: &Member) -> Option<HelloReply> {
-        self.call(to, self.request(), RESPONSE_TIMEOUT).await
+        self.call(to, self.request(), PEER_TIMEOUT).await
     }
 
     fn request(&self) -> HelloRequest {

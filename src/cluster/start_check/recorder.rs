@@ -174,6 +174,10 @@ impl Transport for RecordingTransport {
         self.listen(to.id, method, self.transport.lasting_stream(to, method, requests))
     }
 
+    fn since_partial_message(&self, from: NodeId) -> Option<Duration> {
+        self.transport.since_partial_message(from)
+    }
+
     fn peer_announcements(&self) -> BoxStream<NodeId> {
         self.transport.peer_announcements()
     }

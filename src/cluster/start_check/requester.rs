@@ -30,6 +30,7 @@ use crate::split_brain::sides::{self, ResetHistory, Side};
 use crate::start_check::lost_quorum::lost_quorum_message;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node::{HelloReply, HelloRequest, Order, StoredMembership};
 use k3s_server_base::types::NodeId;
@@ -41,8 +42,6 @@ use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
 use k3s_server_store::wal::Wal;
 
-/// The timeout for one response. It is longer than the peer's own probe for a duplicate.
-const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time for which a node that has a quorum waits for the remaining peers.
 const GRACE: Duration = Duration::from_secs(1);
 /// The bounds of the backoff between two rounds.
@@ -372,7 +371,7 @@ impl StartupCheck {
             .into_iter()
             .map(|other| {
                 let request = self.request.clone();
-                let call = self.transport.call(&other, Method::Hello, request, CALL_TIMEOUT);
+                let call = self.transport.call(&other, Method::Hello, request, PEER_TIMEOUT);
                 async move { (other, call.await) }
             })
             .collect();

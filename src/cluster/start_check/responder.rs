@@ -41,8 +41,9 @@ use k3s_server_store::apply;
 use k3s_server_store::mvcc::Store;
 use k3s_server_store::wal::Wal;
 
-/// The time that an earlier incarnation has to prove that it is running.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that an earlier incarnation has to prove that it is running, which takes three round
+/// trips. A caller of release 0.8.0 waits 4 s for the result.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(3_500);
 
 /// The handler of `Hello` requests.
 pub struct CheckResponder {

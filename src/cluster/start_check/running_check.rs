@@ -35,6 +35,7 @@ use super::wire;
 use crate::split_brain::sides::{self, ResetHistory, Side};
 use crate::split_brain::splits::Split;
 use k3s_server_base::env::Clock;
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::proto::node::{HelloReply, StoredMembership};
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::{ClusterId, NodeId};
@@ -42,9 +43,6 @@ use k3s_server_raft::storage::stored;
 use k3s_server_raft::transport::{Method, Transport};
 use k3s_server_raft::{self as raft, Member, Node, Status};
 use k3s_server_store::apply;
-
-/// The timeout for one response.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between two rounds. A peer that is still refused calls again soon.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -302,7 +300,7 @@ impl RunningCheck {
     }
 
     async fn call(&self, to: &Member, hello: Bytes) -> Option<HelloReply> {
-        let result = self.transport.call(to, Method::Hello, hello, RESPONSE_TIMEOUT).await;
+        let result = self.transport.call(to, Method::Hello, hello, PEER_TIMEOUT).await;
         HelloReply::decode(result.ok()?).ok()
     }
 

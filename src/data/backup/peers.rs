@@ -16,9 +16,7 @@ use super::name;
 use super::places::ServerBackups;
 use super::service::BackupService;
 use super::write::{self, BackupDestination, PacedWriter};
-
-/// The timeout for listing another server's backups.
-const LIST_TIMEOUT: Duration = Duration::from_secs(4);
+use k3s_server_base::limits::PEER_TIMEOUT;
 
 /// The timeout for creating a backup. A large datastore on a slow card takes minutes, because the
 /// WAL has priority.
@@ -41,7 +39,7 @@ pub(super) async fn inventories(service: &BackupService) -> Vec<ServerBackups> {
         Some(ServerBackups { server: member.id, files, available_bytes: room, retention })
     };
     let others = status.members.iter().filter(|member| member.id != status.node);
-    let responses = others.map(|member| tokio::time::timeout(LIST_TIMEOUT, query(member)));
+    let responses = others.map(|member| tokio::time::timeout(PEER_TIMEOUT, query(member)));
     let all: Vec<ServerBackups> =
         join_all(responses).await.into_iter().flatten().flatten().collect();
     for file in all.iter().flat_map(|one| &one.files).filter(|file| file.ours()) {

@@ -5,15 +5,12 @@
 //! cluster.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::time::Duration;
 
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_cluster::join::enrol::{Dial, is_own};
 use k3s_server_cluster::pki;
 use k3s_server_settings::config::{Config, ServerUrl};
-
-/// The timeout for one address. The start does not wait for this query.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The relation of the configured server to this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,13 +50,13 @@ impl RelationQuery {
     pub async fn send(&self, dial: &dyn Dial) -> Option<ServerRelation> {
         let host = self.server.host();
         let port = self.server.join_port();
-        let addresses = tokio::time::timeout(RESPONSE_TIMEOUT, dial.resolve(host, port)).await;
+        let addresses = tokio::time::timeout(PEER_TIMEOUT, dial.resolve(host, port)).await;
         for address in addresses.ok()?.ok()? {
             if is_own(address, &self.listens, &self.local) {
                 continue;
             }
             let was_here = self.is_here(address);
-            let response = tokio::time::timeout(RESPONSE_TIMEOUT, dial.connect(address)).await;
+            let response = tokio::time::timeout(PEER_TIMEOUT, dial.connect(address)).await;
             let Ok(Ok(unknown_peer)) = response else { continue };
             if let Some(Ok(shown)) = unknown_peer.chain.first().map(pki::CertificateIdentity::of)
                 && shown.cluster != pki::NO_CLUSTER

@@ -12,13 +12,11 @@ use super::instance_end::{AfterInstance, stopped};
 use super::rejoin::Rejoin;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::start_check::PeerRecords;
 use k3s_server_raft::transport::{Method, Transport};
 use k3s_server_raft::{self as raft, Node, RetirementReason, Role};
-
-/// The timeout for a request to another member.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The interval at which a learner checks that it is still a member.
 const LEARNER_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -71,7 +69,7 @@ impl RemovalWatch {
                     // Only a refusal matters, and the transport records it.
                     drop(
                         self.transport
-                            .call(other, Method::ReadIndex, Bytes::new(), RESPONSE_TIMEOUT)
+                            .call(other, Method::ReadIndex, Bytes::new(), PEER_TIMEOUT)
                             .await,
                     );
                 }

@@ -192,7 +192,9 @@ impl HandoverSequence<'_> {
             runs: &|| units::runs(K3S),
             stop: &|| units::stop(K3S, runtime_dir),
             address: &|| HostNetwork::read().default_address(),
-            node_ips: &|| HostNetwork::read().node_ips_for_k3s(interface, in_use, &families),
+            node_ips: &|| {
+                HostNetwork::of_board(&config.db_dir).node_ips_for_k3s(interface, in_use, &families)
+            },
             cluster_address: self.cluster_address,
         };
         Ok(block_on(handover.run())??)
@@ -262,10 +264,12 @@ impl HandoverSequence<'_> {
             || effective.all.one("node-ip").is_some();
         let interface = self.config.text("flannel-iface");
         let in_use = own_address::noted(runtime_dir);
-        let current = if is_fixed { None } else { HostNetwork::read().choose(interface, in_use) };
+        let network = HostNetwork::of_board(&self.config.db_dir);
+        let current = if is_fixed { None } else { network.choose(interface, in_use) };
 
         if units::runs(unit) {
-            let lost = own_address::has_lost(runtime_dir).filter(|lost| Some(*lost) != current);
+            let lost =
+                own_address::has_lost(runtime_dir, &network).filter(|lost| Some(*lost) != current);
             let Some((lost, current)) = lost.zip(current) else {
                 return Ok(());
             };

@@ -1,15 +1,16 @@
 //! Chooses the address of a board that has no `node-ip`, for both the datastore and K3s.
 //!
 //! K3s takes the first address of `flannel-iface`, or of the first default route's interface.
-//! That address may not last, so the choice here differs in four ways:
+//! That address may not last, so the choice here differs in five ways:
 //!
 //! - A temporary or deprecated IPv6 address comes last, because the kernel drops it within days.
 //! - An address with a full-length prefix comes after one with a subnet. kube-vip and keepalived
 //!   add their virtual addresses that way.
 //! - A cable comes before Wi-Fi in the same subnet, whichever came up first.
+//! - The interface that the board used first comes before the others, whatever their routes.
 //! - Among addresses that are equally good, the one that is in use stays.
 //!
-//! [`HostNetwork::read`] does the I/O, and the other methods decide.
+//! The methods that read and write are first, and the others decide.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
@@ -19,6 +20,7 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 
+use super::used_interfaces::UsedInterfaces;
 use k3s_server_settings::config::{Interfaces, IpFamily, is_global, is_lan_interface};
 
 /// The flags in `/proc/net/if_inet6` of an address that is temporary, duplicate or deprecated.
@@ -61,8 +63,25 @@ pub struct HostNetwork {
     addresses: Vec<HostAddress>,
     /// The interface and family of each default route: IPv4 first, and then by metric.
     routes: Vec<(String, IpFamily)>,
-    /// The interfaces that are up, each with whether it is a cable that is plugged in.
-    links: Vec<(String, bool)>,
+    /// The interfaces that are up.
+    links: Vec<HostLink>,
+    interfaces: UsedInterfaces,
+}
+
+/// An interface that is up.
+#[derive(Clone, Debug)]
+struct HostLink {
+    name: String,
+    has_carrier: bool,
+}
+
+fn is_wireless(interface: &str) -> bool {
+    // The kernel and udev both give every Wi-Fi interface this prefix.
+    interface.starts_with("wl")
+}
+
+fn is_cable(interface: &str) -> bool {
+    is_lan_interface(interface) && !is_wireless(interface)
 }
 
 fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
@@ -107,11 +126,11 @@ impl HostNetwork {
         let mut network = Self { routes, ..Self::default() };
         let is_up = |one: &InterfaceAddress| one.flags.contains(InterfaceFlags::IFF_UP);
         for one in getifaddrs().into_iter().flatten().filter(is_up) {
-            // The kernel and udev both give every Wi-Fi interface this prefix.
-            let is_wireless = one.interface_name.starts_with("wl");
+            let is_wireless = is_wireless(&one.interface_name);
             let has_carrier = one.flags.contains(InterfaceFlags::IFF_RUNNING);
-            let is_cable = has_carrier && !is_wireless && is_lan_interface(&one.interface_name);
-            network.links.push((one.interface_name.clone(), is_cable));
+            if network.links.iter().all(|link| link.name != one.interface_name) {
+                network.links.push(HostLink { name: one.interface_name.clone(), has_carrier });
+            }
             let Some(address) = one.address.as_ref().and_then(ip) else { continue };
             network.addresses.push(HostAddress {
                 interface: one.interface_name,
@@ -125,10 +144,51 @@ impl HostNetwork {
         network
     }
 
+    /// Reads the current state, and the interfaces that the board with this data directory has
+    /// used.
+    pub fn of_board(db_dir: &Path) -> Self {
+        let mut network = Self::read();
+        // Most boards have no choice, and they call this every few seconds.
+        if network.routes.windows(2).any(|pair| pair[0].0 != pair[1].0) {
+            network.interfaces = UsedInterfaces::read(db_dir);
+        }
+        network
+    }
+
+    /// Records that the board uses this address, and returns whether that is now on the card.
+    pub async fn record_use(db_dir: &Path, ip: IpAddr) -> bool {
+        let network = Self { interfaces: UsedInterfaces::read(db_dir), ..Self::read() };
+        let Some(interfaces) = network.interfaces_after_use_of(ip) else { return false };
+        let written = interfaces.write(db_dir).await;
+        if let Err(error) = &written {
+            tracing::debug!(%error, "cannot record the interface of {ip}; retrying");
+        }
+        written.is_ok()
+    }
+
+    /// Returns the record for a board that uses this address, or `None` if no interface has it.
+    fn interfaces_after_use_of(&self, ip: IpAddr) -> Option<UsedInterfaces> {
+        let own = self.addresses.iter().find(|it| it.ip == ip)?;
+        let mut interfaces = self.interfaces.clone();
+
+        if interfaces.used.is_empty() {
+            // Beside Wi-Fi, every cable counts: it may have got its address since the choice, or
+            // its switch may still be starting.
+            let cables = self.links.iter().filter(|link| is_cable(&link.name));
+            let awaited = cables.filter(|link| own.is_wireless || self.awaits_address(link));
+            interfaces.awaited = awaited.map(|link| link.name.clone()).collect();
+        }
+        if !interfaces.used.contains(&own.interface) {
+            interfaces.used.push(own.interface.clone());
+        }
+
+        Some(interfaces)
+    }
+
     /// Returns the addresses of each interface that is up, with those that will last first.
     pub fn interfaces(&self) -> Interfaces {
         let mut all: Interfaces =
-            self.links.iter().map(|(name, _)| (name.clone(), Vec::new())).collect();
+            self.links.iter().map(|link| (link.name.clone(), Vec::new())).collect();
         let mut addresses: Vec<_> = self.addresses.iter().collect();
         addresses.sort_by_key(|address| address.risk());
         for address in addresses {
@@ -161,28 +221,56 @@ impl HostNetwork {
         })
     }
 
-    /// Returns whether the board should leave an address although it still has it: for a cable, or
-    /// for an address of the same interface that will last.
+    /// Returns the addresses that a board without `flannel-iface` may choose, in a new board's
+    /// order.
+    fn routed(&self, family: IpFamily) -> Vec<&HostAddress> {
+        let mut all = self.candidates("", family);
+        all.retain(|it| !self.has_cable_beside(it.ip));
+        all
+    }
+
+    /// Returns an address of the interface on which this board belongs, if that interface works.
+    fn home(&self, family: IpFamily) -> Option<&HostAddress> {
+        let mut working = self.routed(family);
+        working.retain(|it| it.has_carrier);
+        let first = *working.first()?;
+
+        if self.interfaces.awaited.contains(&first.interface) {
+            return Some(first);
+        }
+        // A board that once began on Wi-Fi does not leave a cable with a better route for it.
+        working.retain(|it| !(it.is_wireless && is_cable(&first.interface)));
+        let address_of = |name: &String| working.iter().copied().find(|it| it.interface == *name);
+        self.interfaces.used.iter().find_map(address_of)
+    }
+
+    /// Returns whether the board should leave an address although it still has it: for the
+    /// interface that it was forced to leave, or for an address of the same interface that will
+    /// last.
     pub fn is_superseded(&self, ip: IpAddr) -> bool {
-        let has_better = |own: &HostAddress| {
-            let all = self.candidates(&own.interface, IpFamily::of(ip));
-            all.iter().any(|other| other.risk() < own.risk())
-        };
-        self.has_cable_beside(ip)
-            || self.addresses.iter().find(|it| it.ip == ip).is_some_and(has_better)
+        let Some(own) = self.addresses.iter().find(|it| it.ip == ip) else { return false };
+        let family = IpFamily::of(ip);
+        let is_away = self.home(family).is_some_and(|home| home.interface != own.interface);
+        is_away || self.candidates(&own.interface, family).iter().any(|it| it.risk() < own.risk())
     }
 
     /// Returns whether an address is on Wi-Fi, while a cable is plugged in and has no IPv4 address
     /// yet.
     pub fn awaits_cable(&self, ip: IpAddr) -> bool {
-        let is_bare = |name: &str| self.candidates(name, IpFamily::V4).is_empty();
         self.addresses.iter().any(|it| it.ip == ip && it.is_wireless)
-            && self.links.iter().any(|(name, is_cable)| *is_cable && is_bare(name))
+            && self.links.iter().any(|link| is_cable(&link.name) && self.awaits_address(link))
+    }
+
+    fn awaits_address(&self, link: &HostLink) -> bool {
+        link.has_carrier && self.candidates(&link.name, IpFamily::V4).is_empty()
     }
 
     fn best(&self, interface: &str, family: IpFamily, in_use: Option<IpAddr>) -> Option<IpAddr> {
-        let mut all = self.candidates(interface, family);
-        all.retain(|it| !(interface.is_empty() && self.has_cable_beside(it.ip)));
+        let all = match (interface, self.home(family)) {
+            ("", Some(home)) => self.candidates(&home.interface, family),
+            ("", None) => self.routed(family),
+            (named, _) => self.candidates(named, family),
+        };
         // The order of the routes decides between the interfaces, and a tunnel or a rented server
         // may have only an address with a full-length prefix.
         let first = all.iter().find(|it| it.has_carrier).or(all.first())?;
@@ -192,7 +280,7 @@ impl HostNetwork {
             Some(it.ip) == in_use
                 && it.risk() <= best.risk()
                 && it.has_carrier
-                && (best.is_wireless || !it.is_wireless)
+                && !(it.is_wireless && is_cable(&best.interface))
         };
         Some(all.iter().find(stays).unwrap_or(best).ip)
     }
@@ -258,7 +346,36 @@ mod tests {
             addresses: lines.iter().map(address).collect(),
             routes: of_family(IpFamily::V4).chain(of_family(IpFamily::V6)).collect(),
             links: Vec::new(),
+            interfaces: UsedInterfaces::default(),
         }
+    }
+
+    fn link(name: &str, has_carrier: bool) -> HostLink {
+        HostLink { name: name.to_owned(), has_carrier }
+    }
+
+    /// Takes a running board through several states of its network, each given as its addresses in
+    /// the order of their routes. `eth0` is always plugged in. Returns the board's interfaces.
+    fn interfaces_in_use(states: &[&[&str]]) -> String {
+        let mut interfaces = UsedInterfaces::default();
+        let mut in_use = None;
+        let mut names = Vec::new();
+
+        for lines in states {
+            let routes: Vec<_> = lines.iter().filter_map(|line| line.split(' ').next()).collect();
+            let links = vec![link("eth0", true)];
+            let now = HostNetwork { links, interfaces, ..network(&routes, lines) };
+
+            let has = |ip| now.addresses.iter().any(|it| it.ip == ip);
+            if !in_use.is_some_and(|ip| has(ip) && !now.is_superseded(ip)) {
+                in_use = now.choose("", in_use);
+            }
+            interfaces = now.interfaces_after_use_of(in_use.unwrap()).unwrap();
+            let own = now.addresses.iter().find(|it| Some(it.ip) == in_use).unwrap();
+            names.push(own.interface.clone());
+        }
+
+        names.join(" ")
     }
 
     const CABLE: &str = "eth0 10.0.0.5/24";
@@ -295,6 +412,34 @@ mod tests {
     }
 
     #[test]
+    fn board_returns_to_the_interface_that_it_was_forced_to_leave_and_follows_no_new_one() {
+        const GUESTS: &str = "wlan0 10.5.0.6/24";
+        const VLAN: &str = "eth0.7 10.7.0.5/24";
+        const VPN: &str = "tun0 10.8.0.5/24";
+        const OTHER_LEASE: &str = "eth0 10.0.0.9/24";
+        let cases: [(&[&[&str]], &str); 13] = [
+            (&[&[CABLE, GUESTS], &[GUESTS], &[CABLE, GUESTS]], "eth0 wlan0 eth0"),
+            (&[&[CABLE, WIFI], &[WIFI], &[WIFI, CABLE]], "eth0 wlan0 eth0"),
+            (&[&[CABLE, VLAN], &[VLAN], &[OTHER_LEASE, VLAN]], "eth0 eth0.7 eth0"),
+            (&[&[CABLE], &[GUESTS, CABLE], &[GUESTS], &[GUESTS, CABLE]], "eth0 eth0 wlan0 eth0"),
+            (&[&[CABLE], &[VPN, CABLE], &[VPN], &[VPN, CABLE]], "eth0 eth0 tun0 eth0"),
+            (&[&[CABLE], &[VLAN], &[GUESTS], &[VLAN, GUESTS]], "eth0 eth0.7 wlan0 eth0.7"),
+            // DHCP on the cable is late at the first boot.
+            (&[&[GUESTS], &[CABLE, GUESTS]], "wlan0 eth0"),
+            (&[&[WIFI], &[WIFI, CABLE]], "wlan0 eth0"),
+            (&[&[VLAN], &[CABLE, VLAN], &[VLAN], &[CABLE, VLAN]], "eth0.7 eth0 eth0.7 eth0"),
+            // The owner prefers another interface to the cable.
+            (&[&[VLAN], &[VLAN, CABLE]], "eth0.7 eth0.7"),
+            (&[&[GUESTS, CABLE], &[CABLE], &[GUESTS, CABLE]], "wlan0 eth0 wlan0"),
+            (&[&[WIFI], &[VPN, WIFI]], "wlan0 wlan0"),
+            (&[&[GUESTS], &[CABLE], &[CABLE, GUESTS]], "wlan0 eth0 eth0"),
+        ];
+        for (states, expected) in cases {
+            assert_eq!(interfaces_in_use(states), expected, "{states:?}");
+        }
+    }
+
+    #[test]
     fn k3s_gets_node_ip_only_if_it_would_choose_another_address() {
         use IpFamily::{V4, V6};
         for (interface, lines, families, expected) in [
@@ -318,13 +463,13 @@ mod tests {
         let network = network(&["eth0", "wlan0"], &lines);
         let left = network.addresses.iter().filter(|it| network.is_superseded(it.ip));
         let left: Vec<_> = left.map(|it| it.ip.to_string()).collect();
-        assert_eq!(left, ["10.0.0.200", "10.0.0.6", "fd00::77"]);
+        assert_eq!(left, ["10.0.0.200", "fd00::77"]);
     }
 
     #[test]
     fn cable_is_awaited_only_while_it_is_plugged_in_and_has_no_address() {
         let awaits = |lines: &[&str], is_plugged| {
-            let links = vec![("eth0".to_owned(), is_plugged)];
+            let links = vec![link("eth0", is_plugged)];
             HostNetwork { links, ..network(&["wlan0"], lines) }.awaits_cable([10, 0, 0, 6].into())
         };
         assert!(awaits(&[WIFI], true));

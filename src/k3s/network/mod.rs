@@ -3,3 +3,4 @@
 
 pub mod address_choice;
 pub mod own_address;
+mod used_interfaces;

@@ -8,17 +8,20 @@
 //!
 //! - K3s is not restarted while the board still has the address, or has no other address. The
 //!   exception is a [superseded](HostNetwork::is_superseded) address, which counts as lost.
+//! - After each restart, a superseded address is kept for longer. A cable that comes and goes
+//!   therefore leaves K3s on the other interface.
 
 use std::collections::BTreeSet;
 use std::fs::{self};
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
 use crate::network::address_choice::HostNetwork;
+use k3s_server_base::backoff::Backoff;
 use k3s_server_base::env::Clock;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
@@ -54,8 +57,8 @@ pub(crate) fn noted(runtime_dir: &Path) -> Option<IpAddr> {
 }
 
 /// Returns the address that K3s started with, if the board has lost it.
-pub fn has_lost(runtime_dir: &Path) -> Option<IpAddr> {
-    noted(runtime_dir).filter(|it| is_gone(*it) || HostNetwork::read().is_superseded(*it))
+pub fn has_lost(runtime_dir: &Path, network: &HostNetwork) -> Option<IpAddr> {
+    noted(runtime_dir).filter(|it| is_gone(*it) || network.is_superseded(*it))
 }
 
 /// Records the address that K3s is about to detect, or `None` if the operator has configured one.
@@ -84,24 +87,54 @@ impl Watch {
     }
 }
 
-/// Returns the board's addresses, without the `noted` one if it is superseded.
-fn usable_addresses(noted: IpAddr) -> Option<Addresses> {
-    let mut all = addresses()?;
-    if HostNetwork::read().is_superseded(noted) {
-        all.remove(&noted);
+/// The state that delays leaving a superseded address, and longer after each change of address.
+struct Supersession {
+    moves: Backoff,
+    /// The address that K3s had at the last poll.
+    in_use: Option<IpAddr>,
+    since: Option<Instant>,
+}
+
+impl Supersession {
+    const fn new() -> Self {
+        Self { moves: Backoff::moving(), in_use: None, since: None }
     }
-    Some(all)
+
+    /// Records a poll, and returns whether K3s' address has been superseded for long enough.
+    fn is_due(&mut self, now: Instant, in_use: IpAddr, is_superseded: bool) -> bool {
+        if self.in_use.replace(in_use).is_some_and(|previous| previous != in_use) {
+            self.moves.count(now);
+            self.since = None;
+        }
+        if !is_superseded {
+            self.since = None;
+            return false;
+        }
+        now >= *self.since.get_or_insert(now) + self.moves.pause(now)
+    }
 }
 
 /// Watches the addresses for as long as the daemon runs. Without systemd, this does nothing.
-pub async fn follow(clock: &dyn Clock) {
+pub async fn follow(db_dir: &Path, clock: &dyn Clock) {
     let Some(handover) = run_dir::of_handover() else { return };
     let mut watch = Watch::default();
+    let mut supersession = Supersession::new();
+    let mut recorded = None;
+
     loop {
         task_health::rest(clock, INTERVAL).await;
-        if let Some(noted) = noted(&handover)
-            && let Some(now) = usable_addresses(noted)
-            && watch.record_addresses(noted, now)
+        let Some(noted) = noted(&handover) else { continue };
+        if recorded != Some(noted) && HostNetwork::record_use(db_dir, noted).await {
+            recorded = Some(noted);
+        }
+
+        let Some(mut usable) = addresses() else { continue };
+        let is_superseded = HostNetwork::of_board(db_dir).is_superseded(noted);
+        if supersession.is_due(clock.now(), noted, is_superseded) {
+            usable.remove(&noted);
+        }
+
+        if watch.record_addresses(noted, usable)
             && let Err(error) = RootRequest::Handover.make()
         {
             tracing::warn!(%error, "cannot request a restart of K3s after this board lost the address {noted}");
@@ -132,5 +165,28 @@ mod tests {
                 |at: &usize| watch.record_addresses(ip(&1), looks[*at].iter().map(ip).collect());
             assert_eq!((0..looks.len()).filter(calls).collect::<Vec<_>>(), expected, "{what}");
         }
+    }
+
+    #[test]
+    fn cable_that_comes_and_goes_moves_k3s_only_a_few_times() {
+        let cable = IpAddr::from([10, 0, 0, 1]);
+        let wifi = IpAddr::from([10, 5, 0, 1]);
+        let start = Instant::now();
+        let mut supersession = Supersession::new();
+        let mut in_use = cable;
+        let mut moves = Vec::new();
+
+        // The cable works in every second half of a minute, and for good after 20 minutes.
+        for second in (30..1_500).step_by(3) {
+            let has_cable = second % 60 >= 30 || second >= 1_200;
+            let now = start + Duration::from_secs(second);
+            let returns = supersession.is_due(now, in_use, has_cable && in_use == wifi);
+            if returns || (in_use == cable && !has_cable) {
+                in_use = if returns { cable } else { wifi };
+                moves.push(second);
+            }
+        }
+
+        assert_eq!(moves, [60, 105, 120, 1_230]);
     }
 }

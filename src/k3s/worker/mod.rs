@@ -113,7 +113,7 @@ pub fn run(
         let all_tasks = join5(
             notify_systemd(&notifier, &text, clock),
             server_address::follow(config, clock),
-            own_address::follow(clock),
+            own_address::follow(&config.db_dir, clock),
             undervoltage::count(clock),
             tasks,
         );

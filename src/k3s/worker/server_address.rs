@@ -29,6 +29,7 @@ use tokio::net::TcpStream;
 use crate::K3sPaths;
 use crate::generated_config::settings;
 use k3s_server_base::events::fields;
+use k3s_server_base::limits::HOST_TIMEOUT;
 use k3s_server_base::run_dir;
 use k3s_server_host::root_requests::RootRequest;
 
@@ -38,9 +39,6 @@ const FILE: &str = "server-address";
 
 /// The interval between two lookups of the daemon.
 const INTERVAL: Duration = Duration::from_secs(10);
-
-/// The timeout for connecting to a server on the local network.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The time in which K3s' load balancer finds a running server if it knows one.
 const BALANCER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -245,7 +243,7 @@ async fn accepts(server: Option<&ResolvedServer>, clock: &dyn Clock) -> bool {
     let Some(server) = server else { return false };
     tokio::select! {
         connected = TcpStream::connect(server.address) => connected.is_ok(),
-        () = clock.sleep(CONNECT_TIMEOUT) => false,
+        () = clock.sleep(HOST_TIMEOUT) => false,
     }
 }
 

@@ -23,6 +23,7 @@ use crate::transport::{Method, Refused};
 use crate::types::{self, Contact, TypeConfig};
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::proto::node::cluster_change;
 use k3s_server_base::types::{LogIndex, NodeId};
@@ -32,7 +33,7 @@ use k3s_server_store::command::Command;
 /// promotion.
 pub(crate) const LAG_MAX: u64 = 256;
 
-/// The timeout of a member's liveness probe.
+/// The time for which a liveness probe waits. A later response counts for the next probe.
 pub(crate) const PROBE: Duration = Duration::from_secs(1);
 
 /// The delay before a change is retried because another change was in progress.
@@ -266,9 +267,10 @@ impl Node {
         let request = encode_following(roster.vote, roster.find(self.id()).ok(), flags);
         let others = roster.members.iter().filter(|member| member.id != self.id());
         let responses = others.map(|member| {
-            let call = self.transport().call(member, Method::Following, request.clone(), PROBE);
+            let request = request.clone();
+            let call = self.transport().call(member, Method::Following, request, PEER_TIMEOUT);
             async move {
-                let response = tokio::time::timeout(PROBE, call).await.ok()?.ok()?;
+                let response = self.late_probes().wait_for(member.id, PROBE, call).await?.ok()?;
                 let (_follows, health) = decode_following_reply(response).ok()?;
                 Some((member.id, health))
             }

@@ -30,6 +30,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 
+use crate::late_responses::LateResponses;
 use crate::node::Shared;
 use crate::quorum::{PollResult, Tally};
 use crate::replication::wire::{self, RaftVoteRequest, RaftVoteResponse, Transfer};
@@ -37,6 +38,7 @@ use crate::transport::{Method, Refused, Transport};
 use crate::types;
 use crate::{Member, Node, Role, Status};
 use k3s_server_base::env::Clock;
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::types::{LogId, NodeId, Term, Vote};
 
 /// The delays before each round of pre-votes. Other voters may detect the loss of the leader
@@ -52,7 +54,8 @@ const ROUND_DELAYS: [Duration; 8] = [
     Duration::from_millis(600),
 ];
 
-/// The timeout of one round of pre-votes. Voters respond without accessing their cards.
+/// The time for which a round waits for pre-votes. Voters respond without accessing their cards,
+/// and a later response counts for the next round.
 const ROUND: Duration = Duration::from_millis(500);
 
 /// The time allowed for an election before the next round of pre-votes.
@@ -182,7 +185,7 @@ impl LeaderMonitor {
                     let replaced = node.try_to_succeed(lost, &*self.clock, &mut status).await;
                     node.failover().note(None);
                     delay = if replaced { Duration::ZERO } else { RETRY_BACKOFF };
-                    if how == Loss::Host {
+                    if how == Loss::Host && (replaced || self.is_silent().await) {
                         // Otherwise, calls on connections to the dead host would block for seconds.
                         self.transport.disconnect(lost.node);
                     }
@@ -244,6 +247,11 @@ impl LeaderMonitor {
         }
     }
 
+    /// Returns whether the leader is still silent. One on a slow link may have been heard again.
+    async fn is_silent(&self) -> bool {
+        self.time_without_contact().await.is_none_or(|elapsed| elapsed >= self.host_silent)
+    }
+
     /// Returns the time since the last contact with the leader, or `None` if this node is stopping.
     async fn time_without_contact(&self) -> Option<Duration> {
         Node::of(self.node.upgrade()?).leader_silent_for().await
@@ -260,12 +268,13 @@ impl Node {
         clock: &dyn Clock,
         status: &mut watch::Receiver<Status>,
     ) -> bool {
+        let late_pre_votes = LateResponses::default();
         for round_delay in ROUND_DELAYS {
             clock.sleep(round_delay).await;
             if followed(&status.borrow()) != Some(lost) {
                 return true;
             }
-            if !self.would_be_elected(lost).await {
+            if !self.would_be_elected(lost, &late_pre_votes).await {
                 continue;
             }
             let transfer = Transfer::new(types::raft_vote(lost), self.id().get(), None);
@@ -283,7 +292,7 @@ impl Node {
 
     /// Runs one round of pre-votes, and returns whether a quorum has lost the same leader and would
     /// elect this node.
-    async fn would_be_elected(&self, lost: Vote) -> bool {
+    async fn would_be_elected(&self, lost: Vote, late_pre_votes: &LateResponses<Bytes>) -> bool {
         let Ok((own, members, sets)) = self.voter().await else { return false };
         if own.vote != lost || !own.is_eligible {
             return false;
@@ -299,9 +308,12 @@ impl Node {
         let others = members.iter().filter(|one| one.id != own.id && one.id != lost.node);
         let mut responses: FuturesUnordered<_> = others
             .map(|member| {
-                let call = self.transport().call(member, Method::PreVote, request.clone(), ROUND);
+                let request = request.clone();
+                let call = self.transport().call(member, Method::PreVote, request, PEER_TIMEOUT);
                 async move {
-                    let response = call.await.ok().and_then(|it| wire::decode_vote_reply(it).ok());
+                    let reply = late_pre_votes.wait_for(member.id, ROUND, call).await;
+                    let response =
+                        reply.and_then(|reply| wire::decode_vote_reply(reply.ok()?).ok());
                     (member.id, response.is_some_and(|response| response.vote_granted))
                 }
             })

@@ -22,6 +22,7 @@ use k3s_server_base::{announce, limits};
 
 use super::links::{BrokenLink, Followers, Link, Links, Observed, Resignation};
 use crate::change::{PROBE, Roster};
+use crate::late_responses::LateResponses;
 use crate::storage::free_space::Health;
 use crate::transport::{CallError, Method};
 use crate::{Member, Node, Role, Status};
@@ -53,12 +54,17 @@ pub(crate) struct LinkCheck {
     decisions: Mutex<(Links, Resignation)>,
     /// The time at which the last probe from a leader arrived.
     probed: Mutex<Option<Instant>>,
+    late_pings: LateResponses<()>,
 }
 
 impl LinkCheck {
     pub(crate) fn new(leader_silent_max: Duration) -> Self {
         let links = Links::new(TIMEOUT_MIN.max(leader_silent_max));
-        Self { decisions: Mutex::new((links, Resignation::default())), probed: Mutex::default() }
+        Self {
+            decisions: Mutex::new((links, Resignation::default())),
+            probed: Mutex::default(),
+            late_pings: LateResponses::default(),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, (Links, Resignation)> {
@@ -145,8 +151,14 @@ impl Node {
     /// Returns whether a member responds to a ping. A refusal counts as a response, because older
     /// releases do not support pings.
     async fn ping(&self, to: &Member) -> bool {
-        let call = self.transport().call(to, Method::Ping, Bytes::new(), PROBE);
-        matches!(tokio::time::timeout(PROBE, call).await, Ok(Ok(_) | Err(CallError::Refused(_))))
+        let call = self.transport().call(to, Method::Ping, Bytes::new(), limits::PEER_TIMEOUT);
+        let response = Box::pin(async move {
+            match call.await {
+                Ok(_) | Err(CallError::Refused(_)) => Ok(()),
+                Err(error) => Err(error),
+            }
+        });
+        self.link_check().late_pings.wait_for(to.id, PROBE, response).await == Some(Ok(()))
     }
 
     /// Checks the leader's links, using the responses to its latest probe.

@@ -18,9 +18,11 @@ use openraft::Instant as _;
 use tokio::sync::watch;
 
 use crate::change::PROBE;
+use crate::late_responses::LateResponses;
 use crate::quorum::majority;
 use crate::transport::{CallError, Method};
-use crate::{Node, Role, Status};
+use crate::{Member, Node, Role, Status};
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::types::NodeId;
 
 /// The minimum time without a quorum before the loss is reported. An election with the default
@@ -73,13 +75,26 @@ pub(crate) struct QuorumMonitor {
     now: watch::Sender<Option<QuorumLoss>>,
     /// The time without leader contact after which a follower starts an election.
     leader_silent_max: Duration,
+    late_queries: LateResponses<VoterRole>,
+}
+
+/// What a voter's response to a query shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum VoterRole {
+    LeadsQuorum,
+    Other,
 }
 
 impl QuorumMonitor {
     pub(crate) fn new(leader_silent_max: Duration) -> Self {
         let detector =
             QuorumLossDetector { since: None, loss_timeout: TIMEOUT_MIN.max(leader_silent_max) };
-        Self { detector: Mutex::new(detector), now: watch::Sender::new(None), leader_silent_max }
+        Self {
+            detector: Mutex::new(detector),
+            now: watch::Sender::new(None),
+            leader_silent_max,
+            late_queries: LateResponses::default(),
+        }
     }
 }
 
@@ -142,27 +157,36 @@ impl Node {
             return;
         }
 
-        // Any request without side effects would serve as a probe.
         let others = status.members.iter().filter(|one| !one.learner && one.id != self.id());
-        let probes = others.map(|member| {
-            let call = self.transport().call(member, Method::ReadIndex, Bytes::new(), PROBE);
-            async move { (member.id, tokio::time::timeout(PROBE, call).await) }
-        });
+        let queries = others.map(|voter| async move { (voter.id, self.query_role(voter).await) });
 
         let mut responding = BTreeSet::from([self.id()]);
         let mut leaders = Vec::new();
-        for (id, response) in join_all(probes).await {
-            match response {
-                // Only a leader with a quorum confirms a read.
-                Ok(Ok(_)) => leaders.push(id),
-                Ok(Err(CallError::Refused(_))) => {}
-                Ok(Err(_)) | Err(_) => continue,
+        for (id, role) in join_all(queries).await {
+            match role {
+                Some(VoterRole::LeadsQuorum) => leaders.push(id),
+                Some(VoterRole::Other) => {}
+                None => continue,
             }
             responding.insert(id);
         }
 
         self.check_links_from(leaders.into_iter());
         self.record_probe(&voters, &responding, LeaderPresence::Absent);
+    }
+
+    /// Returns the role of another voter, or `None` if it does not respond.
+    async fn query_role(&self, voter: &Member) -> Option<VoterRole> {
+        let call = self.transport().call(voter, Method::ReadIndex, Bytes::new(), PEER_TIMEOUT);
+        let role = Box::pin(async move {
+            match call.await {
+                // Only a leader with a quorum confirms a read.
+                Ok(_) => Ok(VoterRole::LeadsQuorum),
+                Err(CallError::Refused(_)) => Ok(VoterRole::Other),
+                Err(error) => Err(error),
+            }
+        });
+        self.quorum_monitor().late_queries.wait_for(voter.id, PROBE, role).await?.ok()
     }
 }
 

@@ -1,9 +1,9 @@
 //! Tracks how long entries have been in flight to each follower without evidence that they arrive.
 //!
-//! A follower that has received a complete request either responds or sends a keepalive twice a
-//! second, even if its card is stalled. A stalled card is therefore never mistaken for a link that
-//! loses entries. A response to a request without entries proves nothing, because the link may
-//! deliver only small packets.
+//! A follower sends a keepalive twice a second while a request is arriving, and until it responds,
+//! even if its card is stalled. Neither a narrow link nor a stalled card is therefore mistaken for
+//! a link that loses entries. A response to a request without entries proves nothing, because the
+//! link may deliver only small packets.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -48,7 +48,8 @@ impl Deliveries {
 
     /// Returns the tracker for one append stream to this follower.
     pub(super) fn stream(&self, to: NodeId) -> Delivery {
-        Delivery { all: self.clone(), to, in_flight: VecDeque::new() }
+        let is_retry = self.unacknowledged_for(to).is_some();
+        Delivery { all: self.clone(), to, is_retry, in_flight: VecDeque::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, InFlight>> {
@@ -61,11 +62,21 @@ impl Deliveries {
 pub(crate) struct Delivery {
     all: Deliveries,
     to: NodeId,
+    /// Whether entries of an earlier stream were still unacknowledged when this one began.
+    is_retry: bool,
     /// For each pending request, oldest first, whether it contains entries.
     in_flight: VecDeque<bool>,
 }
 
 impl Delivery {
+    /// Records that the stream is open, which takes several round trips. That is no progress after
+    /// a stream that has lost its entries, because opening needs only small packets.
+    pub(super) fn opened(&self) {
+        if !self.is_retry {
+            self.working();
+        }
+    }
+
     pub(super) fn sent(&mut self, has_entries: bool) {
         self.in_flight.push_back(has_entries);
         if has_entries {
@@ -109,12 +120,23 @@ mod tests {
             let mut stream = deliveries.stream(FOLLOWER);
             stream.sent(false);
             stream.sent(true);
+            stream.opened();
             stream.responded();
             advance(SECOND).await;
         }
         assert_eq!(deliveries.unacknowledged_for(FOLLOWER), Some(3 * SECOND));
         deliveries.snapshot_begins(FOLLOWER);
         assert_eq!(deliveries.unacknowledged_for(FOLLOWER), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_to_open_the_first_stream_does_not_count() {
+        let deliveries = Deliveries::default();
+        let mut stream = deliveries.stream(FOLLOWER);
+        stream.sent(true);
+        advance(3 * SECOND).await;
+        stream.opened();
+        assert_eq!(deliveries.unacknowledged_for(FOLLOWER), Some(Duration::ZERO));
     }
 
     #[tokio::test(start_paused = true)]

@@ -183,9 +183,9 @@ impl Node {
         let input = accepted_requests(from, requests, pending.clone());
         let replies = Box::pin(self.raft().stream_append(input));
         let open = (self.clone(), pending, replies);
-        Box::pin(stream::unfold(Some(open), |open| async move {
+        Box::pin(stream::unfold(Some(open), move |open| async move {
             let (node, pending, mut replies) = open?;
-            match node.next_append_reply(&pending, &mut replies).await? {
+            match node.next_append_reply(from, &pending, &mut replies).await? {
                 Ok(reply) => Some((Ok(reply), Some((node, pending, replies)))),
                 Err(refused) => Some((Err(refused), None)),
             }
@@ -195,6 +195,7 @@ impl Node {
     /// Returns the next response of an append stream, or `None` at the end of the stream.
     async fn next_append_reply(
         &self,
+        from: NodeId,
         pending: &PendingResponses,
         replies: &mut (impl Stream<Item = Result<Appended, Fatal<TypeConfig>>> + Unpin),
     ) -> Option<Result<Bytes, Refused>> {
@@ -208,10 +209,16 @@ impl Node {
                 }
                 Ok(Some(Err(fatal))) => return Some(Err(stopped(&fatal))),
                 Ok(None) => return pending.lock().refused.take().map(Err),
-                Err(_elapsed) if pending.lock().votes.is_empty() => {}
+                Err(_elapsed) if pending.lock().votes.is_empty() && !self.is_receiving(from) => {}
                 Err(_elapsed) => return Some(Ok(wire::encode_append_reply(&AppendReply::Working))),
             }
         }
+    }
+
+    /// Returns whether a part of a large request has arrived since the last keepalive was due.
+    fn is_receiving(&self, from: NodeId) -> bool {
+        let since_last_part = self.transport().since_partial_message(from);
+        since_last_part.is_some_and(|elapsed| elapsed <= pipeline::KEEPALIVE_INTERVAL)
     }
 }
 

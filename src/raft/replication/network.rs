@@ -6,8 +6,10 @@
 //!
 //! # Invariants
 //!
-//! - No call outlives the timeout that openraft sets for it, except that opening a lasting stream
-//!   may take as long as that stream may be idle.
+//! - openraft's timeouts end no call, because it accepts late responses, and a slow link would
+//!   deliver no other. Calls have [`PEER_TIMEOUT`].
+//! - A heartbeat does not wait for the previous one. The followers then hear from their leader
+//!   equally often on any link.
 //! - A pre-vote without a response counts as not granted. With openraft's default, a partitioned
 //!   node would assume that it has a quorum.
 //! - A refused call is retried with exponential backoff, and an interrupted call is retried
@@ -37,10 +39,12 @@ use super::rpc_error::{RpcError, network_error, rpc_error, undecodable_response}
 use super::snapshot::{self, Snapshot, SnapshotData};
 use super::wire::{self, Append, AppendReply, Appended, RaftVoteRequest, Transfer, Transferred};
 use crate::Member;
+use crate::late_responses::LateResponses;
 use crate::leadership::check_quorum::CheckQuorum;
 use crate::stats::Counters;
 use crate::transport::{Method, Transport};
 use crate::types::{Contact, RaftVote, TypeConfig};
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::types::NodeId;
 
 /// The minimum and maximum backoff before an unreachable peer is retried.
@@ -88,7 +92,8 @@ impl Peers {
 
     fn client(&self, target: u64, contact: &Contact, purpose: Purpose) -> Peer {
         let since = TypeConfig::now();
-        Peer { to: contact.voter(target), purpose, since, peers: self.clone() }
+        let late_heartbeats = LateResponses::default();
+        Peer { to: contact.voter(target), purpose, since, late_heartbeats, peers: self.clone() }
     }
 }
 
@@ -96,7 +101,7 @@ impl Peers {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Replication,
-    /// Heartbeats, which are small, are sent one at a time, and must not queue behind entries.
+    /// Heartbeats, which are small, and must not queue behind entries.
     Heartbeat,
 }
 
@@ -106,24 +111,14 @@ pub(crate) struct Peer {
     purpose: Purpose,
     /// The time at which this node became the leader, or the membership changed.
     since: InstantOf<TypeConfig>,
+    late_heartbeats: LateResponses<Bytes>,
     peers: Peers,
 }
 
 impl Peer {
-    async fn call(
-        &self,
-        method: Method,
-        request: Bytes,
-        action: RPCTypes,
-        option: &RPCOption,
-    ) -> Result<Bytes, RpcError> {
-        let timeout = option.soft_ttl();
-        let call = self.peers.transport.call(&self.to, method, request, timeout);
-        // Enforce the timeout here too, because the transport's timer may be coarser.
-        match tokio::time::timeout(timeout, call).await {
-            Ok(response) => response.map_err(rpc_error),
-            Err(_elapsed) => Err(self.timed_out(action, timeout)),
-        }
+    fn call(&self, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, RpcError>> {
+        let call = self.peers.transport.call(&self.to, method, request, PEER_TIMEOUT);
+        Box::pin(async move { call.await.map_err(rpc_error) })
     }
 
     fn timed_out(&self, action: RPCTypes, timeout: Duration) -> RpcError {
@@ -132,41 +127,33 @@ impl Peer {
         RPCError::Timeout(Timeout { action, id, target, timeout })
     }
 
-    /// Sends each append request as a separate call, one after the other.
-    fn one_by_one<'s, S>(
-        &'s self,
-        input: S,
-        option: RPCOption,
-    ) -> BoxStream<'s, Result<Appended, RpcError>>
-    where
-        S: Stream<Item = Append> + OptionalSend + Unpin + 'static,
-    {
-        Box::pin(input.then(move |request| {
-            let option = option.clone();
-            async move {
-                if !self.peers.check_quorum.may_send_heartbeats(self.since) {
-                    return Err(network_error(
-                        "heartbeats are suspended, because no quorum responds to this leader",
-                    ));
-                }
-                let request = wire::encode_append(&request);
-                let reply =
-                    self.call(Method::Append, request, RPCTypes::AppendEntries, &option).await?;
-                match wire::decode_append_reply(reply).map_err(undecodable_response)? {
-                    AppendReply::Done(appended) => Ok(appended),
-                    AppendReply::Working => Err(network_error(
-                        "the peer sent a keepalive in response to a single append call",
-                    )),
-                }
+    /// Sends a heartbeat, and waits for a response until the next one is nearly due.
+    ///
+    /// openraft counts a late response as one to this heartbeat, which lengthens the leader's lease
+    /// by a round trip. That is safe, because no read relies on the lease (`requests::read`).
+    async fn heartbeat(&self, request: Append, wait: Duration) -> Result<Appended, RpcError> {
+        if !self.peers.check_quorum.may_send_heartbeats(self.since) {
+            return Err(network_error(
+                "heartbeats are suspended, because no quorum responds to this leader",
+            ));
+        }
+
+        let call = self.call(Method::Append, wire::encode_append(&request));
+        let Some(reply) = self.late_heartbeats.wait_for(self.to.id, wait, call).await else {
+            return Err(self.timed_out(RPCTypes::AppendEntries, wait));
+        };
+        match wire::decode_append_reply(reply?).map_err(undecodable_response)? {
+            AppendReply::Done(appended) => Ok(appended),
+            AppendReply::Working => {
+                Err(network_error("the peer sent a keepalive in response to a single append call"))
             }
-        }))
+        }
     }
 
     /// Opens a stream that sends each append request without waiting for earlier responses.
     async fn pipelined<S>(
         &self,
         input: S,
-        option: RPCOption,
     ) -> Result<BoxStream<'static, Result<Appended, RpcError>>, RpcError>
     where
         S: Stream<Item = Append> + OptionalSend + Unpin + 'static,
@@ -181,17 +168,11 @@ impl Peer {
         let is_lasting = !matches!(input.as_mut().peek().now_or_never(), Some(None));
         let input = notice::thinned(input, self.to.id, self.peers.follower_activity());
         let input = Box::pin(stream::once(std::future::ready(first)).chain(input));
-        let timeout_min = if is_lasting { pipeline::IDLE_TIMEOUT } else { Duration::ZERO };
-        let timeout = option.soft_ttl().max(timeout_min);
 
         let transport = &*self.peers.transport;
         let delivery = self.peers.deliveries.stream(self.to.id);
-        let open = pipeline::open(transport, &self.to, input, delivery, is_lasting, timeout);
-        let timed_out = self.timed_out(RPCTypes::AppendEntries, timeout);
-        match tokio::time::timeout(timeout, open).await {
-            Ok(replies) => replies.map_err(rpc_error),
-            Err(_elapsed) => Err(timed_out),
-        }
+        let open = pipeline::open(transport, &self.to, input, delivery, is_lasting);
+        open.await.map_err(rpc_error)
     }
 }
 
@@ -226,11 +207,14 @@ impl NetStreamAppend<TypeConfig> for Peer {
     {
         match self.purpose {
             Purpose::Heartbeat => {
-                let replies = self.one_by_one(input, option);
+                let peer = &*self;
+                let wait = option.soft_ttl();
+                let replies: BoxStream<'s, _> =
+                    Box::pin(input.then(move |request| peer.heartbeat(request, wait)));
                 Box::pin(async move { Ok(replies) })
             }
             Purpose::Replication => Box::pin(async move {
-                let replies: BoxStream<'s, _> = self.pipelined(input, option).await?;
+                let replies: BoxStream<'s, _> = self.pipelined(input).await?;
                 Ok(replies)
             }),
         }
@@ -241,20 +225,20 @@ impl NetVote<TypeConfig> for Peer {
     async fn vote(
         &mut self,
         request: RaftVoteRequest,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<wire::RaftVoteResponse, RpcError> {
         let message = wire::encode_vote(&request);
-        let reply = self.call(Method::Vote, message, RPCTypes::Vote, &option).await?;
+        let reply = self.call(Method::Vote, message).await?;
         wire::decode_vote_reply(reply).map_err(undecodable_response)
     }
 
     async fn pre_vote(
         &mut self,
         request: RaftVoteRequest,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<wire::RaftVoteResponse, RpcError> {
         let message = wire::encode_vote(&request);
-        let reply = self.call(Method::PreVote, message, RPCTypes::Vote, &option).await?;
+        let reply = self.call(Method::PreVote, message).await?;
         wire::decode_vote_reply(reply).map_err(undecodable_response)
     }
 }
@@ -263,11 +247,10 @@ impl NetTransferLeader<TypeConfig> for Peer {
     async fn transfer_leader(
         &mut self,
         request: Transfer,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<Transferred, RpcError> {
         let message = wire::encode_transfer(&request);
-        let action = RPCTypes::TransferLeader;
-        let reply = self.call(Method::TransferLeader, message, action, &option).await?;
+        let reply = self.call(Method::TransferLeader, message).await?;
         wire::decode_transfer_reply(reply, &request).map_err(undecodable_response)
     }
 }

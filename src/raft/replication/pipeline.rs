@@ -10,8 +10,8 @@
 //! - At most [`IN_FLIGHT_MAX`] requests, or [`IN_FLIGHT_BYTES_MAX`] bytes plus one request, are
 //!   in flight. This bounds the follower's memory, and the data that is resent after a connection
 //!   breaks.
-//! - The stream ends if a peer with pending requests sends nothing for [`IDLE_TIMEOUT`]. A peer
-//!   whose card is slow sends keepalives.
+//! - The stream ends if a peer with pending requests sends nothing for [`PEER_TIMEOUT`]. A peer
+//!   sends keepalives while a request is arriving, and while its card is slow.
 //! - After the last request, the stream also ends if the peer does not close it within that time.
 //!   openraft keeps the task of a stopped replication until its stream has ended.
 
@@ -29,14 +29,11 @@ use super::rpc_error::{RpcError, network_error, rpc_error, undecodable_response}
 use super::wire::{self, Append, AppendReply, Appended};
 use crate::Member;
 use crate::transport::{BoxStream, CallError, StreamMethod, Transport};
+use k3s_server_base::limits::PEER_TIMEOUT;
 
 /// The maximum number of requests in flight. openraft's receiving side accepts 64.
 const IN_FLIGHT_MAX: usize = 48;
 const IN_FLIGHT_BYTES_MAX: usize = 2 << 20;
-
-/// The minimum timeout for a peer's response. A full request takes this long on a slow wireless
-/// link, and resending it would not help.
-pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The interval at which a follower with a pending response sends a keepalive.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
@@ -91,7 +88,6 @@ pub(crate) async fn open(
     input: BoxStream<Append>,
     delivery: Delivery,
     is_lasting: bool,
-    soft_ttl: Duration,
 ) -> Result<BoxStream<Result<Appended, RpcError>>, CallError> {
     let (queue, requests) = mpsc::channel(1);
     let requests = Box::pin(ReceiverStream::new(requests));
@@ -109,7 +105,8 @@ pub(crate) async fn open(
             () = outgoing.send_next() => {}
         }
     };
-    let open = Open { replies, outgoing, idle_timeout: soft_ttl.max(IDLE_TIMEOUT) };
+    outgoing.opened();
+    let open = Open { replies, outgoing };
     Ok(Box::pin(stream::unfold(Some(open), |open| async move {
         let mut open = open?;
         match open.next().await? {
@@ -128,6 +125,12 @@ struct Outgoing {
 }
 
 impl Outgoing {
+    /// Starts the timeouts anew, because no request could leave while the stream was being opened.
+    fn opened(&mut self) {
+        self.in_flight.working(Instant::now());
+        self.delivery.opened();
+    }
+
     /// Passes one request to the transport. Stays pending while there is no request, or while too
     /// many requests are in flight.
     async fn send_next(&mut self) {
@@ -152,7 +155,6 @@ impl Outgoing {
 struct Open {
     replies: BoxStream<Result<Bytes, CallError>>,
     outgoing: Outgoing,
-    idle_timeout: Duration,
 }
 
 impl Open {
@@ -160,14 +162,13 @@ impl Open {
     /// the end of the stream.
     async fn next(&mut self) -> Option<Result<Appended, RpcError>> {
         loop {
-            let idle_expiry = idle_expiry(self.outgoing.in_flight.idle_since, self.idle_timeout);
+            let idle_expiry = idle_expiry(self.outgoing.in_flight.idle_since);
             let reply = tokio::select! {
                 biased;
                 reply = self.replies.next() => reply?,
                 () = self.outgoing.send_next() => continue,
                 () = idle_expiry => {
-                    let idle_timeout = self.idle_timeout;
-                    return Some(Err(network_error(format!("no response for {idle_timeout:?}"))));
+                    return Some(Err(network_error(format!("no response for {PEER_TIMEOUT:?}"))));
                 }
             };
             let reply = match reply {
@@ -192,9 +193,9 @@ impl Open {
 }
 
 /// Completes when a peer with pending requests has sent nothing for the timeout.
-async fn idle_expiry(idle_since: Option<Instant>, idle_timeout: Duration) {
+async fn idle_expiry(idle_since: Option<Instant>) {
     match idle_since {
-        Some(idle_since) => tokio::time::sleep_until(idle_since + idle_timeout).await,
+        Some(idle_since) => tokio::time::sleep_until(idle_since + PEER_TIMEOUT).await,
         None => std::future::pending().await,
     }
 }

@@ -9,8 +9,9 @@
 //! # Structure
 //!
 //! One task per node collects the waiting reads and confirms all of them in one round. Reads that
-//! arrive meanwhile belong to the next round. A read that was not confirmed is retried in the next
-//! round, until its own deadline.
+//! arrive meanwhile belong to the next round. A round waits for slow responses, and ends early only
+//! if the leader or the members change. A read that was not confirmed is retried in the next round,
+//! until its own deadline.
 //!
 //! # Why no read is stale
 //!
@@ -48,7 +49,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use openraft::ServerState;
 use prost::Message;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::quorum::{PollResult, Tally};
 use crate::replication::wire;
@@ -56,21 +57,14 @@ use crate::storage::free_space::Health;
 use crate::storage::state_machine::Raft;
 use crate::transport::{CallError, Method, Refused, Transport};
 use crate::types::{self, RaftVote};
-use crate::{Member, Node, ReadBarrier, ReadError};
+use crate::{Member, Node, ReadBarrier, ReadError, Status};
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node;
 use k3s_server_base::types::{LogIndex, NodeId, Term, Vote};
 
-/// The timeout of one round. Members that have not responded by then are queried again in the next
-/// round.
-const ROUND: Duration = Duration::from_millis(500);
-
-/// The delay after a round that failed to confirm the reads.
+/// The delay before a failed round or a voter that has not confirmed is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// The time that a leader spends on a follower's read index request before the follower has to
-/// retry.
-const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// The capacity of the queue of reads. Further reads wait until the queue has space.
 pub(crate) const WAITING_MAX: usize = 4_096;
@@ -121,6 +115,7 @@ pub(crate) struct Reader {
     raft: Raft,
     transport: Arc<dyn Transport>,
     id: NodeId,
+    status: watch::Receiver<Status>,
     requests: mpsc::Receiver<Request>,
 }
 
@@ -130,9 +125,10 @@ impl Reader {
         raft: Raft,
         transport: Arc<dyn Transport>,
         id: NodeId,
+        status: watch::Receiver<Status>,
     ) -> (mpsc::Sender<Request>, Self) {
         let (sender, requests) = mpsc::channel(WAITING_MAX);
-        (sender, Self { raft, transport, id, requests })
+        (sender, Self { raft, transport, id, status, requests })
     }
 
     pub(crate) async fn run(mut self) {
@@ -149,7 +145,12 @@ impl Reader {
             if waiting.is_empty() {
                 continue;
             }
-            match self.round(&mut waiting).await {
+            let round = tokio::select! {
+                biased;
+                () = leadership_change(self.status.clone()) => Round::NotConfirmed,
+                round = self.round(&mut waiting) => round,
+            };
+            match round {
                 Round::Confirmed(index) => {
                     for request in waiting.drain(..) {
                         // The reader may have been cancelled.
@@ -189,46 +190,56 @@ impl Reader {
             return Round::Confirmed(index);
         }
         let request = wire::encode_following(vote, None, wire::ProbeFlags::default());
-        let mut responses: FuturesUnordered<_> = tally
-            .voters()
-            .into_iter()
-            .filter(|voter| *voter != self.id)
-            .map(|voter| self.confirm_with_voter(voter, &members, request.clone()))
+        let voters = tally.voters();
+        let mut confirmations: FuturesUnordered<_> = members
+            .iter()
+            .filter(|member| member.id != self.id && voters.contains(&member.id))
+            .map(|voter| self.confirmation_of(voter, &request))
             .collect();
         let decide = async {
-            while let Some((voter, follows)) = responses.next().await {
-                tally.record(voter, follows);
-                match tally.poll_result() {
-                    PollResult::Open => {}
-                    PollResult::Won => return Round::Confirmed(index),
-                    PollResult::Lost => return Round::NotConfirmed,
+            while let Some(voter) = confirmations.next().await {
+                tally.record_yes(voter);
+                if tally.poll_result() == PollResult::Won {
+                    return Round::Confirmed(index);
                 }
             }
             Round::NotConfirmed
         };
-        tokio::time::timeout(ROUND, decide).await.unwrap_or(Round::NotConfirmed)
+        tokio::time::timeout(PEER_TIMEOUT, decide).await.unwrap_or(Round::NotConfirmed)
     }
 
-    async fn confirm_with_voter(
-        &self,
-        voter: NodeId,
-        members: &[Member],
-        request: Bytes,
-    ) -> (NodeId, bool) {
-        let Some(member) = members.iter().find(|member| member.id == voter) else {
-            return (voter, false);
-        };
-        let response = self.transport.call(member, Method::Following, request, ROUND).await;
-        let follows = response.ok().and_then(|bytes| wire::decode_following_reply(bytes).ok());
-        (voter, follows.is_some_and(|(follows, _)| follows))
+    /// Completes with the voter's id once it has confirmed this leader. Each voter is retried on its
+    /// own, so that one that is restarting need not wait for the timeout of one that is dead.
+    async fn confirmation_of(&self, voter: &Member, request: &Bytes) -> NodeId {
+        loop {
+            let call = self.transport.call(voter, Method::Following, request.clone(), PEER_TIMEOUT);
+            let reply = call.await.ok().and_then(|bytes| wire::decode_following_reply(bytes).ok());
+            if reply.is_some_and(|(follows, _)| follows) {
+                return voter.id;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
 
     /// Requests one read index from the leader for all waiting reads.
     async fn request_read_index(&self, leader: &Member) -> Round {
-        let call = self.transport.call(leader, Method::ReadIndex, Bytes::new(), READ_INDEX_TIMEOUT);
+        let call = self.transport.call(leader, Method::ReadIndex, Bytes::new(), PEER_TIMEOUT);
         let response: Result<Bytes, CallError> = call.await;
         let index = response.ok().and_then(|bytes| node::ReadIndexReply::decode(bytes).ok());
         index.map_or(Round::NotConfirmed, |reply| Round::Confirmed(LogIndex::new(reply.index)))
+    }
+}
+
+/// Completes when the term, the leader or the members change, after which a round may wait for the
+/// wrong nodes.
+async fn leadership_change(mut status: watch::Receiver<Status>) {
+    let before = status.borrow_and_update().clone();
+    let has_changed = |now: &Status| {
+        now.term != before.term || now.leader != before.leader || now.members != before.members
+    };
+    if status.wait_for(has_changed).await.is_err() {
+        // The round itself finds that Raft has stopped.
+        std::future::pending().await
     }
 }
 
@@ -331,7 +342,7 @@ impl Node {
 
     /// Handles a [`Method::ReadIndex`] request.
     pub(crate) async fn handle_read_index(&self) -> Result<Bytes, Refused> {
-        let index = tokio::time::timeout(READ_INDEX_TIMEOUT, self.read_index(true)).await;
+        let index = tokio::time::timeout(PEER_TIMEOUT, self.read_index(true)).await;
         match index {
             Ok(Ok(index)) => Ok(node::ReadIndexReply { index: index.get() }.encode_to_vec().into()),
             Ok(Err(ReadError::NoLeader)) => Err(Refused::NotLeader(self.status().leader)),

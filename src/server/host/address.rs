@@ -15,8 +15,8 @@
 //!
 //! - An address that the host still has is kept, whatever other addresses it gains. A second
 //!   interface, or IPv6 addresses that change daily, do not move the server. There are two
-//!   exceptions, because the better address may come second at boot: IPv4 replaces IPv6, and the
-//!   server leaves an address that is [superseded](HostNetwork::is_superseded).
+//!   exceptions: IPv4 replaces IPv6, which may have come first at boot, and the server leaves an
+//!   address that is [superseded](HostNetwork::is_superseded).
 //! - A new address is used only after it has been stable for some time, which grows if addresses
 //!   flap.
 //! - If the host has no address, the server stays where it is, because the network may come back
@@ -120,7 +120,8 @@ fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
 
 /// Returns the address that a server without `node-ip` would use now.
 pub(crate) fn find(config: &Config) -> Option<IpAddr> {
-    HostNetwork::read().choose(config.text("flannel-iface"), config.node_ips.first().copied())
+    let in_use = config.node_ips.first().copied();
+    HostNetwork::of_board(&config.db_dir).choose(config.text("flannel-iface"), in_use)
 }
 
 /// Returns the address at which the cluster last listed this server.
@@ -134,7 +135,8 @@ fn recorded(config: &Config, env: &Env) -> Option<IpAddr> {
 /// Returns the configuration for a start, with the server's previous address if it still applies.
 pub(crate) fn resume(config: &Config, env: &Env) -> Config {
     let Some(previous) = recorded(config, env) else { return config.clone() };
-    config.at_address(HostNetwork::read().choose(config.text("flannel-iface"), Some(previous)))
+    let network = HostNetwork::of_board(&config.db_dir);
+    config.at_address(network.choose(config.text("flannel-iface"), Some(previous)))
 }
 
 /// Waits at boot for the host to get an address. Starting without one would only cause an immediate
@@ -143,7 +145,7 @@ pub(crate) async fn await_dhcp(config: &Config, env: &Env) -> Option<IpAddr> {
     let began = env.clock.now();
     let previous = recorded(config, env);
     loop {
-        let network = HostNetwork::read();
+        let network = HostNetwork::of_board(&config.db_dir);
         let found = network.choose(config.text("flannel-iface"), previous);
         // If only IPv6 or Wi-Fi has arrived, there may be nothing better, so wait less.
         let timeout = Timings::of_process().pause(if found.is_some() { DHCP / 3 } else { DHCP });
@@ -155,8 +157,7 @@ pub(crate) async fn await_dhcp(config: &Config, env: &Env) -> Option<IpAddr> {
     }
 }
 
-fn observe(interface: &str, current: Option<IpAddr>) -> HostAddresses {
-    let network = HostNetwork::read();
+fn observe(network: &HostNetwork, interface: &str, current: Option<IpAddr>) -> HostAddresses {
     let found = network.choose(interface, current);
     let stays = |current| is_here(current) && !network.is_superseded(current);
     HostAddresses { found, keeps: current.filter(|it| found != Some(*it)).is_some_and(stays) }
@@ -207,7 +208,13 @@ impl AddressWatcher {
         tokio::pin!(stopped);
         let current = config.node_ips.first().copied();
         let mut follow = AddressTracker::new(current, SETTLE.max(pause));
+        let mut unrecorded = if is_found(&config) { current } else { None };
         loop {
+            if let Some(address) = unrecorded
+                && HostNetwork::record_use(&config.db_dir, address).await
+            {
+                unrecorded = None;
+            }
             tokio::select! {
                 () = &mut stopped => return AfterInstance::Stop,
                 () = clock.sleep(POLL_INTERVAL) => {}
@@ -215,7 +222,8 @@ impl AddressWatcher {
             if !is_found(&config) {
                 continue;
             }
-            let seen = observe(config.text("flannel-iface"), current);
+            let network = HostNetwork::of_board(&config.db_dir);
+            let seen = observe(&network, config.text("flannel-iface"), current);
             if let Some(to) = follow.record_addresses(clock.now(), &seen) {
                 let before = current.map_or_else(|| "none".to_owned(), |before| before.to_string());
                 announce!(
@@ -287,7 +295,7 @@ mod tests {
 
     #[test]
     fn an_address_that_some_interface_has_is_kept_and_one_that_none_has_is_not() {
-        assert!(observe("absent", "127.0.0.1".parse().ok()).keeps);
-        assert!(!observe("absent", "203.0.113.77".parse().ok()).keeps);
+        assert!(observe(&HostNetwork::read(), "absent", "127.0.0.1".parse().ok()).keeps);
+        assert!(!observe(&HostNetwork::read(), "absent", "203.0.113.77".parse().ok()).keeps);
     }
 }

@@ -12,11 +12,12 @@
 //! the peers know of.
 
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 
 use k3s_server_base::env::Env;
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::join::flags::seen;
 use k3s_server_cluster::join::stored_data;
@@ -25,9 +26,6 @@ use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{
     Correction, CriticalFlags, FlagsError, StoredData, correction, matching,
 };
-
-/// The time that one server has to report what K3s has stored.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fails if the critical flags would certainly be rejected later. Writes nothing.
 pub(crate) async fn refuse_differing_flags(
@@ -67,7 +65,7 @@ pub(crate) async fn predict_correction(
     for server in servers {
         let target = ClientTarget::of(config).to(std::slice::from_ref(server));
         let query = async { stored_data::fetch(target.open().await.ok()?).await.ok() };
-        if let Ok(Some(stored)) = tokio::time::timeout(QUERY_TIMEOUT, query).await {
+        if let Ok(Some(stored)) = tokio::time::timeout(PEER_TIMEOUT, query).await {
             return correct(stored);
         }
     }

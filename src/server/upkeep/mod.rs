@@ -1,6 +1,5 @@
 //! The maintenance tasks of a running node, and the tasks that stop it after a fatal failure.
 
-pub(super) mod backoff;
 pub(super) mod certificates;
 pub(super) mod contacts;
 pub(super) mod failures;

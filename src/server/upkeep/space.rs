@@ -19,6 +19,7 @@ use k3s_server_api::etcd::Api;
 use k3s_server_base::announce;
 use k3s_server_base::env::small_file;
 use k3s_server_base::events::{EventId, fields, trouble};
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::proto::etcdserverpb::alarm_request::AlarmAction;
 use k3s_server_base::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use k3s_server_base::task_health;
@@ -30,9 +31,6 @@ use k3s_server_store::command::Command;
 
 /// The timeout for raising or clearing an alarm.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The timeout for one attempt to apply the whole log.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The interval at which free space is checked, which only reads two flags.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -185,7 +183,7 @@ fn space_state(node: &Node, short_since: &mut Option<Instant>) -> SpaceState {
 
 /// Determines the alarm state that the previous process left, after applying the whole log.
 async fn inherited(node: &Node) -> Alarm {
-    if node.catch_up(node.env().clock.now() + CATCH_UP_TIMEOUT).await.is_err() {
+    if node.catch_up(node.env().clock.now() + PEER_TIMEOUT).await.is_err() {
         return Alarm::Inherited;
     }
     // The cause is not stored. The quota's alarm ends only when both disk and quota have space.

@@ -2,7 +2,7 @@
 //! leader knows the remaining time of a lease.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use prost::Message;
@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 use k3s_server_api::etcd::error::EtcdError;
 use k3s_server_api::etcd::{Api, LeaderLeases};
 use k3s_server_base::env::BoxFuture;
+use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::node::lease_reply::Reply;
 use k3s_server_base::proto::node::lease_request::Request;
@@ -18,9 +19,6 @@ use k3s_server_base::proto::node::{LeaseReply, LeaseRequest, RpcError};
 use k3s_server_base::types::{LeaseId, NodeId};
 use k3s_server_raft::Node;
 use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
-
-/// The longest wait for the leader's response, whatever the client's deadline. Clients retry.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends lease requests to the leader.
 pub(crate) struct LeasesOfLeader {
@@ -43,7 +41,7 @@ impl LeasesOfLeader {
         let left = deadline.saturating_duration_since(self.node.env().clock.now());
         let response = self
             .transport
-            .call(leader, Method::Lease, request.into(), left.min(RESPONSE_TIMEOUT))
+            .call(leader, Method::Lease, request.into(), left.min(PEER_TIMEOUT))
             .await
             .map_err(|error| status_of(&error))?;
         match LeaseReply::decode(response).ok().and_then(|response| response.reply) {
@@ -102,7 +100,7 @@ pub(crate) async fn handle_forwarded(api: &Api, request: Bytes) -> Result<Bytes,
         .map_err(|error| Refused::Malformed(error.to_string()))?
         .request
         .ok_or_else(|| Refused::Malformed("the lease request is empty".to_owned()))?;
-    let deadline = api.now() + RESPONSE_TIMEOUT;
+    let deadline = api.now() + PEER_TIMEOUT;
     let response = match request {
         Request::Renew(id) => api.renew_here(LeaseId::new(id), deadline).await.map(Reply::Renewed),
         Request::TimeToLive(request) => {

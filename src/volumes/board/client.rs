@@ -26,11 +26,11 @@ use crate::protocol::{
 };
 use k3s_server_appliance::boards::volume_jobs::AgentRequest;
 use k3s_server_base::env::host;
+use k3s_server_base::limits::{HOST_TIMEOUT, PEER_TIMEOUT};
 use k3s_server_cluster::pki::{self, CertificateClock, CertificateIdentity, CertificateRole};
 use k3s_server_cluster::token::AuthorityHash;
 use k3s_server_host::http_client::{self, TrustedCertificates};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The rounds of calls to all stores before the agent gives up. A store may be starting.
@@ -49,7 +49,7 @@ pub(super) struct StoreClient {
 
 fn agent(trust: TrustedCertificates) -> Agent {
     let settings = Agent::config_builder().proxy(None).http_status_as_error(false);
-    let settings = settings.max_redirects(0).timeout_connect(Some(CONNECT_TIMEOUT));
+    let settings = settings.max_redirects(0).timeout_connect(Some(PEER_TIMEOUT));
     http_client::client(settings.timeout_global(Some(CALL_TIMEOUT)), trust)
 }
 
@@ -103,7 +103,7 @@ impl StoreClient {
     /// inner one says whether the cluster has issued the certificate to a server.
     fn certificate(&self, store: SocketAddr) -> Result<Result<CertificateDer<'static>>> {
         let action = format!("verify the volume store at {store}");
-        let mut socket = TcpStream::connect_timeout(&store, CONNECT_TIMEOUT).cannot(&action)?;
+        let mut socket = TcpStream::connect_timeout(&store, HOST_TIMEOUT).cannot(&action)?;
         socket.set_read_timeout(Some(CALL_TIMEOUT)).cannot(&action)?;
         let mut tls =
             ClientConnection::new(Arc::clone(&self.tls), store.ip().into()).cannot(&action)?;

@@ -20,7 +20,8 @@ where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
     let Ok(node) = service.node_of(&caller) else { return };
-    let RawStream { reader, mut writer } = RawStream::new(io);
+    let traffic = service.shared.peer(node).map(|peer| Arc::clone(&peer.traffic));
+    let RawStream { reader, mut writer } = RawStream::new(io, traffic.unwrap_or_default());
     let (back, returned) = oneshot::channel();
     let mut requests = BorrowedStream(Some((reader, back))).map_err(|error| error.to_string());
     let started = service::opening(&mut requests).await.and_then(|opening| {

@@ -28,7 +28,8 @@ pub(in crate::peers) async fn open(
 ) -> io::Result<(RawStream<TlsStream<TcpStream>>, Envelope)> {
     let mut config = ClientConfig::clone(&*peer.tls().map_err(io::Error::other)?);
     config.alpn_protocols = vec![ALPN_RAW_STREAM.to_vec()];
-    let mut raw_stream = RawStream::new(dial::tls(link.address, Arc::new(config)).await?);
+    let connection = dial::tls(link.address, Arc::new(config)).await?;
+    let mut raw_stream = RawStream::new(connection, Arc::clone(&peer.traffic));
     let call_metadata = peer.own().call_metadata.to_lines();
     let opening = envelope::open(method.number(), link.version, call_metadata);
     send(&mut raw_stream.writer, stream::iter([opening])).await?;

@@ -1,6 +1,7 @@
 //! Frames envelopes on a byte stream, each with a length prefix.
 
 use std::io;
+use std::sync::Arc;
 
 use bytes::{Buf, BufMut, BytesMut};
 use futures_util::{Stream, StreamExt, future};
@@ -9,6 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio_util::codec::{Decoder, FramedRead};
 
 use crate::peers::envelope::ENVELOPE_BYTES_MAX;
+use crate::peers::traffic::Traffic;
 use k3s_server_base::proto::node::Envelope;
 
 const LENGTH_BYTES: usize = size_of::<u32>();
@@ -54,7 +56,10 @@ pub(super) async fn send(
 }
 
 /// The decoder for length-prefixed envelopes.
-pub(super) struct Codec;
+pub(super) struct Codec {
+    /// The peer's counters, which record the arrival of each part of a large envelope.
+    traffic: Arc<Traffic>,
+}
 
 impl Decoder for Codec {
     type Item = Envelope;
@@ -65,6 +70,7 @@ impl Decoder for Codec {
         let len = checked(u32::from_be_bytes(*len) as usize)? as usize;
         if bytes.len() < LENGTH_BYTES + len {
             bytes.reserve(LENGTH_BYTES + len - bytes.len());
+            self.traffic.received_partial_message();
             return Ok(None);
         }
         bytes.advance(LENGTH_BYTES);
@@ -79,9 +85,9 @@ pub(in crate::peers) struct RawStream<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite> RawStream<S> {
-    pub(super) fn new(io: S) -> Self {
+    pub(super) fn new(io: S, traffic: Arc<Traffic>) -> Self {
         let (reader, writer) = tokio::io::split(io);
-        Self { reader: FramedRead::new(reader, Codec), writer }
+        Self { reader: FramedRead::new(reader, Codec { traffic }), writer }
     }
 }
 
@@ -101,18 +107,22 @@ mod tests {
         }
         for piece in 1..=wire.len() {
             let (mut arrived, mut read) = (BytesMut::new(), Vec::new());
+            let mut codec = Codec { traffic: Arc::default() };
             for bytes in wire.chunks(piece) {
                 arrived.extend_from_slice(bytes);
-                read.extend(std::iter::from_fn(|| Codec.decode(&mut arrived).unwrap()));
+                read.extend(std::iter::from_fn(|| codec.decode(&mut arrived).unwrap()));
             }
             assert_eq!(read, sent, "pieces of {piece}");
+            let was_partial = codec.traffic.since_partial_message().is_some();
+            assert_eq!(was_partial, piece < wire.len(), "pieces of {piece}");
         }
     }
 
     #[test]
     fn a_length_above_the_limit_is_refused_before_it_takes_memory() {
         let mut bytes = BytesMut::from(&[0xff; LENGTH_BYTES][..]);
-        let error = Codec.decode(&mut bytes).unwrap_err().to_string();
+        let mut codec = Codec { traffic: Arc::default() };
+        let error = codec.decode(&mut bytes).unwrap_err().to_string();
         assert!(
             error.starts_with("the message is too large: found 4294967295 bytes, expected at most"),
             "{error}"

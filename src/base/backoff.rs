@@ -1,4 +1,4 @@
-//! Decides how long a server waits before it restarts its node within the same process.
+//! Decides how long the daemon waits before it restarts its node or K3s by itself.
 //!
 //! The first restart is immediate. A card or a link that fails repeatedly must not keep the other
 //! servers busy with resyncs, or break client connections every few seconds. The delay therefore
@@ -6,9 +6,9 @@
 
 use std::time::{Duration, Instant};
 
-/// An exponential backoff for node restarts.
+/// An exponential backoff for restarts.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Backoff {
+pub struct Backoff {
     first: Duration,
     last: Duration,
     quiet: Duration,
@@ -19,12 +19,12 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     /// Returns the backoff for a node that rejoins with a new id.
-    pub(crate) const fn rejoining() -> Self {
+    pub const fn rejoining() -> Self {
         Self::new(Duration::from_secs(5), Duration::from_secs(600), Duration::from_secs(3_600))
     }
 
     /// Returns the backoff for a host whose address changes.
-    pub(crate) const fn moving() -> Self {
+    pub const fn moving() -> Self {
         Self::new(Duration::from_secs(15), Duration::from_secs(600), Duration::from_secs(1_800))
     }
 
@@ -33,13 +33,13 @@ impl Backoff {
     }
 
     /// Records a restart at `now`.
-    pub(crate) fn count(&mut self, now: Instant) {
+    pub fn count(&mut self, now: Instant) {
         self.counted = if self.is_quiet(now) { 1 } else { self.counted.saturating_add(1) };
         self.at = Some(now);
     }
 
     /// Returns the delay before a restart at `now`, which is zero after a quiet period.
-    pub(crate) fn pause(&self, now: Instant) -> Duration {
+    pub fn pause(&self, now: Instant) -> Duration {
         if self.is_quiet(now) {
             return Duration::ZERO;
         }
