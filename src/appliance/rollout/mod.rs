@@ -35,6 +35,8 @@ pub mod command;
 pub(crate) mod coordinator;
 
 #[cfg(test)]
+mod released_tests;
+#[cfg(test)]
 pub(crate) mod test_cluster;
 
 pub use board::agent::BoardAgent;

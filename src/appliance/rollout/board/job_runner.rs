@@ -84,7 +84,7 @@ const TEXT_CHARACTERS_MAX: usize = 1000;
 
 /// The stored progress of a job.
 #[derive(Serialize, Deserialize)]
-struct UnfinishedJob {
+pub(crate) struct UnfinishedJob {
     order: JobOrder,
     /// The id of the boot in which the job started.
     boot: String,

@@ -21,7 +21,7 @@ const FILE: &str = "suspect-upgrades.json";
 const VERIFY_INTERVAL: Duration = Duration::from_mins(10);
 
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Content {
+pub(crate) struct Content {
     cluster: u64,
     /// The [`Rollout::history`] in which the records were seen. Every restore changes it.
     history: u32,
