@@ -1,8 +1,7 @@
 //! The daemon's part in keeping the passwords encrypted; `secrets` has the design.
 //!
 //! The leader encrypts the password of an existing cluster once every server can read the result,
-//! and replaces the servers' secret in the same write. It reverses that for a server of an older
-//! release, which could otherwise neither store nor request a backup.
+//! and replaces the servers' secret in the same write.
 
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt as _;
@@ -12,8 +11,8 @@ use std::time::Duration;
 use crate::failure::{Context as _, Result};
 use crate::records::{BackupPolicy, RECORD_PREFIX};
 use crate::secrets::{self, ClusterKey, Keyring, STORE_DIRECTORY, SealedKeyring, StoreFacts};
-use crate::state::{self, VolumeClusterState, VolumeHost};
-use k3s_server_appliance::boards::{ReportRegistry, ReportedBoard, record};
+use crate::state::{self, VolumeClusterState};
+use k3s_server_appliance::boards::{ReportRegistry, record};
 use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::Env;
 use k3s_server_base::env::threads::blocking;
@@ -29,23 +28,18 @@ use k3s_server_store::mvcc::{StoreError, StoreView as _};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A change of the form in which the secrets are stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Conversion {
-    /// Removes the password from the policy, and invalidates the servers' keys.
-    Encrypt,
-    /// Puts the password back into the policy.
-    Decrypt,
+/// Returns whether the password should now leave the policy, which also invalidates the servers'
+/// keys.
+pub fn is_encryption_due(state: &VolumeClusterState) -> bool {
+    let is_plain = state.policy.as_ref().is_some_and(|policy| !policy.password.is_empty());
+    // A running agent could not report its result with the previous key.
+    is_plain && state.allows_encryption() && !state.has_running_job()
 }
 
-/// Returns the conversion that is due.
-pub fn conversion(state: &VolumeClusterState) -> Option<Conversion> {
-    if state.policy.as_ref()?.password.is_empty() {
-        let has_old_server = state.boards.iter().any(VolumeHost::has_plain_secrets_only);
-        return has_old_server.then_some(Conversion::Decrypt);
-    }
-    // A running agent could not report its result with the previous key.
-    (state.allows_encryption() && !state.has_running_job()).then_some(Conversion::Encrypt)
+/// A write that is due.
+struct SecretsChange {
+    transaction: TxnRequest,
+    encrypts_password: bool,
 }
 
 /// The state of the daemon's task.
@@ -88,21 +82,16 @@ impl Sealer {
             is_password_unreadable,
             ..StoreFacts::of(config)
         });
-        let Some((transaction, conversion)) = change? else { return Ok(()) };
+        let Some(SecretsChange { transaction, encrypts_password }) = change? else { return Ok(()) };
         let datastore = ClientTarget::of(config);
         let written = tokio::time::timeout(WRITE_TIMEOUT, state::commit(&datastore, transaction));
         // After a conflict, or without a quorum, a later round decides again.
-        match conversion.zip(written.await.ok().and_then(Result::ok)) {
-            Some((Conversion::Encrypt, true)) => tracing::info!(
+        if matches!(written.await, Ok(Ok(true))) && encrypts_password {
+            tracing::info!(
                 "encrypted the password of the volume backups, and replaced the servers' keys for \
                  the stores; older backups of the datastore still contain that password, which \
                  `k3s-server volume password --change` replaces"
-            ),
-            Some((Conversion::Decrypt, true)) => tracing::warn!(
-                "stored the password of the volume backups unencrypted, because a server runs an \
-                 older release"
-            ),
-            Some((_, false)) | None => {}
+            );
         }
         Ok(())
     }
@@ -122,31 +111,26 @@ impl Sealer {
         is_volatile
     }
 
-    /// Returns the write that is due, with its conversion if it makes one. The keyring is also
-    /// encrypted again after a change of the token or of the CA.
+    /// Returns the write that is due. The keyring is also encrypted again after a change of the
+    /// token or of the CA.
     fn decide(
         &mut self,
         node: &Node,
         boards: &ReportRegistry,
         config: &Config,
         policy: &BackupPolicy,
-    ) -> Result<Option<(TxnRequest, Option<Conversion>)>> {
+    ) -> Result<Option<SecretsChange>> {
         let failed_before = self.unreadable.take();
-        let env = node.env();
-        let reports = boards.all();
-
-        // The server of the older release may be the leader.
-        let is_encrypted = policy.password.is_empty();
-        let is_responsible =
-            node.status().role == Role::Leader || (is_encrypted && has_old_server(&reports));
-        if !is_responsible {
+        if node.status().role != Role::Leader {
             return Ok(None);
         }
+        let env = node.env();
+        let is_encrypted = policy.password.is_empty();
 
         // Only the encryption depends on the volumes, whose running jobs it waits for.
         let keys = read_keys(node, !is_encrypted).cannot("read the datastore")?;
-        let state = VolumeClusterState::new(&keys, &reports, unix(env.clock.wall()))?;
-        let conversion = conversion(&state);
+        let state = VolumeClusterState::new(&keys, &boards.all(), unix(env.clock.wall()))?;
+        let encrypts_password = is_encryption_due(&state);
 
         let key = ClusterKey::beside(&ClientTarget::of(config))?;
         let Some(token) = token::load(env, &config.db_dir).cannot("read the token")? else {
@@ -157,7 +141,7 @@ impl Sealer {
 
         let keyring = if let Ok(keyring) = state.keyring(&key) {
             let is_token_current = state.sealed.as_ref().is_none_or(|it| it.token_id == token_id);
-            if conversion.is_none() && is_token_current {
+            if !encrypts_password && is_token_current {
                 return Ok(None);
             }
             keyring
@@ -177,27 +161,15 @@ impl Sealer {
 
         let mut record = key.seal(&keyring, state.pending_password_changes());
         record.add_token(env, &key, &token, &keyring);
-        let policy = conversion.and_then(|it| converted_policy(&state, it, &keyring));
-        Ok(Some((state.replacing_secrets(&record, policy.as_ref()), conversion)))
+        let new_policy = state.policy.clone().filter(|_| encrypts_password).map(without_password);
+        let transaction = state.replacing_secrets(&record, new_policy.as_ref());
+        Ok(Some(SecretsChange { transaction, encrypts_password }))
     }
 }
 
-fn has_old_server(reports: &[ReportedBoard]) -> bool {
-    let servers = VolumeClusterState::new(&[], reports, 0).unwrap_or_default().boards;
-    servers.iter().any(VolumeHost::has_plain_secrets_only)
-}
-
-fn converted_policy(
-    state: &VolumeClusterState,
-    conversion: Conversion,
-    keyring: &Keyring,
-) -> Option<BackupPolicy> {
-    let password = match conversion {
-        Conversion::Encrypt => String::new(),
-        Conversion::Decrypt => keyring.current.clone(),
-    };
+fn without_password(policy: BackupPolicy) -> BackupPolicy {
     // An older release must never derive its keys from an empty or a leaked secret.
-    Some(BackupPolicy { password, server_secret: secrets::random(), ..state.policy.clone()? })
+    BackupPolicy { password: String::new(), server_secret: secrets::random(), ..policy }
 }
 
 fn read_keys(node: &Node, with_volumes: bool) -> std::result::Result<Vec<KeyValue>, StoreError> {

@@ -8,7 +8,7 @@ use crate::annotations::{BACKUP, EXCLUDE, PAUSE};
 use crate::policy::{self, PolicyChange};
 use crate::records::{BackupPolicy, BackupTarget, Generation, VolumeRecord};
 use crate::schedule;
-use crate::sealing::{Conversion, conversion};
+use crate::sealing::is_encryption_due;
 use crate::secrets::StoreFacts;
 use crate::state::{NO_NODE, Volume, VolumeClusterState, VolumeHost};
 use crate::{apps, report};
@@ -369,18 +369,18 @@ fn password_is_encrypted_only_while_every_server_can_read_it() {
     };
     let unknown: Change =
         |state| (state.boards[2].facts, state.boards[2].has_seen_policy) = (None, false);
-    let cases: [(&str, Change, _, _); 5] = [
-        ("all are new", |_| (), Some(Conversion::Encrypt), None),
-        ("one is old", |state| state.boards[2].facts = None, None, Some(Conversion::Decrypt)),
-        ("one has not reported", unknown, None, None),
-        ("the upgrade may be undone", |state| state.is_format_held = true, None, None),
-        ("an agent runs", running, None, None),
+    let cases: [(&str, Change, bool); 5] = [
+        ("all are new", |_| (), true),
+        ("one is old", |state| state.boards[2].facts = None, false),
+        ("one has not reported", unknown, false),
+        ("the upgrade may be undone", |state| state.is_format_held = true, false),
+        ("an agent runs", running, false),
     ];
-    for (case, change, if_plain, if_encrypted) in cases {
+    for (case, change, is_due) in cases {
         let mut state = cluster(&[provisioned("a")]);
         change(&mut state);
-        assert_eq!(conversion(&state), if_encrypted, "{case}");
+        assert!(!is_encryption_due(&state), "{case}");
         state.policy.as_mut().unwrap().password = "plain".into();
-        assert_eq!(conversion(&state), if_plain, "{case}");
+        assert_eq!(is_encryption_due(&state), is_due, "{case}");
     }
 }

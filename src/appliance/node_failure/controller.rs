@@ -100,9 +100,8 @@ impl NodeFailureController {
         tokio::join!(self.prober.run(&*self.node.env().clock), self.watch());
     }
 
-    /// Publishes the state of the Nodes, and resets legacy tolerations. Never returns.
+    /// Publishes the state of the Nodes. Never returns.
     pub async fn monitor_pods(self) {
-        let mut revision = 0;
         loop {
             if let Some(stored) = self.stored().await {
                 self.publish_nodes(&stored);
@@ -113,11 +112,6 @@ impl NodeFailureController {
                     self.store.read(move |view| readability::check(view, &decoded, has_k3s));
                 if let Some(unreadable) = check.await {
                     self.boards.publish(&unreadable);
-                }
-                if (ClusterObservation { servers, ..ClusterObservation::default() })
-                    .resets_tolerations()
-                {
-                    revision = self.store.reset_tolerations(revision).await.unwrap_or(revision);
                 }
             }
             task_health::rest(&*self.node.env().clock, POD_INTERVAL).await;

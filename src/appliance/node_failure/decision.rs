@@ -146,11 +146,6 @@ impl ClusterObservation {
         policy.peek().is_some() && policy.all(holds)
     }
 
-    /// Returns whether a toleration of 12 s can only come from an earlier release.
-    pub(super) fn resets_tolerations(&self) -> bool {
-        self.all_policies(|policy| !policy.sets_tolerations)
-    }
-
     /// Returns whether this server reaches enough of the cluster to conclude that a board is down.
     fn is_connected(&self) -> bool {
         let voters: Vec<_> = self.servers.iter().filter(|server| server.is_voter).collect();

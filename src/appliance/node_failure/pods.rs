@@ -1,13 +1,12 @@
-//! Decides for a single pod whether it is deleted early, whether it has to wait for its node, and
-//! whether it has the short tolerations of an earlier release.
+//! Decides for a single pod whether it is deleted early, and whether it has to wait for its node.
 
 use std::collections::BTreeSet;
 
+use k3s_server_k3s::objects::Object;
 use k3s_server_k3s::objects::schema::{
-    BatchJob, Deployment, NodeObject, PersistentVolume, PersistentVolumeClaim, Pod, PodVolume,
-    ReplicaSet, StatefulSet, Taint, Toleration,
+    Deployment, NodeObject, PersistentVolume, PersistentVolumeClaim, Pod, PodVolume, ReplicaSet,
+    Taint, Toleration,
 };
-use k3s_server_k3s::objects::{Object, pod};
 
 /// The taints for which the API server adds default tolerations to every pod.
 const NODE_FAILURE_TAINTS: [&str; 2] =
@@ -23,19 +22,6 @@ pub(crate) struct ObjectLookup<'a>(pub(crate) &'a dyn Fn(&[u8]) -> Option<bytes:
 impl ObjectLookup<'_> {
     fn get<T: Object>(&self, path: &str) -> Option<T> {
         T::read(&(self.0)(&T::key(path))?)
-    }
-
-    /// Returns the tolerations in the pod template of a pod's controller, if that can be read.
-    fn template_of(&self, pod: &Pod) -> Option<Vec<Toleration>> {
-        let owner = pod.controller()?;
-        let path = pod.path_of(&owner.name);
-        let template = match owner.kind.as_str() {
-            "ReplicaSet" => self.get::<ReplicaSet>(&path)?.spec.template,
-            "StatefulSet" => self.get::<StatefulSet>(&path)?.spec.template,
-            "Job" => self.get::<BatchJob>(&path)?.spec.template,
-            _ => return None,
-        };
-        Some(template.spec.tolerations)
     }
 
     /// Returns whether a pod has a volume that its replacement could not use on another node.
@@ -116,29 +102,6 @@ impl ObjectLookup<'_> {
                     && self.has_node_bound_volume(pod)
             }
         }
-    }
-
-    /// Returns a stored pod with Kubernetes' default tolerations in place of the legacy ones.
-    /// Returns `None` if it has none, or if the user chose them.
-    pub(super) fn with_default_tolerations(&self, value: &[u8]) -> Option<Vec<u8>> {
-        let stored = Pod::read(value)?;
-        if !stored.spec.tolerations.iter().any(Self::is_legacy) {
-            return None;
-        }
-
-        let template = self.template_of(&stored);
-        let annotations = &stored.metadata.annotations;
-        let is_user_defined = |toleration: &Toleration| match &template {
-            Some(template) => template.contains(toleration),
-            None => annotations.values().any(|applied| applied.contains(&toleration.key)),
-        };
-        pod::tolerating(value, |it| Self::is_legacy(it) && !is_user_defined(it), DEFAULT_SECONDS)
-    }
-
-    fn is_legacy(toleration: &Toleration) -> bool {
-        toleration.seconds == Some(LEGACY_SECONDS)
-            && toleration.operator == "Exists"
-            && NODE_FAILURE_TAINTS.contains(&&*toleration.key)
     }
 }
 
@@ -311,17 +274,5 @@ mod tests {
         for (what, change, is_deleted) in cases {
             assert_eq!(Case::decided(change), (is_deleted, false), "{what}");
         }
-    }
-
-    #[test]
-    fn legacy_tolerations_are_reset_and_custom_ones_are_kept() {
-        let seconds = |pod: &[u8], set: &'static [u8]| {
-            let reset = ObjectLookup(&|_| Some(set.into())).with_default_tolerations(pod)?;
-            assert_eq!(ObjectLookup(&|_| Some(set.into())).with_default_tolerations(&reset), None);
-            Some(read::<Pod>(&reset).spec.tolerations.iter().flat_map(|it| it.seconds).collect())
-        };
-        assert_eq!(seconds(POD, REPLICA_SET), Some(vec![300, 300]));
-        assert_eq!(seconds(POD, b""), Some(vec![300, 300]));
-        assert_eq!(seconds(PICKY_POD, PICKY_REPLICA_SET), Some(vec![12, 300]));
     }
 }

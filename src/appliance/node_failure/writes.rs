@@ -18,8 +18,7 @@ use k3s_server_base::types::{NodeId, unix_seconds};
 use k3s_server_k3s::generated_config::lease_policy::LEASE_SECONDS;
 use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject, Pod, Taint};
 use k3s_server_k3s::objects::{
-    Object as _, ObjectChange, each_changed_since, each_stored, lease, node, pod, unchanged,
-    unless_changed,
+    Object as _, ObjectChange, each_stored, lease, node, pod, unchanged, unless_changed,
 };
 use k3s_server_raft::{self as raft, fence};
 use k3s_server_store::apply::Reply;
@@ -62,14 +61,13 @@ fn taint(mark: TaintReason, kubelet: i64) -> Option<Taint> {
     Some(Taint { key, value, effect: "NoSchedule".to_owned() })
 }
 
-/// Calls `see` for every pod that has changed since a revision, with a lookup for related objects.
+/// Calls `see` for every pod, with a lookup for related objects.
 pub(super) fn each_pod(
     view: &ReadTxn,
-    since: i64,
     see: &mut dyn FnMut(&ObjectLookup<'_>, Pod, KeyValue),
 ) -> Result<(), StoreError> {
     let get = |key: &[u8]| Some(view.get(key, None).ok()??.value);
-    each_changed_since(view, Pod::PREFIX, since, &mut |stored| {
+    each_stored(view, Pod::PREFIX, &mut |stored| {
         if let Some(pod) = Pod::read(&stored.value) {
             see(&ObjectLookup(&get), pod, stored);
         }
@@ -196,33 +194,6 @@ impl FailoverWriter {
         Some(())
     }
 
-    /// Resets the legacy tolerations of pods that have changed since a revision. Returns the
-    /// revision to continue from.
-    pub(super) async fn reset_tolerations(&self, since: i64) -> Option<i64> {
-        let (pods, revision) = self
-            .read(move |view| {
-                let mut pods = Vec::new();
-                each_pod(view, since, &mut |objects, _, stored| {
-                    pods.extend(
-                        objects
-                            .with_default_tolerations(&stored.value)
-                            .map(|reset| (stored, reset)),
-                    );
-                })?;
-                Ok((pods, view.revision().get()))
-            })
-            .await?;
-        let count = pods.len();
-        self.replace(pods, None).await?;
-        if count > 0 {
-            tracing::info!(
-                "changed the node failure tolerations of {count} pods from 12 s back to \
-                 Kubernetes' default of 300 s"
-            );
-        }
-        Some(revision)
-    }
-
     /// Writes each value, unless its key has changed or the kubelet of the `silent` Node has
     /// renewed its lease.
     async fn replace(
@@ -280,7 +251,7 @@ fn pods_to_delete(
 
     // Each placement is a controller, and a Node on which it has a pod.
     let mut placements = BTreeSet::new();
-    each_pod(view, 0, &mut |_, pod, _| {
+    each_pod(view, &mut |_, pod, _| {
         if let Some(controller) = pod.controller()
             && !pod.has_ended()
         {
@@ -290,7 +261,7 @@ fn pods_to_delete(
 
     let mut names = Vec::new();
     let mut pods = Vec::new();
-    each_pod(view, 0, &mut |objects, pod, stored| {
+    each_pod(view, &mut |objects, pod, stored| {
         if pod.spec.node_name == node_name
             && objects.is_deleted_early(&pod, &untainted_nodes, &placements)
             && let Some(deleted) = pod::deleted(&stored.value, now)
@@ -305,7 +276,7 @@ fn pods_to_delete(
 /// Returns the pods of a Node, with new values in which they are not ready.
 fn pods_set_to_not_ready(view: &ReadTxn, node_name: &str, now: i64) -> Result<Changed, StoreError> {
     let mut pods = Vec::new();
-    each_pod(view, 0, &mut |_, pod, stored| {
+    each_pod(view, &mut |_, pod, stored| {
         if pod.spec.node_name == node_name
             && let Some(changed) = pod::not_ready(&stored.value, now)
         {

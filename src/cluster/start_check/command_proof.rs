@@ -18,9 +18,6 @@ use k3s_server_store::mvcc::{Store, StoreError};
 /// The number of tokens that one request may try.
 const TOKENS_MAX: usize = 32;
 
-/// The major and minor version of the first release whose commands send a proof.
-const FIRST_RELEASE_WITH_PROOFS: (u32, u32) = (0, 7);
-
 /// The identity and the secrets of a command.
 #[derive(Clone, Debug, Default)]
 pub struct CommandCredentials {
@@ -57,8 +54,6 @@ pub(super) fn is_removal(reason: &str) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct KnownCallers {
     pub(super) removed: BTreeSet<NodeId>,
-    /// The members that a rolling upgrade has not reached yet, whose commands send no proof.
-    older_members: BTreeSet<NodeId>,
 }
 
 impl KnownCallers {
@@ -70,15 +65,8 @@ impl KnownCallers {
     }
 
     fn of(nodes: &[(NodeId, NodeRecord)]) -> Self {
-        let mut callers = Self::default();
-        for (node, record) in nodes {
-            if is_removal(&record.retired_reason) {
-                callers.removed.insert(*node);
-            } else if !record.retired && predates_proofs(&record.release) {
-                callers.older_members.insert(*node);
-            }
-        }
-        callers
+        let removed = nodes.iter().filter(|(_, record)| is_removal(&record.retired_reason));
+        Self { removed: removed.map(|(node, _)| *node).collect() }
     }
 
     /// Classifies a command that calls `server`, whose current token is `password`.
@@ -95,19 +83,10 @@ impl KnownCallers {
         }
 
         let context = context(caller, server);
-        let is_operator = match proof {
-            Some(proof) => {
-                proof.tokens.iter().take(TOKENS_MAX).any(|token| password.verifies(&context, token))
-            }
-            None => self.older_members.contains(&caller),
-        };
+        let mut tokens = proof.iter().flat_map(|proof| proof.tokens.iter().take(TOKENS_MAX));
+        let is_operator = tokens.any(|token| password.verifies(&context, token));
         if is_operator { Requester::Operator } else { Requester::CertificateHolder }
     }
-}
-
-fn predates_proofs(release: &str) -> bool {
-    let mut numbers = release.split('.').map_while(|part| part.parse::<u32>().ok());
-    numbers.next().zip(numbers.next()).is_some_and(|version| version < FIRST_RELEASE_WITH_PROOFS)
 }
 
 #[cfg(test)]
@@ -169,10 +148,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_member_with_an_older_release_needs_no_proof() {
+    fn command_without_a_proof_is_no_operator_whatever_its_release() {
         for (caller, expected) in [
             (2, CertificateHolder),
-            (3, Operator),
+            (3, CertificateHolder),
             (4, RemovedMember),
             (6, CertificateHolder),
             (99, CertificateHolder),

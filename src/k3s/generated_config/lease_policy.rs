@@ -63,8 +63,6 @@ pub struct LeasePolicy {
     /// field by another name, and therefore stops marking Nodes once any server is upgraded. That
     /// is intended, because it could mark a board that responds.
     pub marks_boards: bool,
-    /// Whether the operator has set the default tolerations of the board's API server.
-    pub sets_tolerations: bool,
 }
 
 /// The names of the arguments that the operator passes to Kubernetes' components, each with its
@@ -128,9 +126,6 @@ impl OperatorArguments {
             node: node.to_owned(),
             leases: ours.map(|(_, lease)| (*lease).to_owned()).collect(),
             marks_boards: !self.sets_node_timing(),
-            sets_tolerations: ["default-not-ready-", "default-unreachable-"]
-                .iter()
-                .any(|name| self.gives(API_SERVER, name)),
         }
     }
 }
@@ -172,7 +167,6 @@ mod tests {
                 (component_arguments.added(), component_arguments.terms("pi-1", "pi-1"));
             let missing: Vec<_> = all.iter().filter(|one| !added.contains(one)).collect();
             assert_eq!(missing.len(), left_out, "{argument}: {missing:?}");
-            assert_eq!(terms.sets_tolerations, argument.contains("toleration"));
             assert!(missing.iter().all(|one| one.0 == key), "{argument}: {missing:?}");
             assert_eq!(
                 (terms.leases.len(), terms.marks_boards),

@@ -5,16 +5,12 @@ use prost::Message as _;
 use super::Object as _;
 use super::node::is_ready;
 use super::schema::{ObjectCondition, OwnerReference, Pod, PodVolume, Taint, Time, Toleration};
-use super::wire::{self, METADATA, SPEC, STATUS};
+use super::wire::{self, METADATA, STATUS};
 
 /// Field numbers of `ObjectMeta`.
 const GENERATION: u32 = 7;
 const DELETION_TIMESTAMP: u32 = 9;
 const DELETION_GRACE: u32 = 10;
-
-/// Field numbers of `PodSpec` and `Toleration`.
-const TOLERATIONS: u32 = 22;
-const SECONDS: u32 = 5;
 
 /// Field numbers of `PodStatus` and `PodCondition`.
 const CONDITIONS: u32 = 2;
@@ -95,18 +91,4 @@ pub fn deleted(pod: &[u8], unix_seconds: i64) -> Option<Vec<u8>> {
             metadata.set_number(DELETION_GRACE, grace);
         });
     })
-}
-
-/// Returns the pod with the duration of the selected tolerations set to `seconds`.
-pub fn tolerating(
-    pod: &[u8],
-    which: impl Fn(&Toleration) -> bool,
-    seconds: i64,
-) -> Option<Vec<u8>> {
-    let lengthen = |toleration: &mut wire::EncodedFields| {
-        if which(&toleration.read()) {
-            toleration.set_number(SECONDS, seconds);
-        }
-    };
-    wire::edited(pod, |pod| pod.each(SPEC, |spec| spec.each(TOLERATIONS, lengthen)))
 }

@@ -63,11 +63,6 @@ fn pod_changes_are_idempotent_and_preserve_other_fields() {
     expected.metadata.generation += 1;
     expected.metadata.deletion_timestamp = Some(Time { seconds: 130, nanos: Some(0) });
     assert_eq!((read::<Pod>(&deleted), pod::deleted(&deleted, 200)), (expected, None));
-
-    let longer = pod::tolerating(POD, |it| it.key.ends_with("unreachable"), 300).unwrap();
-    let seconds = read::<Pod>(&longer).spec.tolerations.into_iter().map(|it| it.seconds);
-    assert_eq!(seconds.collect::<Vec<_>>(), [Some(12), Some(300)]);
-    assert_eq!(pod::tolerating(&longer, |_| true, 12).as_deref(), Some(POD));
 }
 
 #[test]

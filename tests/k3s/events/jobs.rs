@@ -4,11 +4,9 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::thread;
 
-use serde_json::{Value as Json, json};
+use serde_json::json;
 
 use super::periodic_writes;
-use crate::api::items;
-use crate::apps::{self, DEPLOYMENTS, PODS};
 use crate::home::{self, SERVERS, WORKER, until};
 use crate::scene::Scene;
 use crate::system::host::Host;
@@ -85,34 +83,6 @@ pub fn idle(scene: &mut Scene<'_>) {
     let server = SERVERS.map(|at| memory(scene.host(at))).into_iter().max().unwrap();
     let worker = memory(scene.host(WORKER));
     scene.note(format!("memory: {server} MB on a server, {worker} MB on the worker"));
-}
-
-/// The first server gives pods the tolerations of earlier releases for a while. One Deployment sets
-/// the same duration explicitly, and must keep it.
-pub fn tolerations(scene: &mut Scene<'_>) {
-    let file = "/etc/k3s/config.yaml.d/former.yaml";
-    let former = "kube-apiserver-arg: [default-not-ready-toleration-seconds=12, default-unreachable-toleration-seconds=12]\n";
-    let seconds = |scene: &Scene<'_>, app: &str| -> Vec<Json> {
-        let pods = scene.api.list(&format!("{PODS}?labelSelector=app={app}"));
-        let all = pods.iter().flat_map(|pod| items(&pod["spec"]["tolerations"]));
-        all.map(|one| one["tolerationSeconds"].clone()).collect()
-    };
-    let mut chosen = apps::template("chosen", "");
-    chosen["metadata"]["labels"] = json!({ "app": "chosen" });
-    chosen["spec"]["affinity"] = Json::Null;
-    chosen["spec"]["tolerations"] = json!([{ "key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 12 }]);
-    scene.api.apply(DEPLOYMENTS, &apps::controller("Deployment", "chosen", &chosen));
-    scene.host(0).write(file, former);
-    scene.host(0).shell("systemctl restart k3s");
-    scene.host(0).shell(&format!("kubectl run former --image={} --labels=app=former", apps::IMAGE));
-    thread::sleep(std::time::Duration::from_secs(15));
-    assert_eq!(seconds(scene, "former"), [12, 12], "the operator's arguments take precedence");
-
-    scene.host(0).shell(&format!("rm {file}; systemctl restart k3s"));
-
-    until("Kubernetes' tolerations are back", || seconds(scene, "former") == [300, 300]);
-    assert_eq!(seconds(scene, "chosen"), [12, 300]);
-    scene.host(0).shell("kubectl delete pod/former deployment/chosen");
 }
 
 pub fn restore(scene: &mut Scene<'_>) {

@@ -141,7 +141,6 @@ pub const EVENTS: &[Event] = &[
         rollouts::authorities,
     ),
     ours("token", "`token rotate`", rollouts::token),
-    ours("tolerations", "pods with the legacy toleration of 12 s", jobs::tolerations),
     ours("restore", "`restore`, with one server off", jobs::restore),
     ours(
         "dead-first-card",

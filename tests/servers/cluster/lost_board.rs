@@ -125,9 +125,6 @@ fn as_root_lost_board_is_fenced_until_its_k3s_has_ended() {
     store_apps(first);
     let pod = |machine: &Machine, node| read::<Pod>(machine, &format!("default/on-{node}"));
     let is_marked = |machine: &Machine| !read::<NodeObject>(machine, "pi-2").spec.taints.is_empty();
-    let has_default_tolerations =
-        |pod: Pod| pod.spec.tolerations.iter().all(|it| it.seconds == Some(300));
-    until("Kubernetes' tolerations are back", || has_default_tolerations(pod(first, "pi-2")));
 
     cluster.machines[1].kill();
     std::thread::sleep(DATASTORE_OUTAGE);
