@@ -282,7 +282,7 @@ pub fn due<'r>(rollout: &'r Rollout, view: &RolloutView, name: &str) -> Option<&
 
 /// Returns whether the next step is an automatic upgrade, and the window is not open.
 fn waits_for_window(rollout: &Rollout, view: &RolloutView) -> bool {
-    rollout.is_unattended_upgrade()
+    rollout.is_automatic_upgrade()
         && !waiting::is_allowed_by_window(rollout, view)
         && waiting::is_between_steps(rollout, view)
 }
@@ -423,6 +423,8 @@ pub fn step(
     let mut next = failures::migrated(rollout);
     cancel_if_restored(&mut next, view.history?);
     barring::review(&mut next, view, &waited.proven);
+    // These three reviews depend on their order. A catch-up's step is superseded once its missed
+    // upgrade is gone, and only the steps that remain may drain. The other two are independent.
     missed::review(&mut next, view);
     superseded::review(&mut next, view);
     drains::review(&mut next, view, &waited.absent);
@@ -435,6 +437,7 @@ pub fn step(
             next.withdraw_job();
         }
         stop_if_server_left(&mut next, view);
+        // `waited` describes the stored record, so it says nothing about one that has just changed.
         if next == *rollout {
             stop_if_overdue(&mut next, view, waited, timeouts);
         }

@@ -32,6 +32,17 @@ pub enum Origin {
     Renewal,
 }
 
+/// The party on whose decision the next step of a rollout runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Driver {
+    /// The operator has started or resumed the rollout, and it has not stopped since.
+    Operator,
+    /// The cluster retries by itself what the operator has asked for.
+    RetryOfCommand,
+    /// The cluster has started the rollout by itself.
+    Cluster,
+}
+
 /// The description of a rollout before it starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RolloutPlan {
@@ -412,16 +423,24 @@ impl Rollout {
         self.origin() != Origin::Operator
     }
 
-    /// Returns whether the operator has started or resumed this rollout, and it has not stopped
-    /// since. An automatic retry is no decision of the operator.
-    pub(crate) fn is_attended(&self) -> bool {
-        self.is_resumed || (!self.is_automatic() && self.stop_cause.is_none())
+    pub(crate) fn driver(&self) -> Driver {
+        if self.is_resumed {
+            Driver::Operator
+        } else if self.is_automatic() {
+            Driver::Cluster
+        } else if self.stop_cause.is_some() {
+            Driver::RetryOfCommand
+        } else {
+            Driver::Operator
+        }
     }
 
-    /// Returns whether the current step is an upgrade that the operator has not asked for just now.
-    pub(crate) fn is_unattended_upgrade(&self) -> bool {
-        let is_upgrade = self.step().is_some_and(|step| step.action.upgrade().is_some());
-        is_upgrade && self.is_automatic() && !self.is_resumed
+    /// Returns whether the current step is an upgrade that no command has asked for.
+    pub(crate) fn is_automatic_upgrade(&self) -> bool {
+        match self.driver() {
+            Driver::Cluster => self.step().is_some_and(|step| step.action.upgrade().is_some()),
+            Driver::Operator | Driver::RetryOfCommand => false,
+        }
     }
 
     pub(crate) fn has_step(&self, kind: ActionKind) -> bool {

@@ -10,7 +10,9 @@ use crate::rollout::record::action::RolloutAction;
 use crate::rollout::record::check::{ChangeKind, CheckResult};
 use crate::rollout::record::error::CANCELLED_BY_RESTORE;
 use crate::rollout::record::job::BoardState;
-use crate::rollout::record::plan::{PlannedStep, Rollout, RolloutState, StepResult, WatchedStep};
+use crate::rollout::record::plan::{
+    Driver, PlannedStep, Rollout, RolloutState, StepResult, WatchedStep,
+};
 use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::record::view::RolloutView;
 
@@ -101,11 +103,12 @@ pub fn is_suspect(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> 
 
 /// Returns the reason why the step's change must not reach its board.
 pub fn bar(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Option<String> {
-    if rollout.is_attended() && is_suspect(rollout, step, view) {
-        return None;
-    }
-    let is_requested = !rollout.is_automatic() || rollout.is_resumed;
-    let is_repair = is_requested && view.state(&step.board).is_some_and(BoardState::has_broken_k3s);
+    let has_broken_k3s = view.state(&step.board).is_some_and(BoardState::has_broken_k3s);
+    let is_repair = match rollout.driver() {
+        Driver::Operator if is_suspect(rollout, step, view) => return None,
+        Driver::Operator | Driver::RetryOfCommand => has_broken_k3s,
+        Driver::Cluster => false,
+    };
 
     for watched in &rollout.backlog.watched {
         let is_of_this_rollout = watched.rollout == Some(rollout.id);

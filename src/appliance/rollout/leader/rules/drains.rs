@@ -11,7 +11,7 @@ use crate::rollout::record::window::WindowState;
 pub fn note_start(rollout: &mut Rollout, view: &RolloutView) {
     let Some(step) = rollout.step().cloned() else { return };
     rollout.failed_drains.remove(&step.board);
-    if rollout.is_unattended_upgrade() && view.window() == Some(WindowState::Open) {
+    if rollout.is_automatic_upgrade() && view.window() == Some(WindowState::Open) {
         rollout.backlog.window_drains.boards.insert(step.board, rollout.id);
     }
 }
@@ -57,9 +57,7 @@ fn missing_apps<'v>(
 
 /// Returns whether the step is left to the next window, because this one has lost an app.
 pub fn is_postponed(rollout: &Rollout, step: &PlannedStep) -> bool {
-    rollout.is_unattended_upgrade()
-        && step.may_drain()
-        && rollout.backlog.window_drains.has_lost_app
+    rollout.is_automatic_upgrade() && step.may_drain() && rollout.backlog.window_drains.has_lost_app
 }
 
 /// Returns the reason why an automatic upgrade does not start a step that may drain its board.

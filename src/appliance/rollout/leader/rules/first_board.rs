@@ -13,7 +13,7 @@ pub fn note_change(rollout: &mut Rollout) {
     // A catch-up installs what the servers have, except that apt may have newer packages by then.
     let is_untried =
         rollout.origin() == Origin::Window || step.action.kind() == ActionKind::Updates;
-    if !rollout.is_unattended_upgrade() || !is_untried || has_first_board(rollout, &step) {
+    if !rollout.is_automatic_upgrade() || !is_untried || has_first_board(rollout, &step) {
         return;
     }
 

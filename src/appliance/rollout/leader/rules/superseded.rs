@@ -6,7 +6,7 @@
 use super::waiting;
 use crate::rollout::record::action::{ActionKind, RolloutAction};
 use crate::rollout::record::plan::{
-    BoardAtRequest, MissCause, MissedUpgrade, Origin, PlannedStep, Rollout, StepStage,
+    BoardAtRequest, Driver, MissCause, MissedUpgrade, Origin, PlannedStep, Rollout, StepStage,
 };
 use crate::rollout::record::upgrade::{K3sSource, Upgrade};
 use crate::rollout::record::view::RolloutView;
@@ -62,7 +62,10 @@ pub fn reason(
     }
 
     let upgrade = step.action.upgrade()?;
-    let origin = if rollout.is_resumed { Origin::Operator } else { rollout.origin() };
+    let origin = match rollout.driver() {
+        Driver::Operator | Driver::RetryOfCommand => Origin::Operator,
+        Driver::Cluster => rollout.origin(),
+    };
     if origin == Origin::Window && view.is_without_window() {
         return Some("because auto-upgrade was turned off".to_owned());
     }

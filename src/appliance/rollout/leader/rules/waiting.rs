@@ -7,7 +7,7 @@ use super::{barring, drains, first_board};
 use crate::boards::K3sState;
 use crate::rollout::record::action::{ActionKind, RolloutAction};
 use crate::rollout::record::job::BoardState;
-use crate::rollout::record::plan::{Origin, PlannedStep, Rollout, StepStage};
+use crate::rollout::record::plan::{Driver, Origin, PlannedStep, Rollout, StepStage};
 use crate::rollout::record::view::{RolloutBoard, RolloutView};
 use crate::rollout::record::window::WindowState;
 use k3s_server_raft::majority;
@@ -59,16 +59,21 @@ fn step_blocker(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Op
 
 /// Returns the reason for a wait that is part of every automatic upgrade, and needs no operator.
 pub fn planned_wait(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Option<String> {
-    if rollout.is_attended() || !is_between_steps(rollout, view) {
+    if !is_between_steps(rollout, view) {
         return None;
     }
-    drains::wait_for_apps(rollout, step, view).or_else(|| first_board::wait(rollout, step))
+    match rollout.driver() {
+        Driver::Operator => None,
+        Driver::RetryOfCommand | Driver::Cluster => {
+            drains::wait_for_apps(rollout, step, view).or_else(|| first_board::wait(rollout, step))
+        }
+    }
 }
 
 /// Returns whether an automatic upgrade should leave the board alone. With a K3s that is already
 /// broken, the step would fail and bar a harmless upgrade from all other boards.
 fn is_unfit_for_upgrade(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> bool {
-    rollout.is_unattended_upgrade()
+    rollout.is_automatic_upgrade()
         && is_between_steps(rollout, view)
         && view.state(&step.board).is_some_and(BoardState::has_broken_k3s)
 }
