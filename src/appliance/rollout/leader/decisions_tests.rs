@@ -213,7 +213,7 @@ fn job_that_succeeds_after_its_timeout_needs_no_operator() {
     assert_eq!(cluster.run_minutes(180), "");
 
     cluster.state("a").job.as_mut().unwrap().outcome = Some(JobOutcome::Done);
-    assert_eq!(cluster.run_minutes(15), "b");
+    assert_eq!(cluster.run_minutes(45), "b");
 }
 
 #[test]

@@ -45,6 +45,19 @@ fn command_goes_ahead_of_a_watch_and_resume_ends_it() {
 }
 
 #[test]
+fn command_that_is_retried_after_an_outage_watches_its_first_board() {
+    for mut cluster in [in_window("abc"), TestCluster::of("abc")] {
+        cluster.has_new_software = true;
+        cluster.faults.extend(["a", "b", "c"].map(|name| (name, Fault::NoInternet)));
+        assert_eq!(cluster.roll_out("upgrade", UPDATES).len(), 1);
+
+        cluster.faults.clear();
+        assert_eq!(cluster.run_minutes(25).len(), 1);
+        assert_eq!(cluster.run_minutes(20).len(), 2);
+    }
+}
+
+#[test]
 fn second_board_is_watched_too_if_the_first_had_no_test_pod() {
     let mut cluster = in_window("abcw");
     cluster.has_new_software = true;

@@ -1,8 +1,8 @@
-//! Lets an automatic upgrade watch the first board that it has changed before it changes another,
-//! because some harm shows only after minutes.
+//! Lets an upgrade that runs without the operator watch the first board that it has changed before
+//! it changes another, because some harm shows only after minutes.
 
 use crate::rollout::record::action::ActionKind;
-use crate::rollout::record::plan::{Origin, PlannedStep, Rollout, StepResult};
+use crate::rollout::record::plan::{Driver, Origin, PlannedStep, Rollout, StepResult};
 use crate::rollout::record::view::RolloutView;
 use crate::rollout::record::window::WindowState;
 
@@ -10,10 +10,15 @@ use crate::rollout::record::window::WindowState;
 pub fn note_change(rollout: &mut Rollout) {
     let Some(step) = rollout.step().cloned() else { return };
 
-    // A catch-up installs what the servers have, except that apt may have newer packages by then.
-    let is_untried =
-        rollout.origin() == Origin::Window || step.action.kind() == ActionKind::Updates;
-    if !rollout.is_automatic_upgrade() || !is_untried || has_first_board(rollout, &step) {
+    let is_untried = match rollout.driver() {
+        Driver::Operator => false,
+        // A catch-up installs what the servers have, except that apt may have newer packages.
+        Driver::Cluster if rollout.origin() == Origin::CatchUp => {
+            step.action.kind() == ActionKind::Updates
+        }
+        Driver::Cluster | Driver::RetryOfCommand => step.action.upgrade().is_some(),
+    };
+    if !is_untried || has_first_board(rollout, &step) {
         return;
     }
 
