@@ -1,7 +1,10 @@
-//! Reports K3s' failing add-ons, and the apps that have not returned from a drain.
+//! Reports failing add-ons, and the apps that have not returned from a drain.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
+
+use bytes::Bytes;
 
 use super::condition::{Kind, Severity};
 use super::formatting::{one_line, shell_word};
@@ -11,14 +14,15 @@ use crate::boards::ReportRegistry;
 use crate::boards::record::RecordError;
 use crate::node_failure::NodesSeen;
 use crate::rollout::apps::{AppReport, FailingAddOn, MissingApp, TroubledPod};
-use crate::rollout::drained_apps::{ReturnWatch, stored_pods};
+use crate::rollout::drained_apps::ReturnWatch;
 use crate::rollout::{RolloutBoard, RolloutView};
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::task_health;
-use k3s_server_k3s::objects::Object as _;
-use k3s_server_k3s::objects::app::{ADD_ON_NAMESPACE, AppPod, PodTrouble};
+use k3s_server_k3s::objects::app::{AppPod, PodTrouble};
 use k3s_server_k3s::objects::schema::Pod;
+use k3s_server_k3s::objects::{self, Object as _};
 use k3s_server_raft::Node;
+use k3s_server_store::mvcc::{ReadTxn, StoreError, StoreView as _};
 
 /// The time that a running add-on gets to pass its readiness probe.
 const READY_TIME: Duration = Duration::from_mins(2);
@@ -35,8 +39,35 @@ const WARNING_AFTER: Duration = Duration::from_mins(3);
 #[derive(Debug, Default)]
 pub(super) struct AppWatch {
     drained: ReturnWatch,
+    add_ons: AddOnPods,
     /// The add-ons' pods that do not serve, by name.
     failures: BTreeMap<String, PodFailure>,
+}
+
+/// The pods of the add-ons by key, as of a revision. They may be in any namespace, and decoding all
+/// pods at every check would cost too much.
+#[derive(Debug, Default)]
+struct AddOnPods {
+    pods: BTreeMap<Bytes, AppPod>,
+    revision: i64,
+}
+
+impl AddOnPods {
+    fn read(&mut self, view: &ReadTxn) -> Result<Vec<AppPod>, StoreError> {
+        let mut current = BTreeMap::new();
+        view.visit(&objects::range_of(Pod::PREFIX), view.revision(), &mut |key, entry| {
+            let pod = if entry.at.main > self.revision {
+                AppPod::read(&view.load(key, entry)?.value).filter(|pod| pod.is_add_on)
+            } else {
+                self.pods.get(key).cloned()
+            };
+            current.extend(pod.map(|pod| (Bytes::copy_from_slice(key), pod)));
+            Ok(ControlFlow::Continue(()))
+        })?;
+
+        *self = Self { pods: current, revision: view.revision().get() };
+        Ok(self.pods.values().cloned().collect())
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -70,12 +101,11 @@ impl AppWatch {
         node: &Node,
         reports: &ReportRegistry,
     ) -> Result<AppReport, RecordError> {
-        let prefix = format!("{}{ADD_ON_NAMESPACE}/", Pod::PREFIX);
-        let mut pods = blocking(|| stored_pods(&node.store().read()?, &prefix))?;
+        let mut pods = blocking(|| self.add_ons.read(&node.store().read()?))?;
 
         let view = RolloutView::shared(&reports.all());
         let nodes = reports.own().unwrap_or_default();
-        pods.retain(|pod| pod.is_add_on && is_working(&pod.node, &nodes, &view.boards));
+        pods.retain(|pod| is_working(&pod.node, &nodes, &view.boards));
 
         let failing_add_ons = self.failing_add_ons(&pods, node.env().clock.now());
         Ok(AppReport { drained: self.drained.check(node).await?, failing_add_ons })
@@ -157,7 +187,8 @@ pub(super) fn evaluate(view: &RolloutView) -> Vec<Finding> {
 fn add_on_fails(FailingAddOn { app, pod }: &FailingAddOn, boards: &[RolloutBoard]) -> Finding {
     let board = one_line(board_of(boards, &pod.node).map_or(&pod.node, |board| &board.name));
     let sentence = one_line(&format!("The add-on {app} fails on {board}: it {}", pod.trouble));
-    let finding = Finding::new(Kind::PodsNotStarting, sentence, &fix(ADD_ON_NAMESPACE, pod));
+    let (namespace, _) = app.split_once('/').unwrap_or_default();
+    let finding = Finding::new(Kind::PodsNotStarting, sentence, &fix(namespace, pod));
     Finding { warning_after: WARNING_AFTER, ..finding.on(&board) }
 }
 

@@ -385,7 +385,8 @@ impl RolloutCoordinator {
             .then(|| self.settings(&rollout, &view, name));
         let settings =
             settings.flatten().map(|change| change.for_step(is_worker, rollout.done == 0));
-        Some(JobOrder { settings, ignores_budgets, drain_seconds, ..order })
+        let changed_nodes = view.nodes_of(&rollout.changed_boards());
+        Some(JobOrder { settings, ignores_budgets, drain_seconds, changed_nodes, ..order })
     }
 
     fn settings(

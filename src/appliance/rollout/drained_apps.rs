@@ -119,7 +119,7 @@ impl PresentApps {
 }
 
 /// Returns the pods of apps under a key prefix. Blocks.
-pub(crate) fn stored_pods(view: &ReadTxn, prefix: &str) -> Result<Vec<AppPod>, StoreError> {
+fn stored_pods(view: &ReadTxn, prefix: &str) -> Result<Vec<AppPod>, StoreError> {
     let mut pods = Vec::new();
     each_stored(view, prefix, &mut |stored| pods.extend(AppPod::read(&stored.value)))?;
     Ok(pods)

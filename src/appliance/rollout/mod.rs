@@ -22,7 +22,7 @@
 //! - The record names a node from before it is cordoned until after it is uncordoned, even if the
 //!   rollout has stopped or was cancelled.
 //! - A record that a restore brought back never starts a step.
-//! - The root unit accepts from the cluster only an [`RolloutAction`], a [`NodeName`], shared
+//! - The root unit accepts from the cluster only a [`RolloutAction`], names of Nodes, shared
 //!   settings and, on a worker, the token.
 
 pub mod record;

@@ -150,6 +150,8 @@ pub(super) struct Board {
     pub(super) unchanged_job: Option<u64>,
 
     pub(super) pod_fault: Option<PodFault>,
+    /// The end of a crash of this board's add-on, which no change has caused.
+    pub(super) add_on_crashes_until: Seconds,
     pub(super) failing_queries: u64,
     pub(super) check: PodCheckState,
     /// The next repetition of the check that may have another result.

@@ -1,28 +1,76 @@
 //! Runs the product's check around each job, on observations of the boards' true state.
 
-use super::board::{Change, PodFault, topic_of};
+use std::collections::BTreeSet;
+
+use super::board::{Board, Change, PodFault, topic_of};
 use super::script::{MINUTE, Seconds, Topic};
 use super::world::{World, WrongRule};
-use crate::rollout::step_check::{self, Answer, Baseline, ChangeKind, CheckResult, Observation};
-use crate::rollout::{JobTask, Origin};
+use crate::rollout::step_check::{
+    self, AddOnPod, Answer, Baseline, ChangeKind, CheckResult, Observation, PodTrouble, Reach,
+};
+use crate::rollout::{JobTask, Origin, Rollout};
 
 const REPEAT_INTERVAL: Seconds = 5 * MINUTE;
 
 impl World {
+    /// Begins the planned crash on a board that lacks this version of apt's updates. The crash
+    /// excuses nothing, so the updates must still reach every board without the operator.
+    pub(super) fn crash_add_on_elsewhere(&mut self, updating: usize, version: u64) {
+        let mut others = (0..self.boards.len()).filter(|at| *at != updating);
+        let rollout = self.store.rollout.as_ref();
+        let changed = rollout.map(Rollout::changed_boards).unwrap_or_default();
+        let lacks_update = |board: &Board| {
+            board.on_card[Topic::Updates] < version && !changed.contains(&&*board.name)
+        };
+
+        if let Some(at) = others.find(|at| lacks_update(&self.boards[*at]))
+            && let Some(length) = self.outside.next_add_on_crash.take()
+        {
+            self.boards[at].add_on_crashes_until = self.now + length;
+        }
+    }
+
+    /// Returns the pods of an add-on that runs on every board. A worker sees only its own.
+    fn add_on_pods(&self, observer: &Board) -> Vec<AddOnPod> {
+        let visible =
+            self.boards.iter().filter(|it| !observer.is_worker || it.name == observer.name);
+        let pod_on = |board: &Board| AddOnPod {
+            app: "ingress".to_owned(),
+            node: board.name.clone(),
+            trouble: (self.now < board.add_on_crashes_until).then_some(PodTrouble::Crashing),
+        };
+        visible.map(pod_on).collect()
+    }
+
+    /// Returns the Nodes that the order of a board's job names, and its own.
+    fn changed_nodes(&self, at: usize) -> BTreeSet<String> {
+        if self.wrong_rule == Some(WrongRule::BlamesEveryAddOn) {
+            return self.boards.iter().map(|board| board.name.clone()).collect();
+        }
+
+        let changed = self.store.rollout.as_ref().map(Rollout::changed_boards).unwrap_or_default();
+        let mut nodes = self.view.nodes_of(&changed);
+        nodes.insert(self.boards[at].name.clone());
+        nodes
+    }
+
     fn observe(&mut self, at: usize) -> Observation {
+        let add_ons = Ok(self.add_on_pods(&self.boards[at]));
+        let reach = Reach::default();
         let board = &mut self.boards[at];
         if board.failing_queries > 0 {
             board.failing_queries -= 1;
             let why = "the request has timed out".to_owned();
             let unknown = Answer::Unknown(why.clone());
-            return Observation { node: unknown.clone(), pod: unknown, add_ons: Err(why) };
+            return Observation { node: unknown.clone(), pod: unknown, add_ons: Err(why), reach };
         }
 
         let answer = |works| if works { Answer::Works } else { Answer::Fails("broken".to_owned()) };
         Observation {
             node: answer(board.serves()),
             pod: answer(board.starts_pods(self.now)),
-            add_ons: Ok([].into()),
+            add_ons,
+            reach,
         }
     }
 
@@ -45,12 +93,19 @@ impl World {
         {
             observation.node = Answer::Fails(why);
         }
-        step_check::begin(&mut self.board_mut(at).check, job, task, || observation).map(Some)
+        let nodes = self.changed_nodes(at);
+        step_check::begin(&mut self.board_mut(at).check, job, task, nodes, || observation).map(Some)
     }
 
     pub(super) fn passes_check(&mut self, at: usize, before: &Baseline) -> bool {
         // Only an upgrade is retried for lack of an answer. Any other step stops its rollout.
         if self.boards[at].failing_queries > 0 && !before.change.is_upgrade() {
+            self.excuse_recent_steps(at);
+        }
+
+        // After a failed query, nothing shows that an add-on was broken before the step.
+        let crashes = |it: &Board| before.covers(&it.name) && self.now < it.add_on_crashes_until;
+        if before.add_ons.is_none() && self.boards.iter().any(crashes) {
             self.excuse_recent_steps(at);
         }
 

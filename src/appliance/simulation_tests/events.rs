@@ -42,6 +42,7 @@ impl World {
                 self.excuse_recent_steps(self.resolve(target));
                 self.target_mut(target).k3s = K3sState::Down;
             }
+            Event::AddOnCrashesElsewhere(length) => self.outside.next_add_on_crash = Some(length),
             Event::NextJobFails(target) => {
                 self.target_mut(target).next_job_fault = Some(JobFault::Fails)
             }

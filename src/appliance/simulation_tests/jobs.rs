@@ -137,6 +137,9 @@ impl World {
             has_served: board.serves(),
         };
         self.check_job_is_harmless(at, &job);
+        if let Some(Change { topic: Topic::Updates, version }) = change {
+            self.crash_add_on_elsewhere(at, version);
+        }
 
         if !job.task.runs_on_any_server() {
             self.latest = at;

@@ -78,7 +78,7 @@ fn rollouts_do_no_harm_and_leave_no_board_behind() {
     let mut failures = Vec::new();
     let mut completed = BTreeSet::new();
     for seed in first..first + count {
-        let script = Script::draw(seed);
+        let script = Script::with_unrelated_faults(seed);
         let world = play(&script, World::new(&script, None));
         completed.extend(world.notes.completed);
 
@@ -136,6 +136,7 @@ fn each_wrong_rule_violates_a_property() {
         (WrongRule::OverlooksAbsentServers, Violation::QuorumLost),
         (WrongRule::LeavesAptUnchecked, Violation::BadChangeSpread),
         (WrongRule::TakesSilenceForFailure, Violation::BadChangeSpread),
+        (WrongRule::BlamesEveryAddOn, Violation::OperatorNeeded),
         (WrongRule::WatchesNoBoard, Violation::BadChangeSpread),
         (WrongRule::ForgetsDowngrades, Violation::OperatorReverted),
         (WrongRule::OutlastsWindow, Violation::OperatorReverted),
@@ -143,7 +144,7 @@ fn each_wrong_rule_violates_a_property() {
         (WrongRule::TrustsAppliedFile, Violation::OperatorReverted),
         (WrongRule::RepeatsDrains, Violation::EvictedAgain),
     ] {
-        let is_detected = (0..SEEDS).map(Script::draw).any(|script| {
+        let is_detected = (0..SEEDS).map(Script::with_unrelated_faults).any(|script| {
             violation_of(&script, Some(rule)) == Some(expected)
                 && violation_of(&script, None).is_none()
         });

@@ -142,6 +142,8 @@ pub(super) enum Event {
     PowerCut(Seconds),
     /// K3s fails until it is restarted.
     K3sFails(Target),
+    /// During the next update of any board, an add-on begins to crash on one that lacks the update.
+    AddOnCrashesElsewhere(Seconds),
     NextJobFails(Target),
     NextJobHangs(Target),
     NoInternet(Seconds),
@@ -161,6 +163,21 @@ pub(super) struct Script {
 }
 
 impl Script {
+    /// Adds faults that have nothing to do with any update to [`Self::draw`].
+    pub(super) fn with_unrelated_faults(seed: u64) -> Self {
+        let mut script = Self::draw(seed);
+        let random = &mut Random::new(seed.rotate_left(32) ^ 1);
+
+        for _ in 0..random.below(3) {
+            let length = *random.pick(&[5 * MINUTE, 40 * MINUTE, 10 * HOUR]);
+            script
+                .events
+                .push((HOUR + random.below(2 * HOUR), Event::AddOnCrashesElsewhere(length)));
+        }
+        script.events.sort_by_key(|(time, _)| *time);
+        script
+    }
+
     /// Draws single events, and mixes up to two sequences of related ones into them.
     pub(super) fn draw(seed: u64) -> Self {
         let mut script = Self::of_single_events(seed);

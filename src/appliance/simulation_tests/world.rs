@@ -39,6 +39,8 @@ pub(super) enum WrongRule {
     LeavesAptUnchecked,
     /// As in 0.7.0, a failed query before a step means that the Node was broken.
     TakesSilenceForFailure,
+    /// As in 0.8.0, an add-on counts against apt's updates on any Node.
+    BlamesEveryAddOn,
     /// As in 0.7.0, an automatic upgrade goes on right after its first board.
     WatchesNoBoard,
     /// As in 0.7.0, no card remembers the release from which it has gone back.
@@ -81,6 +83,8 @@ pub(super) struct Outside {
     pub(super) defects: BTreeMap<Change, Defect>,
     pub(super) offline_until: Seconds,
     pub(super) budget_refuses_until: Seconds,
+    /// The duration of the crash that begins during the next update.
+    pub(super) next_add_on_crash: Option<Seconds>,
 }
 
 /// The history that the checks need.

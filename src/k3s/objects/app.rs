@@ -9,8 +9,7 @@ use super::progress::{ContainerStatus, PodProgress};
 use super::schema::{Deployment, Pod, ReplicaSet, StatefulSet};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
-/// The namespace and the priority classes of CoreDNS, Traefik, ServiceLB and K3s' other add-ons.
-pub const ADD_ON_NAMESPACE: &str = "kube-system";
+/// The priority classes of add-ons, such as CoreDNS, Traefik or a network plug-in.
 const ADD_ON_CLASSES: [&str; 2] = ["system-cluster-critical", "system-node-critical"];
 
 /// The reasons with which a container waits for a registry, and for the kubelet.
@@ -116,8 +115,7 @@ impl AppPod {
         }
 
         Some(Self {
-            is_add_on: app.namespace == ADD_ON_NAMESPACE
-                && ADD_ON_CLASSES.contains(&progress.spec.priority_class.as_str()),
+            is_add_on: ADD_ON_CLASSES.contains(&progress.spec.priority_class.as_str()),
             app,
             name: pod.metadata.name.clone(),
             node: pod.spec.node_name.clone(),
@@ -192,7 +190,7 @@ mod tests {
         ] {
             let mut object = json!({
                 "metadata": {
-                    "namespace": "kube-system",
+                    "namespace": "ingress",
                     "labels": { "pod-template-hash": "c4f" },
                     "ownerReferences":
                         [{ "kind": "ReplicaSet", "name": "traefik-c4f", "controller": true }],

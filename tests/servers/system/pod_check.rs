@@ -114,7 +114,8 @@ fn restart_that_turns_flannel_off_is_not_checked() {
 const ADD_ON: &str = r#"
 case $* in
 *jsonpath*) ! rm /query-fails 2>/dev/null || exit 1 ;;
-*--namespace=kube-system*)
+*kubelet.kubeconfig*) ;;
+*"pods --all-namespaces"*)
     state='"ready":true'
     [ ! -e /run/dns-fails ] || state='"state":{"waiting":{"reason":"CrashLoopBackOff"}}'
     echo '{"items":[{"metadata":{"namespace":"kube-system","name":"coredns"},

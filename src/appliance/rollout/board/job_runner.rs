@@ -447,10 +447,13 @@ impl<'a> JobRunner<'a> {
         }
 
         self.is_unchanged.set(true);
-        let before = self.check.begin(&job.order, || match self.k3s_unit() {
-            Some(_) => self.observer(&|activity| self.progress(activity)).present_state(),
-            None => Observation::untestable("it has no K3s"),
-        })?;
+        let progress = |activity: &str| self.progress(activity);
+        let observer = self.observer(&progress);
+        let before =
+            self.check.begin(&job.order, observer.node_name(), || match self.k3s_unit() {
+                Some(_) => observer.present_state(),
+                None => Observation::untestable("it has no K3s"),
+            })?;
         job.was_node_ready = before.node == Before::Worked;
         job.before = Some(before);
 

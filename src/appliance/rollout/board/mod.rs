@@ -12,5 +12,6 @@ pub(crate) mod leftovers;
 pub(crate) mod mailbox;
 mod observer;
 mod pod_check;
+mod pod_network;
 pub(crate) mod software;
 pub mod step_check;

@@ -1,17 +1,17 @@
-//! Finds out, as root, whether this board's Node, a new pod and K3s' add-ons work.
+//! Finds out, as root, whether this board's Node, a new pod, the pod network and the add-ons work.
 //!
 //! A server sees the add-ons of the whole cluster. A worker may list only the pods of its own Node.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::step_check::{self, AddOns, Answer, Observation};
+use super::pod_network;
+use super::step_check::{self, AddOnPod, AddOns, Answer, Observation, Reach};
 use crate::rollout::record::check::{Baseline, Before, ChangeKind, CheckResult};
 use crate::rollout::record::timeouts::Timeouts;
 use k3s_server_base::env::Env;
 use k3s_server_base::timings::Timings;
 use k3s_server_host::systemctl::UnitState;
-use k3s_server_k3s::objects::app::{ADD_ON_NAMESPACE, PodTrouble};
 use k3s_server_k3s::objects::json;
 use k3s_server_k3s::service::effective::EffectiveConfig;
 use k3s_server_k3s::service::kubectl::Kubectl;
@@ -29,14 +29,15 @@ const ATTEMPTS_MIN: u32 = 3;
 struct Limits {
     node: Duration,
     pod: Duration,
+    pod_network: Duration,
     add_ons: Duration,
 }
 
 impl Limits {
-    /// Returns the limits of an observation that fails no job: one, two and one minutes.
+    /// Returns the limits of an observation that fails no job, which are one or two minutes.
     fn short() -> Self {
         let step = Timeouts::of_process().step;
-        Self { node: step / 10, pod: step / 5, add_ons: step / 10 }
+        Self { node: step / 10, pod: step / 5, pod_network: step / 10, add_ons: step / 10 }
     }
 
     /// Returns the limits after a change. A new K3s may first have to pull its images.
@@ -46,6 +47,7 @@ impl Limits {
             // The rollout stops before the unready Node becomes a warning of its own.
             node: if before.node == Before::Worked { step * 4 / 5 } else { step / 5 },
             pod: if before.pod.may_have_worked() { step / 2 } else { step / 10 },
+            pod_network: step / 5,
             add_ons: step / 2,
         }
     }
@@ -78,6 +80,7 @@ impl Observer<'_> {
                     || self.add_ons(ChangeKind::Other),
                     Result::is_ok,
                 ),
+                reach: pod_network::probe(&self.config.data_dir, &BTreeSet::new()),
             },
             Answer::Unknown(_) if self.is_k3s_down() => {
                 without_node(Answer::Fails("K3s is not running".to_owned()))
@@ -110,16 +113,31 @@ impl Observer<'_> {
 
         (self.progress)("is checking that a new pod starts");
         let pod = self.test_pod(limits.pod, Some(before));
-        if before.pod == Before::Worked && matches!(pod, Answer::Fails(_)) {
+        let has_pod_failed = before.pod == Before::Worked && matches!(pod, Answer::Fails(_));
+        let reach = if has_pod_failed { Reach::default() } else { self.reach(limits, before) };
+        if has_pod_failed || step_check::compare_reach(before, &reach) != CheckResult::Passed {
             // The result is certain, and further waiting would only delay a rollback.
-            return Observation { node, pod, add_ons: self.add_ons(before.change) };
+            return Observation { node, pod, add_ons: self.add_ons(before.change), reach };
         }
 
-        (self.progress)("is checking K3s' add-ons");
+        (self.progress)("is checking the add-ons");
         let have_returned =
             |now: &AddOns| step_check::compare_add_ons(before, now) == CheckResult::Passed;
         let add_ons = self.poll(limits.add_ons, || self.add_ons(before.change), have_returned);
-        Observation { node, pod, add_ons }
+        Observation { node, pod, add_ons, reach }
+    }
+
+    /// Waits until the pod network reaches another board, if it did before.
+    fn reach(&self, limits: &Limits, before: &Baseline) -> Reach {
+        if before.peers.is_empty() {
+            return Reach::default();
+        }
+
+        (self.progress)("is checking the pod network");
+        let probe = || pod_network::probe(&self.config.data_dir, &before.peers);
+        let has_passed =
+            |now: &Reach| step_check::compare_reach(before, now) == CheckResult::Passed;
+        self.poll(limits.pod_network, probe, has_passed)
     }
 
     /// Waits until the Node is ready. K3s keeps running even if an update has broken the container
@@ -129,7 +147,7 @@ impl Observer<'_> {
         self.poll(limit, || self.node(), |answer| *answer == Answer::Works)
     }
 
-    fn node_name(&self) -> String {
+    pub(super) fn node_name(&self) -> String {
         program::own_node(self.config, &EffectiveConfig::of(self.config, &K3sPaths::default()))
     }
 
@@ -160,38 +178,32 @@ impl Observer<'_> {
 
     /// Lists the add-ons twice, because a pod in a crash loop may be ready for a moment.
     fn add_ons(&self, change: ChangeKind) -> AddOns {
-        let mut add_ons = BTreeMap::new();
-        self.list_add_ons(change, &mut add_ons)?;
-
-        if !add_ons.is_empty() {
+        let mut pods = self.list_add_ons(change)?;
+        if !pods.is_empty() {
             std::thread::sleep(Timings::of_process().pause(QUERY_INTERVAL));
-            self.list_add_ons(change, &mut add_ons)?;
+            pods.extend(self.list_add_ons(change)?);
         }
-        Ok(add_ons)
+        Ok(pods)
     }
 
-    fn list_add_ons(
-        &self,
-        change: ChangeKind,
-        found: &mut BTreeMap<String, Option<PodTrouble>>,
-    ) -> Result<(), String> {
+    fn list_add_ons(&self, change: ChangeKind) -> AddOns {
         let own_node = self.node_name();
-        let namespace = format!("--namespace={ADD_ON_NAMESPACE}");
         let list = if BoardRole::of(self.config).is_worker() {
             let on_node = format!("--field-selector=spec.nodeName={own_node}");
-            self.kubelet()?.get(&["pods", &namespace, &on_node])
+            self.kubelet()?.get(&["pods", "--all-namespaces", &on_node])
         } else {
-            Kubectl::of(self.config).get(&["pods", &namespace])
+            Kubectl::of(self.config).get(&["pods", "--all-namespaces"])
         };
         let list = list.map_err(|error| error.to_string())?;
 
+        let mut add_ons = Vec::new();
         for pod in json::items(&list["items"]).iter().filter_map(json::app_pod) {
             if pod.is_add_on {
-                let worst = found.entry(pod.app.to_string()).or_default();
-                *worst = step_check::trouble_after(change, &pod, &own_node).max(*worst);
+                let trouble = step_check::trouble_after(change, &pod, &own_node);
+                add_ons.push(AddOnPod { app: pod.app.to_string(), node: pod.node, trouble });
             }
         }
-        Ok(())
+        Ok(add_ons)
     }
 
     /// Repeats a query until its result is final or the time is up, and returns the last result.
@@ -211,5 +223,6 @@ impl Observer<'_> {
 
 fn without_node(node: Answer) -> Observation {
     let why = "its Node was not seen ready";
-    Observation { node, pod: Answer::Unknown(why.to_owned()), add_ons: Err(why.to_owned()) }
+    let pod = Answer::Unknown(why.to_owned());
+    Observation { node, pod, add_ons: Err(why.to_owned()), reach: Reach::default() }
 }

@@ -47,9 +47,12 @@ impl<'a> PodCheck<'a> {
     pub(super) fn begin(
         &self,
         order: &JobOrder,
+        own_node: String,
         observe: impl FnOnce() -> Observation,
     ) -> Result<Baseline, String> {
-        self.update(|state| step_check::begin(state, order.id, &order.task, observe))
+        let mut nodes = order.changed_nodes.clone();
+        nodes.insert(own_node);
+        self.update(|state| step_check::begin(state, order.id, &order.task, nodes, observe))
     }
 
     /// Returns the baseline of a job that release 0.7.0 or an earlier one has begun.
@@ -61,6 +64,8 @@ impl<'a> PodCheck<'a> {
             node: if was_node_ready { Before::Worked } else { Before::Untestable },
             pod: if has_started { Before::Worked } else { Before::Untestable },
             add_ons: Some([].into()),
+            nodes: None,
+            peers: [].into(),
         }
     }
 

@@ -1,5 +1,5 @@
 //! Decides whether a step has harmed its board: what worked before must work afterwards. That means
-//! the Node, a new pod, and K3s' add-ons. Performs no I/O.
+//! the Node, a new pod, the add-ons, and the pod network. Performs no I/O.
 //!
 //! | before | works afterwards | fails afterwards | unknown afterwards |
 //! |---|---|---|---|
@@ -11,9 +11,12 @@
 //!
 //! - The damage of an upgrade never counts as the board's previous state: its reboot and its retry
 //!   are compared with the state before its first attempt.
+//! - A later upgrade takes the add-ons and the pod network as they are, because they may fail for
+//!   reasons that no upgrade can repair.
 //! - Any other job is compared with the state just before it, so a broken board can be repaired.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use crate::rollout::record::action::RolloutAction;
 pub use crate::rollout::record::check::{Baseline, Before, ChangeKind, CheckResult};
@@ -26,8 +29,8 @@ use k3s_server_k3s::test_pod::PodStartError;
 /// The number of observations after an upgrade has passed. They outlast the leader's watch.
 const REPEATS: u32 = 8;
 
-/// The greatest distance between the job ids of an update and of its reboot. Each rollout counts up
-/// from a random id, and only drains and uncordons lie between the two.
+/// The greatest distance between the job ids of an update and of its reboot or its retry. Each
+/// rollout counts up from a random id, and only drains and uncordons lie between the two.
 const JOBS_IN_STEP_MAX: u64 = 16;
 
 /// The result of testing the Node or a new pod.
@@ -70,8 +73,27 @@ impl Answer {
     }
 }
 
-/// Each add-on with the worst problem of its pods, or the error of the query.
-pub type AddOns = Result<BTreeMap<String, Option<PodTrouble>>, String>;
+/// One pod of an add-on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddOnPod {
+    /// The add-on, as `NAMESPACE/NAME`.
+    pub app: String,
+    pub node: String,
+    pub trouble: Option<PodTrouble>,
+}
+
+/// The pods of the add-ons, or the error of the query.
+pub type AddOns = Result<Vec<AddOnPod>, String>;
+
+/// The other boards that a packet has reached, by their own addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Reach {
+    /// The boards that respond through the pod network.
+    pub through_pod_network: BTreeSet<IpAddr>,
+    /// The boards that responded that way before the change, and still run K3s. They are tested
+    /// only if no board responds through the pod network.
+    pub only_directly: BTreeSet<IpAddr>,
+}
 
 /// The state of a board at one time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,13 +101,14 @@ pub struct Observation {
     pub node: Answer,
     pub pod: Answer,
     pub add_ons: AddOns,
+    pub reach: Reach,
 }
 
 impl Observation {
     /// Returns the observation of a board on which nothing can be tested.
     pub fn untestable(why: &str) -> Self {
         let answer = Answer::Untestable(why.to_owned());
-        Self { node: answer.clone(), pod: answer, add_ons: Ok(BTreeMap::new()) }
+        Self { node: answer.clone(), pod: answer, add_ons: Ok(Vec::new()), reach: Reach::default() }
     }
 
     fn failed_query(&self) -> Option<&str> {
@@ -95,18 +118,33 @@ impl Observation {
         }
     }
 
-    fn as_baseline(&self, change: ChangeKind) -> Baseline {
+    fn as_baseline(&self, change: ChangeKind, nodes: Option<BTreeSet<String>>) -> Baseline {
         let node = self.node.as_before();
-        if !node.may_have_worked() {
-            return Baseline { change, node, pod: node, add_ons: Some([].into()) };
-        }
+        let add_ons = Some([].into());
+        let mut baseline = Baseline { change, node, pod: node, add_ons, nodes, peers: [].into() };
 
-        let add_ons = self.add_ons.as_ref().ok().map(|add_ons| {
-            let working = add_ons.iter().filter(|(_, trouble)| trouble.is_none());
-            working.map(|(name, _)| name.clone()).collect()
-        });
-        Baseline { change, node, pod: self.pod.as_before(), add_ons }
+        if node.may_have_worked() {
+            baseline.pod = self.pod.as_before();
+            baseline.add_ons = self.add_ons.as_ref().ok().map(|it| working_add_ons(it, &baseline));
+            baseline.peers.clone_from(&self.reach.through_pod_network);
+        }
+        baseline
     }
+}
+
+/// Returns the add-ons whose pods all work on the Nodes that count. An add-on without a pod there
+/// is judged by its other pods, because a drain may move one of them.
+fn working_add_ons(pods: &[AddOnPod], baseline: &Baseline) -> BTreeSet<String> {
+    let counted = pods.iter().filter(|pod| baseline.covers(&pod.node));
+    let counted: BTreeSet<_> = counted.map(|pod| &pod.app).collect();
+
+    let mut working: BTreeSet<_> = pods.iter().map(|pod| pod.app.clone()).collect();
+    for pod in pods.iter().filter(|pod| pod.trouble.is_some()) {
+        if baseline.covers(&pod.node) || !counted.contains(&pod.app) {
+            working.remove(&pod.app);
+        }
+    }
+    working
 }
 
 /// Returns whether the check surrounds a job, as it does all that change or reboot their board.
@@ -120,11 +158,23 @@ pub fn change_of(task: &JobTask) -> ChangeKind {
     if upgrade.uses_apt() { ChangeKind::Apt } else { ChangeKind::K3s }
 }
 
+/// Returns the Nodes whose add-ons a job can break, or `None` for all. A server's release of K3s and
+/// its settings also change the add-ons' manifests, and the API that they use.
+fn affected_nodes(task: &JobTask, changed_nodes: BTreeSet<String>) -> Option<BTreeSet<String>> {
+    if *task == JobTask::Reboot || change_of(task) == ChangeKind::Apt {
+        Some(changed_nodes)
+    } else {
+        None
+    }
+}
+
 /// Returns what must work after a job, or the reason why the job should be tried again later.
+/// `changed_nodes` are the board's own Node, and those that have the job's change already.
 pub fn begin(
     state: &mut PodCheckState,
     job: u64,
     task: &JobTask,
+    changed_nodes: BTreeSet<String>,
     observe: impl FnOnce() -> Observation,
 ) -> Result<Baseline, String> {
     if state.job == job
@@ -134,8 +184,14 @@ pub fn begin(
     }
 
     let before = match &state.upgrade {
-        Some(upgrade) if is_reboot_for(upgrade, job, task) => upgrade.before.clone(),
-        _ => new_baseline(state, change_of(task), &observe())?,
+        Some(upgrade) if *task == JobTask::Reboot && is_same_step(upgrade, job) => {
+            upgrade.before.clone()
+        }
+        _ => {
+            let now = observe();
+            let present = now.as_baseline(change_of(task), affected_nodes(task, changed_nodes));
+            new_baseline(state, job, present, &now)?
+        }
     };
     adopt(state, job, &before);
     Ok(before)
@@ -159,18 +215,19 @@ pub(super) fn adopt(state: &mut PodCheckState, job: u64, before: &Baseline) {
     state.is_unanswered = false;
 }
 
-fn is_reboot_for(upgrade: &UpgradeCheck, job: u64, task: &JobTask) -> bool {
-    *task == JobTask::Reboot && job.wrapping_sub(upgrade.job) <= JOBS_IN_STEP_MAX
+const fn is_same_step(upgrade: &UpgradeCheck, job: u64) -> bool {
+    job.wrapping_sub(upgrade.job) <= JOBS_IN_STEP_MAX
 }
 
 fn new_baseline(
     state: &mut PodCheckState,
-    change: ChangeKind,
+    job: u64,
+    present: Baseline,
     now: &Observation,
 ) -> Result<Baseline, String> {
     note_test_pod(state, &now.pod);
-    if !change.is_upgrade() {
-        return Ok(now.as_baseline(change));
+    if !present.change.is_upgrade() {
+        return Ok(present);
     }
 
     // The earlier check is up to five minutes old. It gives way after a recovery, and late harm
@@ -185,10 +242,10 @@ fn new_baseline(
     // If the earlier state is unknown, a retry is the operator's only way to go on.
     if let Some(earlier) = &state.upgrade
         && !earlier.has_passed()
-        && earlier.before.change == change
+        && earlier.before.change == present.change
         && earlier.before.node == Before::Worked
     {
-        return Ok(with_gaps_filled(earlier.before.clone(), now.as_baseline(change)));
+        return Ok(inherited(earlier, job, present));
     }
 
     // The second attempt goes ahead, because the upgrade may be what repairs the board.
@@ -197,16 +254,22 @@ fn new_baseline(
         state.is_postponed = true;
         return Err(format!("cannot find out what works before the upgrade: {why}"));
     }
-    Ok(now.as_baseline(change))
+    Ok(present)
 }
 
-/// Returns the earlier baseline, with the present state of the parts that it does not show working.
-fn with_gaps_filled(mut earlier: Baseline, present: Baseline) -> Baseline {
-    if earlier.pod != Before::Worked {
-        earlier.pod = present.pod;
+/// Returns the baseline of a job that follows an upgrade which has not passed.
+fn inherited(earlier: &UpgradeCheck, job: u64, mut present: Baseline) -> Baseline {
+    let before = &earlier.before;
+    present.node = before.node;
+    if before.pod == Before::Worked {
+        present.pod = before.pod;
     }
-    earlier.add_ons = earlier.add_ons.or(present.add_ons);
-    earlier
+
+    if is_same_step(earlier, job) {
+        present.add_ons = before.add_ons.clone().or(present.add_ons);
+        present.peers.extend(&before.peers);
+    }
+    present
 }
 
 /// Decides on the job that [`begin`] was last called for.
@@ -266,6 +329,7 @@ fn compare(before: &Baseline, after: &Observation) -> CheckResult {
     worst([
         compare_part(before.node, &after.node, "its Node is not ready", "its Node is ready"),
         compare_part(before.pod, &after.pod, "no new pod starts", "a new pod starts"),
+        compare_reach(before, &after.reach),
         compare_add_ons(before, &after.add_ons),
     ])
 }
@@ -279,6 +343,16 @@ fn compare_part(before: Before, after: &Answer, failure: &str, question: &str) -
             CheckResult::Unanswered(format!("cannot find out whether {question}: {why}"))
         }
         _ => CheckResult::Passed,
+    }
+}
+
+/// Compares the pod network. A peer that is off, or whose K3s is stopped, shows nothing.
+pub fn compare_reach(before: &Baseline, after: &Reach) -> CheckResult {
+    match before.peers.intersection(&after.only_directly).next() {
+        Some(peer) if after.through_pod_network.is_empty() => CheckResult::Harmed(format!(
+            "it reaches no other board through the pod network, although {peer} responds directly"
+        )),
+        Some(_) | None => CheckResult::Passed,
     }
 }
 
@@ -299,21 +373,22 @@ pub(super) fn trouble_after(
 /// Compares the add-ons. One that has no pod any more was disabled, or has left a worker.
 pub fn compare_add_ons(before: &Baseline, after: &AddOns) -> CheckResult {
     match after {
-        Ok(add_ons) => worst(add_ons.iter().map(|(name, now)| compare_add_on(before, name, *now))),
+        Ok(pods) => worst(pods.iter().map(|pod| compare_add_on(before, pod))),
         Err(why) if before.add_ons.as_ref().is_some_and(|worked| !worked.is_empty()) => {
-            CheckResult::Unanswered(format!("cannot find out whether K3s' add-ons work: {why}"))
+            CheckResult::Unanswered(format!("cannot find out whether the add-ons work: {why}"))
         }
         Err(_) => CheckResult::Passed,
     }
 }
 
-fn compare_add_on(before: &Baseline, name: &str, trouble: Option<PodTrouble>) -> CheckResult {
+fn compare_add_on(before: &Baseline, AddOnPod { app, node, trouble }: &AddOnPod) -> CheckResult {
     let Some(trouble) = trouble else { return CheckResult::Passed };
-    if before.add_ons.as_ref().is_some_and(|worked| !worked.contains(name)) {
+    let was_broken = before.add_ons.as_ref().is_some_and(|worked| !worked.contains(app));
+    if was_broken || !before.covers(node) {
         return CheckResult::Passed;
     }
 
-    let why = format!("the add-on {name} {trouble}");
+    let why = format!("the add-on {app} {trouble} on {node}");
     match trouble {
         PodTrouble::Crashing | PodTrouble::Unready | PodTrouble::NotRestarted => {
             CheckResult::Harmed(why)

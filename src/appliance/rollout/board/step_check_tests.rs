@@ -16,7 +16,7 @@ fn seen(signs: &str) -> Observation {
         "?" => Answer::Unknown(String::new()),
         _ => Answer::Untestable(String::new()),
     };
-    let dns = |trouble| Ok([("dns".to_owned(), trouble)].into());
+    let dns = |trouble| Ok(vec![dns_on("own", trouble)]);
     let add_ons = match &signs[2..] {
         "+" => dns(None),
         "-" => dns(Some(PodTrouble::Crashing)),
@@ -24,13 +24,35 @@ fn seen(signs: &str) -> Observation {
         "?" => Err(String::new()),
         _ => Ok([].into()),
     };
-    Observation { node: answer(&signs[..1]), pod: answer(&signs[1..2]), add_ons }
+    Observation {
+        node: answer(&signs[..1]),
+        pod: answer(&signs[1..2]),
+        add_ons,
+        reach: Reach::default(),
+    }
+}
+
+fn dns_on(node: &str, trouble: Option<PodTrouble>) -> AddOnPod {
+    AddOnPod { app: "dns".to_owned(), node: node.to_owned(), trouble }
+}
+
+fn changed_nodes() -> BTreeSet<String> {
+    ["own".to_owned(), "updated".to_owned()].into()
 }
 
 fn run(state: &mut PodCheckState, job: u64, task: &JobTask, signs: [&str; 2]) -> &'static str {
+    run_between(state, job, task, signs.map(seen))
+}
+
+fn run_between(
+    state: &mut PodCheckState,
+    job: u64,
+    task: &JobTask,
+    [first, last]: [Observation; 2],
+) -> &'static str {
     assert!(is_checked(task));
-    let Ok(before) = begin(state, job, task, || seen(signs[0])) else { return "postponed" };
-    match conclude(state, &before, &seen(signs[1])) {
+    let Ok(before) = begin(state, job, task, changed_nodes(), || first) else { return "postponed" };
+    match conclude(state, &before, &last) {
         CheckResult::Passed => "passed",
         CheckResult::Harmed(_) => "harmed",
         CheckResult::Unanswered(_) => "unanswered",
@@ -102,7 +124,7 @@ fn damage_of_an_update_is_the_previous_state_only_for_other_changes() {
 #[test]
 fn job_that_begins_again_keeps_its_baseline() {
     let state = &mut PodCheckState::default();
-    begin(state, 1, &RESTART, || seen("+++")).unwrap();
+    begin(state, 1, &RESTART, changed_nodes(), || seen("+++")).unwrap();
     assert_eq!(run(state, 1, &RESTART, ["+-+", "+-+"]), "harmed");
 }
 
@@ -129,7 +151,7 @@ fn full_node_and_unreported_pod_depend_on_the_change() {
         (ChangeKind::Apt, Before::Untestable, Before::Unknown),
         (ChangeKind::Other, Before::Failed, Before::Untestable),
     ] {
-        let before = seen("+++").as_baseline(change);
+        let before = seen("+++").as_baseline(change, None);
         let answer = |error| Answer::of_test_pod(Err(error), Some(&before)).as_before();
         assert_eq!(answer(PodStartError::Full(String::new())), full);
         assert_eq!(answer(PodStartError::Unreported(String::new())), unreported);
@@ -152,9 +174,91 @@ fn add_on_that_does_not_start_is_harm_only_where_neither_a_move_nor_a_pull_expla
             is_ready: false,
             trouble: Some(PodTrouble::Starting),
         };
-        let before = Baseline { change, node: Before::Worked, pod: Before::Worked, add_ons: None };
+        let before = seen("++?").as_baseline(change, None);
 
-        let result = compare_add_on(&before, "lb", trouble_after(change, &pod, "own"));
+        let result = compare_add_on(&before, &dns_on(node, trouble_after(change, &pod, "own")));
         assert_eq!(matches!(result, CheckResult::Harmed(_)), is_harm, "{change:?} {kind} {node}");
+    }
+}
+
+/// Returns a working board that sees a pod of `dns` on each of these Nodes. A `-` marks a crash.
+fn with_dns(nodes: &str) -> Observation {
+    let pods = nodes.split(' ').map(|node| match node.strip_prefix('-') {
+        Some(node) => dns_on(node, Some(PodTrouble::Crashing)),
+        None => dns_on(node, None),
+    });
+    Observation { add_ons: Ok(pods.collect()), ..seen("+++") }
+}
+
+#[test]
+fn after_apt_or_a_reboot_an_add_on_counts_only_on_a_node_that_has_the_change() {
+    for (nodes, of_board, of_cluster) in [
+        (["own", "-other"], "passed", "harmed"),
+        (["own", "-updated"], "harmed", "harmed"),
+        (["other", "-own"], "harmed", "harmed"),
+        (["own -other", "-own -other"], "harmed", "passed"),
+        (["own -updated", "own -updated"], "passed", "passed"),
+        (["-other", "-own"], "passed", "passed"),
+    ] {
+        for (task, expected) in [
+            (UPDATE, of_board),
+            (JobTask::Reboot, of_board),
+            (RESTART, of_cluster),
+            (JobTask::Act(k3s("1.36.4")), of_cluster),
+        ] {
+            let result = run_between(&mut PodCheckState::default(), 1, &task, nodes.map(with_dns));
+            assert_eq!(result, expected, "{task}: {nodes:?}");
+        }
+    }
+}
+
+#[test]
+fn first_board_notices_an_add_on_that_a_later_drain_moves_to_it() {
+    let state = &mut PodCheckState::default();
+    run_between(state, 1, &UPDATE, ["other", "other"].map(with_dns));
+
+    repeat(state, &with_dns("-other"));
+    assert!(!state.has_problem());
+    repeat(state, &with_dns("-own"));
+    let problem = state.upgrade.as_ref().unwrap().result.problem().unwrap();
+    assert!(problem.ends_with("on own"), "{problem}");
+}
+
+/// Returns a working board with two peers. `+` responds through the pod network, `-` only directly,
+/// and `/` not at all.
+fn with_peers(signs: &str) -> Observation {
+    let peers_with = |wanted| {
+        let numbered = (1..).zip(signs.chars()).filter(|(_, sign)| *sign == wanted);
+        numbered.map(|(number, _)| IpAddr::from([192, 168, 1, number])).collect()
+    };
+    let reach = Reach { through_pod_network: peers_with('+'), only_directly: peers_with('-') };
+    Observation { reach, ..seen("+++") }
+}
+
+#[test]
+fn board_that_reached_a_peer_through_the_pod_network_must_reach_one_that_is_on() {
+    for (signs, expected) in [
+        (["++", "--"], "harmed"),
+        (["++", "/-"], "harmed"),
+        (["++", "-+"], "passed"),
+        (["++", "//"], "passed"),
+        (["--", "--"], "passed"),
+        (["+-", "/-"], "passed"),
+        (["", ""], "passed"),
+    ] {
+        let result = run_between(&mut PodCheckState::default(), 1, &UPDATE, signs.map(with_peers));
+        assert_eq!(result, expected, "{signs:?}");
+    }
+}
+
+#[test]
+fn later_command_takes_the_add_ons_and_the_pod_network_as_they_are_but_a_retry_does_not() {
+    for [working, broken] in [["+++", "++-"].map(seen), ["++", "--"].map(with_peers)] {
+        let state = &mut PodCheckState::default();
+        let unchanged = || [broken.clone(), broken.clone()];
+        assert_eq!(run_between(state, 100, &UPDATE, [working, broken.clone()]), "harmed");
+        assert_eq!(run_between(state, 101, &UPDATE, unchanged()), "harmed");
+        assert_eq!(run_between(state, 200, &UPDATE, unchanged()), "passed");
+        assert!(!state.has_problem());
     }
 }

@@ -1,6 +1,7 @@
 //! The result of the check around a step, as a board stores and reports it.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -99,6 +100,19 @@ pub struct Baseline {
     pub pod: Before,
     /// The add-ons that worked, or `None` if they could not be listed.
     pub add_ons: Option<BTreeSet<String>>,
+    /// The Nodes on which a failing add-on counts against the change, or `None` for all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nodes: Option<BTreeSet<String>>,
+    /// The addresses of the other boards that the pod network reached.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub peers: BTreeSet<IpAddr>,
+}
+
+impl Baseline {
+    /// Returns whether the add-ons on this Node count against the change.
+    pub fn covers(&self, node: &str) -> bool {
+        self.nodes.as_ref().is_none_or(|nodes| nodes.contains(node))
+    }
 }
 
 /// The kinds of change that the check distinguishes.

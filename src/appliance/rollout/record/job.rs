@@ -1,6 +1,7 @@
 //! The jobs that a rollout gives to a node, and the state that a node reports. Other releases read
 //! all of these types, so a new field needs a default.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -77,12 +78,23 @@ pub struct JobOrder {
     /// The longest `drain-timeout` that a server reports, in seconds.
     #[serde(default)]
     pub drain_seconds: Option<u64>,
+    /// The Nodes that have the change of this job's step already.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub changed_nodes: BTreeSet<String>,
 }
 
 impl JobOrder {
     /// Creates an order without a token that respects disruption budgets.
     pub const fn new(id: u64, task: JobTask) -> Self {
-        Self { id, task, token: None, settings: None, ignores_budgets: false, drain_seconds: None }
+        Self {
+            id,
+            task,
+            token: None,
+            settings: None,
+            ignores_budgets: false,
+            drain_seconds: None,
+            changed_nodes: BTreeSet::new(),
+        }
     }
 }
 

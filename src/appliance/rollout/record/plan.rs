@@ -476,6 +476,14 @@ impl Rollout {
         self.steps.get(self.done)
     }
 
+    /// Returns the boards to which this rollout has given the change of its current step, including
+    /// the board of that step.
+    pub fn changed_boards(&self) -> Vec<&str> {
+        let Some(current) = self.step() else { return Vec::new() };
+        let same = self.steps[..=self.done].iter().filter(|step| step.action == current.action);
+        same.map(|step| step.board.as_str()).collect()
+    }
+
     /// Returns the name of the node whose step is in progress, and which is therefore expected to
     /// be unavailable. Returns `None` once the rollout has stopped.
     pub fn current_node(&self) -> Option<&str> {

@@ -1,7 +1,7 @@
 //! The report section that each server publishes for rollouts, and the view of all nodes that is
 //! built from these sections.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -187,6 +187,12 @@ impl RolloutView {
     /// Returns the state that a node reports, if it is responding.
     pub fn state(&self, name: &str) -> Option<&BoardState> {
         self.board(name)?.state.as_ref()
+    }
+
+    /// Returns the Nodes of those of these boards that respond.
+    pub fn nodes_of(&self, boards: &[&str]) -> BTreeSet<String> {
+        let nodes = boards.iter().filter_map(|board| self.state(board)?.facts.node.as_ref());
+        nodes.map(ToString::to_string).collect()
     }
 
     /// Returns the settings of the responding servers.
