@@ -20,6 +20,7 @@ use k3s_server_appliance::rollout::{
 };
 use k3s_server_appliance::workers::access::{self, RevocationError};
 use k3s_server_base::env::host;
+use k3s_server_base::fix_steps;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::telemetry::logging::{self, LogOptions};
 use k3s_server_settings::config::Config;
@@ -242,7 +243,7 @@ fn step_counts(rollout: Option<&Rollout>, board: &RolloutBoard) -> (usize, usize
 
 fn show_fix(rollout: &Rollout, out: &mut dyn Write) -> io::Result<()> {
     match rollout.stop_error().and_then(|error| error.remedy()) {
-        Some(remedy) => writeln!(out, "  fix: {remedy}"),
+        Some(remedy) => writeln!(out, "{}", fix_steps::wrapped("  fix: ", &remedy)),
         None => Ok(()),
     }
 }

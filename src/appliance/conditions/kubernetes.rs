@@ -14,6 +14,7 @@ use super::tracker::Finding;
 use crate::boards::K3sState;
 use crate::node_failure::NodesSeen;
 use crate::rollout::{BoardState, RolloutBoard};
+use k3s_server_base::fix_steps;
 
 /// The time for which an unready Node is only a notice. A kubelet reports within this time after it
 /// starts.
@@ -170,9 +171,14 @@ fn kept_back(name: &str, state: &BoardState) -> Option<Finding> {
     (!state.facts.kept_back.is_empty()).then(|| {
         let sentence =
             one_line(&format!("apt has kept back updates on {name}: {}", state.facts.kept_back.join(", ")));
-        let remedy = "run `apt full-upgrade` on that node, which shows the packages that these updates \
-             would remove";
-        Finding::new(Kind::UpdatesKeptBack, sentence, remedy).with(Severity::Notice)
+        let remedy = fix_steps::numbered([
+            format!("on {name}, end a hold with `apt-mark unhold PACKAGE` once the package is corrected"),
+            "or, without a hold, run `apt full-upgrade` there, which shows the packages that these \
+             updates would remove"
+                .to_owned(),
+            "on a server, run `k3s-server upgrade`".to_owned(),
+        ]);
+        Finding::new(Kind::UpdatesKeptBack, sentence, &remedy).with(Severity::Notice)
     })
 }
 

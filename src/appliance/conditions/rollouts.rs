@@ -7,6 +7,7 @@ use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::rollout::leader::rules::{barring, waiting};
+use crate::rollout::record::error::harmful_update_remedy;
 use crate::rollout::record::timeouts::Timeouts;
 use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::record::window::OverdueUpgrades;
@@ -180,8 +181,12 @@ fn barred(watched: &WatchedStep, view: &RolloutView) -> Option<Finding> {
     let command = upgrade.command();
     let remedy = if watched.result == StepResult::BoardLost {
         format!("if the upgrade was not the cause, run `{command}`")
+    } else if *upgrade == Upgrade::Updates {
+        let last_step = format!("on a server, run `{command}`");
+        harmful_update_remedy(&boards_with_update(watched, view), &last_step)
     } else {
-        format!("repair {name} or remove it from the cluster, and then run `{command}`")
+        let fix = format!("repair {name} or remove it from the cluster, and then run `{command}`");
+        with_way_back(fix, upgrade, view)
     };
     let sentence = one_line(&format!("No other board gets {upgrade}: {why}"));
     let mut finding = Finding::new(Kind::UpgradeBarred, sentence, &remedy).on(&name);
@@ -191,6 +196,28 @@ fn barred(watched: &WatchedStep, view: &RolloutView) -> Option<Finding> {
         finding.grace_period = Timings::of_process().rollout_step_timeout;
     }
     Some(finding)
+}
+
+/// Returns the board of a watched step with apt's updates, and the others that have not missed them.
+fn boards_with_update<'v>(watched: &WatchedStep, view: &'v RolloutView) -> Vec<&'v str> {
+    let has_missed = |name: &str| {
+        view.backlog.missed.iter().any(|it| it.board == name && it.upgrade == Upgrade::Updates)
+    };
+    let names = view.boards.iter().map(|board| board.name.as_str());
+    names.filter(|name| *name == watched.step.board || !has_missed(name)).collect()
+}
+
+/// Adds the command that gives up a release of K3s, if a board still has an earlier patch.
+fn with_way_back(fix: String, upgrade: &Upgrade, view: &RolloutView) -> String {
+    let Upgrade::K3s(version, _) = upgrade else { return fix };
+    let installed = view.boards.iter().filter_map(|board| board.state.as_ref()?.facts.k3s);
+
+    match installed.filter(|it| it.has_minor_of(*version) && it < version).max() {
+        Some(earlier) => {
+            format!("{fix}; or go back on all boards with `k3s-server upgrade --k3s {earlier}`")
+        }
+        None => fix,
+    }
 }
 
 /// Returns whether an unfinished rollout is going to handle the missed upgrade.
@@ -220,7 +247,8 @@ fn missed(missed: &MissedUpgrade, view: &RolloutView) -> Finding {
             format!("run `{}` on {name}", crate::k3s_version::install_command(version))
         }
         Upgrade::Updates | Upgrade::Packages(_) | Upgrade::K3s(..) => {
-            format!("while {name} is on, run `{}`", missed.upgrade.command())
+            let fix = format!("while {name} is on, run `{}` on a server", missed.upgrade.command());
+            with_way_back(fix, &missed.upgrade, view)
         }
     };
     Finding::new(Kind::UpgradeMissed, sentence, &remedy).with(severity).on(&name)

@@ -214,11 +214,13 @@ impl World {
             }
         }
 
-        // Cancelling would end a difference by giving up what was asked for.
+        // Cancelling would end a difference by giving up what was asked for. The reboot after a
+        // downgrade is part of the repair.
         let quoted = condition.remedy.split('`').skip(1).step_by(2);
         let mut commands = quoted.filter_map(|text| text.strip_prefix("k3s-server "));
-        if let Some(command) = commands.find(|it| !it.contains("status") && *it != "rollout cancel")
-        {
+        let is_skipped =
+            |it: &str| it.contains("status") || it == "rollout cancel" || it.starts_with("reboot ");
+        if let Some(command) = commands.find(|it| !is_skipped(it)) {
             self.log(format_args!("the operator runs `{command}`"));
             self.type_command(command, condition.board.as_deref());
         }

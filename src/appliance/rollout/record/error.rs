@@ -4,6 +4,7 @@ use thiserror::Error;
 
 use crate::boards::record::RecordError;
 use k3s_server_base::events::EventId;
+use k3s_server_base::fix_steps;
 
 /// The end of the reason for a stop after a server has left. The reasons are stored as text, which
 /// other releases also write, so this phrase and the next must not change.
@@ -34,6 +35,26 @@ pub fn stopped_remedy(why: &str) -> &'static str {
     } else {
         EventId::RolloutStopped.remedy().unwrap_or_default()
     }
+}
+
+/// Returns the fix for apt's updates that may have harmed a board, for a stop and for a bar.
+/// `boards` have the update, and `last_step` lets the updates go on.
+pub(crate) fn harmful_update_remedy(boards: &[&str], last_step: &str) -> String {
+    let names = boards.join(", ");
+    let arguments: Vec<_> = boards.iter().map(|board| fix_steps::quoted(board)).collect();
+
+    // The hold follows the installation, which would end it.
+    fix_steps::numbered([
+        format!(
+            "the update is on {names}; find its packages and their previous versions in \
+             /var/log/apt/history.log there"
+        ),
+        format!("on {names}, go back with `apt-get install PACKAGE=VERSION`"),
+        "on every board, run `apt-mark hold PACKAGE`".to_owned(),
+        format!("on a server, run `k3s-server reboot {}`", arguments.join(" ")),
+        "or, if the update is not the cause, repair that board instead of these steps".to_owned(),
+        last_step.to_owned(),
+    ])
 }
 
 /// The reason why a rollout cannot start or did not finish.
@@ -71,8 +92,12 @@ pub enum RolloutError {
     #[error("the rollout has stopped: {0}")]
     Stopped(String),
     /// A step with apt's updates failed, so a package may harm the next board, too.
-    #[error("the rollout has stopped: {0}")]
-    UpdateFailed(String),
+    #[error("the rollout has stopped: {why}")]
+    UpdateFailed {
+        why: String,
+        /// The boards that have the update.
+        boards: Vec<String>,
+    },
     /// A step has met an obstacle, and has harmed no board.
     #[error("the rollout has stopped, and will be retried automatically: {0}")]
     Postponed(String),
@@ -99,18 +124,19 @@ impl RolloutError {
         Some(match self {
             Self::Record(RecordError::Connection(error)) => error.remedy(),
             Self::Busy(_) => {
-                "wait for it to finish with `k3s-server rollout status --watch`, or cancel it \
-                 with `k3s-server rollout cancel`"
+                "if it is paused, continue it with `k3s-server rollout resume`; wait for it to \
+                 finish with `k3s-server rollout status --watch`, or cancel it with \
+                 `k3s-server rollout cancel`"
                     .to_owned()
             }
             Self::Older(_) => {
                 "upgrade that server to this release manually; this is needed only once".to_owned()
             }
             Self::Stopped(why) => stopped_remedy(why).to_owned(),
-            Self::UpdateFailed(why) => format!(
-                "{}; before you resume, keep a harmful package off the other boards with \
-                 `apt-mark hold PACKAGE` there",
-                stopped_remedy(why)
+            Self::UpdateFailed { boards, .. } => harmful_update_remedy(
+                &boards.iter().map(String::as_str).collect::<Vec<_>>(),
+                "on a server, run `k3s-server rollout resume`, or end the rollout with \
+                 `k3s-server rollout cancel`",
             ),
             Self::Postponed(why) if why.contains(REFUSED_BY_BUDGET) => {
                 stopped_remedy(why).to_owned()

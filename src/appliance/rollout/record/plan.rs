@@ -395,10 +395,12 @@ impl Rollout {
     pub fn stop_error(&self) -> Option<RolloutError> {
         let RolloutState::Stopped(why) = self.state.clone() else { return None };
         let upgrade = self.step().and_then(|step| step.action.upgrade());
+        let may_have_harmed = !self.has_met_obstacle() && !why.ends_with(LEFT_THE_CLUSTER);
         Some(if self.awaits_retry() {
             RolloutError::Postponed(why)
-        } else if upgrade == Some(&Upgrade::Updates) && !why.ends_with(LEFT_THE_CLUSTER) {
-            RolloutError::UpdateFailed(why)
+        } else if upgrade == Some(&Upgrade::Updates) && may_have_harmed {
+            let boards = self.changed_boards().into_iter().map(str::to_owned).collect();
+            RolloutError::UpdateFailed { why, boards }
         } else {
             RolloutError::Stopped(why)
         })
