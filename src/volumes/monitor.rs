@@ -287,6 +287,7 @@ fn unmounted_storage(boards: &ReportRegistry, config: &Config) -> Option<Conditi
         since: since.unwrap_or_else(|| unix(host::env().clock.wall())),
         sentence: format!("The volumes on {name} cannot be used, because {missing}"),
         remedy: VolumeFailure::unmounted(&name, missing.mount_point()).fix?,
+        app: None,
         is_independent: true,
         board: Some(name),
     })

@@ -162,13 +162,8 @@ pub(super) fn evaluate(view: &RolloutView) -> Vec<Finding> {
     let Some(report) = &view.apps else { return Vec::new() };
     let in_step = view.rollout.as_ref().and_then(|rollout| rollout.current_node());
 
-    let mut by_board = BTreeMap::<&str, Vec<_>>::new();
-    for app in &report.drained {
-        if app.is_overdue || in_step != Some(&app.board) {
-            by_board.entry(&app.board).or_default().push(app);
-        }
-    }
-    let mut findings: Vec<_> = by_board.values().map(|apps| not_returned(apps)).collect();
+    let missing = report.drained.iter().filter(|app| app.is_overdue || in_step != Some(&app.board));
+    let mut findings: Vec<_> = missing.map(not_returned).collect();
 
     for add_on in &report.failing_add_ons {
         let mut finding = add_on_fails(add_on, &view.boards);
@@ -178,9 +173,6 @@ pub(super) fn evaluate(view: &RolloutView) -> Vec<Finding> {
         }
         findings.push(finding);
     }
-
-    // The first finding for a board is shown.
-    findings.sort_by_key(|finding| finding.severity == Severity::Notice);
     findings
 }
 
@@ -189,34 +181,29 @@ fn add_on_fails(FailingAddOn { app, pod }: &FailingAddOn, boards: &[RolloutBoard
     let sentence = one_line(&format!("The add-on {app} fails on {board}: it {}", pod.trouble));
     let (namespace, _) = app.split_once('/').unwrap_or_default();
     let finding = Finding::new(Kind::PodsNotStarting, sentence, &fix(namespace, pod));
-    Finding { warning_after: WARNING_AFTER, ..finding.on(&board) }
+    Finding { warning_after: WARNING_AFTER, ..finding.on(&board).about(&one_line(app)) }
 }
 
-/// Describes at least one app from the drain of the same board.
-fn not_returned(apps: &[&MissingApp]) -> Finding {
-    let first = apps.iter().find(|app| app.is_overdue).unwrap_or(&apps[0]);
-    let MissingApp { app, board, .. } = first;
+fn not_returned(missing: &MissingApp) -> Finding {
+    let MissingApp { app, board, .. } = missing;
     let (namespace, _) = app.split_once('/').unwrap_or_default();
 
-    let cause = match &first.pod {
+    let cause = match &missing.pod {
         Some(pod) if pod.node.is_empty() => format!("its pod {}", pod.trouble),
         Some(pod) => format!("its pod on {} {}", pod.node, pod.trouble),
-        None => format!("its {} has created no new pod", first.kind),
+        None => format!("its {} has created no new pod", missing.kind),
     };
-    let mut sentence = format!("The app {app} has not returned from the drain of {board}: {cause}");
-    let others: Vec<_> = apps.iter().filter(|it| it.app != *app).map(|it| &*it.app).collect();
-    if !others.is_empty() {
-        sentence = format!("{sentence}; also missing: {}", others.join(", "));
-    }
+    let sentence = format!("The app {app} has not returned from the drain of {board}: {cause}");
 
-    let fix = match &first.pod {
+    let fix = match &missing.pod {
         Some(pod) => fix(namespace, pod),
         None => format!("run `kubectl get events -n {}` to see the reason", shell_word(namespace)),
     };
-    let severity = if first.is_overdue { Severity::Warning } else { Severity::Notice };
+    let severity = if missing.is_overdue { Severity::Warning } else { Severity::Notice };
     Finding::new(Kind::AppNotReturned, one_line(&sentence), &fix)
         .with(severity)
         .on(&one_line(board))
+        .about(&one_line(app))
 }
 
 fn fix(namespace: &str, pod: &TroubledPod) -> String {
@@ -238,6 +225,7 @@ fn fix(namespace: &str, pod: &TroubledPod) -> String {
 mod tests {
     use super::PodTrouble::*;
     use super::*;
+    use crate::conditions::tracker::FindingTracker;
     use k3s_server_k3s::objects::stored;
 
     #[test]
@@ -260,6 +248,20 @@ mod tests {
             let found = watch.failing_add_ons(&[pod], start + Duration::from_secs(second));
             assert_eq!(found.len(), failing, "second {second}");
         }
+    }
+
+    #[test]
+    fn broken_add_on_does_not_hide_the_next_one_on_its_board() {
+        let failing = |app: &str| FailingAddOn {
+            app: format!("kube-system/{app}"),
+            pod: TroubledPod { name: format!("{app}-1"), node: "pi-1".into(), trouble: Crashing },
+        };
+        let failing_add_ons = vec![failing("metrics-server"), failing("traefik")];
+        let apps = Some(AppReport { failing_add_ons, ..AppReport::default() });
+
+        let found = evaluate(&RolloutView { apps, ..RolloutView::default() });
+        let conditions = FindingTracker::default().update(found, Instant::now(), 0);
+        assert_eq!(conditions.len(), 2);
     }
 
     #[test]

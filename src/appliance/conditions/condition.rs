@@ -101,7 +101,7 @@ kinds! {
     NodeNotReady = "node-not-ready",
     /// Pods that cannot run elsewhere are waiting for a Node.
     PodsWaiting = "pods-waiting",
-    /// A Node is ready, but does not start its pods, or one of K3s' add-ons fails on it.
+    /// A Node is ready, but does not start its pods, or an add-on fails on it.
     PodsNotStarting = "pods-not-starting",
     /// An app was ready before a rollout drained its board, and has not been ready since.
     AppNotReturned = "app-not-returned",
@@ -241,14 +241,16 @@ kinds! {
     WorkerUnmanaged = "worker-unmanaged",
 }
 
-/// One current problem. The pair of `id` and `board` identifies it, and is the same on every
-/// server.
+/// One current problem. `id`, `board` and `app` identify it, and are the same on every server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {
     /// The kind of problem; see [`Kind::id`].
     pub id: String,
     /// The name of the affected node, or `None` if the whole cluster is affected.
     pub board: Option<String>,
+    /// The affected app as `NAMESPACE/NAME`, if the condition is about one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub app: Option<String>,
     /// The urgency, which may change while the condition is active.
     pub severity: Severity,
     /// The start of the condition, in Unix seconds.
@@ -264,9 +266,9 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// Returns the id and the node name, which together identify the condition.
-    pub fn key(&self) -> (&str, Option<&str>) {
-        (&self.id, self.board.as_deref())
+    /// Returns the id, the node name and the app, which together identify the condition.
+    pub fn key(&self) -> (&str, Option<&str>, Option<&str>) {
+        (&self.id, self.board.as_deref(), self.app.as_deref())
     }
 
     pub fn is(&self, kind: Kind) -> bool {

@@ -44,6 +44,7 @@ pub(crate) fn condition(
         severity,
         since,
         remedy: String::new(),
+        app: None,
         is_independent: false,
     }
 }

@@ -1,5 +1,7 @@
-//! Combines the conditions that one cause raises on several boards, so that `status`, the status
-//! page and notifications show them once. JSON, metrics and D-Bus keep an entry for each board.
+//! Combines the conditions that one cause raises on several boards or apps, so that `status`, the
+//! status page and notifications show them once. JSON and D-Bus keep every entry.
+
+use std::collections::BTreeSet;
 
 use super::condition::Condition;
 
@@ -9,7 +11,7 @@ const TOGETHER_SECONDS: u64 = 60;
 /// The most descriptions in one entry, if they differ in more than the board's name.
 const SENTENCES_MAX: usize = 3;
 
-/// Conditions of one kind and severity that began together and have the same fix.
+/// Conditions of one kind and severity that began together, and have the same fix or are about apps.
 #[derive(Clone, Debug)]
 pub struct ConditionGroup {
     pub first: Condition,
@@ -35,7 +37,9 @@ impl ConditionGroup {
 
     /// Returns the names of the affected boards.
     pub fn boards(&self) -> Vec<&str> {
-        self.members().filter_map(|condition| condition.board.as_deref()).collect()
+        let mut seen = BTreeSet::new();
+        let boards = self.members().filter_map(|condition| condition.board.as_deref());
+        boards.filter(|board| seen.insert(*board)).collect()
     }
 
     /// Returns the first condition, with a description and a fix that cover all boards.
@@ -47,21 +51,23 @@ impl ConditionGroup {
 
         summary.sentence = self.sentence();
         if self.others.iter().any(|other| other.remedy != self.first.remedy) {
-            summary.remedy.push_str("; do the same for each of the other boards");
+            let others = if self.first.app.is_some() { "apps" } else { "boards" };
+            summary.remedy =
+                format!("{}; do the same for each of the other {others}", summary.remedy);
         }
         summary
     }
 
     fn sentence(&self) -> String {
-        let boards = self.boards();
         if self.others.iter().all(|other| are_alike(&self.first, other, |it| &it.sentence)) {
-            let others = boards[1..].join(", ");
+            let others = self.boards()[1..].join(", ");
             return format!("{}. The same applies to {others}", self.first.sentence);
         }
 
         let shown: Vec<_> = self.members().take(SENTENCES_MAX).map(|it| &*it.sentence).collect();
         let text = shown.join(". ");
-        match &boards[shown.len()..] {
+        let subjects = self.members().filter_map(|it| it.app.as_deref().or(it.board.as_deref()));
+        match &subjects.skip(shown.len()).collect::<Vec<_>>()[..] {
             [] => text,
             rest => format!("{text}. This also affects {}", rest.join(", ")),
         }
@@ -70,11 +76,12 @@ impl ConditionGroup {
 
 /// Returns whether two conditions are shown as one entry.
 pub(crate) fn belong_together(first: &Condition, other: &Condition) -> bool {
+    let are_about_apps = first.app.is_some() && other.app.is_some();
     first.id == other.id
         && first.severity == other.severity
-        && first.board != other.board
+        && first.key() != other.key()
         && first.since.abs_diff(other.since) <= TOGETHER_SECONDS
-        && are_alike(first, other, |it| &it.remedy)
+        && (are_about_apps || are_alike(first, other, |it| &it.remedy))
 }
 
 /// Returns whether two conditions of boards have a text that differs at most in the board's name.
@@ -108,6 +115,22 @@ mod tests {
         all[1].sentence = "w-10 is slow".to_owned();
         let summary = ConditionGroup::all(&all)[0].summary();
         assert_eq!(summary.sentence, "w-1 is off. w-10 is slow. w-2 is off. This also affects w-3");
+    }
+
+    #[test]
+    fn apps_that_fail_together_are_one_entry_that_names_each() {
+        let failing = |app: &str| Condition {
+            app: Some(app.to_owned()),
+            sentence: format!("{app} fails"),
+            remedy: format!("run `describe {app}`"),
+            ..condition(Kind::PodsNotStarting, Some("pi-1"), Severity::Warning, 0)
+        };
+        let mut all = ["a", "b", "c", "d", "later"].map(failing);
+        all[4].since = 300;
+
+        let groups = ConditionGroup::all(&all);
+        assert_eq!((groups.len(), groups[0].boards()), (2, vec!["pi-1"]));
+        assert_eq!(groups[0].summary().sentence, "a fails. b fails. c fails. This also affects d");
     }
 
     #[test]

@@ -34,10 +34,14 @@ fn conditions(page: &mut Page<'_>, overview: &HealthOverview) -> fmt::Result {
         ];
         (labels, 1_u64)
     });
+    // The conditions of several apps on one board have the same labels.
+    let mut active: Vec<_> = active.collect();
+    active.sort();
+    active.dedup();
     page.gauges_by(
         "k3s_server_condition",
         "1 for each active condition; the board label is empty for cluster-wide conditions",
-        &active.collect::<Vec<_>>(),
+        &active,
     )?;
     let count = |severity: Severity| {
         let active = overview.conditions.iter().filter(|one| one.severity == severity);

@@ -304,7 +304,9 @@ fn merged(
     // Remove duplicates: two members share a name while a reinstalled server replaces its previous
     // member.
     let mut keys = BTreeSet::new();
-    conditions.retain(|condition| keys.insert((condition.id.clone(), condition.board.clone())));
+    conditions.retain(|condition| {
+        keys.insert((condition.id.clone(), condition.board.clone(), condition.app.clone()))
+    });
     conditions
 }
 
@@ -466,7 +468,7 @@ mod tests {
         assert!(merged(all.clone(), &[], Some("pi-2"), 601).iter().all(Condition::is_alarm));
         let all = merged(all, &[], Some("pi-2"), 600);
         let quiet: Vec<_> = all.iter().filter(|one| !one.is_alarm()).map(Condition::key).collect();
-        assert_eq!(quiet, [("server-away", Some("pi-2"))]);
+        assert_eq!(quiet, [("server-away", Some("pi-2"), None)]);
     }
 
     #[test]

@@ -15,6 +15,8 @@ pub struct Finding {
     pub kind: Kind,
     /// The affected board, or `None` for the whole cluster.
     pub board: Option<String>,
+    /// See [`Condition::app`].
+    pub app: Option<String>,
     /// The severity of the condition.
     pub severity: Severity,
     /// The description of the problem.
@@ -37,6 +39,7 @@ impl Finding {
         Self {
             kind,
             board: None,
+            app: None,
             severity: Severity::Warning,
             sentence,
             remedy: remedy.to_owned(),
@@ -51,6 +54,10 @@ impl Finding {
         Self { board: Some(board.to_owned()), ..self }
     }
 
+    pub(super) fn about(self, app: &str) -> Self {
+        Self { app: Some(app.to_owned()), ..self }
+    }
+
     /// Converts the finding directly into a condition, without tracking it. `wall` is the current
     /// time.
     pub fn at(self, wall: i64) -> Condition {
@@ -59,10 +66,11 @@ impl Finding {
     }
 
     fn into_condition(self, since: i64) -> Condition {
-        let Self { kind, board, severity, sentence, remedy, is_independent, .. } = self;
+        let Self { kind, board, app, severity, sentence, remedy, is_independent, .. } = self;
         Condition {
             id: kind.id().to_owned(),
             board,
+            app,
             severity,
             since,
             sentence,
@@ -84,18 +92,26 @@ pub(super) struct OpenFinding {
     since: i64,
 }
 
+/// What identifies a finding.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct FindingKey {
+    kind: Kind,
+    board: Option<String>,
+    app: Option<String>,
+}
+
 /// The findings that are still present, each with its start time.
 #[derive(Debug, Default)]
-pub(super) struct FindingTracker(BTreeMap<(Kind, Option<String>), OpenFinding>);
+pub(super) struct FindingTracker(BTreeMap<FindingKey, OpenFinding>);
 
 impl FindingTracker {
     /// Returns the first finding of this kind from the previous update.
     pub(super) fn open(&self, kind: Kind) -> Option<OpenFinding> {
-        self.0.iter().find(|((known, _), _)| *known == kind).map(|(_, open)| *open)
+        self.0.iter().find(|(key, _)| key.kind == kind).map(|(_, open)| *open)
     }
 
     /// Records the current findings and returns the active conditions. If two findings have the
-    /// same kind and node, the first is used.
+    /// same kind, node and app, the first is used.
     pub(super) fn update(
         &mut self,
         found: Vec<Finding>,
@@ -105,7 +121,11 @@ impl FindingTracker {
         let before = std::mem::take(&mut self.0);
         let mut conditions = Vec::new();
         for finding in found {
-            let key = (finding.kind, finding.board.clone());
+            let key = FindingKey {
+                kind: finding.kind,
+                board: finding.board.clone(),
+                app: finding.app.clone(),
+            };
             if self.0.contains_key(&key) {
                 continue;
             }

@@ -66,7 +66,7 @@ impl SentNotification {
     }
 }
 
-/// The last notification that any server sent about each condition, keyed by id and node.
+/// The last notification that any server sent about each condition, keyed by id, node and app.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DeliveryState(BTreeMap<String, SentNotification>);
 
@@ -144,7 +144,11 @@ fn key(condition: &Condition) -> String {
     } else {
         condition.board.as_ref()
     };
-    format!("{}/{}", condition.id, about.map_or("", String::as_str))
+    let key = format!("{}/{}", condition.id, about.map_or("", String::as_str));
+    match &condition.app {
+        Some(app) => format!("{key}/{app}"),
+        None => key,
+    }
 }
 
 impl ConditionNotifier {
@@ -377,6 +381,7 @@ mod tests {
             since: 0,
             sentence: String::new(),
             remedy: String::new(),
+            app: None,
             is_independent: false,
         }
     }

@@ -166,6 +166,7 @@ mod tests {
     fn escapes_names_in_headers_and_json_and_truncates_long_text() {
         let name = "pi\r\nActions: \"ü\"";
         let condition = Condition {
+            app: None,
             is_independent: false,
             id: "too-hot".to_owned(),
             board: Some(name.to_owned()),

@@ -54,6 +54,12 @@ struct DrainStart {
 }
 
 impl DrainedApps {
+    /// Returns the apps that lack a ready pod. During a step, the record also has the other ones.
+    fn missing(&self, present: &PresentApps) -> Vec<MissingApp> {
+        let missing = self.apps.iter().filter(|app| !app.has_returned(present));
+        missing.map(|app| app.describe(&present.pods)).collect()
+    }
+
     /// Adds the apps that have a ready pod on `node`.
     fn add(&mut self, drain: &DrainStart, node: &str, pods: &[AppPod]) {
         for pod in pods.iter().filter(|pod| pod.is_ready && pod.node == node) {
@@ -171,7 +177,7 @@ impl ReturnWatch {
             let value = if next.apps.is_empty() { None } else { Some(&next) };
             record::swap(node, stored.revision, value).await?;
         }
-        Ok(next.apps.iter().map(|app| app.describe(&present.pods)).collect())
+        Ok(next.missing(&present))
     }
 
     /// Returns the next record. `in_step` is the board whose step is in progress.
@@ -238,22 +244,23 @@ mod tests {
         let stuck = Some(PodTrouble::NoImage);
         assert_eq!(drained().apps.len(), 1);
 
-        for (troubles, replicas, in_step, missing) in [
-            (vec![None, None], Some(2), None, 0),
-            (vec![None, None], Some(2), Some("a"), 1),
-            (vec![None, None, stuck], Some(3), Some("b"), 0),
-            (vec![None, stuck], Some(2), None, 1),
-            (vec![None, stuck], None, None, 1),
-            (vec![None], Some(2), None, 1),
-            (vec![None], Some(1), None, 0),
-            (vec![], None, None, 0),
+        for (troubles, replicas, in_step, kept, missing) in [
+            (vec![None, None], Some(2), None, 0, 0),
+            (vec![None, None], Some(2), Some("a"), 1, 0),
+            (vec![None, None, stuck], Some(3), Some("b"), 0, 0),
+            (vec![None, stuck], Some(2), None, 1, 1),
+            (vec![None, stuck], None, None, 1, 1),
+            (vec![None], Some(2), None, 1, 1),
+            (vec![None], Some(1), None, 0, 0),
+            (vec![], None, None, 0, 0),
         ] {
             let present = PresentApps {
                 pods: troubles.iter().map(|trouble| pod("dns", "b", *trouble)).collect(),
                 replicas: replicas.iter().map(|it| (pod("dns", "b", None).app, *it)).collect(),
             };
             let next = ReturnWatch::default().review(&drained(), &present, in_step, Instant::now());
-            assert_eq!(next.apps.len(), missing, "{troubles:?} {replicas:?} {in_step:?}");
+            let found = (next.apps.len(), next.missing(&present).len());
+            assert_eq!(found, (kept, missing), "{troubles:?} {replicas:?} {in_step:?}");
         }
     }
 

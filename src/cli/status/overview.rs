@@ -43,7 +43,7 @@ pub(super) fn print(
     let failing = &overview.failing_pods;
     if failing.count > 0 {
         let pods = if failing.count == 1 { "pod fails" } else { "pods fail" };
-        writeln!(out, "apps: {} {pods}, not because of a board: {failing}", failing.count)?;
+        writeln!(out, "apps: {} {pods}: {failing}", failing.count)?;
     }
 
     writeln!(out, "{}", overview.headline())?;
@@ -233,6 +233,7 @@ mod tests {
                 named("pi-3"),
             ],
             conditions: vec![Condition {
+                app: None,
                 is_independent: false,
                 id: "server-away".to_owned(),
                 board: Some("pi-2".to_owned()),
