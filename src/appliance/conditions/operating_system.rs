@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 
-use super::condition::Kind;
+use super::condition::{Kind, Severity};
 use super::formatting::one_line;
 use super::k3s_support;
 use super::servers::BoardOverview;
@@ -19,9 +19,6 @@ use k3s_server_settings::config::Config;
 /// One release of Debian, and the year in whose June its long-term support ends.
 const KNOWN_END: (i16, i16) = (12, 2028);
 const YEARS_PER_RELEASE: i16 = 2;
-
-/// The time after which a second weekly upgrade has also left the repository out.
-const REPOSITORY_WARNING_AFTER: Duration = Duration::from_hours(8 * 24);
 
 /// The time in which the probe starts a unit again, and sees that it works.
 const UNIT_GRACE_PERIOD: Duration = Duration::from_mins(3);
@@ -52,8 +49,11 @@ fn failed_units(board: &RolloutBoard) -> Option<Finding> {
     Some(Finding { grace_period, ..Finding::new(Kind::UnitFailed, sentence, &fix) }.on(&name))
 }
 
-/// Returns one finding for all boards, which usually have the same repositories.
-fn failing_repositories(boards: &[RolloutBoard]) -> Option<Finding> {
+/// Returns one notice for all boards, which usually have the same repositories. If it lasts,
+/// `auto-upgrade-overdue` warns.
+pub(super) fn failing_repositories<'b>(
+    boards: impl IntoIterator<Item = &'b RolloutBoard>,
+) -> Option<Finding> {
     let mut names = Vec::new();
     let mut urls = BTreeSet::new();
     for board in boards {
@@ -74,10 +74,7 @@ fn failing_repositories(boards: &[RolloutBoard]) -> Option<Finding> {
     ));
     let fix = "`apt update` shows the cause there; correct or remove the entry in \
          /etc/apt/sources.list or sources.list.d, and run `k3s-server upgrade`";
-    Some(Finding {
-        warning_after: REPOSITORY_WARNING_AFTER,
-        ..Finding::new(Kind::RepositoryFailing, sentence, fix)
-    })
+    Some(Finding::new(Kind::RepositoryFailing, sentence, fix).with(Severity::Notice))
 }
 
 /// Checks the oldest release of Debian that a board reports.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::condition::{Kind, Severity};
 use super::formatting::one_line;
+use super::operating_system;
 use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::rollout::leader::rules::{barring, waiting};
@@ -261,6 +262,16 @@ pub(crate) fn overdue(reports: &[ReportedBoard]) -> Option<Finding> {
 
     if !overdue.boards.is_empty() {
         let boards = one_line(&overdue.boards.join(", "));
+        let view = RolloutView::shared(reports);
+        let late = view.boards.iter().filter(|board| overdue.boards.contains(&board.name));
+        if let Some(cause) = operating_system::failing_repositories(late) {
+            let sentence = format!(
+                "The last two upgrade windows have not installed all updates on {boards}. {}",
+                cause.sentence
+            );
+            return Some(Finding::new(Kind::AutoUpgradeOverdue, sentence, &cause.remedy));
+        }
+
         let sentence =
             format!("The last two upgrade windows have installed no updates on {boards}");
         let remedy = "run `k3s-server upgrade` while the boards are on; if a board is always off \

@@ -31,13 +31,6 @@ const OF_A_FAILED_K3S: &[Kind] = &[
     Kind::AppNotReturned,
 ];
 
-/// The time between a rollout's stop and the start of the conditions that its failed step raises.
-/// The stop lasts until the operator acts, and must not hide a later fault.
-const STEP_WITHIN_SECONDS: u64 = 900;
-
-const OF_A_FAILED_STEP: &[Kind] =
-    &[Kind::NodeNotReady, Kind::PodsWaiting, Kind::PodsNotStarting, Kind::AppNotReturned];
-
 /// The conditions that one cause raises on several boards, and that one command ends on all.
 const SHARED: [Kind; 2] = [Kind::AddressUnusable, Kind::VolumeDirectoryMissing];
 
@@ -51,9 +44,6 @@ pub(super) fn explains(cause: &Condition, effect: &Condition) -> bool {
             && SHARED.iter().any(|kind| cause.is(*kind))
             && cause.remedy.lines().next() == effect.remedy.lines().next()
             && cause.since.abs_diff(effect.since) <= SHARED_WITHIN_SECONDS;
-    }
-    if cause.is(Kind::RolloutStopped) && OF_A_FAILED_STEP.iter().any(|kind| effect.is(*kind)) {
-        return cause.since.abs_diff(effect.since) <= STEP_WITHIN_SECONDS;
     }
     let mut effects = EFFECTS.iter().filter(|(kind, _)| cause.is(*kind)).flat_map(|(_, all)| *all);
     cause.board == effect.board && effects.any(|kind| effect.is(*kind))
@@ -73,10 +63,8 @@ mod tests {
     use crate::conditions::examples::condition;
 
     #[test]
-    fn stopped_rollout_explains_only_the_pods_that_failed_with_it() {
+    fn stopped_rollout_hides_no_fault_of_pods() {
         let stop = condition(Kind::RolloutStopped, None, Warning, 1000);
-        let pods = |since| condition(Kind::PodsNotStarting, Some("pi-2"), Warning, since);
-        assert!(explains(&stop, &pods(700)));
-        assert!(!explains(&stop, &pods(5000)));
+        assert!(!explains(&stop, &condition(Kind::PodsNotStarting, Some("pi-2"), Warning, 1000)));
     }
 }

@@ -15,7 +15,7 @@ const RELEASES: [(&str, &str); 2] = [
 ];
 
 /// The values that no rule reads any more.
-const RETIRED: [&str; 0] = [];
+const RETIRED: [&str; 1] = ["rollout/backlog/window_drains/has_lost_app"];
 
 fn read_and_write<T: Serialize + DeserializeOwned>(stored: &Value) -> Value {
     serde_json::to_value(T::deserialize(stored).unwrap()).unwrap()

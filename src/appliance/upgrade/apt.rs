@@ -53,11 +53,16 @@ pub(super) fn install_updates(env: &Env, progress: &dyn Fn(&str)) -> Result<(), 
             return Err(why);
         }
         run(apt().args(UPGRADE).args(["--no-download", "--ignore-missing"]), progress)?;
+        // apt deletes only the packages that the installing run has downloaded itself.
+        if let Err(why) = run(apt().arg("clean"), progress) {
+            tracing::warn!("could not delete the downloaded packages: {why}");
+        }
     }
     remove_old_kernels(progress);
 
     store(env, FAILING_REPOSITORIES, &failing.join("\n"))?;
-    store(env, KEPT_BACK, &kept_back()?)
+    // The time of this file is that of the last update, and a partial one does not count.
+    if failing.is_empty() { store(env, KEPT_BACK, &kept_back()?) } else { Ok(()) }
 }
 
 /// Updates the package lists. Returns the URLs of the repositories that keep failing while others

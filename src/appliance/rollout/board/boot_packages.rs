@@ -79,7 +79,21 @@ pub fn check_bootable() -> Result<(), String> {
 /// Lists the fully installed [`AT_BOOT`] packages. A kernel that a power cut left only unpacked
 /// cannot have been booted.
 fn installed_at_boot() -> String {
-    query(&AT_BOOT).split_inclusive('\n').filter(|line| line.ends_with(" installed\n")).collect()
+    installed_in(&query(&AT_BOOT))
+}
+
+/// A package with a pending trigger is installed too, as D-Bus is while dpkg starts the daemon.
+fn installed_in(packages: &str) -> String {
+    const INSTALLED: [&str; 3] = [" installed", " triggers-pending", " triggers-awaited"];
+
+    let mut installed = String::new();
+    for line in packages.lines() {
+        if let Some(package) = INSTALLED.iter().find_map(|state| line.strip_suffix(state)) {
+            installed.push_str(package);
+            installed.push_str(" installed\n");
+        }
+    }
+    installed
 }
 
 /// Returns a line with the name, version and state of each matching package.
@@ -89,4 +103,16 @@ fn query(patterns: &[&str]) -> String {
     // The exit status is ignored, because no system has all of the packages.
     let output = command.args(patterns).stdin(Stdio::null()).output();
     String::from_utf8_lossy(&output.map(|output| output.stdout).unwrap_or_default()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pending_trigger_is_no_new_version() {
+        let listed =
+            "dbus 1.16 triggers-pending\nlibc6 2.41 installed\nsystemd 257 half-installed\n";
+        assert_eq!(installed_in(listed), "dbus 1.16 installed\nlibc6 2.41 installed\n");
+    }
 }

@@ -42,7 +42,7 @@ pub(super) fn observe(env: &Env, config: &Config) -> RootFacts {
     RootFacts {
         kept_back: read_list(env, &turn_file(KEPT_BACK)),
         failing_repositories: read_list(env, &turn_file(FAILING_REPOSITORIES)),
-        // Only a successful run of apt writes the file.
+        // Only a successful run of apt with all repositories writes the file.
         updated: fs::metadata(turn_file(KEPT_BACK)).ok().map(|file| file.mtime()),
         withdrawn_k3s: k3s.and_then(|installed| k3s_history(env).withdrawn(installed)),
         debian: fs::read_to_string("/etc/os-release").ok().as_deref().and_then(debian_release),

@@ -94,6 +94,25 @@ fn app_that_never_returns_lets_each_window_drain_the_next_board() {
 }
 
 #[test]
+fn window_goes_on_once_a_late_app_is_back() {
+    for minutes_missing in [11, 60] {
+        let mut cluster = in_window("abw");
+        cluster.has_new_software = true;
+        cluster.faults.insert("a", Fault::NewKernel);
+        assert_eq!(cluster.roll_out(AUTO_UPGRADE, UPDATES), "aa");
+
+        let rollout = cluster.record.as_ref().unwrap().id;
+        let late =
+            MissingApp { board: "a".into(), rollout, is_overdue: true, ..MissingApp::default() };
+        cluster.view.apps = Some(AppReport { drained: vec![late], ..AppReport::default() });
+        assert_eq!(cluster.run_minutes(minutes_missing), "");
+
+        cluster.view.apps = Some(AppReport::default());
+        assert_eq!(cluster.run_minutes(120), "bw", "after {minutes_missing} minutes");
+    }
+}
+
+#[test]
 fn next_drain_waits_while_the_apps_of_the_last_one_are_unknown() {
     let mut cluster = in_window("abw");
     cluster.faults.extend(["a", "b", "w"].map(|name| (name, Fault::NewKernel)));

@@ -230,8 +230,6 @@ pub enum DrainRetry {
 pub struct WindowDrains {
     /// The id of the rollout that has drained each board.
     pub boards: BTreeMap<String, u64>,
-    /// Whether an app has not returned from one of these drains in time.
-    pub has_lost_app: bool,
 }
 
 /// The kind of event that has stopped a rollout.

@@ -55,16 +55,16 @@ fn missing_apps<'v>(
     all.filter(|app| drains.boards.get(&app.board) == Some(&app.rollout))
 }
 
-/// Returns whether the step is left to the next window, because this one has lost an app.
-pub fn is_postponed(rollout: &Rollout, step: &PlannedStep) -> bool {
-    rollout.is_automatic_upgrade() && step.may_drain() && rollout.backlog.window_drains.has_lost_app
+/// Returns whether the step is skipped, because an app of this window is overdue. The board catches
+/// up once the app is back, or else in the next window.
+pub fn is_postponed(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> bool {
+    rollout.is_automatic_upgrade()
+        && step.may_drain()
+        && missing_apps(&rollout.backlog.window_drains, view).any(|app| app.is_overdue)
 }
 
 /// Returns the reason why an automatic upgrade does not start a step that may drain its board.
 pub fn wait_for_apps(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Option<String> {
-    if is_postponed(rollout, step) {
-        return Some("an app has not returned from a drain in this window".to_owned());
-    }
     if !step.may_drain() {
         return None;
     }
@@ -90,7 +90,7 @@ pub fn is_only_node(rollout: &Rollout, view: &RolloutView) -> bool {
     rollout.backlog.are_workers_absent && are_all_workers_silent(view)
 }
 
-/// Updates the records about drains from the window, the apps and the `absent` boards.
+/// Updates the records about drains from the window and the `absent` boards.
 pub fn review(rollout: &mut Rollout, view: &RolloutView, absent: &BTreeSet<String>) {
     let mut workers = view.boards.iter().filter(|board| board.is_worker);
     let has_waited =
@@ -101,8 +101,6 @@ pub fn review(rollout: &mut Rollout, view: &RolloutView, absent: &BTreeSet<Strin
     let backlog = &mut rollout.backlog;
     if view.window() == Some(WindowState::Closed) || view.is_without_window() {
         backlog.window_drains = WindowDrains::default();
-    } else if missing_apps(&backlog.window_drains, view).any(|app| app.is_overdue) {
-        backlog.window_drains.has_lost_app = true;
     }
 
     // A server that is starting does not report its window yet.

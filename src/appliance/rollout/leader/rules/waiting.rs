@@ -266,7 +266,7 @@ pub fn may_skip(rollout: &Rollout, view: &RolloutView, absent: &BTreeSet<String>
     same_role.all(|step| {
         absent.contains(&step.board)
             || is_unfit_for_upgrade(rollout, step, view)
-            || drains::is_postponed(rollout, step)
+            || drains::is_postponed(rollout, step, view)
             || needs_absent_server(rollout, step, view, absent)
     })
 }
