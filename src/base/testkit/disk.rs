@@ -24,6 +24,7 @@
 //! Reordering between files is covered by the free choice of sectors. Tests simulate misdirected
 //! writes with [`FaultDisk::overwrite`], and rolled-back images with [`FaultDisk::fork`].
 
+mod content;
 mod file;
 mod world;
 
@@ -37,6 +38,7 @@ use std::task::Poll;
 
 use super::chance::Random;
 use crate::env::{BoxFuture, Disk, DiskFile, Env, Open, host};
+use content::Content;
 use file::FaultFile;
 use world::{Node, World};
 
@@ -391,7 +393,7 @@ impl FaultDisk {
         let Some(inode) = world.file_mut(path) else {
             panic!("no file {} to flip a bit in", path.display());
         };
-        inode.change(offset, |bytes| bytes[0] ^= 1 << bit);
+        inode.change(offset, 1, |bytes| bytes[0] ^= 1 << bit);
     }
 
     /// Flips one bit of a file in the page cache only, like faulty memory or a faulty transfer.
@@ -400,7 +402,7 @@ impl FaultDisk {
         let Some(inode) = world.file_mut(path) else {
             panic!("no file {} to flip a bit in", path.display());
         };
-        inode.change_cached(offset, |bytes| bytes[0] ^= 1 << bit);
+        inode.current.change(offset, 1, |bytes| bytes[0] ^= 1 << bit);
     }
 
     /// Makes blocks of a file unreadable, both from the page cache and from the card.
@@ -414,7 +416,7 @@ impl FaultDisk {
         let Some(inode) = world.file_mut(path) else {
             panic!("no file {} to overwrite", path.display());
         };
-        inode.change(offset, |old| old[..bytes.len()].copy_from_slice(bytes));
+        inode.change(offset, bytes.len(), |old| old.copy_from_slice(bytes));
     }
 
     /// Changes a file in any way, on the card and in the page cache.
@@ -423,8 +425,10 @@ impl FaultDisk {
         let Some(inode) = world.file_mut(path) else {
             panic!("no file {} to edit", path.display());
         };
-        edit(Arc::make_mut(&mut inode.current));
-        inode.durable = Arc::clone(&inode.current);
+        let mut bytes = inode.current.to_vec();
+        edit(&mut bytes);
+        inode.current = Content::of(&bytes);
+        inode.durable = inode.current.clone();
     }
 
     /// Damages a whole file, on the card and in the page cache.

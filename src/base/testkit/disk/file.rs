@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::content::Content;
 use super::world::{Inode, InodeId, World};
 use super::{DiskOperation, FailureMode};
 use crate::env::{BoxFuture, DiskFile};
@@ -41,7 +42,7 @@ impl FaultFile {
     fn read(
         &self,
         operation: DiskOperation,
-        content: impl FnOnce(&Inode) -> Arc<Vec<u8>>,
+        content: impl FnOnce(&Inode) -> Content,
         buffer: &mut [u8],
         offset: u64,
     ) -> io::Result<()> {
@@ -53,19 +54,17 @@ impl FaultFile {
         }
         let content = world.inode(self.inode).map(content);
         let from = usize::try_from(offset).map_err(io::Error::other)?;
-        match content.as_ref().and_then(|content| content.get(from..)?.get(..buffer.len())) {
-            Some(bytes) => {
-                buffer.copy_from_slice(bytes);
-                Ok(())
-            }
-            None => Err(io::ErrorKind::UnexpectedEof.into()),
+        if content.is_some_and(|content| content.read(from, buffer)) {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::UnexpectedEof.into())
         }
     }
 }
 
 impl DiskFile for FaultFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.read(DiskOperation::Read, |inode| Arc::clone(&inode.current), buffer, offset)
+        self.read(DiskOperation::Read, |inode| inode.current.clone(), buffer, offset)
     }
 
     fn read_uncached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {

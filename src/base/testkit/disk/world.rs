@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
+use super::content::Content;
 use super::{
     DiskOperation, FailureMode, Fate, Fault, FileCounters, Rest, SECTOR, SyncDelay, Unsynced,
 };
@@ -29,8 +29,8 @@ pub(super) enum Node {
 /// A file's cached and durable contents, and the pending changes between them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inode {
-    pub(super) current: Arc<Vec<u8>>,
-    pub(super) durable: Arc<Vec<u8>>,
+    pub(super) current: Content,
+    pub(super) durable: Content,
     pending: Vec<Pending>,
     /// Whether every read fails, under whichever name the file has.
     pub(super) is_unreadable: bool,
@@ -84,11 +84,10 @@ pub(super) struct World {
 }
 
 impl Inode {
-    fn apply(content: &mut Arc<Vec<u8>>, change: &Change) {
-        let content = Arc::make_mut(content);
+    fn apply(content: &mut Content, change: &Change) {
         match change {
-            Change::Write { offset, bytes } => write(content, *offset, bytes),
-            Change::SetLen(len) => resize(content, *len),
+            Change::Write { offset, bytes } => content.write(*offset, bytes),
+            Change::SetLen(len) => content.resize(*len),
         }
     }
 
@@ -106,26 +105,18 @@ impl Inode {
     }
 
     /// Returns the contents seen by a read that bypasses the page cache, after pending writeback.
-    pub(super) fn uncached(&self) -> Arc<Vec<u8>> {
-        let mut content = Arc::clone(&self.durable);
+    pub(super) fn uncached(&self) -> Content {
+        let mut content = self.durable.clone();
         for pending in &self.pending {
             Self::apply(&mut content, &pending.change);
         }
         content
     }
 
-    /// Changes bytes in the page cache, bypassing the file's interface.
-    pub(super) fn change_cached(&mut self, offset: u64, change: impl Fn(&mut [u8])) {
-        let offset = usize::try_from(offset).unwrap_or(usize::MAX);
-        change(&mut Arc::make_mut(&mut self.current)[offset..]);
-    }
-
     /// Changes bytes, bypassing the file's interface.
-    pub(super) fn change(&mut self, offset: u64, change: impl Fn(&mut [u8])) {
-        let offset = usize::try_from(offset).unwrap_or(usize::MAX);
-        for content in [&mut self.current, &mut self.durable] {
-            change(&mut Arc::make_mut(content)[offset..]);
-        }
+    pub(super) fn change(&mut self, offset: u64, len: usize, change: impl Fn(&mut [u8])) {
+        self.current.change(offset, len, &change);
+        self.durable.change(offset, len, &change);
     }
 
     /// Applies a power cut to the pending changes.
@@ -157,36 +148,20 @@ impl Inode {
                         let piece = Unsynced { path, offset: at as u64, len, ordinal: *ordinal };
                         *ordinal += 1;
                         let fate = fate(&piece);
-                        let content = Arc::make_mut(&mut self.durable);
-                        tear(content, at, &bytes[start..start + len], fate);
+                        tear(&mut self.durable, at, &bytes[start..start + len], fate);
                         start += len;
                     }
                 }
             }
         }
-        self.current = Arc::clone(&self.durable);
+        self.current = self.durable.clone();
     }
 }
 
-/// Resizes a file's contents. `Vec::resize` works byte by byte in a debug build, which is too slow
-/// for a log slot.
-fn resize(content: &mut Vec<u8>, len: usize) {
-    content.truncate(len);
-    content.extend_from_slice(&vec![0; len - content.len()]);
-}
-
-fn write(content: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
-    let end = offset + bytes.len();
-    if content.len() < end {
-        resize(content, end);
-    }
-    content[offset..end].copy_from_slice(bytes);
-}
-
-fn tear(content: &mut Vec<u8>, at: usize, bytes: &[u8], fate: Fate) {
+fn tear(content: &mut Content, at: usize, bytes: &[u8], fate: Fate) {
     let kept = fate.kept.min(bytes.len());
     if 0 < kept {
-        write(content, at, &bytes[..kept]);
+        content.write(at, &bytes[..kept]);
     }
     let mut rest = vec![0; bytes.len() - kept];
     match fate.rest {
@@ -195,7 +170,7 @@ fn tear(content: &mut Vec<u8>, at: usize, bytes: &[u8], fate: Fate) {
         Rest::Ones => rest.fill(0xff),
         Rest::Garbage(seed) => Random::new(seed).fill(&mut rest),
     }
-    write(content, at + kept, &rest);
+    content.write(at + kept, &rest);
 }
 
 impl World {
@@ -307,8 +282,8 @@ impl World {
     pub(super) fn make_file_durable(&mut self, path: &Path, bytes: &[u8]) {
         path.parent().into_iter().for_each(|dir| self.make_dir_durable(dir));
         self.next_id += 1;
-        let content = Arc::new(bytes.to_vec());
-        let inode = Inode { current: Arc::clone(&content), durable: content, ..Inode::default() };
+        let content = Content::of(bytes);
+        let inode = Inode { current: content.clone(), durable: content, ..Inode::default() };
         self.inodes.insert(self.next_id, inode);
         self.names.insert(path.to_owned(), Node::File(self.next_id));
         self.durable_names.insert(path.to_owned(), Node::File(self.next_id));
