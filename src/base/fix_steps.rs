@@ -7,9 +7,6 @@
 
 use crate::wrap::hanging;
 
-/// Stands for a space inside a command while a text is wrapped. No fix contains it.
-const JOINER: &str = "\0";
-
 /// Returns text as one word of a command, which a shell reads literally.
 pub fn quoted(text: &str) -> String {
     let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "/:._-".contains(it));
@@ -55,15 +52,9 @@ pub fn sequence(fix: &str) -> Vec<Vec<&str>> {
     steps(fix).chunk_by(|_, next| is_alternative(next)).map(<[_]>::to_vec).collect()
 }
 
-/// Returns `lead` and the wrapped fix. A command in backticks stays on one line, so that it can be
-/// copied.
+/// Returns `lead` and the wrapped fix, with its steps aligned.
 pub fn wrapped(lead: &str, fix: &str) -> String {
-    let mut parts: Vec<_> = fix.split('`').map(str::to_owned).collect();
-    for command in parts.iter_mut().skip(1).step_by(2) {
-        *command = command.replace(' ', JOINER);
-    }
-    let fix = parts.join("`");
-    let sequence = sequence(&fix);
+    let sequence = sequence(fix);
     let blank = |text: &str| " ".repeat(text.chars().count());
     let mut lines = Vec::new();
     for (number, choices) in (1..).zip(&sequence) {
@@ -76,7 +67,7 @@ pub fn wrapped(lead: &str, fix: &str) -> String {
             prefix = blank(&prefix);
         }
     }
-    lines.join("\n").replace(JOINER, " ")
+    lines.join("\n")
 }
 
 #[cfg(test)]

@@ -3,16 +3,28 @@
 //! # Invariants
 //!
 //! - No text is lost, except for the spaces at which lines are broken.
-//! - A word is never split, however long it is, so that paths and commands can be copied.
+//! - Neither a word nor a span in backticks is split, however long it is, so that paths and
+//!   commands can be copied.
 
 /// The terminal width to which output is wrapped.
 pub const COLUMNS: usize = 80;
+
+/// Splits `text` at the spaces outside backticks. A backtick without a partner is ordinary text.
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    let mut backticks_left = text.matches('`').count() / 2 * 2;
+    text.split(move |character| {
+        if character == '`' {
+            backticks_left = backticks_left.saturating_sub(1);
+        }
+        character == ' ' && backticks_left.is_multiple_of(2)
+    })
+}
 
 /// Splits `text` at spaces into lines of at most `width` characters. A longer word gets its own
 /// line.
 pub fn fold(text: &str, width: usize) -> Vec<String> {
     let mut pieces = vec![String::new()];
-    for word in text.split(' ') {
+    for word in words(text) {
         let last = pieces.len() - 1;
         let piece = &mut pieces[last];
         if piece.is_empty() {
@@ -52,6 +64,12 @@ mod tests {
         assert_eq!(fold("/a/long/path or none", 8), ["/a/long/path", "or none"]);
         assert_eq!(fold("", 8), [""]);
         assert_eq!(fold("é é é", 3), ["é é", "é"], "characters count, not bytes");
+    }
+
+    #[test]
+    fn command_stays_on_one_line() {
+        assert_eq!(fold("run `a b c`, or `d e`", 5), ["run", "`a b c`,", "or", "`d e`"]);
+        assert_eq!(fold("`a b` then ` c d", 5), ["`a b`", "then", "` c d"]);
     }
 
     #[test]

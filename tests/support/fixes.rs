@@ -11,6 +11,7 @@ fn fixes(output: &str) -> Vec<String> {
         let mut fix = first.to_owned();
         let continues = |next: &&str| next.starts_with("   ") && !next.contains("fix: ");
         while let Some(next) = lines.next_if(continues) {
+            assert!(fix.matches('`').count() % 2 == 0, "a command is broken over lines:\n{output}");
             fix = format!("{fix} {}", next.trim());
         }
         // In the text log, the fields of an event follow its message.

@@ -11,10 +11,9 @@ use crate::system::host::{Host, UNIT};
 use crate::system::lab::Lab;
 use crate::system::scenario::CONFIG;
 
-/// Returns the output of a `k3s-server` command as one line, whatever its exit status.
+/// Returns the output of a `k3s-server` command as it was printed, whatever its exit status.
 fn command_output(host: &Host, arguments: &[&str]) -> String {
-    let (_, command_output) = host.command(&[&["k3s-server"], arguments].concat());
-    command_output.split_whitespace().collect::<Vec<_>>().join(" ")
+    host.command(&[&["k3s-server"], arguments].concat()).1
 }
 
 /// The operator bootstraps the second host by mistake, and then follows the printed steps.
