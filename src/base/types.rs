@@ -185,6 +185,14 @@ pub fn unix_seconds(wall: SystemTime) -> u64 {
     wall.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
+/// The damage in a server's state and log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Damage {
+    pub locations: u64,
+    /// Whether the server has needed a damaged block. A scrub also finds damage in unused ones.
+    pub has_stopped_server: bool,
+}
+
 /// Returns the milliseconds since 1970, or 0 for an earlier time.
 pub fn unix_millis(wall: SystemTime) -> u64 {
     wall.duration_since(UNIX_EPOCH)

@@ -250,7 +250,7 @@ impl TaskInputs<'_> {
             decoded: self.live.decoded.clone(),
             config: self.config.clone(),
             path: self.checked.dir.path.clone(),
-            damaged_locations: Arc::new(move || scrubbing.damaged()),
+            damage: Arc::new(move || scrubbing.damage()),
             last_resync: k3s_server_data::recovery::quarantined::last_resync,
             peer_records: Arc::clone(peer_records),
             io_results: conditions::IoCheckResults::default(),

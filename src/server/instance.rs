@@ -29,6 +29,7 @@ use k3s_server_cluster::listen::{ConnectionLimits, IncomingConnections};
 use k3s_server_cluster::peers::Peers;
 use k3s_server_cluster::start_check::RunningCheck;
 use k3s_server_data::data_dir::DataDirLock;
+use k3s_server_data::data_dir::damage_record;
 use k3s_server_data::data_dir::scrub::{self, ScrubMetrics};
 use k3s_server_data::recovery::instance_end::{AfterInstance, stopped};
 use k3s_server_data::recovery::rejoin::Rejoin;
@@ -321,6 +322,7 @@ pub(super) async fn stop(mut running: RunningInstance) -> Result<(), RunError> {
         running.serving.abort_all();
     }
     running.background.abort();
+    damage_record::note_failed_read(running.node.env(), &running.store.0).await;
     running.node.stop().await?;
     drop((running.node, running.lifecycle));
     running.store.0.close().await?;

@@ -28,6 +28,7 @@ use crate::boards::probe::{self, VolumeDirectories};
 use crate::boards::{api_address, record};
 use crate::cluster_address;
 use crate::rollout::RolloutView;
+use k3s_server_base::types::Damage;
 use k3s_server_cluster::start_check::PeerRecords;
 use k3s_server_k3s::node_sync::decoded::DecodedObjects;
 use k3s_server_raft::Node;
@@ -50,8 +51,8 @@ pub struct IoCheckInputs {
     pub config: Config,
     /// The data directory.
     pub path: PathBuf,
-    /// A function that returns the number of damaged locations that the last scrub has found.
-    pub damaged_locations: Arc<dyn Fn() -> u64 + Send + Sync>,
+    /// A function that returns the known damage of this server's data.
+    pub damage: Arc<dyn Fn() -> Damage + Send + Sync>,
     /// A function that finds the newest directory from a resync in a data directory, and returns
     /// its name and the time of the resync. It may block.
     pub last_resync: fn(&Path) -> Option<(String, SystemTime)>,

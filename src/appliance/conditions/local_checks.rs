@@ -6,7 +6,8 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use k3s_server_base::events::EventId;
+use k3s_server_base::events::{EventId, FAILING_CARD_REMEDY};
+use k3s_server_base::fix_steps;
 use k3s_server_base::hardware::THROTTLING_CELSIUS;
 
 use super::condition::{Kind, Severity};
@@ -15,6 +16,7 @@ use super::history::CardUsage;
 use super::sections::BoardMeasurements;
 use super::tracker::{Finding, FindingTracker};
 use crate::boards::K3sState;
+use k3s_server_base::types::Damage;
 use k3s_server_host::undervoltage;
 
 /// A card is nearly full when its free space is below a tenth of its size, or below this value if
@@ -61,7 +63,8 @@ pub(super) const K3S_REMEDY: &str = "run `journalctl -u 'k3s*' -e` on that node 
 /// The fix for a full SD card.
 pub(super) const FREE_SPACE_REMEDY: &str = "free space on that card: `k3s-server quarantine list` there shows old data that \
      `k3s-server quarantine delete` removes, `k3s crictl rmi --prune` deletes unused images, \
-     and `du -xh -d 3 /var` shows what else uses space";
+     and `du -xh -d 3 /var` shows what else uses space; if `db-dir` is on another disk, free \
+     space there instead";
 
 /// The state of the local server at the time of one check.
 #[derive(Clone, Debug, Default)]
@@ -75,8 +78,9 @@ pub(super) struct BoardFacts {
     pub(super) stalled: Duration,
     /// The card's statistics for each of the last [`PACE_MINUTES`] minutes.
     pub(super) minutes: Vec<CardUsage>,
-    /// The number of corrupt locations that the last scrub found.
-    pub(super) damaged: u64,
+    pub(super) damage: Damage,
+    /// Whether no other server has the data.
+    pub(super) is_only_server: bool,
     /// The card's own end-of-life warning, if it reports one.
     pub(super) worn: Option<String>,
     pub(super) is_voltage_low: bool,
@@ -164,8 +168,8 @@ fn latency(
     Some(Finding::new(Kind::CardSlow, format!("The card of {name} is slow: {how}"), remedy))
 }
 
-fn damage(BoardFacts { name, damaged, worn, .. }: &BoardFacts) -> Option<Finding> {
-    let remedy = "make a backup with `k3s-server etcd-snapshot save`, then replace that card";
+fn damage(BoardFacts { name, damage, worn, is_only_server, .. }: &BoardFacts) -> Option<Finding> {
+    let damaged = damage.locations;
     let (sentence, severity) = match (damaged, worn) {
         (0, None) => return None,
         (0, Some(worn)) => (format!("The card of {name} is worn out: {worn}"), Severity::Warning),
@@ -177,7 +181,19 @@ fn damage(BoardFacts { name, damaged, worn, .. }: &BoardFacts) -> Option<Finding
             Severity::Critical,
         ),
     };
-    Some(Finding::new(Kind::CardDamaged, sentence, remedy).with(severity))
+
+    let mut steps = Vec::new();
+    // A new backup would read the damaged blocks, and stop the server again.
+    if damage.has_stopped_server && *is_only_server {
+        steps.push(format!(
+            "on {name}, find the newest backup with `k3s-server etcd-snapshot list`"
+        ));
+        steps.push(format!(
+            "on {name}, run `k3s-server restore BACKUP` with that file, which loses the later changes"
+        ));
+    }
+    steps.push(FAILING_CARD_REMEDY.to_owned());
+    Some(Finding::new(Kind::CardDamaged, sentence, &fix_steps::numbered(steps)).with(severity))
 }
 
 fn voltage(
@@ -246,9 +262,11 @@ fn clock(
     } else {
         return None;
     };
-    let remedy = "make sure that this server can reach a time server; `timedatectl timesync-status` \
-         shows which one it uses";
-    Some(Finding { grace_period, ..Finding::new(Kind::ClockWrong, sentence, remedy) })
+    let remedy = format!(
+        "make sure that {name} can reach a time server; `timedatectl timesync-status` there shows \
+         which one it uses"
+    );
+    Some(Finding { grace_period, ..Finding::new(Kind::ClockWrong, sentence, &remedy) })
 }
 
 fn renewal(BoardFacts { name, errors, .. }: &BoardFacts) -> Option<Finding> {
@@ -389,7 +407,7 @@ mod tests {
     #[test]
     fn each_other_fault_has_its_condition() {
         let cases: [(Change, &str); 8] = [
-            (|facts| facts.damaged = 2, "critical card-damaged"),
+            (|facts| facts.damage.locations = 2, "critical card-damaged"),
             (|facts| facts.worn = Some("used up".to_owned()), "warning card-damaged"),
             (|facts| facts.is_voltage_low = true, "warning under-voltage"),
             (|facts| facts.last_undervoltage = Some(WALL - 3_599), "warning under-voltage"),

@@ -9,6 +9,7 @@ use k3s_server_base::layout::{DAMAGED, TLS};
 use super::condition::{Kind, Severity};
 use super::formatting::one_line;
 use super::tracker::Finding;
+use k3s_server_base::events::FAILING_CARD_REMEDY;
 
 /// The time for which a damaged file is reported. A board that was off for days rebuilds its files
 /// before its clock is set.
@@ -41,8 +42,8 @@ pub(super) fn finding(name: &str, files: &[PathBuf], others: &[Finding]) -> Opti
     let lost = one_line(&stems.collect::<Vec<_>>().join(", "));
     let sentence = format!("The card of {name} has lost data, and the server has rebuilt {lost}");
     let fix = format!(
-        "make a backup with `k3s-server etcd-snapshot save`, then replace that card; to keep it, \
-         delete the files `*{DAMAGED}` and `{TLS}/*{DAMAGED}` in its data directory"
+        "{FAILING_CARD_REMEDY}; to keep the card, delete the files `*{DAMAGED}` and \
+         `{TLS}/*{DAMAGED}` in the data directory of {name}"
     );
     Some(Finding::new(Kind::CardDamaged, sentence, &fix).with(Severity::Warning).on(name))
 }

@@ -305,7 +305,7 @@ impl Checker {
 
     /// Updates the inputs that are cheap enough to read at every check.
     fn update_facts(&mut self, overview: &HealthOverview, slow: &SlowFacts, now: Instant) {
-        let IoCheckInputs { node, boards, damaged_locations, .. } = &self.inputs;
+        let IoCheckInputs { node, boards, damage, .. } = &self.inputs;
         let facts = &mut self.facts;
         let status = node.status();
 
@@ -322,7 +322,8 @@ impl Checker {
 
         facts.is_full = node.is_full();
         facts.refuses_at = slow.refuses_at;
-        facts.damaged = damaged_locations();
+        facts.damage = damage();
+        facts.is_only_server = overview.boards.len() == 1;
         facts.stalled = node.wal().stalled_for().unwrap_or_default();
         facts.minutes = self.monitor.minutes(status.node, local_checks::PACE_MINUTES);
 

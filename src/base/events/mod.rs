@@ -19,6 +19,10 @@ use std::fmt;
 
 use tracing::Level;
 
+/// The fix for a card that is failing. Its backups and volumes may exist nowhere else.
+pub const FAILING_CARD_REMEDY: &str = "save the backups and the volumes from that card, and replace it; \
+    see \"Replace a failing card\" in /usr/share/doc/k3s-server/docs/troubleshooting.md";
+
 /// Declares the events, each with a name, an id, a level and an optional suggested fix.
 macro_rules! events {
     ($($(#[$doc:meta])* $name:ident = $id:literal, $level:ident $(, $remedy:literal)?;)+) => {
@@ -126,10 +130,10 @@ events! {
     TornTailCut = 0x62b09b167db1447f9e71a3dd02e8d73c, INFO;
     /// A damaged log was replaced without data loss, because the state covered the damaged part.
     LogStartedOver = 0x799d718727c1694e5918a8394c8d7cd3, WARN,
-        "no action is needed now, but a card that has corrupted data once will do so again: make a backup, and replace the card";
+        "no action is needed now, but a card that has corrupted data once will do so again: see \"Replace a failing card\" in /usr/share/doc/k3s-server/docs/troubleshooting.md";
     /// A small file in the data directory was damaged, and has been rebuilt or taken out of use.
     FileDamaged = 0x8e42c7d1b96a4f03a5d80c3f71e6b249, WARN,
-        "no action is needed now, but a card that has corrupted data once will do so again: make a backup, and replace the card";
+        "no action is needed now, but a card that has corrupted data once will do so again: see \"Replace a failing card\" in /usr/share/doc/k3s-server/docs/troubleshooting.md";
     /// The log is damaged before its end, so acknowledged writes may be missing on this server.
     LogCorrupt = 0x3bfd1ef16889441a92006a1a01599b4a, ERROR,
         "do not delete anything; if other servers are running, this one resyncs from them automatically; on a single server, restore the last backup, or see `k3s-server wal repair --help`";

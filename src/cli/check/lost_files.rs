@@ -3,6 +3,7 @@
 use std::fs;
 
 use k3s_server_base::env::host;
+use k3s_server_base::events::FAILING_CARD_REMEDY;
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::identity::{Identity, IdentityError};
 use k3s_server_data::data_dir::DataDirError;
@@ -28,7 +29,7 @@ pub(super) fn problems(config: &Config) -> Vec<Problem> {
     let warning = |what: String| Problem::warning(ProblemKind::Host, origin.clone(), what);
     match prediction {
         Ok(Ok(repairs)) => {
-            let fix = "make a backup once the server runs, and replace the card";
+            let fix = FAILING_CARD_REMEDY;
             repairs.iter().map(|repair| warning(repair.to_string()).fix(fix)).collect()
         }
         Ok(Err(error)) => vec![Problem::error(origin, error.to_string()).fix(error.fix)],

@@ -16,6 +16,7 @@
 //! The formats of the log and the state (`wal`, `mvcc`), and the node that runs on them (`server`).
 
 mod consistency;
+pub mod damage_record;
 mod inspect;
 mod open;
 mod repair;

@@ -24,13 +24,14 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use tokio::sync::watch;
 
+use super::damage_record;
 use super::stamp;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
@@ -39,7 +40,7 @@ use k3s_server_base::limits;
 use k3s_server_base::metrics::Page;
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
-use k3s_server_base::types::unix_seconds;
+use k3s_server_base::types::{Damage, unix_seconds};
 use k3s_server_store::mvcc::{SCRUB_BLOCKS, Store, StoreError};
 use k3s_server_store::wal::{Wal, WalOpenError};
 
@@ -49,10 +50,6 @@ const MAX_SLEEP: Duration = Duration::from_secs(3_600);
 /// The maximum number of damaged locations that are logged individually. A failing card has
 /// thousands.
 const NAMED_MAX: usize = 16;
-
-/// The prefix of the count that is recorded instead of the time after a scrub found damage. After a
-/// restart, the count is shown until the next scrub, which runs without waiting for a week.
-const DAMAGED: &str = "damaged=";
 
 /// The number of bytes read at a time.
 const STEP_BYTES: u64 = SCRUB_BLOCKS as u64 * limits::WAL_BLOCK_BYTES;
@@ -103,14 +100,23 @@ pub struct ScrubProgress {
     completed: AtomicU64,
     read_bytes: AtomicU64,
     damaged: AtomicU64,
+    has_stopped_server: AtomicBool,
     /// The time of the last scrub, in Unix seconds.
     last: AtomicU64,
 }
 
 impl ScrubProgress {
-    /// Returns the number of damaged locations that the last scrub found.
-    pub fn damaged(&self) -> u64 {
-        self.damaged.load(Ordering::Relaxed)
+    /// Returns the damage that is known, which ends with a scrub that finds none.
+    pub fn damage(&self) -> Damage {
+        Damage {
+            locations: self.damaged.load(Ordering::Relaxed),
+            has_stopped_server: self.has_stopped_server.load(Ordering::Relaxed),
+        }
+    }
+
+    fn set_damage(&self, damage: Damage) {
+        self.damaged.store(damage.locations, Ordering::Relaxed);
+        self.has_stopped_server.store(damage.has_stopped_server, Ordering::Relaxed);
     }
 }
 
@@ -189,9 +195,7 @@ pub async fn run(scrubber: Scrubber) {
     if let LastScrub::At(at) = last {
         scrubber.progress.last.store(unix_seconds(at), Ordering::Relaxed);
     }
-    let line = stamp::read_line(&scrubber.env, &record(&scrubber.path)).unwrap_or_default();
-    let damaged = line.strip_prefix(DAMAGED).and_then(|count| count.parse().ok());
-    scrubber.progress.damaged.store(damaged.unwrap_or(0), Ordering::Relaxed);
+    scrubber.progress.set_damage(damage_record::read(&scrubber.env, &scrubber.path));
     let mut schedule = Schedule { started: clock.now(), last, timings: scrubber.timings };
     while !scrubber.store.is_closed() {
         let wait = schedule.wait(clock.now(), clock.wall());
@@ -289,7 +293,9 @@ impl Scrubber {
     async fn complete(&self, found: &ScrubResult) {
         let wall = self.env.clock.wall();
         self.progress.completed.fetch_add(1, Ordering::Relaxed);
-        self.progress.damaged.store(found.damaged, Ordering::Relaxed);
+        let has_stopped_server = found.damaged > 0 && self.progress.damage().has_stopped_server;
+        let damage = Damage { locations: found.damaged, has_stopped_server };
+        self.progress.set_damage(damage);
         self.progress.last.store(unix_seconds(wall), Ordering::Relaxed);
         let ScrubResult { state_bytes, log_bytes, damaged } = *found;
         announce!(
@@ -304,10 +310,7 @@ impl Scrubber {
         self.damaged.send_replace(damaged);
         let written = match damaged {
             0 => stamp::write(&self.env, &record(&self.path), wall).await,
-            _ => {
-                stamp::write_line(&self.env, &record(&self.path), &format!("{DAMAGED}{damaged}"))
-                    .await
-            }
+            _ => damage_record::write(&self.env, &self.path, damage).await,
         };
         if let Err(error) = written {
             // The only consequence is one extra scrub after the next start.
@@ -324,7 +327,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 fn record(path: &Path) -> PathBuf {
-    path.join("scrubbed")
+    path.join(damage_record::FILE)
 }
 
 #[cfg(test)]
@@ -455,7 +458,7 @@ mod tests {
         let progress = Arc::<ScrubProgress>::default();
         let restarted = run(Scrubber { progress: Arc::clone(&progress), ..scrubber });
         assert!(tokio::time::timeout(Duration::from_secs(1), restarted).await.is_err());
-        assert_eq!(progress.damaged(), 2, "the damage count survives a restart");
+        assert_eq!(progress.damage().locations, 2, "the damage count survives a restart");
     }
 
     #[tokio::test(start_paused = true)]

@@ -24,7 +24,7 @@ use super::removal;
 use crate::data_dir::stamp;
 use k3s_server_base::announce;
 use k3s_server_base::env::{Env, Open};
-use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::events::{EventId, FAILING_CARD_REMEDY, fields};
 use k3s_server_base::limits;
 use k3s_server_base::timings::Timings;
 use k3s_server_raft::{ChangeError, Node, RetirementReason};
@@ -77,9 +77,7 @@ enum Decision {
 fn decide(situation: &ResyncFacts) -> Decision {
     let ResyncFacts { others, votes, wall, last, free, needed } = situation;
     if *others == 0 {
-        return Decision::Stay(
-            "no other server has the data: make a backup now (`etcdctl snapshot save`), then replace the card".to_owned(),
-        );
+        return Decision::Stay(format!("no other server has the data: {FAILING_CARD_REMEDY}"));
     }
     if let Some(last) = last {
         // If the clock was set back, the last resync counts as recent.
@@ -257,7 +255,7 @@ mod tests {
             ("usual", usual.clone(), None),
             ("one of two", ResyncFacts { others: 1, ..usual.clone() }, None),
             ("long ago", last(wall - 22 * DAY), None),
-            ("alone", ResyncFacts { others: 0, ..usual.clone() }, Some("etcdctl snapshot save")),
+            ("alone", ResyncFacts { others: 0, ..usual.clone() }, Some("Replace a failing card")),
             ("a week ago", last(wall - 8 * DAY), Some("8 days")),
             ("clock set back", last(wall + 900 * DAY), Some("0 days")),
             ("learner", ResyncFacts { votes: false, ..usual.clone() }, Some("receiving")),

@@ -3,16 +3,20 @@
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
+use k3s_server::limits;
 use k3s_server::mvcc::backend::map::{Map, Root};
 use k3s_server::mvcc::backend::space::{
     BLOCK_BYTES, BlockLocation, ZONE_BYTES, sector_offset, sectors_of,
 };
+use k3s_server::testkit::Random;
 
 use crate::cluster::ledger::Load;
 use crate::support::cluster::{Cluster, members};
 use crate::support::events::{Code, EventId, assert_logged};
-use crate::support::machine::{CONFIGURATION, until};
+use crate::support::fixes::{quoted, word_with};
+use crate::support::machine::{CONFIGURATION, Machine, until};
 
 /// A variable that makes the leader remove a stalled learner after four seconds.
 const SHORT_LEARNER_TIMEOUT: (&str, &str) = ("K3S_SERVER_TEST_LEARNER_SILENT", "4");
@@ -101,14 +105,19 @@ fn stalled_learner_rejoins_unless_an_operator_removed_it() {
 /// Flips a bit in a block of the state file that is in use.
 pub fn damage(cluster: &Cluster, at: usize) {
     let path = cluster.machines[at].db_dir().join("state.redb");
-    let place = place_in_use(&fs::read(&path).unwrap()) + 99;
-    let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, place).unwrap();
-    file.write_all_at(&[byte[0] ^ 8], place).unwrap();
+    let blocks = blocks_in_use(&fs::read(&path).unwrap());
+    flip_bit(&path, blocks[blocks.len() / 2]);
 }
 
-fn place_in_use(state: &[u8]) -> u64 {
+fn flip_bit(path: &Path, block: u64) {
+    let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, block + 99).unwrap();
+    file.write_all_at(&[byte[0] ^ 8], block + 99).unwrap();
+}
+
+/// Returns the offsets of the blocks that a state file uses.
+fn blocks_in_use(state: &[u8]) -> Vec<u64> {
     let part = |offset: u64, len: usize| {
         let begin = usize::try_from(offset).unwrap();
         &state[begin..begin + len]
@@ -119,8 +128,8 @@ fn place_in_use(state: &[u8]) -> u64 {
     let zone = |zone: &u32| part(sector_offset(sectors_of(*zone).start), ZONE_BYTES);
     let map: Vec<u8> = root.zones[0].iter().flat_map(zone).copied().collect();
     let places = Map::decode(&map, root.id).unwrap().places;
-    let used: Vec<_> = places.iter().filter(|place| **place != BlockLocation::NONE).collect();
-    used[used.len() / 2].offset()
+    let used = places.iter().filter(|place| **place != BlockLocation::NONE);
+    used.map(|place| place.offset()).collect()
 }
 
 fn restart_with_scrubbing(cluster: &mut Cluster, at: usize) {
@@ -128,6 +137,70 @@ fn restart_with_scrubbing(cluster: &mut Cluster, at: usize) {
     cluster.machines[at].environment.extend(SCRUB_OFTEN);
     cluster.machines[at].up();
     cluster.settled(3);
+}
+
+/// Returns a single server with a backup, after a read of a damaged block has stopped it.
+///
+/// The blocks are intact again, because a debug build of redb reads the whole file when it opens
+/// it. Only the server's own record therefore tells of the damage.
+fn stopped_by_damage() -> Cluster {
+    let mut cluster = Cluster::of(1, "");
+    let server = &mut cluster.machines[0];
+    server.run(&["etcd-snapshot", "save"]);
+    // The data is larger than the cache, so a backup must read from the file.
+    let random = &mut Random::new(1);
+    let value: String = (0..60_000).map(|_| format!("{:016x}", random.next_u64())).collect();
+    for number in 0..=limits::STATE_CACHE_BYTES_MAX / value.len() + 4 {
+        server.put(&format!("k/{number}"), &value);
+    }
+    server.stop();
+    let path = server.db_dir().join("state.redb");
+    let blocks = blocks_in_use(&fs::read(&path).unwrap());
+    let flip_bits = || blocks.iter().step_by(50).for_each(|block| flip_bit(&path, *block));
+    server.up();
+
+    flip_bits();
+    assert_ne!(server.command(&["etcd-snapshot", "save"]).0, 0);
+    assert_logged(&server.ended().1, EventId::StateDamaged);
+    flip_bits();
+
+    cluster
+}
+
+#[test]
+fn single_server_remembers_damage_until_the_printed_restore() {
+    let mut cluster = stopped_by_damage();
+    let server = &mut cluster.machines[0];
+    server.up();
+    server.wait_until("reports its card", |it| it.cli_status().has("card-damaged"));
+
+    let fix = server.cli_status().condition("card-damaged").unwrap().remedy.clone();
+    let run = |server: &Machine, command: &str| {
+        server.run(&command.split(' ').skip(1).collect::<Vec<_>>())
+    };
+    let list = run(server, quoted(&fix, "k3s-server etcd-snapshot"));
+    let restore =
+        quoted(&fix, "k3s-server restore").replace("BACKUP", word_with(&list, "on-demand"));
+    // Under systemd, the command stops and starts the server by itself.
+    server.stop();
+    run(server, &format!("{restore} --yes"));
+
+    server.up();
+    server.run(&["etcd-snapshot", "save"]);
+    assert!(!server.cli_status().has("card-damaged"));
+}
+
+#[test]
+fn error_that_has_passed_is_forgotten_after_a_scrub() {
+    let mut cluster = stopped_by_damage();
+    let server = &mut cluster.machines[0];
+    server.up();
+    server.wait_until("reports its card", |it| it.cli_status().has("card-damaged"));
+    server.stop();
+    server.environment.extend(SCRUB_OFTEN);
+    server.up();
+    server.wait_for(EventId::ScrubCompleted);
+    server.wait_until("reports nothing", |it| !it.cli_status().has("card-damaged"));
 }
 
 #[test]

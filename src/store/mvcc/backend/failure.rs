@@ -122,6 +122,12 @@ impl BackendFailure {
         }
     }
 
+    /// Returns whether the card has not returned what was written to it.
+    pub fn is_of_read(&self) -> bool {
+        self.fault() == FailureKind::Damaged
+            || matches!(self, Self::Io { operation: BackendOperation::Read, .. })
+    }
+
     /// Returns whether the file system is full, which is the only failure after which the file can
     /// be reopened.
     pub fn is_full(&self) -> bool {
