@@ -96,6 +96,13 @@ pub fn status(node: &Node) -> raft::Status {
     status
 }
 
+/// Returns the name of this node's member.
+pub fn own_name(node: &Node) -> String {
+    let status = node.status();
+    let own = status.members.iter().find(|member| member.id == status.node);
+    own.map_or_else(|| "a running server".to_owned(), |member| member.name.clone())
+}
+
 impl Outage {
     /// Returns the current outage of a running node, if there is one.
     pub fn of(node: &Node) -> Option<Self> {
@@ -141,17 +148,21 @@ impl Outage {
         (self.silent.len() + majority(self.voters)).saturating_sub(self.voters)
     }
 
-    /// Returns the fix to suggest to the operator.
-    pub fn remedy(&self) -> &'static str {
+    /// Returns the fix to suggest to the operator of the running server `name`.
+    pub fn remedy(&self, name: &str) -> String {
         if self.missing() == 0 {
-            "wait; if the outage continues, check that each server can reach port 2380 of the \
-             others"
-        } else {
-            "start those servers, and check that port 2380 is reachable between the servers; if \
-             their addresses have changed, set `server: https://ADDRESS:6443` in this \
-             server's /etc/k3s/config.yaml to the current address of one of them, and run \
-             `systemctl restart k3s-server`"
+            return "wait; if the outage continues, check that each server can reach port 2380 of \
+                    the others"
+                .to_owned();
         }
+        format!(
+            "start those servers, and check that port 2380 is reachable between the servers; if \
+             their addresses have changed, set `server: https://ADDRESS:6443` in \
+             /etc/k3s/config.yaml on {name} to the current address of one of them, and run \
+             `systemctl restart k3s-server` there; if the other servers are permanently lost, stop \
+             k3s-server on {name}, remove `server` from the configuration file, run \
+             `runuser -u k3s-server -- k3s-server server --cluster-reset`, and start k3s-server again"
+        )
     }
 }
 

@@ -33,7 +33,7 @@ use k3s_server_base::proto::node::{
 use k3s_server_base::proto::node::{TestMessagesReply, TestMessagesRequest};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::Caller;
-use k3s_server_cluster::status::NodeStatus;
+use k3s_server_cluster::status::{NodeStatus, own_name};
 use k3s_server_raft as raft;
 use k3s_server_settings::critical_flags::{ChangeRefused, ClusterFlags, FlagChange, change, line};
 use k3s_server_store::apply::{self, Reply};
@@ -255,7 +255,8 @@ impl Admin for AdminService {
             last_error: node_status.last_error.map(|trouble| trouble.text).unwrap_or_default(),
             notice: node_status.notice.unwrap_or_default(),
             writes_wait: outage.map_or_else(String::new, |one| one.sentence(&*parts.env.clock)),
-            writes_wait_remedy: outage.map_or_else(String::new, |one| one.remedy().to_owned()),
+            writes_wait_remedy: outage
+                .map_or_else(String::new, |one| one.remedy(&own_name(&parts.node))),
             broken_links: node_status.broken_links.iter().map(link).collect(),
             pid: std::process::id(),
             resident_bytes: process.resident_bytes.unwrap_or(0),

@@ -81,11 +81,13 @@ impl Api {
         if status.leader.is_none() {
             errors.push(EtcdError::NoLeader.text().to_owned());
         }
-        errors.extend(
-            Outage::of(node).map(|outage| {
-                format!("{}; {}", outage.sentence(&*node.env().clock), outage.remedy())
-            }),
-        );
+        errors.extend(Outage::of(node).map(|outage| {
+            format!(
+                "{}; {}",
+                outage.sentence(&*node.env().clock),
+                outage.remedy(&status::own_name(node))
+            )
+        }));
         errors.extend(alarms.iter().map(|(member, alarm)| alarm_text(*member, *alarm)));
         Ok(pb::StatusResponse {
             header,

@@ -27,9 +27,11 @@ pub(super) fn of_server(seen: &BackupsSeen, config: &Config) -> Option<Finding> 
     let failed = seen.trouble.as_ref().map(|error| {
         let sentence =
             format!("The last backup on {name} failed: {}", without_secrets(error, config));
-        let remedy =
-            "fix the reported cause, then run `k3s-server etcd-snapshot save` to retry immediately";
-        Finding::new(Kind::BackupFailed, sentence, remedy)
+        let remedy = format!(
+            "fix the reported cause, then run `k3s-server etcd-snapshot save` on {name} to retry \
+             immediately"
+        );
+        Finding::new(Kind::BackupFailed, sentence, &remedy)
     });
     Some(failed.or_else(|| late_target(seen, name))?.on(name))
 }

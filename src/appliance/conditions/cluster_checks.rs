@@ -7,9 +7,8 @@ use k3s_server_cluster::status::Outage;
 
 use super::condition::{Kind, Severity};
 use super::overview::HealthOverview;
-use super::servers::{BoardOverview, RESET_REMEDY, has_quorum, unreachable_server};
+use super::servers::{BoardOverview, outage_in_reports, own_name, unreachable_server};
 use super::tracker::Finding;
-use k3s_server_raft::majority;
 
 /// The time after which a rollout stops if the rebooted server has not come back.
 const REBOOT_MAX: Duration = Duration::from_mins(10);
@@ -36,34 +35,16 @@ pub(super) fn evaluate(
 
 /// Checks for a lost quorum. Raft reports no outage to a learner, so the reports are checked too.
 fn quorum(facts: &ClusterFacts, overview: &HealthOverview, now: Instant) -> Option<Finding> {
-    let outage = facts.outage.clone().or_else(|| outage_in_reports(overview, now))?;
+    let outage = facts.outage.clone().or_else(|| outage_in_reports(&overview.boards, now))?;
 
     let sentence =
         format!("There is no quorum: writes are blocked waiting for {}", outage.awaited());
-    let mut finding = Finding::new(Kind::NoQuorum, sentence, outage.remedy());
-    let reachable_voters = outage.voters.saturating_sub(outage.silent.len());
-    if reachable_voters < majority(outage.voters) {
-        finding.remedy = [&finding.remedy, "; ", RESET_REMEDY].concat();
-    }
+    let finding =
+        Finding::new(Kind::NoQuorum, sentence, &outage.remedy(own_name(&overview.boards)));
 
     let lasted = now.saturating_duration_since(outage.since);
     let severity = if is_planned(overview) { Severity::Notice } else { Severity::Critical };
     Some(Finding { lasted, ..finding.with(severity) })
-}
-
-/// Returns an outage that begins `now` if too few voters are reporting for a quorum.
-fn outage_in_reports(overview: &HealthOverview, now: Instant) -> Option<Outage> {
-    if has_quorum(&overview.boards) {
-        return None;
-    }
-
-    let voters: Vec<_> = overview.boards.iter().filter(|board| board.is_voter).collect();
-    let silent = voters
-        .iter()
-        .filter(|board| !board.is_reachable())
-        .map(|board| (board.name.clone(), board.host.clone()))
-        .collect();
-    Some(Outage { since: now, voters: voters.len(), silent })
 }
 
 /// Returns whether the quorum is lost only because a rollout is rebooting one of two servers.

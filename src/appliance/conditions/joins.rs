@@ -14,7 +14,7 @@ fn notice(name: &str, join: BoardJoin) -> Finding {
     let role = if join.is_worker { "worker" } else { "server" };
     let time = to_the_minute(join.at.cast_signed());
     let sentence = format!("{name} joined the cluster as a {role} at {time}");
-    let fix = "no action is needed if you have added this board or replaced its card; otherwise \
+    let fix = "no action is needed if you have added that board or replaced its card; otherwise \
                see \"If a secret leaks\" in the manual's reference/security.md";
     Finding::new(Kind::BoardJoined, sentence, fix).with(Severity::Notice).on(name)
 }

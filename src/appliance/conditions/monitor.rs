@@ -14,6 +14,7 @@ use super::history::{CardHistory, CardUsage, UsageGraph};
 use super::overview::HealthOverview;
 use super::recent::{self, RecentEvent};
 use super::sections::ConditionsSection;
+use super::servers::own_name;
 use super::tracker::{Finding, FindingTracker};
 use super::{cluster_checks, resets};
 use crate::boards::{ReportedBoard, silence};
@@ -68,7 +69,8 @@ impl BlockedStartup<'_> {
         if self.lack.is_none() && self.order.is_none() {
             facts.outage = Some(self.outage.clone());
         }
-        let mut findings = cluster_checks::evaluate(&facts, &HealthOverview::of(reports), now);
+        let overview = HealthOverview::of(reports);
+        let mut findings = cluster_checks::evaluate(&facts, &overview, now);
 
         if let Some(lack) = self.lack
             && let Some(local) = self.members.iter().find(|member| member.id == self.own)
@@ -77,7 +79,7 @@ impl BlockedStartup<'_> {
         }
 
         match self.order {
-            Some(order) => findings.push(resets::ordered(order)),
+            Some(order) => findings.push(resets::ordered(order, own_name(&overview.boards))),
             None => findings.extend(resets::split(self.splits)),
         }
         findings

@@ -295,7 +295,7 @@ fn merged(
     for condition in &mut conditions {
         if current_node.is_some_and(|node| is_expected_during_step(condition, node, wall)) {
             condition.severity = Severity::Notice;
-            condition.sentence.push_str(" (expected: a rollout is working on this node)");
+            condition.sentence.push_str(" (expected: a rollout is working on that node)");
         }
     }
 

@@ -26,7 +26,7 @@ pub(super) fn split(splits: &[Split]) -> Option<Finding> {
 }
 
 /// Corrects the findings about servers that send no reports because they hold an order.
-pub(super) fn explain_orders(found: &mut [Finding], waiting: &[WaitingPeer]) {
+pub(super) fn explain_orders(found: &mut [Finding], waiting: &[WaitingPeer], own: &str) {
     let members = waiting.iter().filter(|peer| peer.is_on_same_side);
     let members = members.map(|peer| one_line(&peer.name)).collect::<Vec<_>>().join(", ");
     let finish_or_cancel = format!(
@@ -50,8 +50,8 @@ pub(super) fn explain_orders(found: &mut [Finding], waiting: &[WaitingPeer]) {
                 finish_or_cancel.clone()
             } else {
                 format!(
-                    "to give {name} this cluster's data instead, run `k3s-server resolve-split \
-                     --keep-local` on this server"
+                    "to give {name} the data of {own} instead, run `k3s-server resolve-split \
+                     --keep-local` on {own}"
                 )
             };
         } else if finding.kind == Kind::NoQuorum && !members.is_empty() {
@@ -62,22 +62,23 @@ pub(super) fn explain_orders(found: &mut [Finding], waiting: &[WaitingPeer]) {
 }
 
 /// Returns the condition of a server that holds an order and cannot find the new data.
-pub(super) fn ordered(order: &Order) -> Finding {
+pub(super) fn ordered(order: &Order, own: &str) -> Finding {
     let names = one_line(&orders::sources(order));
-    let sentence = format!("This server was ordered to take the data of {names}, and waits for it");
+    let sentence = format!("{own} was ordered to take the data of {names}, and waits for it");
     let fix = format!(
-        "start k3s-server on {names}; to keep this server's data instead, delete the file `{}` in its \
-         data directory and restart k3s-server",
+        "start k3s-server on {names}; to keep the data of {own} instead, delete the file `{}` in \
+         its data directory, and restart k3s-server there",
         orders::FILE
     );
     Finding::new(Kind::NoQuorum, sentence, &fix).with(Severity::Critical)
 }
 
-pub(super) fn missed(MissingServers { name, .. }: &MissingServers) -> Finding {
+/// Reports a server with the data from before a reset. `own` has the new data.
+pub(super) fn missed(MissingServers { name, .. }: &MissingServers, own: &str) -> Finding {
     let fix = format!(
         "wait if {name} was online during the restore, because it is then resyncing. Otherwise switch \
-         it on, then run `k3s-server resolve-split --keep-local` on this server; if it is gone for \
-         good, run `k3s-server member remove {name}`"
+         it on, then run `k3s-server resolve-split --keep-local` on {own}, which has the new \
+         data; if {name} is gone for good, run `k3s-server member remove {name}` on {own}"
     );
     let sentence = format!("{name} has not rejoined since the restore or reset");
     Finding::new(Kind::ServerAway, sentence, &fix).on(name)

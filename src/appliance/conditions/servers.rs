@@ -1,6 +1,6 @@
 //! Summarizes one server from its report, and reports servers that are not responding.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::majority;
@@ -12,10 +12,7 @@ use super::tracker::Finding;
 use crate::boards::card_failure::CardFailure;
 use crate::boards::silence::UNREACHABLE;
 use crate::boards::{K3sHealth, K3sState, ReportedBoard};
-
-pub(super) const RESET_REMEDY: &str = "if the other servers are permanently lost, stop k3s-server here, remove `server` from the \
-     configuration file, run `runuser -u k3s-server -- k3s-server server --cluster-reset`, and \
-     start k3s-server again";
+use k3s_server_cluster::status::Outage;
 
 /// The state of one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,11 +89,34 @@ impl BoardOverview {
 
 /// Returns the findings that follow from reachability alone: unreachable servers and a lost quorum.
 pub(super) fn reachability_findings(boards: &[BoardOverview]) -> Vec<Finding> {
-    let has_quorum = has_quorum(boards);
-    let sentence = "There is no quorum: too few servers are responding".to_owned();
-    let lost = Finding::new(Kind::NoQuorum, sentence, RESET_REMEDY).with(Severity::Critical);
+    let lost = outage_in_reports(boards, Instant::now()).map(|outage| {
+        let sentence = "There is no quorum: too few servers are responding".to_owned();
+        let fix = outage.remedy(own_name(boards));
+        Finding::new(Kind::NoQuorum, sentence, &fix).with(Severity::Critical)
+    });
+    let has_quorum = lost.is_none();
     let unreachable = boards.iter().filter_map(|board| unreachable_server(board, has_quorum));
-    unreachable.chain((!has_quorum).then_some(lost)).collect()
+    unreachable.chain(lost).collect()
+}
+
+/// Returns an outage that begins `now` if too few voters are reporting for a quorum.
+pub(super) fn outage_in_reports(boards: &[BoardOverview], now: Instant) -> Option<Outage> {
+    if has_quorum(boards) {
+        return None;
+    }
+
+    let voters: Vec<_> = boards.iter().filter(|board| board.is_voter).collect();
+    let silent = voters
+        .iter()
+        .filter(|board| !board.is_reachable())
+        .map(|board| (board.name.clone(), board.host.clone()))
+        .collect();
+    Some(Outage { since: now, voters: voters.len(), silent })
+}
+
+/// Returns the name of the server that evaluates the conditions.
+pub(super) fn own_name(boards: &[BoardOverview]) -> &str {
+    boards.iter().find(|board| board.is_own).map_or("a running server", |board| &board.name)
 }
 
 pub(super) fn has_quorum(boards: &[BoardOverview]) -> bool {

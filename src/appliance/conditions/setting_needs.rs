@@ -59,7 +59,8 @@ fn missing_files(board: &RolloutBoard) -> Option<Finding> {
     let files: Vec<_> = missing.iter().map(|file| one_line(&file.to_string())).collect();
     let sentence = format!("{name} lacks {}", files.join(", and "));
     let fix = format!(
-        "copy each file to {name}, and run `k3s-server restart {}`; or remove its setting",
+        "copy each file to {name}, and run `k3s-server restart {}` on a server; or remove \
+         its setting",
         shell_word(&name)
     );
     Some(Finding::new(Kind::InputFileMissing, sentence, &fix).on(&name))

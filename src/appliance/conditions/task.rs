@@ -171,7 +171,8 @@ impl Checker {
         let left_behind = still_left_behind(slow, &view);
         let mut cluster_findings = self.cluster_findings(&reports, &overview, &view, slow, now);
         cluster_findings.extend(self.reset_findings(&left_behind, slow, now));
-        resets::explain_orders(&mut cluster_findings, &self.inputs.peer_records.waiting.all(now));
+        let waiting = self.inputs.peer_records.waiting.all(now);
+        resets::explain_orders(&mut cluster_findings, &waiting, &self.facts.name);
 
         let IoCheckInputs { node, boards, .. } = &self.inputs;
         let section = ConditionsSection {
@@ -277,7 +278,7 @@ impl Checker {
         for server in left_behind {
             let is_in_other_partition = splits.iter().any(|split| split.server.name == server.name);
             if !is_in_other_partition {
-                findings.push(resets::missed(server));
+                findings.push(resets::missed(server, &self.facts.name));
             }
         }
 

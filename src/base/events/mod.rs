@@ -183,7 +183,7 @@ events! {
     RolloutStep = 0xfcd6e798378a2d70dfd7cdfda000afb1, INFO;
     /// A rollout stopped because a board failed its step or did not come back.
     RolloutStopped = 0x97a3ee29e4cab150153f110e24edaab0, ERROR,
-        "repair that board (`journalctl -u k3s-server-turn` on it has the details), then run `k3s-server rollout resume`; or end the rollout with `k3s-server rollout cancel`";
+        "repair that board (`journalctl -u k3s-server-turn` on it has the details), then run `k3s-server rollout resume` on a server; or end the rollout with `k3s-server rollout cancel`";
     /// A backup was written.
     BackupWritten = 0x58bf8ec73f2756bd556ba9e7fd3ceb13, INFO;
     /// A backup of this cluster was deleted.

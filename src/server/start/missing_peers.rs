@@ -77,8 +77,15 @@ impl MissingPeers {
     pub(crate) async fn report_wait(&self, context: &ProcessContext) -> Infallible {
         let clock = &context.env.clock;
         let since = clock.now();
-        let mut reporter =
-            WaitReporter { context, status: String::new(), logged_split: None, logged_peers: None };
+        let own = self.members.iter().find(|member| member.id == self.own);
+        let name = own.map_or("a running server", |member| &member.name);
+        let mut reporter = WaitReporter {
+            context,
+            name,
+            status: String::new(),
+            logged_split: None,
+            logged_peers: None,
+        };
         let condition_view = context.condition_view.show(ConditionView::Unknown);
 
         loop {
@@ -131,6 +138,8 @@ impl MissingPeers {
 /// The reporter of a blocked startup. It remembers its last reports, so that it logs only changes.
 struct WaitReporter<'a> {
     context: &'a ProcessContext,
+    /// The name of this server.
+    name: &'a str,
     /// The last status text. It is empty until something has been reported.
     status: String,
     logged_split: Option<String>,
@@ -170,7 +179,7 @@ impl WaitReporter<'_> {
 
     fn report_outage(&mut self, outage: &Outage, unreachable: BTreeSet<NodeId>) {
         let sentence = outage.sentence(&*self.context.env.clock);
-        let fix = outage.remedy();
+        let fix = outage.remedy(self.name);
 
         if self.status != sentence {
             self.context.notifier.status(&sentence);

@@ -32,6 +32,10 @@ fn one_of_three_continues_alone_and_the_others_rejoin_on_one_command() {
     assert_eq!(members(survivor).len(), 1);
     ledger.check(survivor);
     survivor.put("alone", "yes");
+    // A notification has the other boards in its title, so the fix must name the survivor.
+    survivor.wait_until("misses the others", |it| it.cli_status().has("server-away"));
+    let fix = survivor.cli_status().condition("server-away").unwrap().remedy.clone();
+    assert_mentions(&fix, &[&format!("`{command}` on {}", survivor.name)]);
 
     for other in cluster.followers_without(at) {
         cluster.machines[other].start();

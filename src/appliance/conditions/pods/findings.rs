@@ -175,7 +175,9 @@ fn describe(
         NodeProblem::Runtime => (
             format!("{node} does not start its pods"),
             vec![
-                format!("{look}; if it names a file or a setting, correct that and stop here"),
+                format!(
+                    "{look}; if it names a file or a setting, correct that, and skip the other steps"
+                ),
                 format!(
                     "if other pods start there, run `kubectl delete {first}`; otherwise reboot {node}"
                 ),
