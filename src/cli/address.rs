@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::options::ConfigFlags;
+use crate::cli::call::require_server;
 use k3s_server_appliance::boards;
 use k3s_server_appliance::boards::record::{self};
 use k3s_server_appliance::cluster_address::setting::{self, AddressSetting};
@@ -63,13 +64,19 @@ enum AddressCommand {
     Serve,
 }
 
+fn server_config(call: &CommandContext<'_>) -> Result<Config, CommandFailure> {
+    let config = call.config()?;
+    require_server(&config)?;
+    Ok(config)
+}
+
 /// Runs `address`. The hidden subcommands that the units run do not read the configuration.
 pub(super) fn run(args: AddressArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     match args.command {
         Some(AddressCommand::Set { address, .. }) => {
-            block_on(set(&call.config()?, address, call.out))?
+            block_on(set(&server_config(call)?, address, call.out))?
         }
-        Some(AddressCommand::Remove { .. }) => block_on(remove(&call.config()?, call.out))?,
+        Some(AddressCommand::Remove { .. }) => block_on(remove(&server_config(call)?, call.out))?,
         Some(AddressCommand::HandOver) => {
             cluster_address::hand_over(Path::new(run_dir::DAEMON));
             Ok(())
@@ -77,7 +84,7 @@ pub(super) fn run(args: AddressArgs, call: &mut CommandContext<'_>) -> Result<()
         Some(AddressCommand::Serve) => block_on(unit::run())?.map_err(|error| {
             CommandFailure::failed(format!("cannot manage the cluster address: {error}"))
         }),
-        None => block_on(show(&call.config()?, call.out))?,
+        None => block_on(show(&server_config(call)?, call.out))?,
     }
 }
 

@@ -13,6 +13,7 @@ use k3s_server_cluster::pki::ClientPaths;
 use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::lost_settings;
+use k3s_server_k3s::worker::is_worker;
 use k3s_server_settings::config::{self, CommandLineArgument, Config, ConfigSources, LoadedConfig};
 
 /// The context that every command receives along with its arguments.
@@ -22,6 +23,15 @@ pub(super) struct CommandContext<'a> {
     /// --config FILE rotate` also uses that file.
     pub(super) given: Vec<CommandLineArgument>,
     pub(super) out: &'a mut dyn Write,
+}
+
+/// Refuses a command that needs the datastore's credentials, which a worker does not have.
+pub(super) fn require_server(config: &Config) -> Result<(), CommandFailure> {
+    if is_worker(config) {
+        return Err(CommandFailure::failed("this board is a worker, and has no datastore")
+            .fix("run this command on a server"));
+    }
+    Ok(())
 }
 
 impl<'a> CommandContext<'a> {
@@ -91,7 +101,11 @@ impl<'a> CommandContext<'a> {
             });
         }
 
-        let mut connection = ClientTarget::of(&self.config()?);
+        let config = self.config()?;
+        if target.cert.is_none() {
+            require_server(&config)?;
+        }
+        let mut connection = ClientTarget::of(&config);
         if let Some(authority) = &target.cacert {
             connection.files.authority.clone_from(authority);
         }

@@ -9,6 +9,7 @@ use clap::Args;
 use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::options::ConfigFlags;
+use crate::cli::call::require_server;
 use k3s_server_appliance::boards::{self, ReportedBoard};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_cluster::client::{ClientTarget, block_on};
@@ -33,6 +34,7 @@ pub(super) fn run(
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
     let config = &call.config_of_k3s()?;
+    require_server(config)?;
     let path = kubeconfig::path(config);
     let text = fs::read_to_string(&path).map_err(|error| {
         CommandFailure::failed(format!("{}: {error}", path.display()))

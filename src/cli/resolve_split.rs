@@ -12,6 +12,7 @@ use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags};
 use super::prompt::confirm_while_connected;
+use crate::cli::call::require_server;
 
 /// End a split brain by replacing the data of one side with the other's
 ///
@@ -40,6 +41,7 @@ pub(super) fn run(
     call: &mut CommandContext<'_>,
 ) -> Result<(), CommandFailure> {
     let config = &call.config()?;
+    require_server(config)?;
     let env = &host::env();
     become_owner(&config.db_dir).map_err(failed)?;
     let choice = DataToKeep { keep_local: args.keep_local, other: args.other.as_deref() };

@@ -10,6 +10,7 @@ use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::options::ConfigFlags;
 use super::rollout::{self, WaitFlag};
+use crate::cli::call::require_server;
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_appliance::reconfigure;
 use k3s_server_appliance::rollout::RolloutError;
@@ -79,6 +80,9 @@ fn token(config: &Config, show: bool, out: &mut dyn Write) -> Result<(), Command
     if !show {
         return Ok(writeln!(out, "{}", path.display())?);
     }
+    if !path.exists() {
+        require_server(config)?;
+    }
     let text = std::fs::read_to_string(&path).map_err(|error| {
         let fix = if error.kind() == io::ErrorKind::NotFound {
             "the server creates this file at its first start; if the server is running, check \
@@ -97,6 +101,7 @@ fn rotate(
     args: &RotateArgs,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
+    require_server(config)?;
     let wanted = args.new_token_file.as_deref().map(read_token_file).transpose()?;
     let env = host::env();
     let connection = ClientTarget::of(config);

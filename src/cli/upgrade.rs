@@ -10,6 +10,7 @@ use super::failure::CommandFailure;
 use super::failure::Exit;
 use super::options::ConfigFlags;
 use super::rollout::{self, BudgetsFlag, WaitFlag};
+use crate::cli::call::require_server;
 use k3s_server_appliance::boards::ReportedBoard;
 use k3s_server_appliance::rollout::RolloutPlan;
 use k3s_server_appliance::rollout::command;
@@ -24,7 +25,6 @@ use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_k3s::install::{self, InstallError};
 use k3s_server_k3s::release::{CHANNELS, Checksum, K3sVersion};
 use k3s_server_k3s::service::program;
-use k3s_server_k3s::worker;
 use k3s_server_settings::config::Config;
 
 /// The software that an upgrade installs.
@@ -147,9 +147,7 @@ pub(super) fn run(args: &UpgradeArgs, call: &mut CommandContext<'_>) -> Result<(
     if let Some(UpgradeCommand::Trust { signer, .. }) = &args.command {
         return trust(&env, signer.as_ref(), call);
     }
-    if worker::is_worker(&config) {
-        return Err(CommandFailure::failed("this board is a worker; run the upgrade on a server"));
-    }
+    require_server(&config)?;
 
     let connection = ClientTarget::of(&config);
     let (plan, backup) = block_on(prepare(&connection, &env, wanted))??;

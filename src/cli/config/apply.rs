@@ -10,6 +10,7 @@ use super::doubt::{self, Doubt};
 use super::{needs, request, summary, wrong_file};
 use crate::cli::admin::{AdminError, majority};
 use crate::cli::call::CommandContext;
+use crate::cli::call::require_server;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::options::ConfigFlags;
 use crate::cli::rollout::{self, WaitFlag};
@@ -79,9 +80,7 @@ pub(super) fn run(args: &ApplyArgs, call: &mut CommandContext<'_>) -> Result<(),
     }
 
     let own = call.load()?;
-    if own.config.boolean("agent") {
-        return Err(failed("this board is a worker").fix("run this command on a server"));
-    }
+    require_server(&own.config)?;
 
     if args.file.is_none()
         && let Some(lost) = config::lost_files(&own.request).first()

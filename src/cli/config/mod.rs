@@ -19,6 +19,7 @@ use super::check::origin;
 use super::failure::CommandFailure;
 use super::flags;
 use super::options::{ConfigFlags, OutputFormat, TextOrJson};
+use crate::cli::call::require_server;
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_appliance::{boards, conditions};
 use k3s_server_base::env::host;
@@ -97,6 +98,7 @@ pub(super) fn run(
         ConfigCommand::Apply(args) => apply::run(&args, call),
         ConfigCommand::NewBoard(args) => {
             let config = call.config_of_k3s()?;
+            require_server(&config)?;
             new_board(&config, &EffectiveConfig::of(&config, &call.paths()), &args, call.out)
         }
         ConfigCommand::Get { key, .. } => {

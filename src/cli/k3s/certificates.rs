@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::cli::call::CommandContext;
+use crate::cli::call::require_server;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::rollout::{self, WaitFlag};
 use k3s_server_appliance::rollout::board::certificates::day;
@@ -29,6 +30,7 @@ fn describe(names: &[&str]) -> String {
 
 pub(super) fn renew(wait: &WaitFlag, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let config = call.config_of_k3s()?;
+    require_server(&config)?;
     let env = host::env();
     if clock_is_unset(env.clock.wall()) {
         return Err(failed("the clock is not set").fix("set it with `timedatectl`"));

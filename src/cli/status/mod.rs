@@ -134,7 +134,9 @@ const EXIT_STATUS: &str = "Exit status: 0 the server is serving, 1 it is not, 64
 /// worker, K3s is running.
 pub(super) fn run(args: &StatusArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let config = call.config()?;
-    let connection = call.connection(&args.target)?;
+    // A worker shows its own state, and connects to nothing.
+    let connection =
+        if is_worker(&config) { ClientTarget::of(&config) } else { call.connection(&args.target)? };
     client::block_on(async {
         loop {
             let page = Page::gather(&config, &connection).await;

@@ -132,3 +132,26 @@ fn check_refuses_a_finished_reset_that_is_still_configured() {
     server.cli(&["check"]).done();
     server.up();
 }
+
+#[test]
+fn worker_refuses_the_commands_of_a_server_with_one_message() {
+    let lines = "agent: true\nserver: https://127.0.0.1:6443\ntoken: a-long-secret-text\n";
+    let worker = Machine::configured("pi-4", lines);
+    for command in [
+        "member list",
+        "restart pi-4",
+        "rollout resume",
+        "etcd-snapshot save",
+        "volume list",
+        "token --show",
+        "kubeconfig",
+        "address",
+        "config apply",
+        "config new-board",
+    ] {
+        let (status, output) = worker.command(&command.split(' ').collect::<Vec<_>>());
+        assert_eq!(status, 1, "{command}: {output}");
+        assert_mentions(&output, &["worker"]);
+        expect_fix(&output, &["server"]);
+    }
+}
