@@ -5,6 +5,8 @@
 //! with "or" is an alternative to the one before it, and has no number. The choice that keeps the
 //! most data comes first.
 
+use std::path::Path;
+
 use crate::wrap::hanging;
 
 /// Returns text as one word of a command, which a shell reads literally.
@@ -15,6 +17,11 @@ pub fn quoted(text: &str) -> String {
     } else {
         format!("'{}'", text.replace('\'', r"'\''"))
     }
+}
+
+/// Works like [`quoted`], for a path.
+pub fn quoted_path(path: &Path) -> String {
+    quoted(&path.to_string_lossy())
 }
 
 fn is_alternative(step: &str) -> bool {

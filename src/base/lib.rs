@@ -20,8 +20,9 @@ pub mod types;
 pub mod versions;
 pub mod wrap;
 
-pub mod env;
 pub mod fix_steps;
+
+pub mod env;
 pub mod hardware;
 pub mod mdns;
 pub mod metrics;

@@ -9,6 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
+use crate::fix_steps::quoted_path;
 use nix::unistd::{Gid, Group, Uid, User, setgid, setgroups, setuid};
 
 /// The lowest UID of a regular user on every distribution that K3s supports.
@@ -96,7 +97,7 @@ impl Account {
 
     /// Returns the commands that give only this account access to a file that root owns.
     pub fn admission(&self, path: &Path, mode: &str) -> String {
-        let path = path.display();
+        let path = quoted_path(path);
         format!("chgrp {} {path} && chmod {mode} {path}", self.group)
     }
 }

@@ -13,6 +13,7 @@ use super::tuning::BatchTuning;
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::fix_steps::quoted;
 use k3s_server_base::hardware;
 use k3s_server_base::layout::{BALLAST, LOCK, LOG, STATE, log_dir};
 use k3s_server_base::limits;
@@ -120,8 +121,8 @@ impl DataDirError {
     pub fn remedy(&self) -> String {
         match self {
             Self::Directory { path, .. } => format!(
-                "make {path} writable for the user that runs k3s-server, or set `db-dir` to a \
-                 writable directory"
+                "run `k3s-server check` as root, which prints the command that makes {path} \
+                 writable, or set `db-dir` to a new directory"
             ),
             Self::Foreign { owner, .. } => {
                 format!("run it as that user: runuser -u {owner} -- k3s-server ...")
@@ -157,8 +158,8 @@ impl DataDirError {
                 "start k3s-server, which rebuilds node.json from the log".to_owned()
             }
             Self::Orphan { path, .. } => format!(
-                "put node.json and the log back; otherwise run `k3s-server restore {path}` to \
-                 continue with the data that is left, or `k3s-server restore BACKUP`"
+                "put node.json and the log back; otherwise run `k3s-server restore {}` to \
+                 continue with the data that is left, or `k3s-server restore BACKUP`", quoted(path)
             ),
             Self::Store(_) => {
                 "if other servers are running, remove this node from the cluster and join it \
@@ -182,8 +183,8 @@ impl DataDirError {
             }
             Self::Damaged { path, why: NoStartOver::Lost(_), .. } => format!(
                 "nothing was changed; restore the last backup, or continue without these \
-                 entries with `k3s-server wal repair --accept-data-loss {path}`, which \
-                 keeps the damaged log in a separate directory"
+                 entries with `k3s-server wal repair --accept-data-loss {}`, which \
+                 keeps the damaged log in a separate directory", quoted(path)
             ),
         }
     }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use crate::server_file;
 use crate::service::effective::EffectiveConfig;
 use k3s_server_base::env::{Clock, host, kept_file, small_file};
+use k3s_server_base::fix_steps::quoted_path;
 use k3s_server_base::hardware::{self, Mount};
 use k3s_server_cluster::client::block_on;
 use k3s_server_settings::config::Config;
@@ -71,7 +72,7 @@ impl MissingDisk {
         format!(
             "connect the disk and run `mount {}`; the services then start by themselves. If the \
              disk is gone for good, remove it from /etc/fstab and delete {MOUNT_RECORD}",
-            self.mount_point.display()
+            quoted_path(&self.mount_point)
         )
     }
 }

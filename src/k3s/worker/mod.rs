@@ -21,6 +21,7 @@ use k3s_server_base::systemd::{Notifier, Phases, Shutdown, StartupPhase};
 use crate::generated_config::settings::JOIN_TOKEN_FILE;
 use crate::network::own_address;
 use crate::objects::schema::NodeObject;
+use k3s_server_base::fix_steps::quoted_path;
 use k3s_server_host::telemetry::logging::{self, LogOptions};
 use k3s_server_host::undervoltage;
 use k3s_server_settings::config::{Config, LoadedConfig, Problem};
@@ -75,7 +76,7 @@ pub fn obstacle(config: &Config, is_member: bool) -> Option<Problem> {
     }
 
     let name = &config.node_name;
-    let data = config.db_dir.display();
+    let data = quoted_path(&config.db_dir);
     let what = "`agent` is set, and this board is a server of a cluster";
     let fix = format!(
         "to make it a worker, run `k3s-server member remove {name}` on another server, unless \

@@ -92,3 +92,32 @@ fn wrong_permissions_are_corrected_by_the_printed_commands() {
     host.run(&["systemctl", "start", UNIT]);
     assert_eq!(host.value("kept"), "yes");
 }
+
+#[test]
+fn data_directory_at_the_root_of_a_disk_leaves_the_apps_files_alone() {
+    let lab = Lab::boot(1);
+    let host = &lab.hosts[0];
+    let follow_fix = || {
+        let fix = expect_fix(&command_output(host, &["check"]), &["chown"]);
+        host.shell(quoted(&fix, "chown"));
+        host.run(&["systemctl", "restart", UNIT]);
+    };
+    let etcdctl = |directory: &str, arguments: &str| {
+        let tls = "--cacert=ca.crt --cert=client.crt --key=client.key";
+        host.shell(&format!("cd {directory}/tls; etcdctl --command-timeout=60s {tls} {arguments}"))
+    };
+    host.shell("mkdir -p /mnt/ssd/photos && touch /mnt/ssd/photos/a && chown -R 1234 /mnt/ssd/*");
+    host.write(CONFIG, "cluster-init: true\ndb-dir: /mnt/ssd\n");
+    host.shell("systemctl start --no-block k3s-server");
+    wait_for(host, EventId::Failed, &["/mnt/ssd", "k3s-server check"]);
+
+    follow_fix();
+    etcdctl("/mnt/ssd", "put kept yes");
+    assert_eq!(host.shell("stat -c %u /mnt/ssd/photos/a").trim(), "1234");
+
+    // `cp -r` gives every file to root.
+    host.shell("systemctl stop k3s-server; cp -r /mnt/ssd /mnt/copy");
+    host.write(CONFIG, "cluster-init: true\ndb-dir: /mnt/copy\n");
+    follow_fix();
+    assert_eq!(etcdctl("/mnt/copy", "get --print-value-only kept").trim(), "yes");
+}
