@@ -77,7 +77,7 @@
 # URL that is requested every minute while the cluster is healthy, for a monitoring service that alerts you when the requests stop.
 #heartbeat-url:
 
-# Notices that `k3s-server status` and the status page leave out: backup-secrets-readable, updates-overdue.
+# Ids of conditions, such as worker-away, that send no notification and do not stop the heartbeat while they are below critical.
 #silence-notices: []
 
 # ===== Cluster =====

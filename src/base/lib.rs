@@ -7,6 +7,7 @@
 compile_error!("k3s-server builds and runs only on Linux: use a Debian virtual machine");
 
 pub mod backoff;
+pub mod condition_kinds;
 pub mod crypto;
 pub mod isolation;
 pub mod layout;

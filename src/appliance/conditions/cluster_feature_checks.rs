@@ -117,8 +117,9 @@ impl ClusterOverview {
 
 fn unreachable_worker(name: &str) -> Finding {
     let remedy = format!(
-        "check its power supply and network cable; if it is permanently gone, run `k3s-server \
-         rollout forget {name}`"
+        "check its power supply and network cable; if it is off on purpose, add `worker-away` to the \
+         list `silence-notices`; if it is permanently gone, run \
+         `k3s-server rollout forget {name}` on a server"
     );
     let sentence = format!("The worker {name} is not responding");
     let finding = Finding::new(Kind::WorkerAway, sentence, &remedy);

@@ -87,9 +87,15 @@ pub use volumes::{VolumeCopy, VolumeOverview, VolumeReport};
 
 use crate::boards::ReportedBoard;
 
-/// Returns the active conditions according to these reports, most urgent first.
+/// Returns the active conditions according to these reports, for notifications.
+///
+/// A silenced one counts as a notice, so that an earlier notification is not called resolved.
 pub fn list(boards: &[ReportedBoard]) -> Vec<Condition> {
-    HealthOverview::of(boards).conditions
+    let HealthOverview { mut conditions, silenced, .. } = HealthOverview::of(boards);
+    let lasting = silenced.into_iter().filter(|condition| !condition.is_past_event());
+    conditions
+        .extend(lasting.map(|condition| Condition { severity: Severity::Notice, ..condition }));
+    conditions
 }
 
 /// Returns the condition of a joining server that has no data and no contact with a leader.

@@ -35,6 +35,8 @@ pub struct HealthOverview {
     pub boards: Vec<BoardOverview>,
     /// The active conditions, most urgent first.
     pub conditions: Vec<Condition>,
+    /// The active conditions that the operator has silenced, which are not in `conditions`.
+    pub silenced: Vec<Condition>,
     /// The number of further server failures that the cluster can tolerate without losing quorum.
     pub tolerated_failures: usize,
     /// The newest backup that any server knows of.
@@ -78,9 +80,15 @@ impl HealthOverview {
         let mut conditions = merged(conditions, &reported.sections, shared.current_node(), wall);
         conditions.retain(|condition| !is_outdated(condition, &boards));
 
+        let tolerated_failures = tolerated_failures(&boards, &conditions);
+        let (silenced, conditions) = conditions.into_iter().partition(|condition| {
+            condition.severity < Severity::Critical && local.silenced.contains(&condition.id)
+        });
+
         let backup = newest_backup(&boards);
         Self {
-            tolerated_failures: tolerated_failures(&boards, &conditions),
+            tolerated_failures,
+            silenced,
             is_backup_in_s3: backup.as_ref().is_some_and(|backup| is_in_s3(backup, &boards)),
             boards,
             conditions,
@@ -92,6 +100,18 @@ impl HealthOverview {
             has_unchecked_volumes: volumes.is_unchecked,
             failing_pods: local.failing_pods,
         }
+    }
+
+    /// Lists the silenced conditions with their boards, if there are any.
+    pub fn silenced_summary(&self) -> Option<String> {
+        let mut entries = Vec::new();
+        for Condition { id, board, app, .. } in &self.silenced {
+            entries.push(match app.as_ref().or(board.as_ref()) {
+                Some(subject) => format!("{id} ({subject})"),
+                None => id.clone(),
+            });
+        }
+        if entries.is_empty() { None } else { Some(entries.join(", ")) }
     }
 
     /// Returns the severity of the headline, or `None` if all is well.
@@ -469,6 +489,22 @@ mod tests {
         let all = merged(all, &[], Some("pi-2"), 600);
         let quiet: Vec<_> = all.iter().filter(|one| !one.is_alarm()).map(Condition::key).collect();
         assert_eq!(quiet, [("server-away", Some("pi-2"), None)]);
+    }
+
+    #[test]
+    fn silenced_condition_is_only_listed_unless_it_is_critical() {
+        for (severity, is_silenced) in [(Severity::Warning, true), (Severity::Critical, false)] {
+            let section = ConditionsSection {
+                own: vec![condition(Kind::CardFull, Some("pi-1"), severity, 0)],
+                silenced: vec![Kind::CardFull.id().to_owned()],
+                ..ConditionsSection::default()
+            };
+            let overview = HealthOverview::of(&[board(1).with(&section)]);
+
+            assert_eq!(overview.is_healthy(), is_silenced);
+            let summary = overview.silenced_summary();
+            assert_eq!(summary.as_deref(), is_silenced.then_some("card-full (pi-1)"));
+        }
     }
 
     #[test]

@@ -94,6 +94,9 @@ pub(super) struct ConditionsSection {
     pub(super) left_behind: Vec<MissingServers>,
     /// The pods that crash or wait for a reason of their own.
     pub(super) failing_pods: PodList,
+    /// The ids in the server's `silence-notices`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) silenced: Vec<String>,
 }
 
 impl ReportSection for ConditionsSection {

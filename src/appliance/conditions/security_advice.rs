@@ -1,5 +1,5 @@
 //! Advises on two risks that the defaults leave: backups with readable Secrets outside the boards,
-//! and an image that gets no updates. Both are notices, which `silence-notices` can hide.
+//! and an image that gets no updates. Both are notices.
 
 use std::path::Path;
 
@@ -37,7 +37,7 @@ fn is_on_other_device(path: &Path, mounts: &[Mount]) -> bool {
     mount.map(|it| &it.source) != disks::mount_of(mounts, Path::new("/")).map(|it| &it.source)
 }
 
-/// Returns the notices that the operator has not silenced.
+/// Returns the notices that apply.
 pub(super) fn evaluate(
     config: &Config,
     exposes_secrets: bool,
@@ -48,9 +48,6 @@ pub(super) fn evaluate(
     if exposes_secrets {
         notices.push(readable_secrets(config));
     }
-
-    let silenced = config.texts("silence-notices");
-    notices.retain(|notice| !silenced.contains(&notice.kind.id()));
     notices
 }
 

@@ -174,13 +174,14 @@ impl Checker {
         let waiting = self.inputs.peer_records.waiting.all(now);
         resets::explain_orders(&mut cluster_findings, &waiting, &self.facts.name);
 
-        let IoCheckInputs { node, boards, .. } = &self.inputs;
+        let IoCheckInputs { node, boards, config, .. } = &self.inputs;
         let section = ConditionsSection {
             leader: status::status(node).leader.map(|leader| leader.get()),
             own: self.own.update(local_findings, now, self.facts.wall),
             cluster: self.cluster.update(cluster_findings, now, self.facts.wall),
             left_behind,
             failing_pods: pods::failing_apps(&slow.pods, now),
+            silenced: config.texts("silence-notices").into_iter().map(str::to_owned).collect(),
         };
 
         if boards.own::<ConditionsSection>().as_ref() == Some(&section) {

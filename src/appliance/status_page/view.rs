@@ -146,6 +146,7 @@ fn cluster(overview: &HealthOverview, snapshot: &MonitorSnapshot) -> Markup {
                 @if unshown > 0 { p.quiet { "And " (unshown) " more; run k3s-server status to see all." } }
             }
         }
+        @if let Some(silenced) = overview.silenced_summary() { p.quiet { "Silenced: " (silenced) } }
         section {
             h2 { "Servers" }
             div.boards {

@@ -46,6 +46,10 @@ pub(super) fn print(
         writeln!(out, "apps: {} {pods}: {failing}", failing.count)?;
     }
 
+    if let Some(silenced) = overview.silenced_summary() {
+        writeln!(out, "{}", hanging("silenced: ", &silenced))?;
+    }
+
     writeln!(out, "{}", overview.headline())?;
     let groups = ConditionGroup::all(&overview.conditions);
     groups.iter().try_for_each(|group| condition(&group.summary(), out))
@@ -176,6 +180,7 @@ pub(super) fn as_json(overview: &HealthOverview, volumes: &[LocalVolume]) -> Jso
         "headline": overview.headline(),
         "boards_may_fail": overview.tolerated_failures,
         "conditions": overview.conditions,
+        "silenced": overview.silenced,
         "boards": overview.boards.iter().map(board).collect::<Vec<_>>(),
         "workers": shared.workers.iter().map(|(name, reachability)| json!({
             "name": name, "answers": reachability, "certificates_end": shared.certificates.get(name),

@@ -22,6 +22,8 @@ pub enum ValueKind {
     Text,
     /// One of these words.
     OneOf(&'static [&'static str]),
+    /// The id of a condition that can be silenced.
+    ConditionId,
     /// A network in CIDR notation.
     Cidr,
     /// An IP address.
@@ -70,7 +72,7 @@ impl ValueKind {
             Self::Bool => "BOOL",
             Self::Int(..) => "NUMBER",
             Self::Duration => "DURATION",
-            Self::Text | Self::OneOf(_) => "VALUE",
+            Self::Text | Self::OneOf(_) | Self::ConditionId => "VALUE",
             Self::Cidr => "CIDR",
             Self::Address => "IP",
             Self::SocketAddress => "IP:PORT",

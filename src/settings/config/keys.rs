@@ -125,9 +125,9 @@ pub static KEYS: &[ConfigKey] = &[
         .ours()
         .non_fatal()
         .compared(Comparison::WithOneFile),
-    ConfigKey::new("silence-notices", K::OneOf(&["backup-secrets-readable", "updates-overdue"]), G::Store, Shared, Restart,
-        "Notices that `k3s-server status` and the status page leave out: \
-         backup-secrets-readable, updates-overdue")
+    ConfigKey::new("silence-notices", K::ConditionId, G::Store, Shared, Restart,
+        "Ids of conditions, such as worker-away, that send no notification and do not stop the \
+         heartbeat while they are below critical")
         .split()
         .ours()
         .non_fatal(),

@@ -16,6 +16,7 @@ use super::suggest;
 use super::upgrades;
 use super::url::ServerUrl;
 use super::volume_backups::VolumeBackups;
+use k3s_server_base::condition_kinds::Kind;
 
 pub use super::primitives::{ParseProblem, boolean, duration, integer};
 
@@ -26,6 +27,7 @@ pub fn check(kind: ValueKind, text: &str) -> Result<(), ParseProblem> {
         ValueKind::Int(min, max) => integer(text, min, max).map(drop),
         ValueKind::Duration => duration(text).map(drop),
         ValueKind::OneOf(words) => one_of(text, words),
+        ValueKind::ConditionId => condition_id(text),
         ValueKind::Cidr => network(text),
         ValueKind::Address => address(text).map(drop),
         ValueKind::SocketAddress => socket_address(text).map(drop),
@@ -161,6 +163,22 @@ fn one_of(text: &str, words: &[&str]) -> Result<(), ParseProblem> {
         Some(word) => wrong.value(word),
         None => wrong,
     })
+}
+
+fn condition_id(text: &str) -> Result<(), ParseProblem> {
+    let expected = "the id of a condition below critical, such as worker-away";
+    match Kind::ALL.iter().find(|kind| kind.id() == text) {
+        Some(kind) if kind.can_be_silenced() => Ok(()),
+        Some(_) => Err(ParseProblem::new("names a critical condition", expected)),
+        None => {
+            let unknown = ParseProblem::new("has an unknown value", expected);
+            let ids = Kind::ALL.iter().filter(|kind| kind.can_be_silenced()).map(|kind| kind.id());
+            Err(match suggest::nearest(text, ids) {
+                Some(id) => unknown.value(id),
+                None => unknown,
+            })
+        }
+    }
 }
 
 /// Names that users put into `disable` by mistake, each with the setting to use instead.
