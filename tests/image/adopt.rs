@@ -505,6 +505,20 @@ fn configuration_that_has_lost_its_settings_returns_from_its_copy_or_the_boot_pa
 }
 
 #[test]
+fn drop_in_that_the_operator_has_emptied_stays_empty() {
+    const DROP_IN: &str = "etc/k3s/config.yaml.d/zz-this-board.yaml";
+    let board = Board::new();
+    board.write("node-name: pi-1\n");
+    board.start();
+    board.put("etc/k3s/.last-settings/drop-in-zz-this-board.yaml", "debug: true\n");
+    board.put(DROP_IN, "");
+
+    board.start();
+
+    assert_eq!(fs::read_to_string(board.path(DROP_IN)).unwrap(), "");
+}
+
+#[test]
 fn as_root_full_temporary_directory_empties_no_file() {
     require::root();
     let board = Board::new();

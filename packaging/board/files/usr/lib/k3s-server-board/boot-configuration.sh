@@ -29,22 +29,14 @@ is_config_lost() {
     [ -f "$CONFIG" ] && ! has_settings "$CONFIG" && ! is_declared_empty "$CONFIG" && ! is_declared_empty "$LAST/config.yaml"
 }
 
-restore_file() { # file, copy
-    has_settings "$2" || return 0
+# The copy comes before the boot partition, whose file lacks the changes that were made on the board. Fails if the file
+# cannot be written. A drop-in stays as it is, because the operator may have emptied it; the daemon uses its copy, and warns.
+restore_lost_file() {
+    is_config_lost && has_settings "$LAST/config.yaml" || return 0
     # What is left may be a part of the operator's last edit.
-    [ ! -s "$1" ] || replace "$1" "$1.rejected" 600
-    replace "$2" "$(readlink -f "$1")" 640 "$GROUP" && say "${1#"$ROOT"} had lost its settings, and has its last ones again."
-}
-
-# The copies come before the boot partition, whose file lacks the changes that were made on the board. Fails if the main
-# file has a copy and cannot be written.
-restore_lost_files() {
-    for copy in "$LAST"/drop-in-*; do
-        dropin=$CONFIG.d/${copy#"$LAST"/drop-in-}
-        [ -f "$dropin" ] || continue
-        if [ ! -s "$dropin" ] || why_not_text "$dropin" >/dev/null; then restore_file "$dropin" "$copy"; fi
-    done
-    ! is_config_lost || restore_file "$CONFIG" "$LAST/config.yaml"
+    [ ! -s "$CONFIG" ] || replace "$CONFIG" "$CONFIG.rejected" 600
+    replace "$LAST/config.yaml" "$(readlink -f "$CONFIG")" 640 "$GROUP" &&
+        say "${CONFIG#"$ROOT"} had lost its settings, and has its last ones again."
 }
 
 # Sets $SOURCE to the name of the operator's file, or to nothing. Editors add endings, and file managers hide them. Such a
