@@ -1,8 +1,8 @@
 //! The free space that copies of volumes leave on a card which the kubelet also uses.
 //!
 //! Unused images fill a card until [`IMAGE_COLLECTION_PERCENT`] are left. The reserves are smaller,
-//! so a copy makes the kubelet delete those images. They are larger than the share at which the
-//! kubelet evicts pods, which is 5 % in K3s and 10 % in plain Kubernetes.
+//! so a copy makes the kubelet delete those images. They are larger than the share up to which
+//! the kubelet evicts pods, which `kubelet_defaults` lowers to 7 %.
 
 use std::time::Duration;
 

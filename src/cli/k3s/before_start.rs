@@ -20,6 +20,7 @@ use k3s_server_cluster::client::block_on;
 use k3s_server_host::systemctl::{self, HANDOVER};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::previous_settings;
+use k3s_server_k3s::generated_config::kubelet_defaults;
 use k3s_server_k3s::handover::{first_start, inputs};
 use k3s_server_k3s::pki::password_file;
 use k3s_server_k3s::repair::flannel_subnet;
@@ -102,6 +103,11 @@ fn prepare_start(config: &Config, call: &mut CommandContext<'_>) -> Result<(), C
             }
         }
         Err(error) => report(format!("cannot rename K3s' files of a previous setting: {error}")),
+    }
+    match block_on(kubelet_defaults::write(&env, &config.data_dir))? {
+        Ok(true) => report("lowered the kubelet's default for eviction-minimum-reclaim".into()),
+        Ok(false) => {}
+        Err(error) => report(format!("cannot write the kubelet's defaults: {error}")),
     }
 
     let node = program::own_node(&config, &effective);
