@@ -15,6 +15,7 @@ mod events;
 mod installing;
 mod key_reference;
 mod pki;
+mod printed_commands;
 #[path = "../tidy/project_files.rs"]
 mod project_files;
 mod prometheus;
