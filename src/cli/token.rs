@@ -121,9 +121,11 @@ fn rotate(
 
     let rotated = client::block_on(rotate::rotate(&env, config, paths, wanted.as_deref()))?;
     let has_changed_k3s = rotated?;
+    // The fix of `token-outdated` gives the cluster's own token again.
+    let which = if wanted.is_some() { "the given" } else { "a new" };
     writeln!(
         out,
-        "the cluster has a new token; `k3s-server token --show` will print it in a few seconds"
+        "the cluster has {which} token; `k3s-server token --show` will print it in a few seconds"
     )?;
     writeln!(out, "{KEPT_FILE_NOTICE}")?;
 

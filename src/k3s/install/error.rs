@@ -68,10 +68,7 @@ pub enum InstallError {
     #[error("K3s is not installed")]
     NotInstalled,
     /// Kubernetes does not support this change of version.
-    #[error(
-        "K3s {from} is installed, and Kubernetes supports no step from there to {to}: it goes \
-         forward only, one minor version at a time"
-    )]
+    #[error("K3s {from} is installed, and {to} is older, or skips a minor version")]
     Step {
         /// The installed version.
         from: K3sVersion,
@@ -106,9 +103,10 @@ impl InstallError {
             Self::Foreign { .. } => {
                 Some("add --replace to overwrite it; to keep it, run `systemctl start k3s-server`")
             }
-            Self::Step { .. } => {
-                Some("name a version in between with --version, or add --replace to do it anyway")
-            }
+            Self::Step { .. } => Some(
+                "name a version in between with --version; to go back to an earlier patch release, \
+                 run `k3s-server upgrade --k3s VERSION` on a server; or add --replace to do it anyway",
+            ),
         }
     }
 }

@@ -325,7 +325,8 @@ pub const FIRST_STEPS: &str = "nothing is configured yet. Write `token: TEXT` wi
      `cluster-servers: [ADDRESSES]` with the names or addresses of all servers, into \
      /etc/k3s/config.yaml on every server. If the cluster exists already, \
      `k3s-server config new-board` on one of its servers prints the file. Then run \
-     `systemctl start k3s-server`, and `k3s-server k3s install` if K3s is not installed";
+     `systemctl start k3s-server`, and `k3s-server k3s install` if K3s is not installed. If the \
+     file was deleted, /etc/k3s/.last-settings/config.yaml is its last copy";
 
 impl fmt::Debug for ConfigSources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
