@@ -301,6 +301,34 @@ fn as_root_server_keeps_its_address_when_others_come_before_it() {
 }
 
 #[test]
+fn as_root_server_returns_to_its_cable_from_a_second_network() {
+    let mut lan = Lan::new(1);
+    let mut cluster = Cluster::that_finds_addresses(&lan, 1);
+    let machine = &mut cluster.machines[0];
+    let (cable, wifi) = (lan.address(0), "192.168.77.1");
+    let wait_for_address = |machine: &mut Machine, address: &str| {
+        machine.wait_until(&format!("serves at {address}"), |it| {
+            let url = format!("https://{address}:2379");
+            it.logged(EventId::Ready).last().is_some_and(|entry| entry.contains(&url))
+        });
+    };
+    machine
+        .wait_until("has saved its interface", |it| it.db_dir().join("interfaces.json").exists());
+    lan::run(
+        lan.place(0).own,
+        &format!(
+            "ip link add wlan0 type veth peer name air; ip link set air up; ip link set wlan0 up; \
+             ip addr add {wifi}/24 dev wlan0; ip route add default via 192.168.77.254 metric 600"
+        ),
+    );
+
+    lan.take_address(0);
+    wait_for_address(machine, wifi);
+    lan.readdress(0, cable.octets()[3]);
+    wait_for_address(machine, &cable.to_string());
+}
+
+#[test]
 fn as_root_server_joins_at_the_ethernet_port_of_the_clusters_router() {
     let lan = Lan::new(2);
     let mut cluster = Cluster::that_finds_addresses(&lan, 1);
