@@ -17,6 +17,40 @@ pub fn switch_off(scene: &mut Scene<'_>) {
     }
 }
 
+/// The boards are also in a guest Wi-Fi, in which they cannot reach each other. As with DHCP, a cable
+/// loses its address with its carrier.
+pub fn second_network(scene: &mut Scene<'_>) {
+    for (at, host) in scene.lab.hosts.iter().enumerate() {
+        host.shell(&format!(
+            "ip link add wlan0 type veth peer name air; ip link set air up; ip link set wlan0 up
+             ip address add 10.89.0.{}/24 dev wlan0; ip route add default via 10.89.0.254 metric 600",
+            at + 1
+        ));
+    }
+
+    for at in 0..BOARDS.len() {
+        scene.lab.unplug(at);
+        scene.host(at).shell("ip -4 address flush dev eth0");
+    }
+    scene.wait_until(30);
+    for at in 0..BOARDS.len() {
+        scene.lab.plug(at);
+        scene.lab.give_address(at);
+    }
+
+    for (at, board) in BOARDS.iter().enumerate() {
+        until("the Node is ready at the address of its cable", || {
+            let node = scene.api.get(&format!("/api/v1/nodes/{board}"));
+            let mut addresses = items(&node["status"]["addresses"]).iter();
+            is_ready(&node) && addresses.any(|it| it["address"] == scene.host(at).parts.address)
+        });
+    }
+    scene.wait_until_well();
+    scene.note_duration();
+    assert!(!scene.run(&["member", "list"]).contains("10.89.0."));
+    scene.lab.hosts.iter().for_each(|host| drop(host.shell("ip link delete wlan0")));
+}
+
 pub(super) fn cut_all(scene: &mut Scene<'_>) {
     (0..BOARDS.len()).for_each(|at| scene.lab.unplug(at));
     (0..BOARDS.len()).for_each(|at| scene.cut_power(at));

@@ -1,12 +1,21 @@
-//! A package whose updates each board gets from a directory of its own.
+//! A package whose updates each board gets from a directory of its own, and the operator's part in
+//! their rollouts.
 
-use crate::home::BOARDS;
+use std::time::Duration;
+
+use crate::apps;
+use crate::home::{BOARDS, eventually, until};
 use crate::scene::Scene;
+use crate::support::fixes::{quoted, word_with};
+use crate::support::wait::until_within;
 use crate::system::host::Host;
 
 pub const PACKAGE: &str = "lab-runtime";
 const REPOSITORY: &str = "/var/lib/local-repository";
 const APT_SETTINGS: &str = "/etc/apt/apt.conf.d/90local-repository";
+
+/// The length of a window of `auto-upgrade`.
+pub const ROLLOUT_TIMEOUT: Duration = Duration::from_hours(4);
 
 /// Returns the boards on which this version is installed, even if its script has failed.
 pub fn boards_with(scene: &Scene<'_>, version: u32) -> Vec<usize> {
@@ -27,7 +36,7 @@ pub fn install_first_version(host: &Host) {
     host.shell(&format!("dpkg --install {REPOSITORY}/1.deb"));
 }
 
-/// Offers a version with this installation script.
+/// Offers a version with this installation script, beside the earlier versions.
 pub fn publish(host: &Host, version: u32, postinst: &str) {
     let control = format!(
         "Package: {PACKAGE}\nVersion: {version}\nArchitecture: all\n\
@@ -39,9 +48,68 @@ pub fn publish(host: &Host, version: u32, postinst: &str) {
     let file = format!("{version}.deb");
     host.shell(&format!(
         "cd {REPOSITORY} && chmod -R 755 . && dpkg-deb --build tree {file} &&
-         printf '{control}Filename: {file}\\nSize: %s\\nSHA256: %.64s\\n' \
-             $(stat -c %s {file}) \"$(sha256sum {file})\" >Packages"
+         printf '{control}Filename: {file}\\nSize: %s\\nSHA256: %.64s\\n\\n' \
+             $(stat -c %s {file}) \"$(sha256sum {file})\" >{version}.entry &&
+         cat *.entry >Packages"
     ));
+}
+
+/// Follows the printed fix of a stopped update up to its last step, and returns the boards that it
+/// has named.
+pub fn go_back_and_hold(scene: &mut Scene<'_>, fix: &str) -> Vec<usize> {
+    let reboot: Vec<_> = quoted(fix, "k3s-server reboot").split(' ').skip(1).collect();
+    let named: Vec<_> = (0..BOARDS.len()).filter(|at| reboot.contains(&BOARDS[*at])).collect();
+
+    for at in &named {
+        let history = scene.host(*at).run(&["cat", word_with(fix, "history.log")]);
+        let (_, last_upgrade) = history.rsplit_once(&format!("Upgrade: {PACKAGE}:")).unwrap();
+        let previous = last_upgrade.split(['(', ',']).nth(1).unwrap();
+
+        let install = quoted(fix, "apt-get install").replace("PACKAGE", PACKAGE);
+        scene.host(*at).shell(&format!("echo y | {}", install.replace("VERSION", previous)));
+    }
+    for host in &scene.lab.hosts {
+        host.shell(&quoted(fix, "apt-mark hold").replace("PACKAGE", PACKAGE));
+    }
+
+    scene.run(&[&reboot[..], &["--no-wait"]].concat());
+    assert_eq!(follow_rollout(scene, "done"), named);
+    named
+}
+
+/// Boots each board that shuts down until the rollout ends as expected. Returns those boards.
+pub fn follow_rollout(scene: &mut Scene<'_>, expected: &str) -> Vec<usize> {
+    let mut rebooted = Vec::new();
+    until_within(ROLLOUT_TIMEOUT, "the rollout ends", || {
+        for at in 0..BOARDS.len() {
+            if scene.host(at).command(&["true"]).0 != 0 {
+                scene.wait_for_shutdown(at);
+                scene.power_on(at);
+                rebooted.push(at);
+            }
+        }
+        ["done", "stopped", "cancelled"].contains(&&*rollout_state(scene))
+    });
+
+    assert_eq!(rollout_state(scene), expected, "{}", scene.rollout_status());
+    until("no node is cordoned", || !BOARDS.iter().any(|it| apps::is_cordoned(&scene.api, it)));
+    rebooted.sort_unstable();
+    rebooted
+}
+
+pub fn rollout_state(scene: &Scene<'_>) -> String {
+    scene.rollout_status()["rollout"]["state"].as_str().unwrap_or_default().to_owned()
+}
+
+/// Returns the sentence and the fix of the condition of a stopped rollout.
+pub fn printed_stop(scene: &mut Scene<'_>) -> (String, String) {
+    let stop = eventually("the stop is shown", || {
+        let conditions = scene.conditions();
+        conditions.iter().find(|it| it["id"] == "rollout-stopped").cloned().ok_or(conditions)
+    });
+    let (sentence, fix) = (stop["sentence"].as_str().unwrap(), stop["remedy"].as_str().unwrap());
+    println!("{sentence}\n{fix}");
+    (sentence.to_owned(), fix.to_owned())
 }
 
 /// Removes the package and its source.

@@ -5,6 +5,7 @@ mod catching_up;
 mod drains;
 mod false_alarms;
 mod fire;
+mod full_card;
 mod harmful_settings;
 mod health;
 mod house;
@@ -13,6 +14,7 @@ mod large_lists;
 mod leaks;
 mod local_package;
 mod memory;
+mod network_updates;
 mod notes;
 mod one_file;
 mod package_upgrade;
@@ -90,6 +92,7 @@ pub const EVENTS: &[Event] = &[
     both("dead-worker", "the worker dies", boards::dead_worker),
     ours("out-of-service", "releasing the pods that wait for a board", boards::out_of_service),
     both("switch-off", "the switch is off for 60 s", house::switch_off),
+    ours("second-network", "the switch is off for 30 s, beside a Wi-Fi", house::second_network),
     both("power-cut", "no power; boards return after 0, 30 and 120 s", house::power_cut),
     ours("new-addresses", "no power; all get new addresses", house::new_addresses),
     ours(
@@ -149,6 +152,7 @@ pub const EVENTS: &[Event] = &[
     ),
     ours("new-card", "a new card, whose first start loses its power", jobs::new_card),
     ours("volume-pause", "a backup pauses an app; the agent stalls", volume_pauses::pause),
+    ours("eviction", "backups on full cards; a pod fills the rest", full_card::eviction),
     ours("volume-dead-card", "a card dies; `volume restore`", volumes::dead_card),
     ours(
         "volume-move",
@@ -233,6 +237,11 @@ pub const EVENTS: &[Event] = &[
         catching_up::interrupted_encryption,
     ),
     ours("encryption", "`flags set secrets-encryption`, off and on", rollouts::encryption),
+    ours(
+        "network-updates",
+        "`upgrade` with updates that break the pod network; the printed fix",
+        network_updates::harmful_updates,
+    ),
     with_addons(
         "windows",
         "`auto-upgrade` with a good update, and one that breaks the runtime",

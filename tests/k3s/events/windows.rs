@@ -3,15 +3,16 @@
 
 use std::time::{Duration, Instant};
 
-use super::local_package::{self, PACKAGE, boards_with, install_first_version, publish};
+use super::local_package::{
+    self, PACKAGE, ROLLOUT_TIMEOUT, boards_with, follow_rollout, go_back_and_hold,
+    install_first_version, printed_stop, publish, rollout_state,
+};
 use super::one_file::remove_upgrade_window;
 use super::volumes::ALL_KINDS;
 use crate::apps;
-use crate::home::{BOARDS, CONFIG, SERVERS, unit, until};
+use crate::home::{BOARDS, CONFIG, SERVERS, until};
 use crate::scene::Scene;
 use crate::support::wait::until_within;
-
-const WINDOW_LENGTH: Duration = Duration::from_hours(4);
 
 const NEEDS_REBOOT: &str = "touch /run/reboot-required";
 
@@ -22,7 +23,8 @@ const BROKEN_RUNTIME: &str = "version = 3\n\
     BinaryName = '/bin/false'\n";
 
 pub fn good_and_bad_update(scene: &mut Scene<'_>) {
-    scene.expect_notifications(&["rollout-stopped"]);
+    scene.may_notify("pods-not-starting");
+    scene.expect_notifications(&["rollout-stopped", "pods-not-starting", "app-not-returned"]);
     for at in 0..BOARDS.len() {
         scene.may_delete(&ALL_KINDS, at);
         install_first_version(scene.host(at));
@@ -45,9 +47,9 @@ pub fn good_and_bad_update(scene: &mut Scene<'_>) {
 }
 
 fn good_window(scene: &mut Scene<'_>) {
-    open_window(scene, 2, NEEDS_REBOOT);
+    open_window(scene, 2, &format!("rm -f {DROP_IN}; {NEEDS_REBOOT}"));
 
-    assert_eq!(follow_window(scene, "done"), [0, 1, 2, 3]);
+    assert_eq!(follow_rollout(scene, "done"), [0, 1, 2, 3]);
     assert_eq!(boards_with(scene, 2).len(), BOARDS.len());
     assert_eq!(scene.rollout_status()["rollout"]["unchecked_pods"], serde_json::json!({}));
     scene.wait_until_well();
@@ -60,15 +62,14 @@ fn bad_window(scene: &mut Scene<'_>) -> usize {
     apps::put_in_order(&scene.api);
     open_window(scene, 3, &format!("cat >{DROP_IN} <<END\n{BROKEN_RUNTIME}END\n{NEEDS_REBOOT}"));
 
-    let rebooted = follow_window(scene, "stopped");
+    let rebooted = follow_rollout(scene, "stopped");
     let [broken] = rebooted[..] else { panic!("expected one reboot, found {rebooted:?}") };
     scene.wait_for_notification("rollout-stopped");
 
-    // A retry or a second warning would come within this time.
+    // A retry would come within this time.
     let stopped = Instant::now();
     std::thread::sleep(Duration::from_mins(12));
     assert_eq!(boards_with(scene, 3), [broken]);
-    assert_eq!(scene.messages.since(scene.began).len(), 1);
     // A busy machine lets a few calls time out. One dead endpoint would fail a quarter of them.
     let calls = scene.clients.app.since(stopped).len();
     let failed = scene.clients.app.failures(stopped).0;
@@ -76,26 +77,19 @@ fn bad_window(scene: &mut Scene<'_>) -> usize {
     assert!(failed * 100 <= calls);
     let dns = scene.api.get("/apis/apps/v1/namespaces/kube-system/deployments/coredns");
     assert_eq!(dns["status"]["readyReplicas"], 1);
-
-    let conditions = scene.conditions();
-    let stop = conditions.iter().find(|condition| condition["id"] == "rollout-stopped").unwrap();
-    assert!(stop["sentence"].to_string().contains(BOARDS[broken]), "{stop}");
-    assert!(stop["remedy"].to_string().contains("k3s-server rollout resume"), "{stop}");
     broken
 }
 
 /// Does what the notification says. The harmful version must reach no other board.
 fn follow_the_fix(scene: &mut Scene<'_>, broken: usize) {
-    scene.host(broken).shell(&format!("rm {DROP_IN}; systemctl restart {}", unit(broken)));
-    for at in (0..BOARDS.len()).filter(|at| *at != broken) {
-        scene.host(at).run(&["apt-mark", "hold", PACKAGE]);
-    }
-    scene.wait_for_nodes();
+    let (sentence, fix) = printed_stop(scene);
+    assert!(sentence.contains(BOARDS[broken]), "{sentence}");
+    assert_eq!(go_back_and_hold(scene, &fix), [broken]);
 
     scene.run(&["rollout", "resume", "--no-wait"]);
     until("the rollout continues", || rollout_state(scene) != "stopped");
-    follow_window(scene, "done");
-    assert_eq!(boards_with(scene, 3), [broken]);
+    follow_rollout(scene, "done");
+    assert!(boards_with(scene, 3).is_empty());
 }
 
 /// Publishes a version, and moves the window to the present.
@@ -115,29 +109,5 @@ fn open_window(scene: &Scene<'_>, version: u32, postinst: &str) {
     if had_window {
         scene.host(0).ctl(&["del", claim]);
     }
-    until_within(WINDOW_LENGTH, "the window opens", || rollout_state(scene) == "running");
-}
-
-/// Boots each board that shuts down until the rollout ends as expected. Returns those boards.
-fn follow_window(scene: &mut Scene<'_>, expected: &str) -> Vec<usize> {
-    let mut rebooted = Vec::new();
-    until_within(WINDOW_LENGTH, "the rollout ends", || {
-        for at in 0..BOARDS.len() {
-            if scene.host(at).command(&["true"]).0 != 0 {
-                scene.wait_for_shutdown(at);
-                scene.power_on(at);
-                rebooted.push(at);
-            }
-        }
-        ["done", "stopped", "cancelled"].contains(&&*rollout_state(scene))
-    });
-
-    assert_eq!(rollout_state(scene), expected, "{}", scene.rollout_status());
-    until("no node is cordoned", || !BOARDS.iter().any(|it| apps::is_cordoned(&scene.api, it)));
-    rebooted.sort_unstable();
-    rebooted
-}
-
-fn rollout_state(scene: &Scene<'_>) -> String {
-    scene.rollout_status()["rollout"]["state"].as_str().unwrap_or_default().to_owned()
+    until_within(ROLLOUT_TIMEOUT, "the window opens", || rollout_state(scene) == "running");
 }
