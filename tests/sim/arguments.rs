@@ -14,7 +14,7 @@ usage: sim [NAME...]                        the quick suite, or its tests whose 
 
   --seconds N     simulated seconds of fault injection per run
   --case-dir DIR  write the trace of every failing run to DIR
-  --jobs N        number of parallel runs (default: the number of cores)
+  --jobs N        number of parallel runs (default: the number of cores, up to 8)
   --mutant NAME   with --replay, activate this planted fault";
 
 /// The action that the command line selects.
@@ -28,6 +28,9 @@ pub(crate) enum Task {
     /// Executes a single run in this process.
     One(RunSpec),
 }
+
+/// Each run is a process of its own, so more cores would otherwise need more memory.
+const DEFAULT_JOBS_MAX: usize = 8;
 
 /// The parsed command line.
 #[derive(Clone, Debug)]
@@ -50,7 +53,7 @@ impl Arguments {
             seeds: None,
             duration: None,
             case_dir: None,
-            jobs: cores,
+            jobs: cores.min(DEFAULT_JOBS_MAX),
             trace: None,
         };
         let (mut names, mut mutant, mut mutants, mut one) = (Vec::new(), None, false, None);
@@ -63,7 +66,8 @@ impl Arguments {
                 "--seconds" => request.duration = Some(Duration::from_secs(number(&value()?)?)),
                 "--case-dir" => request.case_dir = Some(value()?.into()),
                 "--jobs" | "--test-threads" => {
-                    request.jobs = usize::try_from(number(&value()?)?).unwrap_or(1).max(1);
+                    let most = if argument == "--jobs" { usize::MAX } else { DEFAULT_JOBS_MAX };
+                    request.jobs = usize::try_from(number(&value()?)?).unwrap_or(1).clamp(1, most);
                 }
                 "--mutants" => mutants = true,
                 "--mutant" => mutant = Some(value()?),

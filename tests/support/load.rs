@@ -3,7 +3,8 @@
 //! Tests mostly wait, so more of them run than there are cores. But a machine that is overloaded
 //! stalls servers for longer than their election timeout. Each fixture therefore reserves permits
 //! for its processes from one pool. The first few permits for each core are granted at once, and
-//! the others only while the machine is not busy. `TEST_PERMITS` sets a fixed size instead.
+//! the others only while the machine is not busy. They must also fit into the MiB of
+//! `TEST_MEMORY`, which .ci/test sets. `TEST_PERMITS` sets a fixed size instead.
 //!
 //! A test holds its permits until its thread ends. Only its first reservation waits: two tests that
 //! each held some permits and waited for more would deadlock.
@@ -21,6 +22,10 @@ use super::{evidence, test_name};
 /// machine finish later in total.
 const PERMITS_PER_BUSY_CORE: usize = 4;
 const PERMITS_PER_IDLE_CORE: usize = 28;
+
+/// The memory of one permit, and the memory for the compiler or the suites that run beside these.
+const MIB_PER_PERMIT: usize = 80;
+const MIB_FOR_OTHERS: usize = 3_072;
 
 /// The machine is busy if the last [`SAMPLES`] average more active threads than this.
 const ACTIVE_THREADS_PER_CORE: usize = 2;
@@ -64,9 +69,13 @@ impl Limits {
         });
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let instances = fs::read_to_string("/proc/sys/fs/inotify/max_user_instances").unwrap();
+        let memory = std::env::var("TEST_MEMORY").ok().and_then(|text| text.parse().ok());
+        let fitting = (memory.unwrap_or(usize::MAX).saturating_sub(MIB_FOR_OTHERS)
+            / MIB_PER_PERMIT)
+            .max(PERMITS_PER_BUSY_CORE);
         Self {
-            permits_when_busy: fixed.unwrap_or(PERMITS_PER_BUSY_CORE * cores),
-            permits_when_idle: fixed.unwrap_or(PERMITS_PER_IDLE_CORE * cores),
+            permits_when_busy: fixed.unwrap_or(fitting.min(PERMITS_PER_BUSY_CORE * cores)),
+            permits_when_idle: fixed.unwrap_or(fitting.min(PERMITS_PER_IDLE_CORE * cores)),
             active_threads: ACTIVE_THREADS_PER_CORE * cores,
             hosts: instances.trim().parse::<usize>().unwrap() / INOTIFY_INSTANCES_PER_HOST,
         }
