@@ -36,10 +36,11 @@ pub const OPTIONS: &[&str] =
 const INSIDE: &str = "BENCH_K3S_INSIDE";
 
 /// The scenarios, in the order in which they run on one cluster.
-const SCENARIOS: [Scenario; 14] = [
+const SCENARIOS: [Scenario; 15] = [
     Scenario::Idle,
     Scenario::Series,
     Scenario::Steady,
+    Scenario::Long,
     Scenario::Beside(Neighbour::Pull, true),
     Scenario::Beside(Neighbour::Pull, false),
     Scenario::Beside(Neighbour::Database, true),
@@ -54,9 +55,10 @@ const SCENARIOS: [Scenario; 14] = [
 ];
 
 /// Returns the named cases for one card. Unless they are selected explicitly, stalls run only on
-/// the first card, because they hide the card's own speed.
+/// the first card, because they hide the card's own speed, and `long` does not run.
 fn cases(card: &str, is_first: bool, only: &[&str]) -> Vec<(String, Scenario)> {
     let is_wanted = |(name, scenario): &(String, Scenario)| match only {
+        [] if *scenario == Scenario::Long => false,
         [] => is_first || !matches!(scenario, Scenario::Pause(..)),
         words => words.iter().any(|word| name.contains(word)),
     };
@@ -194,7 +196,8 @@ mod tests {
         let names = |is_first, only: &[&str]| -> Vec<String> {
             cases("worn", is_first, only).into_iter().map(|case| case.0).collect()
         };
-        assert_eq!(names(true, &[]).len(), SCENARIOS.len());
+        assert_eq!(names(true, &[]).len(), SCENARIOS.len() - 1);
+        assert_eq!(names(true, &["long"]), ["worn/long"]);
         let later = names(false, &[]);
         assert_eq!(later[..3], ["worn/idle", "worn/series", "worn/steady"]);
         assert_eq!(later[3..], names(true, &["beside"]));

@@ -25,6 +25,8 @@ const ROWS: &[(&str, &str, &str, usize)] = &[
     ("series", "seconds for 200 objects", "seconds", 1),
     ("steady", "p50, ms", "p50_ms", 0),
     ("steady", "p99, ms", "p99_ms", 0),
+    ("long", "p50, ms", "p50_ms", 0),
+    ("long", "p99, ms", "p99_ms", 0),
     ("steady", "KB a second to a card", "card_kb_s", 0),
     ("steady", "memory of a server, MiB", "rss_mib", 0),
     ("steady", "processor time of a server, % of a core", "cpu_percent", 1),

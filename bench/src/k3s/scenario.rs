@@ -22,6 +22,10 @@ const OBJECTS: usize = 200;
 const BEFORE: Duration = Duration::from_secs(2);
 const AFTER: Duration = Duration::from_secs(6);
 
+/// The time in which a new server fills its log and its ballast, and the measurement after it.
+const WARM_UP: Duration = Duration::from_mins(6);
+const LONG: Duration = Duration::from_mins(10);
+
 /// The cards that stall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cards {
@@ -41,6 +45,8 @@ pub enum Scenario {
     Idle,
     Series,
     Steady,
+    /// Ten minutes of steady writes, after the log has reached its full size.
+    Long,
     /// A stall of this many seconds.
     Pause(Cards, u64),
     /// A neighbour on every card, with or without the settings of the board package.
@@ -73,6 +79,7 @@ impl Scenario {
             Self::Idle => "idle".to_owned(),
             Self::Series => "series".to_owned(),
             Self::Steady => "steady".to_owned(),
+            Self::Long => "long".to_owned(),
             Self::Beside(neighbour, false) => format!("beside-{}-stock", neighbour.name()),
             Self::Beside(neighbour, true) => format!("beside-{}-settings", neighbour.name()),
             Self::Pause(Cards::LeaderAndOne, seconds) => format!("pause-leader-and-one-{seconds}s"),
@@ -94,11 +101,15 @@ impl Scenario {
             homes = servers.cards.iter().map(make_home).collect::<Result<_, _>>()?;
             servers.board_settings(has_settings)?;
         }
+        if self == Self::Long {
+            steady(servers, &|at| at < WARM_UP, &[], Duration::ZERO)?;
+        }
         let (before, exits, began) = (servers.usage()?, servers.exits, Instant::now());
         let writes = match self {
             Self::Idle => sleep_until(began + lengths.idle).map(|()| Vec::new())?,
             Self::Series => series(servers)?,
             Self::Steady => steady(servers, &|at| at < lengths.steady, &[], Duration::ZERO)?,
+            Self::Long => steady(servers, &|at| at < LONG, &[], Duration::ZERO)?,
             Self::Beside(neighbour, _) => {
                 let (writes, found) = beside(servers, neighbour, &homes, lengths.steady)?;
                 speed = Some(found);
