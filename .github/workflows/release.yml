@@ -50,12 +50,25 @@ jobs:
       fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    steps:
+      - uses: actions/checkout@v7.0.1
+      # A container can neither load modules nor raise this limit.
+      - run: sudo modprobe --all overlay br_netfilter vxlan && sudo sysctl fs.inotify.max_user_instances=1024
+      - run: .ci/in-debian make test-k3s QUICK=1
+
+  # These events only report. If the release waited for all of them, a rare failure of any one would usually stop it.
+  all-events:
+    needs: check
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
         # All events together exceed the six hours that a job may take.
         part: [1/3, 2/3, 3/3]
     runs-on: ${{ matrix.runner }}
     steps:
       - uses: actions/checkout@v7.0.1
-      # A container can neither load modules nor raise this limit.
       - run: sudo modprobe --all overlay br_netfilter vxlan && sudo sysctl fs.inotify.max_user_instances=1024
       - run: .ci/in-debian make test-k3s PART=${{ matrix.part }}
 

@@ -6,7 +6,7 @@
 //! | variable | meaning |
 //! |---|---|
 //! | `K3S=FILE` | the K3s binary to use instead of a download |
-//! | `K3S_BEFORE=FILE` | an older K3s for `upgrade` to start from; without it, no board changes |
+//! | `K3S_BEFORE=FILE` | an older K3s for `upgrade` to start from; with a download, the pinned one |
 //! | `PACKAGES_BEFORE=DIRECTORY` | an earlier release for `upgrade-packages` to start from |
 //! | `IMAGES=DIRECTORY` | image archives, such as K3s' air-gap images; CoreDNS and `local-path` then run |
 //! | `ONLY=a,b` | only the events with these names |
@@ -101,7 +101,8 @@ fn main() -> ExitCode {
             println!("  SKIPPED: this event has passed in the run that RESUME=1 continues");
             continue;
         }
-        let images = variable("IMAGES");
+        let of_both_releases = variable("UPGRADE_IMAGES").filter(|_| event.name == "upgrade");
+        let images = of_both_releases.or_else(|| variable("IMAGES"));
         if event.needs_images && images.is_none() {
             println!("  NOT RUN: this event needs IMAGES=DIRECTORY with K3s' air-gap images");
             failed.extend(variable("ONLY").map(|_| event.name));
