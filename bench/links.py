@@ -240,6 +240,13 @@ def leader_dies(cluster: Cluster, slow: int, link: Link) -> str:
     return count_failures(cluster)
 
 
+def leader_stops(cluster: Cluster, slow: int, link: Link) -> str:
+    leader = cluster.processes.pop(cluster.leader())
+    cluster.switch.links[slow] = link
+    threading.Timer(5, leader.terminate).start()
+    return count_failures(cluster)
+
+
 def restart(cluster: Cluster, slow: int, link: Link) -> str:
     cluster.switch.links[slow] = link
     cluster.kill(slow)
@@ -270,6 +277,8 @@ CASES: list[tuple[str, Event, Callable[[Cluster], int], Link]] = [
     ("leader dies, fast links", leader_dies, Cluster.follower, Link()),
     ("leader dies, follower with 450 ms", leader_dies, Cluster.follower, Link(0.45)),
     ("leader dies, follower with 1 s", leader_dies, Cluster.follower, Link(1)),
+    ("leader stops, follower with 1 s", leader_stops, Cluster.follower, Link(1)),
+    ("leader with 1 s stops", leader_stops, Cluster.leader, Link(1)),
     ("restart with 1 s", restart, Cluster.follower, Link(1)),
     ("join with 1 s", join, lambda _: 2, Link(1)),
     ("join with 2 Mbit/s", join, lambda _: 2, NARROW),

@@ -47,8 +47,16 @@ impl<T: Clone + Send + 'static> LateResponses<T> {
         wait: Duration,
         mut call: BoxFuture<'static, Result<T, E>>,
     ) -> Option<Result<T, E>> {
+        let began = Instant::now();
         if let Ok(result) = timeout(wait, &mut call).await {
-            self.lock().remove(&peer);
+            let arrived = Instant::now();
+            match result.as_ref().ok().cloned() {
+                // After a response that was nearly late, the next one may well be.
+                Some(response) if arrived > began + wait / 2 => {
+                    self.lock().insert(peer, LateResponse { arrived, response })
+                }
+                Some(_) | None => self.lock().remove(&peer),
+            };
             return Some(result);
         }
 
@@ -101,6 +109,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_peer_responds_to_every_call_but_the_first() {
         assert_eq!(responses(&[1_100, 1_100, 2_500, 5]).await, [None, Some(0), Some(1), Some(3)]);
+        assert_eq!(responses(&[950, 1_050]).await, [Some(0), Some(0)]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -23,7 +23,7 @@ use crate::rollout::board::leftovers;
 use crate::rollout::record::fetched_flags;
 use crate::rollout::record::job::BoardState;
 use k3s_server_base::env::{Env, kept_file, small_file};
-use k3s_server_base::limits::{HOST_TIMEOUT, PEER_TIMEOUT};
+use k3s_server_base::limits::{HOST_TIMEOUT, ROUND_TRIP_MAX};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::join::worker_session::{WorkerRequestError, WorkerSession};
 use k3s_server_cluster::peers::names;
@@ -369,7 +369,9 @@ impl<'a> Worker<'a> {
             }
         }
 
-        let opened = tokio::time::timeout(PEER_TIMEOUT, WorkerSession::open(self.env, address));
+        // A frozen server still accepts the connection, and TLS takes one or two round trips.
+        let limit = HOST_TIMEOUT + 2 * ROUND_TRIP_MAX;
+        let opened = tokio::time::timeout(limit, WorkerSession::open(self.env, address));
         let session = opened.await.map_err(|_| "the connection timed out")?.map_err(text)?;
         if self.has_agent_token {
             self.return_key(&session).await?;

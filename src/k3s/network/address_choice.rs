@@ -232,7 +232,7 @@ impl HostNetwork {
     /// Returns an address of the interface on which this board belongs, if that interface works.
     fn home(&self, family: IpFamily) -> Option<&HostAddress> {
         let mut working = self.routed(family);
-        working.retain(|it| it.has_carrier);
+        working.retain(|it| it.has_carrier && self.interfaces.rank(&it.interface).is_some());
         let first = *working.first()?;
 
         if self.interfaces.awaited.contains(&first.interface) {
@@ -250,7 +250,11 @@ impl HostNetwork {
     pub fn is_superseded(&self, ip: IpAddr) -> bool {
         let Some(own) = self.addresses.iter().find(|it| it.ip == ip) else { return false };
         let family = IpFamily::of(ip);
-        let is_away = self.home(family).is_some_and(|home| home.interface != own.interface);
+        // The loss of a carrier alone is no reason to leave, because the switch may be restarting.
+        let rank = |address: &HostAddress| self.interfaces.rank(&address.interface);
+        let is_away = self.home(family).is_some_and(|home| {
+            home.interface != own.interface && (own.has_carrier || rank(home) < rank(own))
+        });
         is_away || self.candidates(&own.interface, family).iter().any(|it| it.risk() < own.risk())
     }
 
@@ -417,7 +421,7 @@ mod tests {
         const VLAN: &str = "eth0.7 10.7.0.5/24";
         const VPN: &str = "tun0 10.8.0.5/24";
         const OTHER_LEASE: &str = "eth0 10.0.0.9/24";
-        let cases: [(&[&[&str]], &str); 13] = [
+        let cases: [(&[&[&str]], &str); 15] = [
             (&[&[CABLE, GUESTS], &[GUESTS], &[CABLE, GUESTS]], "eth0 wlan0 eth0"),
             (&[&[CABLE, WIFI], &[WIFI], &[WIFI, CABLE]], "eth0 wlan0 eth0"),
             (&[&[CABLE, VLAN], &[VLAN], &[OTHER_LEASE, VLAN]], "eth0 eth0.7 eth0"),
@@ -428,6 +432,8 @@ mod tests {
             (&[&[GUESTS], &[CABLE, GUESTS]], "wlan0 eth0"),
             (&[&[WIFI], &[WIFI, CABLE]], "wlan0 eth0"),
             (&[&[VLAN], &[CABLE, VLAN], &[VLAN], &[CABLE, VLAN]], "eth0.7 eth0 eth0.7 eth0"),
+            (&[&[GUESTS], &[CABLE, GUESTS], &[VPN, CABLE, GUESTS]], "wlan0 eth0 eth0"),
+            (&[&[VLAN], &[CABLE, VLAN], &[VPN, CABLE, VLAN]], "eth0.7 eth0 eth0"),
             // The owner prefers another interface to the cable.
             (&[&[VLAN], &[VLAN, CABLE]], "eth0.7 eth0.7"),
             (&[&[GUESTS, CABLE], &[CABLE], &[GUESTS, CABLE]], "wlan0 eth0 wlan0"),
@@ -437,6 +443,14 @@ mod tests {
         for (states, expected) in cases {
             assert_eq!(interfaces_in_use(states), expected, "{states:?}");
         }
+    }
+
+    #[test]
+    fn board_stays_on_a_cable_that_has_lost_only_its_carrier() {
+        let mut network = network(&["eth0", "wlan0"], &[CABLE, "wlan0 10.5.0.6/24"]);
+        network.interfaces.used = vec!["eth0".to_owned(), "wlan0".to_owned()];
+        network.addresses[0].has_carrier = false;
+        assert!(!network.is_superseded(network.addresses[0].ip));
     }
 
     #[test]

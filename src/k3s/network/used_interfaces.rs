@@ -28,6 +28,11 @@ pub(super) struct UsedInterfaces {
 }
 
 impl UsedInterfaces {
+    /// Returns the position of a known interface. The awaited ones come first.
+    pub(super) fn rank(&self, interface: &str) -> Option<usize> {
+        self.awaited.iter().chain(&self.used).position(|known| known == interface)
+    }
+
     /// Reads the file. Without a usable one, the board stays where it is, and begins a new record.
     pub(super) fn read(db_dir: &Path) -> Self {
         let read = || {

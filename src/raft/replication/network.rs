@@ -47,6 +47,9 @@ use crate::types::{Contact, RaftVote, TypeConfig};
 use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::types::NodeId;
 
+/// The size of a request that the narrowest supported link carries in a quarter of a second.
+const SMALL_REQUEST_BYTES: usize = 64 << 10;
+
 /// The minimum and maximum backoff before an unreachable peer is retried.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -164,8 +167,9 @@ impl Peer {
         let mut input = Box::pin(input.peekable());
         let Some(first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
         // While openraft searches for the end of a follower's log, each stream has only one
-        // request.
-        let is_lasting = !matches!(input.as_mut().peek().now_or_never(), Some(None));
+        // request. A large one must not share the connection of the heartbeats.
+        let is_lasting = !matches!(input.as_mut().peek().now_or_never(), Some(None))
+            || wire::encode_append(&first).len() > SMALL_REQUEST_BYTES;
         let input = notice::thinned(input, self.to.id, self.peers.follower_activity());
         let input = Box::pin(stream::once(std::future::ready(first)).chain(input));
 
