@@ -29,7 +29,7 @@ const RETRY_WARNING_AFTER: Duration = Duration::from_hours(1);
 
 /// Returns the findings. Of several with the same kind and board, only the first is shown.
 pub(crate) fn evaluate(view: &RolloutView) -> Vec<Finding> {
-    let mut found: Vec<_> = unfinished(view).filter_map(stopped).collect();
+    let mut found: Vec<_> = unfinished(view).filter_map(|it| stopped(it, view)).collect();
     found.extend(unfinished(view).filter_map(retrying));
     // A warning must not turn into a notice while another rollout's stop hides it.
     if found.len() > 1 {
@@ -53,12 +53,15 @@ fn unfinished(view: &RolloutView) -> impl Iterator<Item = &Rollout> {
     view.rollout.iter().chain(view.backlog.deferred.iter().rev()).filter(|it| !it.has_ended())
 }
 
-fn stopped(rollout: &Rollout) -> Option<Finding> {
+fn stopped(rollout: &Rollout, view: &RolloutView) -> Option<Finding> {
     let RolloutState::Stopped(why) = &rollout.state else { return None };
     let state =
         if rollout.awaits_retry() { "has stopped, and will be retried" } else { "has stopped" };
 
-    let remedy = rollout.stop_error()?.remedy()?;
+    let mut remedy = rollout.stop_error()?.remedy()?;
+    if let Some(upgrade) = rollout.step().and_then(|step| step.action.upgrade()) {
+        remedy = with_way_back(remedy, upgrade, view);
+    }
     Some(stop_finding(rollout, state, why, &remedy))
 }
 
@@ -199,13 +202,16 @@ fn barred(watched: &WatchedStep, view: &RolloutView) -> Option<Finding> {
     Some(finding)
 }
 
-/// Returns the board of a watched step with apt's updates, and the others that have not missed them.
+/// Returns the boards that have the apt updates of a watched step.
 fn boards_with_update<'v>(watched: &WatchedStep, view: &'v RolloutView) -> Vec<&'v str> {
-    let has_missed = |name: &str| {
-        view.backlog.missed.iter().any(|it| it.board == name && it.upgrade == Upgrade::Updates)
-    };
-    let names = view.boards.iter().map(|board| board.name.as_str());
-    names.filter(|name| *name == watched.step.board || !has_missed(name)).collect()
+    let missed = view.backlog.missed.iter().filter(|it| it.upgrade == Upgrade::Updates);
+    let missed: Vec<_> = missed.map(|it| it.board.as_str()).collect();
+    // No board counts as having missed an upgrade that has failed on its first one.
+    let has_spread = !missed.is_empty() || watched.result == StepResult::Succeeded;
+
+    let mut names: Vec<_> = view.boards.iter().map(|board| board.name.as_str()).collect();
+    names.retain(|name| *name == watched.step.board || (has_spread && !missed.contains(name)));
+    names
 }
 
 /// Adds the command that gives up a release of K3s, if a board still has an earlier patch.

@@ -28,6 +28,23 @@ fn cancelled_upgrade_is_a_warning_until_its_command_has_run() {
 }
 
 #[test]
+fn stop_and_bar_name_the_same_boards_and_a_hold_on_every_board() {
+    for (failing, updated) in [("a", "a"), ("b", "a b")] {
+        let mut cluster = TestCluster::of("abw");
+        cluster.faults.insert(failing, Fault::Fails);
+        cluster.roll_out("upgrade", UPDATES);
+        let stop = evaluate(&cluster.view).remove(0);
+        cluster.request(Cancel);
+        let bar = evaluate(&cluster.view).remove(0);
+
+        assert_eq!((stop.kind, bar.kind), (Kind::RolloutStopped, Kind::UpgradeBarred));
+        assert!(stop.remedy.contains(&format!("`k3s-server reboot {updated}`")), "{stop:?}");
+        let steps_but_last = |fix: &str| fix.rsplit_once('\n').unwrap().0.to_owned();
+        assert_eq!(steps_but_last(&stop.remedy), steps_but_last(&bar.remedy));
+    }
+}
+
+#[test]
 fn failure_stays_a_warning_during_other_rollouts_and_after_a_cancellation() {
     for (request, expected) in [(Resume, vec![]), (Cancel, vec![Kind::UpgradeBarred])] {
         let mut cluster = TestCluster::of("aw");

@@ -61,8 +61,18 @@ pub(super) fn install_updates(env: &Env, progress: &dyn Fn(&str)) -> Result<(), 
     remove_old_kernels(progress);
 
     store(env, FAILING_REPOSITORIES, &failing.join("\n"))?;
-    // The time of this file is that of the last update, and a partial one does not count.
-    if failing.is_empty() { store(env, KEPT_BACK, &kept_back()?) } else { Ok(()) }
+    if failing.is_empty() { store(env, KEPT_BACK, &kept_back()?) } else { refresh_kept_back(env) }
+}
+
+/// Rewrites the list after a partial update. The file keeps its time, which is that of the last
+/// complete one.
+fn refresh_kept_back(env: &Env) -> Result<(), String> {
+    let path = turn_file(KEPT_BACK);
+    let Ok(updated) = fs::metadata(&path).and_then(|file| file.modified()) else { return Ok(()) };
+
+    store(env, KEPT_BACK, &kept_back()?)?;
+    let restored = fs::File::open(&path).and_then(|file| file.set_modified(updated));
+    restored.map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Updates the package lists. Returns the URLs of the repositories that keep failing while others

@@ -451,7 +451,7 @@ impl<'a> JobRunner<'a> {
         let observer = self.observer(&progress);
         let before =
             self.check.begin(&job.order, observer.node_name(), || match self.k3s_unit() {
-                Some(_) => observer.present_state(),
+                Some(_) => observer.present_state(&self.check.lost_peers()),
                 None => Observation::untestable("it has no K3s"),
             })?;
         job.was_node_ready = before.node == Before::Worked;

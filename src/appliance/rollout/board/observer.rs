@@ -3,6 +3,7 @@
 //! A server sees the add-ons of the whole cluster. A worker may list only the pods of its own Node.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use super::pod_network;
@@ -62,8 +63,9 @@ pub(super) struct Observer<'a> {
 }
 
 impl Observer<'_> {
-    /// Observes the board without an expectation, as before a change.
-    pub(super) fn present_state(&self) -> Observation {
+    /// Observes the board without an expectation, as before a change. `lost_peers` are those that
+    /// an earlier upgrade has not reached again.
+    pub(super) fn present_state(&self, lost_peers: &BTreeSet<IpAddr>) -> Observation {
         if self.config.boolean("disable-agent") || Kubectl::of_kubelet(self.config).is_none() {
             return Observation::untestable("it has no kubelet");
         }
@@ -80,7 +82,7 @@ impl Observer<'_> {
                     || self.add_ons(ChangeKind::Other),
                     Result::is_ok,
                 ),
-                reach: pod_network::probe(&self.config.data_dir, &BTreeSet::new()),
+                reach: pod_network::probe(&self.config.data_dir, lost_peers),
             },
             Answer::Unknown(_) if self.is_k3s_down() => {
                 without_node(Answer::Fails("K3s is not running".to_owned()))

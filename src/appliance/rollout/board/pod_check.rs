@@ -2,6 +2,8 @@
 //! what works, and `step_check` decides what that means.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use super::observer::Observer;
@@ -84,6 +86,11 @@ impl<'a> PodCheck<'a> {
         })
     }
 
+    /// Returns the peers that the pod network has to reach before an earlier upgrade passes.
+    pub(super) fn lost_peers(&self) -> BTreeSet<IpAddr> {
+        self.earlier_upgrade.as_ref().map(|it| it.before.peers.clone()).unwrap_or_default()
+    }
+
     /// Returns whether an earlier attempt has left an upgrade that has yet to pass.
     pub(super) fn is_retry(&self) -> bool {
         self.earlier_upgrade.as_ref().is_some_and(|upgrade| !upgrade.has_passed())
@@ -111,7 +118,7 @@ impl<'a> PodCheck<'a> {
         self.update(|state| {
             let now = match &state.upgrade {
                 Some(upgrade) if upgrade.is_open() => observer.again(&upgrade.before),
-                _ => observer.present_state(),
+                _ => observer.present_state(&BTreeSet::new()),
             };
             step_check::repeat(state, &now);
 

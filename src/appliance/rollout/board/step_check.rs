@@ -11,8 +11,8 @@
 //!
 //! - The damage of an upgrade never counts as the board's previous state: its reboot and its retry
 //!   are compared with the state before its first attempt.
-//! - A later upgrade takes the add-ons and the pod network as they are, because they may fail for
-//!   reasons that no upgrade can repair.
+//! - A later upgrade takes the add-ons as they are, because they may fail for reasons that no
+//!   upgrade can repair. For the same reason, the pod network counts only until a step has passed.
 //! - Any other job is compared with the state just before it, so a broken board can be repaired.
 
 use std::collections::BTreeSet;
@@ -185,7 +185,8 @@ pub fn begin(
 
     let before = match &state.upgrade {
         Some(upgrade) if *task == JobTask::Reboot && is_same_step(upgrade, job) => {
-            upgrade.before.clone()
+            let peers = state.before.as_ref().map(|it| it.peers.clone()).unwrap_or_default();
+            Baseline { peers, ..upgrade.before.clone() }
         }
         _ => {
             let now = observe();
@@ -236,7 +237,7 @@ fn new_baseline(
         && earlier.is_open()
         && now.node == Answer::Works
     {
-        earlier.result = compare(&earlier.before, now);
+        earlier.record(compare(&earlier.before, now));
     }
 
     // If the earlier state is unknown, a retry is the operator's only way to go on.
@@ -267,8 +268,8 @@ fn inherited(earlier: &UpgradeCheck, job: u64, mut present: Baseline) -> Baselin
 
     if is_same_step(earlier, job) {
         present.add_ons = before.add_ons.clone().or(present.add_ons);
-        present.peers.extend(&before.peers);
     }
+    present.peers.extend(&before.peers);
     present
 }
 
@@ -284,7 +285,7 @@ pub fn conclude(state: &mut PodCheckState, before: &Baseline, after: &Observatio
     if let Some(upgrade) = &mut state.upgrade
         && upgrade.job == state.job
     {
-        upgrade.result = result.clone();
+        upgrade.record(result.clone());
         state.is_unanswered = matches!(result, CheckResult::Unanswered(_));
     }
     result
@@ -297,7 +298,7 @@ pub fn repeat(state: &mut PodCheckState, now: &Observation) {
     if let Some(upgrade) = &mut state.upgrade
         && upgrade.is_open()
     {
-        upgrade.result = compare(&upgrade.before, now);
+        upgrade.record(compare(&upgrade.before, now));
         if upgrade.has_passed() {
             upgrade.repeats_left = upgrade.repeats_left.saturating_sub(1);
         }

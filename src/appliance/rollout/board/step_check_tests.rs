@@ -252,13 +252,24 @@ fn board_that_reached_a_peer_through_the_pod_network_must_reach_one_that_is_on()
 }
 
 #[test]
-fn later_command_takes_the_add_ons_and_the_pod_network_as_they_are_but_a_retry_does_not() {
-    for [working, broken] in [["+++", "++-"].map(seen), ["++", "--"].map(with_peers)] {
+fn later_command_takes_the_add_ons_as_they_are_but_a_retry_does_not() {
+    let state = &mut PodCheckState::default();
+    assert_eq!(run(state, 100, &UPDATE, ["+++", "++-"]), "harmed");
+    assert_eq!(run(state, 101, &UPDATE, ["++-", "++-"]), "harmed");
+    assert_eq!(run(state, 200, &UPDATE, ["++-", "++-"]), "passed");
+    assert!(!state.has_problem());
+}
+
+#[test]
+fn pod_network_counts_against_an_update_until_its_reboot_has_passed() {
+    for (after_reboot, later_upgrade) in [("--", "harmed"), ("++", "passed")] {
         let state = &mut PodCheckState::default();
-        let unchanged = || [broken.clone(), broken.clone()];
-        assert_eq!(run_between(state, 100, &UPDATE, [working, broken.clone()]), "harmed");
-        assert_eq!(run_between(state, 101, &UPDATE, unchanged()), "harmed");
-        assert_eq!(run_between(state, 200, &UPDATE, unchanged()), "passed");
-        assert!(!state.has_problem());
+        run_between(state, 100, &UPDATE, ["++", "++"].map(with_peers));
+        repeat(state, &with_peers("++"));
+        let result = run_between(state, 102, &JobTask::Reboot, ["", after_reboot].map(with_peers));
+        assert_eq!(result, later_upgrade);
+
+        repeat(state, &with_peers("--"));
+        assert_eq!(run_between(state, 200, &UPDATE, ["--", "--"].map(with_peers)), later_upgrade);
     }
 }

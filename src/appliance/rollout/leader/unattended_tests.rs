@@ -3,9 +3,10 @@
 use super::rules::barring;
 use super::sequencing::OperatorRequest::Resume;
 use crate::conditions::rollouts;
-use crate::rollout::RolloutAction::{Reboot, RestartK3s};
+use crate::rollout::RolloutAction::{self, Reboot, RestartK3s};
 use crate::rollout::WindowState::{Closed, Open};
 use crate::rollout::apps::{AppReport, MissingApp};
+use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::test_cluster::{Fault, TestCluster, UPDATES, k3s};
 use crate::rollout::{AUTO_UPGRADE, PassScope, RolloutPlan};
 
@@ -110,6 +111,25 @@ fn window_goes_on_once_a_late_app_is_back() {
         cluster.view.apps = Some(AppReport::default());
         assert_eq!(cluster.run_minutes(120), "bw", "after {minutes_missing} minutes");
     }
+}
+
+#[test]
+fn package_does_not_lift_the_bar_of_updates_that_fail_their_check() {
+    let mut cluster = in_window("abc");
+    cluster.has_new_software = true;
+    assert_eq!(cluster.roll_out(AUTO_UPGRADE, UPDATES), "a");
+    let harmed = serde_json::json!({ "upgrade": {
+        "job": 1,
+        "before": { "change": "apt", "node": "worked", "pod": "worked" },
+        "result": { "harmed": "an add-on fails" },
+        "repeats_left": 8,
+    } });
+    cluster.state("a").facts.pod_check = serde_json::from_value(harmed).unwrap();
+
+    cluster.begin("upgrade", RolloutAction::Upgrade(Upgrade::Packages(Vec::new()))).unwrap();
+    cluster.state("a").facts.pod_check = None;
+
+    assert_eq!(cluster.run_minutes(120), "abc");
 }
 
 #[test]

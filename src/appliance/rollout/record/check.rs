@@ -60,6 +60,14 @@ pub struct UpgradeCheck {
 }
 
 impl UpgradeCheck {
+    /// Stores the latest result. Once the pod network has worked, it is not tested again.
+    pub fn record(&mut self, result: CheckResult) {
+        self.result = result;
+        if self.has_passed() {
+            self.before.peers.clear();
+        }
+    }
+
     pub fn has_passed(&self) -> bool {
         self.result == CheckResult::Passed
     }

@@ -476,12 +476,19 @@ impl Rollout {
         self.steps.get(self.done)
     }
 
-    /// Returns the boards to which this rollout has given the change of its current step, including
-    /// the board of that step.
+    /// Returns the boards that have the change of the current step, including that step's board.
     pub fn changed_boards(&self) -> Vec<&str> {
         let Some(current) = self.step() else { return Vec::new() };
         let same = self.steps[..=self.done].iter().filter(|step| step.action == current.action);
-        same.map(|step| step.board.as_str()).collect()
+        let mut boards: Vec<_> = same.map(|step| step.board.as_str()).collect();
+
+        // A catch-up has steps only for the boards that lack what the servers have.
+        if self.origin() == Origin::CatchUp {
+            let planned = || self.steps.iter().chain(&self.skipped).map(|step| &step.board);
+            let servers = self.servers.iter().filter(|name| planned().all(|it| it != *name));
+            boards.extend(servers.map(String::as_str));
+        }
+        boards
     }
 
     /// Returns the name of the node whose step is in progress, and which is therefore expected to

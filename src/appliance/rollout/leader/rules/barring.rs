@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::rollout::record::action::RolloutAction;
+use crate::rollout::record::action::{ActionKind, RolloutAction};
 use crate::rollout::record::check::{ChangeKind, CheckResult};
 use crate::rollout::record::error::CANCELLED_BY_RESTORE;
 use crate::rollout::record::job::BoardState;
@@ -152,8 +152,14 @@ pub fn watch(rollout: &mut Rollout, mut result: StepResult) {
 pub fn accept(rollout: &mut Rollout) {
     let kinds: Vec<_> = rollout.remaining().iter().map(|step| step.action.kind()).collect();
     let id = Some(rollout.id);
+    let done = &rollout.steps[..rollout.done];
 
     rollout.backlog.watched.retain(|watched| {
+        // The rollout would never repeat a step that was found to have failed only after its end.
+        if watched.result == StepResult::Failed && watched.rollout == id {
+            return !done.contains(&watched.step);
+        }
+
         let action = &watched.step.action;
         let is_corrected = action.upgrade().is_none() && watched.rollout != id;
         let is_accepted = watched.result == StepResult::BoardLost || is_corrected;
@@ -232,6 +238,16 @@ fn reviewed_result(
     if is_gone || has_new_card(watched, view) || watched.result == StepResult::BoardLost {
         let may_be_repeated = is_unfinished || watched.step.action.upgrade().is_some();
         return if may_be_repeated { Some(StepResult::BoardLost) } else { None };
+    }
+
+    // A package's step begins a new check, which would take the harm of the updates as given.
+    let mut next_steps = rollout.remaining().iter().filter(|step| step.board == *name);
+    if watched.step.action.kind() == ActionKind::Updates
+        && rollout.is_active()
+        && next_steps.any(|step| step.action.kind() == ActionKind::Packages)
+        && matches!(view.upgrade_check(name), Some(CheckResult::Harmed(_)))
+    {
+        return Some(StepResult::Failed);
     }
 
     let is_proven = proven.contains(name) && failed_check(&watched.step, view).is_none();
