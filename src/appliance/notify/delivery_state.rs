@@ -30,6 +30,9 @@ const STABLE_DELAYS: u32 = 720;
 /// notification of its own: 16 minutes, which is longer than `k3s-restarting` counts restarts.
 const RECOVERY_DELAYS: u32 = 32;
 
+const HIDE_PODS: [Kind; 4] =
+    [Kind::ServerAway, Kind::WorkerAway, Kind::K3sNotReady, Kind::NodeNotReady];
+
 /// The last notification sent about one condition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SentNotification {
@@ -60,15 +63,31 @@ impl SentNotification {
         self.is_over == other.is_over && belong_together(&self.condition, &other.condition)
     }
 
-    fn is_open_on_unreachable_server(&self, active: &[Condition]) -> bool {
-        let board = &self.condition.board;
-        !self.is_over && active.iter().any(|it| it.is(Kind::ServerAway) && it.board == *board)
+    /// Returns whether the condition may go on, although it is not among the `active` ones.
+    fn is_open_but_unknown(&self, active: &[Condition]) -> bool {
+        let Condition { id, board, app, .. } = &self.condition;
+        let hides_it = |other: &Condition| match app {
+            // The status of a pod is not current while its Node is down.
+            Some(_) => HIDE_PODS.iter().any(|kind| other.is(*kind)),
+            // Release 0.8.0 sends one notification for all apps of a board.
+            None => other.is(Kind::ServerAway) || (other.id == *id && other.app.is_some()),
+        };
+        !self.is_over && active.iter().any(|other| other.board == *board && hides_it(other))
     }
 }
 
 /// The last notification that any server sent about each condition, keyed by id, node and app.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DeliveryState(BTreeMap<String, SentNotification>);
+
+impl DeliveryState {
+    /// Returns the entries about apps, and the others.
+    pub(super) fn split_by_app(&self) -> (Self, Self) {
+        let (of_apps, others) =
+            self.0.clone().into_iter().partition(|(_, sent)| sent.condition.app.is_some());
+        (Self(of_apps), Self(others))
+    }
+}
 
 /// This server's observations of one condition.
 #[derive(Debug)]
@@ -206,7 +225,7 @@ impl ConditionNotifier {
 
             // An unreachable server cannot report its local conditions, so they are not resolved.
             let sent = self.delivery_state.0.get(key);
-            if sent.is_some_and(|sent| sent.is_open_on_unreachable_server(conditions)) {
+            if sent.is_some_and(|sent| sent.is_open_but_unknown(conditions)) {
                 observation.at = now;
             }
         }
@@ -428,6 +447,22 @@ mod tests {
         assert_eq!(run.lasts(600, &full(Critical)), ["critical card-full"]);
         assert_eq!(run.lasts(600, &full(Warning)), NOTHING);
         assert_eq!(run.lasts(600, &[]), ["end card-full"]);
+    }
+
+    #[test]
+    fn each_app_is_notified_and_is_not_resolved_while_its_k3s_is_stopped() {
+        let failing = |app: &str, since| Condition {
+            app: Some(app.to_owned()),
+            since,
+            ..condition(Kind::PodsNotStarting, Warning)
+        };
+        let mut run = Run::new();
+        let all = [failing("a", 0), failing("b", 0), failing("c", 600)];
+
+        assert_eq!(run.lasts(600, &all[..2]), ["warning pods-not-starting"]);
+        assert_eq!(run.lasts(600, &all), ["warning pods-not-starting"]);
+        assert_eq!(run.lasts(600, &[condition(Kind::K3sNotReady, Notice)]), NOTHING);
+        assert_eq!(run.lasts(600, &all[2..]), ["end pods-not-starting"]);
     }
 
     #[test]

@@ -119,6 +119,8 @@ pub struct SenderSection {
     failures: u32,
     #[serde(rename = "ledger")]
     delivery_state: DeliveryState,
+    /// The entries about apps. Release 0.8.0 would drop their app, and could then never end them.
+    of_apps: DeliveryState,
 }
 
 impl ReportSection for SenderSection {
@@ -359,11 +361,10 @@ impl NotifyService {
 
         for sender in boards.all().iter().filter_map(ReportedBoard::section::<SenderSection>) {
             state.notifier.merge(sender.delivery_state);
+            state.notifier.merge(sender.of_apps);
         }
-        boards.publish(&SenderSection {
-            failures: state.failures,
-            delivery_state: state.notifier.delivery_state.clone(),
-        });
+        let (of_apps, delivery_state) = state.notifier.delivery_state.split_by_app();
+        boards.publish(&SenderSection { failures: state.failures, delivery_state, of_apps });
 
         let reports = boards.all();
         state.notifier.observe(now, &conditions::list(&reports));
