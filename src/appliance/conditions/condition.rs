@@ -34,6 +34,17 @@ impl Severity {
     }
 }
 
+/// The conditions that a board raises while it is off.
+pub(crate) const OF_A_LOST_BOARD: &[Kind] = &[
+    Kind::K3sNotReady,
+    Kind::NodeNotReady,
+    Kind::PodsWaiting,
+    Kind::AppNotReturned,
+    Kind::VolumeBackupOverdue,
+    Kind::VolumeRestoreWaiting,
+    Kind::VolumeDirectoryMissing,
+];
+
 /// One current problem. `id`, `board` and `app` identify it, and are the same on every server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Condition {

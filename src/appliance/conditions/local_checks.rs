@@ -185,6 +185,10 @@ fn damage(BoardFacts { name, damage, worn, is_only_server, .. }: &BoardFacts) ->
     let mut steps = Vec::new();
     // A new backup would read the damaged blocks, and stop the server again.
     if damage.has_stopped_server && *is_only_server {
+        steps.push(
+            "if the disk was only disconnected, wait 15 minutes: this ends if its data is intact"
+                .to_owned(),
+        );
         steps.push(format!(
             "on {name}, find the newest backup with `k3s-server etcd-snapshot list`"
         ));

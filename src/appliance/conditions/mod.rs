@@ -68,6 +68,7 @@ mod volumes;
 pub(crate) mod examples;
 
 pub use cluster_feature_checks::ClusterOverview;
+pub(crate) use condition::OF_A_LOST_BOARD;
 pub use condition::{Condition, Kind, Severity};
 pub use groups::ConditionGroup;
 pub use history::{CardUsage, UsageGraph};

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::cluster_feature_checks::ClusterOverview;
-use super::condition::{Condition, Kind, Severity};
+use super::condition::{Condition, Kind, OF_A_LOST_BOARD, Severity};
 use super::pods::PodList;
 use super::sections::MissingServers;
 use super::sections::{BackupSummary, ConditionsSection};
@@ -81,9 +81,7 @@ impl HealthOverview {
         conditions.retain(|condition| !is_outdated(condition, &boards));
 
         let tolerated_failures = tolerated_failures(&boards, &conditions);
-        let (silenced, conditions) = conditions.into_iter().partition(|condition| {
-            condition.severity < Severity::Critical && local.silenced.contains(&condition.id)
-        });
+        let (silenced, conditions) = split_off_silenced(conditions, &local.silenced);
 
         let backup = newest_backup(&boards);
         Self {
@@ -212,6 +210,20 @@ impl HealthOverview {
             boards => format!("{state} The cluster can tolerate {boards} server failures."),
         }
     }
+}
+
+/// Returns the silenced conditions and the others. A board whose absence is silenced raises no other
+/// condition by being off.
+fn split_off_silenced(all: Vec<Condition>, ids: &[String]) -> (Vec<Condition>, Vec<Condition>) {
+    let absences = all.iter().filter(|it| it.is(Kind::WorkerAway) || it.is(Kind::ServerAway));
+    let off_on_purpose: Vec<_> =
+        absences.filter(|it| ids.contains(&it.id)).map(|it| it.board.clone()).collect();
+
+    all.into_iter().partition(|condition| {
+        let is_effect = off_on_purpose.contains(&condition.board)
+            && OF_A_LOST_BOARD.iter().any(|kind| condition.is(*kind));
+        condition.severity < Severity::Critical && (is_effect || ids.contains(&condition.id))
+    })
 }
 
 /// Returns whether a condition says that a ready K3s is not ready. A server publishes the state of
@@ -505,6 +517,15 @@ mod tests {
             let summary = overview.silenced_summary();
             assert_eq!(summary.as_deref(), is_silenced.then_some("card-full (pi-1)"));
         }
+    }
+
+    #[test]
+    fn silenced_absence_covers_the_pods_that_wait_for_that_board_only() {
+        let on = |kind, name| condition(kind, Some(name), Severity::Warning, 0);
+        let all =
+            vec![on(Kind::WorkerAway, "w"), on(Kind::PodsWaiting, "w"), on(Kind::PodsWaiting, "x")];
+        let (silenced, others) = split_off_silenced(all, &[Kind::WorkerAway.id().to_owned()]);
+        assert_eq!((silenced.len(), others), (2, vec![on(Kind::PodsWaiting, "x")]));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Decides which conditions follow from another, so that one cause gives one notification.
 
-use crate::conditions::{Condition, Kind};
+use crate::conditions::{Condition, Kind, OF_A_LOST_BOARD};
 
 /// Each cause, and the conditions that it raises on the same board.
 const EFFECTS: [(Kind, &[Kind]); 7] = [
@@ -11,16 +11,6 @@ const EFFECTS: [(Kind, &[Kind]); 7] = [
     (Kind::K3sRestarting, OF_A_FAILED_K3S),
     (Kind::RolloutStopped, &[Kind::SettingsOutdated, Kind::SettingsDiffer]),
     (Kind::NodeNotReady, &[Kind::PodsWaiting, Kind::AppNotReturned]),
-];
-
-const OF_A_LOST_BOARD: &[Kind] = &[
-    Kind::K3sNotReady,
-    Kind::NodeNotReady,
-    Kind::PodsWaiting,
-    Kind::AppNotReturned,
-    Kind::VolumeBackupOverdue,
-    Kind::VolumeRestoreWaiting,
-    Kind::VolumeDirectoryMissing,
 ];
 
 const OF_A_FAILED_K3S: &[Kind] = &[
