@@ -55,9 +55,9 @@ pub const HOST_TIMEOUT: Duration = ROUND_TRIP_MAX.saturating_mul(3);
 /// The time without progress after which a connection, a call or a stream to another board is given
 /// up. The kernel closes a connection whose data stays unacknowledged for as long.
 ///
-/// A shorter timeout would gain nothing. The retry would use the same connection, and on a slow link
-/// it would fail in the same way. Code that must decide sooner stops waiting, but lets the call go
-/// on.
+/// A shorter timeout would gain nothing. The retry would use the same connection, and on a slow
+/// link it would fail in the same way. Code that must decide sooner stops waiting, but lets the
+/// call go on.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time that a former leader waits for the members that hold entries which it has lost. It

@@ -167,8 +167,8 @@ pub trait Transport: Send + Sync + 'static {
     /// idle timeout.
     fn stream(&self, to: &Member, method: StreamMethod, requests: BoxStream<Bytes>) -> Opening;
 
-    /// Opens a long-lived, high-volume stream. It may take two round trips longer to open than other
-    /// streams, and may only send requests while the caller polls for a reply.
+    /// Opens a long-lived, high-volume stream. It may take two round trips longer to open than
+    /// other streams, and may only send requests while the caller polls for a reply.
     fn lasting_stream(
         &self,
         to: &Member,

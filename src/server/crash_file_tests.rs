@@ -255,8 +255,8 @@ fn lost_token_is_not_replaced_by_a_new_one() {
     assert_eq!(subject.disk().content(&path_of(TOKEN)), None);
 }
 
-/// The daemon starts another instance after a damaged state, and each one that stayed would keep its
-/// threads and its caches.
+/// The daemon starts another instance after a damaged state, and each one that stayed would keep
+/// its threads and its caches.
 #[test]
 fn instance_that_cannot_stop_cleanly_or_is_dropped_releases_its_card() {
     for is_stopped in [true, false] {

@@ -11,7 +11,8 @@ const TOGETHER_SECONDS: u64 = 60;
 /// The most descriptions in one entry, if they differ in more than the board's name.
 const SENTENCES_MAX: usize = 3;
 
-/// Conditions of one kind and severity that began together, and have the same fix or are about apps.
+/// Conditions of one kind and severity that began together, and have the same fix or are about
+/// apps.
 #[derive(Clone, Debug)]
 pub struct ConditionGroup {
     pub first: Condition,

@@ -212,8 +212,8 @@ impl HealthOverview {
     }
 }
 
-/// Returns the silenced conditions and the others. A board whose absence is silenced raises no other
-/// condition by being off.
+/// Returns the silenced conditions and the others. A board whose absence is silenced raises no
+/// other condition by being off.
 fn split_off_silenced(all: Vec<Condition>, ids: &[String]) -> (Vec<Condition>, Vec<Condition>) {
     let absences = all.iter().filter(|it| it.is(Kind::WorkerAway) || it.is(Kind::ServerAway));
     let off_on_purpose: Vec<_> =

@@ -1,5 +1,5 @@
-//! Reads and writes the records of earlier releases, in which every field has a value other than its
-//! default. `#[serde(default)]` would otherwise hide a field that was renamed.
+//! Reads and writes the records of earlier releases, in which every field has a value other than
+//! its default. `#[serde(default)]` would otherwise hide a field that was renamed.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,8 +1,8 @@
 //! Changes one default of K3s' kubelet: how much space an eviction has to free.
 //!
-//! K3s begins to evict pods at 5 % of free space, and goes on until 15 % are free. Copies of volumes
-//! may fill a card until 10 % are left, and the kubelet cannot delete them. One pod that filled the
-//! rest would therefore have all apps evicted for good.
+//! K3s begins to evict pods at 5 % of free space, and goes on until 15 % are free. Copies of
+//! volumes may fill a card until 10 % are left, and the kubelet cannot delete them. One pod that
+//! filled the rest would therefore have all apps evicted for good.
 
 use std::fs::DirBuilder;
 use std::io;
@@ -14,7 +14,8 @@ use k3s_server_base::env::{Env, small_file};
 const DIRECTORY: &str = "agent/etc/kubelet.conf.d";
 
 /// The kubelet reads its files in the order of their names, and its arguments last. This name
-/// follows K3s' `00-k3s-defaults.conf`, so whatever overrides K3s' defaults overrides this file too.
+/// follows K3s' `00-k3s-defaults.conf`, so whatever overrides K3s' defaults overrides this file
+/// too.
 const FILE: &str = "00-k3s-server.conf";
 
 const CONTENT: &str = "\

@@ -208,8 +208,8 @@ impl Reader {
         tokio::time::timeout(PEER_TIMEOUT, decide).await.unwrap_or(Round::NotConfirmed)
     }
 
-    /// Completes with the voter's id once it has confirmed this leader. Each voter is retried on its
-    /// own, so that one that is restarting need not wait for the timeout of one that is dead.
+    /// Completes with the voter's id once it has confirmed this leader. Each voter is retried on
+    /// its own, so that one that is restarting need not wait for the timeout of one that is dead.
     async fn confirmation_of(&self, voter: &Member, request: &Bytes) -> NodeId {
         loop {
             let call = self.transport.call(voter, Method::Following, request.clone(), PEER_TIMEOUT);

@@ -158,8 +158,8 @@ pub fn change_of(task: &JobTask) -> ChangeKind {
     if upgrade.uses_apt() { ChangeKind::Apt } else { ChangeKind::K3s }
 }
 
-/// Returns the Nodes whose add-ons a job can break, or `None` for all. A server's release of K3s and
-/// its settings also change the add-ons' manifests, and the API that they use.
+/// Returns the Nodes whose add-ons a job can break, or `None` for all. A server's release of K3s
+/// and its settings also change the add-ons' manifests, and the API that they use.
 fn affected_nodes(task: &JobTask, changed_nodes: BTreeSet<String>) -> Option<BTreeSet<String>> {
     if *task == JobTask::Reboot || change_of(task) == ChangeKind::Apt {
         Some(changed_nodes)
