@@ -147,7 +147,7 @@
 #cluster-reset-restore-path:
 
 # Encrypt Secrets at rest in the API server. [same on all servers] [for K3s]
-# A change needs a procedure: `k3s-server flags set` runs it, and so does `config apply` to turn encryption on.
+# A change needs a procedure: `k3s-server flags set secrets-encryption VALUE` runs it, and so does `config apply` to turn encryption on.
 #secrets-encryption: false
 
 # Cipher for secrets-encryption. [same on all servers] [for K3s]

@@ -215,11 +215,11 @@ impl RunError {
             )),
             Self::PublishedToken => Some(format!(
                 "in k3s-server.yaml, {NEW_TOKEN_FIX}, and start the boards again; or keep the \
-                 token, and bring a backup back with `k3s-server restore`"
+                 token, and bring a backup back with `k3s-server restore BACKUP`"
             )),
             Self::NameTaken(_) => Some(
                 "set a different `node-name`, or remove the server that has this name \
-                 (`k3s-server member remove`)"
+                 (`k3s-server member remove NAME`)"
                     .to_owned(),
             ),
             Self::NowhereToJoin(request) => Some(format!(

@@ -62,7 +62,7 @@ pub(super) const K3S_REMEDY: &str = "run `journalctl -u 'k3s*' -e` on that node 
 
 /// The fix for a full SD card.
 pub(super) const FREE_SPACE_REMEDY: &str = "free space on that card: `k3s-server quarantine list` there shows old data that \
-     `k3s-server quarantine delete` removes, `k3s crictl rmi --prune` deletes unused images, \
+     `k3s-server quarantine delete NAME` removes, `k3s crictl rmi --prune` deletes unused images, \
      and `du -xh -d 3 /var` shows what else uses space; if `db-dir` is on another disk, free \
      space there instead";
 

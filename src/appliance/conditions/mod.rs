@@ -103,7 +103,7 @@ pub fn list(boards: &[ReportedBoard]) -> Vec<Condition> {
 pub(crate) fn waiting_for_leader(name: &str, wall: std::time::SystemTime) -> Condition {
     let sentence = format!("{name} has no data yet and cannot reach a leader to get it from");
     let remedy = "start the other servers; if they are permanently lost, restore a backup with \
-         `k3s-server restore`";
+         `k3s-server restore BACKUP`";
     Finding::new(Kind::NoQuorum, sentence, remedy)
         .with(Severity::Critical)
         .at(formatting::unix(wall))

@@ -205,7 +205,7 @@ impl ClusterSettings {
                     format!("{name} has not run k3s-server-turn.service, which writes its file"),
                     "if that board has just started, try again; without the package's units, edit \
                      each server's file and restart it, and change a critical flag with \
-                     `k3s-server flags set`",
+                     `k3s-server flags set FLAG VALUE`",
                 );
             }
             if *is_older || state.is_some_and(|it| it.settings.is_none()) {

@@ -266,10 +266,10 @@ events! {
     ClusterAddressChanged = 0x9dcf86d826ab7ab338d2e1f258e61786, INFO;
     /// Another device on the network uses the cluster address.
     ClusterAddressConflict = 0xf45baed8c0b858912a62429c3ff5877b, WARN,
-        "give that device another address, or run `k3s-server address set` with an unused address outside the router's DHCP range";
+        "give that device another address, or run `k3s-server address set ADDRESS` with an unused address outside the router's DHCP range";
     /// This server cannot hold the cluster address.
     ClusterAddressUnusable = 0x3c955d2aad98d34aeb50e0791820e331, WARN,
-        "run `k3s-server address set` with a free address in the network that the servers share";
+        "run `k3s-server address set ADDRESS` with a free address in the network that the servers share";
     /// A notification or a heartbeat could not be delivered.
     MessageUndelivered = 0x3c9e51a7d0b84f62a15d7e8c40b9f236, WARN,
         "run `k3s-server notify test`, which shows the receiver's response";

@@ -40,7 +40,7 @@ pub(super) fn run(
     if args.purge {
         purge::purge(&env, &config, &paths, &mut report).map_err(install_failure)?;
         report("K3s and the datastore are removed. If the cluster has other servers, run \
-                `k3s-server member remove` there for a server, or `kubectl delete node` for a worker".to_owned());
+                `k3s-server member remove NAME` there for a server, or `kubectl delete node NAME` for a worker".to_owned());
         return Ok(());
     }
     uninstall::check(&env).map_err(install_failure)?;

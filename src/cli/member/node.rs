@@ -47,7 +47,7 @@ impl NodeOfMember {
                 if !lost.is_empty() {
                     writeln!(
                         out,
-                        "these volumes exist only on that board; `k3s-server volume restore --to` moves those that have a copy:"
+                        "these volumes exist only on that board; `k3s-server volume restore CLAIM --to NODE` moves those that have a copy:"
                     )?;
                 }
                 for volume in lost {

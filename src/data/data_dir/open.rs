@@ -163,7 +163,8 @@ impl DataDirError {
             ),
             Self::Store(_) => {
                 "if other servers are running, remove this node from the cluster and join it \
-                 again; on a single server, restore a backup"
+                 again; on a single server, choose a backup from `k3s-server etcd-snapshot ls`, \
+                 and run `k3s-server restore BACKUP`"
                     .to_owned()
             }
             Self::Wal(wal::WalOpenError::Identity { .. }) | Self::Mismatch { .. } => {
@@ -174,7 +175,7 @@ impl DataDirError {
             }
             Self::Wal(wal::WalOpenError::Corrupt(_))
             | Self::Damaged { why: NoStartOver::OtherVoters, .. } => {
-                "nothing was changed; `k3s-server wal verify` shows the damage; if other \
+                "nothing was changed; `k3s-server wal verify DATA_DIRECTORY` shows the damage; if other \
                  servers are running, remove this node and join it again"
                     .to_owned()
             }

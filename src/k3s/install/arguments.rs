@@ -48,8 +48,11 @@ const FIXED: [(&str, &str); 4] = [
 /// The flags that are refused, each with its fix.
 const UNSUPPORTED: [(&str, &str); 4] = [
     ("config", "move that file to /etc/rancher/k3s/config.yaml, and remove the flag"),
-    ("cluster-reset", "remove the flag; `k3s-server restore` restores a backup"),
-    ("cluster-reset-restore-path", "remove the flag; `k3s-server restore` restores a backup"),
+    ("cluster-reset", "remove the flag; `k3s-server restore BACKUP` restores a backup"),
+    (
+        "cluster-reset-restore-path",
+        "remove the flag; `k3s-server restore BACKUP` restores a backup",
+    ),
     (
         "disable-apiserver",
         "remove the flag, because K3s needs its API server on an external datastore; for a board \

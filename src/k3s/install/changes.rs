@@ -61,7 +61,7 @@ pub(super) fn check(
     );
     if let Some(flag) = refused.iter().find(|name| Flag::of_name(name).is_some()) {
         fix += &format!(
-            ". In a running cluster, `k3s-server flags set` changes {flag} on all servers"
+            ". In a running cluster, `k3s-server flags set {flag} VALUE` changes it on all servers"
         );
     }
 

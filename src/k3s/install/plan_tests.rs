@@ -171,7 +171,7 @@ fn command_line_that_cannot_work_is_refused_with_its_cause() {
           fix: repeat --disable for each value, and quote a value that contains a space
         REFUSED --node-name needs a value
         REFUSED command line: cluster-reset is not supported
-          fix: remove the flag; `k3s-server restore` restores a backup
+          fix: remove the flag; `k3s-server restore BACKUP` restores a backup
         REFUSED command line: disable-apiserver is not supported
           fix: remove the flag, because K3s needs its API server on an external datastore; for a board that only votes, install the packages without K3s
         REFUSED environment variable K3S_CONFIG_FILE: config is not supported

@@ -116,7 +116,7 @@ impl ChangeProcedure {
                 "write the new token into the file of each worker that has the previous agent token"
             }
             Self::Encryption => {
-                "`k3s-server flags set` runs it, and so does `config apply` to turn encryption on"
+                "`k3s-server flags set secrets-encryption VALUE` runs it, and so does `config apply` to turn encryption on"
             }
             Self::Cipher => "turn secrets-encryption off, change the cipher, and turn it on again",
             Self::JoinPort => {
