@@ -119,7 +119,7 @@ fmt:
 
 lint:
 	cargo fmt --all --check
-	cargo clippy --workspace --all-targets -- -D warnings
+	cargo clippy --workspace --all-targets --test k3s -- -D warnings
 	cargo test --quiet --package tidy
 	.ci/shellcheck
 	.ci/same-features
