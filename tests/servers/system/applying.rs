@@ -234,7 +234,7 @@ fn first_board_whose_k3s_cannot_start_takes_everything_back() {
     fi"#
     );
     for board in &lab.hosts {
-        board.write("/usr/local/bin/k3s", WRAPPER.replace("server* | agent*)", &start));
+        fake::install(board, WRAPPER.replace("server* | agent*)", &start));
     }
     let moved = format!("{}kubelet-arg: v=3\n", good.replace("10.88.0.50", "10.88.0.51"));
 

@@ -25,8 +25,11 @@ pub fn script_with_nodes() -> String {
 
 /// Installs a script or binary as the host's `k3s` command.
 pub fn install(host: &Host, program: impl AsRef<[u8]>) {
-    host.write("/usr/local/bin/k3s", program);
-    host.run(&["chmod", "755", "/usr/local/bin/k3s"]);
+    // A unit may be starting the program, and Linux refuses to write to it at that moment.
+    host.write("/usr/local/bin/k3s.next", program);
+    host.shell(
+        "chmod 755 /usr/local/bin/k3s.next && mv /usr/local/bin/k3s.next /usr/local/bin/k3s",
+    );
 }
 
 /// Sets how the fake behaves from its next start on.

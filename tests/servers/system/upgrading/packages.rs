@@ -7,6 +7,7 @@ use super::k3s::{PATCH, program, version};
 use super::repository::{Repository, checksum, package};
 use crate::support::events::{EventId, Marker};
 use crate::support::fixes::quoted;
+use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::journal::logged;
 use crate::system::rollouts::{
@@ -247,7 +248,7 @@ fn assert_downgrades_last_until_the_next_patch(host: &Host, repository: &Reposit
     assert_eq!(version(host), PATCH);
 
     // A binary that is replaced by hand counts even before K3s has restarted.
-    host.write("/usr/local/bin/k3s", program(EARLIER, true));
+    fake::install(host, program(EARLIER, true));
     run_window(host, repository, 4);
     assert!(host.shell("k3s --version").contains(EARLIER));
 
