@@ -159,7 +159,10 @@ fn clock(env: &Env) -> DoctorFinding {
             TestResult::Warning,
             format!("{now}, not synchronized with a time server"),
         )
-        .fix("run `timedatectl set-ntp true`, and let the board reach a time server"),
+        .fix(
+            "run `timedatectl set-ntp true`, and let the board reach a time server; if NTP is not \
+             supported, run `apt install systemd-timesyncd`",
+        ),
         None => DoctorFinding::new(
             "clock",
             TestResult::Untested,

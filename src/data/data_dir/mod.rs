@@ -27,6 +27,7 @@ mod start_over;
 mod tuning;
 
 pub use inspect::{ToolError, dump, recorded_flags, stored_data, verify};
+pub(crate) use open::READ_ONLY_REMEDY;
 pub use open::{DataDir, DataDirError, DataDirLock, LockedDataDir};
 pub use repair::{RepairError, repair};
 pub use start_over::NoStartOver;

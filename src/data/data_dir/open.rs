@@ -28,6 +28,11 @@ use k3s_server_store::mvcc::ballast::{Sizes, SpaceGuard, SpaceState};
 use k3s_server_store::mvcc::{self, DrainOn, Store, StoreError};
 use k3s_server_store::wal::{self, Old, Recovery, Wal};
 
+/// The fix for a data directory on a read-only file system.
+pub(crate) const READ_ONLY_REMEDY: &str = "Linux makes a file system read-only after a disk error: \
+    read `journalctl -k -b -p warning`, and reboot, which repairs it; replace the card or disk if \
+    this happens again";
+
 /// The reason why a data directory cannot be used.
 #[derive(Debug, Error)]
 pub enum DataDirError {
@@ -120,10 +125,7 @@ impl DataDirError {
     /// Returns the suggested fix.
     pub fn remedy(&self) -> String {
         match self {
-            Self::Directory { path, .. } => format!(
-                "run `k3s-server check` as root, which prints the command that makes {path} \
-                 writable, or set `db-dir` to a new directory"
-            ),
+            Self::Directory { path, source } => directory_remedy(path, source),
             Self::Foreign { owner, .. } => {
                 format!("run it as that user: runuser -u {owner} -- k3s-server ...")
             }
@@ -375,6 +377,16 @@ async fn open_log(
     start_over::carry_out(env, path, store, identity, &plan, Old::Remove).await?;
     start_over::announce_started_over(path, &plan);
     Ok(Wal::open(env, &dir, owner, options).await?)
+}
+
+fn directory_remedy(path: &str, source: &io::Error) -> String {
+    if source.kind() == io::ErrorKind::ReadOnlyFilesystem {
+        return READ_ONLY_REMEDY.to_owned();
+    }
+    format!(
+        "run `k3s-server check` as root, which prints the command that makes {path} writable, or \
+         set `db-dir` to a new directory"
+    )
 }
 
 fn check_error(path: &Path, error: CheckError) -> DataDirError {

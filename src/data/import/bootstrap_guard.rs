@@ -28,7 +28,7 @@ pub(super) fn not_requested(found: &SourceDatastore) -> ImportRefusal {
         ),
         fix: format!(
             "set `cluster-init: true` on this server alone to import it at the first start, or \
-             `{EMPTY}: true` to start an empty cluster"
+             `{EMPTY}: true` to start an empty cluster, and restart k3s-server"
         ),
         again: false,
     }

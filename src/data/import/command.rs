@@ -15,6 +15,7 @@ use crate::conversion::description::{DatastoreKind, ImportRefusal};
 use k3s_server_base::env::host;
 use k3s_server_cluster::identity;
 use k3s_server_settings::config::Config;
+use k3s_server_settings::config::keys::UPSTREAM_FILE;
 
 /// The number of attempts to read a datastore that K3s is using.
 const READ_ATTEMPTS: u32 = 3;
@@ -166,9 +167,9 @@ pub(super) fn back(config: &Config, out: &mut dyn Write) -> Result<(), ImportCom
     }
     writeln!(
         out,
-        "to run K3s with its data from before the import, remove `datastore-endpoint` from its \
-         configuration and start it\ndata written since the import remains in {}; to import \
-         again, move that directory away",
+        "to run K3s with its data from before the import, run \
+         `rm -f {UPSTREAM_FILE}.d/*k3s-server.yaml` and `systemctl start k3s`\ndata written since \
+         the import remains in {}; to import again, move that directory away",
         config.db_dir.display()
     )?;
     Ok(())

@@ -22,6 +22,7 @@ use super::protocol::{self, ReplyHeader};
 use super::source_locks::{self, LockedSource, Locking};
 use super::unprivileged_side::{ChildResult, ImportOutcome};
 use crate::conversion::description::{DatastoreKind, ImportRefusal, SourceDescription};
+use crate::data_dir::READ_ONLY_REMEDY;
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::Notifier;
 use k3s_server_settings::config::{Config, Quota};
@@ -55,6 +56,9 @@ impl ImportCommandError {
         match self {
             Self::Io(error) if error.kind() == ErrorKind::PermissionDenied => {
                 Some("run this as root".to_owned())
+            }
+            Self::Io(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {
+                Some(format!("the import must write to `db-dir`. {READ_ONLY_REMEDY}"))
             }
             Self::Io(_) => None,
             Self::Refused(refusal) => Some(refusal.fix.clone()),

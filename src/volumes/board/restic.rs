@@ -393,9 +393,29 @@ fn fatal_message(text: &str, retries: usize) -> Option<VolumeFailure> {
         let message = "the target has reached the free space that backups must leave";
         return Some(VolumeFailureKind::Full.because(message));
     }
-    let is_refused = ["401 Unauthorized", "403 Forbidden"].iter().any(|it| text.contains(it));
-    if is_refused || retries >= RETRIES_MAX {
-        return Some(VolumeFailure::other(format!("restic failed: {text}")));
+    let failure = VolumeFailure::other(format!("restic failed: {text}"));
+    if ["401 Unauthorized", "403 Forbidden"].iter().any(|it| text.contains(it)) {
+        return Some(failure);
     }
-    None
+    if retries < RETRIES_MAX {
+        return None;
+    }
+    // restic reports a missing or shortened file of the repository like a broken connection.
+    let is_about_a_file = text.starts_with("Load(<data/");
+    let fix = "run `k3s-server volume backup` again; if it fails at the same file, the repository \
+               is damaged: move its directory away on the target, and repeat the command";
+    Some(if is_about_a_file { failure.with_fix(fix) } else { failure })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_that_cannot_be_read_has_a_fix_after_the_last_retry() {
+        let line = "Load(<data/8a8684e4a3>, 235, 701) returned error, retrying after 5.6s: EOF";
+
+        assert_eq!(fatal_message(line, RETRIES_MAX - 1), None);
+        assert!(fatal_message(line, RETRIES_MAX).unwrap().fix.is_some());
+    }
 }

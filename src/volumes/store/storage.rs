@@ -26,6 +26,7 @@ use crate::old_copies::TargetSpace;
 use crate::retention::DeletableRepository;
 use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
 use k3s_server_base::env::{host, small_file};
+use k3s_server_base::fix_steps::quoted_path;
 use k3s_server_cluster::client::block_on;
 use k3s_server_data::backup::s3::objects::ObjectFolder;
 use k3s_server_k3s::storage::backup_target;
@@ -203,7 +204,18 @@ impl TargetStorage {
         let Self::Disk(directory) = self.clone() else { return Ok(()) };
         self.access(backup_target::TIMEOUT, move || {
             let writable = rustix::fs::access(&directory, rustix::fs::Access::WRITE_OK);
-            writable.cannot(format!("write to {} as the user k3s-server", directory.display()))
+            let action = format!("write to {} as the user k3s-server", directory.display());
+            match writable {
+                Err(rustix::io::Errno::ACCESS) => writable.cannot(action).map_err(|failure| {
+                    failure.with_fix(format!(
+                        "give that user a directory of its own, or this one: run `chown \
+                         k3s-server: {}` on the board with the disk, and then `k3s-server volume \
+                         backup`",
+                        quoted_path(&directory)
+                    ))
+                }),
+                _ => writable.cannot(action),
+            }
         })
     }
 

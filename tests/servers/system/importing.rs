@@ -7,6 +7,7 @@ use std::fs;
 use super::journal::wait_for_voters;
 use crate::support::etcd::Release;
 use crate::support::events::contains_all;
+use crate::support::fixes::quoted;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::scenario::CONFIG;
@@ -115,6 +116,8 @@ fn embedded_etcd_cluster_is_migrated_with_all_data() {
 
     // The import can be undone on a board that joined.
     second.run(&["systemctl", "stop", UNIT]);
-    second.run(&["k3s-server", "import", "--back"]);
+    second.write("/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml", "datastore-endpoint: x\n");
+    second.shell(quoted(&second.run(&["k3s-server", "import", "--back"]), "rm "));
+    second.shell("! grep -r datastore-endpoint /etc/rancher/k3s");
     second.shell(&format!("test -d {DB}/etcd/member/wal && test ! -e {DB}/etcd.before-k3s-server"));
 }
