@@ -157,16 +157,29 @@ func (f *snapshotFault) prepare(c *cluster, _ []string) {
 	for range purgedLogMiB {
 		c.appendNoOp(leader, 1<<20)
 	}
+	// The leader keeps what it is sending until the first checkpoint after it has given the connection up.
+	c.until("a purge of the leader's log", func(context.Context) error {
+		c.appendNoOp(leader, 1<<20)
+		if !regexp.MustCompile(`(?m)^k3s_server_wal_segments_live [1-8]$`).Match(c.metrics(leader)) {
+			return errors.New("the log still has the follower's entries")
+		}
+		return nil
+	})
+}
+
+func (c *cluster) metrics(s *server) []byte {
+	response, err := http.Get("http://" + s.port(metricsPort) + "/metrics")
+	c.must(err)
+	defer response.Body.Close()
+	metrics, err := io.ReadAll(response.Body)
+	c.must(err)
+	return metrics
 }
 
 func (f *snapshotFault) inject(c *cluster, _ *client.RecordingClient) {
 	c.heal()
 	c.waitUntilHealthy()
-	response, err := http.Get("http://" + f.follower.port(metricsPort) + "/metrics")
-	c.must(err)
-	defer response.Body.Close()
-	metrics, err := io.ReadAll(response.Body)
-	c.must(err)
+	metrics := c.metrics(f.follower)
 	if !regexp.MustCompile(`(?m)^k3s_server_raft_snapshots_installed_total [1-9]`).Match(metrics) {
 		c.t.Errorf("%s caught up without installing a snapshot", f.follower.name())
 	}
