@@ -10,7 +10,9 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RANGE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use sha2::{Digest as _, Sha256};
 
-use super::service::{HandlerResult, OpenSession, Rejection, StoreService, blocking, json};
+use super::service::{
+    HandlerResult, OpenSession, Rejection, StoreService, blocking, blocking_write, json,
+};
 use super::storage::{FILE_BYTES_MAX, RepositoryFile, RepositoryFileKind};
 use crate::schedule;
 use crate::state::VolumeClusterState;
@@ -58,11 +60,18 @@ pub(super) async fn respond(
             Ok(Response::default())
         }
         (Method::POST, ..) if path.is_empty() => {
-            let _writing = service.queue(&storage).writing.lock().await;
+            let lock = service.queue(&storage).lock_for_write().await;
             session(service, token)?;
-            Ok(blocking(move || storage.create()).await.map(|()| Response::default())?)
+            blocking_write(lock, move || storage.create()).await?;
+            Ok(Response::default())
         }
-        (Method::GET, Some(kind), _) => Ok(listing(&blocking(move || storage.list(kind)).await?)),
+        (Method::GET, Some(kind), _) => {
+            if granted.writes && kind == RepositoryFileKind::Data {
+                // A prune must find the last upload of a backup that was stopped.
+                drop(service.queue(&storage).writing.lock().await);
+            }
+            Ok(listing(&blocking(move || storage.list(kind)).await?))
+        }
         (Method::HEAD, _, Some(file)) => {
             let size = blocking(move || storage.size(file)).await?.ok_or_else(not_found)?;
             let mut response = Response::default();
@@ -79,9 +88,10 @@ pub(super) async fn respond(
         }
         (Method::POST, _, Some(file)) => save(service, token, file, request).await,
         (Method::DELETE, _, Some(file)) => {
-            let _writing = service.queue(&storage).writing.lock().await;
+            let lock = service.queue(&storage).lock_for_write().await;
             session(service, token)?;
-            Ok(blocking(move || storage.remove(file)).await.map(|()| Response::default())?)
+            blocking_write(lock, move || storage.remove(file)).await?;
+            Ok(Response::default())
         }
         _ => Err(not_found()),
     }
@@ -118,7 +128,7 @@ async fn save(
     if !file.is_name_of(&bytes) {
         return Err(Rejection::new(StatusCode::BAD_REQUEST, "the name is not the content's hash"));
     }
-    let _writing = queue.writing.lock().await;
+    let lock = queue.lock_for_write().await;
     let OpenSession { storage, node, request, .. } = session(service, token)?;
     // A snapshot can commit a generation, and the volume may have moved since the session began.
     if file.kind == RepositoryFileKind::Snapshots
@@ -130,5 +140,6 @@ async fn save(
     {
         return Err(Rejection::new(StatusCode::FORBIDDEN, "the volume is moved or being restored"));
     }
-    Ok(blocking(move || storage.write(file, bytes)).await.map(|()| Response::default())?)
+    blocking_write(lock, move || storage.write(file, bytes)).await?;
+    Ok(Response::default())
 }

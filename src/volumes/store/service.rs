@@ -1,11 +1,12 @@
 //! The state that the parts of a store share, and its responses.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::body::Body;
 use http::{Response, StatusCode};
 use serde::Serialize;
+use tokio::sync::OwnedMutexGuard;
 
 use super::keys::KnownKeys;
 use super::storage::{RepositoryStorage, TargetStorage};
@@ -47,7 +48,14 @@ pub(super) struct TargetQueue {
     pub(super) uploads: tokio::sync::Semaphore,
     /// Held while a file is written or a session is replaced. One write at a time keeps the card's
     /// queue short, and no write of a replaced session can follow the start of its successor.
-    pub(super) writing: tokio::sync::Mutex<()>,
+    pub(super) writing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl TargetQueue {
+    /// Locks [`Self::writing`] for a call of [`blocking_write`].
+    pub(super) async fn lock_for_write(&self) -> OwnedMutexGuard<()> {
+        Arc::clone(&self.writing).lock_owned().await
+    }
 }
 
 /// Exclusive access to one repository.
@@ -120,6 +128,20 @@ pub(super) async fn blocking<T: Send + 'static>(
 ) -> Result<T> {
     let joined = tokio::task::spawn_blocking(work).await;
     joined.unwrap_or_else(|error| Err(VolumeFailure::other(error.to_string())))
+}
+
+/// Runs a request's write like [`blocking`], and holds the lock until the write has ended.
+///
+/// A client that disconnects cancels its request, but not the thread that writes.
+pub(super) async fn blocking_write(
+    lock: OwnedMutexGuard<()>,
+    write: impl FnOnce() -> Result<()> + Send + 'static,
+) -> Result<()> {
+    blocking(move || {
+        let _lock = lock;
+        write()
+    })
+    .await
 }
 
 impl StoreService {
@@ -236,5 +258,30 @@ impl StoreService {
         let storage = storage.ok_or_else(not_served)?;
         let on_card = self.directory.clone();
         blocking(move || storage.check(on_card).map(|()| storage)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn write_of_a_cancelled_request_keeps_the_lock_until_it_ends() {
+        let writing = Arc::new(tokio::sync::Mutex::new(()));
+        let (report_start, started) = tokio::sync::oneshot::channel();
+        let (allow_end, may_end) = std::sync::mpsc::channel();
+        let write = move || {
+            report_start.send(()).unwrap();
+            may_end.recv().cannot("wait for the test")
+        };
+        let request = tokio::spawn(blocking_write(Arc::clone(&writing).lock_owned().await, write));
+        started.await.unwrap();
+
+        request.abort();
+        assert!(request.await.unwrap_err().is_cancelled());
+        assert!(writing.try_lock().is_err());
+
+        allow_end.send(()).unwrap();
+        drop(writing.lock().await);
     }
 }
