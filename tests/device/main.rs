@@ -12,6 +12,7 @@ mod card;
 #[path = "../support/mod.rs"]
 mod support;
 
+use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
 use card::{Card, Counters};
@@ -129,31 +130,50 @@ async fn appends_bypass_the_page_cache() {
     assert!(cached_after <= cached_before, "{cached_after} pages after {cached_before}");
 }
 
+/// Returns the bytes that this thread has read from devices. A device's own counter would also
+/// include ext4's read-ahead.
+fn read_by_this_thread() -> u64 {
+    let counts = std::fs::read_to_string("/proc/thread-self/io")
+        .expect("this test needs a kernel with CONFIG_TASK_IO_ACCOUNTING");
+    counts.lines().find_map(|line| line.strip_prefix("read_bytes: ")).unwrap().parse().unwrap()
+}
+
+/// Returns whether the kernel reads a file's inode to overwrite a block, as Linux 6.18 does even
+/// with `lazytime`.
+fn overwrite_reads_the_inode(card: &Card) -> bool {
+    let block = vec![7; BLOCK.try_into().unwrap()];
+    let file = std::fs::File::create(card.mount_point().join("control")).unwrap();
+    file.write_all_at(&block, 0).unwrap();
+    card.forget(&card.mount_point().join("wal"));
+
+    let before = read_by_this_thread();
+    file.write_all_at(&block, 0).unwrap();
+    read_by_this_thread() > before
+}
+
 /// Without `lazytime`, the first append reads the inode's block to journal the new modification
-/// time.
+/// time. On a kernel that does so for every file, the append may read that one block.
 #[tokio::test]
 async fn append_reads_nothing_after_others_have_flooded_the_page_cache() {
     let card = card();
     card.remount_lazytime();
     let mut log = Log::open(card, &host::env(), WalOptions::default().linger).await;
-    // The callback runs on the writer's thread. The device's counter would also include ext4's
-    // read-ahead.
+    let allowed = if overwrite_reads_the_inode(&log.card) { BLOCK } else { 0 };
+    // The callback runs on the writer's thread.
     let read_by_writer = async |log: &mut Log| {
-        let (sender, counts) = oneshot::channel();
-        let done = move |_| drop(sender.send(std::fs::read_to_string("/proc/thread-self/io")));
+        let (sender, count) = oneshot::channel();
+        let done = move |_| sender.send(read_by_this_thread()).unwrap();
         let entry = log.entry();
         log.wal.append(vec![entry], Urgency::Urgent, done).unwrap();
-        let counts = counts.await.unwrap().unwrap_or_default();
-        counts.lines().find(|line| line.starts_with("read_bytes")).map(str::to_owned)
+        count.await.unwrap()
     };
 
     let before = read_by_writer(&mut log).await;
     log.card.forget(&log.card.mount_point().join("wal"));
-    let after = read_by_writer(&mut log).await;
+    let read = read_by_writer(&mut log).await - before;
     log.close().await;
 
-    assert!(before.is_some(), "this test needs a kernel with CONFIG_TASK_IO_ACCOUNTING");
-    assert_eq!(after, before);
+    assert!(read <= allowed, "the append read {read} bytes, expected at most {allowed}");
 }
 
 #[tokio::test]
