@@ -26,8 +26,9 @@
 //!   because it is not a promise.
 //! - A member that could not have been added without this node; see `history`.
 //! - An acknowledgement: an entry that this node acknowledged lies beyond the end of its log. This
-//!   does not apply if the node has voted in a later term. The log stores votes and entries in one
-//!   sequence, so the vote proves that the entry was there and that a later leader truncated it.
+//!   does not apply if the node has voted in a later term since. The log stores votes and entries
+//!   in one sequence, so the vote proves that the entry was there and that a later leader truncated
+//!   it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -76,6 +77,9 @@ pub struct PeerResponse {
     pub vote: Option<Vote>,
     /// The highest entry that this node has acknowledged to the peer.
     pub acknowledged: Option<LogId>,
+    /// The vote of the leader that received this acknowledgement. It is later than the entry's
+    /// term if that leader was sending the entries of an earlier one.
+    pub acknowledged_under: Option<Vote>,
     /// The reason for this node's removal, if it was removed.
     pub retired: Option<String>,
     /// The name and address of another running process with this node's id.
@@ -353,7 +357,7 @@ fn lost_state(own: &LocalState, response: &PeerResponse) -> Option<LostState> {
     }
     if let Some(known) = response.acknowledged
         && own.last < Some(known)
-        && voted <= Some((known.term, known.leader))
+        && voted <= Some((known.term, known.leader)).max(response.acknowledged_under.map(promise))
     {
         return Some(LostState::Entry { here: own.last, known });
     }

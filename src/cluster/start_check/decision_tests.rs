@@ -167,6 +167,25 @@ fn entry_that_a_later_leader_truncated_is_not_lost_state() {
     assert_eq!(decide(&cut, &by([(B, replaced)])), StartupDecision::Proceed);
 }
 
+/// A leader sends the entries of earlier terms to a follower that is behind.
+#[test]
+fn entry_of_an_earlier_term_is_lost_if_the_current_leader_has_its_acknowledgement() {
+    let known = id(2, 3, 140);
+    let behind = LocalState { last: Some(id(2, 3, 90)), ..own() };
+    let decide_under = |leader| {
+        let remembers = PeerResponse {
+            acknowledged: Some(known),
+            acknowledged_under: Some(leader),
+            ..response()
+        };
+        decide(&behind, &by([(B, remembers)]))
+    };
+
+    let what = LostState::Entry { here: behind.last, known };
+    assert_eq!(decide_under(vote(3, 2)), StartupDecision::DataLost { what, who: B });
+    assert_eq!(decide_under(vote(2, 3)), StartupDecision::Proceed);
+}
+
 #[test]
 fn one_peer_is_enough_to_detect_lost_state() {
     let remembers = PeerResponse { epoch: 9, ..response() };

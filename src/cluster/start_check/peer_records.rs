@@ -36,6 +36,8 @@ pub struct PeerRecord {
     pub vote: Option<Vote>,
     /// The highest entry that the peer has acknowledged to this node.
     pub acknowledged: Option<LogId>,
+    /// The vote with which this node was the leader when the peer last acknowledged that entry.
+    pub acknowledged_under: Option<Vote>,
     /// The highest epoch that the peer has reported.
     pub epoch: u64,
     /// The peer's latest incarnation.
@@ -101,11 +103,14 @@ impl PeerRecords {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that a peer has acknowledged an entry as durable.
-    pub fn note_acknowledged(&self, node: NodeId, upto: LogId) {
+    /// Records that a peer has acknowledged an entry as durable, to the leader with this vote.
+    pub fn note_acknowledged(&self, node: NodeId, upto: LogId, leader: Option<Vote>) {
         let mut records = self.lock();
         let known = records.entry(node).or_default();
-        known.acknowledged = known.acknowledged.max(Some(upto));
+        if known.acknowledged <= Some(upto) {
+            known.acknowledged = Some(upto);
+            known.acknowledged_under = leader;
+        }
     }
 
     /// Records that a peer has granted a vote.

@@ -8,7 +8,7 @@
 //!   leader, or while it has none. A quorum therefore keeps running when another server is reset to
 //!   a separate cluster.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,8 +19,8 @@ use super::peer_records::PeerRecords;
 use super::wire;
 use k3s_server_base::env::BoxFuture;
 use k3s_server_base::proto::node::append_reply::Result as Appended;
-use k3s_server_base::proto::node::{AppendReply, VoteReply};
-use k3s_server_base::types::NodeId;
+use k3s_server_base::proto::node::{AppendReply, AppendRequest, VoteReply};
+use k3s_server_base::types::{NodeId, Vote};
 use k3s_server_raft::transport::{
     BoxStream, CallError, Method, Opening, Refused, StreamMethod, Transport,
 };
@@ -41,9 +41,9 @@ impl RecordingTransport {
 
 /// Records the vote or acknowledgement in a reply. A malformed reply is ignored here, and the
 /// caller reports it.
-fn note(peer_records: &PeerRecords, node: NodeId, method: Method, reply: &Bytes) {
+fn note(peer_records: &PeerRecords, node: NodeId, method: Method, request: &Bytes, reply: &Bytes) {
     match method {
-        Method::Append => note_appended(peer_records, node, reply),
+        Method::Append => note_appended(peer_records, node, leader_of(request), reply),
         Method::Vote => {
             if let Ok(VoteReply { vote: Some(vote), granted: true, .. }) =
                 VoteReply::decode(reply.clone())
@@ -93,45 +93,74 @@ fn note_removal(peer_records: &PeerRecords, node: NodeId, reason: &str, proves_r
     }
 }
 
-fn note_appended(peer_records: &PeerRecords, node: NodeId, reply: &Bytes) {
+/// Returns the vote of the leader that sends an append request.
+fn leader_of(request: &Bytes) -> Option<Vote> {
+    AppendRequest::decode(request.clone()).ok()?.vote.as_ref().map(wire::vote)
+}
+
+fn note_appended(peer_records: &PeerRecords, node: NodeId, leader: Option<Vote>, reply: &Bytes) {
     if let Ok(AppendReply { result: Some(Appended::Appended(appended)) }) =
         AppendReply::decode(reply.clone())
         && let Some(upto) = appended.upto
     {
-        peer_records.note_acknowledged(node, wire::log_id(&upto));
+        peer_records.note_acknowledged(node, wire::log_id(&upto), leader);
     }
 }
 
 impl RecordingTransport {
-    /// Records the replies of `node` in a stream.
-    fn listen(&self, node: NodeId, method: StreamMethod, stream: Opening) -> Opening {
+    /// Opens a stream with `open`, and records the replies of `node` in it.
+    fn listen(
+        &self,
+        node: NodeId,
+        method: StreamMethod,
+        requests: BoxStream<Bytes>,
+        open: impl FnOnce(BoxStream<Bytes>) -> Opening,
+    ) -> Opening {
         let peer_records = Arc::clone(&self.peer_records);
         match method {
-            StreamMethod::Snapshot => stream,
-            StreamMethod::Propose => Box::pin(async move {
-                let opened = stream.await;
-                if let Err(CallError::Refused(Refused::Removed(reason))) = &opened {
-                    note_removal(&peer_records, node, reason, true);
-                }
-                opened
-            }),
-            StreamMethod::Append => Box::pin(async move {
-                let opened = stream.await;
-                match &opened {
-                    Err(CallError::Refused(Refused::NotAMember)) => peer_records.queue_query(node),
-                    Err(CallError::Refused(Refused::Removed(reason))) => {
-                        note_removal(&peer_records, node, reason, false);
+            StreamMethod::Snapshot => open(requests),
+            StreamMethod::Propose => {
+                let stream = open(requests);
+                Box::pin(async move {
+                    let opened = stream.await;
+                    if let Err(CallError::Refused(Refused::Removed(reason))) = &opened {
+                        note_removal(&peer_records, node, reason, true);
                     }
-                    Ok(_) | Err(_) => {}
-                }
-                let replies = opened?.inspect(move |reply| {
-                    if let Ok(reply) = reply {
-                        note_appended(&peer_records, node, reply);
+                    opened
+                })
+            }
+            StreamMethod::Append => {
+                // All requests of one stream have the same vote.
+                let leader = Arc::new(OnceLock::new());
+                let first_leader = Arc::clone(&leader);
+                let stream = open(Box::pin(requests.inspect(move |request| {
+                    first_leader.get_or_init(|| leader_of(request));
+                })));
+                Box::pin(async move {
+                    let opened = stream.await;
+                    match &opened {
+                        Err(CallError::Refused(Refused::NotAMember)) => {
+                            peer_records.queue_query(node)
+                        }
+                        Err(CallError::Refused(Refused::Removed(reason))) => {
+                            note_removal(&peer_records, node, reason, false);
+                        }
+                        Ok(_) | Err(_) => {}
                     }
-                });
-                let replies: BoxStream<Result<Bytes, CallError>> = Box::pin(replies);
-                Ok(replies)
-            }),
+                    let replies = opened?.inspect(move |reply| {
+                        if let Ok(reply) = reply {
+                            note_appended(
+                                &peer_records,
+                                node,
+                                leader.get().copied().flatten(),
+                                reply,
+                            );
+                        }
+                    });
+                    let replies: BoxStream<Result<Bytes, CallError>> = Box::pin(replies);
+                    Ok(replies)
+                })
+            }
         }
     }
 }
@@ -144,13 +173,13 @@ impl Transport for RecordingTransport {
         request: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        let call = self.transport.call(to, method, request, timeout);
+        let call = self.transport.call(to, method, request.clone(), timeout);
         let node = to.id;
         let peer_records = Arc::clone(&self.peer_records);
         Box::pin(async move {
             let reply = call.await;
             match &reply {
-                Ok(reply) => note(&peer_records, node, method, reply),
+                Ok(reply) => note(&peer_records, node, method, &request, reply),
                 Err(CallError::Refused(Refused::Removed(reason))) => {
                     note_removal(&peer_records, node, reason, proves_removal(method));
                 }
@@ -162,7 +191,7 @@ impl Transport for RecordingTransport {
     }
 
     fn stream(&self, to: &Member, method: StreamMethod, requests: BoxStream<Bytes>) -> Opening {
-        self.listen(to.id, method, self.transport.stream(to, method, requests))
+        self.listen(to.id, method, requests, |requests| self.transport.stream(to, method, requests))
     }
 
     fn lasting_stream(
@@ -171,7 +200,9 @@ impl Transport for RecordingTransport {
         method: StreamMethod,
         requests: BoxStream<Bytes>,
     ) -> Opening {
-        self.listen(to.id, method, self.transport.lasting_stream(to, method, requests))
+        self.listen(to.id, method, requests, |requests| {
+            self.transport.lasting_stream(to, method, requests)
+        })
     }
 
     fn since_partial_message(&self, from: NodeId) -> Option<Duration> {

@@ -326,6 +326,7 @@ impl CheckResponder {
             epoch_known: record.epoch.max(in_log),
             vote_known: self.vote_known(from, known, state.vote).map(wire::wire_vote),
             kept_known: known.acknowledged.map(wire::wire_log_id),
+            kept_under: known.acknowledged_under.map(wire::wire_vote),
             retired: record.retired,
             retired_reason: record.retired_reason,
             duplicate,

@@ -348,7 +348,7 @@ async fn leader_is_awaited_only_while_it_contacts_its_followers() {
     let waiting = tokio::spawn(hello.run());
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "accepted without a response from the leader");
-    c.answer(&network, &url(3), 0x103).note_acknowledged(NodeId::new(1), log_id(1, 3, 40));
+    c.answer(&network, &url(3), 0x103).note_acknowledged(NodeId::new(1), log_id(1, 3, 40), None);
     let decision = waiting.await.unwrap();
     assert!(
         matches!(decision, StartupDecision::DataLost { what: LostState::Entry { .. }, .. }),
@@ -379,7 +379,7 @@ async fn response_from_an_earlier_round_does_not_count_towards_the_quorum() {
     network.0.lock().unwrap().clear();
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(!waiting.is_finished(), "accepted without a response from the leader");
-    c.answer(&network, &url(3), 0x103).note_acknowledged(NodeId::new(1), log_id(1, 3, 40));
+    c.answer(&network, &url(3), 0x103).note_acknowledged(NodeId::new(1), log_id(1, 3, 40), None);
     let decision = waiting.await.unwrap();
     assert!(matches!(decision, StartupDecision::DataLost { .. }), "{decision:?}");
 }
@@ -447,7 +447,7 @@ async fn peers_detect_lost_votes_and_acknowledgements() {
         let witness = RecordingTransport::new(b.transport(&network), Arc::clone(&peer_records));
         drop(witness);
         if let Some(acknowledged) = acknowledged {
-            peer_records.note_acknowledged(NodeId::new(1), acknowledged);
+            peer_records.note_acknowledged(NodeId::new(1), acknowledged, None);
         }
         if let Some(granted) = granted {
             peer_records.note_vote(NodeId::new(1), granted);
@@ -641,7 +641,7 @@ async fn recorder_keeps_only_durable_promises() {
 fn records_keep_the_highest_values() {
     let (peer_records, node) = (PeerRecords::default(), NodeId::new(2));
     for index in [5, 9, 7] {
-        peer_records.note_acknowledged(node, log_id(1, 1, index));
+        peer_records.note_acknowledged(node, log_id(1, 1, index), None);
     }
     for term in [2, 4, 3] {
         peer_records.note_vote(node, vote(term, 1));

@@ -109,6 +109,7 @@ pub(super) fn response(reply: &HelloReply, flags_differ: Option<String>) -> Peer
         epoch: reply.epoch_known,
         vote: reply.vote_known.as_ref().map(vote),
         acknowledged: reply.kept_known.as_ref().map(log_id),
+        acknowledged_under: reply.kept_under.as_ref().map(vote),
         retired: reply.retired.then(|| reply.retired_reason.clone()),
         duplicate: Some(reply.duplicate.clone()).filter(|found| !found.is_empty()),
         voters: reply.membership.as_ref().map(voters).unwrap_or_default(),
