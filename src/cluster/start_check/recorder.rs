@@ -107,6 +107,44 @@ fn note_appended(peer_records: &PeerRecords, node: NodeId, leader: Option<Vote>,
     }
 }
 
+/// Records a refusal of a stream of proposals that says that this node was removed.
+fn listen_to_proposals(peer_records: Arc<PeerRecords>, node: NodeId, stream: Opening) -> Opening {
+    Box::pin(async move {
+        let opened = stream.await;
+        if let Err(CallError::Refused(Refused::Removed(reason))) = &opened {
+            note_removal(&peer_records, node, reason, true);
+        }
+        opened
+    })
+}
+
+/// Records the refusal of an append stream, or its acknowledgements.
+fn listen_to_appends(
+    peer_records: Arc<PeerRecords>,
+    node: NodeId,
+    leader: Arc<OnceLock<Option<Vote>>>,
+    stream: Opening,
+) -> Opening {
+    Box::pin(async move {
+        let opened = stream.await;
+        match &opened {
+            Err(CallError::Refused(Refused::NotAMember)) => peer_records.queue_query(node),
+            Err(CallError::Refused(Refused::Removed(reason))) => {
+                note_removal(&peer_records, node, reason, false);
+            }
+            Ok(_) | Err(_) => {}
+        }
+
+        let replies = opened?.inspect(move |reply| {
+            if let Ok(reply) = reply {
+                note_appended(&peer_records, node, leader.get().copied().flatten(), reply);
+            }
+        });
+        let replies: BoxStream<Result<Bytes, CallError>> = Box::pin(replies);
+        Ok(replies)
+    })
+}
+
 impl RecordingTransport {
     /// Opens a stream with `open`, and records the replies of `node` in it.
     fn listen(
@@ -119,47 +157,15 @@ impl RecordingTransport {
         let peer_records = Arc::clone(&self.peer_records);
         match method {
             StreamMethod::Snapshot => open(requests),
-            StreamMethod::Propose => {
-                let stream = open(requests);
-                Box::pin(async move {
-                    let opened = stream.await;
-                    if let Err(CallError::Refused(Refused::Removed(reason))) = &opened {
-                        note_removal(&peer_records, node, reason, true);
-                    }
-                    opened
-                })
-            }
+            StreamMethod::Propose => listen_to_proposals(peer_records, node, open(requests)),
             StreamMethod::Append => {
-                // All requests of one stream have the same vote.
+                // All requests of one stream have the same vote, so only the first is decoded.
                 let leader = Arc::new(OnceLock::new());
                 let first_leader = Arc::clone(&leader);
-                let stream = open(Box::pin(requests.inspect(move |request| {
+                let requests = requests.inspect(move |request| {
                     first_leader.get_or_init(|| leader_of(request));
-                })));
-                Box::pin(async move {
-                    let opened = stream.await;
-                    match &opened {
-                        Err(CallError::Refused(Refused::NotAMember)) => {
-                            peer_records.queue_query(node)
-                        }
-                        Err(CallError::Refused(Refused::Removed(reason))) => {
-                            note_removal(&peer_records, node, reason, false);
-                        }
-                        Ok(_) | Err(_) => {}
-                    }
-                    let replies = opened?.inspect(move |reply| {
-                        if let Ok(reply) = reply {
-                            note_appended(
-                                &peer_records,
-                                node,
-                                leader.get().copied().flatten(),
-                                reply,
-                            );
-                        }
-                    });
-                    let replies: BoxStream<Result<Bytes, CallError>> = Box::pin(replies);
-                    Ok(replies)
-                })
+                });
+                listen_to_appends(peer_records, node, leader, open(Box::pin(requests)))
             }
         }
     }
