@@ -9,16 +9,27 @@ use std::path::{Path, PathBuf};
 
 /// Deletes the empty files, and reports each one. K3s must not be running.
 pub fn delete(data_dir: &Path, report: &mut dyn FnMut(String)) -> io::Result<()> {
-    // `agent` also holds other files, and container images in its subdirectories.
-    let is_key = |file: &PathBuf| file.extension().is_some_and(|end| end == "key" || end == "crt");
-    let of_agent = ["agent", "agent/containerd"].map(|dir| empty_files(&data_dir.join(dir), 0));
-    let of_agent = of_agent.into_iter().flatten().filter(is_key);
-    let of_server = ["server/cred", "server/tls"].map(|dir| empty_files(&data_dir.join(dir), 1));
-    for file in of_agent.chain(of_server.into_iter().flatten()) {
+    // The subdirectories of `agent` hold container images and the operator's files.
+    let mut files = empty_files(&data_dir.join("agent"), 0);
+    files.extend(empty_files(&data_dir.join("agent/containerd"), 0));
+    files.extend(empty_files(&data_dir.join("server/tls"), 1));
+    files.retain(|file| is_key_or_certificate(file));
+
+    // Every file in this directory is a credential, and `passwd` has no extension.
+    files.extend(empty_files(&data_dir.join("server/cred"), 1));
+
+    for file in files {
         report(format!("deleting the empty file {}, which K3s will recreate", file.display()));
         fs::remove_file(file)?;
     }
     Ok(())
+}
+
+/// Returns whether a file holds a key or a certificate, as `dynamic-cert.json` does too. Other
+/// files may be empty on purpose: with `dynamic-cert-regenerate`, K3s' own commands request a new
+/// certificate for port 6443.
+fn is_key_or_certificate(file: &Path) -> bool {
+    file.extension().is_some_and(|end| end == "key" || end == "crt" || end == "json")
 }
 
 /// Returns whether a file exists and has no content. XFS and F2FS can store the length of a file
@@ -60,6 +71,9 @@ mod tests {
             ("server/cred/passwd", "", false),
             ("server/tls/etcd/client.crt", "", false),
             ("server/tls/temporary-certs/apiserver-loopback-client__.key", "", false),
+            ("server/tls/dynamic-cert.json", "", false),
+            ("server/tls/dynamic-cert-regenerate", "", true),
+            ("server/tls/server-ca.placed", "", true),
             ("server/tls/server-ca.key", "key", true),
             ("server/manifests/traefik.yaml.skip", "", true),
         ];
@@ -72,7 +86,7 @@ mod tests {
         let mut reported = Vec::new();
         delete(dir.path(), &mut |line| reported.push(line)).unwrap();
 
-        assert_eq!(reported.len(), 6, "{reported:?}");
+        assert_eq!(reported.len(), 7, "{reported:?}");
         for (name, _, stays) in files {
             assert_eq!(dir.path().join(name).exists(), stays, "{name}");
         }
