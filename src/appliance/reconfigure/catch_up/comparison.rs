@@ -3,7 +3,7 @@
 use crate::boards::differences::Lack;
 use crate::reconfigure::encryption_state::EncryptionState;
 use crate::reconfigure::preview::CLUSTER_ADDRESS;
-use crate::rollout::record::fetched_flags::FETCHED;
+use crate::rollout::record::fetched_flags;
 use crate::rollout::record::settings::{BoardSettings, SettingsChange};
 use crate::rollout::{RolloutBoard, RolloutView};
 use k3s_server_k3s::existing_config::shared_values::{SharedValues, digest};
@@ -108,7 +108,7 @@ fn unfetched_flags(worker: &BoardSettings, view: &RolloutView) -> Option<Lack> {
     let fetched = worker.fetched_flags.as_ref()?;
     let served = view.flags_for_workers()?;
 
-    let names = FETCHED.iter().map(|flag| flag.name().to_owned());
+    let names = fetched_flags::names().map(str::to_owned);
     let differing: Vec<_> = names.filter(|name| fetched.get(name) != served.get(name)).collect();
     if differing.is_empty() { None } else { Some(Lack::FetchedFlags(differing)) }
 }

@@ -11,21 +11,6 @@ use k3s_server_k3s::existing_config::shared_values::SettingDigests;
 use k3s_server_k3s::service::runs;
 use k3s_server_settings::critical_flags::Flag;
 
-/// The changeable flags that K3s' agent takes from a server, in `pkg/agent/config/config.go`.
-pub const FETCHED: [Flag; 11] = [
-    Flag::DisableCloudController,
-    Flag::DisableKubeProxy,
-    Flag::DisableNetworkPolicy,
-    Flag::EgressSelectorMode,
-    Flag::EmbeddedRegistry,
-    Flag::FlannelBackend,
-    Flag::FlannelExternalIp,
-    Flag::FlannelIpv6Masq,
-    Flag::ServiceNodePortRange,
-    Flag::SupervisorMetrics,
-    Flag::SystemDefaultRegistry,
-];
-
 /// The file in the daemon's runtime directory, which outlasts a restart of the daemon.
 const FILE: &str = "fetched-flags";
 
@@ -36,10 +21,44 @@ struct FetchedFlags {
     flags: SettingDigests,
 }
 
+/// Returns whether a flag can change, and K3s' agent takes it from a server, in
+/// `pkg/agent/config/config.go`. The match has no wildcard, so that a new flag needs a decision.
+const fn is_fetched(flag: Flag) -> bool {
+    match flag {
+        Flag::DisableCloudController
+        | Flag::DisableKubeProxy
+        | Flag::DisableNetworkPolicy
+        | Flag::EgressSelectorMode
+        | Flag::EmbeddedRegistry
+        | Flag::FlannelBackend
+        | Flag::FlannelExternalIp
+        | Flag::FlannelIpv6Masq
+        | Flag::ServiceNodePortRange
+        | Flag::SupervisorMetrics
+        | Flag::SystemDefaultRegistry => true,
+        // The agent fetches the first four too, but they never change.
+        Flag::ClusterCidr
+        | Flag::ServiceCidr
+        | Flag::ClusterDns
+        | Flag::ClusterDomain
+        | Flag::Disable
+        | Flag::DisableHelmController
+        | Flag::SecretsEncryption
+        | Flag::SecretsEncryptionProvider
+        | Flag::ServicelbNamespace
+        | Flag::CriticalExtraConfig => false,
+    }
+}
+
+/// Returns the names of the changeable flags that a worker fetches.
+pub(crate) fn names() -> impl Iterator<Item = &'static str> {
+    Flag::ALL.into_iter().filter(|flag| is_fetched(*flag)).map(Flag::name)
+}
+
 /// Returns those of a server's settings that a worker fetches.
 pub(crate) fn among(settings: &SettingDigests) -> SettingDigests {
     let mut flags = settings.clone();
-    flags.retain(|name, _| FETCHED.iter().any(|flag| flag.name() == name));
+    flags.retain(|name, _| names().any(|fetched| fetched == name));
     flags
 }
 
