@@ -169,6 +169,14 @@ impl Deref for Config {
     }
 }
 
+/// Returns the default of a key, which may be empty.
+fn default_of(name: &str) -> &'static str {
+    let key = keys::find(name);
+    // A caller with the previous name of a renamed key would otherwise always read an empty value.
+    debug_assert!(key.is_some(), "`{name}` is not a configuration key");
+    key.map_or("", |key| key.default)
+}
+
 impl Config {
     /// Returns all values of a key as text, or its default if it is not set.
     pub fn texts(&self, name: &str) -> Vec<&str> {
@@ -176,15 +184,14 @@ impl Config {
         if !items.is_empty() {
             return items.iter().map(|item| item.text.as_str()).collect();
         }
-        let default = keys::find(name).map_or("", |key| key.default);
-        default.split(',').filter(|piece| !piece.is_empty()).collect()
+        default_of(name).split(',').filter(|piece| !piece.is_empty()).collect()
     }
 
     /// Returns the value of a single-valued key as text, or its default, which may be empty.
     pub fn text(&self, name: &str) -> &str {
         match self.settings.one(name) {
             Some(item) => &item.text,
-            None => keys::find(name).map_or("", |key| key.default),
+            None => default_of(name),
         }
     }
 
