@@ -79,6 +79,8 @@ pub struct RestoreAdjustments {
     pub revision: Revision,
     /// The commands that remove the other servers from the restored cluster.
     pub left: Vec<Command>,
+    /// The deletions that precede the compaction, so that the history does not keep their values.
+    pub erasures: Vec<Command>,
 }
 
 /// The node that the new state will belong to.
@@ -273,6 +275,10 @@ async fn bump_revision(
     applied: LogId,
     succession: &RestoreAdjustments,
 ) -> Result<(), ConversionError> {
+    for command in &succession.erasures {
+        store.write(|txn| apply::apply(txn, applied, command).map(drop))?;
+    }
+
     let reached = store.read()?.revision().max(succession.revision);
     let ahead = Revision::new(reached.get().saturating_add(AHEAD));
     store.write(|txn| {

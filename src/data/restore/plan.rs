@@ -68,6 +68,7 @@ pub(super) struct RestorePlan {
     pub(super) backup: LoadedBackup,
     /// The CA of the restored cluster.
     pub(super) authority: Credentials,
+    pub(super) authority_source: ClusterIdentitySource,
     pub(super) history: ReplacedHistory,
     /// This server, with the id that it has after the restore.
     pub(super) server: Member,
@@ -79,6 +80,15 @@ pub(super) struct RestorePlan {
     pub(super) not_asked: Vec<String>,
     /// Whether this server has no data of its own, so that it remembers no moves of volumes.
     pub(super) is_new_card: bool,
+}
+
+/// The cluster that a restore continues.
+struct ChosenCluster {
+    source: ClusterIdentitySource,
+    /// The CA to keep, or `None` if a new one is needed.
+    authority: Option<Credentials>,
+    /// The locally known history of that cluster.
+    history: ReplacedHistory,
 }
 
 impl Restore<'_> {
@@ -97,9 +107,9 @@ impl Restore<'_> {
         check_space(env, &config.db_dir, &backup)?;
 
         let node = here.identity.map_or_else(|| identity::random_node(env), |local| local.node);
-        let (kept_authority, mut history) =
-            choose_authority(config, here, &backup, &local_member(config, node), scope)?;
-        let authority = match kept_authority {
+        let ChosenCluster { source: authority_source, authority, mut history } =
+            choose_cluster(config, here, &backup, &local_member(config, node), scope)?;
+        let authority = match authority {
             Some(authority) => authority,
             None => new_authority(env, scratch).await?,
         };
@@ -153,6 +163,7 @@ impl Restore<'_> {
         Ok(RestorePlan {
             backup,
             authority,
+            authority_source,
             history,
             server,
             others,
@@ -241,21 +252,21 @@ fn check_space(env: &Env, dir: &Path, backup: &LoadedBackup) -> Result<(), Resto
     Ok(())
 }
 
-/// Returns the CA to keep, unless a new one is needed, and the locally known history of its
-/// cluster.
-fn choose_authority(
+/// Chooses between this server's cluster, the backup's, and a new one.
+fn choose_cluster(
     config: &Config,
     here: &LocalData,
     backup: &LoadedBackup,
     server: &Member,
     scope: RestoreScope,
-) -> Result<(Option<Credentials>, ReplacedHistory), RestoreError> {
+) -> Result<ChosenCluster, RestoreError> {
     if let RestoreScope::Trial { replaces_data } = scope {
         check_spare(config, here, server)?;
         if here.identity.is_some() && !replaces_data {
             return Err(RestoreError::TrialOverData(server.name.clone()));
         }
-        return Ok((None, here.history.revision_only()));
+        let history = here.history.revision_only();
+        return Ok(ChosenCluster { source: ClusterIdentitySource::New, authority: None, history });
     }
 
     let of_backup = match &backup.secrets {
@@ -284,7 +295,7 @@ fn choose_authority(
         history.add_backup(backup.database.members(), &origin.records)?;
     }
     history.own = here.identity.map(|identity| identity.node);
-    Ok((authority, history))
+    Ok(ChosenCluster { source, authority, history })
 }
 
 fn cluster_of(authority: &Credentials) -> ClusterId {

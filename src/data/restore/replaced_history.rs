@@ -207,7 +207,7 @@ impl ReplacedHistory {
         });
         let resets = self.resets.iter().chain([&restore]).cloned().map(reset::record);
         let left = retired.chain(resets).collect();
-        RestoreAdjustments { term: self.term, revision: self.revision, left }
+        RestoreAdjustments { term: self.term, revision: self.revision, left, erasures: Vec::new() }
     }
 }
 

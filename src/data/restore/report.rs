@@ -6,6 +6,7 @@ use k3s_server_cluster::token::Password;
 use k3s_server_raft::Member;
 
 use super::backup::{BackupSecrets, LoadedBackup};
+use super::cluster::ClusterIdentitySource;
 use super::local_data::LocalData;
 use super::peer_client::{FailedOrders, names};
 use super::plan::{LOG_AND_BALLAST_BYTES, RestorePlan, RestoreScope};
@@ -14,6 +15,9 @@ use crate::conversion::convert::ConversionSummary;
 /// The last line of every prompt that leads to replaced data.
 pub const UNDO: &str = "Each server quarantines its old data. To undo this, run `k3s-server restore NAME` \
     with a name from `k3s-server quarantine list`.";
+
+/// The page that explains how to restore without the backup's keys.
+const STOLEN_CARD: &str = "docs/stolen-card.md";
 
 /// Returns the warning that the operator must confirm.
 pub(super) fn warning(plan: &RestorePlan, here: &LocalData, scope: RestoreScope) -> String {
@@ -33,6 +37,7 @@ pub(super) fn warning(plan: &RestorePlan, here: &LocalData, scope: RestoreScope)
     {
         text += &format!("The backup was made by another cluster ({}).\n", origin.cluster);
     }
+    text.extend(authority_warning(plan));
     text += &flags_warning(backup);
     text.extend(backup.objects.claims_warning(&here.objects));
     text.extend(backup.objects.release_warning(&here.objects));
@@ -45,6 +50,38 @@ pub(super) fn warning(plan: &RestorePlan, here: &LocalData, scope: RestoreScope)
     text + &format!(
         "WARNING: This replaces the data on {replaced} with the backup, and restarts K3s there. Every write since the backup is lost.{}\n{UNDO}",
         exceptions(plan),
+    )
+}
+
+/// Returns the line about the CAs that a backup of another cluster brings back. An owner who has
+/// replaced the keys of a stolen card must not get them back unawares.
+fn authority_warning(plan: &RestorePlan) -> Option<String> {
+    let origin = plan.backup.database.origin()?;
+    match plan.authority_source {
+        ClusterIdentitySource::OfBackup => Some(format!(
+            "The datastore gets the backup's CA. Every card of the cluster {} has the key of that \
+             CA, and with it full access. If one of them was stolen, see {STOLEN_CARD}.\n",
+            origin.cluster
+        )),
+        ClusterIdentitySource::Own if origin.cluster.get() != plan.authority.cluster => Some(
+            "The datastore keeps its CA. K3s gets the CAs that it had at the time of the backup.\n"
+                .to_owned(),
+        ),
+        ClusterIdentitySource::Own | ClusterIdentitySource::Both | ClusterIdentitySource::New => {
+            None
+        }
+    }
+}
+
+/// Returns a note about the CA that continues [`restored`], or an empty string. A restore with K3s'
+/// flags has no prompt, so its report is the only place for that fact.
+pub(super) fn authority_note(plan: &RestorePlan) -> String {
+    if plan.authority_source != ClusterIdentitySource::OfBackup {
+        return String::new();
+    }
+    format!(
+        "; the datastore now has the backup's CA, whose key is on every card of that cluster (see \
+         {STOLEN_CARD} if one was stolen)"
     )
 }
 

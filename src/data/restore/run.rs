@@ -146,7 +146,8 @@ impl Restore<'_> {
 
         Ok(Outcome {
             restored: report::restored(&plan.backup, &summary, quarantine_dir.as_deref())
-                + report::token_note(&here, &plan.backup, &password),
+                + report::token_note(&here, &plan.backup, &password)
+                + &report::authority_note(&plan),
             left: plan.history.left(&plan.server),
             exceptions: report::exceptions(&plan) + &report::failed_orders(&failed),
         })
@@ -206,6 +207,11 @@ impl Restore<'_> {
             commands.extend(plan.backup.objects.delete_outdated_passwords(&here.objects));
         }
 
+        let origin = plan.backup.database.origin();
+        if origin.is_some_and(|origin| origin.cluster.get() != plan.authority.cluster) {
+            adjustments.erasures.extend(delete_encrypted_tokens());
+        }
+
         adjustments
     }
 }
@@ -231,6 +237,15 @@ fn delete_shared_records() -> Command {
     let key = "/k3s-server/".into();
     let range_end = "/k3s-server0".into();
     Command::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
+}
+
+/// Returns the commands that delete the token as another cluster's CA has encrypted it. The
+/// restored cluster cannot read that record. A card of the other cluster could read it in every
+/// later backup, and decrypt the new CA with it.
+fn delete_encrypted_tokens() -> [Command; 2] {
+    [rotation::KEY, rotation::NEXT].map(|key| {
+        Command::DeleteRange(DeleteRangeRequest { key: key.into(), ..Default::default() })
+    })
 }
 
 /// Finishes any operation that a power cut has interrupted, as a start would.

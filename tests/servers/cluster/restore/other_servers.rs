@@ -3,6 +3,9 @@
 
 use std::fs;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+
 use crate::cluster::conditions::{listed, wait_for_condition};
 use crate::support::cluster::Cluster;
 use crate::support::events::{EventId, assert_logged, assert_mentions};
@@ -10,6 +13,13 @@ use crate::support::fixes::expect_fix;
 use crate::support::machine::{CONFIGURATION, Machine, until};
 
 const FIRST: &str = "cluster-init: true\ntoken: the-token-of-then\n";
+
+/// The page that a restore names when it brings the backup's CA back.
+const STOLEN_CARD: &str = "docs/stolen-card.md";
+
+fn authority_key(machine: &Machine) -> String {
+    fs::read_to_string(machine.db_dir().join("tls/ca.key")).unwrap()
+}
 
 /// Makes a backup, and returns the path of a copy that outlives the card.
 pub(super) fn save(cluster: &Cluster, name: &str) -> String {
@@ -277,13 +287,74 @@ fn servers_resync_from_the_backup_of_another_cluster() {
     old.machines[0].put("kept", "then");
     let backup = save(&old, "old");
     let mut cluster = Cluster::of(2, "");
+    let key_before = authority_key(&cluster.machines[0]);
     cluster.machines[0].stop();
 
-    cluster.machines[0].run(&["restore", &backup, "--yes", "--token=the-token-of-then"]);
+    let output =
+        cluster.machines[0].run(&["restore", &backup, "--yes", "--token=the-token-of-then"]);
     cluster.machines[0].up();
 
+    assert_eq!(authority_key(&cluster.machines[0]), key_before);
+    assert!(output.contains("CAs") && !output.contains(STOLEN_CARD), "{output}");
     wait_for_value(&cluster.machines[1], "kept", "then");
     until("the token of then", || cluster.machines[1].token().ends_with(":the-token-of-then"));
+}
+
+/// A card of the previous cluster could decrypt that record, and open the new CA with the token.
+#[test]
+fn later_backups_lack_the_token_that_the_previous_authority_has_encrypted() {
+    let old = Cluster::of(1, "");
+    let first_token = old.machines[0].token();
+    old.machines[0].run(&["token", "rotate"]);
+    until("the new token", || old.machines[0].token() != first_token);
+    let record = old.machines[0].json(&["get", "/k3s-server/token"]);
+    let encrypted = BASE64.decode(record["kvs"][0]["value"].as_str().unwrap()).unwrap();
+    let has_record = |backup: &str| {
+        fs::read(backup).unwrap().windows(encrypted.len()).any(|bytes| bytes == encrypted)
+    };
+    let backup = save(&old, "old");
+    assert!(has_record(&backup));
+    let token = old.machines[0].token();
+    let password = token.rsplit(':').next().unwrap();
+    let mut cluster = Cluster::of(2, &format!("token: {password}\n"));
+    cluster.machines[0].stop();
+
+    cluster.machines[0].run(&["restore", &backup, "--yes"]);
+    cluster.machines[0].up();
+
+    assert!(!has_record(&save(&cluster, "later")));
+    assert!(cluster.machines[0].token().ends_with(password));
+}
+
+#[test]
+fn restore_that_brings_the_backups_authority_back_says_so_before_and_afterwards() {
+    let mut old = Cluster::of(1, "token: the-token-of-then\n");
+    let backup = save(&old, "old");
+    let old_key = authority_key(&old.machines[0]);
+    old.machines[0].stop();
+    let restore = ["restore", &backup, "--token=the-token-of-then"];
+    let confirmed = [&restore[..], &["--yes"]].concat();
+    let mut cluster = Cluster::of(1, "");
+    let machine = &mut cluster.machines[0];
+    machine.stop();
+
+    let (status, prompt) = machine.command(&restore);
+    assert!(status != 0 && prompt.contains(STOLEN_CARD), "{prompt}");
+    assert_ne!(authority_key(machine), old_key);
+
+    let output = machine.run(&confirmed);
+    assert_eq!(output.matches(STOLEN_CARD).count(), 2, "{output}");
+    assert_eq!(authority_key(machine), old_key);
+
+    // The server has that CA by now, so a second restore brings none back.
+    machine.up();
+    machine.stop();
+    let output = machine.run(&confirmed);
+    assert!(!output.contains(STOLEN_CARD), "{output}");
+
+    new_card(machine, FIRST);
+    assert_mentions(&restored(machine, &backup), &[STOLEN_CARD]);
+    assert_eq!(authority_key(machine), old_key);
 }
 
 #[test]
