@@ -81,8 +81,14 @@ jobs:
       - run: sudo modprobe --all overlay br_netfilter vxlan && sudo sysctl fs.inotify.max_user_instances=1024
       - run: |
           page=$(curl --fail --silent --show-error --output /dev/null --write-out '%{redirect_url}' https://update.k3s.io/v1-release/channels/stable)
-          version=$(echo "${page##*/}" | sed 's/%2B/+/')
+          version=${page##*/}
+          version=${version//%2B/+}
           .ci/in-debian make test-k3s QUICK=1 K3S_VERSION="${version:?}"
+
+  # A failure here does not hold up the release either.
+  next-k3s:
+    needs: check
+    uses: ./.github/workflows/next-k3s.yml
 
   release:
     needs: [test, audit, image, test-k3s]
