@@ -13,7 +13,6 @@ use crate::history::{Counts, History};
 use crate::machine::raft_options;
 use crate::nemesis::{FaultCounts, Nemesis, Plan};
 use crate::oracle::Checked;
-use crate::slow_links::SlowLink;
 use crate::world::{World, trace};
 
 /// The time within which a leader must exist after the last fault. The two constants below limit
@@ -21,10 +20,6 @@ use crate::world::{World, trace};
 const LEADER_WITHIN: Duration = Duration::from_secs(10);
 const WRITE_WITHIN: Duration = Duration::from_secs(15);
 const EQUAL_WITHIN: Duration = Duration::from_secs(60);
-
-/// The round trips of a distant link that are added to [`WRITE_WITHIN`]. A new leader bisects the
-/// log of a follower that is behind, and each step opens a stream and sends one request.
-const SEARCH_ROUND_TRIPS: u32 = 20;
 
 /// The outcome and the statistics of one run.
 #[derive(Clone, Debug, Default)]
@@ -105,10 +100,6 @@ async fn run_cluster(world: World, duration: Duration) -> Report {
     let mut report = Report::default();
     if cluster.form(plan.members).await {
         let clients = start_clients(&world, &cluster, &history, &plan);
-        let write_within = match plan.slow_link {
-            Some(SlowLink::Distant(round_trip)) => WRITE_WITHIN + round_trip * SEARCH_ROUND_TRIPS,
-            Some(SlowLink::Narrow(_)) | None => WRITE_WITHIN,
-        };
         let mut nemesis =
             Nemesis { plan, cluster: cluster.clone(), random, done: FaultCounts::default() };
         tokio::select! {
@@ -117,7 +108,7 @@ async fn run_cluster(world: World, duration: Duration) -> Report {
             () = nemesis.run(duration) => {}
         }
         nemesis.heal_all();
-        if let Err(message) = recover(&world, &cluster, &history, &clients, write_within).await {
+        if let Err(message) = recover(&world, &cluster, &history, &clients).await {
             world.violation(|| message);
         }
         report.done = nemesis.done;
@@ -157,7 +148,6 @@ async fn recover(
     cluster: &Cluster,
     history: &History,
     clients: &[JoinHandle<()>],
-    write_within: Duration,
 ) -> Result<(), String> {
     let began = world.elapsed();
     let seconds = |since: Duration| (world.elapsed() - since).as_secs_f64();
@@ -173,7 +163,7 @@ async fn recover(
     }
     trace!(world, "leader elected after {:.3} s", seconds(began));
     remove_nodes_with_lost_data(cluster).await;
-    call_through_all_nodes(world, cluster, history, write_within).await?;
+    call_through_all_nodes(world, cluster, history).await?;
     trace!(world, "all nodes serve after {:.3} s", seconds(began));
     clients.iter().for_each(JoinHandle::abort);
     let converged = || {
@@ -208,9 +198,8 @@ async fn call_through_all_nodes(
     world: &World,
     cluster: &Cluster,
     history: &History,
-    within: Duration,
 ) -> Result<(), String> {
-    let deadline = tokio::time::Instant::now() + within;
+    let deadline = tokio::time::Instant::now() + WRITE_WITHIN;
     let calls = cluster.machines().into_iter().map(|machine| async move {
         for attempt in 0.. {
             if world.is_violated() {
@@ -221,7 +210,7 @@ async fn call_through_all_nodes(
             }
             if deadline < tokio::time::Instant::now() {
                 return Err(format!(
-                    "node {} has not served a write and a read within {within:?} after the \
+                    "node {} has not served a write and a read within {WRITE_WITHIN:?} after the \
                      election: {:?}",
                     machine.id,
                     cluster.statuses()

@@ -99,7 +99,7 @@ fn leader_of(request: &Bytes) -> Option<Vote> {
 }
 
 fn note_appended(peer_records: &PeerRecords, node: NodeId, leader: Option<Vote>, reply: &Bytes) {
-    if let Ok(AppendReply { result: Some(Appended::Appended(appended)) }) =
+    if let Ok(AppendReply { result: Some(Appended::Appended(appended)), .. }) =
         AppendReply::decode(reply.clone())
         && let Some(upto) = appended.upto
     {

@@ -598,7 +598,8 @@ impl Transport for FixedReply {
 async fn recorder_keeps_only_durable_promises() {
     use futures_util::StreamExt;
     use wire::append_reply::Result as Appended;
-    let appended = |result| Bytes::from(AppendReply { result: Some(result) }.encode_to_vec());
+    let appended =
+        |result| Bytes::from(AppendReply { result: Some(result), hint: None }.encode_to_vec());
     let id = wire::LogId { term: 3, leader: 1, index: 7 };
     let acknowledged = appended(Appended::Appended(wire::Appended { upto: Some(id) }));
     let conflict = appended(Appended::Conflict(id));

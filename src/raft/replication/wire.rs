@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, ConflictHint, TransferLeaderError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use prost::Message;
@@ -156,31 +156,51 @@ pub(crate) enum AppendReply {
 }
 
 pub(crate) fn encode_append_reply(reply: &AppendReply) -> Bytes {
+    let mut wire_hint = None;
     let result = match reply {
         AppendReply::Working => AppendResult::Working(wire::Nothing {}),
         AppendReply::Done(Ok(upto)) => {
             AppendResult::Appended(wire::Appended { upto: log_id(upto.as_ref()) })
         }
-        // The message has no field for the hint, so the leader finds the common entry by bisection.
-        AppendReply::Done(Err(AppendError::Conflict { log_id, hint: _ })) => {
+        AppendReply::Done(Err(AppendError::Conflict { log_id, hint })) => {
+            wire_hint = hint.as_ref().map(hint_to_wire);
             AppendResult::Conflict(types::wire_log_id(types::log_id(log_id)))
         }
         AppendReply::Done(Err(AppendError::HigherVote(vote))) => {
             AppendResult::HigherVote(vote_to_wire(types::vote(vote)))
         }
     };
-    bytes(&wire::AppendReply { result: Some(result) })
+    bytes(&wire::AppendReply { result: Some(result), hint: wire_hint })
+}
+
+fn hint_to_wire(hint: &ConflictHint<TypeConfig>) -> wire::ConflictHint {
+    let log_ids = hint.log_ids.iter().map(|id| types::wire_log_id(types::log_id(id)));
+    wire::ConflictHint { log_ids: log_ids.collect() }
+}
+
+fn read_hint(hint: &wire::ConflictHint) -> Result<ConflictHint<TypeConfig>, Malformed> {
+    let is_ascending = hint.log_ids.is_sorted_by(|one, next| one.index < next.index);
+    // openraft computes the index that follows each id.
+    if !is_ascending || hint.log_ids.last().is_some_and(|last| last.index == u64::MAX) {
+        return malformed("the log ids of a conflict hint are not those of a log");
+    }
+
+    let log_ids = hint.log_ids.iter().map(|id| types::raft_log_id(types::log_id_from_wire(id)));
+    Ok(ConflictHint::new(log_ids.collect()))
 }
 
 pub(crate) fn decode_append_reply(message: Bytes) -> Result<AppendReply, Malformed> {
-    Ok(match wire::AppendReply::decode(message)?.result {
+    let wire::AppendReply { result, hint } = wire::AppendReply::decode(message)?;
+    Ok(match result {
         Some(AppendResult::Working(_)) => AppendReply::Working,
         Some(AppendResult::Appended(appended)) => {
             AppendReply::Done(Ok(read_log_id(appended.upto.as_ref())))
         }
         Some(AppendResult::Conflict(id)) => {
             let log_id = types::raft_log_id(types::log_id_from_wire(&id));
-            AppendReply::Done(Err(AppendError::Conflict { log_id, hint: None }))
+            // A missing hint must stay missing, because an empty one describes an empty log.
+            let hint = hint.as_ref().map(read_hint).transpose()?;
+            AppendReply::Done(Err(AppendError::Conflict { log_id, hint }))
         }
         Some(AppendResult::HigherVote(vote)) => {
             let vote = types::raft_vote(vote_from_wire(vote));

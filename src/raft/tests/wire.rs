@@ -95,6 +95,19 @@ fn values_are_slices_of_the_message() {
     assert!(range.contains(&command.bytes().as_ptr()), "the value was copied");
 }
 
+fn conflict_with_hint(log_ids: Vec<crate::types::RaftLogId>) -> AppendReply {
+    let hint = Some(openraft::raft::ConflictHint::new(log_ids));
+    AppendReply::Done(Err(AppendError::Conflict { log_id: id(2, 6), hint }))
+}
+
+#[test]
+fn conflict_hint_that_describes_no_log_is_rejected() {
+    for log_ids in [vec![id(2, 5), id(1, 3)], vec![id(1, u64::MAX)]] {
+        let message = wire::encode_append_reply(&conflict_with_hint(log_ids));
+        assert!(wire::decode_append_reply(message).is_err());
+    }
+}
+
 #[test]
 fn responses_arrive_as_they_were_sent() {
     for reply in [
@@ -102,6 +115,8 @@ fn responses_arrive_as_they_were_sent() {
         AppendReply::Done(Ok(None)),
         AppendReply::Done(Ok(Some(id(3, 9)))),
         AppendReply::Done(Err(AppendError::Conflict { log_id: id(2, 6), hint: None })),
+        conflict_with_hint(Vec::new()),
+        conflict_with_hint(vec![id(1, 3), id(2, 5)]),
         AppendReply::Done(Err(AppendError::HigherVote(RaftVote::new(4, 0x22)))),
     ] {
         assert_eq!(wire::decode_append_reply(wire::encode_append_reply(&reply)), Ok(reply));
