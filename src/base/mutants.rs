@@ -54,6 +54,14 @@ mutants! {
     NameNotSynced = "name-not-synced",
     /// A command whose outcome is unknown is proposed again.
     UnknownProposedAgain = "unknown-proposed-again",
+    /// A command is proposed again as soon as another leader is known.
+    ProposedAgainWithoutProof = "proposed-again-without-proof",
+    /// A proposal is identified by its bytes, so another client's equal request is taken for it.
+    EqualRequestTakenForOwn = "equal-request-taken-for-own",
+    /// A leader appends a command that was bound to one of its earlier terms.
+    BoundTermIgnored = "bound-term-ignored",
+    /// A leader appends a command from a stream that the sender has closed.
+    ClosedStreamAccepted = "closed-stream-accepted",
     /// A linearizable read does not confirm the leadership with a quorum.
     ReadWithoutQuorum = "read-without-quorum",
     /// A linearizable read does not wait until what is committed is applied.

@@ -18,7 +18,8 @@
 //!
 //! - A leader that restarts must be elected again. openraft's `enable_leader_restore` is always
 //!   off.
-//! - A proposal that may have entered the log is never retried.
+//! - A proposal is retried only with proof that it is not in the committed log and never will be
+//!   (`own_proposals`).
 //! - The log is purged only up to a durable checkpoint.
 //! - No response acknowledges anything that a power cut could undo (`storage::promise`).
 
@@ -32,6 +33,7 @@ pub mod storage;
 pub mod transport;
 
 mod late_responses;
+mod own_proposals;
 mod quorum;
 mod replication;
 mod requests;
@@ -60,21 +62,22 @@ pub use leadership::links::{BrokenLink, Link, LinkFault};
 pub use leadership::quorum_loss::QuorumLoss;
 pub use node::{Node, NodeOptions, NodeParts, StartError, StopError};
 pub use quorum::{QuorumNumbers, majority};
-pub use stats::{NodeStats, SnapshotProgress};
+pub use stats::{InterruptedProposals, NodeStats, SnapshotProgress};
 pub use storage::reconcile::reconcile;
 pub use types::{member_from_wire, wire_member};
 
 /// The reason why a proposal has no outcome. Only `NoLeader` and `TooManyRequests` guarantee that
-/// the command was not applied, because they occur before it enters the log.
+/// the command was not applied, and never will be.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ProposeError {
     /// The client's deadline passed; the command may or may not be applied later.
     #[error("request timed out")]
     TimedOut,
-    /// No leader was found before the deadline. The command did not enter the log.
+    /// No leader took the command before the deadline.
     #[error("no leader")]
     NoLeader,
-    /// The leader changed while the proposal was in progress. The outcome is unknown.
+    /// The leader's response was lost, and this node cannot learn the outcome, for example because
+    /// a snapshot has replaced its log.
     #[error("leader changed")]
     LeaderChanged,
     /// Too many entries are committed but not yet applied.

@@ -23,11 +23,13 @@ use super::leadership::lead;
 use super::leadership::link_check::LinkCheck;
 use super::leadership::quorum_loss::QuorumMonitor;
 use super::leadership::vote_guard::{self, VoteGuard};
+use super::own_proposals::{Leadership, OwnProposals};
 use super::replication::delivery::Deliveries;
 use super::replication::network::Peers;
 use super::replication::notice::FollowerActivity;
 use super::requests::read::{self, Reader};
 use super::requests::relay::Relay;
+use super::requests::stream_order::StreamOrder;
 use super::stats::{Counters, NodeStats};
 use super::storage::checkpoint::{self, CheckpointMark, Schedule};
 use super::storage::checkpointer::{CheckpointRequest, Checkpointer, bytes_written};
@@ -122,6 +124,8 @@ pub(crate) struct Shared {
     transport: Arc<dyn Transport>,
     /// Forwards the writes of this node's clients to the leader.
     relay: Relay,
+    own_proposals: OwnProposals,
+    stream_order: StreamOrder,
     follower_activity: FollowerActivity,
     deliveries: Deliveries,
     checkpoint_requests: mpsc::UnboundedSender<CheckpointRequest>,
@@ -134,8 +138,8 @@ pub(crate) struct Shared {
     link_check: LinkCheck,
     late_probes: LateResponses<Bytes>,
     /// Each write that this leader has accepted holds a read guard, and a leadership transfer takes
-    /// the write guard. This lets accepted writes finish first, because their outcome would be
-    /// unknown if another leader were elected.
+    /// the write guard. This lets accepted writes finish first, so that none has to be proposed
+    /// again.
     proposal_lock: Arc<RwLock<()>>,
     /// The bytes that this leader has admitted since it last checked its log's backlog
     /// (`requests::backpressure`).
@@ -214,6 +218,48 @@ fn counters(
     Ok(counters)
 }
 
+/// Creates the state machine. The fences observe the store first, so that they are enforced before
+/// any watcher sees their keys.
+fn state_machine(
+    parts: &NodeParts,
+    mark: &Arc<CheckpointMark>,
+    counters: &Arc<Counters>,
+    fences: &Fences,
+    own_proposals: &OwnProposals,
+) -> StateMachine {
+    let mut observers: Vec<Arc<dyn StoreObserver>> = vec![Arc::new(fences.clone())];
+    observers.extend(parts.followers.iter().cloned());
+    StateMachine::new(
+        &parts.store,
+        &parts.wal,
+        Arc::clone(mark),
+        observers,
+        Arc::clone(counters),
+        own_proposals.clone(),
+    )
+}
+
+fn checkpointer(
+    parts: &NodeParts,
+    options: &NodeOptions,
+    raft: &Raft,
+    channels: &StatusChannels,
+    mark: &Arc<CheckpointMark>,
+    counters: &Arc<Counters>,
+) -> Checkpointer {
+    let NodeParts { env, wal, store, .. } = parts;
+    Checkpointer {
+        schedule: Schedule::new(options.checkpoint, env.clock.now(), bytes_written(wal)),
+        env: env.clone(),
+        status: channels.status.clone(),
+        raft: raft.clone(),
+        wal: wal.clone(),
+        store: store.clone(),
+        mark: Arc::clone(mark),
+        counters: Arc::clone(counters),
+    }
+}
+
 impl Node {
     /// Starts the node. Replays the log into the store before returning.
     ///
@@ -228,24 +274,23 @@ impl Node {
     }
 
     async fn replay_and_start(parts: NodeParts, options: &NodeOptions) -> Result<Self, StartError> {
-        let NodeParts { env, cluster, member, wal, store, mut followers, transport, led_to } =
-            parts;
-        let id = member.id;
+        let NodeParts { env, wal, store, transport, .. } = &parts;
+        let id = parts.member.id;
         let silent_max = limits::leader_silent_max(options.election_max);
 
-        let (applied, end) = store.read().map(|view| (view.applied(), stored::end(&view, &wal)))?;
-        let vote_guard = VoteGuard::new(led_to, end);
-        let config = Arc::new(raft_config(cluster, options, vote_guard.is_over())?);
+        let (applied, end) = store.read().map(|view| (view.applied(), stored::end(&view, wal)))?;
+        let vote_guard = VoteGuard::new(parts.led_to, end);
+        let config = Arc::new(raft_config(parts.cluster, options, vote_guard.is_over())?);
 
         let mark = Arc::new(CheckpointMark::new(applied));
-        let counters = Arc::new(counters(&env, options, &wal, &store)?);
+        let counters = Arc::new(counters(env, options, wal, store)?);
         let log_store = LogStore::new(wal.clone(), Arc::clone(&mark));
-        let fences = Fences::of(&store)?;
-        followers.insert(0, Arc::new(fences.clone()));
-        let machine = StateMachine::new(&store, &wal, mark.clone(), followers, counters.clone());
+        let fences = Fences::of(store)?;
+        let own_proposals = OwnProposals::new(env.entropy.next_u64());
+        let machine = state_machine(&parts, &mark, &counters, &fences, &own_proposals);
 
         let check_quorum = CheckQuorum::new(silent_max);
-        let peers = Peers::new(Arc::clone(&transport), id, counters.clone(), check_quorum.clone());
+        let peers = Peers::new(Arc::clone(transport), id, counters.clone(), check_quorum.clone());
         let follower_activity = peers.follower_activity();
         let deliveries = peers.deliveries();
 
@@ -256,24 +301,17 @@ impl Node {
         check_quorum.follow(&raft);
 
         let (fail, failure) = watch::channel(None);
-        let (channels, updater) = spawn_status_updater(&raft, cluster, id, &counters, fail.clone());
+        let (channels, updater) =
+            spawn_status_updater(&raft, parts.cluster, id, &counters, fail.clone());
 
         let (checkpoint_requests, receiver) = mpsc::unbounded_channel();
-        let checkpointer = Checkpointer {
-            schedule: Schedule::new(options.checkpoint, env.clock.now(), bytes_written(&wal)),
-            env: env.clone(),
-            status: channels.status.clone(),
-            raft: raft.clone(),
-            wal: wal.clone(),
-            store: store.clone(),
-            mark: Arc::clone(&mark),
-            counters: Arc::clone(&counters),
-        };
+        let checkpointer = checkpointer(&parts, options, &raft, &channels, &mark, &counters);
         let checkpoints = tokio::spawn(checkpointer.run(receiver));
 
         let (reads, reader) =
-            Reader::new(raft.clone(), Arc::clone(&transport), id, channels.status.clone());
+            Reader::new(raft.clone(), Arc::clone(transport), id, channels.status.clone());
 
+        let NodeParts { env, wal, store, transport, .. } = parts;
         let shared = Shared {
             raft,
             wal,
@@ -287,6 +325,8 @@ impl Node {
             counters,
             mark,
             relay: Relay::new(Arc::clone(&transport), channels.leader),
+            own_proposals,
+            stream_order: StreamOrder::default(),
             follower_activity,
             deliveries,
             transport,
@@ -453,6 +493,14 @@ impl Node {
         &self.shared.relay
     }
 
+    pub(crate) fn own_proposals(&self) -> &OwnProposals {
+        &self.shared.own_proposals
+    }
+
+    pub(crate) fn stream_order(&self) -> &StreamOrder {
+        &self.shared.stream_order
+    }
+
     pub(crate) fn follower_activity(&self) -> &FollowerActivity {
         &self.shared.follower_activity
     }
@@ -519,6 +567,12 @@ impl Node {
     /// Returns the node's current status.
     pub fn status(&self) -> Status {
         self.shared.status.borrow().clone()
+    }
+
+    /// Returns whether the node's status still names this leader and term.
+    pub(crate) fn has_leader(&self, leadership: Leadership) -> bool {
+        let status = self.shared.status.borrow();
+        status.term == leadership.term && status.leader == Some(leadership.leader)
     }
 
     /// Returns the node's counters since its start.

@@ -3,6 +3,7 @@
 
 mod fences;
 mod leaders;
+mod lost_responses;
 mod members;
 mod pauses;
 mod reads;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use crate::own_proposals::Finding;
 use k3s_server_base::env::Clock;
 use k3s_server_base::metrics::{COUNTS, Histogram, MICROS, Observations};
 use k3s_server_base::types::LogIndex;
@@ -25,6 +26,8 @@ pub struct NodeStats {
     pub proposals_pending: u64,
     /// The number of proposals that failed or whose outcome is unknown.
     pub proposals_failed: u64,
+    /// The proposals that lost their leader or its response.
+    pub proposals_interrupted: InterruptedProposals,
     /// The number of times that this node learned of a new leader, including itself.
     pub leader_changes: u64,
     /// The number of linearizable reads whose confirmation took longer than the minimum election
@@ -56,6 +59,39 @@ pub struct NodeStats {
     pub sending: Option<SnapshotProgress>,
     /// The progress of the snapshot that is being received.
     pub receiving: Option<SnapshotProgress>,
+}
+
+/// The numbers of proposals that lost their leader or its response, by what became of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct InterruptedProposals {
+    /// The proposals that were answered from this node's own application of their entries.
+    pub applied: u64,
+    /// The proposals that were proven to be lost, and so could be proposed again.
+    pub proposed_again: u64,
+    /// The proposals whose outcome this node did not learn while their clients waited.
+    pub unknown: u64,
+}
+
+/// A guard that counts an interrupted proposal when it is dropped. The outcome counts as unknown
+/// unless a finding was recorded, which includes a client that stops waiting.
+pub(crate) struct Interruption<'a> {
+    counters: &'a Counters,
+    outcome: &'a AtomicU64,
+}
+
+impl Interruption<'_> {
+    pub(crate) fn ended_with(mut self, finding: &Finding) {
+        self.outcome = match finding {
+            Finding::Applied(_) => &self.counters.interrupted_applied,
+            Finding::NeverApplied => &self.counters.interrupted_proposed_again,
+        };
+    }
+}
+
+impl Drop for Interruption<'_> {
+    fn drop(&mut self) {
+        self.outcome.fetch_add(1, Relaxed);
+    }
 }
 
 /// The progress of a snapshot transfer.
@@ -176,6 +212,9 @@ pub(crate) struct Counters {
     pub(crate) checkpoints_failed: AtomicU64,
     proposals_pending: AtomicU64,
     proposals_failed: AtomicU64,
+    interrupted_applied: AtomicU64,
+    interrupted_proposed_again: AtomicU64,
+    interrupted_unknown: AtomicU64,
     reads_slow: AtomicU64,
     reads_failed: AtomicU64,
     replayed_entries: AtomicU64,
@@ -217,6 +256,9 @@ impl Counters {
             checkpoints_failed: AtomicU64::default(),
             proposals_pending: AtomicU64::default(),
             proposals_failed: AtomicU64::default(),
+            interrupted_applied: AtomicU64::default(),
+            interrupted_proposed_again: AtomicU64::default(),
+            interrupted_unknown: AtomicU64::default(),
             reads_slow: AtomicU64::default(),
             reads_failed: AtomicU64::default(),
             replayed_entries: AtomicU64::default(),
@@ -271,6 +313,11 @@ impl Counters {
     pub(crate) fn proposal(&self) -> Proposal<'_> {
         self.proposals_pending.fetch_add(1, Relaxed);
         Proposal(self)
+    }
+
+    /// Counts a proposal that has lost its leader or its response, once the guard is dropped.
+    pub(crate) const fn interruption(&self) -> Interruption<'_> {
+        Interruption { counters: self, outcome: &self.interrupted_unknown }
     }
 
     /// Records the result of a proposal.
@@ -328,6 +375,11 @@ impl Counters {
         NodeStats {
             proposals_pending: self.proposals_pending.load(Relaxed),
             proposals_failed: self.proposals_failed.load(Relaxed),
+            proposals_interrupted: InterruptedProposals {
+                applied: self.interrupted_applied.load(Relaxed),
+                proposed_again: self.interrupted_proposed_again.load(Relaxed),
+                unknown: self.interrupted_unknown.load(Relaxed),
+            },
             leader_changes: self.leader_changes.load(Relaxed),
             reads_slow: self.reads_slow.load(Relaxed),
             reads_failed: self.reads_failed.load(Relaxed),

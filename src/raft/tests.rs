@@ -76,8 +76,14 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
         };
         let mark = Arc::new(CheckpointMark::new(Some(everything)));
         let counters = Counters::new(host::env().clock, Duration::from_secs(1), LogIndex::new(0));
-        let machine =
-            StateMachine::new(&store, &wal, Arc::clone(&mark), vec![], Arc::new(counters));
+        let machine = StateMachine::new(
+            &store,
+            &wal,
+            Arc::clone(&mark),
+            vec![],
+            Arc::new(counters),
+            crate::own_proposals::OwnProposals::new(0),
+        );
         Ok((dir, LogStore::new(wal, mark), machine))
     }
 }

@@ -235,6 +235,7 @@ const QUIET: &[&str] = &[
     "k3s_server_checkpoints_failed",
     "k3s_server_condition",
     "k3s_server_conditions",
+    "k3s_server_proposals_interrupted",
     "k3s_server_raft_snapshots_installed",
     "k3s_server_scrub_completed",
     "k3s_server_scrub_damaged",

@@ -7,7 +7,8 @@ use prost::Message;
 
 use super::plan::{Change, ChangeError, RetirementReason};
 use super::wire::{encode_change, read_reply};
-use crate::requests::forward::{LeaderLocator, millis_until};
+use crate::requests::forward::millis_until;
+use crate::requests::locator::LeaderLocator;
 use crate::transport::{CallError, Method, Refused};
 use crate::types::Contact;
 use crate::{Member, Node, ProposeError, Status};

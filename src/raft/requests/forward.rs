@@ -8,27 +8,29 @@
 //!
 //! # Invariants
 //!
-//! - A command is retried only if it has certainly entered no log, because the transport did not
-//!   deliver it or the peer refused it. After any other failure, the client is informed that the
-//!   outcome is unknown.
+//! - A command is retried only if it will certainly never be applied: the transport did not deliver
+//!   it, the peer refused it, or this node's applied entries prove it (`lost_response`). Where no
+//!   proof is possible, the client is informed that the outcome is unknown.
+//! - Only the client's own future retries, so nothing is proposed after the client has gone.
 //! - A command is forwarded at most one hop. A peer that is not the leader responds with the
 //!   leader's id.
 //! - If too many committed entries are not yet applied, the leader rejects a forwarded command
 //!   immediately. A local client waits for this node's backlog until its deadline.
 
-use std::ops::Deref;
-use std::sync::Arc;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use openraft::errors::ClientWriteError;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
+use super::locator::{LeaderLocator, RETRY_DELAY, Target};
 use super::outcome;
+use crate::own_proposals::{Binding, Finding, Registration};
 use crate::transport::{CallError, Refused};
 use crate::types::{self, Waiter, Written};
-use crate::{Member, Node, ProposeError, Status, fence};
+use crate::{Node, ProposeError, fence};
 use k3s_server_base::limits;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node as wire;
@@ -36,11 +38,7 @@ use k3s_server_base::proto::node::ProposeFailure;
 use k3s_server_base::proto::node::proposed::Result as WireResult;
 use k3s_server_base::types::{LogIndex, NodeId, Term};
 use k3s_server_store::apply::Outcome;
-use k3s_server_store::command::{Class, Command, Encoded};
-
-/// The delay before a command that entered no log is retried, unless the node's status changes
-/// sooner.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+use k3s_server_store::command::{Class, Command, Encoded, ProposalId};
 
 /// The outcome of an applied command, and the index of its log entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -56,8 +54,37 @@ pub(crate) enum Attempt {
     Done(Accepted),
     /// The command entered no log. Holds the node that may be the leader.
     NotEntered(Option<NodeId>),
+    /// The command may be in a log, but the leader has not reported its outcome.
+    Unanswered,
     /// The proposal failed and must not be retried.
     Failed(ProposeError),
+}
+
+/// A client's command while it is being proposed.
+struct Proposal {
+    id: ProposalId,
+    encoded: Encoded,
+    /// The time after which the command is not sent again.
+    latest: Instant,
+    /// Whether the command may be in a log. Relaxed ordering is sufficient, because only one task
+    /// accesses the flag.
+    entered: AtomicBool,
+}
+
+/// The result of an attempt, once it is known whether the command was applied.
+enum Resolved {
+    Applied(Outcome),
+    /// The command may be proposed again. Holds the node that may be the leader.
+    NotApplied(Option<NodeId>),
+}
+
+impl From<Finding> for Resolved {
+    fn from(finding: Finding) -> Self {
+        match finding {
+            Finding::Applied(outcome) => Self::Applied(outcome),
+            Finding::NeverApplied => Self::NotApplied(None),
+        }
+    }
 }
 
 impl Attempt {
@@ -74,9 +101,7 @@ impl Attempt {
             Err(ClientWriteError::ForwardToLeader(forward)) => {
                 Self::NotEntered(forward.leader_id.map(NodeId::new))
             }
-            Err(ClientWriteError::LogEntryDiscarded(_)) => {
-                Self::Failed(ProposeError::LeaderChanged)
-            }
+            Err(ClientWriteError::LogEntryDiscarded(_)) => Self::Unanswered,
             Err(
                 ClientWriteError::ChangeMembershipError(_)
                 | ClientWriteError::PreconditionFailed(_),
@@ -93,7 +118,7 @@ pub(crate) fn classify(response: Result<wire::Proposed, CallError>) -> Attempt {
         Err(CallError::Interrupted(_)) if is_planted(Mutant::UnknownProposedAgain) => {
             Attempt::NotEntered(None)
         }
-        Err(CallError::Interrupted(_)) => Attempt::Failed(ProposeError::LeaderChanged),
+        Err(CallError::Interrupted(_)) => Attempt::Unanswered,
         Err(CallError::Refused(Refused::NotLeader(leader))) => Attempt::NotEntered(leader),
         Err(CallError::Refused(
             Refused::NotReady(_)
@@ -111,11 +136,10 @@ pub(crate) fn classify(response: Result<wire::Proposed, CallError>) -> Attempt {
 /// Classifies a response. If it cannot be understood, the outcome is unknown, because the peer has
 /// received the command.
 fn classify_reply(reply: wire::Proposed) -> Attempt {
-    let unknown = Attempt::Failed(ProposeError::LeaderChanged);
     match reply.result {
         Some(WireResult::Outcome(wire)) => match outcome::from_wire(wire) {
             Some(outcome) => Attempt::Done(Accepted { outcome, index: LogIndex::new(reply.index) }),
-            None => unknown,
+            None => Attempt::Unanswered,
         },
         Some(WireResult::Failure(failure)) => match ProposeFailure::try_from(failure) {
             Ok(ProposeFailure::NotEntered) => {
@@ -127,9 +151,9 @@ fn classify_reply(reply: wire::Proposed) -> Attempt {
             Ok(
                 ProposeFailure::LeaderChanged | ProposeFailure::Stopped | ProposeFailure::Unknown,
             )
-            | Err(_) => unknown,
+            | Err(_) => Attempt::Unanswered,
         },
-        None => unknown,
+        Some(WireResult::LogEnd(_)) | None => Attempt::Unanswered,
     }
 }
 
@@ -156,64 +180,10 @@ pub(crate) fn peer_timeout(millis: u64) -> Duration {
     Duration::from_millis(millis).min(PEER_TIMEOUT_MAX)
 }
 
-/// A reference to a member in a shared list. It avoids cloning the member for every write.
-#[derive(Debug)]
-pub(crate) struct Target {
-    members: Arc<[Member]>,
-    at: usize,
-}
-
-impl Deref for Target {
-    type Target = Member;
-
-    fn deref(&self) -> &Member {
-        &self.members[self.at]
-    }
-}
-
-/// Returns the node to try: `named` if it is a member, and otherwise the leader that this node
-/// knows.
-fn target(status: &Status, named: Option<NodeId>) -> Option<Target> {
-    let find = |id| status.members.iter().position(|member| member.id == id);
-    let at = named.and_then(find).or_else(|| status.leader.and_then(find))?;
-    Some(Target { members: Arc::clone(&status.members), at })
-}
-
-/// Chooses the node to which a request for the leader is sent. The first redirect is followed
-/// immediately. If that node redirects again, the next attempt is delayed.
-pub(crate) struct LeaderLocator {
-    status: watch::Receiver<Status>,
-    named: Option<NodeId>,
-}
-
-impl LeaderLocator {
-    pub(crate) const fn new(status: watch::Receiver<Status>) -> Self {
-        Self { status, named: None }
-    }
-
-    /// Returns the node to try next.
-    pub(crate) fn target(&mut self) -> Option<Target> {
-        target(&self.status.borrow_and_update(), self.named)
-    }
-
-    /// Handles a node that did not take the request and may have named a leader. Waits until a
-    /// retry makes sense, and returns false if this node is stopping.
-    pub(crate) async fn missed(&mut self, named: Option<NodeId>) -> bool {
-        let must_wait = self.named.is_some() || named.is_none();
-        self.named = if must_wait { None } else { named };
-        if !must_wait {
-            return true;
-        }
-        let changed = tokio::time::timeout(RETRY_DELAY, self.status.changed()).await;
-        !matches!(changed, Ok(Err(_closed)))
-    }
-}
-
 impl Node {
     /// Replicates a command, and returns the outcome of applying it. Can be called on any member.
     ///
-    /// If there is no leader, retries until the deadline, which is safe for a proposal that has
-    /// entered no log. A proposal that may have entered a log is never retried.
+    /// Waits through changes of leader until the deadline, and applies the command at most once.
     pub async fn propose(
         &self,
         command: Command,
@@ -243,30 +213,40 @@ impl Node {
         latest: Instant,
     ) -> Result<Outcome, ProposeError> {
         let _pending = self.counters().proposal();
-        let encoded = command.encode_as(class, self.format());
+        let id = self.proposal_id(&command);
+        let encoded = command.encode_proposal(class, self.format(), id);
         // A write that waits must not be in memory twice.
         drop(command);
-        let result = self.propose_by(encoded, deadline, latest).await;
+
+        let latest = latest.max(deadline);
+        let proposal = Proposal { id, encoded, latest, entered: AtomicBool::new(false) };
+        let result = self.propose_by(&proposal, deadline).await;
         self.counters().proposed(&result);
         result
     }
 
+    fn proposal_id(&self, command: &Command) -> ProposalId {
+        if is_planted(Mutant::EqualRequestTakenForOwn) {
+            let hasher = BuildHasherDefault::<DefaultHasher>::default();
+            return ProposalId::new(hasher.hash_one(command.encode().bytes()));
+        }
+        self.own_proposals().next_id()
+    }
+
     async fn propose_by(
         &self,
-        encoded: Encoded,
+        proposal: &Proposal,
         deadline: Instant,
-        latest: Instant,
     ) -> Result<Outcome, ProposeError> {
+        let Proposal { entered, latest, .. } = proposal;
         let backlog_cleared = tokio::time::timeout_at(deadline.into(), self.wait_backlog()).await;
         backlog_cleared.unwrap_or(Err(ProposeError::TooManyRequests))?;
-        // Relaxed ordering is sufficient, because only this task accesses the flag.
-        let entered = AtomicBool::new(false);
-        let mut attempts = std::pin::pin!(self.propose_until_accepted(encoded, &entered));
+        let mut attempts = std::pin::pin!(self.propose_until_applied(proposal));
         let mut ended = tokio::time::timeout_at(deadline.into(), &mut attempts).await;
         let waits_for_cards =
             || entered.load(Relaxed) && self.watch_quorum_loss().borrow().is_none();
-        if ended.is_err() && deadline < latest && waits_for_cards() {
-            ended = tokio::time::timeout_at(latest.into(), attempts).await;
+        if ended.is_err() && deadline < *latest && waits_for_cards() {
+            ended = tokio::time::timeout_at((*latest).into(), attempts).await;
         }
         match ended {
             Ok(result) => result,
@@ -287,43 +267,100 @@ impl Node {
             && !self.is_blocked_by_fence(member, encoded).await
     }
 
-    /// Retries a proposal until a leader accepts it or it fails. Keeps `entered` set while the
-    /// command may be in a log.
-    async fn propose_until_accepted(
-        &self,
-        encoded: Encoded,
-        entered: &AtomicBool,
-    ) -> Result<Outcome, ProposeError> {
+    /// Retries a proposal until it is applied or fails.
+    async fn propose_until_applied(&self, proposal: &Proposal) -> Result<Outcome, ProposeError> {
         let mut locator = LeaderLocator::new(self.watch_status());
         loop {
-            let attempt = match locator.target().filter(|_| !self.is_blocked_by_own_fence(&encoded))
-            {
-                None => Attempt::NotEntered(None),
-                Some(leader) => {
-                    entered.store(true, Relaxed);
-                    if leader.id != self.id() {
-                        classify(self.relay().send_command(&leader, encoded.bytes().clone()).await)
-                    } else if !self.may_append(self.id(), &encoded).await {
-                        Attempt::NotEntered(None)
-                    } else {
-                        self.append_locally(&encoded, None).await
-                    }
+            let resolved = match locator.target() {
+                Some(leader) if !self.is_blocked_by_own_fence(&proposal.encoded) => {
+                    self.propose_to(&leader, proposal).await?
                 }
+                Some(_) | None => Resolved::NotApplied(None),
             };
-            match attempt {
-                Attempt::Done(Accepted { outcome, index }) => {
-                    self.wait_applied_or_stalled(index).await?;
-                    return Ok(outcome);
-                }
-                Attempt::Failed(error) => return Err(error),
-                Attempt::NotEntered(named) => {
-                    entered.store(false, Relaxed);
-                    if !locator.missed(named).await {
-                        return Err(ProposeError::Stopped);
-                    }
-                }
+            let named = match resolved {
+                Resolved::Applied(outcome) => return Ok(outcome),
+                Resolved::NotApplied(named) => named,
+            };
+
+            proposal.entered.store(false, Relaxed);
+            if !locator.missed(named).await {
+                return Err(ProposeError::Stopped);
+            }
+            // After a freeze of this process, a timeout polls its future once more.
+            if tokio::time::Instant::now().into_std() >= proposal.latest {
+                return Err(ProposeError::NoLeader);
             }
         }
+    }
+
+    /// Makes one attempt, and waits for the leader's response or for this node's own finding,
+    /// whichever comes first.
+    async fn propose_to(
+        &self,
+        leader: &Target,
+        proposal: &Proposal,
+    ) -> Result<Resolved, ProposeError> {
+        let binding = self.relay().binding(leader.leadership());
+        let Some(mut registration) = self.own_proposals().register(proposal.id, binding) else {
+            return Ok(Resolved::NotApplied(None));
+        };
+
+        proposal.entered.store(true, Relaxed);
+        let attempt = tokio::select! {
+            biased;
+            Some(finding) = registration.finding() => return Ok(self.resolve_early(leader, finding)),
+            attempt = self.send_to(leader, binding, &proposal.encoded) => attempt,
+        };
+
+        match attempt {
+            Attempt::Done(Accepted { outcome, index }) => {
+                drop(registration);
+                self.wait_applied_or_stalled(index).await?;
+                Ok(Resolved::Applied(outcome))
+            }
+            Attempt::NotEntered(named) => Ok(Resolved::NotApplied(named)),
+            Attempt::Failed(error) => Err(error),
+            Attempt::Unanswered => {
+                // The rare case must not enlarge the future of every write.
+                Box::pin(self.resolve_unanswered(registration, binding)).await
+            }
+        }
+    }
+
+    async fn send_to(&self, leader: &Target, binding: Binding, encoded: &Encoded) -> Attempt {
+        if leader.id != self.id() {
+            let command = encoded.bytes().clone();
+            let response = self.relay().send_command(leader, binding, command).await;
+            return classify(response);
+        }
+        if !self.may_append(self.id(), encoded).await {
+            return Attempt::NotEntered(None);
+        }
+        self.append_locally(encoded, Some(leader.leadership().term)).await
+    }
+
+    /// Accepts a finding that has come before the leader's response. That is an interruption only
+    /// if the leader has changed, because a follower often applies an entry first.
+    fn resolve_early(&self, leader: &Target, finding: Finding) -> Resolved {
+        if finding == Finding::NeverApplied || !self.has_leader(leader.leadership()) {
+            self.counters().interruption().ended_with(&finding);
+        }
+        finding.into()
+    }
+
+    async fn resolve_unanswered(
+        &self,
+        mut registration: Registration<'_>,
+        binding: Binding,
+    ) -> Result<Resolved, ProposeError> {
+        let interruption = self.counters().interruption();
+        let Binding::To(leadership) = binding else {
+            return Err(ProposeError::LeaderChanged);
+        };
+
+        let finding = self.wait_for_finding(&mut registration, leadership).await?;
+        interruption.ended_with(&finding);
+        Ok(finding.into())
     }
 
     /// Proposes a command only if this node is the leader of exactly this term, and never forwards
@@ -363,6 +400,7 @@ impl Node {
             let attempt = self.append_locally(encoded, term).await;
             match attempt {
                 Attempt::Done(accepted) => return Ok(accepted),
+                Attempt::Unanswered => return Err(ProposeError::LeaderChanged),
                 Attempt::Failed(error) => return Err(error),
                 Attempt::NotEntered(_) => *entered = false,
             }
@@ -497,20 +535,17 @@ mod tests {
         ] {
             assert_eq!(classify(response.clone()), Attempt::NotEntered(leader), "{response:?}");
         }
-        let unknown = ProposeError::LeaderChanged;
-        for (response, error) in [
-            (Err(CallError::Interrupted(text())), unknown.clone()),
-            (reply(None), unknown.clone()),
-            (reply(Some(WireResult::Failure(99))), unknown.clone()),
-            (reply(Some(WireResult::Failure(ProposeFailure::Stopped.into()))), unknown.clone()),
-            (reply(Some(WireResult::Failure(ProposeFailure::LeaderChanged.into()))), unknown),
-            (
-                reply(Some(WireResult::Failure(ProposeFailure::TooManyRequests.into()))),
-                ProposeError::TooManyRequests,
-            ),
+        for response in [
+            Err(CallError::Interrupted(text())),
+            reply(None),
+            reply(Some(WireResult::Failure(99))),
+            reply(Some(WireResult::Failure(ProposeFailure::Stopped.into()))),
+            reply(Some(WireResult::Failure(ProposeFailure::LeaderChanged.into()))),
         ] {
-            assert_eq!(classify(response.clone()), Attempt::Failed(error), "{response:?}");
+            assert_eq!(classify(response.clone()), Attempt::Unanswered, "{response:?}");
         }
+        let overloaded = reply(Some(WireResult::Failure(ProposeFailure::TooManyRequests.into())));
+        assert_eq!(classify(overloaded), Attempt::Failed(ProposeError::TooManyRequests));
     }
 
     #[test]
@@ -528,31 +563,5 @@ mod tests {
         let response = reply(Some(WireResult::Outcome(outcome::to_wire(outcome.clone()))));
         let accepted = Accepted { outcome, index: LogIndex::new(7) };
         assert_eq!(classify(response), Attempt::Done(accepted));
-    }
-
-    #[test]
-    fn redirect_target_is_tried_before_the_known_leader() {
-        let member = |id| Member { id: NodeId::new(id), ..Member::default() };
-        let status = Status {
-            leader: Some(NodeId::new(1)),
-            members: vec![member(1), member(2)].into(),
-            ..Status::default()
-        };
-        let tried = |named: Option<u64>| target(&status, named.map(NodeId::new)).map(|m| m.id);
-        assert_eq!(tried(None), Some(NodeId::new(1)));
-        assert_eq!(tried(Some(2)), Some(NodeId::new(2)));
-        assert_eq!(tried(Some(77)), Some(NodeId::new(1)), "not a member");
-        assert!(target(&Status::default(), None).is_none());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn redirect_loop_is_delayed() {
-        let (_status, watched) = watch::channel(Status::default());
-        let mut locator = LeaderLocator::new(watched);
-        let start = tokio::time::Instant::now();
-        for _ in 0..10 {
-            assert!(locator.missed(Some(NodeId::new(1))).await);
-        }
-        assert_eq!(start.elapsed(), 5 * RETRY_DELAY, "every second redirect is delayed");
     }
 }

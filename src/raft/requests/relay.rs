@@ -13,7 +13,7 @@
 //! # Invariants
 //!
 //! - A command that was not sent is always reported as not sent, so that its caller can retry it. A
-//!   command that was sent and got no response has an unknown outcome.
+//!   command that was sent and got no response is reported as interrupted.
 //! - A refusal ends the stream, and means that none of its commands was accepted, because the peer
 //!   refuses a stream only before it reads from it.
 //! - No caller keeps waiting for a former leader. Once another node is the leader, an unsent
@@ -31,10 +31,15 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::locator::Target;
 use crate::Member;
+use crate::own_proposals::{Binding, Leadership};
 use crate::transport::{BoxStream, CallError, StreamMethod, Transport};
 use k3s_server_base::proto::node as wire;
-use k3s_server_base::types::NodeId;
+use k3s_server_base::proto::node::ProposeFailure;
+use k3s_server_base::proto::node::proposal::Request as WireRequest;
+use k3s_server_base::proto::node::proposed::Result as WireResult;
+use k3s_server_base::types::{NodeId, Term};
 
 /// The size at which no more commands are added to a message, so that later messages are not
 /// delayed for long.
@@ -44,22 +49,71 @@ pub(crate) const MESSAGE_BYTES: usize = 512 << 10;
 const WAITING_MAX: usize = 512;
 
 /// The time to wait for responses from a replaced leader. One that stepped down cleanly still
-/// responds. If it is gone or partitioned, clients learn after this time that the outcome is
-/// unknown, instead of at their deadlines.
+/// responds. If it is gone or partitioned, the callers stop waiting for it after this time.
 const DEPOSED: Duration = Duration::from_millis(500);
 
-/// A command to forward, and the channel to the caller that waits for its outcome.
+/// A request to the leader.
+#[derive(Clone, Debug)]
+pub(crate) enum Request {
+    Command(Bytes, Binding),
+    /// The request that the leader of this term appends nothing more from earlier streams.
+    CloseEarlierStreams(Term),
+}
+
+impl Request {
+    fn to_wire(&self, number: u64) -> wire::Proposal {
+        let (request, term) = match self {
+            Self::Command(command, Binding::Unbound) => {
+                (WireRequest::Command(command.clone()), Term::default())
+            }
+            Self::Command(command, Binding::To(leadership)) => {
+                (WireRequest::BoundCommand(command.clone()), leadership.term)
+            }
+            Self::CloseEarlierStreams(term) => {
+                (WireRequest::CloseEarlierStreams(wire::Nothing {}), *term)
+            }
+        };
+        wire::Proposal { number, request: Some(request), term: term.get() }
+    }
+}
+
+/// A request to forward, and the channel to the caller that waits for its outcome.
 struct QueuedCommand {
-    /// The command, which the caller owns. A cancelled command thus frees its memory even while the
+    /// The request, which the caller owns. A cancelled command thus frees its memory even while the
     /// leader reads nothing.
-    command: Weak<Bytes>,
+    command: Weak<Request>,
     respond: oneshot::Sender<Result<wire::Proposed, CallError>>,
 }
 
 impl QueuedCommand {
     fn bytes(&self) -> usize {
-        self.command.upgrade().map_or(0, |command| command.len())
+        match self.command.upgrade().as_deref() {
+            Some(Request::Command(command, _)) => command.len(),
+            Some(Request::CloseEarlierStreams(_)) | None => 0,
+        }
     }
+}
+
+/// The binding that a leader's refusal has shown to be right, while this node's status names the
+/// leadership `assumed`.
+#[derive(Clone, Copy, Debug)]
+struct Correction {
+    assumed: Leadership,
+    binding: Binding,
+}
+
+/// Returns the binding to use after `response` to a command that was bound to `sent`, if that is
+/// another one. A member whose card is stalled may not know its leader's newest term.
+fn corrected_binding(sent: Leadership, response: &wire::Proposed) -> Option<Binding> {
+    if response.result != Some(WireResult::Failure(ProposeFailure::NotEntered.into())) {
+        return None;
+    }
+    if response.term == 0 {
+        return Some(Binding::Unbound);
+    }
+
+    let named = Leadership { term: Term::new(response.term), leader: NodeId::new(response.leader) };
+    (named.leader == sent.leader && named.term > sent.term).then_some(Binding::To(named))
 }
 
 /// Forwards commands to the leader, with one lane for each target node.
@@ -68,6 +122,7 @@ pub(crate) struct Relay {
     /// The leader that this node follows.
     leader: watch::Receiver<Option<NodeId>>,
     lanes: Mutex<BTreeMap<NodeId, mpsc::Sender<QueuedCommand>>>,
+    correction: Mutex<Option<Correction>>,
 }
 
 impl Relay {
@@ -75,18 +130,43 @@ impl Relay {
         transport: Arc<dyn Transport>,
         leader: watch::Receiver<Option<NodeId>>,
     ) -> Self {
-        Self { transport, leader, lanes: Mutex::default() }
+        Self { transport, leader, lanes: Mutex::default(), correction: Mutex::default() }
     }
 
-    /// Sends a command to `leader`, and returns the response. As with a call, any error other than
-    /// `Interrupted` means that the peer did not accept the command.
+    /// Returns the binding for a command to the leader that this node's status names.
+    pub(crate) fn binding(&self, assumed: Leadership) -> Binding {
+        match *self.correction.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(correction) if correction.assumed == assumed => correction.binding,
+            Some(_) | None => Binding::To(assumed),
+        }
+    }
+
+    /// Sends a command to `leader`, and remembers if the response asks for another binding.
     pub(crate) async fn send_command(
         &self,
-        leader: &Member,
+        leader: &Target,
+        binding: Binding,
         command: Bytes,
     ) -> Result<wire::Proposed, CallError> {
+        let response = self.send(leader, Request::Command(command, binding)).await?;
+        if let Binding::To(sent) = binding
+            && let Some(binding) = corrected_binding(sent, &response)
+        {
+            let correction = Correction { assumed: leader.leadership(), binding };
+            *self.correction.lock().unwrap_or_else(PoisonError::into_inner) = Some(correction);
+        }
+        Ok(response)
+    }
+
+    /// Sends a request to `leader`, and returns the response. As with a call, any error other than
+    /// `Interrupted` means that the peer did not accept the request.
+    pub(crate) async fn send(
+        &self,
+        leader: &Member,
+        request: Request,
+    ) -> Result<wire::Proposed, CallError> {
         let (respond, response_receiver) = oneshot::channel();
-        let command = Arc::new(command);
+        let command = Arc::new(request);
         let mut queued = QueuedCommand { command: Arc::downgrade(&command), respond };
         // A lane may close between the lookup and the send.
         while let Err(mpsc::error::SendError(back)) = self.lane(leader).send(queued).await {
@@ -272,10 +352,10 @@ impl Sent {
     fn number(&mut self, queued_commands: impl Iterator<Item = QueuedCommand>) -> Option<Bytes> {
         let proposals = queued_commands.filter_map(|QueuedCommand { command, respond }| {
             // A command whose caller has given up by now need not be sent.
-            let command = Bytes::clone(&*command.upgrade()?);
+            let command = command.upgrade()?;
             self.last += 1;
             self.waiting.insert(self.last, respond);
-            Some(wire::Proposal { number: self.last, command })
+            Some(command.to_wire(self.last))
         });
         let request = wire::ProposeRequest { proposals: proposals.collect() };
         (!request.proposals.is_empty()).then(|| request.encode_to_vec().into())

@@ -72,16 +72,23 @@ impl Fixture {
     fn send_command(&self, command: &'static str) -> PendingSend {
         let relay = Arc::clone(&self.relay);
         let to = Member { id: LEADER, ..Member::default() };
-        tokio::spawn(async move {
-            relay.send_command(&to, Bytes::from_static(command.as_bytes())).await
-        })
+        tokio::spawn(async move { relay.send(&to, request(command)).await })
     }
+}
+
+fn request(command: &'static str) -> Request {
+    Request::Command(Bytes::from_static(command.as_bytes()), Binding::Unbound)
+}
+
+fn command_of(proposal: wire::Proposal) -> Bytes {
+    let Some(WireRequest::Command(command)) = proposal.request else { panic!("no command") };
+    command
 }
 
 async fn commands(opened: &mut Opened) -> Vec<(u64, Bytes)> {
     let message = opened.requests.next().await.unwrap();
     let request = wire::ProposeRequest::decode(message).unwrap();
-    request.proposals.into_iter().map(|proposal| (proposal.number, proposal.command)).collect()
+    request.proposals.into_iter().map(|proposal| (proposal.number, command_of(proposal))).collect()
 }
 
 fn respond(opened: &Opened, numbers: &[u64]) {
@@ -135,7 +142,7 @@ async fn cancelled_command_is_not_sent() {
     let mut waiters = Vec::new();
     for command in ["gone", "waiting"] {
         let (respond, waiter) = oneshot::channel();
-        let command = Arc::new(Bytes::from_static(command.as_bytes()));
+        let command = Arc::new(request(command));
         sender.send(QueuedCommand { command: Arc::downgrade(&command), respond }).await.unwrap();
         waiters.push((command, waiter));
     }
@@ -143,7 +150,7 @@ async fn cancelled_command_is_not_sent() {
     let nothing: Replies = Box::pin(stream::pending());
     tokio::spawn(lane.run(std::future::ready(Ok(nothing))));
     let request = wire::ProposeRequest::decode(requests.recv().await.unwrap()).unwrap();
-    let commands: Vec<Bytes> = request.proposals.into_iter().map(|one| one.command).collect();
+    let commands: Vec<Bytes> = request.proposals.into_iter().map(command_of).collect();
     assert_eq!(commands, ["waiting"]);
 }
 
@@ -231,4 +238,39 @@ async fn commands_do_not_wait_for_a_connection_to_a_former_leader() {
     lane.run(std::future::pending().boxed()).await;
     assert!(matches!(response_receiver.await.unwrap(), Err(CallError::Unreachable(_))));
     assert!(sender.is_closed());
+}
+
+/// The message of release 0.9.0, which must find no command in a bound proposal.
+#[derive(Clone, PartialEq, Message)]
+struct EarlierProposal {
+    #[prost(uint64, tag = "1")]
+    number: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    command: Bytes,
+}
+
+#[test]
+fn earlier_release_sees_only_an_unbound_command() {
+    let leadership = Leadership { term: Term::new(3), leader: LEADER };
+    for (binding, expected) in [(Binding::Unbound, "put"), (Binding::To(leadership), "")] {
+        let message = Request::Command("put".into(), binding).to_wire(7).encode_to_vec();
+        let seen = EarlierProposal::decode(message.as_slice()).unwrap();
+        assert_eq!(seen, EarlierProposal { number: 7, command: expected.into() });
+    }
+}
+
+#[test]
+fn refusal_corrects_the_binding_for_an_earlier_release_or_a_later_term() {
+    let in_term = |term| Leadership { term: Term::new(term), leader: LEADER };
+    for (failure, term, leader, expected) in [
+        (ProposeFailure::NotEntered, 0, LEADER, Some(Binding::Unbound)),
+        (ProposeFailure::NotEntered, 5, LEADER, Some(Binding::To(in_term(5)))),
+        (ProposeFailure::NotEntered, 5, OTHER, None),
+        (ProposeFailure::NotEntered, 3, LEADER, None),
+        (ProposeFailure::TooManyRequests, 0, LEADER, None),
+    ] {
+        let result = Some(WireResult::Failure(failure.into()));
+        let response = wire::Proposed { result, term, leader: leader.get(), ..Default::default() };
+        assert_eq!(corrected_binding(in_term(3), &response), expected, "{response:?}");
+    }
 }

@@ -8,6 +8,8 @@
 //! # Invariants
 //!
 //! - A stream is refused only before anything has been read from it.
+//! - A bound command enters the log only in its term, and none does from a stream that its sender
+//!   has closed.
 //! - Every command gets a response, unless the stream ends.
 //! - There is no timeout, because the caller decides how long it waits. At most [`PENDING_MAX`]
 //!   commands plus one message are pending.
@@ -23,14 +25,17 @@ use tokio::task::yield_now;
 use super::forward::{Accepted, Attempt};
 use super::outcome;
 use super::relay::MESSAGE_BYTES;
+use super::stream_order::StreamPosition;
 use crate::transport::{BoxStream, CallError, MESSAGE_BYTES_MAX, Refused};
-use crate::types::{NumberedResult, Waiter, Written};
+use crate::types::{self, NumberedResult, Waiter, Written};
 use crate::{Node, ProposeError};
 use k3s_server_base::limits;
+use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::proto::node::ProposeFailure;
+use k3s_server_base::proto::node::proposal::Request as WireRequest;
 use k3s_server_base::proto::node::proposed::Result as WireResult;
-use k3s_server_base::types::NodeId;
+use k3s_server_base::types::{NodeId, Term};
 use k3s_server_store::command::Encoded;
 
 /// The number of pending commands from one follower at which the leader stops reading its stream.
@@ -44,6 +49,7 @@ pub(crate) fn handle_stream(
 ) -> BoxStream<Result<Bytes, Refused>> {
     let (result_sender, results) = mpsc::unbounded_channel();
     let relayed = Relayed {
+        position: node.stream_order().open(from),
         node,
         from,
         requests: Some(requests),
@@ -52,7 +58,8 @@ pub(crate) fn handle_stream(
         results,
     };
     Box::pin(stream::unfold(relayed, |mut relayed| async move {
-        let reply = relayed.next_reply().await?;
+        let mut reply = relayed.next_reply().await?;
+        relayed.name_term_in_failures(&mut reply);
         Some((Ok(reply.encode_to_vec().into()), relayed))
     }))
 }
@@ -60,6 +67,7 @@ pub(crate) fn handle_stream(
 struct Relayed {
     node: Node,
     from: NodeId,
+    position: StreamPosition,
     /// The follower's requests, or `None` once they have ended.
     requests: Option<BoxStream<Result<Bytes, CallError>>>,
     /// One guard for each pending command. The guards delay a leadership transfer.
@@ -89,9 +97,9 @@ impl Relayed {
                     Some(Ok(message)) => {
                         // A request that cannot be decoded ends the stream.
                         let proposals = wire::ProposeRequest::decode(message).ok()?.proposals;
-                        let rejected = self.take(proposals).await;
-                        if !rejected.is_empty() {
-                            return Some(wire::ProposeReply { proposed: rejected });
+                        let responses = self.take(proposals).await;
+                        if !responses.is_empty() {
+                            return Some(wire::ProposeReply { proposed: responses });
                         }
                     }
                     // A caller that has disconnected needs no responses.
@@ -105,26 +113,82 @@ impl Relayed {
         }
     }
 
-    /// Appends the commands of a message to the log. Returns the responses for the commands that
-    /// were rejected.
-    async fn take(&mut self, proposals: Vec<wire::Proposal>) -> Vec<wire::Proposed> {
-        self.node.follower_activity().note(self.from);
-        let mut rejected = Vec::new();
-        for wire::Proposal { number, command } in proposals {
-            let encoded = Encoded::from_log(command);
-            let node = &self.node;
-            let may_append = node.may_append(self.from, &encoded).await;
-            match if may_append { self.admit(&encoded) } else { Err(ProposeError::NoLeader) } {
-                Ok(guard) => {
-                    self.pending.push(guard);
-                    let waiter = Waiter::numbered(number, self.result_sender.clone());
-                    // If openraft has stopped, it drops the waiter, which reports the failure.
-                    drop(self.node.raft().write(encoded).responder(waiter).await);
-                }
-                Err(error) => rejected.push(proposed(number, Attempt::Failed(error))),
+    /// Tells the follower this node's term, which also shows that this release binds commands.
+    fn name_term_in_failures(&self, reply: &mut wire::ProposeReply) {
+        for response in &mut reply.proposed {
+            if matches!(response.result, Some(WireResult::Failure(_))) {
+                response.term = self.node.status().term.get();
             }
         }
-        rejected
+    }
+
+    /// Handles the requests of a message. Returns the responses that wait for no entry.
+    async fn take(&mut self, proposals: Vec<wire::Proposal>) -> Vec<wire::Proposed> {
+        self.node.follower_activity().note(self.from);
+        let mut responses = Vec::new();
+        for wire::Proposal { number, request, term } in proposals {
+            let term = Term::new(term);
+            let appended = match request {
+                Some(WireRequest::Command(command)) => self.append(number, command, None).await,
+                Some(WireRequest::BoundCommand(command)) => {
+                    self.append(number, command, Some(term)).await
+                }
+                Some(WireRequest::CloseEarlierStreams(_)) => {
+                    responses.push(Box::pin(self.close_earlier_streams(number, term)).await);
+                    continue;
+                }
+                None => Err(ProposeError::NoLeader),
+            };
+            if let Err(error) = appended {
+                responses.push(proposed(number, Attempt::Failed(error)));
+            }
+        }
+        responses
+    }
+
+    /// Passes a command to openraft, which appends it only in `term` if one is given.
+    async fn append(
+        &mut self,
+        number: u64,
+        command: Bytes,
+        term: Option<Term>,
+    ) -> Result<(), ProposeError> {
+        let encoded = Encoded::from_log(command);
+        if !self.node.may_append(self.from, &encoded).await {
+            return Err(ProposeError::NoLeader);
+        }
+        let _open = self.position.keep_open().await.ok_or(ProposeError::NoLeader)?;
+        self.pending.push(self.admit(&encoded)?);
+
+        let waiter = Waiter::numbered(number, self.result_sender.clone());
+        let mut write = self.node.raft().write(encoded).responder(waiter);
+        if let Some(term) = term
+            && !is_planted(Mutant::BoundTermIgnored)
+        {
+            write = write.with_leader(types::leadership(term, self.node.id()));
+        }
+        // If openraft has stopped, it drops the waiter, which reports the failure.
+        drop(write.await);
+        Ok(())
+    }
+
+    /// Closes the follower's earlier streams, and responds with the end of the log if this node
+    /// still leads in `term`. In a later term, its log may have lost entries of that one.
+    async fn close_earlier_streams(&mut self, number: u64, term: Term) -> wire::Proposed {
+        self.position.close_earlier().await;
+
+        // openraft responds in order, so it has then appended the commands of those streams.
+        let id = self.node.id();
+        let query = self.node.raft().with_raft_state(move |state| {
+            let last = types::log_id(state.log_ids.last()?);
+            let vote = types::vote(state.vote_ref());
+            let leads = state.server_state == openraft::ServerState::Leader
+                && (vote.term, vote.node) == (term, id);
+            leads.then_some(last.index)
+        });
+
+        let Ok(Some(end)) = query.await else { return proposed(number, Attempt::NotEntered(None)) };
+        wire::Proposed { number, result: Some(WireResult::LogEnd(end.get())), ..Default::default() }
     }
 
     /// Checks that a forwarded command may enter the log. One that this release cannot decode would
@@ -157,13 +221,13 @@ impl Relayed {
     }
 }
 
-/// Replaces a response that is too large for a message by an unknown outcome. Sending it would end
-/// the stream and lose all other responses.
+/// Omits the outcome from a response that is too large for a message. Sending it would end the
+/// stream and lose all other responses. The follower gets the outcome when it applies the entry.
 fn within_a_message(response: wire::Proposed) -> wire::Proposed {
     if response.encoded_len() + MESSAGE_BYTES <= MESSAGE_BYTES_MAX {
         return response;
     }
-    proposed(response.number, Attempt::Failed(ProposeError::LeaderChanged))
+    proposed(response.number, Attempt::Unanswered)
 }
 
 /// Converts the result of an attempt to its wire form.
@@ -171,15 +235,15 @@ fn proposed(number: u64, attempt: Attempt) -> wire::Proposed {
     let failed = |failure: ProposeFailure, leader: Option<NodeId>| wire::Proposed {
         number,
         result: Some(WireResult::Failure(failure.into())),
-        index: 0,
         leader: leader.map_or(0, NodeId::get),
+        ..Default::default()
     };
     match attempt {
         Attempt::Done(Accepted { outcome, index }) => wire::Proposed {
             number,
             result: Some(WireResult::Outcome(outcome::to_wire(outcome))),
             index: index.get(),
-            leader: 0,
+            ..Default::default()
         },
         Attempt::NotEntered(leader) => failed(ProposeFailure::NotEntered, leader),
         Attempt::Failed(ProposeError::NoLeader) => failed(ProposeFailure::NotEntered, None),
@@ -188,7 +252,8 @@ fn proposed(number: u64, attempt: Attempt) -> wire::Proposed {
         }
         Attempt::Failed(ProposeError::Stopped) => failed(ProposeFailure::Stopped, None),
         // This wait has no deadline, so it cannot time out.
-        Attempt::Failed(ProposeError::LeaderChanged | ProposeError::TimedOut) => {
+        Attempt::Unanswered
+        | Attempt::Failed(ProposeError::LeaderChanged | ProposeError::TimedOut) => {
             failed(ProposeFailure::LeaderChanged, None)
         }
     }
@@ -220,12 +285,9 @@ mod tests {
                 Attempt::Failed(ProposeError::TooManyRequests),
                 Attempt::Failed(ProposeError::TooManyRequests),
             ),
-            (
-                Attempt::Failed(ProposeError::LeaderChanged),
-                Attempt::Failed(ProposeError::LeaderChanged),
-            ),
+            (Attempt::Unanswered, Attempt::Unanswered),
             // `Stopped` refers to the leader and not to the caller.
-            (Attempt::Failed(ProposeError::Stopped), Attempt::Failed(ProposeError::LeaderChanged)),
+            (Attempt::Failed(ProposeError::Stopped), Attempt::Unanswered),
         ] {
             let response = proposed(5, attempt.clone());
             assert_eq!(response.number, 5);
@@ -243,7 +305,7 @@ mod tests {
         assert_eq!(classify(Ok(small)), done(Ok(put(MESSAGE_BYTES_MAX / 2))));
         let large = within_a_message(proposed(2, done(Ok(put(MESSAGE_BYTES_MAX)))));
         assert_eq!(large.number, 2);
-        assert_eq!(classify(Ok(large)), Attempt::Failed(ProposeError::LeaderChanged));
+        assert_eq!(classify(Ok(large)), Attempt::Unanswered);
     }
 
     #[test]

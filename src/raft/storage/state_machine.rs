@@ -20,6 +20,7 @@ use prost::Message;
 
 use super::checkpoint::CheckpointMark;
 use super::log_store;
+use crate::own_proposals::{OwnEntry, OwnProposals};
 use crate::replication::snapshot::{self, Snapshot, SnapshotData};
 use crate::stats::Counters;
 use crate::types::{
@@ -34,7 +35,7 @@ use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::types::LogId;
 use k3s_server_store::apply::{self, Applied, Operations};
-use k3s_server_store::command::Command;
+use k3s_server_store::command::{Command, ProposalId};
 use k3s_server_store::mvcc::{ReadTxn, Store, StoreError, WriteTxn};
 use k3s_server_store::wal::Wal;
 
@@ -64,6 +65,7 @@ pub struct StateMachine {
     checkpoint: Arc<CheckpointMark>,
     followers: Vec<Arc<dyn StoreObserver>>,
     counters: Arc<Counters>,
+    own_proposals: OwnProposals,
     /// The start of the current measurement window, and the bytes applied since then.
     window: (Instant, usize),
 }
@@ -78,7 +80,7 @@ type Committed = EntryResponder<TypeConfig>;
 enum Decoded {
     Blank,
     Membership(types::Membership),
-    Command(Command),
+    Command(Command, Option<ProposalId>),
 }
 
 impl Decoded {
@@ -87,13 +89,22 @@ impl Decoded {
         let decoded = match entry.payload {
             Payload::Blank => Ok(Self::Blank),
             Payload::Membership(membership) => Ok(Self::Membership(membership)),
-            Payload::Normal(encoded) => encoded.decode().map(Self::Command),
+            Payload::Normal(encoded) => {
+                encoded.decode().map(|command| Self::Command(command, encoded.proposal()))
+            }
         };
         Ok((id, decoded.map_err(|error| StoreError::Entry { id, what: error.to_string() })?))
     }
 
     fn touches_many_keys(&self) -> bool {
-        matches!(self, Self::Command(command) if command.touches_many_keys())
+        matches!(self, Self::Command(command, _) if command.touches_many_keys())
+    }
+
+    const fn proposal(&self) -> Option<ProposalId> {
+        match self {
+            Self::Command(_, id) => *id,
+            Self::Blank | Self::Membership(_) => None,
+        }
     }
 }
 
@@ -105,6 +116,7 @@ struct Done {
     cluster: bool,
     operations: Operations,
     replies: Vec<(ApplyResponder<TypeConfig>, EntryReply)>,
+    own_entries: Vec<OwnEntry>,
 }
 
 impl StateMachine {
@@ -114,9 +126,18 @@ impl StateMachine {
         checkpoint: Arc<CheckpointMark>,
         followers: Vec<Arc<dyn StoreObserver>>,
         counters: Arc<Counters>,
+        own_proposals: OwnProposals,
     ) -> Self {
         let window = (counters.now(), 0);
-        Self { store: store.clone(), wal: wal.clone(), checkpoint, followers, counters, window }
+        Self {
+            store: store.clone(),
+            wal: wal.clone(),
+            checkpoint,
+            followers,
+            counters,
+            own_proposals,
+            window,
+        }
     }
 
     /// Throttles the store's background writes while the load is low, to leave the card free for
@@ -174,7 +195,8 @@ impl StateMachine {
                 let mut done = Done::default();
                 for ((id, decoded), waiter) in batch {
                     let reply = done.apply(txn, id, &decoded)?;
-                    done.replies.extend(waiter.map(|waiter| (waiter, reply)));
+                    let own = decoded.proposal().filter(|id| self.own_proposals.is_registered(*id));
+                    done.keep_reply(reply, waiter, own);
                 }
                 Ok(done)
             })
@@ -221,6 +243,7 @@ impl StateMachine {
         for follower in &self.followers {
             follower.applied(&done.summary);
         }
+        self.own_proposals.applied(done.own_entries, done.summary.applied);
         self.counters.count(done.operations);
         self.counters.applied(start, done.summary.applied.index, entries);
         for (responder, reply) in done.replies {
@@ -252,12 +275,32 @@ impl Done {
                 txn.set_applied(id);
                 Ok(EntryReply(None))
             }
-            Decoded::Command(command) => {
+            Decoded::Command(command, _) => {
                 self.summary.compacted |= matches!(command, Command::Compact(_));
                 self.cluster |= matches!(command, Command::Cluster(_));
                 let applied = apply::apply(txn, id, command)?;
                 Ok(self.note(applied))
             }
+        }
+    }
+
+    /// Keeps a reply for its receiver. That is openraft if this node appended the entry as the leader,
+    /// and otherwise this node's own proposer.
+    fn keep_reply(
+        &mut self,
+        reply: EntryReply,
+        waiter: Option<ApplyResponder<TypeConfig>>,
+        own: Option<ProposalId>,
+    ) {
+        let outcome = match waiter {
+            Some(waiter) => {
+                self.replies.push((waiter, reply));
+                None
+            }
+            None => reply.0,
+        };
+        if let Some(id) = own {
+            self.own_entries.push(OwnEntry { id, outcome });
         }
     }
 
@@ -360,6 +403,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // state that never contained them.
         let _durable = self.wal.flush().await.map_err(io::Error::other)?;
         self.store.adopt(received).await.map_err(io::Error::other)?;
+        self.own_proposals.restored();
         if is_planted(Mutant::SnapshotWithoutMembership) {
             self.store.write(|txn| txn.set_membership(&[])).map_err(io::Error::other)?;
         }

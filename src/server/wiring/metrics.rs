@@ -208,7 +208,21 @@ fn consensus(page: &mut Page<'_>, status: &raft::Status, stats: &raft::NodeStats
             "The total number of failed read indexes seen",
             stats.reads_failed,
         ),
-    ])
+    ])?;
+    interrupted_proposals(page, stats.proposals_interrupted)
+}
+
+fn interrupted_proposals(page: &mut Page<'_>, counts: raft::InterruptedProposals) -> fmt::Result {
+    let row = |outcome: &str, count| (vec![("outcome", outcome.to_owned())], count);
+    page.counters_by(
+        "k3s_server_proposals_interrupted",
+        "Writes through this server that lost their leader or its response, by outcome",
+        &[
+            row("applied", counts.applied),
+            row("proposed_again", counts.proposed_again),
+            row("unknown", counts.unknown),
+        ],
+    )
 }
 
 fn apply(page: &mut Page<'_>, stats: &raft::NodeStats) -> fmt::Result {

@@ -1,6 +1,9 @@
 //! Encodes a command as the three bytes `format, kind, class`, followed by the request as a
 //! protobuf message.
 //!
+//! The message may begin with the id of its proposal, as a field that no request has. Every release
+//! skips unknown fields, so such a command still has the first format.
+//!
 //! The format is the cluster's data format ([`k3s_server_base::versions`]), of which only one
 //! exists so far. A test can make a process simulate a second format, which has the same layout and
 //! another number.
@@ -17,6 +20,10 @@ const HEADER_BYTES: usize = 3;
 const KIND_AT: usize = 1;
 const CLASS_AT: usize = 2;
 const CLASS_LEASE: u8 = 1;
+
+/// The protobuf key of a proposal's id: field 2047, of the type `fixed64`.
+const ID_KEY: [u8; 2] = [0xf9, 0x7f];
+const ID_FIELD_BYTES: usize = ID_KEY.len() + size_of::<u64>();
 
 /// An error decoding a command from the log.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -52,26 +59,40 @@ mod kind {
 }
 
 pub(super) fn encode(command: &Command, class: Class, format: u8) -> Bytes {
+    encode_with_id(command, class, format, None)
+}
+
+pub(super) fn encode_with_id(
+    command: &Command,
+    class: Class,
+    format: u8,
+    id: Option<u64>,
+) -> Bytes {
     let class = match class {
         Class::Urgent => 0,
         Class::Lease => CLASS_LEASE,
     };
     match command {
-        Command::Put(m) => frame([format, kind::PUT, class], m),
-        Command::DeleteRange(m) => frame([format, kind::DELETE_RANGE, class], m),
-        Command::Txn(m) => frame([format, kind::TXN, class], m),
-        Command::Compact(m) => frame([format, kind::COMPACT, class], m),
-        Command::LeaseGrant(m) => frame([format, kind::LEASE_GRANT, class], m),
-        Command::LeaseRevoke(m) => frame([format, kind::LEASE_REVOKE, class], m),
-        Command::LeaseCheckpoint(m) => frame([format, kind::LEASE_CHECKPOINT, class], m),
-        Command::Alarm(m) => frame([format, kind::ALARM, class], m),
-        Command::Cluster(m) => frame([format, kind::CLUSTER, class], m),
+        Command::Put(m) => frame([format, kind::PUT, class], id, m),
+        Command::DeleteRange(m) => frame([format, kind::DELETE_RANGE, class], id, m),
+        Command::Txn(m) => frame([format, kind::TXN, class], id, m),
+        Command::Compact(m) => frame([format, kind::COMPACT, class], id, m),
+        Command::LeaseGrant(m) => frame([format, kind::LEASE_GRANT, class], id, m),
+        Command::LeaseRevoke(m) => frame([format, kind::LEASE_REVOKE, class], id, m),
+        Command::LeaseCheckpoint(m) => frame([format, kind::LEASE_CHECKPOINT, class], id, m),
+        Command::Alarm(m) => frame([format, kind::ALARM, class], id, m),
+        Command::Cluster(m) => frame([format, kind::CLUSTER, class], id, m),
     }
 }
 
-fn frame([format, kind, class]: [u8; HEADER_BYTES], message: &impl Message) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(HEADER_BYTES + message.encoded_len());
-    bytes.put_slice(&[format, kind, class]);
+fn frame(header: [u8; HEADER_BYTES], id: Option<u64>, message: &impl Message) -> Bytes {
+    let id_bytes = if id.is_some() { ID_FIELD_BYTES } else { 0 };
+    let mut bytes = BytesMut::with_capacity(HEADER_BYTES + id_bytes + message.encoded_len());
+    bytes.put_slice(&header);
+    if let Some(id) = id {
+        bytes.put_slice(&ID_KEY);
+        bytes.put_u64_le(id);
+    }
     message.encode_raw(&mut bytes);
     bytes.freeze()
 }
@@ -87,8 +108,14 @@ pub(super) fn format(bytes: &[u8]) -> u32 {
     bytes.first().copied().map_or(0, u32::from)
 }
 
+pub(super) fn proposal(bytes: &[u8]) -> Option<u64> {
+    let id = bytes.get(HEADER_BYTES..)?.strip_prefix(&ID_KEY)?.first_chunk()?;
+    Some(u64::from_le_bytes(*id))
+}
+
 pub(super) fn message_of(bytes: &Bytes) -> Bytes {
-    bytes.slice(HEADER_BYTES.min(bytes.len())..)
+    let id_bytes = if proposal(bytes).is_some() { ID_FIELD_BYTES } else { 0 };
+    bytes.slice((HEADER_BYTES + id_bytes).min(bytes.len())..)
 }
 
 pub(super) fn decode(bytes: &Bytes) -> Result<Command, DecodeError> {
@@ -163,6 +190,19 @@ mod tests {
         assert_eq!(bytes[6], [1, 7, 1]);
         assert_eq!(bytes[7], [1, 8, 0, 8, 1, 16, 2, 24, 1]);
         assert_eq!(bytes[8], [1, 9, 0, 0x22, 9, 9, 2, 0, 0, 0, 0, 0, 0, 0]);
+    }
+
+    #[test]
+    fn id_of_a_proposal_is_a_field_that_the_decoder_skips() {
+        for command in samples() {
+            let plain = encode(&command, Class::Urgent, 1);
+            let with_id = encode_with_id(&command, Class::Urgent, 1, Some(0x0102));
+
+            assert_eq!(with_id[3..13], [0xf9, 0x7f, 2, 1, 0, 0, 0, 0, 0, 0]);
+            assert_eq!((proposal(&with_id), proposal(&plain)), (Some(0x0102), None));
+            assert_eq!(message_of(&with_id), message_of(&plain));
+            assert_eq!(decode(&with_id), Ok(command));
+        }
     }
 
     #[test]

@@ -57,6 +57,17 @@ pub enum Class {
     Lease,
 }
 
+/// The id by which the proposing member recognizes its entry. It has no effect on the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ProposalId(u64);
+
+impl ProposalId {
+    /// Wraps the raw number.
+    pub const fn new(raw: u64) -> Self {
+        Self(raw)
+    }
+}
+
 /// A command in the encoding in which the log stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Encoded(Bytes);
@@ -78,7 +89,12 @@ impl Encoded {
         &self.0
     }
 
-    /// Returns the request without the header, as a protobuf message of etcd's API.
+    /// Returns the id of the proposal, if the command has one.
+    pub fn proposal(&self) -> Option<ProposalId> {
+        format::proposal(&self.0).map(ProposalId)
+    }
+
+    /// Returns the request without the header and the id, as a protobuf message of etcd's API.
     pub fn message(&self) -> Bytes {
         format::message_of(&self.0)
     }
@@ -113,8 +129,12 @@ impl Command {
 
     /// Encodes the command with an urgency that the caller chooses.
     pub fn encode_as(&self, class: Class, format: u32) -> Encoded {
-        let format = format.clamp(versions::FORMAT_FIRST, versions::own().format);
-        Encoded(format::encode(self, class, u8::try_from(format).unwrap_or(u8::MAX)))
+        Encoded(format::encode(self, class, format_byte(format)))
+    }
+
+    /// Encodes the command together with the id of its proposal.
+    pub fn encode_proposal(&self, class: Class, format: u32, id: ProposalId) -> Encoded {
+        Encoded(format::encode_with_id(self, class, format_byte(format), Some(id.0)))
     }
 
     /// Returns the name of the command's kind, as shown by `wal dump` and in metrics.
@@ -167,6 +187,12 @@ impl Command {
         };
         if renews { Class::Lease } else { Class::Urgent }
     }
+}
+
+/// Returns the cluster's format, or the newest that this release knows if that is older.
+fn format_byte(format: u32) -> u8 {
+    let format = format.clamp(versions::FORMAT_FIRST, versions::own().format);
+    u8::try_from(format).unwrap_or(u8::MAX)
 }
 
 /// The keys that Kubernetes renews periodically. The event `idle` of `make test-k3s` fails if a

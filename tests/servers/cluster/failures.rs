@@ -65,6 +65,43 @@ fn survivors_accept_writes_with_release_timings() {
     }
 }
 
+/// The timeout that Kubernetes' API server gives a write.
+const KUBERNETES_TIMEOUT: Duration = Duration::from_secs(34);
+
+#[test]
+fn killed_leader_fails_no_write_of_the_other_servers() {
+    let mut cluster = Cluster::of(3, "");
+    let leader = cluster.leader();
+    let followers = cluster.followers();
+    let machines = followers.iter().map(|at| &cluster.machines[*at]);
+    let load = Load::with_timeout(machines, KUBERNETES_TIMEOUT);
+    load.wait_for_writes(30);
+
+    cluster.machines[leader].kill();
+    load.wait_for_writes(30);
+
+    let ledger = load.stop();
+    assert_eq!(ledger.failed, 0);
+    ledger.check(&cluster.machines[followers[0]]);
+}
+
+#[test]
+fn frozen_leader_fails_no_write_even_of_its_own_clients() {
+    let cluster = Cluster::of(3, "");
+    let leader = cluster.leader();
+    let load = Load::with_timeout(&cluster.machines, KUBERNETES_TIMEOUT);
+    load.wait_for_writes(30);
+
+    cluster.machines[leader].pause();
+    load.wait_for_writes(30);
+    cluster.machines[leader].resume();
+    load.wait_for_writes(30);
+
+    let ledger = load.stop();
+    assert_eq!(ledger.failed, 0);
+    ledger.check(&cluster.machines[leader]);
+}
+
 /// Returns how many bytes the kernel has received for a machine's client port and not delivered.
 fn unread_bytes(machine: &Machine) -> u64 {
     let local = format!("{:08X}:{:04X}", u32::from_ne_bytes(machine.address.octets()), 2379);

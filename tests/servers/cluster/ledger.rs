@@ -99,11 +99,19 @@ async fn write(
 impl Load {
     /// Starts one writer for each machine.
     pub fn start<'a>(machines: impl IntoIterator<Item = &'a Machine>) -> Self {
+        Self::with_timeout(machines, Duration::from_secs(3))
+    }
+
+    /// Starts one writer for each machine, with the given timeout for each write.
+    pub fn with_timeout<'a>(
+        machines: impl IntoIterator<Item = &'a Machine>,
+        timeout: Duration,
+    ) -> Self {
         let runtime = runtime();
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::<AtomicU64>::default();
         let writers = machines.into_iter().map(|machine| {
-            let (options, url) = options(machine, Duration::from_secs(3));
+            let (options, url) = options(machine, timeout);
             let (stop, acknowledged) = (Arc::clone(&stop), Arc::clone(&acknowledged));
             runtime.spawn(write(options, url, machine.name.clone(), stop, acknowledged))
         });
