@@ -12,7 +12,7 @@ use k3s_server::testkit::Random;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
-use crate::history::{CallResult, Contents, History};
+use crate::history::{CallResult, Contents, History, SHARED_VALUE};
 use crate::machine::NodeHandle;
 use crate::world::{World, trace};
 
@@ -44,6 +44,28 @@ fn key(number: u64) -> Bytes {
     Bytes::from(format!("/registry/{kind}/k{number}"))
 }
 
+/// A client's request.
+pub(crate) struct Request {
+    /// The write, or `None` to read all keys.
+    command: Option<Command>,
+    key: Bytes,
+    /// The value that the request writes.
+    tag: Option<Bytes>,
+    /// The value that a compare-and-swap expects.
+    expected: Option<Bytes>,
+}
+
+impl Request {
+    fn read() -> Self {
+        Self { command: None, key: key(0), tag: None, expected: None }
+    }
+
+    fn put(key: Bytes, value: Bytes) -> Self {
+        let command = Some(Command::Put(put_request(&key, &value)));
+        Self { command, key, tag: Some(value), expected: None }
+    }
+}
+
 impl Client {
     /// Sends requests until the future is dropped.
     pub(crate) async fn run(mut self) {
@@ -51,44 +73,65 @@ impl Client {
         // The result of the last read, which supplies the expected values for compare-and-swap.
         let mut known = Contents::new();
         loop {
-            let pause = u64::try_from(self.pause.as_micros()).unwrap_or(0);
-            sleep(Duration::from_micros(self.random.below(2 * pause + 1))).await;
+            self.pause().await;
             let Some(live) = self.cluster.any_live(&mut self.random) else { continue };
             calls += 1;
-            self.call(&live, calls, &mut known).await;
+            let request = if self.random.percent(65) {
+                self.random_write(calls, &known)
+            } else {
+                Request::read()
+            };
+            if let CallResult::Read { contents, .. } =
+                self.call(&live, request, REQUEST_TIMEOUT).await
+            {
+                known = contents;
+            }
         }
     }
 
-    async fn call(&mut self, live: &NodeHandle, number: u64, known: &mut Contents) {
+    /// Waits for a random time between two requests.
+    pub(crate) async fn pause(&mut self) {
+        let pause = u64::try_from(self.pause.as_micros()).unwrap_or(0);
+        sleep(Duration::from_micros(self.random.below(2 * pause + 1))).await;
+    }
+
+    /// Returns a put, a compare-and-swap or a deletion. Other clients send the same deletions, and
+    /// the same put of [`SHARED_VALUE`].
+    pub(crate) fn random_write(&mut self, number: u64, known: &Contents) -> Request {
+        let shared_key = key(u64::from(self.renews));
         let key = key(self.random.below(KEYS) | u64::from(self.renews));
         let tag = Bytes::from(format!("c{}-{number}", self.number));
-        let choice = self.random.below(100);
-        let expected = known.get(&key).cloned();
-        let (tag, command) = match choice {
-            0..35 => (Some(tag.clone()), Some(put(&key, &tag))),
-            35..55 => (Some(tag.clone()), Some(swap(&key, expected.as_ref(), &tag))),
-            55..65 if !self.renews => (None, Some(delete(&key))),
-            _ => (None, None),
-        };
-        let began = self.history.begin(tag.clone());
-        let result = tokio::select! {
-            biased;
-            () = live.gone() => CallResult::Unknown,
-            result = send_request(live, command, key, expected, REQUEST_TIMEOUT) => result,
-        };
-        trace!(
-            self.world,
-            "client {} at {} {:?}: {result:?}",
-            self.number,
-            live.node.status().node,
-            tag
-        );
-        if let CallResult::Read { contents, .. } = &result {
-            known.clone_from(contents);
+
+        match self.random.below(100) {
+            0..20 => Request::put(shared_key, SHARED_VALUE),
+            20..50 => {
+                let expected = known.get(&key).cloned();
+                let command = Some(swap(&key, expected.as_ref(), &tag));
+                Request { command, key, tag: Some(tag), expected }
+            }
+            50..65 if !self.renews => {
+                Request { command: Some(delete(&key)), key, tag: None, expected: None }
+            }
+            _ => Request::put(key, tag),
         }
-        if let Err(message) = self.history.end(began, result) {
+    }
+
+    /// Sends a request through a node, records the call and returns its result.
+    pub(crate) async fn call(
+        &self,
+        live: &NodeHandle,
+        request: Request,
+        timeout: Duration,
+    ) -> CallResult {
+        let tag = request.tag.clone();
+        let result = record(live, &self.history, request, timeout).await;
+        let node = live.node.status().node;
+        trace!(self.world, "client {} at {node} {tag:?}: {result:?}", self.number);
+
+        result.unwrap_or_else(|message| {
             self.world.violation(|| message);
-        }
+            CallResult::Unknown
+        })
     }
 }
 
@@ -117,12 +160,12 @@ async fn write_one(
     key: Bytes,
     tag: Bytes,
 ) -> Result<CallResult, String> {
-    call_once(live, history, key, Some(tag), REQUEST_TIMEOUT).await
+    record(live, history, Request::put(key, tag), REQUEST_TIMEOUT).await
 }
 
 /// Reads all keys, records the call and returns its result.
 pub(crate) async fn read_once(live: &NodeHandle, history: &History) -> Result<CallResult, String> {
-    call_once(live, history, key(0), None, REQUEST_TIMEOUT).await
+    record(live, history, Request::read(), REQUEST_TIMEOUT).await
 }
 
 /// Writes the unique value `tag`, or reads all keys if there is none, and waits as long as
@@ -132,39 +175,45 @@ pub(crate) async fn call_like_kubernetes(
     history: &History,
     tag: Option<Bytes>,
 ) -> Result<bool, String> {
-    let result = call_once(live, history, key(0), tag, KUBERNETES_TIMEOUT).await?;
+    let request = tag.map_or_else(Request::read, |tag| Request::put(key(0), tag));
+    let result = record(live, history, request, KUBERNETES_TIMEOUT).await?;
     Ok(matches!(result, CallResult::Wrote { .. } | CallResult::Read { .. }))
 }
 
-async fn call_once(
+async fn record(
     live: &NodeHandle,
     history: &History,
-    key: Bytes,
-    tag: Option<Bytes>,
+    request: Request,
     timeout: Duration,
 ) -> Result<CallResult, String> {
-    let command = tag.as_ref().map(|tag| put(&key, tag));
-    let began = history.begin(tag);
+    let began = history.begin(request.tag.clone());
     let result = tokio::select! {
         biased;
         () = live.gone() => CallResult::Unknown,
-        result = send_request(live, command, key, None, timeout) => result,
+        result = send_request(live, request, timeout) => result?,
     };
     history.end(began, result.clone())?;
     Ok(result)
 }
 
+/// Sends a request. Returns an error if the node gives up on a write although it could still learn
+/// the result, which it can unless a snapshot has replaced its log.
 async fn send_request(
     live: &NodeHandle,
-    command: Option<Command>,
-    key: Bytes,
-    expected: Option<Bytes>,
+    request: Request,
     timeout: Duration,
-) -> CallResult {
+) -> Result<CallResult, String> {
     let deadline = Instant::now() + timeout;
-    let Some(command) = command else { return read(live, deadline).await };
+    let Request { command, key, expected, .. } = request;
+    let Some(command) = command else { return Ok(read(live, deadline).await) };
     let swaps = matches!(command, Command::Txn(_));
-    match live.node.propose(command, deadline.into_std()).await {
+    let snapshots_before = live.node.stats().snapshots_received;
+    let has_got_snapshot = || {
+        let stats = live.node.stats();
+        stats.snapshots_received > snapshots_before || stats.receiving.is_some()
+    };
+
+    Ok(match live.node.propose(command, deadline.into_std()).await {
         Ok(outcome) => {
             let revision = outcome.revision.get();
             match outcome.reply {
@@ -183,10 +232,14 @@ async fn send_request(
             }
         }
         Err(ProposeError::NoLeader | ProposeError::TooManyRequests) => CallResult::Refused,
+        Err(ProposeError::LeaderChanged) if !has_got_snapshot() => {
+            let node = live.node.status().node;
+            return Err(format!("node {node} gave up on a write before its deadline"));
+        }
         Err(ProposeError::TimedOut | ProposeError::LeaderChanged | ProposeError::Stopped) => {
             CallResult::Unknown
         }
-    }
+    })
 }
 
 async fn read(live: &NodeHandle, deadline: Instant) -> CallResult {
@@ -207,10 +260,6 @@ async fn read(live: &NodeHandle, deadline: Instant) -> CallResult {
         }
         Ok(Err(_)) | Err(_) => CallResult::Refused,
     }
-}
-
-fn put(key: &Bytes, value: &Bytes) -> Command {
-    Command::Put(put_request(key, value))
 }
 
 fn put_request(key: &Bytes, value: &Bytes) -> pb::PutRequest {

@@ -11,8 +11,10 @@
 //! - A write with an unknown outcome was applied at most once, and after everything that was
 //!   acknowledged before the call began.
 //! - A refused write was never applied.
+//! - Of several equal writes, each acknowledged one has its own revision, and no more were applied
+//!   than were sent and not refused.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -21,12 +23,15 @@ use k3s_server::mvcc::RevisionEvents;
 /// The values of all keys at some revision.
 pub(crate) type Contents = BTreeMap<Bytes, Bytes>;
 
+/// The one value that several calls write. Every other value is unique.
+pub(crate) const SHARED_VALUE: Bytes = Bytes::from_static(b"shared");
+
 /// A client call that has started.
 #[derive(Clone, Debug)]
 pub(crate) struct CallStart {
     /// The highest revision that any client had received when the call started.
     floor: i64,
-    /// The unique value that the call writes, or `None` for deletes and reads.
+    /// The value that the call writes, or `None` for deletes and reads.
     tag: Option<Bytes>,
 }
 
@@ -79,6 +84,8 @@ struct State {
     highest_revision: i64,
     calls: Vec<(CallStart, CallResult)>,
     counts: Counts,
+    /// The number of calls with [`SHARED_VALUE`] that have begun, including unfinished ones.
+    shared_writes: usize,
 }
 
 /// The number of calls by outcome.
@@ -93,7 +100,9 @@ pub(crate) struct Counts {
 impl History {
     /// Records the start of a call that writes `tag`, if any.
     pub(crate) fn begin(&self, tag: Option<Bytes>) -> CallStart {
-        CallStart { floor: self.lock().highest_revision, tag }
+        let mut state = self.lock();
+        state.shared_writes += usize::from(tag == Some(SHARED_VALUE));
+        CallStart { floor: state.highest_revision, tag }
     }
 
     /// Records the result of a call. Returns an error if its revision violates real-time order.
@@ -137,8 +146,13 @@ impl History {
         let mut state = self.lock();
         let write_revisions = write_revisions(revisions)?;
         for (began, result) in &state.calls {
-            check_write_revision(began, result, &write_revisions, revisions)?;
+            if began.tag != Some(SHARED_VALUE) {
+                check_write_revision(began, result, &write_revisions, revisions)?;
+            }
         }
+        check_distinct_revisions(&state)?;
+        check_shared_writes(&state, revisions)?;
+
         // A successful swap compared the state before its own revision.
         state.calls.sort_by_key(|(_, result)| {
             if let CallResult::Swapped { revision, .. } = result {
@@ -180,7 +194,7 @@ fn replay(contents: &mut Contents, events: &RevisionEvents) {
     }
 }
 
-/// Returns the revision at which each value was written, or an error if a value was written twice.
+/// Returns the revision at which each unique value was written, or an error if a value was written twice.
 fn write_revisions(
     revisions: &BTreeMap<i64, Arc<RevisionEvents>>,
 ) -> Result<HashMap<Bytes, i64>, String> {
@@ -191,6 +205,7 @@ fn write_revisions(
             .iter()
             .filter(|event| event.r#type != DELETE)
             .filter_map(|e| e.kv.as_ref())
+            .filter(|kv| kv.value != SHARED_VALUE)
         {
             if let Some(before) = write_revisions.insert(kv.value.clone(), *revision) {
                 return Err(format!(
@@ -201,6 +216,44 @@ fn write_revisions(
         }
     }
     Ok(write_revisions)
+}
+
+/// Checks that no call was answered with the result of another, equal one.
+fn check_distinct_revisions(state: &State) -> Result<(), String> {
+    let mut seen = BTreeSet::new();
+    for (_, result) in &state.calls {
+        if result.changed() && !seen.insert(result.revision()) {
+            return Err(format!("two calls returned the same change: {result:?}"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks the writes of [`SHARED_VALUE`], which can only be told apart by counting.
+fn check_shared_writes(
+    state: &State,
+    revisions: &BTreeMap<i64, Arc<RevisionEvents>>,
+) -> Result<(), String> {
+    let mut applied = BTreeSet::new();
+    for (revision, events) in revisions {
+        if events.events.iter().flat_map(|event| &event.kv).any(|kv| kv.value == SHARED_VALUE) {
+            applied.insert(*revision);
+        }
+    }
+
+    let mut allowed = state.shared_writes;
+    for (_, result) in state.calls.iter().filter(|(began, _)| began.tag == Some(SHARED_VALUE)) {
+        if let CallResult::Wrote { revision } = result
+            && !applied.contains(revision)
+        {
+            return Err(format!("lost write: the shared value has no revision {revision}"));
+        }
+        allowed -= usize::from(matches!(result, CallResult::Refused));
+    }
+    if applied.len() > allowed {
+        return Err(format!("{allowed} equal writes were applied {} times", applied.len()));
+    }
+    Ok(())
 }
 
 fn check_write_revision(

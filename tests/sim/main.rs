@@ -24,6 +24,7 @@ mod cluster;
 mod entropy;
 mod history;
 mod jobs;
+mod late_requests;
 mod log_model;
 mod machine;
 mod membership;

@@ -32,6 +32,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::late_requests::LateRequests;
 use crate::message_checker::MessageChecker;
 use crate::slow_links::{SlowLink, SlowLinks};
 use crate::world::{World, trace};
@@ -87,6 +88,7 @@ pub(crate) struct Network {
     state: Arc<Mutex<State>>,
     /// For each node, the last incarnation that exited while its host kept running.
     ended: Arc<watch::Sender<BTreeMap<u64, u64>>>,
+    late_requests: LateRequests,
 }
 
 struct State {
@@ -106,6 +108,8 @@ struct State {
     off: BTreeSet<u64>,
     /// The number of connection resets for each pair of nodes. The smaller id comes first.
     resets: BTreeMap<(u64, u64), u64>,
+    /// Whether new streams of forwarded writes pass through [`LateRequests`].
+    intercepts_writes: bool,
     messages: u64,
 }
 
@@ -123,9 +127,25 @@ impl Network {
             alive: BTreeMap::new(),
             off: BTreeSet::new(),
             resets: BTreeMap::new(),
+            intercepts_writes: false,
             messages: 0,
         };
-        Self { world, message_checker, state: Arc::new(Mutex::new(state)), ended: Arc::default() }
+        Self {
+            world,
+            message_checker,
+            state: Arc::new(Mutex::new(state)),
+            ended: Arc::default(),
+            late_requests: LateRequests::new(),
+        }
+    }
+
+    /// Lets [`Self::late_requests`] control the streams of forwarded writes that open from now on.
+    pub(crate) fn intercept_forwarded_writes(&self) {
+        self.lock().intercepts_writes = true;
+    }
+
+    pub(crate) const fn late_requests(&self) -> &LateRequests {
+        &self.late_requests
     }
 
     /// Registers a starting process and returns its transport.
@@ -364,8 +384,13 @@ impl Network {
         });
         let requests: BoxStream<Result<Bytes, CallError>> = Box::pin(requests);
         let pump = tokio::spawn(there.pump(requests, request_sender));
-        let incoming = ends_with_an_error(incoming);
-        let responses = answer.handle_stream(from.node, method, Box::pin(incoming));
+        let incoming: BoxStream<_> = Box::pin(ends_with_an_error(incoming));
+        let handler = |incoming| answer.handle_stream(from.node, method, incoming);
+        let responses = if method == StreamMethod::Propose && self.lock().intercepts_writes {
+            self.late_requests.intercept(incoming, handler)
+        } else {
+            handler(incoming)
+        };
         let network = self.clone();
         let responses = responses.map(move |reply| {
             if let Ok(reply) = &reply

@@ -5,6 +5,7 @@
 
 mod address;
 mod card;
+mod failed_writes;
 mod first_start;
 mod leader;
 mod links;
@@ -36,12 +37,29 @@ use quorum::LeaderPosition;
 /// The time within which a connected quorum must elect a leader.
 const ELECTED_WITHIN: Duration = Duration::from_secs(30);
 
+/// The usual time of an fsync.
+const SYNC_TIME: Duration = Duration::from_millis(5);
+
 /// An upper bound on the writes of a bootstrap, a join or a checkpoint. A loop that cuts the power
 /// at each write ends earlier, when the operation finishes before the cut.
 const WRITES_MAX: u64 = 400;
 
 /// The names of all scenarios.
 pub(crate) const NAMES: &[&str] = &[
+    "no_write_fails_of_3_if_the_leader_is_killed",
+    "no_write_fails_of_3_if_the_leader_loses_power",
+    "no_write_fails_of_3_if_the_leader_pauses",
+    "no_write_fails_of_3_if_the_leader_freezes",
+    "no_write_fails_of_3_if_the_leader_is_mute",
+    "no_write_fails_of_3_if_the_leader_is_deaf",
+    "no_write_fails_of_3_in_two_changes_in_a_row",
+    "no_write_fails_of_3_if_connections_are_reset",
+    "no_write_fails_of_3_if_requests_arrive_late",
+    "no_write_fails_of_3_if_the_leader_is_elected_again",
+    "no_write_fails_of_5_if_the_leader_loses_power",
+    "no_write_fails_of_5_if_the_leader_pauses",
+    "no_write_fails_of_5_in_two_changes_in_a_row",
+    "no_write_fails_of_5_if_the_leader_is_elected_again",
     "a_restarted_leader_is_elected_anew",
     "nothing_is_committed_without_a_majority",
     "a_leader_whose_card_forgot_elects_nobody_who_lacks_its_entries",
@@ -140,7 +158,7 @@ struct Scenario {
 
 #[allow(clippy::too_many_lines, reason = "a table of scenarios")]
 async fn scenario(name: String, world: World) {
-    let cluster = Cluster::new(world.clone(), raft_options(), Duration::from_millis(5));
+    let cluster = Cluster::new(world.clone(), raft_options(), SYNC_TIME);
     let mut scene =
         Scenario { world: world.clone(), cluster, history: History::default(), written: 0 };
     let done = match name.as_str() {
@@ -186,6 +204,9 @@ async fn scenario(name: String, world: World) {
         "joining_survives_a_power_cut_at_every_write" => join_with_power_cuts(&world).await,
         "leadership_offered_to_a_dead_node_comes_back" => scene.transfer_to_dead_node().await,
         name if name.starts_with(slow_links::PREFIX) => scene.run_slow_link_scenario(name).await,
+        name if name.starts_with(failed_writes::PREFIX) => {
+            scene.run_failed_writes_scenario(name).await
+        }
         name if name.starts_with(rollout::PREFIX) => scene.roll_out(name).await,
         name if name.starts_with(restore::PREFIX) => scene.operate(name).await,
         "the_address_moves_in_time_and_for_no_other_reason" => address::single_faults(&world),
