@@ -65,12 +65,11 @@ impl SentNotification {
 
     /// Returns whether the condition may go on, although it is not among the `active` ones.
     fn is_open_but_unknown(&self, active: &[Condition]) -> bool {
-        let Condition { id, board, app, .. } = &self.condition;
+        let Condition { board, app, .. } = &self.condition;
         let hides_it = |other: &Condition| match app {
             // The status of a pod is not current while its Node is down.
             Some(_) => HIDE_PODS.iter().any(|kind| other.is(*kind)),
-            // Release 0.8.0 sends one notification for all apps of a board.
-            None => other.is(Kind::ServerAway) || (other.id == *id && other.app.is_some()),
+            None => other.is(Kind::ServerAway),
         };
         !self.is_over && active.iter().any(|other| other.board == *board && hides_it(other))
     }
@@ -463,6 +462,20 @@ mod tests {
         assert_eq!(run.lasts(600, &all), ["warning pods-not-starting"]);
         assert_eq!(run.lasts(600, &[condition(Kind::K3sNotReady, Notice)]), NOTHING);
         assert_eq!(run.lasts(600, &all[2..]), ["end pods-not-starting"]);
+    }
+
+    #[test]
+    fn failing_app_does_not_hide_the_faults_of_its_board() {
+        let of_board = condition(Kind::PodsNotStarting, Warning);
+        let of_app = Condition { app: Some("metrics".to_owned()), ..of_board.clone() };
+        let both = [of_app, of_board];
+        let mut run = Run::new();
+        run.lasts(600, &both[..1]);
+
+        for _ in 0..2 {
+            assert_eq!(run.lasts(600, &both), ["warning pods-not-starting"]);
+            assert_eq!(run.lasts(600, &both[..1]), ["end pods-not-starting"]);
+        }
     }
 
     #[test]

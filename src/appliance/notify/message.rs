@@ -32,6 +32,8 @@ pub struct Notification {
     about: NotificationSubject,
     /// The names of the affected boards.
     boards: Vec<String>,
+    /// The affected apps, as `NAMESPACE/NAME`.
+    apps: Vec<String>,
     /// The name of the sending server.
     server: String,
 }
@@ -46,7 +48,12 @@ pub(super) struct FormattedRequest {
 impl Notification {
     /// Creates the notification that `k3s-server notify test` sends.
     pub fn test(server: &str) -> Self {
-        Self { about: NotificationSubject::Test, boards: Vec::new(), server: server.to_owned() }
+        Self {
+            about: NotificationSubject::Test,
+            boards: Vec::new(),
+            apps: Vec::new(),
+            server: server.to_owned(),
+        }
     }
 
     pub(super) fn of(due: &DueNotification, server: &str) -> Self {
@@ -54,7 +61,9 @@ impl Notification {
             if due.first.is_over { NotificationSubject::End } else { NotificationSubject::Begin };
         let group = due.group();
         let boards = group.boards().into_iter().map(str::to_owned).collect();
-        Self { about: about(group.summary()), boards, server: server.to_owned() }
+        let conditions = [&group.first].into_iter().chain(&group.others);
+        let apps = conditions.filter_map(|condition| condition.app.clone()).collect();
+        Self { about: about(group.summary()), boards, apps, server: server.to_owned() }
     }
 
     pub(super) fn title(&self) -> String {
@@ -139,6 +148,8 @@ impl Notification {
                     "condition": condition.map(|one| &one.id),
                     "board": condition.map(|one| &one.board),
                     "boards": self.boards,
+                    "app": condition.map(|one| &one.app),
+                    "apps": self.apps,
                     "severity": condition.map(|one| one.severity),
                     "since": condition.map(|one| one.since),
                     "server": self.server,
@@ -166,7 +177,7 @@ mod tests {
     fn escapes_names_in_headers_and_json_and_truncates_long_text() {
         let name = "pi\r\nActions: \"ü\"";
         let condition = Condition {
-            app: None,
+            app: Some("shop/web".to_owned()),
             is_independent: false,
             id: "too-hot".to_owned(),
             board: Some(name.to_owned()),
@@ -178,6 +189,7 @@ mod tests {
         let message = Notification {
             about: NotificationSubject::Begin(condition),
             boards: vec![name.to_owned()],
+            apps: vec!["shop/web".to_owned()],
             server: "pi-1".to_owned(),
         };
 
@@ -189,6 +201,7 @@ mod tests {
         let body = message.formatted(MessageFormat::Json, "").body;
         let json: serde_json::Value = serde_json::from_str(&body).unwrap();
         assert_eq!((&json["board"], &json["severity"]), (&json!(name), &json!("warning")));
+        assert_eq!((&json["app"], &json["apps"]), (&json!("shop/web"), &json!(["shop/web"])));
 
         let chat = |format, url| -> Value {
             serde_json::from_str(&message.formatted(format, url).body).unwrap()
