@@ -16,6 +16,9 @@ const ADD_ON_CLASSES: [&str; 2] = ["system-cluster-critical", "system-node-criti
 const PULL_FAILURES: [&str; 3] = ["ErrImagePull", "ImagePullBackOff", "RegistryUnavailable"];
 const START_PHASES: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
+/// The longest name of an object. Kubernetes does not limit the name in an owner reference.
+const NAME_BYTES_MAX: usize = 253;
+
 /// The Deployment or other controller whose pods replace each other, or a pod that has none.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AppId {
@@ -28,8 +31,8 @@ impl AppId {
     fn of(pod: &Pod) -> Self {
         let id = |kind: &str, name: &str| Self {
             namespace: pod.metadata.namespace.clone(),
-            kind: kind.to_owned(),
-            name: name.to_owned(),
+            kind: shortened(kind),
+            name: shortened(name),
         };
         let Some(owner) = pod.controller() else { return id("Pod", &pod.metadata.name) };
 
@@ -55,6 +58,10 @@ impl AppId {
         let set = view.get(&key, None)?.and_then(|stored| ReplicaSet::read(&stored.value));
         Ok(set.and_then(|set| set.spec.replicas?.try_into().ok()))
     }
+}
+
+fn shortened(name: &str) -> String {
+    name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned()
 }
 
 impl fmt::Display for AppId {
@@ -174,6 +181,14 @@ mod tests {
         assert_eq!(pod.app.kind, "Deployment");
         assert!(pod.is_ready && !pod.is_add_on);
         assert!(PodProgress::read(stored::POD).unwrap().status.containers[0].is_ready);
+    }
+
+    #[test]
+    fn owner_with_a_name_that_no_object_can_have_is_shortened() {
+        let long = "ü".repeat(20_000);
+        let owner = json!({ "kind": long, "name": long, "controller": true });
+        let pod = json::app_pod(&json!({ "metadata": { "ownerReferences": [owner] } })).unwrap();
+        assert_eq!((pod.app.kind.len(), pod.app.name.len()), (252, 252));
     }
 
     #[test]
