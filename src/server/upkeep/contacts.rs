@@ -12,24 +12,33 @@ use k3s_server_base::task_health;
 use k3s_server_cluster::join;
 use k3s_server_cluster::start_check::PeerRecords;
 use k3s_server_raft::storage::stored;
-use k3s_server_raft::{Member, Node};
+use k3s_server_raft::{Member, Node, Status};
 
 /// The interval at which the peers' addresses are checked, which only reads memory.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The state from which the file was written.
+#[derive(PartialEq)]
+struct ContactInputs {
+    members: Arc<[Member]>,
+    moved: Vec<Member>,
+    /// Whether the store has the newest members. Raft lists them before they are applied.
+    is_applied: bool,
+}
+
 /// Rewrites the file whenever the members or their addresses change, which is rare.
 pub(crate) async fn keep(node: Node, peer_records: Arc<PeerRecords>, dir: PathBuf) {
     let mut status = node.watch_status();
-    let mut kept: Option<(Arc<[Member]>, Vec<Member>)> = None;
+    let mut kept: Option<ContactInputs> = None;
     loop {
-        let members = Arc::clone(&status.borrow_and_update().members);
+        let Status { members, settled, .. } = status.borrow_and_update().clone();
         let moved = moved(&members, peer_records.seen());
-        let now = (members, moved);
-        if !now.0.is_empty() && kept.as_ref() != Some(&now) {
+        let now = ContactInputs { members, moved, is_applied: settled };
+        if !now.members.is_empty() && kept.as_ref() != Some(&now) {
             // A store read failure is reported through the store's own failure channel.
             let stored = node.store().read().ok().and_then(|view| stored::membership(&view).ok());
             if let Some(mut stored) = stored.filter(|stored| stored.log_id.is_some()) {
-                add(&mut stored, &now.1);
+                add(&mut stored, &now.moved);
                 match join::store_contacts(node.env(), &dir, &stored).await {
                     Ok(()) => kept = Some(now),
                     Err(error) => task_health::failed(error),
