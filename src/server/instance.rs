@@ -98,7 +98,7 @@ pub(super) async fn begin(
 
     let follower = AddressWatcher {
         config: config.clone(),
-        clock: Arc::clone(&env.clock),
+        env: env.clone(),
         pause,
         stopping: stopping.clone(),
     };

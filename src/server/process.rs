@@ -125,8 +125,11 @@ fn start_process_tasks(config: &Config, context: &ProcessContext) -> Tasks {
     let clock = Arc::clone(&env.clock);
     tasks.spawn("monitor the power supply", async move { undervoltage::count(&*clock).await });
     let clock = Arc::clone(&env.clock);
-    let db_dir = config.db_dir.clone();
-    tasks.spawn("monitor K3s' address", async move { own_address::follow(&db_dir, &*clock).await });
+    let own_config = config.clone();
+    tasks.spawn(
+        "monitor K3s' address",
+        async move { own_address::follow(&own_config, &*clock).await },
+    );
 
     let service =
         notify::NotifyService::new(config, Arc::clone(&env.clock), condition_view.clone());

@@ -268,8 +268,8 @@ impl HandoverSequence<'_> {
         let current = if is_fixed { None } else { network.choose(interface, in_use) };
 
         if units::runs(unit) {
-            let lost =
-                own_address::has_lost(runtime_dir, &network).filter(|lost| Some(*lost) != current);
+            let lost = own_address::has_lost(runtime_dir, &network, interface)
+                .filter(|lost| Some(*lost) != current);
             let Some((lost, current)) = lost.zip(current) else {
                 return Ok(());
             };

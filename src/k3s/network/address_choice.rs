@@ -7,7 +7,7 @@
 //! - An address with a full-length prefix comes after one with a subnet. kube-vip and keepalived
 //!   add their virtual addresses that way.
 //! - A cable comes before Wi-Fi in the same subnet, whichever came up first.
-//! - The interface that the board used first comes before the others, whatever their routes.
+//! - An interface that the board has used comes before a new VPN or Wi-Fi (`interface_choice`).
 //! - Among addresses that are equally good, the one that is in use stays.
 //!
 //! The methods that read and write are first, and the others decide.
@@ -20,8 +20,11 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 
+use super::interface_choice::{InterfaceChoice, WorkingInterface};
+use super::interface_kind::{is_cable, is_wireless};
+use super::subnet::{Subnet, bits};
 use super::used_interfaces::UsedInterfaces;
-use k3s_server_settings::config::{Interfaces, IpFamily, is_global, is_lan_interface};
+use k3s_server_settings::config::{Interfaces, IpFamily, is_global};
 
 /// The flags in `/proc/net/if_inet6` of an address that is temporary, duplicate or deprecated.
 const SHORT_LIVED: u32 = 0x01 | 0x08 | 0x20;
@@ -37,22 +40,14 @@ struct HostAddress {
     is_short_lived: bool,
 }
 
-fn bits(ip: IpAddr) -> u128 {
-    match ip {
-        IpAddr::V4(four) => u128::from(four.to_bits()) << 96,
-        IpAddr::V6(six) => six.to_bits(),
-    }
-}
-
 impl HostAddress {
     /// Returns how likely the board is to lose this address; lower is better.
     fn risk(&self) -> (bool, bool) {
         (self.is_short_lived, self.prefix == u32::from(IpFamily::of(self.ip).bits()))
     }
 
-    fn is_in_subnet_of(&self, other: &Self) -> bool {
-        self.ip.is_ipv4() == other.ip.is_ipv4()
-            && other.prefix <= (bits(self.ip) ^ bits(other.ip)).leading_zeros()
+    const fn subnet(&self) -> Subnet {
+        Subnet { address: self.ip, prefix: self.prefix }
     }
 }
 
@@ -73,15 +68,6 @@ pub struct HostNetwork {
 struct HostLink {
     name: String,
     has_carrier: bool,
-}
-
-fn is_wireless(interface: &str) -> bool {
-    // The kernel and udev both give every Wi-Fi interface this prefix.
-    interface.starts_with("wl")
-}
-
-fn is_cable(interface: &str) -> bool {
-    is_lan_interface(interface) && !is_wireless(interface)
 }
 
 fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
@@ -155,9 +141,14 @@ impl HostNetwork {
         network
     }
 
+    /// Works like [`Self::of_board`], but reads the used interfaces even if there is no choice.
+    pub fn with_record(db_dir: &Path) -> Self {
+        Self { interfaces: UsedInterfaces::read(db_dir), ..Self::read() }
+    }
+
     /// Records that the board uses this address, and returns whether that is now on the card.
     pub async fn record_use(db_dir: &Path, ip: IpAddr) -> bool {
-        let network = Self { interfaces: UsedInterfaces::read(db_dir), ..Self::read() };
+        let network = Self::with_record(db_dir);
         let Some(interfaces) = network.interfaces_after_use_of(ip) else { return false };
         let written = interfaces.write(db_dir).await;
         if let Err(error) = &written {
@@ -166,9 +157,10 @@ impl HostNetwork {
         written.is_ok()
     }
 
-    /// Returns the record for a board that uses this address, or `None` if no interface has it.
+    /// Returns the record for a board that uses this address, or `None` if no interface with a
+    /// carrier has it.
     fn interfaces_after_use_of(&self, ip: IpAddr) -> Option<UsedInterfaces> {
-        let own = self.addresses.iter().find(|it| it.ip == ip)?;
+        let own = self.addresses.iter().find(|it| it.ip == ip && it.has_carrier)?;
         let mut interfaces = self.interfaces.clone();
 
         if interfaces.used.is_empty() {
@@ -178,9 +170,7 @@ impl HostNetwork {
             let awaited = cables.filter(|link| own.is_wireless || self.awaits_address(link));
             interfaces.awaited = awaited.map(|link| link.name.clone()).collect();
         }
-        if !interfaces.used.contains(&own.interface) {
-            interfaces.used.push(own.interface.clone());
-        }
+        interfaces.add_use(&own.interface, own.subnet());
 
         Some(interfaces)
     }
@@ -217,7 +207,9 @@ impl HostNetwork {
         let mut cables = cables.into_iter().filter(|it| !it.is_wireless && it.has_carrier);
         let wireless = self.addresses.iter().find(|it| it.ip == ip && it.is_wireless);
         wireless.is_some_and(|wireless| {
-            cables.any(|cable| cable.is_in_subnet_of(wireless) && cable.risk() <= wireless.risk())
+            cables.any(|cable| {
+                wireless.subnet().contains(cable.ip) && cable.risk() <= wireless.risk()
+            })
         })
     }
 
@@ -229,39 +221,68 @@ impl HostNetwork {
         all
     }
 
-    /// Returns an address of the interface on which this board belongs, if that interface works.
-    fn home(&self, family: IpFamily) -> Option<&HostAddress> {
-        let mut working = self.routed(family);
-        working.retain(|it| it.has_carrier && self.interfaces.rank(&it.interface).is_some());
-        let first = *working.first()?;
-
-        if self.interfaces.awaited.contains(&first.interface) {
-            return Some(first);
+    /// Returns the inputs for the choice of the interface, for a board that has used `in_use`.
+    fn choice(&self, family: IpFamily, in_use: Option<IpAddr>) -> InterfaceChoice<'_> {
+        let mut working: Vec<WorkingInterface<'_>> = Vec::new();
+        for address in self.routed(family) {
+            let name = address.interface.as_str();
+            if address.has_carrier && working.iter().all(|known| known.name != name) {
+                let addresses = self.addresses.iter().filter(|it| it.interface == name);
+                let subnets = addresses.map(HostAddress::subnet).collect();
+                working.push(WorkingInterface { name, subnets });
+            }
         }
-        // A board that once began on Wi-Fi does not leave a cable with a better route for it.
-        working.retain(|it| !(it.is_wireless && is_cable(&first.interface)));
-        let address_of = |name: &String| working.iter().copied().find(|it| it.interface == *name);
-        self.interfaces.used.iter().find_map(address_of)
+
+        let own = self.addresses.iter().find(|it| Some(it.ip) == in_use);
+        let in_use = own.map(|own| own.interface.as_str());
+        InterfaceChoice { working, record: &self.interfaces, in_use }
     }
 
     /// Returns whether the board should leave an address although it still has it: for the
-    /// interface that it was forced to leave, or for an address of the same interface that will
-    /// last.
-    pub fn is_superseded(&self, ip: IpAddr) -> bool {
+    /// interface on which it belongs, or for an address of the same interface that will last.
+    /// `interface` is the value of `flannel-iface`.
+    pub fn is_superseded(&self, interface: &str, ip: IpAddr) -> bool {
         let Some(own) = self.addresses.iter().find(|it| it.ip == ip) else { return false };
-        let family = IpFamily::of(ip);
-        // The loss of a carrier alone is no reason to leave, because the switch may be restarting.
-        let rank = |address: &HostAddress| self.interfaces.rank(&address.interface);
-        let is_away = self.home(family).is_some_and(|home| {
-            home.interface != own.interface && (own.has_carrier || rank(home) < rank(own))
-        });
-        is_away || self.candidates(&own.interface, family).iter().any(|it| it.risk() < own.risk())
+        let of_same_interface = self.candidates(&own.interface, IpFamily::of(ip));
+
+        of_same_interface.iter().any(|other| other.risk() < own.risk())
+            || (interface.is_empty() && self.belongs_elsewhere(own))
     }
 
-    /// Returns whether an address is on Wi-Fi, while a cable is plugged in and has no IPv4 address
-    /// yet.
+    /// Returns whether the board belongs on another interface than that of `own`.
+    fn belongs_elsewhere(&self, own: &HostAddress) -> bool {
+        if self.routes.iter().all(|(name, _)| *name == own.interface) {
+            return false;
+        }
+
+        // The loss of a route or a carrier alone is no reason to leave, because the router or the
+        // switch may be restarting. A board that has only fallen back to a dead port leaves it.
+        let family = IpFamily::of(own.ip);
+        let mut repaired = self.clone();
+        repaired.routes.push((own.interface.clone(), family));
+        if self.interfaces.last_address().is_none_or(|last| last == own.ip) {
+            for address in &mut repaired.addresses {
+                address.has_carrier |= address.interface == own.interface;
+            }
+        }
+
+        let home = repaired.choice(family, Some(own.ip)).home();
+        self.has_cable_beside(own.ip) || home.is_some_and(|home| home != own.interface)
+    }
+
+    /// Returns whether a booting board should wait before it takes an address, because the cable of
+    /// its last run has none yet, or because the address is on Wi-Fi and a plugged cable has none.
     pub fn awaits_cable(&self, ip: IpAddr) -> bool {
-        self.addresses.iter().any(|it| it.ip == ip && it.is_wireless)
+        let Some(own) = self.addresses.iter().find(|it| it.ip == ip) else { return false };
+
+        if let Some(last) = &self.interfaces.current
+            && is_cable(last)
+            && *last != own.interface
+            && self.choice(IpFamily::of(ip), None).successor(last).is_none()
+        {
+            return true;
+        }
+        own.is_wireless
             && self.links.iter().any(|link| is_cable(&link.name) && self.awaits_address(link))
     }
 
@@ -270,8 +291,8 @@ impl HostNetwork {
     }
 
     fn best(&self, interface: &str, family: IpFamily, in_use: Option<IpAddr>) -> Option<IpAddr> {
-        let all = match (interface, self.home(family)) {
-            ("", Some(home)) => self.candidates(&home.interface, family),
+        let all = match (interface, self.choice(family, in_use).home()) {
+            ("", Some(home)) => self.candidates(home, family),
             ("", None) => self.routed(family),
             (named, _) => self.candidates(named, family),
         };
@@ -281,10 +302,7 @@ impl HostNetwork {
         let best = all.iter().filter(|it| it.interface == first.interface);
         let best = best.min_by_key(|it| it.risk())?;
         let stays = |it: &&&HostAddress| {
-            Some(it.ip) == in_use
-                && it.risk() <= best.risk()
-                && it.has_carrier
-                && !(it.is_wireless && is_cable(&best.interface))
+            Some(it.ip) == in_use && it.interface == best.interface && it.risk() <= best.risk()
         };
         Some(all.iter().find(stays).unwrap_or(best).ip)
     }
@@ -326,6 +344,10 @@ impl HostNetwork {
         chosen
     }
 }
+
+#[cfg(test)]
+#[path = "history_tests.rs"]
+mod history_tests;
 
 #[cfg(test)]
 mod tests {
@@ -371,7 +393,7 @@ mod tests {
             let now = HostNetwork { links, interfaces, ..network(&routes, lines) };
 
             let has = |ip| now.addresses.iter().any(|it| it.ip == ip);
-            if !in_use.is_some_and(|ip| has(ip) && !now.is_superseded(ip)) {
+            if !in_use.is_some_and(|ip| has(ip) && !now.is_superseded("", ip)) {
                 in_use = now.choose("", in_use);
             }
             interfaces = now.interfaces_after_use_of(in_use.unwrap()).unwrap();
@@ -446,11 +468,71 @@ mod tests {
     }
 
     #[test]
+    fn board_follows_its_cable_to_another_interface() {
+        const GUESTS: &str = "wlan0 10.5.0.6/24";
+        const BRIDGE: &str = "br0 10.0.0.5/24";
+        const TAGGED: &str = "eth0.9 10.0.0.8/24";
+        const ADAPTER: &str = "eth1 10.0.0.7/24";
+        const DEVICES: &str = "eth0 10.6.0.5/24";
+        const VLAN: &str = "eth0.7 10.7.0.5/24";
+        let cases: [(&[&[&str]], &str); 9] = [
+            (&[&[CABLE, GUESTS], &[GUESTS], &[BRIDGE, GUESTS]], "eth0 wlan0 br0"),
+            (&[&[CABLE, GUESTS], &[GUESTS], &["end0 10.9.0.5/24", GUESTS]], "eth0 wlan0 end0"),
+            (&[&[CABLE, VLAN], &[VLAN], &[BRIDGE, VLAN]], "eth0 eth0.7 br0"),
+            (&[&[CABLE], &[VLAN, CABLE], &[VLAN], &[VLAN, CABLE]], "eth0 eth0 eth0.7 eth0"),
+            (&[&[CABLE], &[ADAPTER], &[ADAPTER, DEVICES]], "eth0 eth1 eth1"),
+            (&[&[CABLE], &[ADAPTER], &[DEVICES, ADAPTER]], "eth0 eth1 eth1"),
+            (&[&[CABLE], &[ADAPTER], &[DEVICES], &[ADAPTER, DEVICES]], "eth0 eth1 eth0 eth1"),
+            (&[&[CABLE], &[TAGGED], &[DEVICES], &[TAGGED, DEVICES]], "eth0 eth0.9 eth0 eth0.9"),
+            (&[&[WIFI], &[WIFI, ADAPTER]], "wlan0 eth1"),
+        ];
+        for (states, expected) in cases {
+            assert_eq!(interfaces_in_use(states), expected, "{states:?}");
+        }
+    }
+
+    #[test]
+    fn record_of_0_9_0_keeps_no_board_on_wifi_or_in_another_network() {
+        for (used, lines, in_use) in [
+            (r#"["eth0","wlan0"]"#, ["br0 10.0.0.5/24", "wlan0 10.5.0.6/24"], "10.5.0.6"),
+            (r#"["eth0","eth1"]"#, ["eth1 10.0.0.5/24", "eth0 10.6.0.5/24"], "10.6.0.5"),
+        ] {
+            let routes = lines.map(|line| line.split(' ').next().unwrap());
+            let record = format!(r#"{{"used":{used},"awaited":[]}}"#);
+            let interfaces = serde_json::from_str(&record).unwrap();
+            let mut network = HostNetwork { interfaces, ..network(&routes, &lines) };
+            let in_use = in_use.parse().unwrap();
+            network.interfaces = network.interfaces_after_use_of(in_use).unwrap();
+
+            assert!(network.is_superseded("", in_use), "{used}");
+            assert_eq!(network.choose("", Some(in_use)), "10.0.0.5".parse().ok(), "{used}");
+        }
+    }
+
+    #[test]
+    fn no_cable_supersedes_the_address_of_flannel_iface() {
+        let network = network(&["eth0", "wlan0"], &[CABLE, WIFI]);
+        assert!(!network.is_superseded("wlan0", [10, 0, 0, 6].into()));
+    }
+
+    #[test]
+    fn booting_board_awaits_its_last_cable_unless_another_one_is_in_that_subnet() {
+        let last_run = network(&["eth0"], &[CABLE]);
+        let interfaces = last_run.interfaces_after_use_of([10, 0, 0, 5].into()).unwrap();
+
+        for (line, expected) in [("eth1 10.6.0.5/24", true), ("eth1 10.0.0.7/24", false)] {
+            let interfaces = interfaces.clone();
+            let network = HostNetwork { interfaces, ..network(&["eth1"], &[line]) };
+            assert_eq!(network.awaits_cable(network.addresses[0].ip), expected, "{line}");
+        }
+    }
+
+    #[test]
     fn board_stays_on_a_cable_that_has_lost_only_its_carrier() {
         let mut network = network(&["eth0", "wlan0"], &[CABLE, "wlan0 10.5.0.6/24"]);
         network.interfaces.used = vec!["eth0".to_owned(), "wlan0".to_owned()];
         network.addresses[0].has_carrier = false;
-        assert!(!network.is_superseded(network.addresses[0].ip));
+        assert!(!network.is_superseded("", network.addresses[0].ip));
     }
 
     #[test]
@@ -475,9 +557,9 @@ mod tests {
     fn only_an_address_that_will_not_last_is_left_while_the_board_has_it() {
         let lines = [VIRTUAL, CABLE, "eth0 10.0.0.7/24", WIFI, TEMPORARY, STABLE];
         let network = network(&["eth0", "wlan0"], &lines);
-        let left = network.addresses.iter().filter(|it| network.is_superseded(it.ip));
+        let left = network.addresses.iter().filter(|it| network.is_superseded("", it.ip));
         let left: Vec<_> = left.map(|it| it.ip.to_string()).collect();
-        assert_eq!(left, ["10.0.0.200", "fd00::77"]);
+        assert_eq!(left, ["10.0.0.200", "10.0.0.6", "fd00::77"]);
     }
 
     #[test]

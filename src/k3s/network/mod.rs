@@ -2,5 +2,8 @@
 //! address that K3s uses is gone.
 
 pub mod address_choice;
+mod interface_choice;
+mod interface_kind;
 pub mod own_address;
+mod subnet;
 mod used_interfaces;

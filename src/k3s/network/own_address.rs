@@ -27,6 +27,7 @@ use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
 use k3s_server_host::root_requests::RootRequest;
+use k3s_server_settings::config::Config;
 
 /// The file in the handover's runtime directory that holds the address.
 const FILE: &str = "own-address";
@@ -56,9 +57,10 @@ pub(crate) fn noted(runtime_dir: &Path) -> Option<IpAddr> {
     fs::read_to_string(runtime_dir.join(FILE)).ok()?.parse().ok()
 }
 
-/// Returns the address that K3s started with, if the board has lost it.
-pub fn has_lost(runtime_dir: &Path, network: &HostNetwork) -> Option<IpAddr> {
-    noted(runtime_dir).filter(|it| is_gone(*it) || network.is_superseded(*it))
+/// Returns the address that K3s started with, if the board has lost it. `interface` is the value of
+/// `flannel-iface`.
+pub fn has_lost(runtime_dir: &Path, network: &HostNetwork, interface: &str) -> Option<IpAddr> {
+    noted(runtime_dir).filter(|it| is_gone(*it) || network.is_superseded(interface, *it))
 }
 
 /// Records the address that K3s is about to detect, or `None` if the operator has configured one.
@@ -115,21 +117,25 @@ impl Supersession {
 }
 
 /// Watches the addresses for as long as the daemon runs. Without systemd, this does nothing.
-pub async fn follow(db_dir: &Path, clock: &dyn Clock) {
+pub async fn follow(config: &Config, clock: &dyn Clock) {
     let Some(handover) = run_dir::of_handover() else { return };
     let mut watch = Watch::default();
     let mut supersession = Supersession::new();
     let mut recorded = None;
+    let db_dir = &config.db_dir;
+    let interface = config.text("flannel-iface");
+    // On a server, the datastore records the interface.
+    let is_worker = config.boolean("agent");
 
     loop {
         task_health::rest(clock, INTERVAL).await;
         let Some(noted) = noted(&handover) else { continue };
-        if recorded != Some(noted) && HostNetwork::record_use(db_dir, noted).await {
+        if is_worker && recorded != Some(noted) && HostNetwork::record_use(db_dir, noted).await {
             recorded = Some(noted);
         }
 
         let Some(mut usable) = addresses() else { continue };
-        let is_superseded = HostNetwork::of_board(db_dir).is_superseded(noted);
+        let is_superseded = HostNetwork::of_board(db_dir).is_superseded(interface, noted);
         if supersession.is_due(clock.now(), noted, is_superseded) {
             usable.remove(&noted);
         }

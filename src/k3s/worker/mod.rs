@@ -114,7 +114,7 @@ pub fn run(
         let all_tasks = join5(
             notify_systemd(&notifier, &text, clock),
             server_address::follow(config, clock),
-            own_address::follow(&config.db_dir, clock),
+            own_address::follow(config, clock),
             undervoltage::count(clock),
             tasks,
         );

@@ -24,7 +24,6 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::ifaddrs::getifaddrs;
@@ -33,7 +32,7 @@ use tokio::sync::watch;
 
 use k3s_server_appliance::cluster_address;
 use k3s_server_base::announce;
-use k3s_server_base::env::{Clock, Env};
+use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::identity::Identity;
@@ -132,6 +131,15 @@ fn recorded(config: &Config, env: &Env) -> Option<IpAddr> {
     Some(url.strip_prefix("https://")?.parse::<SocketAddr>().ok()?.ip())
 }
 
+/// Returns whether the server should remember the interface of its address: the cluster lists that
+/// address, and the server is not about to leave it. Once its cable is back, a server reaches the
+/// cluster from any address, which says nothing about that address's network.
+fn is_established(config: &Config, env: &Env, address: IpAddr) -> bool {
+    let interface = config.text("flannel-iface");
+    recorded(config, env).is_none_or(|listed| listed == address)
+        && !HostNetwork::of_board(&config.db_dir).is_superseded(interface, address)
+}
+
 /// Returns the configuration for a start, with the server's previous address if it still applies.
 pub(crate) fn resume(config: &Config, env: &Env) -> Config {
     let Some(previous) = recorded(config, env) else { return config.clone() };
@@ -145,9 +153,9 @@ pub(crate) async fn await_dhcp(config: &Config, env: &Env) -> Option<IpAddr> {
     let began = env.clock.now();
     let previous = recorded(config, env);
     loop {
-        let network = HostNetwork::of_board(&config.db_dir);
+        let network = HostNetwork::with_record(&config.db_dir);
         let found = network.choose(config.text("flannel-iface"), previous);
-        // If only IPv6 or Wi-Fi has arrived, there may be nothing better, so wait less.
+        // If IPv6 or another interface has arrived, there may be nothing better, so wait less.
         let timeout = Timings::of_process().pause(if found.is_some() { DHCP / 3 } else { DHCP });
         let is_final = found.is_some_and(|found| found.is_ipv4() && !network.awaits_cable(found));
         if is_final || began + timeout <= env.clock.now() {
@@ -159,7 +167,7 @@ pub(crate) async fn await_dhcp(config: &Config, env: &Env) -> Option<IpAddr> {
 
 fn observe(network: &HostNetwork, interface: &str, current: Option<IpAddr>) -> HostAddresses {
     let found = network.choose(interface, current);
-    let stays = |current| is_here(current) && !network.is_superseded(current);
+    let stays = |current| is_here(current) && !network.is_superseded(interface, current);
     HostAddresses { found, keeps: current.filter(|it| found != Some(*it)).is_some_and(stays) }
 }
 
@@ -194,7 +202,7 @@ pub(crate) fn is_found(config: &Config) -> bool {
 #[derive(Clone)]
 pub(crate) struct AddressWatcher {
     pub(crate) config: Config,
-    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) env: Env,
     /// The minimum time for which a new address must be stable, from the restart backoff.
     pub(crate) pause: Duration,
     pub(crate) stopping: watch::Receiver<bool>,
@@ -203,7 +211,8 @@ pub(crate) struct AddressWatcher {
 impl AddressWatcher {
     /// Runs until the host's address changes or the server stops.
     pub(crate) async fn run(self) -> AfterInstance {
-        let Self { config, clock, pause, stopping } = self;
+        let Self { config, env, pause, stopping } = self;
+        let clock = &env.clock;
         let stopped = stopped(stopping);
         tokio::pin!(stopped);
         let current = config.node_ips.first().copied();
@@ -211,6 +220,7 @@ impl AddressWatcher {
         let mut unrecorded = if is_found(&config) { current } else { None };
         loop {
             if let Some(address) = unrecorded
+                && is_established(&config, &env, address)
                 && HostNetwork::record_use(&config.db_dir, address).await
             {
                 unrecorded = None;

@@ -300,32 +300,92 @@ fn as_root_server_keeps_its_address_when_others_come_before_it() {
     assert_eq!(listed_address(machine), format!("https://{own}:2380"));
 }
 
+/// The address of a server in a second network, in which it reaches no other server.
+const SECOND_ADDRESS: &str = "192.168.77.1";
+
+/// Connects the first machine to the second network, with a default route of this metric.
+fn add_second_network(lan: &Lan, interface: &str, metric: u32) {
+    let line = format!(
+        "ip link add {interface} type veth peer name air; ip link set air up
+         ip link set {interface} up; ip addr add {SECOND_ADDRESS}/24 dev {interface}
+         ip route add default via 192.168.77.254 metric {metric}"
+    );
+    lan::run(lan.place(0).own, &line);
+}
+
+/// Gives the first machine its usual address on this interface, with a default route of the metric
+/// 100.
+fn lease_address(lan: &Lan, interface: &str) {
+    let line = format!(
+        "ip addr add {}/24 dev {interface}; ip route add default via 10.77.1.254 metric 100
+         ip route add 10.77.0.0/16 via 10.77.1.254",
+        lan.address(0)
+    );
+    lan::run(lan.place(0).own, &line);
+}
+
+fn wait_for_record(machine: &mut Machine, interface: &str) {
+    machine.wait_until(&format!("has recorded {interface}"), |it| {
+        let record = fs::read_to_string(it.db_dir().join("interfaces.json")).unwrap_or_default();
+        record.contains(&format!(r#""current":"{interface}""#))
+    });
+}
+
+fn wait_for_move(machine: &mut Machine, address: &str) {
+    machine.wait_until(&format!("moves to {address}"), |it| {
+        let changes = it.logged(EventId::MembersChanged);
+        changes.iter().any(|entry| entry.contains(&format!("to {address};")))
+    });
+}
+
 #[test]
-fn as_root_server_returns_to_its_cable_from_a_second_network() {
-    let mut lan = Lan::new(1);
+fn as_root_server_returns_from_a_second_network_to_its_cable_in_a_bridge() {
+    let lan = Lan::new(1);
     let mut cluster = Cluster::that_finds_addresses(&lan, 1);
     let machine = &mut cluster.machines[0];
-    let (cable, wifi) = (lan.address(0), "192.168.77.1");
-    let wait_for_address = |machine: &mut Machine, address: &str| {
-        machine.wait_until(&format!("serves at {address}"), |it| {
-            let url = format!("https://{address}:2379");
-            it.logged(EventId::Ready).last().is_some_and(|entry| entry.contains(&url))
-        });
-    };
-    machine
-        .wait_until("has saved its interface", |it| it.db_dir().join("interfaces.json").exists());
-    lan::run(
-        lan.place(0).own,
-        &format!(
-            "ip link add wlan0 type veth peer name air; ip link set air up; ip link set wlan0 up; \
-             ip addr add {wifi}/24 dev wlan0; ip route add default via 192.168.77.254 metric 600"
-        ),
-    );
+    wait_for_record(machine, "eth0");
+    add_second_network(&lan, "wlan0", 600);
 
     lan.take_address(0);
-    wait_for_address(machine, wifi);
-    lan.readdress(0, cable.octets()[3]);
-    wait_for_address(machine, &cable.to_string());
+    wait_for_record(machine, "wlan0");
+    let bridge = "ip link add br0 type bridge; ip link set eth0 master br0; ip link set br0 up";
+    lan::run(lan.place(0).own, bridge);
+    lease_address(&lan, "br0");
+
+    wait_for_record(machine, "br0");
+    assert_eq!(listed_address(machine), format!("https://{}:2380", lan.address(0)));
+}
+
+#[test]
+fn as_root_server_returns_from_a_cable_with_a_better_route_on_which_it_has_no_cluster() {
+    let lan = Lan::new(2);
+    let mut cluster = Cluster::that_finds_addresses(&lan, 2);
+    let machine = &mut cluster.machines[0];
+    wait_for_record(machine, "eth0");
+    add_second_network(&lan, "eth1", 50);
+
+    lan.take_address(0);
+    wait_for_move(machine, SECOND_ADDRESS);
+    lease_address(&lan, "eth0");
+
+    wait_for_move(machine, &lan.address(0).to_string());
+    machine.put("after", "the return");
+}
+
+#[test]
+fn as_root_server_with_node_ip_starts_on_wifi_beside_a_better_cable() {
+    let lan = Lan::new(1);
+    let mut cluster = Cluster::that_finds_addresses(&lan, 1);
+    let machine = &mut cluster.machines[0];
+    wait_for_record(machine, "eth0");
+    add_second_network(&lan, "wlan0", 600);
+
+    machine.stop();
+    machine.set(&format!("node-ip: {SECOND_ADDRESS}\n"));
+    machine.up();
+
+    let url = format!("https://{SECOND_ADDRESS}:2379");
+    assert!(machine.logged(EventId::Ready).last().unwrap().contains(&url));
 }
 
 #[test]
