@@ -17,6 +17,7 @@ pub mod card_failure;
 pub mod config_report;
 pub mod differences;
 mod exchange;
+pub mod faults;
 pub mod joins;
 mod k3s_health;
 mod k3s_probe;

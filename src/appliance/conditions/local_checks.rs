@@ -1,4 +1,5 @@
-//! Checks the local server's hardware, K3s and configuration.
+//! Checks the local server's hardware, K3s and configuration. `worker_checks` shares the findings
+//! that apply to any board.
 //!
 //! Thresholds have hysteresis: a value must recover by a margin before its condition ends. A value
 //! that hovers around a threshold therefore produces one condition rather than many.
@@ -8,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use k3s_server_base::events::{EventId, FAILING_CARD_REMEDY};
 use k3s_server_base::fix_steps;
-use k3s_server_base::hardware::THROTTLING_CELSIUS;
 
 use super::condition::{Kind, Severity};
 use super::formatting::{micros, size, span, to_the_minute};
@@ -16,6 +16,7 @@ use super::history::CardUsage;
 use super::sections::BoardMeasurements;
 use super::tracker::{Finding, FindingTracker};
 use crate::boards::K3sState;
+use crate::boards::faults::{self, CLOCKS_DIFFER, RESTARTS, RESTARTS_WITHIN, SupplyFault};
 use k3s_server_base::types::Damage;
 use k3s_server_host::undervoltage;
 
@@ -36,29 +37,18 @@ const PAUSED_MINUTES: usize = 3;
 /// The time after which an unfinished fsync counts as stuck.
 const STUCK_FSYNC: Duration = Duration::from_secs(10);
 
-/// The number of degrees by which a hot CPU must cool before `too-hot` ends.
-const COOLING: f64 = 5.0;
-
-/// The number of seconds for which an under-voltage event keeps its condition active. A weak power
-/// supply only drops under load, so it looks fine in between.
-const UNDERVOLTAGE_SECONDS: u64 = 3_600;
-
 /// The time for which K3s may be down before the notice becomes a warning.
 pub(super) const K3S_DOWN: Duration = Duration::from_secs(30);
 pub(super) const K3S_STARTING: Duration = Duration::from_secs(300);
-/// The number of K3s restarts within [`RESTARTS_WITHIN`] that counts as a crash loop.
-const RESTARTS: usize = 3;
-/// The window in which K3s restarts are counted.
-pub(super) const RESTARTS_WITHIN: Duration = Duration::from_secs(900);
 
-/// The difference, in seconds, above which two clocks disagree. It is well above the age of another
-/// server's [`BoardMeasurements`].
-const CLOCKS_DIFFER: u64 = 120;
 /// The grace period for a clock difference: the other servers' reports may be stale after this
 /// process has stalled.
 const CLOCK_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 pub(super) const K3S_REMEDY: &str = "run `journalctl -u 'k3s*' -e` on that node to see why";
+
+const CONFIGURATION_REMEDY: &str = "fix the errors that `k3s-server check` reports on that board, then \
+     run `systemctl restart k3s-server` there";
 
 /// The fix for a full SD card.
 pub(super) const FREE_SPACE_REMEDY: &str = "free space on that card: `k3s-server quarantine list` there shows old data that \
@@ -83,8 +73,7 @@ pub(super) struct BoardFacts {
     pub(super) is_only_server: bool,
     /// The card's own end-of-life warning, if it reports one.
     pub(super) worn: Option<String>,
-    pub(super) is_voltage_low: bool,
-    pub(super) last_undervoltage: Option<i64>,
+    pub(super) supply: Option<SupplyFault>,
     pub(super) k3s: Option<K3sState>,
     /// The number of K3s restarts within [`RESTARTS_WITHIN`].
     pub(super) k3s_restarts: usize,
@@ -92,6 +81,8 @@ pub(super) struct BoardFacts {
     /// The time on each other reachable server, and whether its clock is synchronized with a time
     /// server.
     pub(super) clocks: Vec<(i64, bool)>,
+    /// Whether the clock differs from the synchronized clock of a worker.
+    pub(super) differs_from_worker: bool,
     /// The description of a broken link to a peer, and the suggested fix.
     pub(super) link: Option<(String, &'static str)>,
     /// The logged error events that are still unresolved.
@@ -110,7 +101,7 @@ pub(super) fn evaluate(facts: &BoardFacts, before: &FindingTracker, now: Instant
         free_space(facts, was_active(Kind::CardFull)),
         latency(facts, was_active(Kind::CardSlow)),
         damage(facts),
-        voltage(facts),
+        facts.supply.map(|fault| under_voltage(&facts.name, fault)),
         heat(facts, was_active(Kind::TooHot)),
         k3s(facts, before, now),
         k3s_restarts(facts),
@@ -169,17 +160,10 @@ fn latency(
 }
 
 fn damage(BoardFacts { name, damage, worn, is_only_server, .. }: &BoardFacts) -> Option<Finding> {
-    let damaged = damage.locations;
-    let (sentence, severity) = match (damaged, worn) {
-        (0, None) => return None,
-        (0, Some(worn)) => (format!("The card of {name} is worn out: {worn}"), Severity::Warning),
-        (1, _) => {
-            (format!("The card of {name} has corrupt data in 1 location"), Severity::Critical)
-        }
-        _ => (
-            format!("The card of {name} has corrupt data in {damaged} locations"),
-            Severity::Critical,
-        ),
+    let sentence = match damage.locations {
+        0 => return worn.as_ref().map(|wear| worn_card(name, wear)),
+        1 => format!("The card of {name} has corrupt data in 1 location"),
+        count => format!("The card of {name} has corrupt data in {count} locations"),
     };
 
     let mut steps = Vec::new();
@@ -197,31 +181,33 @@ fn damage(BoardFacts { name, damage, worn, is_only_server, .. }: &BoardFacts) ->
         ));
     }
     steps.push(FAILING_CARD_REMEDY.to_owned());
-    Some(Finding::new(Kind::CardDamaged, sentence, &fix_steps::numbered(steps)).with(severity))
+    let fix = fix_steps::numbered(steps);
+    Some(Finding::new(Kind::CardDamaged, sentence, &fix).with(Severity::Critical))
 }
 
-fn voltage(
-    BoardFacts { name, wall, is_voltage_low, last_undervoltage, .. }: &BoardFacts,
-) -> Option<Finding> {
-    let when = if *is_voltage_low {
-        "is too low"
-    } else if last_undervoltage
-        .is_some_and(|event_time| event_time.abs_diff(*wall) < UNDERVOLTAGE_SECONDS)
-    {
-        "was too low within the last hour"
-    } else {
-        return None;
+pub(super) fn worn_card(name: &str, wear: &str) -> Finding {
+    let sentence = format!("The card of {name} is worn out: {wear}");
+    Finding::new(Kind::CardDamaged, sentence, FAILING_CARD_REMEDY)
+}
+
+pub(super) fn under_voltage(name: &str, fault: SupplyFault) -> Finding {
+    let when = match fault {
+        SupplyFault::Now => "is too low",
+        SupplyFault::Recently => "was too low within the last hour",
     };
     let sentence = format!("The power supply voltage of {name} {when}");
-    Some(Finding::new(Kind::UnderVoltage, sentence, undervoltage::REMEDY))
+    Finding::new(Kind::UnderVoltage, sentence, undervoltage::REMEDY)
 }
 
 fn heat(BoardFacts { name, measurements, .. }: &BoardFacts, was_active: bool) -> Option<Finding> {
-    let limit = if was_active { THROTTLING_CELSIUS - COOLING } else { THROTTLING_CELSIUS };
-    let celsius = measurements.celsius.filter(|celsius| limit <= f64::from(*celsius))?;
+    let celsius = measurements.celsius.filter(|celsius| faults::is_hot(*celsius, was_active))?;
+    Some(too_hot(name, celsius))
+}
+
+pub(super) fn too_hot(name: &str, celsius: i32) -> Finding {
     let sentence = format!("The CPU of {name} is hot enough to be throttled: {celsius} °C");
     let remedy = "add a heat sink or a fan to that board, and improve its ventilation";
-    Some(Finding::new(Kind::TooHot, sentence, remedy))
+    Finding::new(Kind::TooHot, sentence, remedy)
 }
 
 fn k3s(
@@ -242,35 +228,50 @@ fn k3s(
 }
 
 fn k3s_restarts(BoardFacts { name, k3s_restarts, .. }: &BoardFacts) -> Option<Finding> {
-    (RESTARTS <= *k3s_restarts).then(|| {
-        let within = span(RESTARTS_WITHIN.as_secs());
-        let sentence = format!("K3s on {name} has restarted {k3s_restarts} times in {within}");
-        Finding::new(Kind::K3sRestarting, sentence, K3S_REMEDY)
-    })
+    if *k3s_restarts >= RESTARTS { Some(crash_loop(name, *k3s_restarts)) } else { None }
+}
+
+pub(super) fn crash_loop(name: &str, restarts: usize) -> Finding {
+    let within = span(RESTARTS_WITHIN.as_secs());
+    let sentence = format!("K3s on {name} has restarted {restarts} times in {within}");
+    Finding::new(Kind::K3sRestarting, sentence, K3S_REMEDY)
 }
 
 /// Checks the local clock. A clock that is synchronized with a time server is trusted. Any other
 /// clock is wrong if it disagrees with a synchronized clock or with most other servers.
-fn clock(
-    BoardFacts { name, wall, measurements, is_clock_unset, clocks, .. }: &BoardFacts,
-) -> Option<Finding> {
-    let differing = || clocks.iter().filter(|(other, _)| CLOCKS_DIFFER < other.abs_diff(*wall));
-    let is_outvoted = differing().any(|(_, is_synchronized)| *is_synchronized)
-        || clocks.len() < 2 * differing().count();
-    let (sentence, grace_period) = if *is_clock_unset {
-        let day = to_the_minute(wall - wall.rem_euclid(86_400));
-        let day = day.split(' ').next().unwrap_or_default();
-        (format!("The clock of {name} is not set: it shows {day}"), Duration::ZERO)
-    } else if is_outvoted && !measurements.is_synchronized {
-        (format!("The clock of {name} differs from the other servers' clocks"), CLOCK_GRACE_PERIOD)
-    } else {
+fn clock(facts: &BoardFacts) -> Option<Finding> {
+    let BoardFacts { name, wall, clocks, .. } = facts;
+    if facts.is_clock_unset {
+        return Some(unset_clock(name, *wall));
+    }
+
+    let differing = || clocks.iter().filter(|(other, _)| other.abs_diff(*wall) > CLOCKS_DIFFER);
+    let is_outvoted = facts.differs_from_worker
+        || differing().any(|(_, is_synchronized)| *is_synchronized)
+        || 2 * differing().count() > clocks.len();
+    if !is_outvoted || facts.measurements.is_synchronized {
         return None;
-    };
-    let remedy = format!(
-        "make sure that {name} can reach a time server; `timedatectl timesync-status` there shows \
-         which one it uses"
-    );
-    Some(Finding { grace_period, ..Finding::new(Kind::ClockWrong, sentence, &remedy) })
+    }
+
+    let sentence = format!("The clock of {name} differs from the other boards' clocks");
+    let finding = Finding::new(Kind::ClockWrong, sentence, &time_server_fix(name));
+    Some(Finding { grace_period: CLOCK_GRACE_PERIOD, ..finding })
+}
+
+pub(super) fn unset_clock(name: &str, wall: i64) -> Finding {
+    let time = to_the_minute(wall);
+    let day = time.split(' ').next().unwrap_or_default();
+    let sentence = format!("The clock of {name} is not set: it shows {day}");
+    Finding::new(Kind::ClockWrong, sentence, &time_server_fix(name))
+}
+
+/// Returns the fix for a wrong clock. Its command works with timesyncd, with chrony and without any
+/// time service.
+pub(super) fn time_server_fix(name: &str) -> String {
+    format!(
+        "make sure that {name} runs a time service, and can reach a time server; `timedatectl` \
+         there shows whether its clock is synchronized"
+    )
 }
 
 fn renewal(BoardFacts { name, errors, .. }: &BoardFacts) -> Option<Finding> {
@@ -284,16 +285,20 @@ fn renewal(BoardFacts { name, errors, .. }: &BoardFacts) -> Option<Finding> {
 
 /// Reports configuration errors by key name only, because the error text may quote a secret.
 fn configuration(BoardFacts { name, errors, unread, .. }: &BoardFacts) -> Option<Finding> {
-    let sentence = if !unread.is_empty() {
-        format!("{name} is ignoring invalid settings: {}", unread.join(", "))
-    } else if errors.contains(&EventId::ConfigurationError) {
-        format!("The configuration of {name} was changed and now has errors")
-    } else {
+    if !unread.is_empty() {
+        return Some(ignored_settings(name, &unread.join(", ")));
+    }
+    if !errors.contains(&EventId::ConfigurationError) {
         return None;
-    };
-    let remedy = "fix the errors that `k3s-server check` reports on that server, then run `systemctl \
-         restart k3s-server` there";
-    Some(Finding::new(Kind::ConfigurationWrong, sentence, remedy))
+    }
+
+    let sentence = format!("The configuration of {name} was changed and now has errors");
+    Some(Finding::new(Kind::ConfigurationWrong, sentence, CONFIGURATION_REMEDY))
+}
+
+pub(super) fn ignored_settings(name: &str, keys: &str) -> Finding {
+    let sentence = format!("{name} is ignoring invalid settings: {keys}");
+    Finding::new(Kind::ConfigurationWrong, sentence, CONFIGURATION_REMEDY)
 }
 
 fn address(BoardFacts { name, refuses_at, .. }: &BoardFacts) -> Option<Finding> {
@@ -389,7 +394,8 @@ mod tests {
     #[test]
     fn only_the_server_with_the_wrong_clock_is_reported() {
         const OFF: i64 = WALL + 3_600;
-        let cases: [(Change, bool); 6] = [
+        let cases: [(Change, bool); 7] = [
+            (|facts| facts.differs_from_worker = true, true),
             (|facts| facts.is_clock_unset = true, true),
             (|facts| facts.clocks = vec![(WALL - 60, true)], false),
             (|facts| facts.clocks = vec![(OFF, false), (WALL, false)], false),
@@ -410,12 +416,10 @@ mod tests {
 
     #[test]
     fn each_other_fault_has_its_condition() {
-        let cases: [(Change, &str); 8] = [
+        let cases: [(Change, &str); 6] = [
             (|facts| facts.damage.locations = 2, "critical card-damaged"),
             (|facts| facts.worn = Some("used up".to_owned()), "warning card-damaged"),
-            (|facts| facts.is_voltage_low = true, "warning under-voltage"),
-            (|facts| facts.last_undervoltage = Some(WALL - 3_599), "warning under-voltage"),
-            (|facts| facts.last_undervoltage = Some(WALL - 3_600), ""),
+            (|facts| facts.supply = Some(SupplyFault::Now), "warning under-voltage"),
             (|facts| facts.k3s_restarts = 2, ""),
             (|facts| facts.k3s_restarts = 3, "warning k3s-restarting"),
             (|facts| facts.link = Some(("pi-1 to pi-2".to_owned(), "")), "warning link-broken"),

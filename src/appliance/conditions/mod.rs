@@ -5,11 +5,11 @@
 //!
 //! Once a second, [`run`] measures the local server (`sensors`, `io_checks`), checks it
 //! (`local_checks`) and the cluster (`cluster_checks`, `cluster_feature_checks`, `kubernetes`,
-//! `pods`, `probe_checks`, `resets`), assigns each finding its start time (`tracker`), and
-//! publishes the result in this server's report (`sections`). [`HealthOverview::of`] combines the
-//! reports of all servers; both the server and the commands use it. The [`ConditionMonitor`] keeps
-//! the latest overview, 24 hours of statistics for each card (`history`) and the recent events
-//! (`recent`).
+//! `pods`, `probe_checks`, `worker_checks`, `resets`), assigns each finding its start time
+//! (`tracker`), and publishes the result in this server's report (`sections`).
+//! [`HealthOverview::of`] combines the reports of all servers; both the server and the commands use
+//! it. The [`ConditionMonitor`] keeps the latest overview, 24 hours of statistics for each card
+//! (`history`) and the recent events (`recent`).
 //!
 //! # Invariants
 //!
@@ -63,6 +63,7 @@ mod task_checks;
 mod tracker;
 mod unreadable_objects;
 mod volumes;
+mod worker_checks;
 
 #[cfg(test)]
 pub(crate) mod examples;

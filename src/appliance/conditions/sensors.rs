@@ -13,6 +13,7 @@ use nix::sys::statvfs::statvfs;
 
 use super::formatting::{one_line, unix};
 use super::sections::{BackupSummary, BoardMeasurements, IoCounters};
+use crate::boards::faults;
 use k3s_server_base::run_dir;
 use k3s_server_host::undervoltage::PowerSupply;
 
@@ -58,14 +59,12 @@ impl Sensors {
         let fsyncs = node.wal().stats().fsync_latency_micros;
         let seen = backups::seen();
         let running = clock.now().saturating_duration_since(self.started);
-        #[allow(clippy::cast_possible_truncation, reason = "converted from an i32 of millidegrees")]
-        let celsius = hardware::temperature(Path::new("/")).map(|celsius| celsius.floor() as i32);
         BoardMeasurements {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             model: self.model.as_deref().map(one_line),
             clock: unix(clock.wall()),
             is_synchronized: clock.is_synchronized() == Some(true),
-            celsius,
+            celsius: faults::read_celsius(),
             card: self.card.as_ref().map(|card| {
                 one_line(&format!("{} {}", card.medium.words(), card.name.as_deref().unwrap_or("")))
             }),

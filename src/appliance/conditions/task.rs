@@ -1,7 +1,7 @@
 //! The task that checks the local server and the cluster once a second, and publishes the
 //! conditions.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use k3s_server_base::metrics::backups;
@@ -19,16 +19,14 @@ use super::sections::MissingServers;
 use super::sensors::Sensors;
 use super::setup_checks;
 use super::tracker::{Finding, FindingTracker};
-use super::{kubernetes, local_checks, pods, probe_checks, resets};
+use super::{kubernetes, local_checks, pods, probe_checks, resets, worker_checks};
+use crate::boards::faults::{MEASURE_INTERVAL, Restarts, SupplyFault};
 use crate::boards::{K3sHealth, ReportedBoard};
 use crate::rollout::RolloutView;
 use k3s_server_base::events::trouble;
 use k3s_server_base::task_health;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The interval between hardware measurements.
-const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps `monitor` and this server's report up to date, for as long as the node runs.
 pub async fn run(inputs: IoCheckInputs, monitor: ConditionMonitor) {
@@ -77,26 +75,6 @@ async fn wait_for_first_reports(IoCheckInputs { node, boards, io_results, .. }: 
             () = changes.changed() => {}
             () = node.env().clock.sleep(CHECK_INTERVAL) => {}
         }
-    }
-}
-
-/// The times at which systemd recently restarted K3s.
-#[derive(Debug, Default)]
-struct Restarts {
-    counted: Option<u32>,
-    times: VecDeque<Instant>,
-}
-
-impl Restarts {
-    /// Records systemd's current restart count and returns the number of recent restarts. Restarts
-    /// before the first call are ignored, because their times are unknown.
-    fn count_recent(&mut self, count: Option<u32>, now: Instant) -> usize {
-        if let (Some(before), Some(count)) = (self.counted, count) {
-            self.times.extend((before..count).map(|_| now));
-        }
-        self.counted = count.or(self.counted);
-        self.times.retain(|at| now.saturating_duration_since(*at) < local_checks::RESTARTS_WITHIN);
-        self.times.len()
     }
 }
 
@@ -165,6 +143,8 @@ impl Checker {
         let overview = HealthOverview::of(&reports);
         let view = RolloutView::shared(&reports);
         self.update_facts(&overview, slow, now);
+        self.facts.differs_from_worker =
+            worker_checks::contradict_clock_of(&self.facts.name, &view.boards);
         self.update_certificates(&overview);
 
         let local_findings = self.local_findings(slow, now);
@@ -251,6 +231,7 @@ impl Checker {
         findings.extend(setup_checks::evaluate(&view.boards, &nodes));
         findings.extend(setup_checks::unmanaged_workers(&nodes));
         findings.extend(probe_checks::evaluate(&view.boards));
+        findings.extend(worker_checks::evaluate(&view.boards, &overview.conditions));
         findings
             .extend(super::setting_needs::evaluate(view, slow.old_servicelb_namespace.as_deref()));
         findings.extend(super::security_advice::evaluate(
@@ -298,8 +279,7 @@ impl Checker {
         boards.publish(&super::server_settings::ServerSettings::read(config));
 
         let supply = self.sensors.supply();
-        facts.is_voltage_low = supply.is_some_and(|supply| supply.is_low);
-        facts.last_undervoltage = supply.and_then(|supply| supply.undervoltage_events?.last);
+        facts.supply = supply.and_then(|supply| SupplyFault::of(supply, facts.measurements.clock));
 
         facts.errors = trouble::lasting();
         facts.unread = config.unread().to_vec();
@@ -341,28 +321,5 @@ impl Checker {
     fn update_certificates(&mut self, overview: &HealthOverview) {
         self.certificates.retain(|name, _| may_have_k3s(overview, name));
         self.certificates.extend(overview.shared.certificates.clone());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn counts_restarts_since_the_first_check_within_the_window() {
-        let mut restarts = Restarts::default();
-        let start = Instant::now();
-        for (minute, count, expected) in [
-            (0, None, 0),
-            (1, Some(40), 0),
-            (2, Some(42), 2),
-            (3, Some(0), 2),
-            (4, Some(1), 3),
-            (17, Some(1), 1),
-            (19, Some(1), 0),
-        ] {
-            let now = start + Duration::from_mins(minute);
-            assert_eq!(restarts.count_recent(count, now), expected, "minute {minute}");
-        }
     }
 }

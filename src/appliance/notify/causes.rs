@@ -21,8 +21,9 @@ const OF_A_FAILED_K3S: &[Kind] = &[
     Kind::AppNotReturned,
 ];
 
-/// The conditions that one cause raises on several boards, and that one command ends on all.
-const SHARED: [Kind; 2] = [Kind::AddressUnusable, Kind::VolumeDirectoryMissing];
+/// The conditions that one cause raises on several boards, and that one fix ends on all. Boards on
+/// one weak power supply notice it minutes apart, each under its own load.
+const SHARED: [Kind; 3] = [Kind::AddressUnusable, Kind::VolumeDirectoryMissing, Kind::UnderVoltage];
 
 /// The time within which all boards detect a shared cause.
 const SHARED_WITHIN_SECONDS: u64 = 600;
@@ -51,6 +52,13 @@ mod tests {
     use super::*;
     use crate::conditions::Severity::Warning;
     use crate::conditions::examples::condition;
+
+    #[test]
+    fn weak_supply_covers_the_boards_that_notice_it_within_ten_minutes() {
+        let weak = |board, since| condition(Kind::UnderVoltage, Some(board), Warning, since);
+        assert!(explains(&weak("pi-1", 0), &weak("w-1", 600)));
+        assert!(!explains(&weak("pi-1", 0), &weak("w-1", 601)));
+    }
 
     #[test]
     fn stopped_rollout_hides_no_fault_of_pods() {

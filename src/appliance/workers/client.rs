@@ -12,9 +12,11 @@ use tonic::Code;
 
 use super::endpoint::{WorkerRequest, WorkerResponse};
 use super::names::{HOLDER_IS_SERVER, NameClaim, name_taken_fix};
+use super::sensors::WorkerSensors;
 use super::trust;
 use crate::boards::K3sState;
 use crate::boards::K3sWatch;
+use crate::boards::faults::ClockReading;
 use crate::boards::poweroff_files;
 use crate::boards::probe;
 use crate::boards::volume_jobs::AgentRequest;
@@ -150,12 +152,16 @@ pub async fn run(config: &Config, env: &Env) {
     let mut local = BoardAgent::of_host(env, config);
     let mut worker = Worker::new(config, env);
     let mut k3s = K3sWatch::new(config);
+    let mut sensors = WorkerSensors::new(config);
     let mut link = LinkPublisher::new(worker.has_agent_token);
     let mut has_outdated_token = false;
     probe::request(config, Vec::new());
 
     loop {
-        let state = local.state(k3s.probe_health(env.clock.now()).await.state);
+        let health = k3s.probe_health(env.clock.now()).await;
+        let faults = sensors.faults(&*env.clock, health.restarts);
+        let state = BoardState { faults, ..local.state(health.state) };
+
         let before = worker.known.k3s.clone();
         let had_key = !worker.known.key.is_empty();
         let response = worker.report(&state).await;
@@ -459,6 +465,7 @@ impl<'a> Worker<'a> {
         if self.is_of_known_cluster(session) {
             request.key.clone_from(&self.known.key);
             request.state = state.clone();
+            request.clock = Some(ClockReading::of(&*self.env.clock));
             request.addresses = addresses();
             request.boards_checksum = poweroff_files::boards_checksum();
             let proof = self.token().map(|token| trust::token_proof(&token.password, &request.key));

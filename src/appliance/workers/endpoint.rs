@@ -15,6 +15,7 @@ use super::names::{
 };
 use super::trust::{AgentToken, TokenEvidence};
 use crate::boards::config_report::{Refusal, RefusedServers};
+use crate::boards::faults::{ClockDifference, ClockReading};
 use crate::boards::joins::JoinedBoard;
 use crate::boards::poweroff_files;
 use crate::boards::poweroff_request::{BoardList, PoweroffRequest};
@@ -64,6 +65,10 @@ pub(super) struct WorkerRequest {
     pub(super) state: BoardState,
     /// All IP addresses of the worker, or none if they are unknown.
     pub(super) addresses: Vec<IpAddr>,
+    /// The worker's time. It is not in `state`, whose changes are passed on to all servers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) clock: Option<ClockReading>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) poweroff: Option<PoweroffRequest>,
     pub(super) claim: NameClaim,
     /// See [`password::replacement_id`].
@@ -71,6 +76,7 @@ pub(super) struct WorkerRequest {
     /// Whether the response should list the worker's volumes.
     pub(super) wants_volumes: bool,
     /// The only content of a request from a server that cannot join or start.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) refusal: Option<Refusal>,
     /// See [`TokenEvidence::proof`]. It is empty if the worker's token is not valid for a server.
     pub(super) token_proof: Option<String>,
@@ -78,6 +84,7 @@ pub(super) struct WorkerRequest {
     pub(super) was_token_confirmed: bool,
     /// The key of a worker that now has an agent token. It is not sent as `key`, because a release
     /// before 0.7.0 would take the request for a report, and might respond with the servers' token.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) returned_key: Option<String>,
     /// See [`poweroff_files::boards_checksum`].
     pub(super) boards_checksum: Option<u32>,
@@ -394,6 +401,8 @@ impl WorkerEndpoint {
             request.state.facts.node = node.parse().ok();
         }
 
+        request.state.faults.clock_difference = self.compare_clocks(&request);
+
         let mut response = self.handle_report(&request).await?;
         let evidence = request.token_evidence();
         response.order =
@@ -402,6 +411,25 @@ impl WorkerEndpoint {
             response.confirmed_proof = request.token_proof;
         }
         Ok(response)
+    }
+
+    /// Returns how the clock of a worker disagrees with this server's, if it does.
+    fn compare_clocks(&self, request: &WorkerRequest) -> Option<ClockDifference> {
+        let of_worker = request.clock?;
+        let of_server = ClockReading::of(&*self.server.node.env().clock);
+
+        let view = self.server.view();
+        let previous = view.state(&request.name);
+        let has_differed = previous.is_some_and(|state| state.faults.clock_difference.is_some());
+        if !of_worker.differs_from(of_server, has_differed) {
+            return None;
+        }
+
+        Some(ClockDifference {
+            server: self.config.node_name.clone(),
+            is_server_synchronized: of_server.is_synchronized,
+            is_worker_synchronized: of_worker.is_synchronized,
+        })
     }
 
     /// Handles the parts of a report that do not concern jobs.

@@ -6,6 +6,7 @@ pub mod client;
 mod endpoint;
 mod names;
 pub mod refusal;
+mod sensors;
 mod trust;
 
 pub use endpoint::WorkerEndpoint;

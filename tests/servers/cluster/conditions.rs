@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::Ipv4Addr;
 
-use serde_json::Value;
+use k3s_server::env::host;
+use k3s_server::types::unix_seconds;
+use serde_json::{Value, json};
 
+use crate::security::worker_client;
 use crate::support::cluster::Cluster;
 use crate::support::etcd::http_get;
 use crate::support::events::assert_mentions;
@@ -218,4 +221,28 @@ fn cluster_with_the_token_of_a_former_example_serves_and_warns() {
 
     assert_eq!(condition["severity"], "warning");
     assert_mentions(condition["remedy"].as_str().unwrap(), &["token rotate"]);
+}
+
+#[test]
+fn clock_of_a_worker_is_compared_unless_its_release_sends_none() {
+    let server = Machine::configured("pi-1", "cluster-init: true\n").started();
+    let key = worker_client::register(&server, "w-1");
+    let report_until = |clock: Value, id: &str, is_listed: bool| {
+        until(&format!("{id} is listed: {is_listed}"), || {
+            let mut report = json!({ "name": "w-1", "key": key, "state": { "k3s": "ready" } });
+            if !clock.is_null() {
+                report["clock"] = clock.clone();
+            }
+            worker_client::send_blocking(&server, None, &report).unwrap();
+            listed(&server, id, Some("w-1")).is_some() == is_listed
+        });
+    };
+
+    // Release 0.9.0 sends no time.
+    report_until(Value::Null, "worker-away", false);
+    assert_eq!(listed(&server, "clock-wrong", Some("w-1")), None);
+
+    let three_days_ago = unix_seconds(host::env().clock.wall()) - 3 * 86_400;
+    report_until(json!({ "at": three_days_ago, "synced": false }), "clock-wrong", true);
+    report_until(Value::Null, "clock-wrong", false);
 }

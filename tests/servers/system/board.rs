@@ -2,15 +2,18 @@
 
 use serde_json::Value as Json;
 
+use super::fake::{self, Start};
 use super::host::{Host, UNIT, until};
 use super::journal::wait_for;
 use super::k3s::{self, TOKEN, handed_over, journal, property, ready};
 use super::lab::Lab;
+use super::nodes;
 use super::scenario::CONFIG;
 use crate::support::events::{Code, assert_mentions};
 
 const AGENT: &str = "k3s-agent.service";
 const ALARM: &str = "/sys/class/hwmon/hwmon2/in0_lcrit_alarm";
+const TEMPERATURE: &str = "/sys/class/thermal/thermal_zone0/temp";
 
 /// Gives the host the sensors of a Raspberry Pi.
 fn add_sensors(host: &Host) {
@@ -52,6 +55,77 @@ fn servers_and_workers_count_under_voltage_across_a_restart() {
     let mut findings = findings["findings"].as_array().unwrap().iter();
     let supply = findings.find(|finding| finding["test"] == "supply").expect(&report);
     assert!(code == 1 && supply["verdict"] == "failed" && report.contains("61 °C"), "{report}");
+}
+
+/// Waits until a server lists a condition of the worker `pi-2`, or no longer lists it.
+fn wait_for_worker(server: &Host, id: &str, is_listed: bool) {
+    until(&format!("{id} of the worker is listed: {is_listed}"), || {
+        let status = server.status();
+        let mut of_worker =
+            status.conditions().iter().filter(|it| it.board.as_deref() == Some("pi-2"));
+        of_worker.any(|it| it.id == id) == is_listed
+    });
+}
+
+fn start_worker(server: &Host, worker: &Host, lines: &str) {
+    let settings = server.run(&["k3s-server", "config", "new-board", "--worker"]);
+    worker.write(CONFIG, settings + lines);
+    worker.run(&["systemctl", "start", UNIT]);
+    ready(worker, AGENT);
+}
+
+#[test]
+fn supply_and_heat_of_a_worker_are_notified_and_one_weak_supply_only_once() {
+    let lab = nodes::cluster(1, 1, "notify-url: http://127.0.0.1:8080/cgi-bin/note\n");
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+    server.write(
+        "/srv/cgi-bin/note",
+        "#!/bin/sh\n{ head -c $CONTENT_LENGTH; echo; } >>/run/notes; echo\n",
+    );
+    server.shell("touch /run/notes; chmod +x /srv/cgi-bin/note");
+    server.shell("systemd-run --quiet busybox httpd -f -p 8080 -h /srv");
+    let notifications = |id: &str| -> Vec<String> {
+        let all = server.run(&["cat", "/run/notes"]);
+        all.lines().filter(|line| line.contains(id)).map(str::to_owned).collect()
+    };
+    lab.hosts.iter().for_each(add_sensors);
+    server.run(&["systemctl", "restart", UNIT]);
+    start_worker(server, worker, "");
+
+    worker.shell(&format!("echo 1 >{ALARM}"));
+    until("the supply is notified", || !notifications("under-voltage").is_empty());
+    server.shell(&format!("echo 1 >{ALARM}"));
+    until("both boards have the condition", || {
+        server.status().conditions().iter().filter(|it| it.id == "under-voltage").count() == 2
+    });
+
+    // This notification is due after the one that the server's supply would have.
+    worker.shell(&format!("echo 86000 >{TEMPERATURE}"));
+    until("the heat is notified", || !notifications("too-hot").is_empty());
+    assert_mentions(&notifications("too-hot")[0], &["pi-2", "86 °C"]);
+    let of_supply = notifications("under-voltage");
+    assert!(of_supply.len() == 1 && of_supply[0].contains("pi-2"), "{of_supply:?}");
+
+    worker.shell(&format!("echo 74000 >{TEMPERATURE}"));
+    wait_for_worker(server, "too-hot", false);
+}
+
+#[test]
+fn ignored_setting_and_crash_loop_of_a_worker_are_conditions() {
+    let lab = nodes::cluster(1, 1, "");
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+    start_worker(server, worker, "pod-shutdown-timeout: soon\nauto-upgrade: Sonntag\n");
+
+    wait_for_worker(server, "configuration-wrong", true);
+    let status = server.status();
+    let sentence = &status.condition("configuration-wrong").unwrap().sentence;
+    assert!(sentence.ends_with(": pod-shutdown-timeout"), "{sentence}");
+    worker.shell(&format!("sed -i /soon/d {CONFIG}; systemctl restart k3s-server"));
+    wait_for_worker(server, "configuration-wrong", false);
+
+    fake::set_start(worker, Start::Exit { status: 1 });
+    worker.run(&["systemctl", "restart", "--no-block", AGENT]);
+    wait_for_worker(server, "k3s-restarting", true);
 }
 
 #[test]

@@ -8,6 +8,7 @@ use super::certificates;
 use super::leftovers;
 use super::mailbox::{FileMailbox, Mailbox};
 use crate::boards::K3sState;
+use crate::boards::faults::WorkerFaults;
 use crate::boards::probe::ProbeResults;
 use crate::rollout::record::action::RolloutAction;
 use crate::rollout::record::job::{BoardState, JobOrder, JobState, JobTask, RootState};
@@ -176,6 +177,7 @@ impl BoardAgent {
                 .unwrap_or_default(),
             // Like the inventory, the probe exists only beside the package's unit.
             probe: self.inventory.as_ref().map(|_| ProbeResults::read()).unwrap_or_default(),
+            faults: WorkerFaults::default(),
             memory: MemoryReport::of_daemon(),
             settings: if lacks_root { None } else { self.settings(job.as_ref(), now) },
             k3s,

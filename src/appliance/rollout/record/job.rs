@@ -12,6 +12,7 @@ use super::encryption_keys::EncryptionKeys;
 use super::settings::{BoardSettings, SettingsChange};
 use super::window::WindowState;
 use crate::boards::K3sState;
+use crate::boards::faults::WorkerFaults;
 use crate::boards::probe::ProbeResults;
 use k3s_server_k3s::pod_memory::report::MemoryReport;
 use k3s_server_k3s::release::K3sVersion;
@@ -237,6 +238,9 @@ pub struct BoardState {
     pub reboot_keys: Vec<String>,
     #[serde(flatten)]
     pub probe: ProbeResults,
+    /// The faults of a worker's hardware and system. A server reports its own as conditions.
+    #[serde(skip_serializing_if = "WorkerFaults::is_empty")]
+    pub faults: WorkerFaults,
     /// The state of the memory reserve, and the pods that were killed for lack of memory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<MemoryReport>,
