@@ -519,6 +519,23 @@ fn drop_in_that_the_operator_has_emptied_stays_empty() {
 }
 
 #[test]
+fn edited_file_is_adopted_beside_a_drop_in_that_has_lost_its_settings() {
+    const COPY: &str = "etc/k3s/.last-settings/drop-in-zz-this-board.yaml";
+    const EDITED: &str = "node-name: pi-1\ndisable: traefik\n";
+    let board = Board::new();
+    board.write("node-name: pi-1\n");
+    board.start();
+    board.put(COPY, "debug: true\n");
+    board.put("etc/k3s/config.yaml.d/zz-this-board.yaml", &"\0".repeat(12));
+
+    board.write(EDITED);
+    let output = board.start();
+
+    assert_eq!(board.config(), EDITED, "{output}");
+    assert!(output.contains(&format!("sudo cp /{COPY} ")), "{output}");
+}
+
+#[test]
 fn as_root_full_temporary_directory_empties_no_file() {
     require::root();
     let board = Board::new();

@@ -84,6 +84,8 @@ merge() {
 # Status 1 and the timeout mean that the file is valid, but could not be compared with the cluster.
 would_start() {
     [ ! -d "$CONFIG.d" ] || cp -R -L -p "$CONFIG.d" "$WORK/config.yaml.d"
+    # A drop-in that has lost its settings is read from its copy.
+    [ ! -d "$LAST" ] || cp -R -L -p "$LAST" "$WORK/.last-settings"
     # The check tests whether the server's account can read the file, so it gets its final permissions first.
     chgrp "$GROUP" "$WORK" "$WORK/config.yaml" 2>/dev/null
     chmod 750 "$WORK" && chmod 640 "$WORK/config.yaml"
@@ -91,7 +93,10 @@ would_start() {
     case $? in 0 | 1 | 124) return 0 ;; *) return 1 ;; esac
 }
 
-check_output() { sed -e "s|$WORK/config.yaml.d|/etc/k3s/config.yaml.d|g" -e "s|$WORK/config.yaml|$SOURCE|g" -e 's/^/  /' "$WORK/said"; }
+check_output() {
+    sed -e "s|$WORK/config.yaml.d|/etc/k3s/config.yaml.d|g" -e "s|$WORK/.last-settings|/etc/k3s/.last-settings|g" \
+        -e "s|$WORK/config.yaml|$SOURCE|g" -e 's/^/  /' "$WORK/said"
+}
 
 store_configuration() {
     [ ! -e "$CONFIG" ] || cmp -s "$CONFIG" "$WORK/config.yaml" || replace "$CONFIG" "$ROOT$PREVIOUS" 600 || return
