@@ -162,7 +162,6 @@ struct DirectoryEntries {
 impl DirectoryEntries {
     fn of(dir: &Path) -> Self {
         let mut paths = with_files_below(dir, 1).split_off(1);
-        paths.retain(|path| !path.ends_with("lost+found"));
         paths.sort();
         let is_unused = paths.is_empty();
 
@@ -181,12 +180,15 @@ fn entry_for(path: &Path) -> Option<&'static Entry> {
     MAP.iter().find(|entry| entry.covers(name) || entry.name.starts_with(&directory))
 }
 
-/// Returns a path, followed by what lies up to `depth` levels below it.
+/// Returns a path, followed by what lies up to `depth` levels below it. The `lost+found` of a disk
+/// belongs to root, and is left out.
 fn with_files_below(path: &Path, depth: usize) -> Vec<PathBuf> {
     let mut paths = vec![path.to_owned()];
     if depth > 0 {
         for entry in fs::read_dir(path).into_iter().flatten().flatten() {
-            paths.extend(with_files_below(&entry.path(), depth - 1));
+            if entry.file_name() != "lost+found" {
+                paths.extend(with_files_below(&entry.path(), depth - 1));
+            }
         }
     }
     paths

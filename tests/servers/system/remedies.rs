@@ -115,6 +115,11 @@ fn data_directory_at_the_root_of_a_disk_leaves_the_apps_files_alone() {
     etcdctl("/mnt/ssd", "put kept yes");
     assert_eq!(host.shell("stat -c %u /mnt/ssd/photos/a").trim(), "1234");
 
+    // A disk that is mounted at `backups` has a directory that only root can read.
+    host.shell("install -d -o k3s-server -g k3s-server /mnt/ssd/backups");
+    host.shell("mkdir -m 700 /mnt/ssd/backups/lost+found");
+    host.shell("mv /mnt/ssd/photos /mnt; k3s-server check; mv /mnt/photos /mnt/ssd");
+
     // `cp -r` gives every file to root.
     host.shell("systemctl stop k3s-server; cp -r /mnt/ssd /mnt/copy");
     host.write(CONFIG, "cluster-init: true\ndb-dir: /mnt/copy\n");
