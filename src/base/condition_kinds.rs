@@ -1,6 +1,26 @@
 //! Lists all kinds of conditions. The configuration names them too.
 //!
 //! An id never changes its meaning, because alert rules and automations refer to it.
+//!
+//! # Classify a new kind
+//!
+//! A kind that is in none of these lists is independent of all others. The paths are below
+//! `src/appliance`, except the first.
+//!
+//! | list | file | question |
+//! |---|---|---|
+//! | [`Kind::can_be_silenced`] | this one | May `silence-notices` hide it? |
+//! | `OF_A_LOST_BOARD` | `conditions/condition.rs` | Does a board raise it just by being off? |
+//! | `is_past_event` | `conditions/condition.rs` | Is it notified once, without an end? |
+//! | `EXPECTED_DURING_ROLLOUT` | `conditions/overview.rs` | Is it only a notice while a rollout works on its board? |
+//! | `EFFECTS` | `notify/causes.rs` | Does its notification cover other kinds on its board? |
+//! | `OF_A_FAILED_K3S` | `notify/causes.rs` | Does it follow from a K3s that fails? |
+//! | `SHARED` | `notify/causes.rs` | Does one cause raise it on several boards, minutes apart? |
+//! | `SLOW_TO_DETECT` | `notify/delivery_state.rs` | Does a restarted server need minutes to detect it again? |
+//! | `HIDE_PODS` | `notify/delivery_state.rs` | Is the state of its board's pods unknown while it lasts? |
+//!
+//! A fault of a board's own hardware or system is also raised for workers, in
+//! `conditions/worker_checks.rs`.
 
 /// Declares the condition kinds together with their ids.
 macro_rules! kinds {
@@ -146,13 +166,13 @@ kinds! {
     AddressConflict = "address-conflict",
     /// A server cannot hold the cluster address, or no server holds it.
     AddressUnusable = "address-unusable",
-    /// A server's clock is not set, or differs widely from the other servers' clocks.
+    /// A board's clock is not set, or differs widely from the other boards' clocks.
     ClockWrong = "clock-wrong",
     /// A background task of a server is stuck or keeps failing.
     TaskFailing = "duty-failing",
     /// A server cannot renew the datastore's own certificates.
     RenewalFailed = "renewal-failed",
-    /// A server's configuration has errors, so it runs without some of its settings.
+    /// A board's configuration has errors, so it runs without some of its settings.
     ConfigurationWrong = "configuration-wrong",
     /// Information that is needed to call the cluster healthy is unavailable.
     Unknown = "unknown",

@@ -9,6 +9,7 @@
 )]
 
 mod cli;
+mod condition_reference;
 mod config;
 mod config_people;
 mod events;
