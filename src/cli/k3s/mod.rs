@@ -118,7 +118,7 @@ pub(super) enum K3sCommand {
     /// Fail unless the disk that holds K3s' data directory is mounted
     #[command(hide = true)]
     WaitForDisk,
-    /// Restart k3s-server if K3s' configuration has changed before this board has joined
+    /// Start k3s-server for K3s, or restart it if K3s' configuration has changed before joining
     #[command(hide = true)]
     FollowSettings,
     /// Support the scripts that read and write the boot partition

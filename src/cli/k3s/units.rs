@@ -12,7 +12,7 @@ use k3s_server_cluster::identity;
 use k3s_server_host::systemctl::{self, DATASTORE};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::{carry, lost_settings, start_refusal};
-use k3s_server_k3s::handover::config_owner;
+use k3s_server_k3s::handover::config_owner::{self, ConfigOwner};
 use k3s_server_k3s::repair::runtime_state::quarantine;
 use k3s_server_k3s::repair::{empty_keys, unpacked};
 use k3s_server_k3s::service::detect::{self, K3sInstallation};
@@ -161,13 +161,45 @@ pub(super) fn wait_for_disk(call: &CommandContext<'_>) -> Result<(), CommandFail
     wait_until_mounted(&[&data_dir, &storage])
 }
 
-/// Restarts a running daemon whose copy of K3s' settings is outdated, on a board that has not
-/// joined.
+/// Runs before every start of K3s. Starts the daemon if K3s needs it. On a board that has not
+/// joined, restarts a running daemon whose copy of K3s' settings is outdated.
 pub(super) fn follow_settings(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let carried = call.load().ok().and_then(|loaded| carry::plan(&loaded, &call.paths()));
+    let Ok(loaded) = call.load() else { return Ok(()) };
+    let paths = call.paths();
+
+    if units::k3s_lacks_datastore() && starts_with_k3s(&loaded.config, &paths)? {
+        writeln!(call.out, "starting k3s-server, because K3s needs it")?;
+        return units::start_datastore().map_err(failed);
+    }
+
+    let carried = carry::plan(&loaded, &paths);
     if !(carried.is_some_and(|carried| carried.is_outdated()) && units::runs(DATASTORE)) {
         return Ok(());
     }
     writeln!(call.out, "restarting k3s-server, because K3s' configuration has changed")?;
     systemctl::run(&["--no-block", "restart", DATASTORE]).map_err(failed)
+}
+
+/// Returns whether a start of K3s also starts the daemon.
+///
+/// K3s' installer disables the daemon together with the package's unit of K3s, and its own unit
+/// does not want the daemon. A `Wants=` in the drop-in would also apply to a K3s with its own data.
+fn starts_with_k3s(config: &Config, paths: &K3sPaths) -> io::Result<bool> {
+    let effective = EffectiveConfig::of(config, paths);
+    let config = effective.with_data_dir(config);
+    let found = config_owner::inspect(paths, &effective, &config.data_dir, &config.db_dir);
+
+    // Only a running datastore can show that it holds the data of a K3s that was not handed over.
+    let is_imported = false;
+    match config_owner::config_owner(found, is_imported) {
+        ConfigOwner::K3sServer => Ok(true),
+        ConfigOwner::NotImported(_) => Ok(false),
+        ConfigOwner::Operator(_) => {
+            let authorities = effective.values("datastore-cafile");
+            let is_ours =
+                authorities.iter().any(|file| Path::new(file).starts_with(&config.db_dir));
+            // Such a K3s keeps running when the operator stops the datastore.
+            Ok(is_ours && !units::has_run(DATASTORE)?)
+        }
+    }
 }

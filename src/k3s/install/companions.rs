@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use super::{InstallError, link_commands};
@@ -17,11 +16,17 @@ const SCRIPT_DIRECTORY: &str = "/usr/local/bin";
 const KILLALL: &str = "/usr/libexec/k3s-server-killall";
 const UNINSTALL: &str = "/usr/libexec/k3s-server-uninstall";
 
-/// Returns the links that a server or a worker gets, each with the package's script that it runs.
-pub(super) fn scripts(role: BoardRole) -> [(PathBuf, &'static Path); 2] {
+/// Returns the path and the text of each script that a server or a worker gets. They are not links,
+/// because K3s' installer would write its own scripts through those into the package's files.
+pub(super) fn scripts(role: BoardRole) -> [(PathBuf, String); 2] {
     let uninstall = if role.is_worker() { "k3s-agent-uninstall.sh" } else { "k3s-uninstall.sh" };
     [("k3s-killall.sh", KILLALL), (uninstall, UNINSTALL)]
-        .map(|(name, script)| (Path::new(SCRIPT_DIRECTORY).join(name), Path::new(script)))
+        .map(|(name, program)| (Path::new(SCRIPT_DIRECTORY).join(name), script_that_runs(program)))
+}
+
+/// Returns the text of a script. The package's `preinst` writes the same text.
+fn script_that_runs(program: &str) -> String {
+    format!("#!/bin/sh\nexec {program} \"$@\"\n")
 }
 
 /// Returns the path of the environment file of K3s' unit.
@@ -46,9 +51,9 @@ pub fn create(
     if before.is_none_or(|before| before != text && !variables.is_empty()) {
         grant::replace(&path, &text, None, 0o600).map_err(InstallError::at(&path))?;
     }
-    for (link, script) in scripts(role) {
-        if link.symlink_metadata().is_err() {
-            symlink(script, &link).map_err(InstallError::at(&link))?;
+    for (script, text) in scripts(role) {
+        if script.symlink_metadata().is_err() {
+            grant::replace(&script, &text, None, 0o755).map_err(InstallError::at(&script))?;
         }
     }
     let program = program::path();

@@ -90,7 +90,7 @@ pub fn purge(
     let mut paths = datastore_files(&config.db_dir, report);
     paths.extend(K3S_DIRECTORIES.map(|name| config.data_dir.join(name)));
     paths.extend(configuration_files(config, k3s_paths));
-    paths.extend(script_links());
+    paths.extend(own_scripts());
     for path in paths {
         let deleted = match path.symlink_metadata() {
             Ok(found) if found.is_dir() => delete(&path),
@@ -145,15 +145,15 @@ fn configuration_files(config: &Config, k3s_paths: &K3sPaths) -> Vec<PathBuf> {
     paths
 }
 
-/// Returns the links, such as `k3s-uninstall.sh`, that still point to the package's scripts.
-fn script_links() -> Vec<PathBuf> {
-    let mut links = Vec::new();
-    for (link, script) in BoardRole::ALL.into_iter().flat_map(companions::scripts) {
-        if fs::read_link(&link).is_ok_and(|target| target == script) {
-            links.push(link);
+/// Returns the scripts, such as `k3s-uninstall.sh`, that still have the installer's text.
+fn own_scripts() -> Vec<PathBuf> {
+    let mut paths = Vec::new();
+    for (path, text) in BoardRole::ALL.into_iter().flat_map(companions::scripts) {
+        if fs::read_to_string(&path).is_ok_and(|found| found == text) {
+            paths.push(path);
         }
     }
-    links
+    paths
 }
 
 /// Deletes the file that this board has adopted from a boot partition. It holds the token, and the

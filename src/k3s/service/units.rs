@@ -70,6 +70,17 @@ pub fn start(unit: &str, runtime_dir: &Path) -> std::io::Result<()> {
     cancel_start(runtime_dir)
 }
 
+/// Returns whether K3s runs or is about to start, while the datastore neither runs nor starts.
+pub fn k3s_lacks_datastore() -> bool {
+    let is_wanted = |unit| UnitState::of(unit).is_some_and(|it| it.is_running() || it.has_job);
+    !is_wanted(DATASTORE) && (is_wanted(K3S) || is_wanted(systemctl::K3S_AGENT))
+}
+
+/// Starts the datastore without waiting. Fails instead of cancelling a queued stop.
+pub fn start_datastore() -> std::io::Result<()> {
+    systemctl::run(&["--no-block", "--job-mode=fail", "start", DATASTORE])
+}
+
 /// Restarts the handover and waits for it. A handover in progress may have read older settings.
 pub fn hand_over_again() -> std::io::Result<()> {
     systemctl::run(&["restart", HANDOVER])
@@ -127,7 +138,7 @@ pub const fn of_k3s(role: BoardRole) -> &'static str {
 }
 
 /// Returns whether the unit has been active since boot.
-fn has_run(unit: &str) -> std::io::Result<bool> {
+pub fn has_run(unit: &str) -> std::io::Result<bool> {
     is_set("ActiveEnterTimestampMonotonic", unit)
 }
 

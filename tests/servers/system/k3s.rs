@@ -1,6 +1,7 @@
 //! Tests of K3s on the datastore, set up with one file, one token and one `systemctl` command. The
 //! hosts run the fake K3s.
 
+mod installer;
 mod restoring;
 
 use std::fs;
@@ -377,14 +378,14 @@ fn k3s_configuration_is_adopted_and_released_on_command() {
     assert_eq!(token(), before);
 }
 
-/// The installer's unit does not start the datastore, so K3s runs first and waits for its token.
+/// Nothing starts the datastore at first, so K3s runs before it and waits for its token.
 #[test]
 fn k3s_from_its_installer_uses_this_datastore() {
     let lab = boot(1);
     let host = &lab.hosts[0];
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
     host.write("/etc/systemd/system/k3s.service", INSTALLED);
-    host.run(&["systemctl", "daemon-reload"]);
+    host.run(&["systemctl", "mask", "k3s-server-settings"]);
     host.run(&["systemctl", "start", "--no-block", K3S]);
     until("K3s has a process", || property(host, K3S, "MainPID") != "0");
     host.run(&["systemctl", "start", UNIT]);

@@ -1,0 +1,121 @@
+//! Tests of a board on which K3s' own installer runs. These imitate its steps; the event
+//! `k3s-procedures` of tests/k3s runs the real script.
+
+use std::fs;
+
+use super::{HANDED_OVER, INSTALLED, K3S, TOKEN, boot, handed_over, journal, property, ready};
+use crate::system::fake::{self, Start};
+use crate::system::host::{Host, UNIT, until};
+use crate::system::lab::Lab;
+use crate::system::package;
+use crate::system::scenario::CONFIG;
+
+const KILLALL: &str = "/usr/local/bin/k3s-killall.sh";
+const SCRIPT_OF_K3S: &str = "#!/bin/sh\nsystemctl stop k3s\n";
+
+/// Changes a host as K3s' installer does, in its order.
+fn run_installer(host: &Host) {
+    host.write(KILLALL, SCRIPT_OF_K3S);
+    host.run(&["systemctl", "disable", K3S]);
+    host.write("/etc/systemd/system/k3s.service", INSTALLED);
+    host.shell("systemctl enable /etc/systemd/system/k3s.service; systemctl restart k3s");
+}
+
+fn install_server(host: &Host) {
+    host.shell("INSTALL_K3S_SKIP_DOWNLOAD=true k3s-server install server --cluster-init");
+    ready(host, K3S);
+}
+
+fn is_off(host: &Host, unit: &str) -> bool {
+    property(host, unit, "ActiveState") == "inactive" && property(host, unit, "Job").is_empty()
+}
+
+#[test]
+fn datastore_starts_and_stops_with_the_installers_unit() {
+    let mut lab = boot(1);
+    let host = &mut lab.hosts[0];
+    install_server(host);
+    host.shell("journalctl --sync; journalctl -t k3s | grep 'serving with'");
+
+    run_installer(host);
+
+    host.shell("grep k3s-server /usr/libexec/k3s-server-killall");
+    host.reboot();
+    ready(host, K3S);
+    assert!(host.is_active());
+
+    host.run(&["systemctl", "stop", UNIT]);
+    assert!(is_off(host, K3S) && is_off(host, UNIT));
+    host.run(&["systemctl", "start", K3S]);
+    assert!(host.is_active());
+
+    host.run(&["systemctl", "disable", K3S]);
+    host.reboot();
+    assert!(is_off(host, K3S) && is_off(host, UNIT));
+}
+
+#[test]
+fn installer_starts_the_datastore_of_a_board_that_is_only_configured() {
+    let lab = boot(1);
+    let host = &lab.hosts[0];
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+
+    run_installer(host);
+
+    assert!(host.is_active());
+}
+
+/// The first case is a K3s before an import, and after the way back from one.
+#[test]
+fn k3s_with_other_data_does_not_start_the_datastore() {
+    let lab = boot(1);
+    let host = &lab.hosts[0];
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    host.write("/etc/systemd/system/k3s.service", INSTALLED);
+    host.run(&["systemctl", "daemon-reload"]);
+    fake::set_start(host, Start::Hang);
+
+    for (path, text) in [
+        ("/var/lib/rancher/k3s/server/db/state.db", ""),
+        ("/etc/rancher/k3s/config.yaml", "datastore-endpoint: postgres://127.0.0.1\n"),
+    ] {
+        host.write(path, text);
+        host.run(&["systemctl", "start", "--no-block", K3S]);
+        until("K3s has a process", || property(host, K3S, "MainPID") != "0");
+
+        assert!(is_off(host, UNIT), "{path}");
+        assert_eq!(property(host, UNIT, "InactiveExitTimestampMonotonic"), "0", "{path}");
+        host.shell(&format!("test ! -e {HANDED_OVER}; systemctl stop k3s; rm {path}"));
+    }
+}
+
+#[test]
+fn package_repairs_a_board_on_which_the_installer_has_run() {
+    let lab = Lab::boot_bare(1);
+    let host = &lab.hosts[0];
+    host.write("/root/package.deb", fs::read(package::build(host, "1")).unwrap());
+    host.shell("dpkg -i /root/package.deb");
+    fake::install(host, fake::script());
+    install_server(host);
+
+    // Earlier releases have links, and leave K3s waiting for the datastore after a boot.
+    host.shell(&format!(
+        "ln -sf /usr/libexec/k3s-server-killall {KILLALL}
+         ln -sf /usr/libexec/k3s-server-uninstall /usr/local/bin/k3s-uninstall.sh"
+    ));
+    run_installer(host);
+    handed_over(host);
+    fake::set_start(host, Start::Hang);
+    host.shell("systemctl stop k3s-server; systemctl mask k3s-server-settings");
+    host.run(&["systemctl", "start", "--no-block", K3S]);
+    until("K3s waits", || journal(host, K3S).contains(Start::HANGING));
+    host.shell("systemctl unmask k3s-server-settings");
+    assert!(!host.is_active());
+
+    host.shell("dpkg -i /root/package.deb");
+
+    until("the datastore runs", || host.is_active());
+    assert_eq!(host.shell("find /usr/local/bin -name '*.sh' -type l"), "");
+    host.shell("test -x /usr/local/bin/k3s-uninstall.sh; dpkg --remove k3s-server");
+    assert_eq!(host.shell("cat /usr/local/bin/*.sh"), SCRIPT_OF_K3S);
+}
