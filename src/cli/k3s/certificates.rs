@@ -75,10 +75,17 @@ pub(super) fn renew(wait: &WaitFlag, call: &mut CommandContext<'_>) -> Result<()
 /// Renews the CAs that are due, and discards certificates that are not valid yet. A failure is
 /// reported, and does not prevent the start.
 pub(super) fn repair(env: &Env, config: &Config, report: &mut dyn FnMut(String)) {
-    if !config.boolean("renew-certificates") || clock_is_unset(env.clock.wall()) {
+    if clock_is_unset(env.clock.wall()) {
         return;
     }
     let now = certificate_time(env.clock.wall());
+    if let Err(error) = certificates::complete_rotation(&config.data_dir, now, report) {
+        report(format!("cannot discard a certificate that is not valid yet: {error}"));
+    }
+    if !config.boolean("renew-certificates") {
+        return;
+    }
+
     let is_synchronized = env.clock.is_synchronized() == Some(true);
     if is_synchronized && let Err(error) = certificates::discard_future(config, now, report) {
         report(format!("cannot discard a certificate that is not valid yet: {error}"));

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::certificates;
+use super::certificates::{self, Validity};
 use super::leftovers;
 use super::mailbox::{FileMailbox, Mailbox};
 use crate::boards::K3sState;
@@ -45,6 +45,9 @@ const REPAIR_INTERVAL: Duration = Duration::from_hours(1);
 const FACTS_DELAY: Duration = Duration::from_secs(10);
 const FACTS_AGE_MAX: Duration = Duration::from_mins(5);
 
+/// The smallest step of the clock, in seconds, after which the facts are refreshed.
+const CLOCK_STEP_SECONDS: u64 = 10 * 60;
+
 /// The interval between checks that the package's units and files exist.
 const INVENTORY: Duration = Duration::from_secs(20);
 
@@ -55,8 +58,19 @@ const SETTINGS: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy)]
 struct FactsRequest {
     at: Instant,
+    /// The wall-clock time of the request, in Unix seconds.
+    wall: i64,
     /// Whether K3s was ready at the last check since the request.
     was_ready: bool,
+}
+
+impl FactsRequest {
+    /// Returns whether the clock was set since the request. K3s may have issued certificates with
+    /// the previous time, and then never becomes ready.
+    fn has_clock_stepped(&self, now: Instant, wall: i64) -> bool {
+        let elapsed = now.saturating_duration_since(self.at).as_secs();
+        wall.abs_diff(self.wall.saturating_add_unsigned(elapsed)) >= CLOCK_STEP_SECONDS
+    }
 }
 
 /// The daemon's agent that tracks the local node's state and passes jobs to the root unit.
@@ -68,8 +82,8 @@ pub struct BoardAgent {
     /// The time at which K3s will be restarted outside a rollout, unless its certificates are
     /// renewed first.
     renews_alone: Option<Instant>,
-    /// The time at which K3s was last restarted because its certificates were invalid.
-    repaired: Option<Instant>,
+    /// The last restart of K3s because of invalid certificates, until they are valid again.
+    repaired: Option<(Instant, Validity)>,
     /// Returns whether a K3s process exists, which is false if the operator has stopped it.
     runs_k3s: fn() -> bool,
     inventory: Option<BoardInventory>,
@@ -134,10 +148,14 @@ impl BoardAgent {
             DAILY
         };
 
+        let wall = certificate_time(self.env.clock.wall());
         if let Some(request) = &mut self.facts_requested {
             let has_become_ready = is_ready && !request.was_ready;
             request.was_ready = is_ready;
-            if now < request.at + age_max && !has_become_ready {
+            if now < request.at + age_max
+                && !has_become_ready
+                && !request.has_clock_stepped(now, wall)
+            {
                 return;
             }
         }
@@ -145,7 +163,7 @@ impl BoardAgent {
         if let Err(error) = self.mailbox.request_facts() {
             tracing::debug!(%error, "could not request new facts from the root unit");
         }
-        self.facts_requested = Some(FactsRequest { at: now, was_ready: is_ready });
+        self.facts_requested = Some(FactsRequest { at: now, wall, was_ready: is_ready });
     }
 
     /// Returns the node's current state.
@@ -257,8 +275,13 @@ impl BoardAgent {
         let today = certificate_time(self.env.clock.wall());
         let is_synchronized = self.env.clock.is_synchronized() == Some(true);
 
-        if self.renews && certificates::are_invalid(&state.facts, today, is_synchronized) {
-            self.replace_invalid_certificates(state);
+        let validity = certificates::validity(&state.facts, today, is_synchronized);
+        if validity == Validity::Valid {
+            self.repaired = None;
+        }
+
+        if self.renews && matches!(validity, Validity::Expired | Validity::NotYetValid) {
+            self.replace_invalid_certificates(state, validity);
         } else if state
             .facts
             .certificates_end
@@ -270,7 +293,7 @@ impl BoardAgent {
         }
     }
 
-    fn replace_invalid_certificates(&mut self, state: &BoardState) {
+    fn replace_invalid_certificates(&mut self, state: &BoardState, validity: Validity) {
         let now = self.env.clock.now();
         let Some(request) = self.facts_requested else { return };
 
@@ -281,9 +304,12 @@ impl BoardAgent {
         }
 
         let has_fresh_facts = now >= request.at + FACTS_DELAY;
-        let may_repeat = self.repaired.is_none_or(|at| now >= at + REPAIR_INTERVAL);
+        // A clock that was ahead for minutes needs one restart for each of its two steps.
+        let may_repeat = self
+            .repaired
+            .is_none_or(|(at, previous)| previous != validity || now >= at + REPAIR_INTERVAL);
         if has_fresh_facts && may_repeat && state.working().is_none() && (self.runs_k3s)() {
-            self.repaired = Some(now);
+            self.repaired = Some((now, validity));
             self.restart_k3s();
         }
     }
@@ -300,6 +326,10 @@ impl BoardAgent {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "agent_clock_tests.rs"]
+mod clock_tests;
 
 #[cfg(test)]
 mod tests {

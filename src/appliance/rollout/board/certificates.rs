@@ -7,7 +7,7 @@ use crate::rollout::record::action::{ActionHandler, FollowUp, JobContext};
 use crate::rollout::record::job::RootFacts;
 use k3s_server_cluster::pki::validity::{RELEASED, certificate_time};
 use k3s_server_k3s::pki::authorities::{AUTOMATIC_WINDOW, pinned_hash};
-use k3s_server_k3s::pki::certificates::{CertificateDates, authorities, leaves};
+use k3s_server_k3s::pki::certificates::{CertificateDates, authorities, latest_start, leaves};
 use k3s_server_settings::config::Config;
 
 const DAY: i64 = 24 * 60 * 60;
@@ -40,24 +40,42 @@ pub fn day(seconds: i64) -> String {
     time.strftime("%Y-%m-%d").to_string()
 }
 
-/// Returns whether K3s cannot work with its certificates, and would get new ones by a restart.
-/// Without a time server, one that is not valid yet may only mean that the clock is behind.
-pub(crate) fn are_invalid(facts: &RootFacts, now: i64, is_synchronized: bool) -> bool {
+/// The state of K3s' certificates at some time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Validity {
+    Valid,
+    Expired,
+    NotYetValid,
+    /// The dates are missing, or the clock may be the one that is wrong.
+    Unknown,
+}
+
+/// Returns the state of K3s' certificates. Without a time server, one that is not valid yet may
+/// only mean that the clock is behind.
+pub(crate) fn validity(facts: &RootFacts, now: i64, is_synchronized: bool) -> Validity {
     let start = facts.certificates_start.max(facts.authority_start);
-    facts.certificates_end.is_some_and(|end| ends_within(end, now, 0))
-        || (is_synchronized && start.is_some_and(|start| now < start))
+    let begins_later = start.is_some_and(|start| now < start);
+
+    if facts.certificates_end.is_some_and(|end| ends_within(end, now, 0)) {
+        Validity::Expired
+    } else if begins_later && is_synchronized {
+        Validity::NotYetValid
+    } else if begins_later || facts.certificates_start.is_none() {
+        Validity::Unknown
+    } else {
+        Validity::Valid
+    }
 }
 
 /// Returns the facts about the certificates of the local K3s. Needs root.
 pub(crate) fn with_dates(config: &Config, facts: RootFacts) -> RootFacts {
     let leaves = leaves(config);
     let mut authorities = authorities(config);
-    let of_leaves = CertificateDates::common(&leaves);
     let of_authorities = CertificateDates::common(&authorities);
 
     authorities.retain(|authority| authority.is_renewable_authority);
     RootFacts {
-        certificates_start: of_leaves.map(|dates| dates.start),
+        certificates_start: latest_start(config),
         certificates_end: CertificateDates::common(&[leaves, authorities].concat())
             .map(|it| it.end),
         authority_start: of_authorities.map(|dates| dates.start),
