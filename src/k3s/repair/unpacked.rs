@@ -16,6 +16,9 @@ use k3s_server_base::env::small_file;
 /// K3s' own list of the unpacked files and their checksums.
 const SUMS: &str = ".sha256sums";
 
+/// K3s' own list of the unpacked links and their targets.
+const LINKS: &str = ".links";
+
 /// Our marker in a directory that was verified and synced to disk.
 const VERIFIED_MARKER: &str = ".k3s-server-whole";
 
@@ -29,10 +32,7 @@ pub fn ensure_unpacked(
     let Some(release) = unpack(program, data_dir)? else { return Ok(()) };
     if !release.join(VERIFIED_MARKER).exists() {
         if !is_complete(&release)? {
-            report(format!(
-                "deleting {}, which K3s has not unpacked completely",
-                release.display()
-            ));
+            report(format!("deleting {}, which is incomplete or damaged", release.display()));
             fs::remove_dir_all(&release)?;
             unpack(program, data_dir)?;
         }
@@ -43,6 +43,19 @@ pub fn ensure_unpacked(
         fs::write(release.join(VERIFIED_MARKER), "")?;
     }
     link(&release, report)
+}
+
+/// Verifies the installed release again, because the card may have damaged a file since the first
+/// start. Returns its directory if it is damaged; the next start of K3s then unpacks it again.
+pub fn mark_if_damaged(program: &Path, data_dir: &Path) -> io::Result<Option<PathBuf>> {
+    let Some(release) = unpack(program, Some(data_dir))? else { return Ok(None) };
+    if is_complete(&release)? {
+        return Ok(None);
+    }
+
+    small_file::withdraw(&release.join(VERIFIED_MARKER))?;
+    nix::unistd::syncfs(fs::File::open(&release)?)?;
+    Ok(Some(release))
 }
 
 /// Runs a command that makes K3s unpack itself, and returns the directory that `K3S_DEBUG` reveals.
@@ -64,12 +77,22 @@ fn unpack(program: &Path, data_dir: Option<&Path>) -> io::Result<Option<PathBuf>
 }
 
 fn is_complete(release: &Path) -> io::Result<bool> {
-    if !release.join("bin").join(SUMS).exists() {
+    let programs = release.join("bin");
+    if !programs.join(SUMS).exists() || has_wrong_link(&programs) {
         return Ok(false);
     }
     let mut check = Command::new("sha256sum");
-    check.args(["--check", "--status", SUMS]).current_dir(release.join("bin"));
+    check.args(["--check", "--status", SUMS]).current_dir(programs);
     Ok(check.stdin(Stdio::null()).status()?.success())
+}
+
+/// Returns whether a link is missing, or has another target than K3s' list gives it.
+fn has_wrong_link(programs: &Path) -> bool {
+    let list = fs::read_to_string(programs.join(LINKS)).unwrap_or_default();
+    let mut links = list.lines().filter_map(|line| line.split_once(' '));
+    links.any(|(name, target)| {
+        !fs::read_link(programs.join(name)).is_ok_and(|found| found == Path::new(target))
+    })
 }
 
 /// Points `current` and the links of the CNI plugins at this release. K3s sets them only when it
@@ -140,6 +163,7 @@ mod tests {
         let script = format!(
             "#!/bin/sh\nr={}\necho \"level=debug msg=\\\"Asset dir $r\\\"\" >&2\n\
              [ -d $r ] && exit\nmkdir -p $r/bin $r/../cni; cd $r/bin; echo runc | tee runc >cni\n\
+             ln -s cni bridge; echo bridge cni >{LINKS}\n\
              sha256sum ./runc >{SUMS}; ln -sfn $r ../../current; ln -sfn $r/bin/cni ../../cni/bridge",
             release.display()
         );
@@ -163,6 +187,23 @@ mod tests {
         assert_eq!(unpack_and_list(&program).len(), 1);
         assert_eq!(fs::read_to_string(release.join("bin/runc")).unwrap(), "runc\n");
         assert_eq!(unpack_and_list(&program), [""; 0]);
+    }
+
+    #[test]
+    fn damage_after_the_first_start_is_repaired_once_it_is_marked() {
+        let dir = tempfile::tempdir().unwrap();
+        let (program, release) = launcher(dir.path(), "a");
+        unpack_and_list(&program);
+
+        for damage in ["echo damaged >runc", "rm bridge"] {
+            shell(&format!("cd \"$0\"/bin; {damage}"), &[&release]);
+            assert_eq!(unpack_and_list(&program), [""; 0], "a start reads no program");
+
+            assert_eq!(mark_if_damaged(&program, dir.path()).unwrap().as_ref(), Some(&release));
+
+            assert_eq!(unpack_and_list(&program).len(), 1, "{damage}");
+            assert_eq!(mark_if_damaged(&program, dir.path()).unwrap(), None);
+        }
     }
 
     #[test]
