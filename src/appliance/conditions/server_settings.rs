@@ -21,7 +21,7 @@ use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::existing_config::entries;
 use k3s_server_k3s::existing_config::shared;
 use k3s_server_k3s::existing_config::shared_values::{self, SettingDigests};
-use k3s_server_k3s::handover::own_authority;
+use k3s_server_k3s::handover::{own_authority, own_token};
 use k3s_server_settings::config::{CLUSTER_SERVERS, Config};
 use k3s_server_settings::config::{Comparison, keys};
 use k3s_server_settings::critical_flags::Flag;
@@ -54,6 +54,8 @@ pub(super) struct ServerSettings {
     pinned: Vec<String>,
     /// The paths of K3s' CAs that lack the key usage `keyCertSign`.
     unusable_authorities: Vec<String>,
+    /// Whether K3s has a token that the datastore cannot adopt.
+    has_own_token: bool,
 }
 
 impl ReportSection for ServerSettings {
@@ -104,6 +106,7 @@ impl ServerSettings {
             shown,
             pinned: entries::pinned_keys(config),
             unusable_authorities: unusable_authorities.collect(),
+            has_own_token: handover.as_deref().is_some_and(own_token::is_published),
         }
     }
 }
@@ -131,6 +134,11 @@ pub(super) fn evaluate(reports: &[ReportedBoard]) -> Vec<Finding> {
     let Differences(missed) = own_report.and_then(ReportedBoard::section).unwrap_or_default();
     found.extend(missed_changes::evaluate(&missed));
     missed_changes::offer_token_of_files(&mut found, &missed, &RolloutView::shared(reports));
+    if let Some(finding) = own_token_of_k3s(&servers) {
+        // The other fixes fail until that K3s has restarted, and this one ends their cause too.
+        found.retain(|other| other.kind != Kind::TokenOutdated);
+        found.push(finding);
+    }
 
     let mut differing = Vec::from_iter(differences(&servers));
     differing.extend(files.iter().filter_map(|(name, file)| unapplied(name, &file.unapplied)));
@@ -167,6 +175,21 @@ fn unusable_authority(servers: &BTreeMap<&str, ServerSettings>) -> Option<Findin
     let path = servers.values().find_map(|server| server.unusable_authorities.first())?;
     let sentence = format!("The CA {} {}", one_line(path), own_authority::UNUSABLE);
     Some(Finding::new(Kind::AuthorityUnusable, sentence, own_authority::UNUSABLE_FIX))
+}
+
+fn own_token_of_k3s(servers: &BTreeMap<&str, ServerSettings>) -> Option<Finding> {
+    let (name, _) = servers.iter().find(|(_, server)| server.has_own_token)?;
+    let name = one_line(name);
+    let sentence = format!(
+        "K3s on {name} has a token that k3s-server cannot use, such as one with fewer than 12 \
+         characters. New backups need that token too, and K3s cannot start on a server without it"
+    );
+    // K3s accepts the token in its file only after a restart.
+    let fix = format!(
+        "run `systemctl restart k3s && k3s-server token rotate` as root on {name}, and then save a \
+         new backup"
+    );
+    Some(Finding::new(Kind::TokenOutdated, sentence, &fix).on(&name))
 }
 
 fn describe_unapplied(setting: &UnappliedSetting) -> String {

@@ -7,9 +7,11 @@ use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use k3s_server_appliance::cluster_address::setting;
 use k3s_server_appliance::reconfigure;
+use k3s_server_base::run_dir;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_data::import;
 use k3s_server_k3s::handover::inputs::{ClusterInputs, HandoverInputs};
+use k3s_server_k3s::handover::own_token;
 use k3s_server_k3s::handover::sequence::{self, HandoverSequence};
 use k3s_server_k3s::token::store::TokenStore as _;
 use k3s_server_k3s::worker;
@@ -55,7 +57,11 @@ pub(super) fn run(starts_k3s: bool, call: &mut CommandContext<'_>) -> Result<(),
     };
     handover
         .run(call.out)
-        .map_err(|error| failed(&error).of_configuration_if(error.is_configuration()))
+        .map_err(|error| failed(&error).of_configuration_if(error.is_configuration()))?;
+
+    let Some(runtime_dir) = run_dir::own() else { return Ok(()) };
+    own_token::publish(runtime_dir, &config, &paths)
+        .map_err(|error| failed(format!("cannot publish the state of K3s' token: {error}")))
 }
 
 fn read_inputs(call: &CommandContext<'_>) -> Result<HandoverInputs, CommandFailure> {

@@ -195,6 +195,30 @@ pub(super) enum BackupSecrets {
     OfK3s(Option<Password>),
 }
 
+/// The token that decrypts K3s' own keys in a backup. It differs from the backup's token if K3s had
+/// one that the datastore could not adopt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum K3sKeysToken {
+    /// The backup's token decrypts them, or the backup has no such keys.
+    OfBackup,
+    /// The token of this board's K3s decrypts them.
+    OfLocalK3s,
+    /// Neither of the two tokens decrypts them.
+    Other,
+}
+
+impl K3sKeysToken {
+    fn of(keys: &BootstrapKeys, of_backup: &Password, of_k3s: Option<&Secret>) -> Self {
+        if keys.is_empty() || keys.opens_with(&of_backup.text()) {
+            Self::OfBackup
+        } else if of_k3s.is_some_and(|token| keys.opens_with(token.expose())) {
+            Self::OfLocalK3s
+        } else {
+            Self::Other
+        }
+    }
+}
+
 /// A backup that has been read completely.
 #[derive(Debug)]
 pub(super) struct LoadedBackup {
@@ -210,6 +234,7 @@ pub(super) struct LoadedBackup {
     uses_previous_token: bool,
     /// Whether the backup's password was given, and is not the one that this server has stored.
     uses_given_token: bool,
+    k3s_keys_token: K3sKeysToken,
     /// The backup's critical flags. A snapshot of K3s has none, and an unreadable record is
     /// ignored.
     flags: Option<ClusterFlags>,
@@ -244,6 +269,7 @@ impl LoadedBackup {
             changes,
             uses_previous_token: false,
             uses_given_token: false,
+            k3s_keys_token: K3sKeysToken::OfBackup,
             flags,
             differing_flags,
         };
@@ -254,6 +280,9 @@ impl LoadedBackup {
         backup.uses_given_token = backup
             .password()
             .is_some_and(|found| !stored.is_some_and(|it| it.password.equals(found)));
+        if let Some(password) = backup.password() {
+            backup.k3s_keys_token = K3sKeysToken::of(&bootstrap, password, request.of_k3s.as_ref());
+        }
         Ok(backup)
     }
 
@@ -310,6 +339,14 @@ impl LoadedBackup {
             }
             (_, None) => {
                 "it needs the token from the time of the backup, which this server does not have"
+            }
+            (_, Some(_)) if self.k3s_keys_token == K3sKeysToken::OfLocalK3s => {
+                "it needs a second token for K3s' keys, which K3s on this server has but a new \
+                 card would lack"
+            }
+            (_, Some(_)) if self.k3s_keys_token == K3sKeysToken::Other => {
+                "it needs a second token for K3s' keys: the one that K3s had at the time of the \
+                 backup"
             }
             (_, Some(_)) if self.uses_previous_token => {
                 "it needs a previous token, which this server has kept but a new card would lack"
@@ -404,5 +441,10 @@ pub async fn verify(config: &Config, env: &Env, named: &Path) -> Result<String, 
         LoadedBackup::read(config, env, &request, scratch).await
     })
     .await?;
+
+    // Without K3s' token file, as on a new card, the description names the missing token.
+    if backup.k3s_keys_token == K3sKeysToken::Other && request.of_k3s.is_some() {
+        return Err(RestoreError::SecondToken(backup.path));
+    }
     Ok(format!("{} can be restored: {}", named.display(), backup.describe()))
 }

@@ -47,6 +47,9 @@ pub enum RestoreError {
     /// The backup is a snapshot of K3s' etcd, and its token is not known here.
     #[error("{}: K3s' data in this backup is encrypted with a token that this server does not have", .0.display())]
     TokenOfK3s(PathBuf),
+    /// K3s' keys in the backup need a token that is neither the backup's nor that of the local K3s.
+    #[error("{}: K3s' keys in this backup need a second token, which K3s on this server does not have", .0.display())]
+    SecondToken(PathBuf),
     /// The critical flags differ from those of the backup's cluster.
     #[error("{0}\nThe cluster's values are those in the backup")]
     Flags(FlagsError),
@@ -195,6 +198,10 @@ impl RestoreError {
             Self::OtherToken(_) | Self::TokenOfK3s(_) => {
                 "nothing was changed; run the same command with `--token=` and the token that the cluster had when the backup was made"
             }
+            Self::SecondToken(_) => {
+                "follow `k3s-server status`, and then save a new backup; after a restore of this one, \
+                 K3s starts only with the token that it had at that time"
+            }
             Self::Flags(_) => {
                 "write the backup's values into the configuration, then run the restore again; \
                  a normal start keeps the present data"
@@ -261,6 +268,7 @@ impl RestoreError {
             Self::NoBackup { .. }
             | Self::OtherToken(_)
             | Self::TokenOfK3s(_)
+            | Self::SecondToken(_)
             | Self::Flags(_)
             | Self::Removed(_)
             | Self::UnknownToken(_)

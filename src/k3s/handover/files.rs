@@ -85,7 +85,7 @@ impl fmt::Display for HandoverOutcome {
             Self::OwnToken(error) => write!(
                 f,
                 "K3s runs on this datastore and keeps its own token, which servers cannot join with: {error}. \
-                 `k3s-server token rotate` gives both a new one"
+                 `systemctl restart k3s && k3s-server token rotate` gives both a new one"
             ),
             Self::Worker => f.write_str("K3s runs as a worker"),
             Self::Left(ConfigOwner::Operator(path)) => {

@@ -78,6 +78,31 @@ fn k3s_decrypts_its_data_once_the_named_file_has_the_token() {
     ready(host, K3S);
 }
 
+/// The fake takes no token on its port, so only the event `k3s-procedures` types the printed fix.
+#[test]
+fn short_token_of_k3s_is_reported_until_it_is_replaced() {
+    let lab = boot(1);
+    let host = &lab.hosts[0];
+    host.write(CONFIG, format!("cluster-init: true\n{TOKEN}"));
+    host.run(&["systemctl", "start", UNIT]);
+    ready(host, K3S);
+
+    host.shell("k3s token rotate 1234");
+
+    until("the token is reported", || host.status().has("token-outdated"));
+    let condition = host.status().condition("token-outdated").unwrap().clone();
+    assert_eq!(condition.severity, "warning");
+    host.shell("k3s-server etcd-snapshot save --name short");
+    let backup = host.shell("find /var/lib/k3s-server -name 'short-pi-1-*'");
+    let verify = ["k3s-server", "etcd-snapshot", "verify", backup.trim()];
+    assert_mentions(&host.run(&verify), &["second token"]);
+
+    host.shell("k3s token rotate a-long-secret-text");
+
+    until("the condition ends", || !host.status().has("token-outdated"));
+    assert_mentions(&refused(host, &verify[1..]), &["second token", "fix: "]);
+}
+
 /// Returns a SQLite datastore in kine's schema, with one key.
 fn sqlite() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
