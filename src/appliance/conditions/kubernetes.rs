@@ -67,9 +67,7 @@ fn board_findings(
         && let Some(node) = &state.facts.node
         && !nodes.contains_key(node.as_str())
     {
-        // At its first start, K3s imports its images before it starts the kubelet.
-        let finding = not_ready(node.as_str(), "is not registered");
-        findings.push(Finding { warning_after: K3S_STARTING, ..finding });
+        findings.push(not_registered(node.as_str(), board));
     }
 
     findings.into_iter().map(|finding| finding.on(name)).collect()
@@ -87,7 +85,7 @@ fn unready_nodes(boards: &[RolloutBoard], NodesSeen(nodes): &NodesSeen) -> Vec<F
         }
 
         let board_name = one_line(board.map_or(node, |board| &board.name));
-        findings.push(not_ready(&one_line(node), "is not ready").on(&board_name));
+        findings.push(not_ready(&one_line(node)).on(&board_name));
     }
 
     findings
@@ -182,12 +180,30 @@ fn kept_back(name: &str, state: &BoardState) -> Option<Finding> {
     })
 }
 
-fn not_ready(node: &str, how: &str) -> Finding {
+/// Returns the finding for a board whose K3s runs without a Node, as after `kubectl delete node`.
+fn not_registered(node: &str, board: &RolloutBoard) -> Finding {
+    let name = one_line(&board.name);
+    let unit = if board.is_worker { "k3s-agent" } else { "k3s" };
+    let mut remedy = format!(
+        "run `systemctl restart {unit}` on {name}, which registers the Node; if that does not \
+         help, read `journalctl -u {unit}` there"
+    );
+    if !board.is_worker {
+        remedy =
+            format!("{remedy}; if this server should leave, run `k3s-server member remove {name}`");
+    }
+
+    let sentence = format!("The Node {node} is not registered");
+    // At its first start, K3s imports its images before it starts the kubelet.
+    Finding { warning_after: K3S_STARTING, ..Finding::new(Kind::NodeNotReady, sentence, &remedy) }
+}
+
+fn not_ready(node: &str) -> Finding {
     let remedy = format!(
         "run `kubectl describe node {node}` to see why; if the machine is permanently gone, run \
          `kubectl delete node {node}`"
     );
-    let sentence = format!("The Node {node} {how}");
+    let sentence = format!("The Node {node} is not ready");
     Finding {
         warning_after: NODE_WARNING_AFTER,
         ..Finding::new(Kind::NodeNotReady, sentence, &remedy)
@@ -245,6 +261,18 @@ mod tests {
         for awaits_first_node in [true, false] {
             let found = evaluate(&boards, &NodesSeen::default(), awaits_first_node);
             assert_eq!(found.iter().any(|it| it.kind == Kind::NodeNotReady), awaits_first_node);
+        }
+    }
+
+    #[test]
+    fn fix_for_a_deleted_node_needs_no_node() {
+        for (is_worker, restart) in [(false, "restart k3s`"), (true, "restart k3s-agent`")] {
+            let board = RolloutBoard { name: "pi-2".into(), is_worker, ..RolloutBoard::default() };
+
+            let remedy = not_registered("pi-2", &board).remedy;
+
+            assert!(remedy.contains(restart) && !remedy.contains("kubectl"), "{remedy}");
+            assert_eq!(remedy.contains("member remove pi-2"), !is_worker);
         }
     }
 

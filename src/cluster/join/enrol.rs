@@ -251,7 +251,14 @@ impl JoinError {
             Self::OwnAddress { .. } => {
                 "set `server` to another server of the cluster, or use `cluster-init: true` on the first server"
             }
-            Self::HashMismatch { .. } | Self::Impostor { .. } => {
+            Self::HashMismatch { .. } => {
+                "check that `server` points to a server of the cluster that issued the token; \
+                 if the token is K3s' `node-token` and K3s has a CA of its own, set `token` to \
+                 the password alone, which is the part after `server:`; otherwise the \
+                 connection may be intercepted: compare the token with the output of \
+                 `k3s-server token --show` on that server"
+            }
+            Self::Impostor { .. } => {
                 "check that `server` points to a server of the cluster that issued the token; \
                  if it does, the connection may be intercepted: compare the token with the \
                  file `token` on that server"

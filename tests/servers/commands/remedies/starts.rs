@@ -183,6 +183,22 @@ fn token_of_an_existing_cluster_is_used_to_join_or_cut_to_its_password() {
     second.up();
 }
 
+/// K3s' `node-token` has the hash of K3s' CA, which may differ from the datastore's.
+#[test]
+fn token_with_the_hash_of_another_ca_joins_with_its_password_alone() {
+    let first = first_server("");
+    let token = first.token();
+    let (_, password) = token.split_once("server:").unwrap();
+    let mut second = Machine::configured("pi-2", "");
+    let hash = "0".repeat(64);
+    second.configure(&format!("server: {}\ntoken: K10{hash}::server:{password}\n", first.url()));
+
+    expect_fix(&failed_start(&second), &["node-token", "`server:`"]);
+
+    second.set(&format!("token: {password}\n"));
+    second.up();
+}
+
 #[test]
 fn damaged_token_is_replaced_from_the_token_file() {
     let mut first = first_server("");
