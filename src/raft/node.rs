@@ -23,7 +23,7 @@ use super::leadership::lead;
 use super::leadership::link_check::LinkCheck;
 use super::leadership::quorum_loss::QuorumMonitor;
 use super::leadership::vote_guard::{self, VoteGuard};
-use super::own_proposals::{Leadership, OwnProposals};
+use super::own_proposals::OwnProposals;
 use super::replication::delivery::Deliveries;
 use super::replication::network::Peers;
 use super::replication::notice::FollowerActivity;
@@ -567,12 +567,6 @@ impl Node {
     /// Returns the node's current status.
     pub fn status(&self) -> Status {
         self.shared.status.borrow().clone()
-    }
-
-    /// Returns whether the node's status still names this leader and term.
-    pub(crate) fn has_leader(&self, leadership: Leadership) -> bool {
-        let status = self.shared.status.borrow();
-        status.term == leadership.term && status.leader == Some(leadership.leader)
     }
 
     /// Returns the node's counters since its start.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use crate::ProposeError;
 use crate::own_proposals::Finding;
 use k3s_server_base::env::Clock;
 use k3s_server_base::metrics::{COUNTS, Histogram, MICROS, Observations};
@@ -68,30 +69,8 @@ pub struct InterruptedProposals {
     pub applied: u64,
     /// The proposals that were proven to be lost, and so could be proposed again.
     pub proposed_again: u64,
-    /// The proposals whose outcome this node did not learn while their clients waited.
+    /// The proposals that failed with an unknown outcome, including those that timed out.
     pub unknown: u64,
-}
-
-/// A guard that counts an interrupted proposal when it is dropped. The outcome counts as unknown
-/// unless a finding was recorded, which includes a client that stops waiting.
-pub(crate) struct Interruption<'a> {
-    counters: &'a Counters,
-    outcome: &'a AtomicU64,
-}
-
-impl Interruption<'_> {
-    pub(crate) fn ended_with(mut self, finding: &Finding) {
-        self.outcome = match finding {
-            Finding::Applied(_) => &self.counters.interrupted_applied,
-            Finding::NeverApplied => &self.counters.interrupted_proposed_again,
-        };
-    }
-}
-
-impl Drop for Interruption<'_> {
-    fn drop(&mut self) {
-        self.outcome.fetch_add(1, Relaxed);
-    }
 }
 
 /// The progress of a snapshot transfer.
@@ -315,15 +294,22 @@ impl Counters {
         Proposal(self)
     }
 
-    /// Counts a proposal that has lost its leader or its response, once the guard is dropped.
-    pub(crate) const fn interruption(&self) -> Interruption<'_> {
-        Interruption { counters: self, outcome: &self.interrupted_unknown }
+    /// Records what became of a proposal that lost its leader or its response.
+    pub(crate) fn interrupted(&self, finding: &Finding) {
+        let counter = match finding {
+            Finding::Applied(_) => &self.interrupted_applied,
+            Finding::NeverApplied => &self.interrupted_proposed_again,
+        };
+        counter.fetch_add(1, Relaxed);
     }
 
     /// Records the result of a proposal.
-    pub(crate) fn proposed<T, E>(&self, result: &Result<T, E>) {
+    pub(crate) fn proposed<T>(&self, result: &Result<T, ProposeError>) {
         if result.is_err() {
             self.proposals_failed.fetch_add(1, Relaxed);
+        }
+        if matches!(result, Err(ProposeError::LeaderChanged | ProposeError::TimedOut)) {
+            self.interrupted_unknown.fetch_add(1, Relaxed);
         }
     }
 
@@ -437,8 +423,8 @@ mod tests {
         let two = counters.proposal();
         assert_eq!(stats(&counters).proposals_pending, 2);
         drop((one, two));
-        counters.proposed(&Err::<(), ()>(()));
-        counters.proposed(&Ok::<(), ()>(()));
+        counters.proposed::<()>(&Err(ProposeError::NoLeader));
+        counters.proposed(&Ok(()));
         let stats = stats(&counters);
         assert_eq!((stats.proposals_pending, stats.proposals_failed), (0, 1));
     }

@@ -60,7 +60,7 @@ pub struct Api {
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) deadline: Instant,
-    /// The deadline of a write that is only waiting for a quorum's cards.
+    /// The deadline of a write that is only waiting for a quorum's cards or for a change of leader.
     pub(super) latest: Instant,
     pub(super) account: Account,
 }

@@ -154,12 +154,12 @@ pub(super) fn revision_of(header: Option<&pb::ResponseHeader>) -> i64 {
 
 impl Api {
     /// Returns `lease`, or grants a new lease if it is 0.
-    pub(super) async fn session(&self, lease: i64) -> Result<i64, Status> {
+    pub(super) async fn session(&self, lease: i64, caller: &Account) -> Result<i64, Status> {
         if lease != 0 {
             return Ok(lease);
         }
         let request = pb::LeaseGrantRequest { ttl: SESSION_TTL_SECS, id: 0 };
-        Ok(self.grant(request, self.own_deadline()).await?.id)
+        Ok(self.grant(request, &self.own_call(caller)).await?.id)
     }
 
     /// Waits until no key created at or before `created` is left in the queue.

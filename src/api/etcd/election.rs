@@ -36,7 +36,7 @@ impl ElectionService {
         caller: &Account,
     ) -> Result<CampaignResponse, Status> {
         let api = &self.0;
-        let lease = api.session(request.lease).await?;
+        let lease = api.session(request.lease, caller).await?;
         let queue = Queue::new(&request.name);
         let key = queue.key(lease);
 
@@ -95,7 +95,7 @@ impl ElectionService {
         caller: &Account,
     ) -> Result<ProclaimResponse, Status> {
         let leader = request.leader.ok_or(EtcdError::MissingLeaderKey)?;
-        let lease = self.0.session(leader.lease).await?;
+        let lease = self.0.session(leader.lease, caller).await?;
         let entry = Entry { key: leader.key, created: leader.rev };
         let header = self.announce(&entry, lease, request.value, caller).await?;
         Ok(ProclaimResponse { header })

@@ -46,14 +46,14 @@ impl Api {
     pub(super) async fn grant(
         &self,
         mut request: pb::LeaseGrantRequest,
-        deadline: Instant,
+        call: &Call,
     ) -> Result<pb::LeaseGrantResponse, Status> {
         self.check_quota(&request).await?;
         if request.id == 0 {
             request.id = lease_id_from(self.parts().env.entropy.next_u64()).get();
         }
         request.ttl = validate::ttl(request.ttl)?;
-        match self.propose(Command::LeaseGrant(request), deadline).await? {
+        match self.write(Command::LeaseGrant(request), call).await? {
             (Reply::LeaseGrant(mut response), revision) => {
                 response.header = self.header_at(revision);
                 Ok(response)
@@ -65,9 +65,9 @@ impl Api {
     async fn revoke(
         &self,
         request: pb::LeaseRevokeRequest,
-        deadline: Instant,
+        call: &Call,
     ) -> Result<pb::LeaseRevokeResponse, Status> {
-        match self.propose(Command::LeaseRevoke(request), deadline).await? {
+        match self.write(Command::LeaseRevoke(request), call).await? {
             (Reply::LeaseRevoke(mut response), revision) => {
                 response.header = self.header_at(revision);
                 Ok(response)
@@ -295,16 +295,16 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let deadline = self.0.deadline(request.metadata());
-        Ok(Response::new(self.0.grant(request.into_inner(), deadline).await?))
+        let call = self.0.call(&request);
+        Ok(Response::new(self.0.grant(request.into_inner(), &call).await?))
     }
 
     async fn lease_revoke(
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let deadline = self.0.deadline(request.metadata());
-        Ok(Response::new(self.0.revoke(request.into_inner(), deadline).await?))
+        let call = self.0.call(&request);
+        Ok(Response::new(self.0.revoke(request.into_inner(), &call).await?))
     }
 
     async fn lease_keep_alive(

@@ -34,7 +34,7 @@ impl LockService {
         caller: &Account,
     ) -> Result<LockResponse, Status> {
         let api = &self.0;
-        let lease = api.session(request.lease).await?;
+        let lease = api.session(request.lease, caller).await?;
         let queue = Queue::new(&request.name);
         let key = queue.key(lease);
         let joined = api.txn(join(&queue, &key, lease), &api.own_call(caller)).await?.payload;

@@ -27,7 +27,7 @@ use tokio::sync::oneshot;
 
 use super::locator::{LeaderLocator, RETRY_DELAY, Target};
 use super::outcome;
-use crate::own_proposals::{Binding, Finding, Registration};
+use crate::own_proposals::{Binding, Finding, Leadership};
 use crate::transport::{CallError, Refused};
 use crate::types::{self, Waiter, Written};
 use crate::{Node, ProposeError, fence};
@@ -60,15 +60,17 @@ pub(crate) enum Attempt {
     Failed(ProposeError),
 }
 
-/// A client's command while it is being proposed.
+/// A client's command while it is being proposed. Relaxed ordering is sufficient for the flags,
+/// because only one task accesses them.
 struct Proposal {
     id: ProposalId,
     encoded: Encoded,
     /// The time after which the command is not sent again.
     latest: Instant,
-    /// Whether the command may be in a log. Relaxed ordering is sufficient, because only one task
-    /// accesses the flag.
+    /// Whether the command may be in a log.
     entered: AtomicBool,
+    /// Whether a leader has lost the command.
+    was_lost: AtomicBool,
 }
 
 /// The result of an attempt, once it is known whether the command was applied.
@@ -76,15 +78,6 @@ enum Resolved {
     Applied(Outcome),
     /// The command may be proposed again. Holds the node that may be the leader.
     NotApplied(Option<NodeId>),
-}
-
-impl From<Finding> for Resolved {
-    fn from(finding: Finding) -> Self {
-        match finding {
-            Finding::Applied(outcome) => Self::Applied(outcome),
-            Finding::NeverApplied => Self::NotApplied(None),
-        }
-    }
 }
 
 impl Attempt {
@@ -203,8 +196,8 @@ impl Node {
         self.propose_until(command, class, deadline, deadline).await
     }
 
-    /// Proposes a command, and extends the deadline to `latest` if it is only waiting for a
-    /// quorum's cards.
+    /// Proposes a command, and extends the deadline to `latest` if a quorum responds, and the
+    /// command is only waiting for its cards or for a change of leader.
     pub async fn propose_until(
         &self,
         command: Command,
@@ -219,7 +212,13 @@ impl Node {
         drop(command);
 
         let latest = latest.max(deadline);
-        let proposal = Proposal { id, encoded, latest, entered: AtomicBool::new(false) };
+        let proposal = Proposal {
+            id,
+            encoded,
+            latest,
+            entered: AtomicBool::default(),
+            was_lost: AtomicBool::default(),
+        };
         let result = self.propose_by(&proposal, deadline).await;
         self.counters().proposed(&result);
         result
@@ -238,14 +237,14 @@ impl Node {
         proposal: &Proposal,
         deadline: Instant,
     ) -> Result<Outcome, ProposeError> {
-        let Proposal { entered, latest, .. } = proposal;
+        let Proposal { entered, was_lost, latest, .. } = proposal;
         let backlog_cleared = tokio::time::timeout_at(deadline.into(), self.wait_backlog()).await;
         backlog_cleared.unwrap_or(Err(ProposeError::TooManyRequests))?;
         let mut attempts = std::pin::pin!(self.propose_until_applied(proposal));
         let mut ended = tokio::time::timeout_at(deadline.into(), &mut attempts).await;
-        let waits_for_cards =
-            || entered.load(Relaxed) && self.watch_quorum_loss().borrow().is_none();
-        if ended.is_err() && deadline < *latest && waits_for_cards() {
+        let is_under_way = entered.load(Relaxed) || was_lost.load(Relaxed);
+        let has_quorum = || self.watch_quorum_loss().borrow().is_none();
+        if ended.is_err() && deadline < *latest && is_under_way && has_quorum() {
             ended = tokio::time::timeout_at((*latest).into(), attempts).await;
         }
         match ended {
@@ -293,8 +292,7 @@ impl Node {
         }
     }
 
-    /// Makes one attempt, and waits for the leader's response or for this node's own finding,
-    /// whichever comes first.
+    /// Makes one attempt, and waits for the leader's response or for this node's own finding.
     async fn propose_to(
         &self,
         leader: &Target,
@@ -306,10 +304,18 @@ impl Node {
         };
 
         proposal.entered.store(true, Relaxed);
+        let mut sending = std::pin::pin!(self.send_to(leader, binding, &proposal.encoded));
         let attempt = tokio::select! {
             biased;
-            Some(finding) = registration.finding() => return Ok(self.resolve_early(leader, finding)),
-            attempt = self.send_to(leader, binding, &proposal.encoded) => attempt,
+            Some(finding) = registration.finding() => {
+                if finding != Finding::NeverApplied
+                    && let Some(Attempt::Done(accepted)) = self.while_leading(leader, sending).await
+                {
+                    return Ok(Resolved::Applied(accepted.outcome));
+                }
+                return Ok(self.resolve(proposal, finding));
+            }
+            attempt = &mut sending => attempt,
         };
 
         match attempt {
@@ -321,8 +327,12 @@ impl Node {
             Attempt::NotEntered(named) => Ok(Resolved::NotApplied(named)),
             Attempt::Failed(error) => Err(error),
             Attempt::Unanswered => {
+                let Binding::To(leadership) = binding else {
+                    return Err(ProposeError::LeaderChanged);
+                };
                 // The rare case must not enlarge the future of every write.
-                Box::pin(self.resolve_unanswered(registration, binding)).await
+                let finding = Box::pin(self.wait_for_finding(registration, leadership)).await?;
+                Ok(self.resolve(proposal, finding))
             }
         }
     }
@@ -330,8 +340,13 @@ impl Node {
     async fn send_to(&self, leader: &Target, binding: Binding, encoded: &Encoded) -> Attempt {
         if leader.id != self.id() {
             let command = encoded.bytes().clone();
-            let response = self.relay().send_command(leader, binding, command).await;
-            return classify(response);
+            let attempt = classify(self.relay().send_command(leader, binding, command).await);
+            let has_new_binding = || self.relay().binding(leader.leadership()) != binding;
+            if attempt == Attempt::NotEntered(None) && has_new_binding() {
+                // Naming the leader makes the next attempt start at once.
+                return Attempt::NotEntered(Some(leader.id));
+            }
+            return attempt;
         }
         if !self.may_append(self.id(), encoded).await {
             return Attempt::NotEntered(None);
@@ -339,28 +354,32 @@ impl Node {
         self.append_locally(encoded, Some(leader.leadership().term)).await
     }
 
-    /// Accepts a finding that has come before the leader's response. That is an interruption only
-    /// if the leader has changed, because a follower often applies an entry first.
-    fn resolve_early(&self, leader: &Target, finding: Finding) -> Resolved {
-        if finding == Finding::NeverApplied || !self.has_leader(leader.leadership()) {
-            self.counters().interruption().ended_with(&finding);
+    /// Waits for the response to a command that this node has already applied, unless the leader
+    /// changes first. Clients that did not wait for a leader with a slow store would overload it.
+    async fn while_leading(
+        &self,
+        leader: &Target,
+        response: impl Future<Output = Attempt>,
+    ) -> Option<Attempt> {
+        let Leadership { term, leader } = leader.leadership();
+        let mut status = self.watch_status();
+        tokio::select! {
+            biased;
+            attempt = response => Some(attempt),
+            _ = status.wait_for(|now| (now.term, now.leader) != (term, Some(leader))) => None,
         }
-        finding.into()
     }
 
-    async fn resolve_unanswered(
-        &self,
-        mut registration: Registration<'_>,
-        binding: Binding,
-    ) -> Result<Resolved, ProposeError> {
-        let interruption = self.counters().interruption();
-        let Binding::To(leadership) = binding else {
-            return Err(ProposeError::LeaderChanged);
-        };
-
-        let finding = self.wait_for_finding(&mut registration, leadership).await?;
-        interruption.ended_with(&finding);
-        Ok(finding.into())
+    /// Counts and accepts the finding for a proposal that has lost its leader or its response.
+    fn resolve(&self, proposal: &Proposal, finding: Finding) -> Resolved {
+        self.counters().interrupted(&finding);
+        match finding {
+            Finding::Applied(outcome) => Resolved::Applied(outcome),
+            Finding::NeverApplied => {
+                proposal.was_lost.store(true, Relaxed);
+                Resolved::NotApplied(None)
+            }
+        }
     }
 
     /// Proposes a command only if this node is the leader of exactly this term, and never forwards

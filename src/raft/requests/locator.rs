@@ -12,7 +12,7 @@ use k3s_server_base::types::{NodeId, Term};
 
 /// The delay before a command that entered no log is retried, unless the node's status changes
 /// sooner.
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A reference to a member in a shared list. It avoids cloning the member for every write.
 #[derive(Debug)]

@@ -6,6 +6,7 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::InterruptedProposals;
+use crate::requests::locator::RETRY_DELAY;
 use crate::transport::{BoxStream, CallError, Method, Refused, RequestHandler, StreamMethod};
 use k3s_server_store::apply::Outcome;
 
@@ -84,6 +85,7 @@ async fn write_is_not_proposed_again_after_its_client_has_gone() {
 
     assert_eq!(versions(cluster.node(2), "cancelled").await, 0);
     assert_eq!(versions(cluster.node(2), "expired").await, 0);
+    assert_eq!(interrupted(cluster.node(2)), InterruptedProposals { unknown: 1, ..NONE });
 }
 
 #[tokio::test(start_paused = true)]
@@ -124,10 +126,13 @@ async fn outcome_stays_unknown_if_a_snapshot_replaces_the_log() {
     assert_eq!(interrupted(cluster.node(2)), InterruptedProposals { unknown: 1, ..NONE });
 }
 
-/// A node that neither reads nor writes the fields of proposals that release 0.9.0 lacks.
-struct EarlierRelease(Node);
+/// A node whose streams of proposals pass through a function.
+struct Altered(Node, fn(&Node, NodeId, Requests) -> Responses);
 
-impl RequestHandler for EarlierRelease {
+type Requests = BoxStream<Result<Bytes, CallError>>;
+type Responses = BoxStream<Result<Bytes, Refused>>;
+
+impl RequestHandler for Altered {
     fn handle_call(
         &self,
         from: NodeId,
@@ -137,39 +142,84 @@ impl RequestHandler for EarlierRelease {
         self.0.handle_call(from, method, request)
     }
 
-    fn handle_stream(
-        &self,
-        from: NodeId,
-        method: StreamMethod,
-        requests: BoxStream<Result<Bytes, CallError>>,
-    ) -> BoxStream<Result<Bytes, Refused>> {
-        if method != StreamMethod::Propose {
-            return self.0.handle_stream(from, method, requests);
+    fn handle_stream(&self, from: NodeId, method: StreamMethod, requests: Requests) -> Responses {
+        if method == StreamMethod::Propose {
+            return self.1(&self.0, from, requests);
         }
-        let requests = requests.map(|message| {
-            let mut request = wire::ProposeRequest::decode(message?).unwrap();
-            for proposal in &mut request.proposals {
-                if !matches!(proposal.request, Some(wire::proposal::Request::Command(_))) {
-                    proposal.request = None;
-                }
-                proposal.term = 0;
-            }
-            Ok(request.encode_to_vec().into())
-        });
-        Box::pin(self.0.handle_stream(from, method, Box::pin(requests)).map(|message| {
-            let mut reply = wire::ProposeReply::decode(message?).unwrap();
-            reply.proposed.iter_mut().for_each(|proposed| proposed.term = 0);
-            Ok(reply.encode_to_vec().into())
-        }))
+        self.0.handle_stream(from, method, requests)
     }
+}
+
+/// Starts three nodes, whose leader handles the proposals of the others with `handler`.
+async fn cluster_with_leader(handler: fn(&Node, NodeId, Requests) -> Responses) -> Cluster {
+    let cluster = Cluster::of(3, 6).await;
+    cluster.network.join(id(1), Arc::new(Altered(cluster.node(1).clone(), handler)));
+    cluster
+}
+
+/// Appends the commands, but sends no response, like a leader whose store is busy.
+fn without_responses(node: &Node, from: NodeId, requests: Requests) -> Responses {
+    let responses = node.handle_stream(from, StreamMethod::Propose, requests);
+    Box::pin(responses.filter(|_| std::future::ready(false)))
+}
+
+/// Neither reads nor writes the fields that release 0.9.0 lacks.
+fn as_earlier_release(node: &Node, from: NodeId, requests: Requests) -> Responses {
+    let requests = requests.map(|message| {
+        let mut request = wire::ProposeRequest::decode(message?).unwrap();
+        for proposal in &mut request.proposals {
+            if !matches!(proposal.request, Some(wire::proposal::Request::Command(_))) {
+                proposal.request = None;
+            }
+            proposal.term = 0;
+        }
+        Ok(request.encode_to_vec().into())
+    });
+
+    Box::pin(node.handle_stream(from, StreamMethod::Propose, Box::pin(requests)).map(|message| {
+        let mut reply = wire::ProposeReply::decode(message?).unwrap();
+        reply.proposed.iter_mut().for_each(|proposed| proposed.term = 0);
+        Ok(reply.encode_to_vec().into())
+    }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_does_not_run_ahead_of_a_leader_that_stays() {
+    let cluster = cluster_with_leader(without_responses).await;
+    let write = start_write(cluster.node(2), put("a", "1")).await;
+    assert_eq!(versions(cluster.node(2), "a").await, 1);
+    tokio::time::sleep(secs(5)).await;
+    assert!(!write.is_finished());
+
+    cluster.isolate(id(1));
+    write.await.unwrap().unwrap();
+    assert_eq!(interrupted(cluster.node(2)), InterruptedProposals { applied: 1, ..NONE });
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_write_to_an_earlier_release_fails_at_once_if_its_stream_breaks() {
+    let cluster = cluster_with_leader(|node, from, requests| {
+        // The stream ends instead of rejecting a command, but rejects any other request.
+        let is_close = |message: &Result<Bytes, CallError>| {
+            let request = wire::ProposeRequest::decode(message.clone().unwrap()).unwrap();
+            let request = &request.proposals[0].request;
+            let is_close = matches!(request, Some(wire::proposal::Request::CloseEarlierStreams(_)));
+            std::future::ready(is_close)
+        };
+        as_earlier_release(node, from, Box::pin(requests.take(1).take_while(is_close)))
+    })
+    .await;
+
+    let result = cluster.node(2).propose(put("a", "1"), deadline(secs(1))).await;
+    assert_eq!(result, Err(ProposeError::LeaderChanged));
 }
 
 #[tokio::test(start_paused = true)]
 async fn leader_of_an_earlier_release_takes_writes_but_none_is_proposed_again() {
-    let cluster = Cluster::of(3, 6).await;
-    cluster.network.join(id(1), Arc::new(EarlierRelease(cluster.node(1).clone())));
-    cluster.network.break_connections(|from, _| from == id(2));
+    let cluster = cluster_with_leader(as_earlier_release).await;
+    let began = now();
     write(cluster.node(2), "a", "1").await;
+    assert!(now() - began < RETRY_DELAY, "the unbound attempt was delayed");
     assert_eq!(versions(cluster.node(2), "a").await, 1);
 
     cluster.isolate(id(1));
