@@ -241,8 +241,8 @@ fn step_counts(rollout: Option<&Rollout>, board: &RolloutBoard) -> (usize, usize
     (count(*done), count(steps.len()))
 }
 
-fn show_fix(rollout: &Rollout, out: &mut dyn Write) -> io::Result<()> {
-    match rollout.stop_error().and_then(|error| error.remedy()) {
+fn show_fix(rollout: &Rollout, view: &RolloutView, out: &mut dyn Write) -> io::Result<()> {
+    match view.stop_error(rollout).and_then(|error| error.remedy()) {
         Some(remedy) => writeln!(out, "{}", fix_steps::wrapped("  fix: ", &remedy)),
         None => Ok(()),
     }
@@ -256,8 +256,8 @@ fn show_table(
     match rollout {
         Some(rollout) => {
             writeln!(out, "{}", rollout.summary())?;
-            show_fix(rollout, out)?;
-            for note in rollout.unchecked_pods_notes() {
+            show_fix(rollout, view, out)?;
+            for note in rollout.unchecked_notes() {
                 writeln!(out, "  {note}")?;
             }
             sequencing::describe_activity(rollout, view)
@@ -269,7 +269,7 @@ fn show_table(
 
             for deferred in rollout.backlog.deferred.iter().rev() {
                 writeln!(out, "deferred: {}", deferred.summary())?;
-                show_fix(deferred, out)?;
+                show_fix(deferred, view, out)?;
             }
             for missed in &rollout.backlog.missed {
                 writeln!(out, "{} has missed {}", missed.board, missed.upgrade)?;
@@ -322,6 +322,7 @@ fn show_json(rollout: Option<&Rollout>, view: &RolloutView, out: &mut dyn Write)
             "turn": rollout.current_node(),
             "cordoned": rollout.cordoned,
             "unchecked_pods": rollout.unchecked_pods,
+            "already_failing": rollout.already_failing,
             "skipped": rollout.skipped_boards(),
             "will_retry": rollout.awaits_retry(),
             "deferred": Vec::from_iter(rollout.backlog.deferred.iter().map(|it| &it.name)),

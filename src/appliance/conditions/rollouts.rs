@@ -58,7 +58,7 @@ fn stopped(rollout: &Rollout, view: &RolloutView) -> Option<Finding> {
     let state =
         if rollout.awaits_retry() { "has stopped, and will be retried" } else { "has stopped" };
 
-    let mut remedy = rollout.stop_error()?.remedy()?;
+    let mut remedy = view.stop_error(rollout)?.remedy()?;
     if let Some(upgrade) = rollout.step().and_then(|step| step.action.upgrade()) {
         remedy = with_way_back(remedy, upgrade, view);
     }
@@ -187,7 +187,7 @@ fn barred(watched: &WatchedStep, view: &RolloutView) -> Option<Finding> {
         format!("if the upgrade was not the cause, run `{command}`")
     } else if *upgrade == Upgrade::Updates {
         let last_step = format!("on a server, run `{command}`");
-        harmful_update_remedy(&boards_with_update(watched, view), &last_step)
+        harmful_update_remedy(&view.updated_boards(&boards_with_update(watched, view)), &last_step)
     } else {
         let fix = format!("repair {name} or remove it from the cluster, and then run `{command}`");
         with_way_back(fix, upgrade, view)
@@ -205,9 +205,13 @@ fn barred(watched: &WatchedStep, view: &RolloutView) -> Option<Finding> {
 /// Returns the boards that have the apt updates of a watched step.
 fn boards_with_update<'v>(watched: &WatchedStep, view: &'v RolloutView) -> Vec<&'v str> {
     let missed = view.backlog.missed.iter().filter(|it| it.upgrade == Upgrade::Updates);
+
+    // A cancellation lists the boards that are left, including the failed one, only if the upgrade
+    // has reached a board. Other entries, as of a worker that is off, may be older.
+    let is_listed =
+        missed.clone().any(|it| it.board == watched.step.board && it.cause == MissCause::Cancelled);
+    let has_spread = is_listed || watched.result == StepResult::Succeeded;
     let missed: Vec<_> = missed.map(|it| it.board.as_str()).collect();
-    // No board counts as having missed an upgrade that has failed on its first one.
-    let has_spread = !missed.is_empty() || watched.result == StepResult::Succeeded;
 
     let mut names: Vec<_> = view.boards.iter().map(|board| board.name.as_str()).collect();
     names.retain(|name| *name == watched.step.board || (has_spread && !missed.contains(name)));
@@ -254,8 +258,7 @@ fn missed(missed: &MissedUpgrade, view: &RolloutView) -> Finding {
             format!("run `{}` on {name}", crate::k3s_version::install_command(version))
         }
         Upgrade::Updates | Upgrade::Packages(_) | Upgrade::K3s(..) => {
-            let fix = format!("while {name} is on, run `{}` on a server", missed.upgrade.command());
-            with_way_back(fix, &missed.upgrade, view)
+            format!("while {name} is on, run `{}` on a server", missed.upgrade.command())
         }
     };
     Finding::new(Kind::UpgradeMissed, sentence, &remedy).with(severity).on(&name)

@@ -3,7 +3,7 @@
 use super::*;
 use crate::conditions::examples::board;
 use crate::rollout::leader::sequencing::OperatorRequest::{Cancel, Resume};
-use crate::rollout::test_cluster::{Fault, TestCluster, UPDATES};
+use crate::rollout::test_cluster::{Fault, TestCluster, UPDATES, k3s};
 use crate::rollout::{AUTO_UPGRADE, JobOutcome, RolloutAction, WindowState};
 
 fn warnings(cluster: &TestCluster) -> Vec<Kind> {
@@ -42,6 +42,50 @@ fn stop_and_bar_name_the_same_boards_and_a_hold_on_every_board() {
         let steps_but_last = |fix: &str| fix.rsplit_once('\n').unwrap().0.to_owned();
         assert_eq!(steps_but_last(&stop.remedy), steps_but_last(&bar.remedy));
     }
+}
+
+#[test]
+fn fix_begins_with_a_drain_only_if_another_node_can_take_the_pods() {
+    for (boards, has_other) in [("aw", true), ("a", false)] {
+        let mut cluster = TestCluster::of(boards);
+        cluster.state("a").facts.node = "node-a".parse().ok();
+        cluster.faults.insert("a", Fault::Fails);
+        cluster.roll_out("upgrade", UPDATES);
+
+        let fix = evaluate(&cluster.view).remove(0).remedy;
+        let first_step = fix.lines().next().unwrap();
+        assert_eq!(first_step.contains("`kubectl drain node-a "), has_other, "{fix}");
+        assert_eq!(fix.contains("`kubectl uncordon node-a`"), has_other, "{fix}");
+        assert_eq!(fix.contains("`dpkg-repack PACKAGE` on w"), has_other, "{fix}");
+    }
+}
+
+#[test]
+fn worker_that_is_off_is_no_sign_that_an_update_has_spread() {
+    let mut cluster = TestCluster::of("abw");
+    cluster.switch_off("w");
+    cluster.roll_out("upgrade", UPDATES);
+    cluster.faults.insert("a", Fault::Fails);
+    cluster.roll_out("upgrade", UPDATES);
+    cluster.request(Cancel);
+
+    let bar =
+        evaluate(&cluster.view).into_iter().find(|it| it.kind == Kind::UpgradeBarred).unwrap();
+    assert!(bar.remedy.contains("`k3s-server reboot a`"), "{bar:?}");
+}
+
+#[test]
+fn board_that_has_missed_a_release_is_no_reason_to_go_back() {
+    let mut cluster = TestCluster::of("aw");
+    cluster.roll_out("upgrade", k3s("1.36.3"));
+    cluster.begin("upgrade", k3s("1.36.4")).unwrap();
+    cluster.run_past("a");
+    cluster.request(Cancel);
+    cluster.run_minutes(60);
+
+    let missed = evaluate(&cluster.view).remove(0);
+    assert_eq!(missed.kind, Kind::UpgradeMissed);
+    assert!(!missed.remedy.contains("1.36.3"), "{missed:?}");
 }
 
 #[test]

@@ -91,14 +91,15 @@ pub async fn follow(
     loop {
         match fetch_state(connection).await {
             Ok((local, view)) => {
-                if let Some(rollout) = find_followed(connection, local, id).await? {
-                    check_not_failed(&rollout)?;
+                if let Some(rollout) = find_followed(connection, local, &view, id).await? {
+                    if let Some(error) = failure(&rollout, &view) {
+                        report_unchecked(&rollout, out)?;
+                        return Err(error);
+                    }
                     show(0, Some(rollout.summary()))?;
                     show(1, sequencing::describe_activity(&rollout, &view))?;
                     if rollout.has_ended() {
-                        for note in rollout.unchecked_pods_notes() {
-                            writeln!(out, "{note}")?;
-                        }
+                        report_unchecked(&rollout, out)?;
                         return report_skipped(&rollout, out);
                     }
                 }
@@ -115,6 +116,7 @@ pub async fn follow(
 async fn find_followed(
     connection: &ClientTarget,
     local: Option<Rollout>,
+    view: &RolloutView,
     id: u64,
 ) -> Result<Option<Rollout>, RolloutError> {
     let local = local.filter(|rollout| rollout.id == id);
@@ -130,7 +132,7 @@ async fn find_followed(
     }
 
     if let Some(deferred) = record.backlog.deferred.iter().find(|rollout| rollout.id == id) {
-        return Err(deferred.stop_error().unwrap_or(RolloutError::Deferred));
+        return Err(view.stop_error(deferred).unwrap_or(RolloutError::Deferred));
     }
     match record.backlog.previous {
         Some(previous) if previous.id == id => Ok(Some(*previous)),
@@ -138,11 +140,15 @@ async fn find_followed(
     }
 }
 
-fn check_not_failed(rollout: &Rollout) -> Result<(), RolloutError> {
+fn failure(rollout: &Rollout, view: &RolloutView) -> Option<RolloutError> {
     if let RolloutState::Cancelled(why) = &rollout.state {
-        return Err(RolloutError::Cancelled(why.clone()));
+        return Some(RolloutError::Cancelled(why.clone()));
     }
-    rollout.stop_error().map_or(Ok(()), Err)
+    view.stop_error(rollout)
+}
+
+fn report_unchecked(rollout: &Rollout, out: &mut dyn Write) -> std::io::Result<()> {
+    rollout.unchecked_notes().iter().try_for_each(|note| writeln!(out, "{note}"))
 }
 
 /// Says what happens to the boards that a finished rollout has left behind.

@@ -156,7 +156,7 @@ impl RolloutCoordinator {
             found => Some(found?),
         };
         let record = readable.as_ref().and_then(|found| found.value.as_ref());
-        loop_state.log_progress(record);
+        loop_state.log_progress(record, || self.view());
 
         let status = status::status(&self.node);
         let Some(name) = status.member(status.node).map(|own| own.name.as_str()) else {
@@ -431,7 +431,7 @@ impl LoopState {
 
     /// Logs the rollout's progress. Every server does so from the first time that it sees the
     /// rollout in progress.
-    fn log_progress(&mut self, rollout: Option<&Rollout>) {
+    fn log_progress(&mut self, rollout: Option<&Rollout>, view: impl FnOnce() -> Arc<RolloutView>) {
         let Some(rollout) = rollout.filter(|one| !one.is_over() || self.logged.is_some()) else {
             return;
         };
@@ -439,7 +439,7 @@ impl LoopState {
         if self.logged.as_ref() == Some(&summary) {
             return;
         }
-        if let Some(error) = rollout.stop_error() {
+        if let Some(error) = view().stop_error(rollout) {
             announce!(EventId::RolloutStopped, fix: error.remedy().as_deref(), "rollout {summary}");
         } else {
             trouble::end(EventId::RolloutStopped);

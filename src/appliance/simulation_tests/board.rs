@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
-use super::script::{Seconds, Topic};
+use super::script::{BoardPart, Seconds, Topic};
 use crate::boards::K3sState;
 use crate::k3s_history::K3sHistory;
 use crate::rollout::record::check::{Baseline, PodCheckState};
@@ -150,6 +150,8 @@ pub(super) struct Board {
     pub(super) unchanged_job: Option<u64>,
 
     pub(super) pod_fault: Option<PodFault>,
+    /// The part that the installed updates break, from the time at which they need no reboot.
+    pub(super) broken_part: Option<BoardPart>,
     /// The end of a crash of this board's add-on, which no change has caused.
     pub(super) add_on_crashes_until: Seconds,
     pub(super) failing_queries: u64,
@@ -210,6 +212,10 @@ impl Board {
     pub(super) fn starts_pods(&self, now: Seconds) -> bool {
         let fault_begins = self.pod_fault.and_then(|fault| fault.begins_at);
         self.serves() && fault_begins.is_none_or(|time| now < time)
+    }
+
+    pub(super) fn has_broken(&self, part: BoardPart) -> bool {
+        self.broken_part == Some(part) && !self.needs_reboot
     }
 
     pub(super) fn replace_k3s(&mut self, version: u64) {

@@ -1,12 +1,14 @@
 //! Runs the product's check around each job, on observations of the boards' true state.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use super::board::{Board, Change, PodFault, topic_of};
-use super::script::{MINUTE, Seconds, Topic};
+use super::script::{BoardPart, MINUTE, Seconds, Topic};
 use super::world::{World, WrongRule};
+use crate::rollout::board::network_check::{Network, Peers};
 use crate::rollout::step_check::{
-    self, AddOnPod, Answer, Baseline, ChangeKind, CheckResult, Observation, PodTrouble, Reach,
+    self, AddOnPod, Answer, Baseline, ChangeKind, CheckResult, Observation, PodTrouble,
 };
 use crate::rollout::{JobTask, Origin, Rollout};
 
@@ -34,12 +36,37 @@ impl World {
     fn add_on_pods(&self, observer: &Board) -> Vec<AddOnPod> {
         let visible =
             self.boards.iter().filter(|it| !observer.is_worker || it.name == observer.name);
+        let crashes =
+            |it: &Board| self.now < it.add_on_crashes_until || it.has_broken(BoardPart::AddOn);
         let pod_on = |board: &Board| AddOnPod {
             app: "ingress".to_owned(),
             node: board.name.clone(),
-            trouble: (self.now < board.add_on_crashes_until).then_some(PodTrouble::Crashing),
+            is_local: board.name == observer.name,
+            trouble: crashes(board).then_some(PodTrouble::Crashing),
         };
         visible.map(pod_on).collect()
+    }
+
+    /// Returns the other boards that a board and its test pod reach. The fault spares the boards'
+    /// own packets.
+    fn network(&self, at: usize) -> Network {
+        let mut running = BTreeSet::new();
+        for (number, board) in (0..).zip(&self.boards) {
+            if usize::from(number) != at && board.serves() && !board.is_removed {
+                running.insert(IpAddr::from([192, 0, 2, number]));
+            }
+        }
+
+        let from_pod = if self.wrong_rule == Some(WrongRule::TestsNoPodTraffic) {
+            None
+        } else if self.boards[at].has_broken(BoardPart::PodNetwork) {
+            Some(BTreeSet::new())
+        } else {
+            Some(running.clone())
+        };
+        let peers =
+            Peers { is_tunnelled: true, from_pod, from_board: Some(running.clone()), running };
+        Network { policies: Some(0), peers, dns: None }
     }
 
     /// Returns the Nodes that the order of a board's job names, and its own.
@@ -56,13 +83,13 @@ impl World {
 
     fn observe(&mut self, at: usize) -> Observation {
         let add_ons = Ok(self.add_on_pods(&self.boards[at]));
-        let reach = Reach::default();
+        let network = Ok(self.network(at));
         let board = &mut self.boards[at];
         if board.failing_queries > 0 {
             board.failing_queries -= 1;
             let why = "the request has timed out".to_owned();
             let unknown = Answer::Unknown(why.clone());
-            return Observation { node: unknown.clone(), pod: unknown, add_ons: Err(why), reach };
+            return Observation { node: unknown.clone(), pod: unknown, add_ons: Err(why), network };
         }
 
         let answer = |works| if works { Answer::Works } else { Answer::Fails("broken".to_owned()) };
@@ -70,7 +97,7 @@ impl World {
             node: answer(board.serves()),
             pod: answer(board.starts_pods(self.now)),
             add_ons,
-            reach,
+            network,
         }
     }
 
@@ -94,6 +121,11 @@ impl World {
             observation.node = Answer::Fails(why);
         }
         let nodes = self.changed_nodes(at);
+        if self.wrong_rule == Some(WrongRule::GivesUpFailingAddOns)
+            && let Ok(pods) = &mut observation.add_ons
+        {
+            pods.iter_mut().for_each(|pod| pod.is_local = nodes.contains(&pod.node));
+        }
         step_check::begin(&mut self.board_mut(at).check, job, task, nodes, || observation).map(Some)
     }
 

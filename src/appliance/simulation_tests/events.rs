@@ -1,7 +1,7 @@
 //! Carries out the events of a script.
 
 use super::board::{Board, Change, JobFault, NEVER};
-use super::script::{Defect, Event, MINUTE, Target, Topic};
+use super::script::{Command, Defect, Event, MINUTE, Target, Topic};
 use super::world::{STEP_TIMEOUT, World};
 use crate::boards::K3sState;
 use crate::rollout::leader::decisions::Leader;
@@ -15,6 +15,14 @@ impl World {
 
         match event {
             Event::Command(command) => self.run_command(command),
+            Event::RepeatStoppedUpgrade { cancels_first } => {
+                if self.store.rollout.as_ref().is_some_and(|rollout| rollout.is_stopped()) {
+                    if cancels_first {
+                        self.run_command(Command::Cancel);
+                    }
+                    self.run_command(Command::Upgrade);
+                }
+            }
             Event::Manual(action) => self.act_by_hand(action),
             Event::QueriesFail(target, count) => self.target_mut(target).failing_queries = count,
             Event::NewUpdates { needs_reboot, defect } => {

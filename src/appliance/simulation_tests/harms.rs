@@ -2,7 +2,7 @@
 //! none of the product's rules.
 
 use super::board::{Board, Change, RunningJob, topic_of};
-use super::script::{HOUR, Topic};
+use super::script::{BoardPart, HOUR, Topic};
 use super::world::{IDS_PER_ROLLOUT, Violation, World};
 use crate::conditions::{Kind, rollouts};
 use crate::rollout::leader::sequencing;
@@ -148,10 +148,24 @@ impl World {
         self.excuse_recent_steps(at);
     }
 
+    /// Plants the fault of a harmful update. Each of the operator's commands may harm one board.
+    pub(super) fn break_part(&mut self, at: usize, part: BoardPart) {
+        self.board_mut(at).broken_part = Some(part);
+        self.notes.excused.insert(Topic::Updates);
+
+        let harmed = self.boards.iter().filter(|board| board.broken_part.is_some()).count();
+        if harmed > self.notes.update_requests {
+            self.violate(Violation::TooManyBoardsHarmed, harmed);
+        }
+    }
+
     /// Notes that the operator has started or resumed the current rollout.
     pub(super) fn note_request(&mut self) {
         let topics = self.current_topics();
         self.notes.requested.extend(self.current_id());
+        if topics.contains(&Topic::Updates) {
+            self.notes.update_requests += 1;
+        }
         self.notes.failures.clear();
         self.notes.refused_drains.clear();
         for topic in &topics {

@@ -254,7 +254,11 @@ impl World {
         if defect.is_none() {
             self.board_mut(at).pod_fault.take_if(|fault| fault.change.topic == topic);
         }
+        if topic == Topic::Updates {
+            self.board_mut(at).broken_part = None;
+        }
         match defect {
+            Some(Defect::Breaks(part)) => self.break_part(at, part),
             Some(Defect::Reverted) => {
                 self.note_victim(at, change);
                 return Err("the change was reverted");

@@ -25,6 +25,9 @@ use self::world::{Violation, World, WrongRule};
 
 const SEEDS: u64 = 2_000;
 
+/// These runs vary less, and are slower, because a harmed board repeats its check for days.
+const REPEATED_UPGRADE_SEEDS: u64 = 40;
+
 /// The number of failing runs after which the test ends.
 const FAILURES_MAX: usize = 10;
 
@@ -92,6 +95,21 @@ fn rollouts_do_no_harm_and_leave_no_board_behind() {
 
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
     assert!(count < SEEDS || completed == Topic::ALL.into(), "only {completed:?} were rolled out");
+}
+
+#[test]
+fn repeated_upgrade_harms_at_most_one_more_board() {
+    let scripts: Vec<_> = (0..REPEATED_UPGRADE_SEEDS).map(Script::of_repeated_upgrade).collect();
+    for script in &scripts {
+        if let Some(violation) = violation_of(script, None) {
+            panic!("{}", explain(script.clone(), violation));
+        }
+    }
+
+    for rule in [WrongRule::GivesUpFailingAddOns, WrongRule::TestsNoPodTraffic] {
+        let mut violations = scripts.iter().map(|script| violation_of(script, Some(rule)));
+        assert!(violations.any(|it| it == Some(Violation::TooManyBoardsHarmed)), "{rule:?}");
+    }
 }
 
 /// The seeds keep their meaning only as long as [`Script::of_single_events`] does not change.

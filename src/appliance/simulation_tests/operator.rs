@@ -188,6 +188,9 @@ impl World {
     /// Follows the fixes of `server-away`, `worker-away` and `k3s-not-ready`, which are manual
     /// work.
     pub(super) fn repair(&mut self, at: usize) {
+        if self.boards[at].broken_part.is_some() {
+            self.board_mut(at).broken_part = None;
+        }
         let board = &self.boards[at];
         if board.is_removed || board.starts_pods(self.now) {
             return;

@@ -74,6 +74,15 @@ pub(super) enum Defect {
     /// The Node stays ready, but no new pod starts from this long after the job, or after the
     /// reboot that it needs.
     StopsPods(Seconds),
+    /// New pods start, but a part fails after the job, or after the reboot that it needs.
+    Breaks(BoardPart),
+}
+
+/// A part of a board that apt's updates can break while its Node works.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BoardPart {
+    AddOn,
+    PodNetwork,
 }
 
 /// The board that an event concerns.
@@ -126,6 +135,10 @@ pub(super) enum ManualAction {
 pub(super) enum Event {
     Command(Command),
     Manual(ManualAction),
+    /// The operator runs `upgrade` again if it has stopped, without a repair.
+    RepeatStoppedUpgrade {
+        cancels_first: bool,
+    },
     /// This many of the board's next queries get no response.
     QueriesFail(Target, u64),
     NewUpdates {
@@ -163,6 +176,24 @@ pub(super) struct Script {
 }
 
 impl Script {
+    /// Draws a harmful update, and an operator who repeats the command whenever it has stopped.
+    pub(super) fn of_repeated_upgrade(seed: u64) -> Self {
+        let mut script = Self::of_single_events(seed);
+        let random = &mut Random::new(seed.rotate_left(16) ^ 2);
+
+        let defect = Some(Defect::Breaks(*random.pick(&[BoardPart::AddOn, BoardPart::PodNetwork])));
+        let updates = Event::NewUpdates { needs_reboot: random.percent(50), defect };
+        script.events = vec![(HOUR, updates), (HOUR, Event::Command(Command::Upgrade))];
+
+        let mut time = HOUR;
+        for _ in 0..=random.below(3) {
+            time += *random.pick(&[5 * MINUTE, 20 * MINUTE, 2 * HOUR, DAY]);
+            let cancels_first = random.percent(30);
+            script.events.push((time, Event::RepeatStoppedUpgrade { cancels_first }));
+        }
+        script
+    }
+
     /// Adds faults that have nothing to do with any update to [`Self::draw`].
     pub(super) fn with_unrelated_faults(seed: u64) -> Self {
         let mut script = Self::draw(seed);

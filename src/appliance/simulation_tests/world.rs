@@ -41,6 +41,10 @@ pub(super) enum WrongRule {
     TakesSilenceForFailure,
     /// As in 0.8.0, an add-on counts against apt's updates on any Node.
     BlamesEveryAddOn,
+    /// As in 0.9.0, an add-on that fails on one board with the update is checked on no other.
+    GivesUpFailingAddOns,
+    /// As in 0.9.0, only the board's own packets are tested, and none of a pod.
+    TestsNoPodTraffic,
     /// As in 0.7.0, an automatic upgrade goes on right after its first board.
     WatchesNoBoard,
     /// As in 0.7.0, no card remembers the release from which it has gone back.
@@ -98,6 +102,8 @@ pub(super) struct Notes {
     pub(super) recent_steps: BTreeMap<(usize, Topic), Seconds>,
     /// The rollouts that the operator has started or resumed.
     pub(super) requested: BTreeSet<u64>,
+    /// The number of times that the operator has started or resumed apt's updates.
+    pub(super) update_requests: usize,
     pub(super) cancelled_steps: Vec<PlannedStep>,
     /// The time and the rollout of each failed job since the last event, command or successful
     /// step.
@@ -118,6 +124,7 @@ pub(super) enum Violation {
     RebootWithoutDrain,
     NoNodeForPods,
     BadChangeSpread,
+    TooManyBoardsHarmed,
     OperatorReverted,
     EvictedAgain,
     OutsideWindow,

@@ -34,6 +34,13 @@ impl Kubectl {
         kubeconfig.exists().then_some(Self { kubeconfig })
     }
 
+    /// Returns a `kubectl` with the credentials of K3s' network controllers, which may list all
+    /// Nodes, pods and network policies even on a worker. Returns `None` before they have run.
+    pub fn of_network_controllers(config: &Config) -> Option<Self> {
+        let kubeconfig = config.data_dir.join("agent/k3scontroller.kubeconfig");
+        kubeconfig.exists().then_some(Self { kubeconfig })
+    }
+
     /// Returns the `kubectl` of the K3s that uses the server behind this connection. Returns `None`
     /// if that server is on another host, or this process is not root.
     pub fn on(connection: &ClientTarget, paths: &K3sPaths) -> Option<Self> {

@@ -82,6 +82,13 @@ pub(super) fn is_running(pod: &Json) -> bool {
     pod["status"]["containerStatuses"][0]["state"]["running"].is_object()
 }
 
+/// Returns the id of the container, which the status has as `RUNTIME://ID`.
+pub(super) fn container_id(pod: &Json) -> Option<String> {
+    let (_, id) =
+        pod["status"]["containerStatuses"][0]["containerID"].as_str()?.split_once("://")?;
+    if id.is_empty() { None } else { Some(id.to_owned()) }
+}
+
 /// Explains why the pod `name` does not run, from its mirror pod and K3s' log.
 pub(super) fn explain(mirror_pod: Option<&Json>, log: &str, name: &str) -> PodStartError {
     let logged = logged_error(log, name, "Error syncing pod");

@@ -35,7 +35,7 @@ const POLL: Duration = Duration::from_secs(2);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The label whose value identifies one test.
-const LABEL: &str = "k3s-server.io/test-pod";
+pub const LABEL: &str = "k3s-server.io/test-pod";
 
 /// The manifest below `data-dir`, and its temporary name, which the kubelet ignores.
 const MANIFEST: &str = "agent/pod-manifests/k3s-server-test.json";
@@ -52,21 +52,46 @@ pub enum OnRefusal {
     Wait,
 }
 
-/// Starts a pod, waits up to `timeout` for its container to run, and deletes it.
-pub fn start(
+/// A test pod, which is deleted when this value is dropped.
+pub struct StartedPod<'a> {
+    pod: TestPod<'a>,
+    container_id: Option<String>,
+}
+
+impl StartedPod<'_> {
+    /// Returns the directory in `/proc` of the pod's process. Its cgroup has the container's id.
+    pub fn process(&self) -> Option<PathBuf> {
+        let id = self.container_id.as_deref()?;
+        let mut processes = fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path());
+        processes.find(|process| {
+            fs::read_to_string(process.join("cgroup")).is_ok_and(|groups| groups.contains(id))
+        })
+    }
+}
+
+impl Drop for StartedPod<'_> {
+    fn drop(&mut self) {
+        remove(&self.pod.data_dir);
+        self.pod.wait_until_deleted();
+    }
+}
+
+/// Starts a pod, and waits up to `timeout` for its container to run.
+pub fn start<'a>(
     config: &Config,
-    env: &Env,
+    env: &'a Env,
     timeout: Duration,
     on_refusal: OnRefusal,
-) -> Result<(), PodStartError> {
+) -> Result<StartedPod<'a>, PodStartError> {
     let pod = TestPod::of_board(config, env)?;
     let deadline = env.clock.now() + timeout;
     pod.retry_until(deadline, || pod.check_node())?;
 
-    let result = pod.create().and_then(|()| pod.wait_until_running(timeout, on_refusal));
-    remove(&config.data_dir);
-    pod.wait_until_deleted();
-    result
+    let mut started = StartedPod { pod, container_id: None };
+    started.pod.create()?;
+    let mirror_pod = started.pod.wait_until_running(timeout, on_refusal)?;
+    started.container_id = evidence::container_id(&mirror_pod);
+    Ok(started)
 }
 
 /// Deletes the manifest, if there is one.
@@ -156,16 +181,17 @@ impl<'a> TestPod<'a> {
             .map_err(|error| PodStartError::Unreported(format!("cannot write {MANIFEST}: {error}")))
     }
 
+    /// Returns the mirror pod once its container runs.
     fn wait_until_running(
         &self,
         timeout: Duration,
         on_refusal: OnRefusal,
-    ) -> Result<(), PodStartError> {
+    ) -> Result<Json, PodStartError> {
         let deadline = self.env.clock.now() + timeout;
         loop {
             let is_late = self.env.clock.now() >= deadline;
             match self.mirror_pod() {
-                Ok(Some(pod)) if evidence::is_running(&pod) => return Ok(()),
+                Ok(Some(pod)) if evidence::is_running(&pod) => return Ok(pod),
                 Ok(Some(pod)) if is_late => {
                     // The status already shows the failure, and the log only adds its reason.
                     let log = self.journal().unwrap_or_default();

@@ -54,31 +54,67 @@ pub fn publish(host: &Host, version: u32, postinst: &str) {
     ));
 }
 
-/// Follows the printed fix of a stopped update up to its last step, and returns the boards that it
-/// has named.
+/// Removes all versions but this one from the repository, as Raspberry Pi's archive does.
+pub fn offer_only(host: &Host, version: u32) {
+    host.shell(&format!("cd {REPOSITORY} && cp {version}.entry Packages"));
+}
+
+/// Runs the command of a printed fix that begins with `start`.
+pub fn type_command(host: &Host, fix: &str, start: &str) {
+    host.shell(&quoted(fix, start).replace("PACKAGE", PACKAGE));
+}
+
+/// Follows the printed fix of a stopped update from going back to the reboot, and returns the boards
+/// that it has named.
 pub fn go_back_and_hold(scene: &mut Scene<'_>, fix: &str) -> Vec<usize> {
     let reboot: Vec<_> = quoted(fix, "k3s-server reboot").split(' ').skip(1).collect();
     let named: Vec<_> = (0..BOARDS.len()).filter(|at| reboot.contains(&BOARDS[*at])).collect();
 
-    for at in &named {
-        let history = scene.host(*at).run(&["cat", word_with(fix, "history.log")]);
+    for host in named.iter().map(|at| scene.host(*at)) {
+        let history = host.run(&["cat", word_with(fix, "history.log")]);
         let (_, last_upgrade) = history.rsplit_once(&format!("Upgrade: {PACKAGE}:")).unwrap();
         let previous = last_upgrade.split(['(', ',']).nth(1).unwrap();
 
-        let install = quoted(fix, "apt-get install").replace("PACKAGE", PACKAGE);
-        scene.host(*at).shell(&format!("echo y | {}", install.replace("VERSION", previous)));
+        let install = quoted(fix, "apt-get install PACKAGE").replace("PACKAGE", PACKAGE);
+        let install = format!("echo y | {}", install.replace("VERSION", previous));
+        let (status, output) = host.command(&["sh", "-c", &install]);
+        if status != 0 {
+            assert!(output.contains("was not found"), "{output}");
+            install_repacked(scene, fix, host);
+        }
     }
-    for host in &scene.lab.hosts {
-        host.shell(&quoted(fix, "apt-mark hold").replace("PACKAGE", PACKAGE));
-    }
+    scene.lab.hosts.iter().for_each(|host| type_command(host, fix, "apt-mark hold"));
 
     scene.run(&[&reboot[..], &["--no-wait"]].concat());
-    assert_eq!(follow_rollout(scene, "done"), named);
+    assert_eq!(boot_until_rollout_ends(scene, "done"), named);
     named
 }
 
-/// Boots each board that shuts down until the rollout ends as expected. Returns those boards.
+/// Gives a board the package of the board that the fix names.
+fn install_repacked(scene: &Scene<'_>, fix: &str, harmed: &Host) {
+    let is_source = |at: &usize| fix.contains(&format!("`dpkg-repack PACKAGE` on {}", BOARDS[*at]));
+    let source = scene.host((0..BOARDS.len()).find(is_source).unwrap());
+    type_command(source, fix, "apt-get install dpkg-repack");
+
+    let repack = quoted(fix, "dpkg-repack").replace("PACKAGE", PACKAGE);
+    let file = source.shell(&format!("cd $(mktemp -d) && {repack} >log 2>&1 && base64 *.deb"));
+    harmed.write("/root/previous.base64", file);
+
+    let install = quoted(fix, "apt-get install ./FILE").replace("FILE", "previous.deb");
+    harmed.shell(&format!(
+        "cd /root && base64 -d previous.base64 >previous.deb && echo y | {install}"
+    ));
+}
+
+/// Works like [`boot_until_rollout_ends`], and also waits until no node is cordoned.
 pub fn follow_rollout(scene: &mut Scene<'_>, expected: &str) -> Vec<usize> {
+    let rebooted = boot_until_rollout_ends(scene, expected);
+    until("no node is cordoned", || !BOARDS.iter().any(|it| apps::is_cordoned(&scene.api, it)));
+    rebooted
+}
+
+/// Boots each board that shuts down until the rollout ends as expected. Returns those boards.
+fn boot_until_rollout_ends(scene: &mut Scene<'_>, expected: &str) -> Vec<usize> {
     let mut rebooted = Vec::new();
     until_within(ROLLOUT_TIMEOUT, "the rollout ends", || {
         for at in 0..BOARDS.len() {
@@ -92,7 +128,6 @@ pub fn follow_rollout(scene: &mut Scene<'_>, expected: &str) -> Vec<usize> {
     });
 
     assert_eq!(rollout_state(scene), expected, "{}", scene.rollout_status());
-    until("no node is cordoned", || !BOARDS.iter().any(|it| apps::is_cordoned(&scene.api, it)));
     rebooted.sort_unstable();
     rebooted
 }

@@ -237,7 +237,7 @@ pub const EVENTS: &[Event] = &[
         catching_up::interrupted_encryption,
     ),
     ours("encryption", "`flags set secrets-encryption`, off and on", rollouts::encryption),
-    ours(
+    with_addons(
         "network-updates",
         "`upgrade` with updates that break the pod network; the printed fix",
         network_updates::harmful_updates,

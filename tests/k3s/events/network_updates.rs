@@ -1,114 +1,162 @@
-//! Updates that break the pod network after their reboot, while every Node stays ready and new pods
-//! start. The operator follows the printed fix.
+//! Updates that break the network of a board's pods, while every Node stays ready and new pods
+//! start. The operator follows the printed fix, although the repository has only the newest version.
+//!
+//! Each harmful version ends the harm of the one before it. Its upgrade begins with the same board,
+//! which is compared with its healthy state again, so no repair is needed in between.
 
-use serde_json::json;
+use std::time::{Duration, Instant};
 
 use super::local_package::{
     self, PACKAGE, boards_with, follow_rollout, go_back_and_hold, install_first_version,
-    printed_stop, publish, rollout_state,
+    offer_only, printed_stop, publish, rollout_state, type_command,
 };
 use super::volumes::ALL_KINDS;
-use crate::api::{is_ready, items};
-use crate::apps::{self, DEPLOYMENTS, PODS};
-use crate::home::{BOARDS, SERVERS, until};
+use crate::apps;
+use crate::home::{BOARDS, until};
 use crate::scene::Scene;
+use crate::support::events::assert_mentions;
 
+const RULES: &str = "/etc/lab-harm.sh";
 const UNIT: &str = "/etc/systemd/system/lab-harm.service";
+const SHORT_STEPS: &str = "/etc/systemd/system/k3s-server-turn.service.d/short.conf";
 
-/// The packets that a kernel with a faulty VXLAN offload, or without a netfilter module, loses.
-const BETWEEN_BOARDS: &str = "-p udp --dport 8472";
-const TO_SERVICES: &str = "-d 10.43.0.0/16";
+/// A fault of a kernel or a firewall.
+struct Harm {
+    /// The packets that the board drops, as chains and matches of iptables.
+    dropped: &'static [&'static str],
+    /// A part of the reason for the stop, which differs from that of the previous harm.
+    reason: &'static str,
+}
 
-const ADD_ON: &str = "resolver";
+const UDP: Harm = Harm { dropped: &["PREROUTING -i flannel.1 -p udp"], reason: "DNS" };
+/// Only packets of full size are lost, so a smaller response of the kubelet would hide this.
+const LARGE: Harm = Harm {
+    dropped: &["INPUT -p udp --dport 8472 -m length --length 1490:65535"],
+    reason: "full-size",
+};
+const SERVICES: Harm = Harm { dropped: &["PREROUTING -d 10.43.0.0/16"], reason: "DNS" };
+const OVERLAY: Harm = Harm { dropped: &["INPUT -p udp --dport 8472"], reason: "no other board" };
+const FORWARD: Harm =
+    Harm { dropped: &["FORWARD -i flannel.1", "FORWARD -o flannel.1"], reason: "full-size" };
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Begins {
+    AtOnce,
+    AfterReboot,
+}
 
 pub fn harmful_updates(scene: &mut Scene<'_>) {
-    scene.may_notify("pods-not-starting");
-    for at in 0..BOARDS.len() {
-        scene.may_delete(&ALL_KINDS, at);
-        install_first_version(scene.host(at));
+    prepare(scene);
+
+    // CoreDNS would hide this harm on its own board, unless a drain moves it.
+    upgrade(scene, 3, UDP.dropped, Begins::AfterReboot);
+    let [harmed] = follow_rollout(scene, "stopped")[..] else { panic!("expected one reboot") };
+    assert_stopped(scene, 3, harmed, &UDP);
+
+    for (version, harm) in (4..).zip([LARGE, SERVICES, OVERLAY, FORWARD]) {
+        upgrade(scene, version, harm.dropped, Begins::AtOnce);
+        follow_rollout(scene, "stopped");
+        assert_stopped(scene, version, harmed, &harm);
     }
 
-    upgrade(scene, 2, &installation_script(None));
-    assert_eq!(follow_rollout(scene, "done").len(), BOARDS.len());
-    assert_eq!(scene.messages.since(scene.began), []);
+    follow_the_fix(scene, harmed);
+    good_upgrade(scene, 8);
 
-    upgrade(scene, 3, &installation_script(Some(BETWEEN_BOARDS)));
-    let broken = follow_rollout(scene, "stopped");
-    assert_eq!((broken.len(), boards_with(scene, 3)), (1, broken.clone()));
-    repair(scene, &broken, broken[0], 4);
-
-    // The first board passes while it is drained. The second drain then moves the add-on to it.
-    let [first, second] = first_two_servers(scene);
-    start_add_on(scene, second, first);
-    upgrade(scene, 5, &installation_script(Some(TO_SERVICES)));
-    follow_rollout(scene, "stopped");
-    assert_eq!(boards_with(scene, 5), [first, second]);
-    repair(scene, &[first, second], first, 6);
-
-    scene.api.delete(DEPLOYMENTS, ADD_ON);
-    scene.lab.hosts.iter().for_each(local_package::remove);
+    for host in &scene.lab.hosts {
+        local_package::remove(host);
+        host.shell(&format!(
+            "systemctl disable {UNIT}; rm {UNIT} {RULES} {SHORT_STEPS}; systemctl daemon-reload"
+        ));
+    }
     apps::put_in_order(&scene.api);
 }
 
-/// Returns a script that requests a reboot, after which the board drops these packets.
-fn installation_script(dropped: Option<&str>) -> String {
-    let rule = dropped.map(|packets| format!("iptables -w -t raw -A PREROUTING {packets} -j DROP"));
-    format!(
-        "cat >{UNIT} <<END\n[Install]\nWantedBy=sysinit.target\n[Unit]\nDefaultDependencies=no\n\
-         [Service]\nType=oneshot\nExecStart={}\nEND\n\
-         systemctl enable {UNIT}; touch /run/reboot-required",
-        rule.as_deref().unwrap_or("true")
-    )
+/// Installs a harmless version 2. The minute for which K3s must stay ready is not the subject here.
+fn prepare(scene: &mut Scene<'_>) {
+    (0..BOARDS.len()).for_each(|at| scene.may_delete(&ALL_KINDS, at));
+
+    let unit = format!(
+        "[Install]\nWantedBy=sysinit.target\n[Unit]\nDefaultDependencies=no\n\
+         [Service]\nType=oneshot\nExecStart=/bin/sh -e {RULES}\n"
+    );
+    for host in &scene.lab.hosts {
+        host.write(UNIT, &unit);
+        host.write(SHORT_STEPS, "[Service]\nEnvironment=STEADY_SECONDS=5\n");
+
+        install_first_version(host);
+        publish(host, 2, &installation_script(&[], Begins::AtOnce));
+        host.shell(&format!("systemctl enable {UNIT} && apt-get update && apt-get -y upgrade"));
+    }
 }
 
-fn upgrade(scene: &Scene<'_>, version: u32, script: &str) {
-    scene.lab.hosts.iter().for_each(|host| publish(host, version, script));
+fn installation_script(dropped: &[&str], begins: Begins) -> String {
+    let mut rules =
+        "for chain in PREROUTING INPUT FORWARD; do iptables -w -t mangle -F $chain; done"
+            .to_owned();
+    for packets in dropped {
+        rules = format!("{rules}\niptables -w -t mangle -A {packets} -j DROP");
+    }
+
+    let effect = match begins {
+        Begins::AtOnce => format!("sh -e {RULES}"),
+        Begins::AfterReboot => "touch /run/reboot-required".to_owned(),
+    };
+    format!("echo '{rules}' >{RULES}\n{effect}")
+}
+
+fn upgrade(scene: &Scene<'_>, version: u32, dropped: &[&str], begins: Begins) {
+    for host in &scene.lab.hosts {
+        publish(host, version, &installation_script(dropped, begins));
+        offer_only(host, version);
+    }
     scene.run(&["upgrade", "--no-wait"]);
+    until("the board has the update", || !boards_with(scene, version).is_empty());
 }
 
-/// Follows the fix, and then installs a corrected version.
-fn repair(scene: &mut Scene<'_>, updated: &[usize], failing: usize, corrected: u32) {
-    let (sentence, fix) = printed_stop(scene);
-    assert!(sentence.contains(BOARDS[failing]), "{sentence}");
-    assert_eq!(go_back_and_hold(scene, &fix), updated);
+#[track_caller]
+fn assert_stopped(scene: &mut Scene<'_>, version: u32, harmed: usize, harm: &Harm) {
+    let reason = scene.rollout_status()["rollout"]["reason"].to_string();
+    scene.note(format!("{reason} after {} s", scene.began.elapsed().as_secs()));
+    assert_mentions(&reason, &[BOARDS[harmed], harm.reason]);
+    assert_eq!(boards_with(scene, version), [harmed]);
+}
+
+fn follow_the_fix(scene: &mut Scene<'_>, harmed: usize) {
+    // The first drain has left the board without apps.
+    apps::put_in_order(&scene.api);
+    let returned = Instant::now();
+    until("the app fails", || scene.clients.app.failures(returned).0 > 0);
+
+    let (_, fix) = printed_stop(scene);
+    type_command(scene.host(0), &fix, "kubectl drain");
+    until("the app works again", || {
+        let calls = scene.clients.app.since(Instant::now() - Duration::from_secs(10));
+        calls.len() > 8 && calls.iter().all(|(_, has_succeeded)| *has_succeeded)
+    });
+
+    assert_eq!(go_back_and_hold(scene, &fix), [harmed]);
+    type_command(scene.host(0), &fix, "kubectl uncordon");
 
     scene.run(&["rollout", "resume", "--no-wait"]);
     until("the rollout continues", || rollout_state(scene) != "stopped");
     follow_rollout(scene, "done");
-    assert!(boards_with(scene, corrected - 1).is_empty());
+    assert_eq!(boards_with(scene, 2).len(), BOARDS.len());
     scene.wait_until_well();
+    scene.note(format!("the fix has ended after {} s", scene.began.elapsed().as_secs()));
+}
 
+fn good_upgrade(scene: &mut Scene<'_>, version: u32) {
+    let began = Instant::now();
     scene.lab.hosts.iter().for_each(|host| drop(host.run(&["apt-mark", "unhold", PACKAGE])));
-    upgrade(scene, corrected, &format!("sed -i 's/^ExecStart=.*/ExecStart=true/' {UNIT}"));
+
+    upgrade(scene, version, &[], Begins::AtOnce);
     follow_rollout(scene, "done");
-    assert_eq!(boards_with(scene, corrected).len(), BOARDS.len());
-}
 
-/// Returns the servers that an upgrade takes first, which are those that do not lead.
-fn first_two_servers(scene: &Scene<'_>) -> [usize; 2] {
-    let status = scene.host(0).status().json;
-    let boards = items(&status["cluster"]["boards"]);
-    let followers = SERVERS.into_iter().filter(|at| boards[*at]["role"] != "leader");
-    followers.collect::<Vec<_>>().try_into().unwrap()
-}
-
-/// Starts an add-on on the board `at`. Like CoreDNS, it is ready only while it reaches a Service.
-fn start_add_on(scene: &Scene<'_>, at: usize, substitute: usize) {
-    let mut pod = apps::template(ADD_ON, BOARDS[at]);
-    pod["metadata"]["labels"] = json!({ "app": ADD_ON });
-    pod["spec"]["priorityClassName"] = "system-cluster-critical".into();
-
-    let values = [BOARDS[at], BOARDS[substitute]];
-    let nodes = json!({ "key": "kubernetes.io/hostname", "operator": "In", "values": values });
-    pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
-        json!({ "nodeSelectorTerms": [{ "matchExpressions": [nodes] }] });
-
-    let connect = "busybox nc -w 3 $KUBERNETES_SERVICE_HOST 443 -e /bin/busybox true";
-    pod["spec"]["containers"][0]["readinessProbe"] = json!({ "exec": { "command": ["/bin/busybox", "sh", "-c", connect] }, "timeoutSeconds": 9 });
-    scene.api.apply(DEPLOYMENTS, &apps::controller("Deployment", ADD_ON, &pod));
-
-    until("the add-on is ready", || {
-        let pods = scene.api.list(&format!("{PODS}?labelSelector=app={ADD_ON}"));
-        pods.iter().any(|pod| is_ready(pod) && pod["spec"]["nodeName"] == BOARDS[at])
-    });
+    assert_eq!(boards_with(scene, version).len(), BOARDS.len());
+    assert_eq!(scene.messages.since(began), []);
+    for host in &scene.lab.hosts {
+        let state = host.run(&["cat", "/var/lib/k3s-server-turn/pod-check.json"]);
+        let before = &serde_json::from_str::<serde_json::Value>(&state).unwrap()["before"];
+        assert!(before["traffic"] == "worked" && before["dns"] == "worked", "{state}");
+    }
 }

@@ -124,6 +124,19 @@ case $* in
 esac
 "#;
 
+#[test]
+fn summary_names_an_add_on_that_already_fails() {
+    let lab = server_with_kubelet();
+    let host = &lab.hosts[0];
+    fake::install(host, WRAPPER.replacen('\n', &format!("{ADD_ON}{KUBELET}"), 1));
+    host.write("/run/dns-fails", "");
+
+    let output = succeeds(host, &["restart"]);
+
+    let part = &status(host)["rollout"]["already_failing"][0];
+    assert_mentions(&output, &["kube-system/coredns on pi-1", part.as_str().unwrap()]);
+}
+
 /// Stores an object that a real K3s has written, after moving it to this host.
 fn store_object(host: &Host, key: &str, object: &[u8]) {
     host.write("/root/object", object);

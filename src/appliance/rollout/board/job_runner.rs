@@ -26,6 +26,7 @@ use super::cordon::{cordon, uncordon};
 use super::exits::Exits;
 use super::hung_job;
 use super::mailbox::FileMailbox;
+use super::network_check::NetworkTests;
 use super::observer::Observer;
 use super::pod_check::PodCheck;
 use super::step_check::{self, Answer, Baseline, Before, Observation};
@@ -34,6 +35,7 @@ use crate::rollout::record::action::{
     ActionHandler, FollowUp, JobContext, NodeName, RolloutAction,
 };
 use crate::rollout::record::baseline;
+use crate::rollout::record::check::PodCheckState;
 use crate::rollout::record::encryption_keys::EncryptionKeys;
 use crate::rollout::record::error::REVERTED;
 use crate::rollout::record::job::{
@@ -399,7 +401,7 @@ impl<'a> JobRunner<'a> {
             node: node.filter(|_| !self.config.boolean("disable-agent")),
             k3s: program::version().and_then(|version| version.parse().ok()),
             encryption_keys: Some(EncryptionKeys::read(&self.config.data_dir)),
-            pod_check: self.check.state(),
+            pod_check: self.check.state().map(PodCheckState::into_report),
             ..certificates::with_dates(self.config, of_host)
         }
     }
@@ -451,7 +453,7 @@ impl<'a> JobRunner<'a> {
         let observer = self.observer(&progress);
         let before =
             self.check.begin(&job.order, observer.node_name(), || match self.k3s_unit() {
-                Some(_) => observer.present_state(&self.check.lost_peers()),
+                Some(_) => observer.present_state(NetworkTests::ALL),
                 None => Observation::untestable("it has no K3s"),
             })?;
         job.was_node_ready = before.node == Before::Worked;

@@ -5,12 +5,13 @@
 //! not depend on whether a command or an edit by hand has made the change.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
+use k3s_server_k3s::credentials::read_below;
 use k3s_server_k3s::existing_config::shared_values::{K3sStart, Leftovers, leftover_digest};
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{ChangeNeeds, Config};
@@ -98,6 +99,13 @@ pub(crate) fn observe(config: &Config, is_k3s_ready: bool) -> Vec<String> {
     }
 
     BootRecord::update(|record| record.observe(wanted, is_k3s_ready)).keys_that_need_a_reboot()
+}
+
+/// Returns whether the daemon has found settings for which this board must reboot. Runs as root.
+pub(super) fn is_reboot_needed() -> bool {
+    let file = read_below(Path::new(run_dir::DAEMON), &[FILE]).unwrap_or_default();
+    let record: BootRecord = serde_json::from_slice(&file).unwrap_or_default();
+    !record.keys_that_need_a_reboot().is_empty()
 }
 
 /// Returns the state for the critical flags that this server's K3s serves to workers.

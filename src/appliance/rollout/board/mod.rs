@@ -10,6 +10,7 @@ mod hung_job;
 pub mod job_runner;
 pub(crate) mod leftovers;
 pub(crate) mod mailbox;
+pub mod network_check;
 mod observer;
 mod pod_check;
 mod pod_network;

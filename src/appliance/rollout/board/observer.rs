@@ -2,22 +2,23 @@
 //!
 //! A server sees the add-ons of the whole cluster. A worker may list only the pods of its own Node.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::Duration;
 
-use super::pod_network;
-use super::step_check::{self, AddOnPod, AddOns, Answer, Observation, Reach};
+use super::leftovers;
+use super::network_check::{self, Network, NetworkTests};
+use super::pod_network::{self, PodNamespace, Targets};
+use super::step_check::{self, AddOnPod, AddOns, Answer, Observation};
 use crate::rollout::record::check::{Baseline, Before, ChangeKind, CheckResult};
 use crate::rollout::record::timeouts::Timeouts;
 use k3s_server_base::env::Env;
 use k3s_server_base::timings::Timings;
 use k3s_server_host::systemctl::UnitState;
 use k3s_server_k3s::objects::json;
+use k3s_server_k3s::repair::flannel_subnet::has_run_flannel;
 use k3s_server_k3s::service::effective::EffectiveConfig;
 use k3s_server_k3s::service::kubectl::Kubectl;
 use k3s_server_k3s::service::{program, units};
-use k3s_server_k3s::test_pod::{self, OnRefusal};
+use k3s_server_k3s::test_pod::{self, OnRefusal, StartedPod};
 use k3s_server_k3s::{BoardRole, K3sPaths};
 use k3s_server_settings::config::Config;
 
@@ -63,9 +64,8 @@ pub(super) struct Observer<'a> {
 }
 
 impl Observer<'_> {
-    /// Observes the board without an expectation, as before a change. `lost_peers` are those that
-    /// an earlier upgrade has not reached again.
-    pub(super) fn present_state(&self, lost_peers: &BTreeSet<IpAddr>) -> Observation {
+    /// Observes the board without an expectation, as before a change.
+    pub(super) fn present_state(&self, tests: NetworkTests) -> Observation {
         if self.config.boolean("disable-agent") || Kubectl::of_kubelet(self.config).is_none() {
             return Observation::untestable("it has no kubelet");
         }
@@ -74,16 +74,13 @@ impl Observer<'_> {
         let limits = Limits::short();
         let is_answered = |answer: &Answer| !matches!(answer, Answer::Unknown(_));
         match self.poll(limits.node, || self.node(), is_answered) {
-            Answer::Works => Observation {
-                node: Answer::Works,
-                pod: self.test_pod(limits.pod, None),
-                add_ons: self.poll(
-                    limits.add_ons,
-                    || self.add_ons(ChangeKind::Other),
-                    Result::is_ok,
-                ),
-                reach: pod_network::probe(&self.config.data_dir, lost_peers),
-            },
+            Answer::Works => {
+                let (pod, started) = self.start_test_pod(limits.pod, None);
+                let network = self.network(started, tests, limits.pod_network, Result::is_ok);
+                let list = || self.add_ons(ChangeKind::Other);
+                let add_ons = self.poll(limits.add_ons, list, Result::is_ok);
+                Observation { node: Answer::Works, pod, add_ons, network }
+            }
             Answer::Unknown(_) if self.is_k3s_down() => {
                 without_node(Answer::Fails("K3s is not running".to_owned()))
             }
@@ -114,32 +111,51 @@ impl Observer<'_> {
         }
 
         (self.progress)("is checking that a new pod starts");
-        let pod = self.test_pod(limits.pod, Some(before));
-        let has_pod_failed = before.pod == Before::Worked && matches!(pod, Answer::Fails(_));
-        let reach = if has_pod_failed { Reach::default() } else { self.reach(limits, before) };
-        if has_pod_failed || step_check::compare_reach(before, &reach) != CheckResult::Passed {
+        let (pod, started) = self.start_test_pod(limits.pod, Some(before));
+        if before.pod == Before::Worked && matches!(pod, Answer::Fails(_)) {
             // The result is certain, and further waiting would only delay a rollback.
-            return Observation { node, pod, add_ons: self.add_ons(before.change), reach };
+            let network = Ok(Network::default());
+            return Observation { node, pod, add_ons: self.add_ons(before.change), network };
+        }
+
+        (self.progress)("is checking the pod network");
+        let tests = NetworkTests::after(&before.network);
+        let has_passed = |now: &Result<Network, String>| {
+            network_check::compare(before, now) == CheckResult::Passed
+        };
+        let network = self.network(started, tests, limits.pod_network, has_passed);
+        if !has_passed(&network) {
+            return Observation { node, pod, add_ons: self.add_ons(before.change), network };
         }
 
         (self.progress)("is checking the add-ons");
         let have_returned =
             |now: &AddOns| step_check::compare_add_ons(before, now) == CheckResult::Passed;
         let add_ons = self.poll(limits.add_ons, || self.add_ons(before.change), have_returned);
-        Observation { node, pod, add_ons, reach }
+        Observation { node, pod, add_ons, network }
     }
 
-    /// Waits until the pod network reaches another board, if it did before.
-    fn reach(&self, limits: &Limits, before: &Baseline) -> Reach {
-        if before.peers.is_empty() {
-            return Reach::default();
-        }
+    /// Tests the pod network until the result is final or the time is up, and deletes the pod.
+    fn network(
+        &self,
+        pod: Option<StartedPod<'_>>,
+        tests: NetworkTests,
+        limit: Duration,
+        is_final: impl Fn(&Result<Network, String>) -> bool,
+    ) -> Result<Network, String> {
+        let kubectl = match Kubectl::of_network_controllers(self.config) {
+            Some(kubectl) if tests != NetworkTests::NONE => kubectl,
+            Some(_) | None => return Ok(Network::default()),
+        };
+        let namespace = pod.as_ref().and_then(namespace_of);
+        let own_node = self.node_name();
+        let has_flannel = has_run_flannel(&self.config.data_dir);
 
-        (self.progress)("is checking the pod network");
-        let probe = || pod_network::probe(&self.config.data_dir, &before.peers);
-        let has_passed =
-            |now: &Reach| step_check::compare_reach(before, now) == CheckResult::Passed;
-        self.poll(limits.pod_network, probe, has_passed)
+        let probe = || {
+            let targets = Targets::fetch(&kubectl, &own_node, has_flannel)?;
+            pod_network::probe(namespace.as_ref(), &targets, tests)
+        };
+        self.poll(limit, || probe().map_err(|error| error.to_string()), is_final)
     }
 
     /// Waits until the Node is ready. K3s keeps running even if an update has broken the container
@@ -172,10 +188,18 @@ impl Observer<'_> {
         state.is_some_and(|state| state.active != "active")
     }
 
-    fn test_pod(&self, limit: Duration, before: Option<&Baseline>) -> Answer {
+    /// Returns whether a new pod starts, and that pod if it runs.
+    fn start_test_pod(
+        &self,
+        limit: Duration,
+        before: Option<&Baseline>,
+    ) -> (Answer, Option<StartedPod<'_>>) {
         let has_worked = before.is_some_and(|it| it.pod == Before::Worked);
         let on_refusal = if has_worked { OnRefusal::Wait } else { OnRefusal::End };
-        Answer::of_test_pod(test_pod::start(self.config, self.env, limit, on_refusal), before)
+        match test_pod::start(self.config, self.env, limit, on_refusal) {
+            Ok(pod) => (Answer::Works, Some(pod)),
+            Err(error) => (Answer::of_test_pod(Err(error), before), None),
+        }
     }
 
     /// Lists the add-ons twice, because a pod in a crash loop may be ready for a moment.
@@ -202,7 +226,13 @@ impl Observer<'_> {
         for pod in json::items(&list["items"]).iter().filter_map(json::app_pod) {
             if pod.is_add_on {
                 let trouble = step_check::trouble_after(change, &pod, &own_node);
-                add_ons.push(AddOnPod { app: pod.app.to_string(), node: pod.node, trouble });
+                let is_local = pod.node == own_node;
+                add_ons.push(AddOnPod {
+                    app: pod.app.to_string(),
+                    node: pod.node,
+                    is_local,
+                    trouble,
+                });
             }
         }
         Ok(add_ons)
@@ -226,5 +256,21 @@ impl Observer<'_> {
 fn without_node(node: Answer) -> Observation {
     let why = "its Node was not seen ready";
     let pod = Answer::Unknown(why.to_owned());
-    Observation { node, pod, add_ons: Err(why.to_owned()), reach: Reach::default() }
+    Observation { node, pod, add_ons: Err(why.to_owned()), network: Ok(Network::default()) }
+}
+
+/// Returns the network of the test pod, if it can be tested.
+fn namespace_of(pod: &StartedPod<'_>) -> Option<PodNamespace> {
+    // After a change such as of flannel's backend, pods may be cut off until every board has
+    // rebooted.
+    if leftovers::is_reboot_needed() {
+        tracing::info!("the test pod's network is not tested, because settings await a reboot");
+        return None;
+    }
+
+    let process = pod.process().ok_or_else(|| std::io::Error::other("its process was not found"));
+    let namespace = process.and_then(|process| PodNamespace::of_process(&process));
+    namespace
+        .inspect_err(|error| tracing::warn!("cannot test the test pod's network: {error}"))
+        .ok()
 }

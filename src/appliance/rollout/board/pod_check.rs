@@ -2,13 +2,14 @@
 //! what works, and `step_check` decides what that means.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use super::network_check::NetworkTests;
 use super::observer::Observer;
 use super::step_check::{self, Observation};
-use crate::rollout::record::check::{Baseline, Before, CheckResult, PodCheckState, UpgradeCheck};
+use crate::rollout::record::check::{
+    Baseline, Before, CheckResult, NetworkBaseline, PodCheckState, UpgradeCheck,
+};
 use crate::rollout::record::job::JobOrder;
 use crate::rollout::record::timeouts::Timeouts;
 use k3s_server_base::env::{Env, kept_file};
@@ -67,7 +68,8 @@ impl<'a> PodCheck<'a> {
             pod: if has_started { Before::Worked } else { Before::Untestable },
             add_ons: Some([].into()),
             nodes: None,
-            peers: [].into(),
+            failing_add_ons: [].into(),
+            network: NetworkBaseline::default(),
         }
     }
 
@@ -84,11 +86,6 @@ impl<'a> PodCheck<'a> {
             }
             result
         })
-    }
-
-    /// Returns the peers that the pod network has to reach before an earlier upgrade passes.
-    pub(super) fn lost_peers(&self) -> BTreeSet<IpAddr> {
-        self.earlier_upgrade.as_ref().map(|it| it.before.peers.clone()).unwrap_or_default()
     }
 
     /// Returns whether an earlier attempt has left an upgrade that has yet to pass.
@@ -118,7 +115,7 @@ impl<'a> PodCheck<'a> {
         self.update(|state| {
             let now = match &state.upgrade {
                 Some(upgrade) if upgrade.is_open() => observer.again(&upgrade.before),
-                _ => observer.present_state(&BTreeSet::new()),
+                _ => observer.present_state(NetworkTests::NONE),
             };
             step_check::repeat(state, &now);
 

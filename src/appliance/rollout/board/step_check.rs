@@ -13,14 +13,15 @@
 //!   are compared with the state before its first attempt.
 //! - A later upgrade takes the add-ons as they are, because they may fail for reasons that no
 //!   upgrade can repair. For the same reason, the pod network counts only until a step has passed.
+//! - An add-on that works on a board counts there, even if it fails on other boards.
 //! - Any other job is compared with the state just before it, so a broken board can be repaired.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
+use super::network_check::{self, Network};
 use crate::rollout::record::action::RolloutAction;
+use crate::rollout::record::check::{AddOnOnNode, NetworkBaseline, PodCheckState, UpgradeCheck};
 pub use crate::rollout::record::check::{Baseline, Before, ChangeKind, CheckResult};
-use crate::rollout::record::check::{PodCheckState, UpgradeCheck};
 use crate::rollout::record::job::JobTask;
 use k3s_server_k3s::objects::app::AppPod;
 pub use k3s_server_k3s::objects::app::PodTrouble;
@@ -79,21 +80,19 @@ pub struct AddOnPod {
     /// The add-on, as `NAMESPACE/NAME`.
     pub app: String,
     pub node: String,
+    /// Whether the pod runs on the observing board.
+    pub is_local: bool,
     pub trouble: Option<PodTrouble>,
+}
+
+impl AddOnPod {
+    fn on_its_node(&self) -> AddOnOnNode {
+        AddOnOnNode { app: self.app.clone(), node: self.node.clone() }
+    }
 }
 
 /// The pods of the add-ons, or the error of the query.
 pub type AddOns = Result<Vec<AddOnPod>, String>;
-
-/// The other boards that a packet has reached, by their own addresses.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reach {
-    /// The boards that respond through the pod network.
-    pub through_pod_network: BTreeSet<IpAddr>,
-    /// The boards that responded that way before the change, and still run K3s. They are tested
-    /// only if no board responds through the pod network.
-    pub only_directly: BTreeSet<IpAddr>,
-}
 
 /// The state of a board at one time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,50 +100,76 @@ pub struct Observation {
     pub node: Answer,
     pub pod: Answer,
     pub add_ons: AddOns,
-    pub reach: Reach,
+    /// The results of the pod network's tests, or the reason why they could not run.
+    pub network: Result<Network, String>,
 }
 
 impl Observation {
     /// Returns the observation of a board on which nothing can be tested.
     pub fn untestable(why: &str) -> Self {
         let answer = Answer::Untestable(why.to_owned());
-        Self { node: answer.clone(), pod: answer, add_ons: Ok(Vec::new()), reach: Reach::default() }
+        let network = Ok(Network::default());
+        Self { node: answer.clone(), pod: answer, add_ons: Ok(Vec::new()), network }
     }
 
     fn failed_query(&self) -> Option<&str> {
         match (&self.node, &self.pod) {
             (Answer::Unknown(why), _) | (Answer::Works, Answer::Unknown(why)) => Some(why),
-            _ => None,
+            _ => self.network.as_ref().err().map(String::as_str),
         }
     }
 
     fn as_baseline(&self, change: ChangeKind, nodes: Option<BTreeSet<String>>) -> Baseline {
         let node = self.node.as_before();
-        let add_ons = Some([].into());
-        let mut baseline = Baseline { change, node, pod: node, add_ons, nodes, peers: [].into() };
-
-        if node.may_have_worked() {
-            baseline.pod = self.pod.as_before();
-            baseline.add_ons = self.add_ons.as_ref().ok().map(|it| working_add_ons(it, &baseline));
-            baseline.peers.clone_from(&self.reach.through_pod_network);
+        let mut baseline = Baseline {
+            change,
+            node,
+            pod: node,
+            add_ons: Some([].into()),
+            nodes,
+            failing_add_ons: [].into(),
+            network: NetworkBaseline::default(),
+        };
+        if !node.may_have_worked() {
+            return baseline;
         }
+
+        baseline.pod = self.pod.as_before();
+        baseline.network = self.network.as_ref().map(Network::as_baseline).unwrap_or_default();
+        baseline.add_ons = self.add_ons.as_ref().ok().map(|it| working_add_ons(it, &baseline));
+        baseline.failing_add_ons = failing_add_ons(self.add_ons.iter().flatten(), &baseline);
         baseline
     }
 }
 
-/// Returns the add-ons whose pods all work on the Nodes that count. An add-on without a pod there
-/// is judged by its other pods, because a drain may move one of them.
+/// Returns the add-ons whose nearest pods all work: those on this board, or else those on the Nodes
+/// that count, or else all, because a drain may move one of them.
 fn working_add_ons(pods: &[AddOnPod], baseline: &Baseline) -> BTreeSet<String> {
-    let counted = pods.iter().filter(|pod| baseline.covers(&pod.node));
-    let counted: BTreeSet<_> = counted.map(|pod| &pod.app).collect();
+    let nearness = |pod: &AddOnPod| (pod.is_local, baseline.covers(&pod.node));
 
     let mut working: BTreeSet<_> = pods.iter().map(|pod| pod.app.clone()).collect();
-    for pod in pods.iter().filter(|pod| pod.trouble.is_some()) {
-        if baseline.covers(&pod.node) || !counted.contains(&pod.app) {
-            working.remove(&pod.app);
+    for failing in pods.iter().filter(|pod| pod.trouble.is_some()) {
+        let mut of_same_app = pods.iter().filter(|pod| pod.app == failing.app);
+        if !of_same_app.any(|pod| nearness(pod) > nearness(failing)) {
+            working.remove(&failing.app);
         }
     }
     working
+}
+
+/// Returns the failures that keep an add-on from being checked, entirely or on one Node.
+fn failing_add_ons<'p>(
+    pods: impl Iterator<Item = &'p AddOnPod>,
+    baseline: &Baseline,
+) -> BTreeSet<AddOnOnNode> {
+    let mut failing = BTreeSet::new();
+    for pod in pods.filter(|pod| pod.trouble.is_some()) {
+        let is_checked = baseline.add_ons.as_ref().is_some_and(|it| it.contains(&pod.app));
+        if baseline.covers(&pod.node) || !is_checked {
+            failing.insert(pod.on_its_node());
+        }
+    }
+    failing
 }
 
 /// Returns whether the check surrounds a job, as it does all that change or reboot their board.
@@ -185,8 +210,8 @@ pub fn begin(
 
     let before = match &state.upgrade {
         Some(upgrade) if *task == JobTask::Reboot && is_same_step(upgrade, job) => {
-            let peers = state.before.as_ref().map(|it| it.peers.clone()).unwrap_or_default();
-            Baseline { peers, ..upgrade.before.clone() }
+            let network = state.before.as_ref().map(|it| it.network.clone()).unwrap_or_default();
+            Baseline { network, ..upgrade.before.clone() }
         }
         _ => {
             let now = observe();
@@ -237,7 +262,8 @@ fn new_baseline(
         && earlier.is_open()
         && now.node == Answer::Works
     {
-        earlier.record(compare(&earlier.before, now));
+        let result = compare(&earlier.before, now);
+        record(earlier, result, now);
     }
 
     // If the earlier state is unknown, a retry is the operator's only way to go on.
@@ -266,11 +292,22 @@ fn inherited(earlier: &UpgradeCheck, job: u64, mut present: Baseline) -> Baselin
         present.pod = before.pod;
     }
 
-    if is_same_step(earlier, job) {
-        present.add_ons = before.add_ons.clone().or(present.add_ons);
+    if is_same_step(earlier, job) && before.add_ons.is_some() {
+        present.add_ons.clone_from(&before.add_ons);
+        present.failing_add_ons.clone_from(&before.failing_add_ons);
     }
-    present.peers.extend(&before.peers);
+    network_check::inherit(&mut present.network, &before.network);
     present
+}
+
+/// Stores the result of an upgrade's latest observation.
+fn record(upgrade: &mut UpgradeCheck, result: CheckResult, now: &Observation) {
+    upgrade.result = result;
+    if upgrade.has_passed()
+        && let Ok(network) = &now.network
+    {
+        network_check::end_tests(&mut upgrade.before.network, network);
+    }
 }
 
 /// Decides on the job that [`begin`] was last called for.
@@ -285,7 +322,7 @@ pub fn conclude(state: &mut PodCheckState, before: &Baseline, after: &Observatio
     if let Some(upgrade) = &mut state.upgrade
         && upgrade.job == state.job
     {
-        upgrade.record(result.clone());
+        record(upgrade, result.clone(), after);
         state.is_unanswered = matches!(result, CheckResult::Unanswered(_));
     }
     result
@@ -298,7 +335,8 @@ pub fn repeat(state: &mut PodCheckState, now: &Observation) {
     if let Some(upgrade) = &mut state.upgrade
         && upgrade.is_open()
     {
-        upgrade.record(compare(&upgrade.before, now));
+        let result = compare(&upgrade.before, now);
+        record(upgrade, result, now);
         if upgrade.has_passed() {
             upgrade.repeats_left = upgrade.repeats_left.saturating_sub(1);
         }
@@ -330,7 +368,7 @@ fn compare(before: &Baseline, after: &Observation) -> CheckResult {
     worst([
         compare_part(before.node, &after.node, "its Node is not ready", "its Node is ready"),
         compare_part(before.pod, &after.pod, "no new pod starts", "a new pod starts"),
-        compare_reach(before, &after.reach),
+        network_check::compare(before, &after.network),
         compare_add_ons(before, &after.add_ons),
     ])
 }
@@ -344,16 +382,6 @@ fn compare_part(before: Before, after: &Answer, failure: &str, question: &str) -
             CheckResult::Unanswered(format!("cannot find out whether {question}: {why}"))
         }
         _ => CheckResult::Passed,
-    }
-}
-
-/// Compares the pod network. A peer that is off, or whose K3s is stopped, shows nothing.
-pub fn compare_reach(before: &Baseline, after: &Reach) -> CheckResult {
-    match before.peers.intersection(&after.only_directly).next() {
-        Some(peer) if after.through_pod_network.is_empty() => CheckResult::Harmed(format!(
-            "it reaches no other board through the pod network, although {peer} responds directly"
-        )),
-        Some(_) | None => CheckResult::Passed,
     }
 }
 
@@ -382,9 +410,12 @@ pub fn compare_add_ons(before: &Baseline, after: &AddOns) -> CheckResult {
     }
 }
 
-fn compare_add_on(before: &Baseline, AddOnPod { app, node, trouble }: &AddOnPod) -> CheckResult {
-    let Some(trouble) = trouble else { return CheckResult::Passed };
-    let was_broken = before.add_ons.as_ref().is_some_and(|worked| !worked.contains(app));
+fn compare_add_on(before: &Baseline, pod: &AddOnPod) -> CheckResult {
+    let AddOnPod { app, node, trouble: Some(trouble), .. } = pod else {
+        return CheckResult::Passed;
+    };
+    let was_broken = before.add_ons.as_ref().is_some_and(|worked| !worked.contains(app))
+        || before.failing_add_ons.contains(&pod.on_its_node());
     if was_broken || !before.covers(node) {
         return CheckResult::Passed;
     }

@@ -1,6 +1,9 @@
 //! Tests of the decisions around a step.
 
+use std::net::IpAddr;
+
 use super::*;
+use crate::rollout::board::network_check::{Dns, DnsServer, Lookup, Peers};
 use crate::rollout::test_cluster::{UPDATES, k3s};
 use k3s_server_k3s::objects::app::AppId;
 
@@ -28,12 +31,12 @@ fn seen(signs: &str) -> Observation {
         node: answer(&signs[..1]),
         pod: answer(&signs[1..2]),
         add_ons,
-        reach: Reach::default(),
+        network: Ok(Network::default()),
     }
 }
 
 fn dns_on(node: &str, trouble: Option<PodTrouble>) -> AddOnPod {
-    AddOnPod { app: "dns".to_owned(), node: node.to_owned(), trouble }
+    AddOnPod { app: "dns".to_owned(), node: node.to_owned(), is_local: node == "own", trouble }
 }
 
 fn changed_nodes() -> BTreeSet<String> {
@@ -196,7 +199,9 @@ fn after_apt_or_a_reboot_an_add_on_counts_only_on_a_node_that_has_the_change() {
         (["own", "-other"], "passed", "harmed"),
         (["own", "-updated"], "harmed", "harmed"),
         (["other", "-own"], "harmed", "harmed"),
-        (["own -other", "-own -other"], "harmed", "passed"),
+        (["own -other", "-own -other"], "harmed", "harmed"),
+        (["own -updated", "-own -updated"], "harmed", "harmed"),
+        (["-own updated", "-updated"], "passed", "passed"),
         (["own -updated", "own -updated"], "passed", "passed"),
         (["-other", "-own"], "passed", "passed"),
     ] {
@@ -224,31 +229,163 @@ fn first_board_notices_an_add_on_that_a_later_drain_moves_to_it() {
     assert!(problem.ends_with("on own"), "{problem}");
 }
 
-/// Returns a working board with two peers. `+` responds through the pod network, `-` only directly,
-/// and `/` not at all.
+/// Returns a working board with flannel's VXLAN, and one sign for each peer: `+` exchanges
+/// full-size packets with the test pod, `b` responds only to the board, `-` only outside the pod
+/// network, and `/` not at all.
 fn with_peers(signs: &str) -> Observation {
-    let peers_with = |wanted| {
-        let numbered = (1..).zip(signs.chars()).filter(|(_, sign)| *sign == wanted);
+    let peers_with = |wanted: &str| -> BTreeSet<IpAddr> {
+        let numbered = (1..).zip(signs.chars()).filter(|(_, sign)| wanted.contains(*sign));
         numbered.map(|(number, _)| IpAddr::from([192, 168, 1, number])).collect()
     };
-    let reach = Reach { through_pod_network: peers_with('+'), only_directly: peers_with('-') };
-    Observation { reach, ..seen("+++") }
+
+    let mut peers =
+        Peers { is_tunnelled: true, from_pod: Some(peers_with("+")), ..Peers::default() };
+    if !peers.is_any_reached() {
+        peers.from_board = Some(peers_with("b"));
+        peers.running = peers_with("b-");
+    }
+    Observation { network: Ok(Network { policies: Some(0), peers, dns: None }), ..seen("+++") }
+}
+
+/// Adds the result of a lookup to [`with_peers`], and the ready DNS pods. Each is its Node's name
+/// and a sign: `+` responds to the test pod, `b` only to the board, `-` to neither, and `/` is on a
+/// board that is off.
+fn with_lookup(peers: &str, lookup: Lookup, servers: &str) -> Observation {
+    let server = |text: &str| {
+        let (node, sign) = text.split_at(text.len() - 1);
+        DnsServer {
+            node: node.to_owned(),
+            is_local: node == "own",
+            answers_pod: sign == "+",
+            is_alive: "+b".contains(sign),
+            is_board_on: sign != "/",
+        }
+    };
+
+    let mut observation = with_peers(peers);
+    let dns = Dns { lookup, servers: servers.split(' ').map(server).collect() };
+    observation.network.as_mut().unwrap().dns = Some(dns);
+    observation
+}
+
+fn result_of_update(observations: [Observation; 2]) -> &'static str {
+    run_between(&mut PodCheckState::default(), 1, &UPDATE, observations)
 }
 
 #[test]
 fn board_that_reached_a_peer_through_the_pod_network_must_reach_one_that_is_on() {
     for (signs, expected) in [
         (["++", "--"], "harmed"),
+        (["++", "bb"], "harmed"),
         (["++", "/-"], "harmed"),
+        (["bb", "--"], "harmed"),
         (["++", "-+"], "passed"),
         (["++", "//"], "passed"),
+        (["bb", "bb"], "passed"),
         (["--", "--"], "passed"),
         (["+-", "/-"], "passed"),
         (["", ""], "passed"),
     ] {
-        let result = run_between(&mut PodCheckState::default(), 1, &UPDATE, signs.map(with_peers));
-        assert_eq!(result, expected, "{signs:?}");
+        assert_eq!(result_of_update(signs.map(with_peers)), expected, "{signs:?}");
     }
+}
+
+#[test]
+fn failed_lookup_counts_unless_the_dns_pod_or_its_board_is_the_cause() {
+    use Lookup::{NoAddress, Resolved, Silent};
+
+    for (peers, before, lookup, after, expected) in [
+        ("++", "other+", Silent, "other+", "harmed"),
+        ("++", "other+", Silent, "otherb", "harmed"),
+        ("++", "own+", Silent, "own+", "harmed"),
+        ("++", "own+", Silent, "otherb", "harmed"),
+        ("++", "updated+", Silent, "updated-", "harmed"),
+        ("++", "own+", NoAddress, "own+", "harmed"),
+        ("++", "own+ other+", Resolved, "own+ otherb", "harmed"),
+        ("++", "own+", Resolved, "other+", "passed"),
+        ("++", "other+", Silent, "other-", "passed"),
+        ("++", "updated+", Silent, "updated/", "passed"),
+        ("++", "other+", NoAddress, "other+", "passed"),
+        ("++", "own+ other+", Resolved, "own+ other-", "passed"),
+        // These paths between boards never worked.
+        ("++", "own+ otherb", Resolved, "own+ otherb", "passed"),
+        ("--", "own+", Silent, "other-", "passed"),
+        // Nothing shows that this board's end of the tunnel works.
+        ("", "other+", Silent, "other-", "harmed"),
+    ] {
+        let observations =
+            [with_lookup(peers, Resolved, before), with_lookup(peers, lookup, after)];
+        assert_eq!(result_of_update(observations), expected, "{before}, {lookup:?} {after}");
+    }
+}
+
+#[test]
+fn new_network_policy_excuses_the_pod_but_not_the_board() {
+    for (peers, expected) in [("bb", "passed"), ("--", "harmed")] {
+        let mut after = with_lookup(peers, Lookup::Silent, "otherb");
+        after.network.as_mut().unwrap().policies = Some(1);
+        let before = with_lookup("++", Lookup::Resolved, "other+");
+        assert_eq!(result_of_update([before, after]), expected);
+    }
+}
+
+#[test]
+fn failed_query_for_the_network_is_no_result() {
+    let unknown = || Observation { network: Err(String::new()), ..seen("+++") };
+    assert_eq!(result_of_update([with_peers("+"), unknown()]), "unanswered");
+    assert_eq!(result_of_update([unknown(), with_peers("+")]), "postponed");
+}
+
+#[test]
+fn dns_that_has_no_ready_pod_after_the_step_is_tested_until_it_has_resolved_a_name() {
+    let working = with_lookup("+", Lookup::Resolved, "other+");
+    let failing = with_lookup("+", Lookup::Silent, "otherb");
+    let state = &mut PodCheckState::default();
+    assert_eq!(run_between(state, 1, &UPDATE, [working.clone(), with_peers("+")]), "passed");
+
+    repeat(state, &failing);
+    assert!(state.has_problem());
+    assert_eq!(run_between(state, 100, &UPDATE, [failing.clone(), failing.clone()]), "harmed");
+
+    repeat(state, &working);
+    repeat(state, &failing);
+    assert!(!state.has_problem());
+}
+
+#[test]
+fn baseline_of_release_0_9_0_is_compared_with_what_the_board_reaches() {
+    let stored = r#"{"change": "apt", "node": "worked", "pod": "worked", "add_ons": [],
+        "nodes": ["own"], "peers": ["192.168.1.1"]}"#;
+    let before: Baseline = serde_json::from_str(stored).unwrap();
+    assert_eq!(serde_json::to_value(&before).unwrap()["peers"][0], "192.168.1.1");
+
+    for (peers, has_passed) in [("+", true), ("b", true), ("-", false)] {
+        let after = with_lookup(peers, Lookup::Silent, "own+");
+        assert_eq!(compare(&before, &after) == CheckResult::Passed, has_passed, "{peers}");
+    }
+}
+
+#[test]
+fn report_names_what_already_fails_and_is_small_whatever_the_add_ons_are_called() {
+    let mut before = with_lookup("b", Lookup::Silent, "otherb");
+    before.add_ons = with_dns("own -updated -other").add_ons;
+    let state = &mut PodCheckState::default();
+    assert_eq!(run_between(state, 1, &UPDATE, [before.clone(), before]), "passed");
+
+    let parts = state.clone().into_report().already_failing("pi-1");
+    assert_eq!(parts.len(), 3, "{parts:?}");
+    assert!(parts[0].ends_with("dns on updated") && parts[1].contains("DNS"), "{parts:?}");
+
+    let add_on = |number: usize, trouble| AddOnPod {
+        app: format!("{number}{}", "\"".repeat(20_000)),
+        ..dns_on("own", trouble)
+    };
+    let with_failing = |count: usize| {
+        let pods = (0..60).map(|at| add_on(at, (at < count).then_some(PodTrouble::Crashing)));
+        Observation { add_ons: Ok(pods.collect()), ..seen("+++") }
+    };
+    assert_eq!(run_between(state, 100, &UPDATE, [30, 60].map(with_failing)), "harmed");
+    assert!(serde_json::to_vec(&state.clone().into_report()).unwrap().len() < 4 << 10);
 }
 
 #[test]

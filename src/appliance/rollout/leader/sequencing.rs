@@ -583,9 +583,11 @@ fn follow_job(rollout: &mut Rollout, view: &RolloutView) {
 
     if let Some(check) = view.state(&job.board).and_then(|state| state.facts.pod_check.as_ref())
         && check.job == job.id
-        && let Some(reason) = check.printable_reason()
     {
-        rollout.unchecked_pods.insert(job.board.clone(), reason);
+        rollout.already_failing.extend(check.already_failing(&job.board));
+        if let Some(reason) = check.printable_reason() {
+            rollout.unchecked_pods.insert(job.board.clone(), reason);
+        }
     }
 
     rollout.finish_job(outcome);

@@ -389,7 +389,7 @@ fn only_a_failed_update_advises_holding_a_package() {
     for (scenario, advises_holding) in
         [(failing(updates()), true), (failing(RolloutAction::RestartK3s), false), (removed, false)]
     {
-        let remedy = scenario.rollout.stop_error().unwrap().remedy().unwrap();
+        let remedy = scenario.view.stop_error(&scenario.rollout).unwrap().remedy().unwrap();
         assert_eq!(remedy.contains("apt-mark hold"), advises_holding, "{remedy}");
     }
 }

@@ -7,6 +7,11 @@ use serde::{Deserialize, Serialize};
 
 const REASON_CHARACTERS_MAX: usize = 120;
 
+/// The limits of a report, which for a worker must fit into one small request.
+const REPORTED_ADD_ONS_MAX: usize = 8;
+const REPORTED_NAME_BYTES_MAX: usize = 120;
+const REPORTED_RESULT_BYTES_MAX: usize = 600;
+
 /// The state of a board's latest check, which the board stores and reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -37,6 +42,46 @@ impl PodCheckState {
         Some(printable.take(REASON_CHARACTERS_MAX).collect())
     }
 
+    /// Returns the state without the lists that only the board needs, whose size users determine.
+    pub(crate) fn into_report(mut self) -> Self {
+        if let Some(before) = &mut self.before {
+            before.add_ons = None;
+            let failing = std::mem::take(&mut before.failing_add_ons);
+            for AddOnOnNode { app, node } in failing.into_iter().take(REPORTED_ADD_ONS_MAX) {
+                let app = printable(&app, REPORTED_NAME_BYTES_MAX);
+                before.failing_add_ons.insert(AddOnOnNode { app, node });
+            }
+        }
+
+        if let Some(upgrade) = &mut self.upgrade {
+            upgrade.before.add_ons = None;
+            upgrade.before.failing_add_ons.clear();
+            if let CheckResult::Harmed(why) | CheckResult::Unanswered(why) = &mut upgrade.result {
+                *why = printable(why, REPORTED_RESULT_BYTES_MAX);
+            }
+        }
+        self
+    }
+
+    /// Returns a phrase for each part that failed before the job of `board`, and so was not
+    /// checked.
+    pub(crate) fn already_failing(&self, board: &str) -> Vec<String> {
+        let Some(before) = &self.before else { return Vec::new() };
+
+        let mut parts = Vec::new();
+        for AddOnOnNode { app, node } in before.failing_add_ons.iter().take(REPORTED_ADD_ONS_MAX) {
+            let place = if node.is_empty() { "no node" } else { node };
+            parts.push(format!("the add-on {app} on {place}"));
+        }
+        if before.network.dns == Before::Failed {
+            parts.push(format!("DNS for the pods on {board}"));
+        }
+        if before.network.traffic == Before::Failed {
+            parts.push(format!("the traffic from the pods on {board} to other boards"));
+        }
+        parts.iter().map(|part| printable(part, 2 * REPORTED_NAME_BYTES_MAX)).collect()
+    }
+
     /// Returns whether the board should observe itself again, outside a job.
     pub fn wants_repeat(&self) -> bool {
         self.failure.is_some() || self.upgrade.as_ref().is_some_and(UpgradeCheck::is_open)
@@ -46,6 +91,10 @@ impl PodCheckState {
     pub fn has_problem(&self) -> bool {
         self.failure.is_some() || self.upgrade.as_ref().is_some_and(|it| !it.has_passed())
     }
+}
+
+fn printable(text: &str, bytes_max: usize) -> String {
+    text[..text.floor_char_boundary(bytes_max)].replace(char::is_control, "")
 }
 
 /// The check of a board's latest upgrade, which goes on after its job.
@@ -60,14 +109,6 @@ pub struct UpgradeCheck {
 }
 
 impl UpgradeCheck {
-    /// Stores the latest result. Once the pod network has worked, it is not tested again.
-    pub fn record(&mut self, result: CheckResult) {
-        self.result = result;
-        if self.has_passed() {
-            self.before.peers.clear();
-        }
-    }
-
     pub fn has_passed(&self) -> bool {
         self.result == CheckResult::Passed
     }
@@ -111,9 +152,37 @@ pub struct Baseline {
     /// The Nodes on which a failing add-on counts against the change, or `None` for all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes: Option<BTreeSet<String>>,
-    /// The addresses of the other boards that the pod network reached.
+    /// The add-ons that failed already, and so do not count on those Nodes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub failing_add_ons: BTreeSet<AddOnOnNode>,
+    #[serde(flatten)]
+    pub network: NetworkBaseline,
+}
+
+/// The pods of one add-on on one Node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct AddOnOnNode {
+    pub app: String,
+    /// The Node's name, which is empty for a pod that has none.
+    pub node: String,
+}
+
+/// What worked in the network of a board's pods. Release 0.9.0 stores and reads only `peers`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NetworkBaseline {
+    /// The addresses of the other boards that the test pod, or else the board, has reached.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub peers: BTreeSet<IpAddr>,
+    /// The test pod's exchange of full-size packets with them.
+    pub traffic: Before,
+    /// The test pod's lookup of a Service's name.
+    pub dns: Before,
+    /// Whether a pod of the cluster's DNS has to respond from another board too.
+    pub dns_across_boards: bool,
+    /// A checksum of the network policies in `kube-system`, or `None` if they were not listed.
+    /// Results of the test pod under different policies are not compared.
+    pub policies: Option<u32>,
 }
 
 impl Baseline {
@@ -141,12 +210,13 @@ impl ChangeKind {
     }
 }
 
-/// The state of the Node or of the test pod before a change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The state of one part of the check before a change.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Before {
     Worked,
     Failed,
+    #[default]
     Untestable,
     Unknown,
 }

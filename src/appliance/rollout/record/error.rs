@@ -1,5 +1,7 @@
 //! Errors that prevent a rollout from starting or finishing, and their suggested fixes.
 
+use std::collections::BTreeSet;
+
 use thiserror::Error;
 
 use crate::boards::record::RecordError;
@@ -19,6 +21,10 @@ pub(crate) const REFUSED_BY_BUDGET: &str = "failed: the disruption budget ";
 /// The end of the reason for a stop after a board has rejected new settings.
 pub(crate) const REVERTED: &str = "the board has its previous settings again";
 
+/// The part of the manual that has the other ways back from an update.
+const MANUAL: &str =
+    "\"Go back from a harmful update\" in /usr/share/doc/k3s-server/docs/rollout.md";
+
 /// Returns the suggested fix for a rollout that has stopped for the reason `why`.
 pub fn stopped_remedy(why: &str) -> &'static str {
     if why.ends_with(LEFT_THE_CLUSTER) {
@@ -37,24 +43,61 @@ pub fn stopped_remedy(why: &str) -> &'static str {
     }
 }
 
+/// The boards that have an update which may be harmful.
+#[derive(Debug)]
+pub struct UpdatedBoards {
+    pub(crate) names: Vec<String>,
+    /// Their Nodes, unless no other Node could take the pods.
+    pub(crate) nodes_to_drain: BTreeSet<String>,
+    /// A board that still has the previous packages.
+    pub(crate) source: Option<String>,
+}
+
 /// Returns the fix for apt's updates that may have harmed a board, for a stop and for a bar.
-/// `boards` have the update, and `last_step` lets the updates go on.
-pub(crate) fn harmful_update_remedy(boards: &[&str], last_step: &str) -> String {
-    let names = boards.join(", ");
-    let arguments: Vec<_> = boards.iter().map(|board| fix_steps::quoted(board)).collect();
+/// `last_step` lets the updates go on.
+pub(crate) fn harmful_update_remedy(boards: &UpdatedBoards, last_step: &str) -> String {
+    let names = boards.names.join(", ");
+    let nodes = as_arguments(&boards.nodes_to_drain);
+    let mut steps = Vec::new();
+
+    // Without `--force`, one pod that has no controller would prevent the whole drain.
+    if !nodes.is_empty() {
+        steps.push(format!(
+            "if apps fail, move them to the other boards: on a server, run \
+             `kubectl drain {nodes} --force --ignore-daemonsets --delete-emptydir-data`, which also \
+             deletes pods that have no controller"
+        ));
+    }
+
+    steps.push(format!(
+        "the update is on {names}; find its packages and their previous versions in \
+         /var/log/apt/history.log there"
+    ));
+    steps.push(format!("on {names}, go back with `apt-get install PACKAGE=VERSION`"));
+    if let Some(source) = &boards.source {
+        steps.push(format!(
+            "or, if apt no longer has that version, run `apt-get install dpkg-repack` and \
+             `dpkg-repack PACKAGE` on {source}, copy the resulting file to {names}, and run \
+             `apt-get install ./FILE` there"
+        ));
+    }
+    steps.push(format!("or, for a kernel or without the previous package, see {MANUAL}"));
 
     // The hold follows the installation, which would end it.
-    fix_steps::numbered([
-        format!(
-            "the update is on {names}; find its packages and their previous versions in \
-             /var/log/apt/history.log there"
-        ),
-        format!("on {names}, go back with `apt-get install PACKAGE=VERSION`"),
-        "on every board, run `apt-mark hold PACKAGE`".to_owned(),
-        format!("on a server, run `k3s-server reboot {}`", arguments.join(" ")),
-        "or, if the update is not the cause, repair that board instead of these steps".to_owned(),
-        last_step.to_owned(),
-    ])
+    steps.push("on every board, run `apt-mark hold PACKAGE`".to_owned());
+    steps.push(format!("on a server, run `k3s-server reboot {}`", as_arguments(&boards.names)));
+    steps
+        .push("or, if the update is not the cause, repair that board instead of going back".into());
+    if !nodes.is_empty() {
+        steps.push(format!("after a drain, run `kubectl uncordon {nodes}` on a server"));
+    }
+    steps.push(last_step.to_owned());
+    fix_steps::numbered(steps)
+}
+
+fn as_arguments<'n>(names: impl IntoIterator<Item = &'n String>) -> String {
+    let words: Vec<_> = names.into_iter().map(|name| fix_steps::quoted(name)).collect();
+    words.join(" ")
 }
 
 /// The reason why a rollout cannot start or did not finish.
@@ -93,11 +136,7 @@ pub enum RolloutError {
     Stopped(String),
     /// A step with apt's updates failed, so a package may harm the next board, too.
     #[error("the rollout has stopped: {why}")]
-    UpdateFailed {
-        why: String,
-        /// The boards that have the update.
-        boards: Vec<String>,
-    },
+    UpdateFailed { why: String, boards: Box<UpdatedBoards> },
     /// A step has met an obstacle, and has harmed no board.
     #[error("the rollout has stopped, and will be retried automatically: {0}")]
     Postponed(String),
@@ -134,7 +173,7 @@ impl RolloutError {
             }
             Self::Stopped(why) => stopped_remedy(why).to_owned(),
             Self::UpdateFailed { boards, .. } => harmful_update_remedy(
-                &boards.iter().map(String::as_str).collect::<Vec<_>>(),
+                boards,
                 "on a server, run `k3s-server rollout resume`, or end the rollout with \
                  `k3s-server rollout cancel`",
             ),

@@ -1,12 +1,11 @@
 //! The plan that an operator requests, and the two records in the datastore: the rollout's progress
 //! and the registered workers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::action::{ActionKind, NodeName, RolloutAction};
-use super::error::{LEFT_THE_CLUSTER, RolloutError};
 use super::job::RolloutJob;
 use super::settled::SettledChanges;
 use super::upgrade::Upgrade;
@@ -188,6 +187,9 @@ pub struct Rollout {
     /// The boards whose steps have ended although no new pod was seen starting, with the reasons.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unchecked_pods: BTreeMap<String, String>,
+    /// The add-ons and other parts that failed before a step, and so were not checked.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub already_failing: BTreeSet<String>,
     /// The state of the boards when the operator asked for a reboot or a release of K3s.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub at_request: BTreeMap<String, BoardAtRequest>,
@@ -389,21 +391,6 @@ impl Rollout {
             && drains.any(|drain| drain.is_none_or(|it| it.retry != DrainRetry::Never))
     }
 
-    /// Returns the error that describes a stopped rollout and its fix.
-    pub fn stop_error(&self) -> Option<RolloutError> {
-        let RolloutState::Stopped(why) = self.state.clone() else { return None };
-        let upgrade = self.step().and_then(|step| step.action.upgrade());
-        let may_have_harmed = !self.has_met_obstacle() && !why.ends_with(LEFT_THE_CLUSTER);
-        Some(if self.awaits_retry() {
-            RolloutError::Postponed(why)
-        } else if upgrade == Some(&Upgrade::Updates) && may_have_harmed {
-            let boards = self.changed_boards().into_iter().map(str::to_owned).collect();
-            RolloutError::UpdateFailed { why, boards }
-        } else {
-            RolloutError::Stopped(why)
-        })
-    }
-
     pub fn origin(&self) -> Origin {
         match self.name.as_str() {
             AUTO_UPGRADE => Origin::Window,
@@ -498,8 +485,8 @@ impl Rollout {
         Some(&step.board)
     }
 
-    /// Returns one sentence for each reason in [`Self::unchecked_pods`].
-    pub fn unchecked_pods_notes(&self) -> Vec<String> {
+    /// Returns the sentences that say what the steps have not checked.
+    pub fn unchecked_notes(&self) -> Vec<String> {
         let mut boards_by_reason = BTreeMap::<_, Vec<&str>>::new();
         for (board, reason) in &self.unchecked_pods {
             boards_by_reason.entry(reason).or_default().push(board);
@@ -509,6 +496,9 @@ impl Rollout {
         for (reason, boards) in boards_by_reason {
             let boards = boards.join(", ");
             notes.push(format!("It was not checked that a new pod starts on {boards}: {reason}."));
+        }
+        for part in &self.already_failing {
+            notes.push(format!("Not checked, because it already failed before a step: {part}."));
         }
         notes
     }

@@ -8,10 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::apps::AppReport;
 use super::check::{CheckResult, PodCheckState};
+use super::error::{LEFT_THE_CLUSTER, RolloutError, UpdatedBoards};
 use super::fetched_flags;
 use super::job::{BoardState, JobOutcome, RolloutJob};
-use super::plan::{Backlog, Rollout};
+use super::plan::{Backlog, Rollout, RolloutState};
 use super::settings::BoardSettings;
+use super::upgrade::Upgrade;
 use super::window::WindowState;
 use crate::boards::{ReportSection, ReportedBoard};
 use k3s_server_k3s::BoardRole;
@@ -193,6 +195,36 @@ impl RolloutView {
     pub fn nodes_of(&self, boards: &[&str]) -> BTreeSet<String> {
         let nodes = boards.iter().filter_map(|board| self.state(board)?.facts.node.as_ref());
         nodes.map(ToString::to_string).collect()
+    }
+
+    /// Returns the error that describes a stopped rollout and its fix.
+    pub fn stop_error(&self, rollout: &Rollout) -> Option<RolloutError> {
+        let RolloutState::Stopped(why) = rollout.state.clone() else { return None };
+        let upgrade = rollout.step().and_then(|step| step.action.upgrade());
+        let may_have_harmed = !rollout.has_met_obstacle() && !why.ends_with(LEFT_THE_CLUSTER);
+        Some(if rollout.awaits_retry() {
+            RolloutError::Postponed(why)
+        } else if upgrade == Some(&Upgrade::Updates) && may_have_harmed {
+            let boards = Box::new(self.updated_boards(&rollout.changed_boards()));
+            RolloutError::UpdateFailed { why, boards }
+        } else {
+            RolloutError::Stopped(why)
+        })
+    }
+
+    /// Returns what the way back from an update needs to know about the boards that have it.
+    pub(crate) fn updated_boards(&self, names: &[&str]) -> UpdatedBoards {
+        let others = self.boards.iter().filter(|board| !names.contains(&board.name.as_str()));
+        let responding: Vec<_> =
+            others.filter(|it| it.state.is_some()).map(|it| &*it.name).collect();
+        let has_other_node = !self.nodes_of(&responding).is_empty();
+
+        UpdatedBoards {
+            names: names.iter().map(ToString::to_string).collect(),
+            nodes_to_drain: if has_other_node { self.nodes_of(names) } else { BTreeSet::new() },
+            // Workers are upgraded last, so an earlier command is least likely to have reached one.
+            source: responding.last().map(ToString::to_string),
+        }
     }
 
     /// Returns the settings of the responding servers.

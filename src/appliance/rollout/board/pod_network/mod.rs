@@ -1,155 +1,151 @@
-//! Sends packets to the other boards through flannel's VXLAN, which is K3s' default pod network.
+//! Does from the test pod's network namespace what an app does: it resolves a Service's name, and
+//! exchanges full-size packets with another board. `network_check` decides what the results mean.
 //!
-//! Each Node has an address of its own in that network, so the test needs neither a pod nor an
-//! image. The peers come from the kernel's tables, because a worker may not read other Nodes.
+//! # Invariants
+//!
+//! - Requests go only to kubelets, to K3s' own port, and to the cluster's DNS.
+//! - The board's own namespace is used only where the pod's has given no result or a failure.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io::ErrorKind;
+mod dns;
+mod handshake;
+mod targets;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::thread;
 
-use serde::Deserialize;
+use nix::sched::{CloneFlags, setns};
 
-use super::step_check::Reach;
+use self::dns::Resolver;
+pub(super) use self::targets::Targets;
+use self::targets::{Backend, DnsPod, Peer};
+use super::network_check::{Dns, DnsServer, Lookup, Network, NetworkTests, Peers};
 use k3s_server_base::limits::HOST_TIMEOUT;
-use k3s_server_k3s::repair::flannel_subnet::has_run_flannel;
-
-const INTERFACE: &str = "flannel.1";
 
 const KUBELET_PORT: u16 = 10250;
 const SUPERVISOR_PORT: u16 = 6443;
 
-/// An entry that `ip neighbour` or `bridge fdb` prints.
-#[derive(Deserialize)]
-struct TableEntry {
-    #[serde(alias = "lladdr")]
-    mac: Option<String>,
-    dst: Option<IpAddr>,
+/// The network of a running pod.
+pub(super) struct PodNamespace {
+    namespace: File,
+    /// The pod's DNS settings, or `None` if it does not use the cluster's DNS.
+    resolver: Option<Resolver>,
 }
 
-/// Another board, as flannel has announced it.
-#[derive(Debug, PartialEq, Eq)]
-struct Peer {
-    in_pod_network: IpAddr,
-    host: IpAddr,
-}
-
-/// Tests the peers. `reached_before` are those that responded before a change.
-pub(super) fn probe(data_dir: &Path, reached_before: &BTreeSet<IpAddr>) -> Reach {
-    if uses_another_network(data_dir) {
-        return Reach::default();
+impl PodNamespace {
+    /// Opens the namespace of a process, given its directory in `/proc`.
+    pub(super) fn of_process(process: &Path) -> io::Result<Self> {
+        let namespace = File::open(process.join("ns/net"))?;
+        let settings = fs::read_to_string(process.join("root/etc/resolv.conf"))?;
+        Ok(Self { namespace, resolver: Resolver::parse(&settings) })
     }
 
-    let neighbours = output_of("ip", &["-json", "neighbour", "show", "dev", INTERFACE]);
-    let tunnels = output_of("bridge", &["-json", "fdb", "show", "dev", INTERFACE]);
-    let peers = peers_in(&neighbours, &tunnels);
-
-    let responding = select_concurrently(&peers, |peer| responds(peer.in_pod_network));
-    let through_pod_network: BTreeSet<_> = responding.iter().map(|peer| peer.host).collect();
-
-    let mut only_directly = BTreeSet::new();
-    if through_pod_network.is_empty() {
-        only_directly.extend(select_concurrently(reached_before, |host| runs_k3s(*host)));
+    /// Runs `work` on a thread in the namespace. The threads that it starts are there too.
+    fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+        thread::scope(|scope| {
+            let thread = scope.spawn(|| -> io::Result<T> {
+                setns(&self.namespace, CloneFlags::CLONE_NEWNET)?;
+                Ok(work())
+            });
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
-    Reach { through_pod_network, only_directly }
 }
 
-/// Returns whether K3s was last started without flannel's VXLAN. The interface of an earlier start
-/// stays until the next boot, but nothing maintains it.
-fn uses_another_network(data_dir: &Path) -> bool {
-    let Ok(file) = fs::read(data_dir.join("agent/etc/flannel/net-conf.json")) else { return false };
-    let settings: serde_json::Value = serde_json::from_slice(&file).unwrap_or_default();
-    settings["Backend"]["Type"] != "vxlan" || !has_run_flannel(data_dir)
-}
+/// Runs the wanted tests.
+pub(super) fn probe(
+    pod: Option<&PodNamespace>,
+    targets: &Targets,
+    wanted: NetworkTests,
+) -> io::Result<Network> {
+    let mut network = Network { policies: Some(targets.policies), ..Network::default() };
 
-/// Returns a command's output, which is empty if the interface does not exist.
-fn output_of(program: &str, arguments: &[&str]) -> Vec<u8> {
-    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
-    output.map(|output| output.stdout).unwrap_or_default()
-}
+    // K3s enforces a policy only some seconds after a pod has started, so the result would vary.
+    let pod = if targets.restricts_test_pod { None } else { pod };
 
-fn peers_in(neighbours: &[u8], tunnels: &[u8]) -> Vec<Peer> {
-    let hosts = addresses_by_mac(tunnels);
-    let mut peers = Vec::new();
-    for (mac, in_pod_network) in addresses_by_mac(neighbours) {
-        if let Some(&host) = hosts.get(&mac) {
-            peers.push(Peer { in_pod_network, host });
-        }
+    if wanted.peers && !targets.peers.is_empty() {
+        network.peers = probe_peers(pod, targets)?;
     }
-    peers
+    if wanted.dns
+        && !targets.dns_pods.is_empty()
+        && let Some(pod) = pod
+        && let Some(resolver) = &pod.resolver
+    {
+        network.dns = Some(probe_dns(pod, resolver, &targets.dns_pods)?);
+    }
+    Ok(network)
 }
 
-fn addresses_by_mac(table: &[u8]) -> BTreeMap<String, IpAddr> {
-    let entries: Vec<TableEntry> = serde_json::from_slice(table).unwrap_or_default();
-    entries.into_iter().filter_map(|entry| entry.mac.zip(entry.dst)).collect()
+fn probe_peers(pod: Option<&PodNamespace>, targets: &Targets) -> io::Result<Peers> {
+    let mut peers = Peers { is_tunnelled: targets.backend != Backend::Other, ..Peers::default() };
+
+    if let Some(pod) = pod {
+        let exchanges = |peer: &Peer| handshake::exchange(kubelet(peer.target)).is_ok();
+        peers.from_pod = Some(pod.run(|| select_hosts(&targets.peers, exchanges))?);
+    }
+    if peers.is_any_reached() {
+        return Ok(peers);
+    }
+
+    if targets.backend == Backend::Vxlan {
+        peers.from_board = Some(select_hosts(&targets.peers, |peer| responds(peer.target)));
+    }
+    peers.running = select_hosts(&targets.peers, |peer| runs_k3s(peer.host));
+    Ok(peers)
 }
 
-/// Returns the items that pass a test, in the time of the slowest one.
-fn select_concurrently<'a, T: Sync>(
-    items: impl IntoIterator<Item = &'a T>,
-    test: impl Fn(&T) -> bool + Sync,
-) -> Vec<&'a T> {
+fn probe_dns(pod: &PodNamespace, resolver: &Resolver, dns_pods: &[DnsPod]) -> io::Result<Dns> {
+    let lookup = pod.run(|| resolver.ask_service())?;
+
+    let servers = concurrently(dns_pods, |dns_pod| -> io::Result<DnsServer> {
+        let answers_pod = pod.run(|| resolver.ask_over_udp(dns_pod.address))? != Lookup::Silent;
+        let is_alive = answers_pod || resolver.ask_over_tcp(dns_pod.address) != Lookup::Silent;
+        Ok(DnsServer {
+            node: dns_pod.node.clone(),
+            is_local: dns_pod.is_local,
+            answers_pod,
+            is_alive,
+            is_board_on: is_alive || dns_pod.is_local || runs_k3s(dns_pod.host),
+        })
+    });
+    Ok(Dns { lookup, servers: servers.into_iter().collect::<io::Result<_>>()? })
+}
+
+/// Returns the own addresses of the peers that pass a test.
+fn select_hosts(peers: &[Peer], test: impl Fn(&Peer) -> bool + Sync) -> BTreeSet<IpAddr> {
+    let results = peers.iter().zip(concurrently(peers, test));
+    results.filter(|(_, has_passed)| *has_passed).map(|(peer, _)| peer.host).collect()
+}
+
+/// Returns the result of `work` for each item, in the time of the slowest one.
+fn concurrently<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
     thread::scope(|scope| {
-        let test = &test;
-        let tests: Vec<_> =
-            items.into_iter().map(|item| (item, scope.spawn(move || test(item)))).collect();
-        let results = tests.into_iter().map(|(item, test)| (item, test.join().unwrap_or(false)));
-        results.filter(|(_, has_passed)| *has_passed).map(|(item, _)| item).collect()
+        let work = &work;
+        let threads: Vec<_> = items.iter().map(|item| scope.spawn(move || work(item))).collect();
+        let results = threads.into_iter().map(thread::ScopedJoinHandle::join);
+        results.map(|it| it.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
     })
 }
 
-/// Returns whether a packet gets there and back. A refusal shows that too.
+const fn kubelet(address: IpAddr) -> SocketAddr {
+    SocketAddr::new(address, KUBELET_PORT)
+}
+
+/// Returns whether a small packet gets there and back. A refusal shows that too.
 fn responds(address: IpAddr) -> bool {
-    match TcpStream::connect_timeout(&SocketAddr::new(address, KUBELET_PORT), HOST_TIMEOUT) {
+    match TcpStream::connect_timeout(&kubelet(address), HOST_TIMEOUT) {
         Ok(_stream) => true,
         Err(error) => error.kind() == ErrorKind::ConnectionRefused,
     }
 }
 
 fn runs_k3s(host: IpAddr) -> bool {
-    let mut addresses = [KUBELET_PORT, SUPERVISOR_PORT].map(|port| (host, port).into()).into_iter();
-    addresses.any(|address| TcpStream::connect_timeout(&address, HOST_TIMEOUT).is_ok())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn peer_needs_an_entry_in_both_tables() {
-        let neighbours = br#"[
-            {"dst":"10.42.1.0","lladdr":"5e:00:00:00:00:01","state":["PERMANENT"]},
-            {"dst":"10.42.2.0","lladdr":"5e:00:00:00:00:02","state":["PERMANENT"]},
-            {"dst":"10.42.3.0","state":["FAILED"]}]"#;
-        let tunnels = br#"[
-            {"mac":"5e:00:00:00:00:01","dst":"192.168.1.12","flags":["self"],"state":"permanent"},
-            {"mac":"33:33:00:00:00:01","flags":["self"],"state":"permanent"}]"#;
-
-        let in_pod_network = [10, 42, 1, 0].into();
-        let host = [192, 168, 1, 12].into();
-        assert_eq!(peers_in(neighbours, tunnels), [Peer { in_pod_network, host }]);
-        assert_eq!(peers_in(b"", b""), []);
-    }
-
-    #[test]
-    fn another_backend_or_plug_in_is_not_tested() {
-        let embedded = "conf_dir = \"/var/lib/rancher/k3s/agent/etc/cni/net.d\"";
-        for (backend, containerd, is_other) in
-            [("vxlan", embedded, false), ("wireguard", embedded, true), ("vxlan", "", true)]
-        {
-            let directory = tempfile::tempdir().unwrap();
-            let settings = format!(r#"{{"Backend": {{"Type": "{backend}"}}}}"#);
-            for (name, text) in
-                [("flannel/net-conf.json", &*settings), ("containerd/config.toml", containerd)]
-            {
-                let path = directory.path().join("agent/etc").join(name);
-                fs::create_dir_all(path.parent().unwrap()).unwrap();
-                fs::write(path, text).unwrap();
-            }
-            assert_eq!(uses_another_network(directory.path()), is_other, "{backend} {containerd}");
-        }
-    }
+    let addresses = [kubelet(host), SocketAddr::new(host, SUPERVISOR_PORT)];
+    concurrently(&addresses, |it| TcpStream::connect_timeout(it, HOST_TIMEOUT).is_ok())
+        .contains(&true)
 }
