@@ -397,7 +397,7 @@ The manual: \fIREADME.md\fR, and one page for each topic in \fIdocs\fR.
 const KEYS_DESCRIPTION: &str = r"
 .SH DESCRIPTION
 k3s\-server has its own configuration file, which uses K3s' keys with the same meaning. Keys that concern only K3s are validated and
-passed to K3s before it starts, through /etc/rancher/k3s/config.yaml. An empty file is valid. Drop\-in files are read after the main
+passed to K3s before it starts, through /etc/rancher/k3s/config.yaml.d/99\-k3s\-server.yaml. An empty file is valid. Drop\-in files are read after the main
 file, in the order of their names; \fIkey+\fR appends to a list. The command line overrides files, and files override the environment.
 .PP
 \fBk3s\-server check\fR reports all errors at once, each with its file, line and fix.

@@ -1,4 +1,4 @@
-//! Finds a backup, reads it completely, and finds the token that decrypts it. Writes only to a
+//! Finds a backup, reads it completely, and finds the token that restores it. Writes only to a
 //! scratch directory that the caller removes.
 
 use std::collections::BTreeMap;
@@ -351,8 +351,8 @@ impl LoadedBackup {
             (_, Some(_)) if self.uses_previous_token => {
                 "it needs a previous token, which this server has kept but a new card would lack"
             }
-            (_, Some(_)) if self.uses_given_token => "the given token decrypts it",
-            (_, Some(_)) => "this server's token decrypts it",
+            (_, Some(_)) if self.uses_given_token => "the given token can restore it",
+            (_, Some(_)) => "this server's token can restore it",
         };
         let revision = self.database.facts().revision;
         format!("{} changes up to revision {revision}; {token}", self.changes)
