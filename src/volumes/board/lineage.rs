@@ -7,13 +7,17 @@
 //! belongs to the directory at the volume's path.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt as _, DirEntryExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use jiff::Timestamp;
+use jiff::civil::DateTime;
 use serde::{Deserialize, Serialize};
 
+use super::location;
 use crate::failure::{Context as _, Result};
 use crate::history;
 use crate::protocol::VolumeJob;
@@ -23,6 +27,9 @@ use k3s_server_cluster::client::block_on;
 
 /// The start of the names of the agent's own entries, beside a volume and inside a mount point.
 pub(super) const OWN_PREFIX: &str = ".k3s-server";
+
+/// The format of the time at the end of a renamed directory's name.
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// The inode number and the birth time of a directory. Both survive a rename.
 type DirectoryId = (u64, Option<SystemTime>);
@@ -156,15 +163,32 @@ pub(super) fn identity(directory: &Path) -> String {
     history::id_of(&format!("{inode} {}", born.unwrap_or_default().as_nanos()))
 }
 
-/// Returns the renamed directories of a volume, beside it and inside it, the latest first.
+/// Returns the end of the name of a directory that is renamed at this time.
+pub(super) fn time_in_name(seconds: i64) -> String {
+    Timestamp::from_second(seconds).unwrap_or_default().strftime(TIME_FORMAT).to_string()
+}
+
+/// Returns whether a name consists of a prefix and the result of [`time_in_name`].
+fn is_renamed(name: &OsStr, prefix: &str) -> bool {
+    let Some(rest) = name.to_str().and_then(|name| name.strip_prefix(prefix)) else { return false };
+    DateTime::strptime(TIME_FORMAT, rest)
+        .is_ok_and(|it| it.strftime(TIME_FORMAT).to_string() == rest)
+}
+
+/// Returns the renamed directories of a volume, the latest first. They are beside it, or inside it
+/// if it is a mount point. An app may have made any other name, which is therefore ignored.
 pub(super) fn renamed(job: &VolumeJob) -> Vec<PathBuf> {
     let name = job.path.file_name().unwrap_or_default().to_string_lossy();
-    let places = [(job.path.with_file_name(""), &*name), (job.path.clone(), OWN_PREFIX)];
+    let mut places = vec![(job.path.with_file_name(""), &*name)];
+    if location::is_mount_point(job) {
+        places.push((job.path.clone(), OWN_PREFIX));
+    }
+
     let mut found = Vec::new();
     for (parent, name) in places {
         let prefix = format!("{name}{REPLACED}");
         let entries = fs::read_dir(parent).into_iter().flatten().flatten();
-        let named = entries.filter(|it| it.file_name().to_string_lossy().starts_with(&prefix));
+        let named = entries.filter(|it| is_renamed(&it.file_name(), &prefix));
         found.extend(
             named.filter(|it| it.file_type().is_ok_and(|it| it.is_dir())).map(|it| it.path()),
         );
@@ -210,4 +234,24 @@ pub(super) fn write(job: &VolumeJob, changed: Vec<(&Path, Lineage)>) -> Result<(
     };
     let bytes = serde_json::to_vec(&content).cannot(&action)?;
     block_on(small_file::replace(&host::env(), &path, &bytes)).flatten().cannot(action)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::ffi::OsStrExt as _;
+
+    use super::*;
+
+    #[test]
+    fn only_a_name_that_ends_in_a_time_is_that_of_a_renamed_directory() {
+        let is_accepted = |rest: &[u8]| {
+            is_renamed(OsStr::from_bytes(&[b"data.replaced-", rest].concat()), "data.replaced-")
+        };
+
+        assert!(is_accepted(time_in_name(1_800_000_000).as_bytes()));
+        assert!(is_accepted(b"19700101T000000Z"));
+        for rest in [&b""[..], b"old", b"caf\xe9", b"20270115T080000Z\xe9", b"20271315T080000Z"] {
+            assert!(!is_accepted(rest), "{}", rest.escape_ascii());
+        }
+    }
 }

@@ -4,10 +4,14 @@
 //! hand-made volume. The directories of the system are refused instead.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::sync::OnceLock;
 
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
+
 use crate::failure::{Result, VolumeFailure};
+use crate::protocol::VolumeJob;
 use k3s_server_base::fix_steps;
 use k3s_server_base::layout::{BACKUPS, DAMAGED_LOG, FORMER, LOG, QUARANTINE, RESTORING, TLS};
 use k3s_server_k3s::storage::disks;
@@ -128,6 +132,14 @@ fn is_protected(path: &Path) -> bool {
     }
     PROTECTED.map(Path::new).iter().any(|it| overlap(path, it))
         || PARENTS.iter().any(|parent| path == Path::new(parent))
+}
+
+/// Returns whether the volume's directory is the top of a mount, a dataset or a subvolume.
+pub(super) fn is_mount_point(job: &VolumeJob) -> bool {
+    let Ok(own) = fs::metadata(&job.path) else { return false };
+    let details = rustix::fs::statx(CWD, &job.path, AtFlags::empty(), StatxFlags::empty());
+    fs::metadata(job.path.join("..")).is_ok_and(|parent| parent.dev() != own.dev())
+        || details.is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 #[cfg(test)]

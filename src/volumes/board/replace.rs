@@ -8,26 +8,18 @@ use std::fs::{self, DirBuilder, File, FileTimes};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
-use jiff::Timestamp;
-use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags};
+use rustix::fs::{CWD, RenameFlags};
 
 use super::directories;
 use super::fetch::sync;
 use super::lineage::{self, Exchange, Lineage, OWN_PREFIX};
+use super::location::is_mount_point;
 use crate::failure::{Context as _, Result};
 use crate::instant;
 use crate::protocol::VolumeJob;
 use crate::records::REPLACED;
 use crate::retention::ForgottenDirectory;
 use k3s_server_base::hardware;
-
-/// Returns whether the volume's directory is the top of a mount, a dataset or a subvolume.
-pub(super) fn is_mount_point(job: &VolumeJob) -> bool {
-    let Ok(own) = fs::metadata(&job.path) else { return false };
-    let details = rustix::fs::statx(CWD, &job.path, AtFlags::empty(), StatxFlags::empty());
-    fs::metadata(job.path.join("..")).is_ok_and(|parent| parent.dev() != own.dev())
-        || details.is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
-}
 
 /// Returns the directory in which a restore is prepared. It is on the volume's file system.
 pub(super) fn staging(job: &VolumeJob) -> PathBuf {
@@ -47,7 +39,7 @@ pub(super) fn kept_path(job: &VolumeJob) -> Option<PathBuf> {
     let name = job.path.file_name()?.display();
     let is_inside = is_mount_point(job);
     let path_at = |second| {
-        let time = Timestamp::from_second(second).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
+        let time = lineage::time_in_name(second);
         if is_inside {
             job.path.join(format!("{OWN_PREFIX}{REPLACED}{time}"))
         } else {

@@ -146,7 +146,7 @@ fn use_directory(link: &JobLink<'_>, order: &RestoreOrder, path: &Path) -> Resul
     lineage::create_state_directory(job)?;
     let staging = replace::staging(job);
     let can_be_renamed =
-        parent_device(path) == parent_device(&staging) && !replace::is_mount_point(&source_volume);
+        parent_device(path) == parent_device(&staging) && !location::is_mount_point(&source_volume);
     let mut source = path.to_owned();
     if !can_be_renamed {
         link.step(format!("copying {}", path.display()))?;

@@ -119,3 +119,25 @@ fn a_hostile_snapshot_writes_nothing_outside_of_its_new_directory() {
     assert_eq!(shell(&lab.volume(OWNER), "ls"), "name\n");
     assert_eq!(shell(&lab.replaced(OWNER)[0], "cat data"), "1\n");
 }
+
+#[test]
+fn directories_that_an_app_names_like_renamed_ones_are_neither_reported_nor_deleted() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    let volume = lab.volume(OWNER);
+    let assert_ignored = || {
+        let before = shell(&volume, "ls -Ab");
+        lab.succeeds(&["backup"]);
+        lab.succeeds(&["forget", "--all"]);
+        assert_eq!(lab.state().record(VOLUME).directories.len(), 1);
+        assert_eq!(shell(&volume, "ls -Ab"), before);
+    };
+
+    let ends = r"$(printf 'caf\351') old 20270101T000000Z";
+    shell(&volume, &format!("for end in {ends}; do mkdir .k3s-server.replaced-$end; done"));
+    assert_ignored();
+
+    // Only in a mount point does the agent make such names, and each ends in a time.
+    shell(&volume, "rmdir .k3s-server.replaced-2027*; mount --bind \"$PWD\" \"$PWD\"");
+    assert_ignored();
+}
