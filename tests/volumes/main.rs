@@ -19,6 +19,7 @@ mod as_root {
     mod discovery;
     mod history;
     mod lab;
+    mod many_files;
     mod port;
     mod power;
     mod released;

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Command, Stdio};
 
 use super::client::JobLink;
-use super::restic::Restic;
-use super::sandbox;
+use super::restic::{Restic, RestoredSnapshot};
+use super::{omissions, sandbox};
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::generations::{ResticSnapshot, StoredGeneration};
 use crate::instant::{self, FreeSpace, REMOVED, SPARSE, SparseFile, VOLUME};
@@ -56,18 +57,25 @@ pub(super) fn fetch(
     if numeric_tag(changes, "sparse").is_some_and(|count| count > 0) {
         let list = restic.dump(&stored.changes, &format!("/{SPARSE}"))?;
         sparse = serde_json::from_slice(&list).cannot("read the list of sparse files")?;
+        SparseFile::limit(&mut sparse);
     }
     let paths = sparse.iter().flat_map(|file| &file.paths);
     let skipped: Vec<_> = paths.map(|path| instant::exclude_pattern(path)).collect();
 
     let watch = || check_not_filling(staging, reserve);
-    restic.restore(base, staging, &[devices, skipped.clone()].concat(), &watch)?;
+    restic.restore(&RestoredSnapshot { id: base, devices }, staging, &skipped, &watch)?;
     sandbox::remove_listed(staging, &restic.dump(&stored.changes, &format!("/{REMOVED}"))?)?;
     for file in &sparse {
         let snapshot = if file.is_changed { &stored.changes } else { base };
         restic.restore_sparse(snapshot, staging, file, &watch)?;
     }
-    restic.restore(&stored.changes, staging, &skipped, &watch)?;
+    // The agent stages no device.
+    restic.restore(
+        &RestoredSnapshot { id: &stored.changes, devices: 0 },
+        staging,
+        &skipped,
+        &watch,
+    )?;
 
     if !fs::symlink_metadata(staging.join(VOLUME)).is_ok_and(|top| top.is_dir()) {
         return Err(VolumeFailure::other(format!(
@@ -91,30 +99,48 @@ fn check_not_filling(staging: &Path, reserve: u64) -> Result<()> {
     Ok(())
 }
 
-/// Copies a directory that cannot be renamed into a new one, as [`fetch`] would write it.
-pub(super) fn copy_directory(source: &Path, bytes: u64, staging: &Path) -> Result<()> {
+/// Copies a directory that cannot be renamed into a new one, as [`fetch`] would write it. Returns
+/// the number of devices that the copy lacks.
+pub(super) fn copy_directory(source: &Path, bytes: u64, staging: &Path) -> Result<u64> {
     let action = format!("copy {}", source.display());
     instant::remove_tree(staging)?;
     fs::create_dir(staging).cannot(&action)?;
     check_space(staging, Needs { bytes, inodes: 0 }, RESERVE_PERCENT)?;
-    let copied = Command::new("cp").arg("-axT").arg(source).arg(staging.join(VOLUME)).output();
-    let Output { status, stderr, .. } = copied.cannot(&action)?;
-    if !status.success() {
-        return Err(String::from_utf8_lossy(&stderr)).cannot(action);
+
+    let mut command = Command::new("cp");
+    command.env("LC_ALL", "C").arg("-axT").arg(source).arg(staging.join(VOLUME));
+    let mut child = command.stderr(Stdio::piped()).spawn().cannot(&action)?;
+
+    // There may be an error for every file, so only the first is reported.
+    let mut devices = 0;
+    let mut first_error = None;
+    for line in child.stderr.take().into_iter().flat_map(|it| BufReader::new(it).lines()) {
+        let line = line.unwrap_or_else(|error| error.to_string());
+        if omissions::is_uncopied_device(&line) {
+            devices += 1;
+        } else {
+            first_error.get_or_insert(line);
+        }
     }
-    sync(staging)
+
+    let status = child.wait().cannot(&action)?;
+    let lacks_only_devices = status.code() == Some(1) && devices > 0 && first_error.is_none();
+    if !status.success() && !lacks_only_devices {
+        return Err(first_error.unwrap_or_else(|| status.to_string())).cannot(action);
+    }
+    sync(staging)?;
+    Ok(devices)
 }
 
-/// Returns what a base needs if it has no holes, and the patterns of its devices. The sandbox
-/// cannot create those, and restic would count each one as an error.
-fn inspect_base(restic: &Restic, base: &str, staging: &Path) -> Result<(Needs, Vec<String>)> {
+/// Returns what a base needs if it has no holes, and the number of its devices.
+fn inspect_base(restic: &Restic, base: &str, staging: &Path) -> Result<(Needs, u64)> {
     let block = FreeSpace::of(staging).cannot("read the free space")?.block;
     let mut needs = Needs::default();
-    let mut devices = Vec::new();
+    let mut devices = 0;
     let mut large = BTreeSet::new();
     restic.list(base, &mut |node| {
-        if node.is_special() {
-            devices.push(instant::exclude_pattern(&node.path));
+        if node.is_device() {
+            devices += 1;
         }
         if node.size <= block || large.insert(node.link_key()) {
             let blocks = node.size.div_ceil(block).saturating_mul(block);

@@ -2,7 +2,7 @@
 //!
 //! `backup`, `restore` and `survey` implement the jobs. `restic` runs restic in a sandbox,
 //! `lineage` stores the history of each directory, `directories` describes them, `replace` renames
-//! them, and `client` calls the stores.
+//! them, `omissions` tells what a restore may leave out, and `client` calls the stores.
 
 mod backup;
 mod client;
@@ -11,6 +11,7 @@ mod directories;
 mod fetch;
 mod lineage;
 mod location;
+mod omissions;
 mod replace;
 mod restic;
 mod restore;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::client::JobLink;
 use super::lineage;
+use super::omissions::{self, RestoreErrors};
 pub(super) use super::sandbox::SandboxAccess;
 use super::sandbox::{self, find_program};
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
@@ -23,6 +24,9 @@ use crate::retention::DeletableSnapshots;
 /// The number of failed requests after which restic is stopped. By itself, restic 0.17 and later
 /// would retry each request for 15 minutes.
 const RETRIES_MAX: usize = 8;
+
+/// restic's exit status for a failure, including a restore that has continued after errors.
+const FATAL_ERROR: i32 = 1;
 
 /// restic's exit status for a snapshot without some files. These are captured as changes.
 const INCOMPLETE_SNAPSHOT: i32 = 3;
@@ -44,6 +48,16 @@ const CACHE_RESERVE_PERCENT: u64 = 15;
 
 /// The longest time between two checks of a running restore.
 const WATCH_EVERY: Duration = Duration::from_millis(100);
+
+/// The most snapshots on one command line. Each failed backup may have left some.
+const FORGOTTEN_AT_ONCE: usize = 1_000;
+
+/// A snapshot that is about to be restored.
+pub(super) struct RestoredSnapshot<'a> {
+    pub(super) id: &'a str,
+    /// The number of its devices, which the restore may omit.
+    pub(super) devices: u64,
+}
 
 /// restic with a session on one repository.
 pub(super) struct Restic {
@@ -139,12 +153,16 @@ impl Restic {
 
     /// Deletes snapshots, and frees as much space as `limit`, an option of `restic prune`, allows.
     pub(super) fn delete(&self, snapshots: &DeletableSnapshots, limit: &str) -> Result<()> {
-        let mut arguments = if snapshots.ids().is_empty() {
-            vec!["prune", limit]
-        } else {
-            vec!["forget", "--prune", limit]
+        let ids: Vec<_> = snapshots.ids().iter().map(String::as_str).collect();
+        let mut batches = ids.chunks(FORGOTTEN_AT_ONCE);
+        let arguments = match batches.next_back() {
+            Some(last) => [&["forget", "--prune", limit], last].concat(),
+            None => vec!["prune", limit],
         };
-        arguments.extend(snapshots.ids().iter().map(String::as_str));
+        for batch in batches {
+            self.run(SandboxAccess::Nothing, &[&["forget"], batch].concat())?;
+        }
+
         match self.run(SandboxAccess::Nothing, &arguments) {
             Err(failure) if failure.kind == VolumeFailureKind::Full => {
                 self.run(SandboxAccess::Nothing, &["prune", "--max-repack-size=0"])
@@ -219,24 +237,32 @@ impl Restic {
     }
 
     /// Passes restic's lines to `each` until restic ends or has no chance of success. Returns the
-    /// last three error messages.
+    /// last three error messages, after the last one about a missing permission.
     fn consume(
         &self,
         lines: mpsc::Receiver<Line>,
         each: &mut dyn FnMut(Option<&Line>) -> Result<()>,
     ) -> Result<Vec<String>> {
         let mut messages = Vec::new();
+        let mut last_denied = None;
         let mut retries = 0;
         loop {
             let line = match lines.recv_timeout(WATCH_EVERY) {
                 Ok(line) => Some(line),
                 Err(RecvTimeoutError::Timeout) => None,
-                Err(RecvTimeoutError::Disconnected) => return Ok(messages),
+                Err(RecvTimeoutError::Disconnected) => {
+                    return Ok(last_denied.into_iter().chain(messages).collect());
+                }
             };
             each(line.as_ref())?;
 
             let Some(Line::Error(text)) = line else { continue };
             let text = text.replace(&self.token, "***");
+            // Each omitted device has such a line, which must not displace the cause of a failure.
+            if omissions::is_denied(&text) {
+                last_denied = Some(text);
+                continue;
+            }
             if text.contains("retrying after") {
                 retries += 1;
             }
@@ -274,7 +300,7 @@ impl Restic {
     /// called at short intervals, and can stop the restore by failing.
     pub(super) fn restore(
         &self,
-        snapshot: &str,
+        snapshot: &RestoredSnapshot<'_>,
         target: &Path,
         excludes: &[String],
         watch: &dyn Fn() -> Result<()>,
@@ -286,24 +312,28 @@ impl Restic {
         if self.minor_version() >= 18 {
             options.extend(RESTORED_ATTRIBUTES.map(|name| format!("--include-xattr={name}")));
         }
-        let mut arguments = vec!["restore", "--no-lock", "--target=/target", snapshot];
+        let mut arguments = vec!["restore", "--no-lock", "--target=/target", snapshot.id];
         arguments.extend(options.iter().map(String::as_str));
         let command = self.command(SandboxAccess::Write(target), &[], &arguments)?;
 
-        // restic 0.17 cannot skip an attribute, and counts each one that it may not set as an
-        // error.
-        let mut refused = 0;
-        let mut has_only_those = false;
+        let mut errors = RestoreErrors::default();
         let ended = self.supervise(command, &mut |line| {
             if let Some(Line::Error(text)) = line {
-                if is_refused_attribute(text) {
-                    refused += 1;
-                }
-                has_only_those |= *text == format!("Fatal: There were {refused} errors");
+                errors.add(text);
             }
             watch()
         })?;
-        if has_only_those { Ok(()) } else { check_status("restore", ended) }
+
+        if ended.0.code() == Some(FATAL_ERROR) {
+            let omitted_devices = match snapshot.devices {
+                0 => 0,
+                listed => listed.saturating_sub(omissions::count_devices(target)),
+            };
+            if errors.are_expected(omitted_devices) {
+                return Ok(());
+            }
+        }
+        check_status("restore", ended)
     }
 
     /// Restores one file of a snapshot with all its holes and hard links.
@@ -376,15 +406,6 @@ fn check_status(name: &str, (status, messages): (ExitStatus, String)) -> Result<
         return Ok(());
     }
     Err(VolumeFailure::other(format!("restic {name} failed ({status}): {messages}")))
-}
-
-/// Returns whether a line reports that the sandbox may not set a `security.` attribute.
-fn is_refused_attribute(text: &str) -> bool {
-    text.starts_with("ignoring error for ")
-        && text.contains(": xattr.LSet ")
-        && text.rsplit_once(" security.").is_some_and(|(_, rest)| {
-            !rest.starts_with("capability") && rest.ends_with(": operation not permitted")
-        })
 }
 
 /// Returns the failure for a line of restic's error output after which waiting is pointless.

@@ -148,12 +148,16 @@ fn use_directory(link: &JobLink<'_>, order: &RestoreOrder, path: &Path) -> Resul
     let can_be_renamed =
         parent_device(path) == parent_device(&staging) && !location::is_mount_point(&source_volume);
     let mut source = path.to_owned();
+    let mut summary = format!("restored {}", path.display());
     if !can_be_renamed {
         link.step(format!("copying {}", path.display()))?;
-        copy_directory(path, directories::measure(path).bytes, &staging)?;
+        let devices = copy_directory(path, directories::measure(path).bytes, &staging)?;
+        if devices > 0 {
+            summary += &format!(", apart from its devices ({devices} in all)");
+        }
         source = staging.join(VOLUME);
     }
-    Ok(Prepared::Ready { source, lineage, summary: format!("restored {}", path.display()) })
+    Ok(Prepared::Ready { source, lineage, summary })
 }
 
 fn parent_device(path: &Path) -> Option<u64> {

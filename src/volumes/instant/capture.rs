@@ -423,7 +423,7 @@ impl Capture {
                 (EntryKind::Dir, _) => fs::create_dir_all(&path)?,
                 (EntryKind::Symlink, Some(target)) => symlink(target, &path)?,
                 (EntryKind::Fifo, _) => nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRUSR)?,
-                (EntryKind::Symlink | EntryKind::Special, _) => continue,
+                (EntryKind::Symlink | EntryKind::Device | EntryKind::Socket, _) => continue,
             }
             entry.apply(&path)?;
         }

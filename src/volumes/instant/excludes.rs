@@ -7,6 +7,34 @@ use super::VOLUME;
 /// The pattern of the agent's own entries in a volume that is a mount point.
 const OWN_ENTRIES: &str = ".k3s-server*";
 
+/// The most bytes of one list of paths on a command line. Linux allows 2 MiB for all arguments, a
+/// command has up to three lists, and escaping can double one.
+const LIST_BYTES_MAX: usize = 512 << 10;
+
+/// What is left of the limits for one list of paths on a command line.
+pub(super) struct PathBudget {
+    paths: usize,
+    bytes: usize,
+}
+
+impl PathBudget {
+    /// Returns the budget for so many paths. bubblewrap accepts 9,000 arguments in all.
+    pub(super) const fn new(paths: usize) -> Self {
+        Self { paths, bytes: LIST_BYTES_MAX }
+    }
+
+    /// Deducts these paths if all of them fit, and returns whether they do.
+    pub(super) fn take(&mut self, paths: &[String]) -> bool {
+        let bytes: usize = paths.iter().map(String::len).sum();
+        if paths.len() > self.paths || bytes > self.bytes {
+            return false;
+        }
+        self.paths -= paths.len();
+        self.bytes -= bytes;
+        true
+    }
+}
+
 /// Patterns that start at the volume's directory. `*` and `?` match within a name, and `**` matches
 /// any number of names.
 #[derive(Clone, Debug)]

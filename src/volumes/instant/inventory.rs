@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::VOLUME;
+use super::excludes::PathBudget;
 use super::scan::{EntryKind, Stamps};
 
 /// The extended attributes that a restore sets, as restic's patterns. The others would need
@@ -19,6 +20,9 @@ const HOLES_MIN: u64 = 1 << 20;
 
 /// The most files in the list of sparse files. A restore runs restic once for each of them.
 const SPARSE_FILES_MAX: usize = 100;
+
+/// The most hard links of those files. A restore names each of them on a command line.
+const SPARSE_LINKS_MAX: usize = 8_000;
 
 /// The longest target that a symlink stores in its inode.
 const INLINE_TARGET_MAX: usize = 59;
@@ -40,6 +44,13 @@ pub struct SparseFile {
 }
 
 impl SparseFile {
+    /// Removes the files whose hard links do not fit on a command line, which restic then restores
+    /// like any other. Only the lists of earlier releases have such files.
+    pub fn limit(files: &mut Vec<Self>) {
+        let mut budget = PathBudget::new(SPARSE_LINKS_MAX);
+        files.retain(|file| budget.take(&file.paths));
+    }
+
     /// Describes one hard link of a file. Returns `None` if its path or its time has no text form.
     fn of(path: &Path, metadata: &Metadata) -> Option<Self> {
         let nanos = i32::try_from(metadata.mtime_nsec()).ok()?;
@@ -62,6 +73,8 @@ pub(super) struct Peculiarities {
     pub(super) sparse: Option<SparseFile>,
     lost_attribute: Option<String>,
     is_device: bool,
+    /// Whether it is the device 0:0, with which overlayfs marks a deleted file.
+    is_whiteout: bool,
     has_binary_target: bool,
 }
 
@@ -93,6 +106,7 @@ impl Peculiarities {
             lost_attribute: lost.map(|name| String::from_utf8_lossy(name).into_owned()),
             is_device: metadata.file_type().is_block_device()
                 || metadata.file_type().is_char_device(),
+            is_whiteout: metadata.file_type().is_char_device() && metadata.rdev() == 0,
             has_binary_target: target.is_some_and(|target| target.to_str().is_none()),
         };
         if peculiarities == Self::default() { None } else { Some(peculiarities) }
@@ -119,10 +133,13 @@ impl Inventory {
     /// Sums up a tree on a file system with this block size.
     pub(super) fn of(
         tree: &Stamps,
-        peculiar: BTreeMap<PathBuf, Peculiarities>,
+        mut peculiar: BTreeMap<PathBuf, Peculiarities>,
         is_changed: &dyn Fn(&Path) -> bool,
         block: u64,
     ) -> Self {
+        // restic restores the whiteouts of the base, but the changes have no devices at all.
+        peculiar.retain(|path, entry| !entry.is_whiteout || is_changed(path));
+
         let mut inventory = Self { peculiar, ..Self::default() };
         let mut inodes = BTreeSet::new();
         let mut links_by_hole_size = BTreeMap::<_, Vec<_>>::new();
@@ -146,25 +163,28 @@ impl Inventory {
         }
 
         // The list is limited, so the files with the largest holes come first.
+        let mut budget = PathBudget::new(SPARSE_LINKS_MAX);
         for links in links_by_hole_size.into_values().rev() {
-            inventory.add_sparse(&links, is_changed(links[0]));
+            inventory.add_sparse(&links, is_changed(links[0]), &mut budget);
         }
         Self { inodes: inodes.len() as u64, ..inventory }
     }
 
     /// Adds the sparse file with these hard links to `sparse` if possible, or else to `unlisted`.
-    fn add_sparse(&mut self, links: &[&PathBuf], is_changed: bool) {
+    fn add_sparse(&mut self, links: &[&PathBuf], is_changed: bool, budget: &mut PathBudget) {
         let descriptions: Option<Vec<_>> =
             links.iter().map(|link| self.peculiar.get(*link)?.sparse.as_ref()).collect();
 
         if let Some(descriptions) = descriptions
             && self.sparse.len() < SPARSE_FILES_MAX
         {
-            let paths = descriptions.iter().flat_map(|link| link.paths.clone()).collect();
-            self.sparse.push(SparseFile { paths, is_changed, ..descriptions[0].clone() });
-        } else {
-            self.unlisted.push(links[0].clone());
+            let paths: Vec<_> = descriptions.iter().flat_map(|link| link.paths.clone()).collect();
+            if budget.take(&paths) {
+                self.sparse.push(SparseFile { paths, is_changed, ..descriptions[0].clone() });
+                return;
+            }
         }
+        self.unlisted.push(links[0].clone());
     }
 
     /// Returns one sentence for each kind of thing that a restore with restic 0.`minor` will lack.
@@ -203,5 +223,26 @@ fn describe_loss<'a>(text: &str, mut paths: impl Iterator<Item = &'a PathBuf>) -
     match paths.count() {
         0 => Some(sentence),
         others => Some(format!("{sentence} and {others} more")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file_with_links(count: usize, length: usize) -> SparseFile {
+        let paths = vec!["n".repeat(length); count];
+        SparseFile { paths, is_changed: false, owner: (0, 0), mode: 0, modified: String::new() }
+    }
+
+    #[test]
+    fn list_of_an_earlier_release_loses_the_files_that_do_not_fit_on_a_command_line() {
+        let mut files = [(10_000, 10), (5_000, 10), (4_000, 10), (600, 4_000), (1, 4_000)]
+            .map(|(count, length)| file_with_links(count, length))
+            .to_vec();
+
+        SparseFile::limit(&mut files);
+
+        assert_eq!(files, [file_with_links(5_000, 10), file_with_links(1, 4_000)]);
     }
 }

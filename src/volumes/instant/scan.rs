@@ -15,7 +15,7 @@ use rustix::fs::{Mode, OFlags, RawDir, ResolveFlags, SeekFrom};
 use serde::Deserialize;
 
 use super::VOLUME;
-use super::excludes::{Excludes, exclude_pattern};
+use super::excludes::{Excludes, PathBudget, exclude_pattern};
 use super::file_system::wait_for_writes;
 use super::stage::{FileId, Reading, copy_path};
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
@@ -51,9 +51,11 @@ pub(super) enum EntryKind {
     Dir,
     Symlink,
     Fifo,
-    /// A socket or a device. Neither is restored.
+    #[serde(rename = "dev", alias = "chardev")]
+    Device,
+    /// A socket, or a type that only a later restic knows. Neither is restored.
     #[serde(other)]
-    Special,
+    Socket,
 }
 
 /// The metadata that changes whenever an entry changes.
@@ -74,7 +76,8 @@ impl Stamp {
             kind if kind.is_dir() => EntryKind::Dir,
             kind if kind.is_symlink() => EntryKind::Symlink,
             kind if kind.is_fifo() => EntryKind::Fifo,
-            _ => EntryKind::Special,
+            kind if kind.is_socket() => EntryKind::Socket,
+            _ => EntryKind::Device,
         };
         let size = if kind == EntryKind::File { metadata.len() } else { 0 };
         let ctime = metadata.ctime().saturating_mul(NANOS).saturating_add(metadata.ctime_nsec());
@@ -227,9 +230,9 @@ impl ListedNode {
         self.ctime.parse::<Timestamp>().ok()?.as_nanosecond().try_into().ok()
     }
 
-    /// Returns whether the node is a device or a socket.
-    pub fn is_special(&self) -> bool {
-        self.kind == EntryKind::Special
+    /// Returns whether the node is a block or character device.
+    pub fn is_device(&self) -> bool {
+        self.kind == EntryKind::Device
     }
 
     /// Returns a value that is the same for all hard links of a file, and rarely for other nodes.
@@ -307,7 +310,7 @@ impl TreeScan {
         let suspects = || self.unmatched.iter().filter(|(_, stamp)| is_suspect(stamp));
         let bytes: u64 = suspects().map(|(_, stamp)| stamp.size).sum();
         match suspects().map(|(path, _)| pattern(path)).collect::<Option<Vec<_>>>() {
-            Some(all) if all.len() <= EXCLUDED_MAX && bytes <= SUSPECT_BYTES_MAX => {
+            Some(all) if PathBudget::new(EXCLUDED_MAX).take(&all) && bytes <= SUSPECT_BYTES_MAX => {
                 BaseReuse::Except(all)
             }
             Some(_) | None => BaseReuse::Nothing,
@@ -320,7 +323,10 @@ impl TreeScan {
         let is_busy = Stamp::changed_within(BUSY_SECONDS);
         let busy = self.unmatched.iter().filter(|(_, stamp)| is_busy(stamp));
         let kept = busy.filter(|(_, stamp)| copy_path(stage, stamp.id).exists());
-        kept.filter_map(|(path, _)| pattern(path)).take(EXCLUDED_MAX).collect()
+        let mut patterns: Vec<_> = kept.filter_map(|(path, _)| pattern(path)).collect();
+        let mut budget = PathBudget::new(EXCLUDED_MAX);
+        patterns.retain(|pattern| budget.take(std::slice::from_ref(pattern)));
+        patterns
     }
 
     /// Compares one node of the base with the scan.

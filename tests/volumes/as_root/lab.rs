@@ -232,6 +232,7 @@ impl Lab {
     }
 
     /// Starts a board's agent, with that board's card at the path that all boards have in common.
+    /// As in its unit, it may not create devices.
     pub fn start_agent(&self, board: usize) -> Process {
         let dir = self.dir(board);
         until("the agent's request", || dir.join("run/volume-jobs").exists());
@@ -241,7 +242,8 @@ impl Lab {
         agent.env("PATH", format!("{top}/bin:{path}"));
         let script = format!(
             "mount --rbind {} {top}/mounted; mount -t tmpfs run {}/scratch; \
-             for other in {top}/pi-*/card; do umount -l $other; done; exec \"$0\" \"$@\"",
+             for other in {top}/pi-*/card; do umount -l $other; done; \
+             exec setpriv --bounding-set=-mknod \"$0\" \"$@\"",
             self.card(board).display(),
             dir.display()
         );
