@@ -19,6 +19,7 @@
 //! | [`apps`] | which volumes are copied, restored and moved together |
 //! | [`restore`] | the plan of a restore |
 //! | [`schedule`], [`survey`], [`jobs`] | what a board does next, and what its result changes |
+//! | [`activity`] | why a command waits for a board |
 //! | [`retention`] | what may be deleted |
 //! | [`old_copies`] | what is kept only until the operator deletes it |
 //! | [`report`] | the conditions and their fixes |
@@ -32,6 +33,7 @@
 //! - A restore takes the claim's newest descendant. Anything else, including the data from before a
 //!   claim was created again, needs the operator's explicit choice.
 //! - A repository has one session at a time, and only the volume's node gets one that can write.
+//! - A command stops an app only after the boards that it has reserved have ended their jobs.
 //! - Only a request of the operator restores or moves a volume. No file of a volume is overwritten.
 //! - Only the operator deletes a directory, or a copy that nothing in its place continues.
 
@@ -50,6 +52,8 @@ pub mod secrets;
 pub mod history;
 pub mod password_files;
 pub mod state;
+
+pub mod activity;
 
 pub mod apps;
 pub mod choice;

@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::activity::RunningJob;
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::password_files;
 use crate::records::BackupTarget;
@@ -129,12 +130,24 @@ pub async fn follow_change(datastore: &ClientTarget, print: &mut dyn FnMut(&str)
         }
 
         if state.has_running_job() && !has_named_job {
-            print("waiting for a backup or a restore that still uses the previous password");
+            print(&format!("waiting, because {}", job_with_previous_password(&state)));
+            print(
+                "the change cannot go first, but the servers finish it even if you end this command",
+            );
             has_named_job = true;
         }
         polls += 1;
         tokio::time::sleep(POLL).await;
     }
+}
+
+fn job_with_previous_password(state: &VolumeClusterState) -> String {
+    for board in &state.boards {
+        if let Some(job) = RunningJob::on(state, &board.node) {
+            return format!("{} {job}, and may use the previous password", board.node);
+        }
+    }
+    "an interrupted backup or restore has not been repeated yet".to_owned()
 }
 
 /// Returns the reason why a target cannot get the new password now.

@@ -237,6 +237,45 @@ pub struct SurveyRequest {
     pub time: i64,
     /// The volumes whose files are examined even where the app is expected to change them.
     pub volumes: BTreeSet<String>,
+    /// The reservations of the running commands, oldest first. They are in this record so that a
+    /// survey with a later serial shows that its board is subject to them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reservations: Vec<Reservation>,
+}
+
+impl SurveyRequest {
+    /// Returns the reservation that counts on a node: the oldest with priority, or else the newest.
+    pub fn reservation_of(&self, node: &str, now: i64) -> Option<&Reservation> {
+        let valid =
+            || self.reservations.iter().filter(|it| it.is_valid(now) && it.nodes.contains(node));
+        valid().find(|reservation| reservation.has_priority).or_else(|| valid().next_back())
+    }
+}
+
+/// A command's claim to be served next by some boards. They start no scheduled backup, and no
+/// requested backup of other volumes. A store of an earlier release ignores it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Reservation {
+    /// A random number that identifies the command.
+    pub id: u64,
+    /// The reserved nodes.
+    pub nodes: BTreeSet<String>,
+    /// The volumes that the command is about.
+    pub volumes: BTreeSet<String>,
+    /// Whether apps wait for the command, so that later commands do not overtake it.
+    pub has_priority: bool,
+    /// The time at which the command last stored it, in seconds since 1970.
+    pub renewed_at: i64,
+    /// The seconds for which it is valid from then on.
+    pub seconds: u64,
+}
+
+impl Reservation {
+    /// Returns whether the reservation has not lapsed, as that of an interrupted command does.
+    pub const fn is_valid(&self, now: i64) -> bool {
+        now.abs_diff(self.renewed_at) < self.seconds
+    }
 }
 
 impl ClusterRecord for SurveyRequest {

@@ -152,10 +152,17 @@ fn requested_job(state: &VolumeClusterState, volume: &Volume, node: &str) -> Opt
     let request = state.record(&volume.name).pending(state.now)?;
     let job = match &request.action {
         VolumeAction::Backup { .. } if volume.node != node => return None,
+        VolumeAction::Backup { .. } if is_reserved_for_others(state, volume) => return None,
         VolumeAction::Backup { target, force, .. } => backup_job(state, volume, target, *force),
         VolumeAction::Restore(_) => restore_job(state, request.id, node)?,
     };
     Some(VolumeJob { request: Some(request.id), ..job })
+}
+
+/// Returns whether a command that is about other volumes has reserved a volume's node.
+fn is_reserved_for_others(state: &VolumeClusterState, volume: &Volume) -> bool {
+    let reservation = state.survey_request.reservation_of(&volume.node, state.now);
+    reservation.is_some_and(|reservation| !reservation.volumes.contains(&volume.name))
 }
 
 /// Returns a node's next job in a restore. First the destinations install the data, and then the
@@ -228,6 +235,10 @@ pub fn is_being_restored(state: &VolumeClusterState, name: &str) -> bool {
 
 fn due_target(state: &VolumeClusterState, volume: &Volume) -> Option<BackupTarget> {
     let policy = state.policy.as_ref().filter(|policy| policy.is_enabled)?;
+    if state.survey_request.reservation_of(&volume.node, state.now).is_some() {
+        return None;
+    }
+
     let record = state.record(&volume.name);
     // After a restore of the datastore, only the second target may show that the volume had data.
     let surveyor = policy.second_target.as_ref().and_then(|it| state.surveyor_of(it));

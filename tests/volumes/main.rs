@@ -27,4 +27,5 @@ mod as_root {
     mod round_trip;
     mod secrets;
     mod targets;
+    mod waiting;
 }

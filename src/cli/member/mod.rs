@@ -478,10 +478,14 @@ async fn remove(
     // Skip the drain if the cluster will reject the removal, or if the board is down and cannot
     // stop its pods.
     let is_orderly = row.live_status.is_some() && after.needed() <= after.reachable;
+    let makes_last_copies = is_orderly && !without_last_copy;
+    if makes_last_copies {
+        volumes.wait_for_board(connection, out).await?;
+    }
     node.prepare(is_orderly, ignores_budgets, out)?;
 
     let removal = async {
-        if is_orderly && !without_last_copy {
+        if makes_last_copies {
             volumes.make_last_copies(connection, out).await?;
         }
         // Reconnect, because the connection may have timed out during the prompt and the drain.

@@ -7,6 +7,7 @@ use crate::cli::admin::AdminError;
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::ClientTarget;
+use k3s_server_volumes::failure::VolumeFailure;
 use k3s_server_volumes::operator::{Operator, ServerAccess};
 use k3s_server_volumes::restore::advice;
 use k3s_server_volumes::state::{Volume, VolumeClusterState};
@@ -17,6 +18,13 @@ use k3s_server_volumes::{apps, schedule};
 pub(super) struct VolumesOfMember {
     server: String,
     volumes: Vec<Volume>,
+}
+
+fn refused(failure: VolumeFailure) -> AdminError {
+    AdminError::Refused(one_line(&format!(
+        "nothing was removed, because a last backup failed (use --without-last-copy to remove the \
+         member anyway): {failure}"
+    )))
 }
 
 impl VolumesOfMember {
@@ -56,6 +64,23 @@ impl VolumesOfMember {
         Ok(Self { server: board.name, volumes })
     }
 
+    /// Waits until the board has ended its present job, so that no drained app waits for that.
+    pub(super) async fn wait_for_board(
+        &self,
+        datastore: &ClientTarget,
+        out: &mut dyn Write,
+    ) -> Result<(), AdminError> {
+        if self.volumes.is_empty() {
+            return Ok(());
+        }
+        let mut operator = Operator::new(ServerAccess { datastore, out });
+        operator.prepare_last_copy(&self.names()).await.map_err(refused)
+    }
+
+    fn names(&self) -> Vec<String> {
+        self.volumes.iter().map(|volume| volume.name.clone()).collect()
+    }
+
     /// Backs up each volume, after the drain has stopped its app.
     pub(super) async fn make_last_copies(
         &self,
@@ -65,12 +90,6 @@ impl VolumesOfMember {
         if self.volumes.is_empty() {
             return Ok(());
         }
-        let refused = |failure| {
-            AdminError::Refused(one_line(&format!(
-                "nothing was removed, because a last backup failed (use --without-last-copy to \
-                 remove the member anyway): {failure}"
-            )))
-        };
         let state = Operator::new(ServerAccess { datastore, out }).read().await.map_err(refused)?;
         for volume in &self.volumes {
             let mut line = format!("{}: making a last backup on {}", volume.label(), volume.node);
@@ -80,9 +99,8 @@ impl VolumesOfMember {
             }
             drop(writeln!(out, "{}", one_line(&line)));
         }
-        let names: Vec<_> = self.volumes.iter().map(|volume| volume.name.clone()).collect();
         let mut operator = Operator::new(ServerAccess { datastore, out });
-        operator.last_copy(&names, Some(&self.server)).await.map_err(refused)
+        operator.last_copy(&self.names(), &self.server).await.map_err(refused)
     }
 
     /// Prints the command that brings the volumes to the remaining boards.

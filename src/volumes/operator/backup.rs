@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::requests::{ClusterAccess, Operator};
+use super::reservation::{NeededBoards, ReservedFor};
 use crate::failure::{Result, VolumeFailure};
 use crate::records::{BackupTarget, Repository, VolumeAction};
 use crate::restore::{advice, command};
@@ -40,6 +41,12 @@ type Attempts = Vec<Attempt>;
 impl<A: ClusterAccess> Operator<A> {
     /// Backs up one claim or all of them.
     pub async fn backup(&mut self, claim: Option<&str>, force: bool) -> Result<()> {
+        let result = self.back_up_claims(claim, force).await;
+        self.end_reservation().await;
+        result
+    }
+
+    async fn back_up_claims(&mut self, claim: Option<&str>, force: bool) -> Result<()> {
         let state = self.read().await?;
         let volumes = match claim {
             Some(claim) => vec![command::existing(&state, &command::resolve(&state, claim)?)?],
@@ -51,6 +58,7 @@ impl<A: ClusterAccess> Operator<A> {
         if names.is_empty() {
             self.access.print("No volume qualifies; `k3s-server volume list` shows them all.");
         } else if force {
+            self.reserve(&NeededBoards::of(&state, &names), ReservedFor::Backup).await?;
             // The directory supersedes all others, so the cluster has to know those.
             let others = state.other_volumes(volumes[0]).into_iter().map(str::to_owned);
             self.refresh(&Vec::from_iter(others.chain(names.clone()))).await?;
@@ -69,9 +77,21 @@ impl<A: ClusterAccess> Operator<A> {
             .await
     }
 
-    /// Backs up volumes before they leave their node, or before the server `leaving` leaves the
-    /// cluster. One copy that stays reachable is enough.
-    pub async fn last_copy(&mut self, names: &[String], leaving: Option<&str>) -> Result<()> {
+    /// Backs up volumes before their server leaves the cluster.
+    pub async fn last_copy(&mut self, names: &[String], server: &str) -> Result<()> {
+        let needed = NeededBoards::of(&self.read().await?, names);
+        self.reserve(&needed, ReservedFor::StoppedApps).await?;
+        let result = self.copy_to_any(names, Some(server)).await;
+        self.end_reservation().await;
+        result
+    }
+
+    /// Backs up volumes, and fails unless each has got a copy that is not on the server `leaving`.
+    pub(super) async fn copy_to_any(
+        &mut self,
+        names: &[String],
+        leaving: Option<&str>,
+    ) -> Result<()> {
         self.copy(names, BackupPurpose::Copy, &|attempts| {
             let staying = attempts
                 .into_iter()
@@ -94,6 +114,12 @@ impl<A: ClusterAccess> Operator<A> {
         let mut state = self.read().await?;
 
         while let Some((name, target)) = next_backup(&state, names, &attempts) {
+            // One board is reserved at a time, so that a long backup delays no other's schedule.
+            let needed = NeededBoards::of(&state, [&name]);
+            if !self.reserved().covers(&needed) {
+                self.reserve(&needed, ReservedFor::Backup).await?;
+            }
+
             let action = VolumeAction::Backup {
                 target: target.clone(),
                 force: purpose == BackupPurpose::Force,

@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 
 use super::requests::{ClusterAccess, Operator, SURVEY_TIMEOUT};
-use crate::choice;
+use crate::activity::BusyBoard;
 use crate::failure::{Result, VolumeFailure};
 use crate::old_copies::{self, OldCopy};
 use crate::restore::command;
 use crate::state::VolumeClusterState;
+use crate::{choice, survey};
 use k3s_server_appliance::conditions::formatting::size;
 
 /// The arguments of `volume forget`.
@@ -129,12 +130,25 @@ impl<A: ClusterAccess> Operator<A> {
             if copies.len() < count_before {
                 progressed_at = state.now;
             } else if state.now.abs_diff(progressed_at) > SURVEY_TIMEOUT {
-                let message = format!("the boards have not yet deleted {}", copies[0]);
-                let fix = "look for the cause in `journalctl -u 'k3s-server-volume-*'` on that \
-                           board, and repeat the command";
-                return Err(VolumeFailure::other(message).with_fix(fix));
+                return Err(not_deleted(&state, copies[0]));
             }
         }
         Ok(state)
     }
+}
+
+/// Returns the failure for a copy that still exists. A busy board deletes it in its next survey.
+fn not_deleted(state: &VolumeClusterState, copy: &OldCopy) -> VolumeFailure {
+    let message = format!("the boards have not yet deleted {copy}");
+    let serial = state.survey_request.serial;
+    let awaited = state.boards.iter().filter(|board| survey::is_awaited(state, board, serial));
+    let mut busy = awaited.filter_map(|board| BusyBoard::find(state, &board.node, None));
+
+    if let Some(busy) = busy.find(|busy| busy.job.is_some()) {
+        let failure = busy.failure();
+        return VolumeFailure { message: format!("{message}\n{failure}"), ..failure };
+    }
+    let fix = "look for the cause in `journalctl -u 'k3s-server-volume-*'` on that board, and \
+               repeat the command";
+    VolumeFailure::other(message).with_fix(fix)
 }

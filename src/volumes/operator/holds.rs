@@ -36,6 +36,13 @@ fn cannot_start(state: &VolumeClusterState, volume: &Volume) -> bool {
     jobs::is_unmountable(state, volume) && !volume.is_host_path && !volume.is_held
 }
 
+/// Returns whether a restore with `--restart` would keep pods from running that can run now.
+pub(super) fn would_be_stopped(state: &VolumeClusterState, volume: &Volume) -> bool {
+    !cannot_start(state, volume)
+        && !schedule::is_being_restored(state, &volume.name)
+        && state.record(&volume.name).held_by.is_none()
+}
+
 /// Returns the volumes of the apps that have to wait for each other. An app whose restore cannot be
 /// planned is among them if another one of its namespace is restored.
 fn affected<'a>(

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::time::Duration;
 
+use super::reservation::{NeededBoards, OwnReservation, ReservedFor};
+use crate::activity::{BusyBoard, RunningJob};
 use crate::changes::{HOLD_TIMEOUT, VolumeChanges};
 use crate::failure::{Context as _, Result, VolumeFailure};
-use crate::records::{START_TIMEOUT, SurveyRequest, VolumeAction, VolumeRequest};
+use crate::records::{RestoreStage, START_TIMEOUT, SurveyRequest, VolumeAction, VolumeRequest};
 use crate::restore::command;
 use crate::state::{self, VolumeClusterState};
 use crate::{choice, jobs, schedule, survey};
@@ -22,7 +24,10 @@ const POLL: Duration = Duration::from_millis(500);
 /// with a long backup.
 pub(super) const SURVEY_TIMEOUT: u64 = 90;
 
-/// The seconds after which a command reports that no board has started its request.
+/// The seconds after which a command names the job that it waits for. Most backups are shorter.
+const SHORT_JOB: u64 = 3;
+
+/// The seconds after which a command reports that a board without a job has not responded.
 const SLOW_START: u64 = 30;
 
 /// The number of volumes that one transaction changes, so that it stays below `max-txn-ops`.
@@ -97,12 +102,15 @@ pub struct Operator<A> {
     pub(super) access: A,
     /// The volumes whose holds it renews.
     pub(super) held: BTreeSet<String>,
+    pub(super) reservation: Option<OwnReservation>,
+    /// The nodes that have left one of its requests for a survey unanswered.
+    unsurveyed: BTreeSet<String>,
 }
 
 impl<A: ClusterAccess> Operator<A> {
     /// Starts a command.
     pub const fn new(access: A) -> Self {
-        Self { access, held: BTreeSet::new() }
+        Self { access, held: BTreeSet::new(), reservation: None, unsurveyed: BTreeSet::new() }
     }
 
     /// Reads the state from a quorum.
@@ -145,12 +153,78 @@ impl<A: ClusterAccess> Operator<A> {
         Ok(())
     }
 
-    /// Waits for a moment, and returns the state. It renews the holds, except while the board that
-    /// has to restore the volume is away, so that the app can run again.
+    /// Reserves these boards in place of those that the command has reserved so far.
+    pub(super) async fn reserve(
+        &mut self,
+        needed: &NeededBoards,
+        purpose: ReservedFor,
+    ) -> Result<()> {
+        let present = match &self.reservation {
+            Some(reservation) => reservation.clone(),
+            None => OwnReservation::new(self.access.new_id()),
+        };
+        loop {
+            let state = self.read().await?;
+            let reservation = present.changed_to(needed, purpose, &state.survey_request);
+            let request = reservation.added_to(&state.survey_request, state.now);
+            if self.store_survey_request(&state, &request).await? {
+                self.reservation = Some(reservation);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the boards that the command has reserved.
+    pub(super) fn reserved(&self) -> NeededBoards {
+        self.reservation.as_ref().map(|it| it.needed.clone()).unwrap_or_default()
+    }
+
+    /// Lets the reserved boards follow their schedule again. After a failure, the reservation
+    /// lapses by itself.
+    pub(super) async fn end_reservation(&mut self) {
+        let Some(reservation) = self.reservation.take() else { return };
+        while let Ok(state) = self.read().await {
+            let request = reservation.removed_from(&state.survey_request);
+            if self.store_survey_request(&state, &request).await != Ok(false) {
+                return;
+            }
+        }
+    }
+
+    /// Replaces the record that a state has, and returns whether that was still the current one.
+    async fn store_survey_request(
+        &mut self,
+        state: &VolumeClusterState,
+        request: &SurveyRequest,
+    ) -> Result<bool> {
+        self.access.commit(swapping(state.survey_request_revision, Some(request))).await
+    }
+
+    pub(super) fn print_lines(&mut self, text: &str) {
+        text.lines().for_each(|line| self.access.print(line));
+    }
+
+    /// Returns the reason why a node cannot serve this command now.
+    pub(super) fn busy_board<'a>(
+        &self,
+        state: &'a VolumeClusterState,
+        node: &'a str,
+    ) -> Option<BusyBoard<'a>> {
+        BusyBoard::find(state, node, self.reservation.as_ref().map(|it| it.id))
+    }
+
+    /// Waits for a moment, and returns the state. It renews the reservation and the holds. A hold
+    /// lapses while the board that has to restore the volume is away, so the app can run again.
     pub(super) async fn poll(&mut self) -> Result<VolumeClusterState> {
         self.access.wait().await;
         let state = self.access.read(StateRead::Local).await;
         let state = state.cannot("follow the request, which continues")?;
+        if let Some(reservation) = self.reservation.as_ref().filter(|it| it.needs_renewal(&state)) {
+            let request = reservation.added_to(&state.survey_request, state.now);
+            // The next poll repeats a renewal that fails.
+            drop(self.store_survey_request(&state, &request).await);
+        }
+
         for volume in self.held.iter().filter_map(|name| state.volumes.get(name)) {
             let is_old = |time: &i64| HOLD_TIMEOUT / 4 < state.now.abs_diff(*time);
             let order = state.record(&volume.name).pending_restore(state.now);
@@ -172,6 +246,7 @@ impl<A: ClusterAccess> Operator<A> {
         let request = self.request_surveys(volumes).await?;
         let mut last_revision = None;
         let mut changed_at = request.time;
+        let mut notices = WaitNotices::since(request.time);
 
         loop {
             let state = self.poll().await?;
@@ -179,9 +254,22 @@ impl<A: ClusterAccess> Operator<A> {
                 .boards
                 .iter()
                 .filter(|board| survey::is_awaited(&state, board, request.serial))
+                .filter(|board| self.may_wait_for_survey(&state, &board.node))
                 .collect();
             if awaited.is_empty() {
                 return Ok(true);
+            }
+            for board in &awaited {
+                // A reservation delays no survey.
+                let busy = self.busy_board(&state, &board.node).filter(|it| it.job.is_some());
+                if let Some(text) = notices.due(&state, &board.node, busy.as_ref()) {
+                    self.print_lines(&text);
+                    self.access.print(&format!(
+                        "otherwise the command goes on with the last report of {} after \
+                         {SURVEY_TIMEOUT} s",
+                        board.node
+                    ));
+                }
             }
 
             let revision = state.records.values().map(|(_, revision)| *revision).max();
@@ -194,9 +282,10 @@ impl<A: ClusterAccess> Operator<A> {
             let has_lapsed = state.now.abs_diff(request.time) > START_TIMEOUT;
             if has_stalled || has_lapsed {
                 for board in awaited {
+                    self.unsurveyed.insert(board.node.clone());
                     self.access.print(&format!(
-                        "{} is busy or has no volume agent, so its last report is used",
-                        board.name
+                        "{} has not looked at its volumes yet, so its last report is used",
+                        board.node
                     ));
                 }
                 return Ok(false);
@@ -204,10 +293,19 @@ impl<A: ClusterAccess> Operator<A> {
         }
     }
 
-    async fn request_surveys(&mut self, volumes: &[String]) -> Result<SurveyRequest> {
+    /// Returns whether the command waits for a node's survey. While apps are stopped, it does not
+    /// wait for a board that has no part in their restore, and is busy or has not responded before.
+    fn may_wait_for_survey(&self, state: &VolumeClusterState, node: &str) -> bool {
+        if self.held.is_empty() || self.reserved().nodes.contains(node) {
+            return true;
+        }
+        !self.unsurveyed.contains(node) && RunningJob::on(state, node).is_none()
+    }
+
+    pub(super) async fn request_surveys(&mut self, volumes: &[String]) -> Result<SurveyRequest> {
         loop {
             let state = self.read().await?;
-            let mut request = state.survey_request;
+            let mut request = state.survey_request.clone();
             // Until then, another command may still be waiting for its volumes.
             if state.now.abs_diff(request.time) >= SURVEY_TIMEOUT {
                 request.volumes.clear();
@@ -216,7 +314,7 @@ impl<A: ClusterAccess> Operator<A> {
             request.volumes.extend(volumes.iter().cloned());
             request.serial += 1;
             request.time = state.now;
-            if self.access.commit(swapping(state.survey_request_revision, Some(&request))).await? {
+            if self.store_survey_request(&state, &request).await? {
                 return Ok(request);
             }
         }
@@ -227,7 +325,7 @@ impl<A: ClusterAccess> Operator<A> {
         let id = self.access.new_id();
         self.change(&|state, changes| replace_requests(state, changes, id, actions)).await?;
 
-        let mut last_lines = BTreeMap::new();
+        let mut last_texts = BTreeMap::new();
         loop {
             let mut state = self.poll().await?;
             // The server may not have applied the request yet.
@@ -238,11 +336,14 @@ impl<A: ClusterAccess> Operator<A> {
             for (name, _) in actions {
                 let request = stored_request(&state, name, id)
                     .ok_or_else(|| VolumeFailure::other("another command replaced it"))?;
-                let line = progress(&state, name, request)?;
-                if !line.is_empty() && last_lines.get(name) != Some(&line) {
+                let reservation = self.reservation.as_ref().map(|it| it.id);
+                let text = progress(&state, name, request, reservation)?;
+                if !text.is_empty() && last_texts.get(name) != Some(&text) {
                     let label = command::existing(&state, name)?.label();
-                    self.access.print(&format!("{label}: {line}"));
-                    last_lines.insert(name, line);
+                    for line in text.split('\n') {
+                        self.access.print(&format!("{label}: {line}"));
+                    }
+                    last_texts.insert(name, text);
                 }
             }
 
@@ -308,24 +409,84 @@ fn stored_request(state: &VolumeClusterState, name: &str, id: u64) -> Option<Vol
     state.record(name).request.clone().filter(|request| request.id == id)
 }
 
-/// Returns the line that describes a volume's request now, or its failure.
-fn progress(state: &VolumeClusterState, name: &str, request: VolumeRequest) -> Result<String> {
-    let volume = command::existing(state, name)?;
-    let node = state.record(name).pending_restore(state.now).map_or(&volume.node, |it| &it.node);
-    if !request.is_pending(state.now) {
-        let lapsed =
-            || Err(VolumeFailure::other("its board did not carry out the request in time"));
-        return request.outcome.unwrap_or_else(lapsed);
+/// Returns the lines that describe a volume's request now, or its failure. `reservation` is the id
+/// of the command's reservation.
+fn progress(
+    state: &VolumeClusterState,
+    name: &str,
+    request: VolumeRequest,
+    reservation: Option<u64>,
+) -> Result<String> {
+    if let Some(outcome) = request.outcome {
+        return outcome.map(|summary| one_line(&summary));
     }
-    Ok(if !state.is_up(node) {
+
+    let volume = command::existing(state, name)?;
+    let node = match &request.action {
+        VolumeAction::Restore(order) => &order.node,
+        VolumeAction::Backup { .. } => &volume.node,
+    };
+    // Once the destination has the data, the board that the volume leaves verifies its directory.
+    let working_node = if request.stage == RestoreStage::Ordered { node } else { &volume.node };
+    let busy = BusyBoard::find(state, working_node, reservation)
+        .filter(|busy| !busy.job.is_some_and(|job| job.serves(name, &request)));
+
+    if !request.is_pending(state.now) {
+        let lapsed = || VolumeFailure::other("its board did not carry out the request in time");
+        return Err(busy.as_ref().map_or_else(lapsed, BusyBoard::failure));
+    }
+    if !state.is_up(node) {
         let mut line = format!("waiting until {node} is reachable again");
         if *node != volume.node && state.is_up(&volume.node) {
             line += &format!("; `k3s-server volume backup {}` cancels the move", volume.label());
         }
-        line
-    } else if request.starts == 0 && state.now.abs_diff(request.time) > SLOW_START {
-        format!("waiting for {node}; see `journalctl -u k3s-server-volume-agent` there")
-    } else {
-        request.progress
-    })
+        return Ok(line);
+    }
+    if busy.is_none() && request.starts > 0 {
+        return Ok(request.progress);
+    }
+
+    let waited = state.now.abs_diff(request.time);
+    Ok(describe_wait(working_node, busy.as_ref(), waited).unwrap_or(request.progress))
+}
+
+/// Returns the lines that explain a wait for a node, once that has taken long enough to need them.
+fn describe_wait(node: &str, busy: Option<&BusyBoard<'_>>, seconds: u64) -> Option<String> {
+    match busy {
+        Some(busy) if seconds >= SHORT_JOB => Some(busy.explanation()),
+        None if seconds > SLOW_START => Some(format!("waiting, because {}", unresponsive(node))),
+        Some(_) | None => None,
+    }
+}
+
+/// Describes a node that runs no job, and has not responded all the same.
+pub(super) fn unresponsive(node: &str) -> String {
+    format!(
+        "the volume agent of {node} is checking its directories and copies, or does not run; \
+         see `journalctl -u k3s-server-volume-agent` there"
+    )
+}
+
+/// The explanations of one wait for boards. Each is printed once.
+pub(super) struct WaitNotices {
+    began: i64,
+    printed: BTreeSet<String>,
+}
+
+impl WaitNotices {
+    pub(super) const fn since(began: i64) -> Self {
+        Self { began, printed: BTreeSet::new() }
+    }
+
+    /// Returns the lines that say why the command waits for a node, if they are due now.
+    pub(super) fn due(
+        &mut self,
+        state: &VolumeClusterState,
+        node: &str,
+        busy: Option<&BusyBoard<'_>>,
+    ) -> Option<String> {
+        let text = describe_wait(node, busy, state.now.abs_diff(self.began))?;
+        let is_new = self.printed.insert(text.clone());
+        if is_new { Some(text) } else { None }
+    }
 }

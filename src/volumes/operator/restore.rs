@@ -4,8 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::backup::BackupPurpose;
-use super::holds::STOP_TIMEOUT;
+use super::holds::{STOP_TIMEOUT, would_be_stopped};
 use super::requests::{ClusterAccess, Operator};
+use super::reservation::{NeededBoards, ReservedFor};
+use super::waiting::BoardsFree;
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::records::{RestoreOrder, VolumeAction};
 use crate::restore::advice::{self, VolumeRestore};
@@ -35,10 +37,20 @@ struct RestoreSummary {
 impl<A: ClusterAccess> Operator<A> {
     /// Restores or moves the apps that a command is about, and continues after a failure.
     pub async fn restore(&mut self, command: &RestoreCommand) -> Result<()> {
+        let result = self.restore_and_back_up(command).await;
+        self.end_reservation().await;
+        result
+    }
+
+    async fn restore_and_back_up(&mut self, command: &RestoreCommand) -> Result<()> {
         let state = self.wait_for_new_volumes(command).await?;
+        if !command.is_dry_run {
+            // This precedes the survey, because an interrupted backup would start again after it.
+            self.reserve(&likely_boards(&state, command)?, ReservedFor::StoppedApps).await?;
+        }
         self.refresh(&examined(&state, command)?).await?;
 
-        let state = self.read().await?;
+        let state = self.reserve_planned_boards(command).await?;
         let volumes = command.volumes(&state)?;
         let mut summary = self.restore_apps(&state, command, &volumes).await?;
         for line in remarks(&state, command, &volumes) {
@@ -48,7 +60,7 @@ impl<A: ClusterAccess> Operator<A> {
         // The restore has succeeded whatever happens here, and the schedule repeats a failed
         // backup.
         let restored = Vec::from_iter(summary.needs_backup);
-        if let Err(failure) = self.copy_to_all(&restored, BackupPurpose::AfterRestore).await {
+        if let Err(failure) = self.copy_restored(&restored).await {
             self.access.print(&format!("not every target has the restored data yet: {failure}"));
         }
 
@@ -59,6 +71,67 @@ impl<A: ClusterAccess> Operator<A> {
             summary.failures.extend(unknown_scope(&state, command));
         }
         self.report_kept_holds(&volumes, VolumeFailure::check_all(&summary.failures)).await
+    }
+
+    async fn copy_restored(&mut self, names: &[String]) -> Result<()> {
+        if !names.is_empty() {
+            let needed = NeededBoards::of(&self.read().await?, names);
+            self.reserve(&needed, ReservedFor::Backup).await?;
+        }
+        self.copy_to_all(names, BackupPurpose::AfterRestore).await
+    }
+
+    /// Reserves only the boards that the plans of all apps need, and returns the state. If the apps
+    /// are stopped together, it waits until all those boards are free.
+    async fn reserve_planned_boards(
+        &mut self,
+        command: &RestoreCommand,
+    ) -> Result<VolumeClusterState> {
+        loop {
+            let state = self.read().await?;
+            if command.is_dry_run {
+                return Ok(state);
+            }
+
+            let needed = planned_boards(&state, command)?;
+            self.reserve(&needed, ReservedFor::StoppedApps).await?;
+            if command.joint_scope().is_none() || !stops_an_app(&state, &needed) {
+                return Ok(state);
+            }
+            let examined = examined(&state, command)?;
+            if self.wait_for_boards(&needed, &examined).await? == BoardsFree::AtOnce {
+                return Ok(state);
+            }
+        }
+    }
+
+    /// Reserves the boards of one app's plan. If the command is about to stop that app, it waits
+    /// until they are free.
+    async fn prepare_boards(
+        &mut self,
+        state: &VolumeClusterState,
+        command: &RestoreCommand,
+        plan: &RestorePlan,
+    ) -> Result<BoardsFree> {
+        if command.is_dry_run {
+            return Ok(BoardsFree::AtOnce);
+        }
+
+        let mut needed = NeededBoards::default();
+        needed.add_plan(state, plan);
+        let mut reserved = self.reserved();
+        if !reserved.covers(&needed) {
+            reserved.extend(&needed);
+            self.reserve(&reserved, ReservedFor::StoppedApps).await?;
+        }
+
+        // The hold has lapsed if a move has waited for a board that was off.
+        let mut held = self.held.intersection(&needed.volumes);
+        let has_stopped_app = held.any(|name| state.volumes.get(name).is_some_and(|it| it.is_held));
+        if !command.may_restart || has_stopped_app || !stops_an_app(state, &needed) {
+            return Ok(BoardsFree::AtOnce);
+        }
+        self.wait_for_boards(&needed, &examined(state, command)?).await
     }
 
     /// Waits for a limited time until the recreated claims have volumes, and returns the state.
@@ -134,6 +207,11 @@ impl<A: ClusterAccess> Operator<A> {
 
             let names: Vec<_> = plan.destinations.keys().cloned().collect();
             summary.planned.extend(names.clone());
+            let boards = self.prepare_boards(state, command, &plan).await;
+            if boards.map_err(|failure| failure.of(label))? == BoardsFree::AfterWaiting {
+                continue;
+            }
+
             summary.has_changes |= !plan.steps.is_empty();
             for line in announcements(state, command, &plan, &progress) {
                 self.access.print(&line);
@@ -157,7 +235,7 @@ impl<A: ClusterAccess> Operator<A> {
                     }
                 }
                 Some(RestoreStep::LastCopy(to_copy)) => {
-                    self.last_copy(&to_copy, None).await?;
+                    self.copy_to_any(&to_copy, None).await?;
                     progress.copied.extend(to_copy);
                 }
                 Some(RestoreStep::Restore(orders)) => {
@@ -225,6 +303,37 @@ impl<A: ClusterAccess> Operator<A> {
         }
         Ok(())
     }
+}
+
+/// Returns the boards that a command may need, as far as that is known before it is planned.
+fn likely_boards(state: &VolumeClusterState, command: &RestoreCommand) -> Result<NeededBoards> {
+    let volumes = command.volumes(state)?;
+    let mut needed = NeededBoards::of(state, volumes.iter().map(|volume| &volume.name));
+    if let Some(node) = &command.to {
+        needed.nodes.insert(node.clone());
+    } else if command.from_node.is_some() {
+        needed.nodes.extend(state.boards.iter().map(|board| board.node.clone()));
+    }
+    Ok(needed)
+}
+
+/// Returns the boards that the plans of all apps of a command need.
+fn planned_boards(state: &VolumeClusterState, command: &RestoreCommand) -> Result<NeededBoards> {
+    let mut needed = NeededBoards::default();
+    for volume in command.volumes(state)? {
+        // A refusal is reported when it is that app's turn.
+        if let Ok(plan) =
+            (VolumeRestore { state, volume, command }).plan(&RestoreProgress::default())
+        {
+            needed.add_plan(state, &plan);
+        }
+    }
+    Ok(needed)
+}
+
+fn stops_an_app(state: &VolumeClusterState, needed: &NeededBoards) -> bool {
+    let mut volumes = needed.volumes.iter().filter_map(|name| state.volumes.get(name));
+    volumes.any(|volume| would_be_stopped(state, volume))
 }
 
 fn may_plan_again(failure: &VolumeFailure, progress: &RestoreProgress) -> bool {

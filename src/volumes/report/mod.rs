@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use self::problem::Problem;
+use crate::activity::{INTERRUPT, RunningJob};
 use crate::failure::VolumeFailureKind;
 use crate::old_copies::{self, OldCopy};
 use crate::records::{BackupPolicy, BackupTarget, FOUND_WITHOUT_VOLUME, Repository};
@@ -16,6 +17,7 @@ use crate::state::{Volume, VolumeClusterState};
 use crate::{choice, schedule};
 use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
 use k3s_server_appliance::conditions::{Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport};
+use k3s_server_base::fix_steps;
 
 /// The longest time that a backup may be late, in seconds. It covers a reboot and two retries.
 const GRACE_MAX: u32 = 3_600;
@@ -280,7 +282,30 @@ fn late_copy(
         let cause = format!("{cause}, because {}", failure.message);
         return overdue_after(state, volume, due_at + grace, &cause, &failure.fix?);
     }
-    overdue_after(state, volume, due_at + grace, &cause, &retry(volume))
+
+    let deadline = due_at + grace;
+    if state.now > deadline
+        && let Some(job) = RunningJob::on(state, &volume.node)
+    {
+        let cause = format!("{cause}, because {} {job}", volume.node);
+        return overdue_after(state, volume, deadline, &cause, &fix_behind(job, volume));
+    }
+    overdue_after(state, volume, deadline, &cause, &retry(volume))
+}
+
+/// Returns the fix for a volume whose backup is late because its board runs this job.
+fn fix_behind(job: RunningJob<'_>, volume: &Volume) -> String {
+    let node = &volume.node;
+    let wait = format!("wait until that has ended, because {node} does one job at a time");
+    let RunningJob::Backup { volume: running, .. } = job else { return wait };
+
+    let goal = if running.name == volume.name { "see its progress" } else { "go first" };
+    let interrupt = format!(
+        "or interrupt it to {goal}: run `k3s-server volume backup {}`, and while that waits, run \
+         `{INTERRUPT}` on {node}",
+        volume.label()
+    );
+    fix_steps::numbered([wait, interrupt])
 }
 
 /// Returns the problem of an overdue backup once `deadline` has passed.

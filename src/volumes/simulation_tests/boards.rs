@@ -120,9 +120,22 @@ impl World {
         }
     }
 
+    /// Starts a job if it is the backup that never ends, and returns whether it is.
+    pub fn begins_endless_backup(&mut self, board: usize, job: &VolumeJob) -> bool {
+        if self.endless_backup != Some(&job.claim) {
+            return false;
+        }
+        self.apply(jobs::start(&self.state, job.clone()).0);
+        self.busy_board = Some(board);
+        true
+    }
+
     /// Makes the surveys that are due.
     pub fn survey(&mut self) {
         for board in 0..3 {
+            if self.busy_board == Some(board) {
+                continue;
+            }
             let node = self.state.boards[board].node.clone();
             let Some(mut job) = survey::next(&self.state, &node) else { continue };
             self.delete_in_survey(board, &job);
@@ -373,6 +386,9 @@ impl World {
 
     /// Returns the job that a running board would do next.
     pub fn next_job(&self, board: usize) -> Option<VolumeJob> {
+        if self.busy_board == Some(board) {
+            return None;
+        }
         let board = Some(&self.state.boards[board]).filter(|board| board.is_up)?;
         schedule::next_job(&self.state, &board.node)
     }

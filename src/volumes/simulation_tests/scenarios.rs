@@ -10,7 +10,7 @@ fn run(owner: &mut Owner, line: &str) -> Result<()> {
 }
 
 /// Returns a cluster whose shop had many rows, and was then installed again and copied.
-fn reinstalled() -> Owner {
+pub fn reinstalled() -> Owner {
     let mut owner = Owner::new(1, None);
     (0..30).for_each(|_| owner.world.run_apps());
     owner.world.deletions.clear();

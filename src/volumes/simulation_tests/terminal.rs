@@ -1,10 +1,12 @@
 //! Runs the real commands against the simulated cluster.
 
+use std::future::pending;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use super::boards::PowerCut;
 use super::world::{Fault, World};
+use crate::activity::INTERRUPT;
 use crate::failure::Result;
 use crate::old_copies::OldData;
 use crate::operator::{ClusterAccess, ForgetCommand, Operator, StateRead};
@@ -22,6 +24,8 @@ struct Terminal<'a> {
     cut: Option<PowerCut>,
     /// The board that it has hit, with the time of its return.
     outage: Option<(usize, i64)>,
+    /// Returns whether the owner ends the command now.
+    is_ended: fn(&World) -> bool,
 }
 
 impl ClusterAccess for Terminal<'_> {
@@ -36,6 +40,13 @@ impl ClusterAccess for Terminal<'_> {
 
     async fn wait(&mut self) {
         let world = &mut *self.world;
+        if (self.is_ended)(world) {
+            return pending().await;
+        }
+        if world.state.volumes.values().any(|volume| volume.is_held) {
+            world.polls_with_hold += 1;
+        }
+
         world.state.now += if self.outage.is_some() { 40 } else { 1 };
         if let Some((board, _)) = self.outage.take_if(|it| it.1 < world.state.now) {
             // The apps may have run meanwhile, and no pod shows that any more.
@@ -56,6 +67,9 @@ impl ClusterAccess for Terminal<'_> {
         }
         for board in 0..3 {
             let Some(job) = world.next_job(board) else { continue };
+            if world.begins_endless_backup(board, &job) {
+                continue;
+            }
             if world.fails_before_verifying && job.task == VolumeTask::Verify {
                 world.state.boards[board].is_up = false;
                 continue;
@@ -71,6 +85,10 @@ impl ClusterAccess for Terminal<'_> {
 
     fn print(&mut self, line: &str) {
         self.world.log.push(format!("  {line}"));
+        if self.world.follows_advice && line.contains(INTERRUPT) {
+            self.world.busy_board = None;
+            self.world.interruptions += 1;
+        }
     }
 
     fn new_id(&mut self) -> u64 {
@@ -80,6 +98,25 @@ impl ClusterAccess for Terminal<'_> {
 
 /// Runs the words after `k3s-server volume`.
 pub fn run(world: &mut World, line: &str, cut: Option<PowerCut>) -> Result<()> {
+    let Poll::Ready(result) = poll(world, line, cut, |_| false) else {
+        unreachable!("the simulated cluster never blocks")
+    };
+    world.log.push(format!("  {result:?}"));
+    world.are_apps_stopped = false;
+    result
+}
+
+/// Runs a command, and ends it as Ctrl-C does.
+pub fn run_until(world: &mut World, line: &str, is_ended: fn(&World) -> bool) {
+    assert!(poll(world, line, None, is_ended).is_pending(), "{}", world.log.join("\n"));
+}
+
+fn poll(
+    world: &mut World,
+    line: &str,
+    cut: Option<PowerCut>,
+    is_ended: fn(&World) -> bool,
+) -> Poll<Result<()>> {
     world.log.push(format!("$ {line}"));
     let words: Vec<_> = line.split(' ').collect();
     let value = |flag| Some(words[words.iter().position(|it| *it == flag)? + 1].to_owned());
@@ -100,7 +137,7 @@ pub fn run(world: &mut World, line: &str, cut: Option<PowerCut>) -> Result<()> {
         is_dry_run: false,
     };
     let running = async {
-        let mut operator = Operator::new(Terminal { world, cut, outage: None });
+        let mut operator = Operator::new(Terminal { world, cut, outage: None, is_ended });
         match words[0] {
             "restore" => operator.restore(&command).await,
             "backup" => operator.backup(command.claim.as_deref(), words.contains(&"--force")).await,
@@ -113,14 +150,10 @@ pub fn run(world: &mut World, line: &str, cut: Option<PowerCut>) -> Result<()> {
                     let OldData::Generations(_, ids) = &copy.data else { continue };
                     world.forgotten.extend(ids.clone());
                 }
-                Operator::new(Terminal { world, cut, outage: None }).forget(&all).await
+                Operator::new(Terminal { world, cut, outage: None, is_ended }).forget(&all).await
             }
             other => panic!("the simulation lacks the command {other}"),
         }
     };
-    let polled = pin!(running).poll(&mut Context::from_waker(Waker::noop()));
-    let Poll::Ready(result) = polled else { unreachable!("the simulated cluster never blocks") };
-    world.log.push(format!("  {result:?}"));
-    world.are_apps_stopped = false;
-    result
+    pin!(running).poll(&mut Context::from_waker(Waker::noop()))
 }

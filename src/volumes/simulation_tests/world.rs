@@ -105,6 +105,14 @@ pub struct World {
     pub are_rows_kept: bool,
     /// Whether a board loses its power instead of verifying the directory that a move leaves.
     pub fails_before_verifying: bool,
+    /// The claim whose backups never end, and the board that is running one of them.
+    pub endless_backup: Option<&'static str>,
+    pub busy_board: Option<usize>,
+    /// Whether the owner interrupts that backup when a command says how, and how often that was.
+    pub follows_advice: bool,
+    pub interruptions: u32,
+    /// The number of times that a command has waited while a volume was held.
+    pub polls_with_hold: u32,
     pub log: Vec<String>,
     pub violation: Option<String>,
 }
