@@ -40,6 +40,11 @@ impl Addresses {
 impl Api {
     /// Creates a client with the admin certificate that K3s generated on this server.
     pub fn of(server: &Host, addresses: Addresses) -> Self {
+        Self::with_timeout(server, addresses, Duration::from_secs(3))
+    }
+
+    /// Creates such a client with another timeout for each request.
+    pub fn with_timeout(server: &Host, addresses: Addresses, timeout: Duration) -> Self {
         let file = |name| server.shell(&format!("cat /var/lib/rancher/k3s/server/tls/{name}"));
         let certificates = |text: String| -> Vec<Certificate<'static>> {
             let certificate =
@@ -55,7 +60,7 @@ impl Api {
                 key,
             )));
         let settings = Agent::config_builder().proxy(None).tls_config(tls.build());
-        let settings = settings.timeout_global(Some(Duration::from_secs(3)));
+        let settings = settings.timeout_global(Some(timeout));
         Self { agent: settings.http_status_as_error(false).build().new_agent(), addresses }
     }
 

@@ -2,6 +2,7 @@
 
 mod boards;
 mod catching_up;
+mod dead_leader;
 mod drains;
 mod false_alarms;
 mod fire;
@@ -89,6 +90,11 @@ pub const EVENTS: &[Event] = &[
     ours("kubelet-memory", "the operator sets the kubelet's memory flags", memory::own_settings),
     both("dead-server", "the server with the controllers dies", boards::dead_server),
     both("dead-server-of-worker", "the worker's server dies", boards::dead_server_of_worker),
+    ours(
+        "dead-leader",
+        "the datastore's leader dies during 40 creations a second",
+        dead_leader::dead_leader,
+    ),
     both("dead-worker", "the worker dies", boards::dead_worker),
     ours("out-of-service", "releasing the pods that wait for a board", boards::out_of_service),
     both("switch-off", "the switch is off for 60 s", house::switch_off),
