@@ -7,8 +7,26 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+/// The files below `server` that K3s writes only when it issues a certificate, each with the name
+/// of that certificate in `server/tls`.
+const WRITTEN_WITH_CERTIFICATE: [(&str, &str); 7] = [
+    ("cred/admin.kubeconfig", "client-admin"),
+    ("cred/api-server.kubeconfig", "client-kube-apiserver"),
+    ("cred/cloud-controller.kubeconfig", "client-k3s-cloud-controller"),
+    ("cred/controller.kubeconfig", "client-controller"),
+    ("cred/scheduler.kubeconfig", "client-scheduler"),
+    ("cred/supervisor.kubeconfig", "client-supervisor"),
+    (
+        "tls/temporary-certs/apiserver-loopback-client__.key",
+        "temporary-certs/apiserver-loopback-client__",
+    ),
+];
+
 /// Deletes the empty files, and reports each one. K3s must not be running.
 pub fn delete(data_dir: &Path, report: &mut dyn FnMut(String)) -> io::Result<()> {
+    // This comes first, because a start after another power cut would not find the empty file.
+    request_certificates(&data_dir.join("server"), report)?;
+
     // The subdirectories of `agent` hold container images and the operator's files.
     let mut files = empty_files(&data_dir.join("agent"), 0);
     files.extend(empty_files(&data_dir.join("agent/containerd"), 0));
@@ -21,6 +39,22 @@ pub fn delete(data_dir: &Path, report: &mut dyn FnMut(String)) -> io::Result<()>
     for file in files {
         report(format!("deleting the empty file {}, which K3s will recreate", file.display()));
         fs::remove_file(file)?;
+    }
+    Ok(())
+}
+
+/// Renames each certificate that would keep K3s from recreating an empty file.
+fn request_certificates(server: &Path, report: &mut dyn FnMut(String)) -> io::Result<()> {
+    for (file, name) in WRITTEN_WITH_CERTIFICATE {
+        let certificate = server.join(format!("tls/{name}.crt"));
+        if is_empty(&server.join(file)) && certificate.exists() && !is_empty(&certificate) {
+            let previous = certificate.with_added_extension("previous");
+            fs::rename(&certificate, &previous)?;
+            report(format!(
+                "K3s recreates {file} only with a new certificate: {}",
+                previous.display()
+            ));
+        }
     }
     Ok(())
 }
@@ -89,6 +123,27 @@ mod tests {
         assert_eq!(reported.len(), 7, "{reported:?}");
         for (name, _, stays) in files {
             assert_eq!(dir.path().join(name).exists(), stays, "{name}");
+        }
+    }
+
+    #[test]
+    fn certificate_is_renamed_only_if_k3s_would_not_recreate_an_empty_file_beside_it() {
+        for (file, name) in WRITTEN_WITH_CERTIFICATE {
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join("server").join(file);
+            let certificate = dir.path().join(format!("server/tls/{name}.crt"));
+            for path in [&file, &certificate] {
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                fs::write(path, "intact").unwrap();
+            }
+            delete(dir.path(), &mut drop).unwrap();
+            assert!(certificate.exists(), "{name}");
+
+            fs::write(&file, "").unwrap();
+            delete(dir.path(), &mut drop).unwrap();
+
+            assert!(!file.exists() && !certificate.exists(), "{name}");
+            assert!(certificate.with_added_extension("previous").exists(), "{name}");
         }
     }
 }
