@@ -30,6 +30,8 @@ const STABLE_DELAYS: u32 = 720;
 /// notification of its own: 16 minutes, which is longer than `k3s-restarting` counts restarts.
 const RECOVERY_DELAYS: u32 = 32;
 
+/// The conditions during which the status of a board's pods is not current, so that no condition of
+/// an app on that board counts as resolved.
 const HIDE_PODS: [Kind; 4] =
     [Kind::ServerAway, Kind::WorkerAway, Kind::K3sNotReady, Kind::NodeNotReady];
 
@@ -67,9 +69,8 @@ impl SentNotification {
     fn is_open_but_unknown(&self, active: &[Condition]) -> bool {
         let Condition { board, app, .. } = &self.condition;
         let hides_it = |other: &Condition| match app {
-            // The status of a pod is not current while its Node is down.
             Some(_) => HIDE_PODS.iter().any(|kind| other.is(*kind)),
-            None => other.is(Kind::ServerAway),
+            None => other.is(Kind::ServerAway) || other.is(Kind::WorkerAway),
         };
         !self.is_over && active.iter().any(|other| other.board == *board && hides_it(other))
     }
@@ -222,7 +223,7 @@ impl ConditionNotifier {
         for (key, observation) in &mut self.seen {
             observation.update(active.get(key).copied(), now, self.delay);
 
-            // An unreachable server cannot report its local conditions, so they are not resolved.
+            // An unreachable board cannot report its local conditions, so they are not resolved.
             let sent = self.delivery_state.0.get(key);
             if sent.is_some_and(|sent| sent.is_open_but_unknown(conditions)) {
                 observation.at = now;
@@ -499,6 +500,15 @@ mod tests {
         assert_eq!(run.lasts(600, &[condition(away, Notice)]), NOTHING);
         assert_eq!(run.lasts(600, &[condition(away, Warning)]), ["warning server-away"]);
         assert_eq!(run.lasts(60, &[]), ["end server-away", "end too-hot"]);
+    }
+
+    #[test]
+    fn weak_supply_of_a_worker_is_not_resolved_by_the_workers_death() {
+        let mut run = Run::new();
+        let weak = [condition(Kind::UnderVoltage, Warning)];
+        assert_eq!(run.lasts(60, &weak), ["warning under-voltage"]);
+        assert_eq!(run.lasts(180, &[condition(Kind::WorkerAway, Notice)]), NOTHING);
+        assert_eq!(run.lasts(600, &weak), NOTHING);
     }
 
     #[test]
