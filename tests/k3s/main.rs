@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `K3S=FILE` | the K3s binary to use instead of a download |
 //! | `K3S_BEFORE=FILE` | an older K3s for `upgrade` to start from; with a download, the pinned one |
+//! | `K3S_INSTALLER=FILE` | K3s' `install.sh` for `k3s-procedures`; with a download, that release's |
 //! | `PACKAGES_BEFORE=DIRECTORY` | an earlier release for `upgrade-packages` to start from |
 //! | `IMAGES=DIRECTORY` | image archives, such as K3s' air-gap images; CoreDNS and `local-path` then run |
 //! | `ONLY=a,b` | only the events with these names |
@@ -85,6 +86,17 @@ fn part() -> (usize, usize) {
     }
 }
 
+/// Returns an optional input that an event needs and that this run lacks.
+fn missing_input(event: &Event, images: Option<&str>) -> Option<&'static str> {
+    if event.needs_images && images.is_none() {
+        return Some("IMAGES=DIRECTORY with K3s' air-gap images");
+    }
+    if event.name == "k3s-procedures" && variable("K3S_INSTALLER").is_none() {
+        return Some("K3S_INSTALLER=FILE with K3s' install.sh");
+    }
+    None
+}
+
 fn main() -> ExitCode {
     let k3s = variable("K3S").expect("there is no K3s to test with: run `make test-k3s`");
     let is_stock = variable("STOCK").is_some();
@@ -103,8 +115,8 @@ fn main() -> ExitCode {
         }
         let of_both_releases = variable("UPGRADE_IMAGES").filter(|_| event.name == "upgrade");
         let images = of_both_releases.or_else(|| variable("IMAGES"));
-        if event.needs_images && images.is_none() {
-            println!("  NOT RUN: this event needs IMAGES=DIRECTORY with K3s' air-gap images");
+        if let Some(input) = missing_input(event, images.as_deref()) {
+            println!("  NOT RUN: this event needs {input}");
             failed.extend(variable("ONLY").map(|_| event.name));
             continue;
         }

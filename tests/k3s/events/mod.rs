@@ -11,6 +11,7 @@ mod harmful_settings;
 mod health;
 mod house;
 mod jobs;
+mod k3s_files;
 mod large_lists;
 mod leaks;
 mod local_package;
@@ -20,6 +21,7 @@ mod notes;
 mod one_file;
 mod package_upgrade;
 mod periodic_writes;
+mod procedures;
 mod roles;
 mod rollouts;
 mod settings;
@@ -119,6 +121,7 @@ pub const EVENTS: &[Event] = &[
     ours("read-only", "the worker's logs become read-only", health::read_only_disk),
     ours("damaged-containerd", "`k3s repair` of containerd", health::damaged_containerd),
     ours("damaged-checkpoint", "`k3s repair` of the kubelet", health::damaged_checkpoint),
+    ours("damaged-files", "empty keys; `k3s repair` of K3s' programs", k3s_files::damaged_files),
     ours("lost-password", "the worker loses its node password", health::lost_password),
     ours("same-name", "a second board, then a new card, has the worker's name", health::same_name),
     ours("roles", "the worker changes its role twice, and is removed", roles::change_and_remove),
@@ -149,7 +152,9 @@ pub const EVENTS: &[Event] = &[
         "`k3s renew-ca`, with a worker whose token pins the CA",
         rollouts::authorities,
     ),
+    ours("future-certificates", "a clock was two years ahead", k3s_files::future_certificates),
     ours("token", "`token rotate`", rollouts::token),
+    ours("k3s-procedures", "K3s' installer and rotations; no power; `restore`", procedures::of_k3s),
     ours("restore", "`restore`, with one server off", jobs::restore),
     ours(
         "dead-first-card",
