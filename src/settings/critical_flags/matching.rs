@@ -1,11 +1,20 @@
 //! Compares a server's critical flags with the cluster's, at bootstrap, join and start.
 //!
-//! | when | flags | compared with |
+//! A bootstrap compares nothing: its flags become the record. These files below `src` compare a
+//! server's flags:
+//!
+//! | when | file | compared with |
 //! |---|---|---|
-//! | bootstrap | the local configuration | nothing; the flags become the record |
-//! | start | the local configuration | the record that a quorum has; without a quorum, the start continues |
-//! | join | the local configuration | the record sent with the credentials, before anything is written |
-//! | admission, on the leader | the joining server's | the leader's record |
+//! | join, before anything is written | `server/start/bootstrap_or_join.rs` | the record sent with the credentials |
+//! | admission, on the leader | `cluster/join/admission.rs` | the leader's record |
+//! | admission, after a refusal | `server/start/admission.rs` | the record in the leader's response |
+//! | start, before the store is opened | `server/start/early_flags_check.rs` | the record that this server saw last, and a current one if that differs |
+//! | start of the only voter, before Raft runs | `server/start/before_raft.rs` | the record on disk |
+//! | start, and each change of the record | `cluster/join/flags.rs` | the record that a quorum has; without a quorum, the start continues |
+//! | `k3s-server check` | `cli/check/outcome.rs` | the record that a start or a join would find |
+//!
+//! Before a listed cluster has a record, `cluster/join/server_list/decision.rs` compares the flags
+//! of its servers with each other.
 //!
 //! A member that still has a value from before an operator changed the flag starts with a warning
 //! ([`start`]), because the power may fail before every configuration is updated. A joining server
@@ -19,8 +28,7 @@
 //!
 //! # Out of scope
 //!
-//! Changing a flag ([`super::change`]), and which node queries which and when (`join` and
-//! `server`).
+//! Changing a flag ([`super::change`]).
 
 use bytes::Bytes;
 use thiserror::Error;
