@@ -47,6 +47,7 @@ enum Begins {
 
 pub fn harmful_updates(scene: &mut Scene<'_>) {
     prepare(scene);
+    good_upgrade(scene, 2);
 
     // CoreDNS would hide this harm on its own board, unless a drain moves it.
     upgrade(scene, 3, UDP.dropped, Begins::AfterReboot);
@@ -60,9 +61,9 @@ pub fn harmful_updates(scene: &mut Scene<'_>) {
     }
 
     follow_the_fix(scene, harmed);
-    good_upgrade(scene, 8);
 
     for host in &scene.lab.hosts {
+        host.run(&["apt-mark", "unhold", PACKAGE]);
         local_package::remove(host);
         host.shell(&format!(
             "systemctl disable {UNIT}; rm {UNIT} {RULES} {SHORT_STEPS}; systemctl daemon-reload"
@@ -71,7 +72,7 @@ pub fn harmful_updates(scene: &mut Scene<'_>) {
     apps::put_in_order(&scene.api);
 }
 
-/// Installs a harmless version 2. The minute for which K3s must stay ready is not the subject here.
+/// Installs the first version. The minute for which K3s must stay ready is not the subject here.
 fn prepare(scene: &mut Scene<'_>) {
     (0..BOARDS.len()).for_each(|at| scene.may_delete(&ALL_KINDS, at));
 
@@ -84,8 +85,8 @@ fn prepare(scene: &mut Scene<'_>) {
         host.write(SHORT_STEPS, "[Service]\nEnvironment=STEADY_SECONDS=5\n");
 
         install_first_version(host);
-        publish(host, 2, &installation_script(&[], Begins::AtOnce));
-        host.shell(&format!("systemctl enable {UNIT} && apt-get update && apt-get -y upgrade"));
+        // The first installation of k3s-server-board has requested a reboot.
+        host.shell(&format!("systemctl enable {UNIT} && rm -f /run/reboot-required"));
     }
 }
 
@@ -146,17 +147,15 @@ fn follow_the_fix(scene: &mut Scene<'_>, harmed: usize) {
 }
 
 fn good_upgrade(scene: &mut Scene<'_>, version: u32) {
-    let began = Instant::now();
-    scene.lab.hosts.iter().for_each(|host| drop(host.run(&["apt-mark", "unhold", PACKAGE])));
-
     upgrade(scene, version, &[], Begins::AtOnce);
     follow_rollout(scene, "done");
 
     assert_eq!(boards_with(scene, version).len(), BOARDS.len());
-    assert_eq!(scene.messages.since(began), []);
+    assert_eq!(scene.messages.since(scene.began), []);
     for host in &scene.lab.hosts {
         let state = host.run(&["cat", "/var/lib/k3s-server-turn/pod-check.json"]);
         let before = &serde_json::from_str::<serde_json::Value>(&state).unwrap()["before"];
         assert!(before["traffic"] == "worked" && before["dns"] == "worked", "{state}");
     }
+    scene.note(format!("the good upgrade has ended after {} s", scene.began.elapsed().as_secs()));
 }
