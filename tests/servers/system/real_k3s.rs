@@ -1,6 +1,8 @@
 //! Tests with a real K3s, named by `K3S=/path/to/k3s`. K3s runs without kubelets, which these hosts
 //! cannot support.
 
+use k3s_server::config::keys;
+
 use crate::support::events::{assert_mentions, contains_all};
 use crate::support::fixes::expect_fix;
 use crate::system::host::{Host, UNIT, until};
@@ -50,6 +52,31 @@ fn cluster(count: usize, prepare: impl Fn(&Host)) -> Lab {
         serves(host);
     }
     lab
+}
+
+/// Returns the long names of the flags in K3s' help, whose lines begin like
+/// `--config FILE, -c FILE` or `-v value`.
+fn long_flags(help: &str) -> Vec<&str> {
+    let mut flags = Vec::new();
+    for line in help.lines().map(str::trim_start).filter(|line| line.starts_with('-')) {
+        // Two spaces separate the names from the description, which may mention other flags.
+        let names = line.split("  ").next().unwrap_or_default();
+        flags.extend(names.split([' ', ',']).filter_map(|word| word.strip_prefix("--")));
+    }
+    flags
+}
+
+#[test]
+#[ignore = "needs a real K3s: K3S=/path/to/k3s"]
+fn every_flag_of_a_real_k3s_has_a_key() {
+    let lab = boot_with(1, &real_binary());
+    let help = lab.hosts[0].run(&["k3s", "server", "--help"]);
+
+    let mut flags = long_flags(&help);
+    assert!(flags.len() > 100, "the format of the help has changed: {help}");
+    flags.retain(|flag| *flag != "help" && keys::find(flag).is_none());
+
+    assert!(flags.is_empty(), "src/settings/config/keys.rs lacks {flags:?}");
 }
 
 #[test]
