@@ -2,11 +2,16 @@
 
 use std::fs;
 
+use k3s_server::k3s::release::K3sVersion;
 use serde_json::{Value as Json, json};
 
 use super::volumes::ALL_KINDS;
-use crate::home::{self, BOARDS, WORKER, eventually, unit, until};
+use crate::home::{self, BOARDS, SERVERS, WORKER, eventually, unit, until};
 use crate::scene::Scene;
+use crate::system::host::Host;
+
+/// The path of the K3s under test on the first server, during `upgrade`.
+const NEW_K3S: &str = "/root/new";
 
 pub fn trust_first_server(scene: &Scene<'_>) {
     let line = scene.run(&["upgrade", "trust"]);
@@ -21,19 +26,64 @@ pub fn board_count(scene: &Scene<'_>) -> Option<usize> {
     scene.rollout_status()["boards"].as_array().map(Vec::len)
 }
 
+/// Upgrades K3s to the release under test. If that has another minor version, a server is off
+/// meanwhile.
 pub fn upgrade(scene: &mut Scene<'_>) {
-    scene.expect_notifications(&[]);
     trust_first_server(scene);
-    scene.host(0).write("/root/new", fs::read(&scene.setup.k3s).unwrap());
-    let version =
-        scene.host(0).shell("chmod +x /root/new; /root/new --version | awk '{ print $3; exit }'");
+    scene.host(0).write(NEW_K3S, fs::read(&scene.setup.k3s).unwrap());
+    scene.host(0).run(&["chmod", "+x", NEW_K3S]);
+    let old = version_of(scene.host(0), "k3s");
+    let new = version_of(scene.host(0), NEW_K3S);
+    scene.note(format!("from {old} to {new}"));
 
-    scene.run(&["upgrade", "--k3s", "/root/new"]);
+    if new.has_minor_of(old) {
+        scene.expect_notifications(&[]);
+        scene.run(&["upgrade", "--k3s", NEW_K3S]);
+    } else {
+        upgrade_with_server_off(scene, old, new);
+    }
 
     scene.note_duration();
-    for node in scene.api.list("/api/v1/nodes") {
-        assert_eq!(node["status"]["nodeInfo"]["kubeletVersion"], version.trim());
+    for board in BOARDS {
+        assert_eq!(kubelet_version(scene, board), new, "{board}");
     }
+}
+
+fn version_of(host: &Host, program: &str) -> K3sVersion {
+    host.shell(&format!("{program} --version | awk '{{ print $3; exit }}'")).trim().parse().unwrap()
+}
+
+fn kubelet_version(scene: &Scene<'_>, board: &str) -> K3sVersion {
+    let node = scene.api.get(&format!("/api/v1/nodes/{board}"));
+    node["status"]["nodeInfo"]["kubeletVersion"].as_str().unwrap().parse().unwrap()
+}
+
+/// Upgrades the other boards, and lets the server return with the previous minor version. It must
+/// catch up by itself, and no other board may lose a pod.
+fn upgrade_with_server_off(scene: &mut Scene<'_>, old: K3sVersion, new: K3sVersion) {
+    const OFF: usize = 2;
+    scene.expect_notifications(&["server-away"]);
+    scene.may_delete(&ALL_KINDS, OFF);
+    scene.host(0).shell("kubectl create secret generic before-upgrade --from-literal=word=hidden");
+    scene.host(OFF).shell("sync -f /");
+    scene.cut_power(OFF);
+    scene.wait_for_notification("server-away");
+
+    print!("{}", scene.run(&["upgrade", "--k3s", NEW_K3S]));
+
+    assert_eq!(scene.rollout_status()["rollout"]["skipped"], json!([BOARDS[OFF]]));
+    let versions = BOARDS.map(|board| kubelet_version(scene, board));
+    assert_eq!(versions, [new, new, old, new]);
+    scene.host(0).shell("kubectl create secret generic after-upgrade --from-literal=word=hidden");
+
+    scene.power_on(OFF);
+    scene.wait_for_catch_up();
+
+    for server in SERVERS {
+        let read = "kubectl get secret before-upgrade after-upgrade -o 'jsonpath={..data.word}'";
+        assert_eq!(scene.host(server).shell(read), "aGlkZGVu aGlkZGVu", "{}", BOARDS[server]);
+    }
+    scene.host(0).shell("kubectl delete secret before-upgrade after-upgrade");
 }
 
 /// Updates and restarts the servers while the worker is off, and again after its Node was deleted.
