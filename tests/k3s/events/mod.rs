@@ -1,6 +1,7 @@
 //! The list of events: failures and maintenance that a cluster meets in a year.
 
 mod boards;
+mod card_credentials;
 mod catching_up;
 mod dead_leader;
 mod drains;
@@ -25,6 +26,7 @@ mod procedures;
 mod roles;
 mod rollouts;
 mod settings;
+mod stolen_card;
 mod stopping;
 mod volume_annotations;
 mod volume_apps;
@@ -76,7 +78,11 @@ pub const EVENTS: &[Event] = &[
     // These two come first, because an upgraded board repeats its test pod for 40 minutes.
     ours("first-day", "four new cards with one file", one_file::first_day),
     both("idle", "nothing, for 5 minutes", jobs::idle),
-    ours("upgrade", "`upgrade --k3s`", rollouts::upgrade),
+    ours(
+        "upgrade",
+        "`upgrade --k3s`; to a new minor version, with a server off",
+        rollouts::upgrade,
+    ),
     ours(
         "upgrade-packages",
         "`upgrade --deb` with a barred update, an edit by hand and a worker that is off",
@@ -257,6 +263,11 @@ pub const EVENTS: &[Event] = &[
         "windows",
         "`auto-upgrade` with a good update, and one that breaks the runtime",
         windows::good_and_bad_update,
+    ),
+    ours(
+        "stolen-card",
+        "a server's card is stolen; all keys are replaced",
+        stolen_card::stolen_card,
     ),
     // This event is the last, because its Secrets stay in the history until a compaction.
     ours("large-lists", "all API servers start with 420 MB of Secrets", large_lists::large_lists),
