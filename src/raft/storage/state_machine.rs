@@ -284,8 +284,8 @@ impl Done {
         }
     }
 
-    /// Keeps a reply for its receiver. That is openraft if this node appended the entry as the leader,
-    /// and otherwise this node's own proposer.
+    /// Keeps a reply for its receiver. That is openraft if this node appended the entry as the
+    /// leader, and otherwise this node's own proposer.
     fn keep_reply(
         &mut self,
         reply: EntryReply,
