@@ -11,7 +11,7 @@
 //! | share the token and the CA with the datastore | [`credentials`], [`token`], [`pki`] |
 //! | look after Nodes and pods | [`objects`], [`node_sync`], [`pod_memory`], [`pod_stop`], [`test_pod`] |
 //! | run a board that has no datastore | [`worker`] |
-//! | compare and edit the operator's settings | [`existing_config`], [`config_editor`], [`boot_file`] |
+//! | compare and edit the operator's settings | [`shared_settings`], [`existing_config`], [`config_editor`], [`boot_file`] |
 //! | configure K3s before each start | [`generated_config`], [`handover`] |
 //! | install and remove K3s | [`install`] |
 //!
@@ -44,6 +44,8 @@ pub mod pod_stop;
 pub mod test_pod;
 
 pub mod worker;
+
+pub mod shared_settings;
 
 pub mod existing_config;
 

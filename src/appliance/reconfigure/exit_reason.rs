@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use k3s_server_host::systemctl::{K3S, K3S_AGENT};
-use k3s_server_k3s::existing_config::shared_values;
+use k3s_server_k3s::shared_settings::shared_values;
 use k3s_server_settings::config::{MergedSettings, REDACTED};
 
 /// The length limit of a reason, which shares one line with the rest of the failure.

@@ -7,7 +7,7 @@ use crate::boards::record;
 use crate::rollout::{RolloutError, RolloutView, command};
 use k3s_server_base::env::Env;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_k3s::existing_config::shared_values::SharedValues;
+use k3s_server_k3s::shared_settings::shared_values::SharedValues;
 use k3s_server_settings::config::ConfigKey;
 use k3s_server_settings::config::input_files::{InputFile, named_by};
 use k3s_server_settings::config::keys::find;

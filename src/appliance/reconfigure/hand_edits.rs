@@ -13,7 +13,7 @@ use super::plans::encrypts;
 use super::preview::ClusterSettings;
 use crate::boards::record::ClusterRecord;
 use crate::rollout::RolloutBoard;
-use k3s_server_k3s::existing_config::shared_values::{SettingDigests, SharedValues, digest};
+use k3s_server_k3s::shared_settings::shared_values::{SettingDigests, SharedValues, digest};
 use k3s_server_settings::critical_flags::Flag;
 
 /// The record of the edits for which the leader has started a rollout. Critical flags are not

@@ -14,8 +14,8 @@ use crate::rollout::{
     PassScope, RolloutAction, RolloutBoard, RolloutPass, RolloutPlan, RolloutView,
 };
 use k3s_server_k3s::BoardRole;
-use k3s_server_k3s::existing_config::shared_values::{self, SharedValues, digest, is_read_by_k3s};
-use k3s_server_k3s::existing_config::three_way::AppliedFile;
+use k3s_server_k3s::shared_settings::shared_values::{self, SharedValues, digest, is_read_by_k3s};
+use k3s_server_k3s::shared_settings::three_way::AppliedFile;
 use k3s_server_settings::config::{self, CLUSTER_SERVERS, ChangeNeeds, ChangeProcedure, ConfigKey};
 use k3s_server_settings::critical_flags::{self, ChangeRefused, ClusterFlags, Flag, FlagValue};
 

@@ -5,8 +5,8 @@
 
 use super::preview::ClusterSettings;
 use super::preview_request::ApplyRequest;
-use k3s_server_k3s::existing_config::entries::{EntryId, FileOutline};
-use k3s_server_k3s::existing_config::three_way::{AppliedFile, FileEdits};
+use k3s_server_k3s::shared_settings::entries::{EntryId, FileOutline};
+use k3s_server_k3s::shared_settings::three_way::{AppliedFile, FileEdits};
 use k3s_server_settings::config::{self, CLUSTER_SERVERS, keys};
 
 pub(super) fn previous_outline(cluster: &ClusterSettings, request: &ApplyRequest) -> FileOutline {

@@ -1,6 +1,6 @@
 //! The old and new values that the summary of `config apply` shows. They contain no secrets.
 
-use k3s_server_k3s::existing_config::entries::Entry;
+use k3s_server_k3s::shared_settings::entries::Entry;
 
 /// The effect of an applied file on some entries of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,9 +13,9 @@ use super::preview_base::{entries_of_some_boards, previous_outline};
 use super::preview_lines::{Effect, SummaryLines, shown};
 use super::preview_request::ApplyRequest;
 use k3s_server_k3s::BoardRole;
-use k3s_server_k3s::existing_config::entries::{EntryId, KeyEntries};
-use k3s_server_k3s::existing_config::shared_values::{self, SharedValues, digest, is_read_by_k3s};
-use k3s_server_k3s::existing_config::three_way::{self, AppliedFile, FileEdits, KeyMerge};
+use k3s_server_k3s::shared_settings::entries::{EntryId, KeyEntries};
+use k3s_server_k3s::shared_settings::shared_values::{self, SharedValues, digest, is_read_by_k3s};
+use k3s_server_k3s::shared_settings::three_way::{self, AppliedFile, FileEdits, KeyMerge};
 use k3s_server_settings::config::{self, ConfigKey};
 
 impl ClusterSettings {

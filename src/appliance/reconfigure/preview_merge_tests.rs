@@ -12,8 +12,8 @@ use crate::rollout::{BoardState, RolloutBoard};
 use k3s_server_base::testkit::Random;
 use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::config_editor::ConfigFiles;
-use k3s_server_k3s::existing_config::entries::{BoardEntries, FileOutline};
-use k3s_server_k3s::existing_config::shared_values::K3sStart;
+use k3s_server_k3s::shared_settings::entries::{BoardEntries, FileOutline};
+use k3s_server_k3s::shared_settings::shared_values::K3sStart;
 use k3s_server_settings::critical_flags;
 
 /// A board's files in the order in which they are read.

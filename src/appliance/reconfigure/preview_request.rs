@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use k3s_server_k3s::BoardRole;
-use k3s_server_k3s::existing_config::entries::{self, EntryId, FileOutline};
-use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
-use k3s_server_k3s::existing_config::three_way::AppliedFile;
+use k3s_server_k3s::shared_settings::entries::{self, EntryId, FileOutline};
+use k3s_server_k3s::shared_settings::shared_values::{self, SharedValues};
+use k3s_server_k3s::shared_settings::three_way::AppliedFile;
 use k3s_server_settings::config::{ConfigKey, ConfigLayer, MergedSettings};
 
 /// The settings to apply. Never log them: they may contain secrets.

@@ -4,7 +4,7 @@ use super::*;
 use crate::reconfigure::hand_edits;
 use crate::rollout::BoardState;
 use k3s_server_k3s::BoardRole;
-use k3s_server_k3s::existing_config::shared_values::{K3sStart, digests};
+use k3s_server_k3s::shared_settings::shared_values::{K3sStart, digests};
 use k3s_server_settings::config::{EnvVariables, MergedSettings};
 
 fn values(text: &str) -> SharedValues {

@@ -25,7 +25,7 @@ use k3s_server_base::types::unix_seconds;
 use k3s_server_base::{run_dir, task_health};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::rotation::Current;
-use k3s_server_k3s::existing_config::shared_values::{self, SharedValues};
+use k3s_server_k3s::shared_settings::shared_values::{self, SharedValues};
 use k3s_server_k3s::{BoardRole, credentials};
 use k3s_server_raft::{Node, Role};
 use k3s_server_settings::config::Config;

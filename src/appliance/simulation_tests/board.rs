@@ -9,8 +9,8 @@ use crate::k3s_history::K3sHistory;
 use crate::rollout::record::check::{Baseline, PodCheckState};
 use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::{JobFailure, JobState, JobTask, RolloutAction};
-use k3s_server_k3s::existing_config::shared_values::SettingDigests;
 use k3s_server_k3s::release::K3sVersion;
+use k3s_server_k3s::shared_settings::shared_values::SettingDigests;
 
 pub(super) const NEVER: Seconds = Seconds::MAX;
 

@@ -39,7 +39,6 @@ use k3s_server_cluster::access::{Request, Requester};
 use k3s_server_cluster::join::worker_session::WorkerHandler;
 use k3s_server_cluster::token::rotation::Current;
 use k3s_server_cluster::token::{self, Password, Token};
-use k3s_server_k3s::existing_config::shared_values::{Leftovers, SettingDigests};
 use k3s_server_k3s::node_sync::address;
 use k3s_server_k3s::node_sync::decoded::DecodedObjects;
 use k3s_server_k3s::node_sync::password;
@@ -47,6 +46,7 @@ use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject};
 use k3s_server_k3s::release::K3sVersion;
 use k3s_server_k3s::service::registries::RegistriesFile;
+use k3s_server_k3s::shared_settings::shared_values::{Leftovers, SettingDigests};
 use k3s_server_k3s::worker::agent_password;
 use k3s_server_settings::config::Config;
 

@@ -31,9 +31,10 @@ use k3s_server_cluster::pki::CertificateOwner;
 use k3s_server_data::recovery::configured_server::{ServerRelation, closest_relation};
 use k3s_server_data::{data_dir, essential_files};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
-use k3s_server_k3s::existing_config::{carry, conflicts, differences, in_force, lost_settings};
+use k3s_server_k3s::existing_config::{carry, conflicts, differences, lost_settings};
 use k3s_server_k3s::handover::own_authority;
 use k3s_server_k3s::install::companions;
+use k3s_server_k3s::service::in_force;
 use k3s_server_k3s::{BoardRole, K3sPaths, worker};
 use k3s_server_settings::config::{
     self, Config, LoadedConfig, Problem, ProblemKind, ProblemSeverity, ValueOrigin,

@@ -22,7 +22,7 @@ use k3s_server_base::env::host;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::token::{self, Password, Token};
 use k3s_server_k3s::credentials;
-use k3s_server_k3s::existing_config::{entries, shared_values};
+use k3s_server_k3s::shared_settings::{entries, shared_values};
 use k3s_server_settings::config::{
     self, CLUSTER_SERVERS, Config, LoadedConfig, ProblemKind, Problems, REDACTED, SourceFile,
     ValueKind, ValueOrigin, kinds,

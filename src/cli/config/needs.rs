@@ -8,7 +8,7 @@ use k3s_server_appliance::reconfigure::file_check::{self, FileOnBoards};
 use k3s_server_appliance::rollout::RolloutView;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_k3s::existing_config::shared_values::leftover_digest;
+use k3s_server_k3s::shared_settings::shared_values::leftover_digest;
 use k3s_server_settings::config::ChangeNeeds;
 
 /// Refuses changes that name a file which one of their boards lacks.

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use crate::cli::failure::CommandFailure;
 use k3s_server_appliance::reconfigure::{ApplyRequest, ClusterSettings};
-use k3s_server_k3s::existing_config::entries::{BoardEntries, FileOutline};
-use k3s_server_k3s::existing_config::shared_values;
-use k3s_server_k3s::existing_config::three_way::AppliedFile;
+use k3s_server_k3s::shared_settings::entries::{BoardEntries, FileOutline};
+use k3s_server_k3s::shared_settings::shared_values;
+use k3s_server_k3s::shared_settings::three_way::AppliedFile;
 use k3s_server_k3s::{BoardRole, boot_file};
 use k3s_server_settings::config::{self, Config, ConfigLayer};
 

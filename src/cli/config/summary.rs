@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use k3s_server_appliance::reconfigure::{Effect, KeyChange, Preview, SummaryLine};
 use k3s_server_appliance::rollout::RolloutView;
 use k3s_server_k3s::config_editor::BOARD_DROPIN;
-use k3s_server_k3s::existing_config::shared_values;
+use k3s_server_k3s::shared_settings::shared_values;
 use k3s_server_settings::config::{Config, keys};
 
 const LOCAL_RETENTION: &str = "etcd-snapshot-retention";

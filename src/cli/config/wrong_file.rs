@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::doubt::Doubt;
-use k3s_server_k3s::existing_config::shared_values;
+use k3s_server_k3s::shared_settings::shared_values;
 use k3s_server_settings::config::{
     self, CLUSTER_SERVERS, EnvVariables, MergedSettings, ValueKind, keys,
 };
@@ -106,7 +106,7 @@ fn is_vital(key: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use k3s_server_k3s::existing_config::three_way::AppliedFile;
+    use k3s_server_k3s::shared_settings::three_way::AppliedFile;
 
     const FILE: &str = "token: t\ncluster-servers: [a]\nstatus-page: true\netcd-s3: true\n\
                         etcd-s3-bucket: b\netcd-s3-secret-key: secret\nnotify-url: http://n/home\n\

@@ -2,8 +2,8 @@
 //!
 //! A comment is lost only if it ends the line of a key or an item that is removed.
 
-use crate::existing_config::entries::EntryId;
-use crate::existing_config::shared_values::argument_name;
+use crate::shared_settings::entries::EntryId;
+use crate::shared_settings::shared_values::argument_name;
 use k3s_server_settings::config::{
     self, Assignment, ConfigKey, RepeatMode, ValueKind, ValueOrigin, keys, parse_text,
 };

@@ -2,8 +2,8 @@
 
 use super::lines::{sets_key, take_successor, with_key, without_key};
 use crate::existing_config::effective::texts;
-use crate::existing_config::entries::is_dropin;
-use crate::existing_config::shared_values;
+use crate::shared_settings::entries::is_dropin;
+use crate::shared_settings::shared_values;
 use k3s_server_settings::config::{self, ConfigKey, EnvVariables, MergedSettings};
 
 /// The name and the text of a file.

@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 
 use self::lines::sets_key;
 use crate::BoardRole;
-use crate::existing_config::entries::{self, BoardEntries, CLUSTER_DROPIN, is_dropin};
 use crate::existing_config::lost_settings;
-use crate::existing_config::shared_values::{self, SharedValues};
-use crate::existing_config::three_way::{self, AppliedFile, FileEdits};
+use crate::shared_settings::entries::{self, BoardEntries, CLUSTER_DROPIN, is_dropin};
+use crate::shared_settings::shared_values::{self, SharedValues};
+use crate::shared_settings::three_way::{self, AppliedFile, FileEdits};
 use crate::storage::grant;
 use k3s_server_settings::config::{
     self, Config, ConfigKey, ConfigLayer, ConfigPaths, ConfigSources, EnvVariables, HostFacts,

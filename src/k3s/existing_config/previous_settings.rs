@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::effective::EffectiveConfig;
-use super::in_force;
-use super::shared_values::argument_name;
+use crate::service::in_force;
+use crate::shared_settings::shared_values::argument_name;
 use k3s_server_settings::config::{Config, keys};
 
 /// The kubelet's arguments whose files K3s copies into `kubelet.conf.d`, with the copies' names.

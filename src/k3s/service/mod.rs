@@ -7,6 +7,7 @@
 
 pub mod detect;
 pub mod effective;
+pub mod in_force;
 pub mod inventory;
 pub mod kubeconfig;
 pub mod kubectl;

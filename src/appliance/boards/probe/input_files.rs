@@ -13,7 +13,7 @@ use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
 use k3s_server_k3s::credentials::read_below;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
-use k3s_server_k3s::existing_config::in_force;
+use k3s_server_k3s::service::in_force;
 use k3s_server_k3s::{BoardRole, K3sPaths};
 use k3s_server_settings::config::input_files::InputFile;
 use k3s_server_settings::config::{self, ConfigPaths, ConfigSources, EnvVariables, HostFacts};

@@ -6,7 +6,7 @@ use crate::reconfigure::preview::CLUSTER_ADDRESS;
 use crate::rollout::record::fetched_flags;
 use crate::rollout::record::settings::{BoardSettings, SettingsChange};
 use crate::rollout::{RolloutBoard, RolloutView};
-use k3s_server_k3s::existing_config::shared_values::{SharedValues, digest};
+use k3s_server_k3s::shared_settings::shared_values::{SharedValues, digest};
 
 /// The configuration that every board should have, according to the cluster's records.
 #[derive(Clone, Default)]

@@ -15,7 +15,7 @@ use crate::rollout::{Rollout, RolloutView};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::Password;
 use k3s_server_k3s::BoardRole;
-use k3s_server_k3s::existing_config::shared_values;
+use k3s_server_k3s::shared_settings::shared_values;
 use k3s_server_raft::{Node, Role};
 
 /// The time for which the differences and the rollout record must not have changed before the

@@ -18,9 +18,9 @@ use crate::rollout::{
     RolloutState, RolloutView,
 };
 use k3s_server_k3s::BoardRole;
-use k3s_server_k3s::existing_config::entries::BoardEntries;
-use k3s_server_k3s::existing_config::shared_values::{self, K3sStart};
-use k3s_server_k3s::existing_config::three_way::AppliedFile;
+use k3s_server_k3s::shared_settings::entries::BoardEntries;
+use k3s_server_k3s::shared_settings::shared_values::{self, K3sStart};
+use k3s_server_k3s::shared_settings::three_way::AppliedFile;
 use k3s_server_settings::config::{self, EnvVariables, MergedSettings};
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag, FlagValue};
 

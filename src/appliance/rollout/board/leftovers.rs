@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
 use k3s_server_k3s::credentials::read_below;
-use k3s_server_k3s::existing_config::shared_values::{K3sStart, Leftovers, leftover_digest};
+use k3s_server_k3s::shared_settings::shared_values::{K3sStart, Leftovers, leftover_digest};
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{ChangeNeeds, Config};
 use k3s_server_settings::critical_flags::Flag;

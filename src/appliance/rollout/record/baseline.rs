@@ -13,7 +13,7 @@ use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::run_dir;
 use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::BoardRole;
-use k3s_server_k3s::existing_config::shared_values::{self, SettingDigests};
+use k3s_server_k3s::shared_settings::shared_values::{self, SettingDigests};
 use k3s_server_settings::config::{Config, MergedSettings, keys};
 
 const DIRECTORY: &str = k3s_server_base::state_dir::TURN;

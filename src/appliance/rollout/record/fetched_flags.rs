@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
-use k3s_server_k3s::existing_config::shared_values::SettingDigests;
 use k3s_server_k3s::service::runs;
+use k3s_server_k3s::shared_settings::shared_values::SettingDigests;
 use k3s_server_settings::critical_flags::Flag;
 
 /// The file in the daemon's runtime directory, which outlasts a restart of the daemon.

@@ -18,12 +18,12 @@ use k3s_server_base::run_dir;
 use k3s_server_cluster::token::rotation;
 use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::config_editor::ConfigFiles;
-use k3s_server_k3s::existing_config::entries::{BoardEntries, KeyEntries};
-use k3s_server_k3s::existing_config::shared_values::{
+use k3s_server_k3s::handover::config_owner;
+use k3s_server_k3s::shared_settings::entries::{BoardEntries, KeyEntries};
+use k3s_server_k3s::shared_settings::shared_values::{
     self, K3sStart, SettingDigests, SharedValues,
 };
-use k3s_server_k3s::existing_config::three_way::{self, AppliedFile, FileEdits};
-use k3s_server_k3s::handover::config_owner;
+use k3s_server_k3s::shared_settings::three_way::{self, AppliedFile, FileEdits};
 use k3s_server_settings::config::{CLUSTER_SERVERS, Config};
 
 /// The associated data that distinguishes this ciphertext from that of a token.

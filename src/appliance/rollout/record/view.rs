@@ -17,9 +17,9 @@ use super::upgrade::Upgrade;
 use super::window::WindowState;
 use crate::boards::{ReportSection, ReportedBoard};
 use k3s_server_k3s::BoardRole;
-use k3s_server_k3s::existing_config::shared_values::SettingDigests;
 use k3s_server_k3s::release::K3sVersion;
 use k3s_server_k3s::service::registries::RegistriesFile;
+use k3s_server_k3s::shared_settings::shared_values::SettingDigests;
 
 /// A server's report section for rollouts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,9 +5,9 @@ use crate::rollout::record::plan::Rollout;
 use crate::rollout::record::settings::{BoardSettings, SettingsChange};
 use crate::rollout::record::settled::SeenEdits;
 use crate::rollout::record::view::{RolloutBoard, RolloutView};
-use k3s_server_k3s::existing_config::entries::EntryId;
-use k3s_server_k3s::existing_config::shared_values::digest;
-use k3s_server_k3s::existing_config::three_way::{self, AppliedFile, FileEdits};
+use k3s_server_k3s::shared_settings::entries::EntryId;
+use k3s_server_k3s::shared_settings::shared_values::digest;
+use k3s_server_k3s::shared_settings::three_way::{self, AppliedFile, FileEdits};
 use k3s_server_settings::config::{CLUSTER_SERVERS, keys};
 
 /// The keys in which a board differs from the applied file, by the cause.

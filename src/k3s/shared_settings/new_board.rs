@@ -137,9 +137,9 @@ mod tests {
 
     use super::*;
     use crate::K3sPaths;
-    use crate::existing_config::shared;
     use crate::generated_config::settings::tests::config;
     use crate::service::effective::EffectiveConfig;
+    use crate::shared_settings::shared;
 
     #[test]
     fn value_in_k3s_own_file_is_a_comment_unless_all_servers_have_or_need_it() {

@@ -6,11 +6,11 @@
 use std::path::Path;
 use std::{fs, io};
 
-use super::effective::EffectiveConfig;
 use super::entries;
 use super::shared_values::{self, SettingDigests};
 use crate::BoardRole;
 use crate::generated_config::settings::{self, K3sSetting};
+use crate::service::effective::EffectiveConfig;
 use k3s_server_base::env::small_file;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{

@@ -11,6 +11,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::redaction::redacted;
 use crate::generated_config::settings;
+use crate::service::effective::EffectiveConfig;
+use crate::service::in_force;
 use crate::{BoardRole, K3sPaths};
 use k3s_server_base::env::small_file;
 use k3s_server_cluster::token::Token;
@@ -205,13 +207,13 @@ pub fn leftover_digest(key: &ConfigKey, values: &[String]) -> Option<String> {
     digest(&[key.leftover(values)?])
 }
 
-fn leftovers(dropin: &[u8], k3s: &super::effective::EffectiveConfig) -> Leftovers {
+fn leftovers(dropin: &[u8], k3s: &EffectiveConfig) -> Leftovers {
     let ours =
         MergedSettings::merge(&[config::read_unnamed_layer(dropin).0], &[], &EnvVariables::new());
 
     let mut leftovers = Leftovers::new();
     for key in KEYS {
-        let digest = leftover_digest(key, &super::in_force::values(key, &ours, k3s));
+        let digest = leftover_digest(key, &in_force::values(key, &ours, k3s));
         if digest != leftover_digest(key, &[]) {
             leftovers.insert(key.name.to_owned(), digest);
         }
@@ -254,7 +256,7 @@ pub(super) fn publish_start(directory: &Path, config: &Config) -> io::Result<()>
         of(settings, role).into_iter().filter(|(key, _)| Flag::of_name(key).is_some()).collect()
     };
     // The drop-in leaves out what K3s' command line already has.
-    let effective = super::effective::EffectiveConfig::of(config, &K3sPaths::default());
+    let effective = EffectiveConfig::of(config, &K3sPaths::default());
     let arguments = effective
         .arguments
         .set()
