@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Counts the calls that fail on a slow link, for k3s-server and for etcd with K3s' timeouts.
+"""Counts the calls that fail on a slow link or in a change of leader, for k3s-server and for etcd with K3s' timeouts.
 
     bench/links.py [only=WORD,...] [seconds=40] [ours=PROGRAM] [etcd=DIRECTORY]
 
 Three servers run in network namespaces without a way out. This program is their switch, and delays or narrows the link of one of
-them. Through each server go one write and one linearizable read a second, each with ten seconds to finish. It needs root.
+them. Through each server go one write and one linearizable read a second, each with ten seconds to finish. The cases
+named "under load" send 20 writes a second through each server for 15 s instead. It needs root.
 """
 import fcntl
 import heapq
@@ -29,6 +30,10 @@ SERVERS = range(3)
 CALL_SECONDS = 10
 START_SECONDS = 120
 TWO_MEGABITS = 250_000
+LOAD_SECONDS = 15
+LOAD_WRITES_PER_SECOND = 20
+# The log of a home with apps after half an hour.
+LONG_LOG_ENTRIES = 16_000
 # A narrow link drops the packets that would wait longer than this.
 QUEUE_SECONDS = 0.4
 TUNSETIFF, TAP_WITHOUT_HEADER = 0x400454CA, 0x1002
@@ -39,6 +44,8 @@ class Link:
     round_trip: float = 0
     bytes_per_second: float = float("inf")
     is_plugged: bool = True
+    # The link holds its frames until this monotonic time, as Wi-Fi does during a scan.
+    paused_until: float = 0
 
 
 class Switch:
@@ -95,6 +102,7 @@ class Switch:
         link = self.links[number]
         if not link.is_plugged:
             return None
+        now = max(now, link.paused_until)
         if link.bytes_per_second == float("inf"):
             return now + link.round_trip / 2
 
@@ -152,9 +160,12 @@ class Cluster:
     def wait_until_serving(self, number: int) -> None:
         self.repeat_call(number, "put", "ready", "yes")
 
+    def status(self, number: int) -> dict:
+        return json.loads(self.repeat_call(number, "endpoint", "status", "-w", "json"))[0]["Status"]
+
     def leader(self) -> int:
         for number in self.processes:
-            status = json.loads(self.repeat_call(number, "endpoint", "status", "-w", "json"))[0]["Status"]
+            status = self.status(number)
             if status["leader"] == status["header"]["member_id"]:
                 return number
         raise RuntimeError("there is no leader")
@@ -219,6 +230,66 @@ def count_failures(cluster: Cluster) -> str:
     return f"{len(failed)} of {len(calls)}" + (f", until {failed[-1]} s" if failed else "")
 
 
+def count_failed_writes(cluster: Cluster, servers: list[int], event: Callable[[], None]) -> str:
+    """Writes a new key with every call, and causes the event after three seconds."""
+    threading.Timer(3, event).start()
+    began = time.monotonic()
+    calls = []
+    with ThreadPoolExecutor(max_workers=len(servers) * LOAD_WRITES_PER_SECOND * (CALL_SECONDS + 2)) as pool:
+        for turn in range(LOAD_SECONDS * LOAD_WRITES_PER_SECOND):
+            time.sleep(max(0, began + turn / LOAD_WRITES_PER_SECOND - time.monotonic()))
+            calls += [pool.submit(cluster.call, number, "put", f"load/{number}/{turn}", "value") for number in servers]
+
+    failed = sum(call.result().returncode != 0 for call in calls)
+    stored = json.loads(cluster.repeat_call(servers[0], "get", "--prefix", "load/", "-w", "json")).get("kvs", [])
+    twice = sum(key["version"] > 1 for key in stored)
+    return f"{failed} of {len(calls)}; {len(stored)} were applied, {twice} twice"
+
+
+def leader_dies_under_load(cluster: Cluster, leader: int, link: Link) -> str:
+    def cut_power() -> None:
+        cluster.switch.links[leader] = link
+        cluster.kill(leader)
+
+    return count_failed_writes(cluster, [number for number in SERVERS if number != leader], cut_power)
+
+
+def leader_pauses_under_load(cluster: Cluster, leader: int, _link: Link) -> str:
+    def pause() -> None:
+        cluster.switch.links[leader] = Link(paused_until=time.monotonic() + 3.5)
+
+    return count_failed_writes(cluster, list(SERVERS), pause)
+
+
+def fill_log(cluster: Cluster, leader: int) -> None:
+    etcdctl = [f"{OPTIONS['etcd']}/etcdctl", *cluster.client_flags(leader), "check", "perf", "--load=m"]
+    with subprocess.Popen([*cluster.switch.enter(leader), *etcdctl], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as load:
+        while cluster.status(leader)["raftIndex"] < LONG_LOG_ENTRIES:
+            if load.poll() is not None:
+                raise TimeoutError(f"the log has fewer than {LONG_LOG_ENTRIES} entries after a minute of writes")
+            time.sleep(0.5)
+        load.kill()
+
+
+def return_after_election(cluster: Cluster, slow: int, link: Link) -> str:
+    leader = cluster.leader()
+    fill_log(cluster, leader)
+    cluster.wait_until_serving(slow)
+    cluster.kill(slow)
+    for _ in range(5):
+        cluster.wait_until_serving(leader)
+
+    successor = next(number for number in cluster.processes if number != leader)
+    cluster.repeat_call(leader, "move-leader", f"{cluster.status(successor)['header']['member_id']:x}")
+
+    cluster.switch.links[slow] = link
+    began = time.monotonic()
+    cluster.start(slow)
+    # A write can be answered by the leader, but a read needs the follower's own log.
+    cluster.repeat_call(slow, "get", "ready")
+    return f"serves after {time.monotonic() - began:.0f} s"
+
+
 def steady(cluster: Cluster, slow: int, link: Link) -> str:
     cluster.switch.links[slow] = link
     return count_failures(cluster)
@@ -279,6 +350,9 @@ CASES: list[tuple[str, Event, Callable[[Cluster], int], Link]] = [
     ("leader dies, follower with 1 s", leader_dies, Cluster.follower, Link(1)),
     ("leader stops, follower with 1 s", leader_stops, Cluster.follower, Link(1)),
     ("leader with 1 s stops", leader_stops, Cluster.leader, Link(1)),
+    ("leader loses power under load", leader_dies_under_load, Cluster.leader, Link(is_plugged=False)),
+    ("leader pauses for 3.5 s under load", leader_pauses_under_load, Cluster.leader, Link()),
+    ("follower with 1 s returns after an election", return_after_election, Cluster.follower, Link(1)),
     ("restart with 1 s", restart, Cluster.follower, Link(1)),
     ("join with 1 s", join, lambda _: 2, Link(1)),
     ("join with 2 Mbit/s", join, lambda _: 2, NARROW),
