@@ -189,8 +189,7 @@ fn not_registered(node: &str, board: &RolloutBoard) -> Finding {
          help, read `journalctl -u {unit}` there"
     );
     if !board.is_worker {
-        remedy =
-            format!("{remedy}; if this server should leave, run `k3s-server member remove {name}`");
+        remedy = format!("{remedy}; if {name} should leave, run `k3s-server member remove {name}`");
     }
 
     let sentence = format!("The Node {node} is not registered");
