@@ -1,14 +1,13 @@
 //! Decides whether a step has harmed the network of its board's pods. Performs no I/O.
 //!
-//! A test fails only if it worked before, and something shows that its other end still works:
+//! A test fails only if it may have worked before, and its other end is seen to work:
 //!
 //! | test | fails if | although |
 //! |---|---|---|
 //! | full-size packets | the pod reaches no other board | one that it reached still runs K3s |
 //! | DNS | the pod resolves no name | a pod of the DNS is ready, and is not itself the cause |
 //!
-//! Where the pod cannot be tested, or reached no board before, the board itself must still reach
-//! another one through flannel's VXLAN.
+//! A board that itself reached another one through flannel's VXLAN must also still reach one.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,15 +19,23 @@ use crate::rollout::record::check::{Baseline, Before, CheckResult, NetworkBaseli
 pub struct NetworkTests {
     pub peers: bool,
     pub dns: bool,
+    /// Whether the observation fails if the running test pod's network cannot be opened.
+    pub needs_pod: bool,
 }
 
 impl NetworkTests {
-    pub const ALL: Self = Self { peers: true, dns: true };
-    pub const NONE: Self = Self { peers: false, dns: false };
+    pub const ALL: Self = Self { peers: true, dns: true, needs_pod: false };
+    pub const NONE: Self = Self { peers: false, dns: false, needs_pod: false };
 
-    /// Returns the tests that worked before. The others would only wait for their timeouts.
+    /// Returns the tests that may have worked before. The others would only wait for timeouts.
     pub fn after(before: &NetworkBaseline) -> Self {
-        Self { peers: !before.peers.is_empty(), dns: before.dns == Before::Worked }
+        let dns = before.dns.may_have_worked();
+        Self {
+            // Only a working tunnel shows that a silent DNS pod is itself at fault.
+            peers: dns || !before.peers.is_empty() || before.traffic.may_have_worked(),
+            dns,
+            needs_pod: before.traffic == Before::Worked || before.dns == Before::Worked,
+        }
     }
 }
 
@@ -49,19 +56,25 @@ pub struct Peers {
     pub is_tunnelled: bool,
     /// The boards with which the test pod exchanges full-size packets.
     pub from_pod: Option<BTreeSet<IpAddr>>,
-    /// The boards that this board reaches through the tunnel, if the pod reaches none.
+    /// The boards that this board reaches through the tunnel.
     pub from_board: Option<BTreeSet<IpAddr>>,
-    /// The boards whose K3s responds outside the pod network, if the pod reaches none.
+    /// The boards whose K3s responds outside the pod network, if a test has reached none.
     pub running: BTreeSet<IpAddr>,
 }
 
 impl Peers {
-    fn reached(&self) -> impl Iterator<Item = &IpAddr> {
-        self.from_pod.iter().chain(&self.from_board).flatten()
+    /// Returns the boards that the pod reaches, or else those that the board reaches.
+    fn reached(&self) -> Option<&BTreeSet<IpAddr>> {
+        self.from_pod.iter().chain(&self.from_board).find(|reached| !reached.is_empty())
+    }
+
+    /// Returns whether a test has run and has reached no board.
+    pub fn has_failed_test(&self) -> bool {
+        self.from_pod.iter().chain(&self.from_board).any(BTreeSet::is_empty)
     }
 
     pub fn is_any_reached(&self) -> bool {
-        self.reached().next().is_some()
+        self.reached().is_some()
     }
 }
 
@@ -125,7 +138,8 @@ impl Network {
         };
 
         NetworkBaseline {
-            peers: self.peers.reached().copied().collect(),
+            peers: self.peers.reached().cloned().unwrap_or_default(),
+            board_peers: self.peers.from_board.clone(),
             traffic,
             dns,
             dns_across_boards: self
@@ -139,6 +153,7 @@ impl Network {
 
 /// Adds to `present` what worked before an upgrade that has not passed.
 pub(super) fn inherit(present: &mut NetworkBaseline, earlier: &NetworkBaseline) {
+    present.board_peers = Some(present.reached_by_board() | earlier.reached_by_board());
     present.peers.extend(&earlier.peers);
     if present.policies.is_some() && present.policies != earlier.policies {
         return;
@@ -158,6 +173,7 @@ pub(super) fn inherit(present: &mut NetworkBaseline, earlier: &NetworkBaseline) 
 /// test of DNS goes on until a name was resolved, because CoreDNS may have been moving.
 pub(super) fn end_tests(before: &mut NetworkBaseline, after: &Network) {
     before.peers.clear();
+    before.board_peers = None;
     before.traffic = Before::Untestable;
     if after.dns.as_ref().is_some_and(|dns| dns.lookup == Lookup::Resolved) {
         before.dns = Before::Untestable;
@@ -168,7 +184,7 @@ pub(super) fn end_tests(before: &mut NetworkBaseline, after: &Network) {
 pub fn compare(before: &Baseline, after: &Result<Network, String>) -> CheckResult {
     let harm = match after {
         Ok(after) => harm_to_peers(&before.network, after).or_else(|| harm_to_dns(before, after)),
-        Err(_) if NetworkTests::after(&before.network) == NetworkTests::NONE => None,
+        Err(_) if before.network.peers.is_empty() && before.network.dns != Before::Worked => None,
         Err(why) => {
             let why = format!("cannot find out whether the pod network works: {why}");
             return CheckResult::Unanswered(why);
@@ -179,24 +195,32 @@ pub fn compare(before: &Baseline, after: &Result<Network, String>) -> CheckResul
 
 fn harm_to_peers(before: &NetworkBaseline, after: &Network) -> Option<String> {
     // A peer that is off, or whose K3s is stopped, shows nothing.
-    let peer = before.peers.intersection(&after.peers.running).next()?;
-    let has_failed =
-        |test: &Option<BTreeSet<IpAddr>>| test.as_ref().is_some_and(BTreeSet::is_empty);
+    let lost_peer = |test: &Option<BTreeSet<IpAddr>>, reached: &BTreeSet<IpAddr>| {
+        let has_failed = test.as_ref().is_some_and(BTreeSet::is_empty);
+        let was_expected =
+            |peer: &IpAddr| before.traffic == Before::Unknown || reached.contains(peer);
+        after.peers.running.iter().copied().find(was_expected).filter(|_| has_failed)
+    };
 
-    let is_pod_comparable = before.traffic == Before::Worked && before.policies == after.policies;
-    let failure = if has_failed(&after.peers.from_board) {
-        "it reaches no other board through the pod network"
-    } else if is_pod_comparable && has_failed(&after.peers.from_pod) {
-        "its pods exchange no full-size packets with another board"
-    } else {
-        return None;
+    let (failure, peer) = match lost_peer(&after.peers.from_board, before.reached_by_board()) {
+        Some(peer) => ("it reaches no other board through the pod network", peer),
+        None if is_pod_comparable(before.traffic, before, after) => {
+            let peer = lost_peer(&after.peers.from_pod, &before.peers)?;
+            ("its pods exchange no full-size packets with another board", peer)
+        }
+        None => return None,
     };
     Some(format!("{failure}, although {peer} responds directly"))
 }
 
+/// Returns whether a failure counts, given the earlier result of that test of the pod.
+fn is_pod_comparable(result: Before, before: &NetworkBaseline, after: &Network) -> bool {
+    result == Before::Unknown || (result == Before::Worked && before.policies == after.policies)
+}
+
 fn harm_to_dns(before: &Baseline, after: &Network) -> Option<String> {
     let dns = after.dns.as_ref()?;
-    if before.network.dns != Before::Worked || before.network.policies != after.policies {
+    if !is_pod_comparable(before.network.dns, &before.network, after) {
         return None;
     }
 

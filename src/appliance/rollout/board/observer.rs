@@ -2,6 +2,7 @@
 //!
 //! A server sees the add-ons of the whole cluster. A worker may list only the pods of its own Node.
 
+use std::io;
 use std::time::Duration;
 
 use super::leftovers;
@@ -147,11 +148,11 @@ impl Observer<'_> {
             Some(kubectl) if tests != NetworkTests::NONE => kubectl,
             Some(_) | None => return Ok(Network::default()),
         };
-        let namespace = pod.as_ref().and_then(namespace_of);
         let own_node = self.node_name();
         let has_flannel = has_run_flannel(&self.config.data_dir);
 
         let probe = || {
+            let namespace = pod.as_ref().map_or(Ok(None), |pod| namespace_of(pod, tests))?;
             let targets = Targets::fetch(&kubectl, &own_node, has_flannel)?;
             pod_network::probe(namespace.as_ref(), &targets, tests)
         };
@@ -260,17 +261,23 @@ fn without_node(node: Answer) -> Observation {
 }
 
 /// Returns the network of the test pod, if it can be tested.
-fn namespace_of(pod: &StartedPod<'_>) -> Option<PodNamespace> {
+fn namespace_of(pod: &StartedPod<'_>, tests: NetworkTests) -> io::Result<Option<PodNamespace>> {
     // After a change such as of flannel's backend, pods may be cut off until every board has
     // rebooted.
     if leftovers::is_reboot_needed() {
         tracing::info!("the test pod's network is not tested, because settings await a reboot");
-        return None;
+        return Ok(None);
     }
 
-    let process = pod.process().ok_or_else(|| std::io::Error::other("its process was not found"));
-    let namespace = process.and_then(|process| PodNamespace::of_process(&process));
-    namespace
-        .inspect_err(|error| tracing::warn!("cannot test the test pod's network: {error}"))
-        .ok()
+    let process = pod.process().ok_or_else(|| io::Error::other("its process was not found"));
+    match process.and_then(|process| PodNamespace::of_process(&process)) {
+        Ok(namespace) => Ok(Some(namespace)),
+        Err(error) if tests.needs_pod => {
+            Err(io::Error::other(format!("cannot open the test pod's network: {error}")))
+        }
+        Err(error) => {
+            tracing::warn!("cannot test the test pod's network: {error}");
+            Ok(None)
+        }
+    }
 }

@@ -135,7 +135,8 @@ impl Observation {
         }
 
         baseline.pod = self.pod.as_before();
-        baseline.network = self.network.as_ref().map(Network::as_baseline).unwrap_or_default();
+        baseline.network =
+            self.network.as_ref().map_or_else(|_| NetworkBaseline::unknown(), Network::as_baseline);
         baseline.add_ons = self.add_ons.as_ref().ok().map(|it| working_add_ons(it, &baseline));
         baseline.failing_add_ons = failing_add_ons(self.add_ons.iter().flatten(), &baseline);
         baseline

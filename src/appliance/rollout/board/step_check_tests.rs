@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::*;
-use crate::rollout::board::network_check::{Dns, DnsServer, Lookup, Peers};
+use crate::rollout::board::network_check::{Dns, DnsServer, Lookup, NetworkTests, Peers};
 use crate::rollout::test_cluster::{UPDATES, k3s};
 use k3s_server_k3s::objects::app::AppId;
 
@@ -230,8 +230,8 @@ fn first_board_notices_an_add_on_that_a_later_drain_moves_to_it() {
 }
 
 /// Returns a working board with flannel's VXLAN, and one sign for each peer: `+` exchanges
-/// full-size packets with the test pod, `b` responds only to the board, `-` only outside the pod
-/// network, and `/` not at all.
+/// full-size packets with the test pod, `p` does so but ignores the board, `b` responds only to the
+/// board, `-` only outside the pod network, and `/` not at all.
 fn with_peers(signs: &str) -> Observation {
     let peers_with = |wanted: &str| -> BTreeSet<IpAddr> {
         let numbered = (1..).zip(signs.chars()).filter(|(_, sign)| wanted.contains(*sign));
@@ -239,10 +239,10 @@ fn with_peers(signs: &str) -> Observation {
     };
 
     let mut peers =
-        Peers { is_tunnelled: true, from_pod: Some(peers_with("+")), ..Peers::default() };
-    if !peers.is_any_reached() {
-        peers.from_board = Some(peers_with("b"));
-        peers.running = peers_with("b-");
+        Peers { is_tunnelled: true, from_pod: Some(peers_with("+p")), ..Peers::default() };
+    peers.from_board = Some(peers_with("+b"));
+    if peers.has_failed_test() {
+        peers.running = peers_with("+pb-");
     }
     Observation { network: Ok(Network { policies: Some(0), peers, dns: None }), ..seen("+++") }
 }
@@ -279,6 +279,10 @@ fn board_that_reached_a_peer_through_the_pod_network_must_reach_one_that_is_on()
         (["++", "bb"], "harmed"),
         (["++", "/-"], "harmed"),
         (["bb", "--"], "harmed"),
+        (["++", "pp"], "harmed"),
+        (["pp", "pp"], "passed"),
+        (["+p", "/p"], "passed"),
+        (["+b", "/b"], "passed"),
         (["++", "-+"], "passed"),
         (["++", "//"], "passed"),
         (["bb", "bb"], "passed"),
@@ -334,6 +338,50 @@ fn failed_query_for_the_network_is_no_result() {
     let unknown = || Observation { network: Err(String::new()), ..seen("+++") };
     assert_eq!(result_of_update([with_peers("+"), unknown()]), "unanswered");
     assert_eq!(result_of_update([unknown(), with_peers("+")]), "postponed");
+
+    for (after, expected) in [
+        (with_lookup("+", Lookup::Resolved, "other+"), "passed"),
+        (with_lookup("+", Lookup::Silent, "other-"), "passed"),
+        (unknown(), "passed"),
+        (with_peers("-"), "harmed"),
+        (with_peers("b"), "harmed"),
+        (with_lookup("+", Lookup::Silent, "otherb"), "harmed"),
+    ] {
+        let state = &mut PodCheckState::default();
+        assert_eq!(run_between(state, 1, &JobTask::Reboot, [unknown(), after]), expected);
+        assert_eq!(NetworkTests::after(&state.before.as_ref().unwrap().network), NetworkTests::ALL);
+    }
+}
+
+#[test]
+fn repeat_tests_the_tunnel_for_as_long_as_it_tests_dns() {
+    let silent = with_lookup("++", Lookup::Silent, "other-");
+    let state = &mut PodCheckState::default();
+    let observations = [with_lookup("++", Lookup::Resolved, "other+"), silent.clone()];
+    assert_eq!(run_between(state, 1, &UPDATE, observations), "passed");
+
+    assert!(NetworkTests::after(&state.upgrade.as_ref().unwrap().before.network).peers);
+    repeat(state, &silent);
+    assert!(!state.has_problem());
+}
+
+#[test]
+fn network_of_the_test_pod_is_needed_if_one_of_its_tests_has_worked() {
+    for (before, expected) in [
+        (with_peers("+"), true),
+        (with_lookup("", Lookup::Resolved, "own+"), true),
+        (with_peers("b"), false),
+    ] {
+        let before = before.as_baseline(ChangeKind::Apt, None);
+        assert_eq!(NetworkTests::after(&before.network).needs_pod, expected);
+    }
+}
+
+#[test]
+fn retry_expects_the_board_to_reach_what_it_reached_before_the_first_attempt() {
+    let state = &mut PodCheckState::default();
+    assert_eq!(run_between(state, 100, &UPDATE, ["++", "pp"].map(with_peers)), "harmed");
+    assert_eq!(run_between(state, 200, &UPDATE, ["pp", "pp"].map(with_peers)), "harmed");
 }
 
 #[test]

@@ -46,6 +46,7 @@ impl PodCheckState {
     pub(crate) fn into_report(mut self) -> Self {
         if let Some(before) = &mut self.before {
             before.add_ons = None;
+            before.network.board_peers = None;
             let failing = std::mem::take(&mut before.failing_add_ons);
             for AddOnOnNode { app, node } in failing.into_iter().take(REPORTED_ADD_ONS_MAX) {
                 let app = printable(&app, REPORTED_NAME_BYTES_MAX);
@@ -55,6 +56,7 @@ impl PodCheckState {
 
         if let Some(upgrade) = &mut self.upgrade {
             upgrade.before.add_ons = None;
+            upgrade.before.network.board_peers = None;
             upgrade.before.failing_add_ons.clear();
             if let CheckResult::Harmed(why) | CheckResult::Unanswered(why) = &mut upgrade.result {
                 *why = printable(why, REPORTED_RESULT_BYTES_MAX);
@@ -174,7 +176,10 @@ pub struct NetworkBaseline {
     /// The addresses of the other boards that the test pod, or else the board, has reached.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub peers: BTreeSet<IpAddr>,
-    /// The test pod's exchange of full-size packets with them.
+    /// The boards that the board itself has reached through VXLAN. `None` stands for `peers`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub board_peers: Option<BTreeSet<IpAddr>>,
+    /// The test pod's exchange of full-size packets with `peers`.
     pub traffic: Before,
     /// The test pod's lookup of a Service's name.
     pub dns: Before,
@@ -183,6 +188,19 @@ pub struct NetworkBaseline {
     /// A checksum of the network policies in `kube-system`, or `None` if they were not listed.
     /// Results of the test pod under different policies are not compared.
     pub policies: Option<u32>,
+}
+
+impl NetworkBaseline {
+    /// Returns the baseline after a failed query. Whatever fails after the change then counts.
+    pub(crate) fn unknown() -> Self {
+        let (traffic, dns) = (Before::Unknown, Before::Unknown);
+        Self { traffic, dns, dns_across_boards: true, ..Self::default() }
+    }
+
+    /// Returns the boards that the board itself has reached.
+    pub(crate) fn reached_by_board(&self) -> &BTreeSet<IpAddr> {
+        self.board_peers.as_ref().unwrap_or(&self.peers)
+    }
 }
 
 impl Baseline {

@@ -4,7 +4,7 @@
 //! # Invariants
 //!
 //! - Requests go only to kubelets, to K3s' own port, and to the cluster's DNS.
-//! - The board's own namespace is used only where the pod's has given no result or a failure.
+//! - A success from the board's own namespace never replaces a failure from the pod's.
 
 mod dns;
 mod handshake;
@@ -88,14 +88,12 @@ fn probe_peers(pod: Option<&PodNamespace>, targets: &Targets) -> io::Result<Peer
         let exchanges = |peer: &Peer| handshake::exchange(kubelet(peer.target)).is_ok();
         peers.from_pod = Some(pod.run(|| select_hosts(&targets.peers, exchanges))?);
     }
-    if peers.is_any_reached() {
-        return Ok(peers);
-    }
-
     if targets.backend == Backend::Vxlan {
         peers.from_board = Some(select_hosts(&targets.peers, |peer| responds(peer.target)));
     }
-    peers.running = select_hosts(&targets.peers, |peer| runs_k3s(peer.host));
+    if peers.has_failed_test() || !peers.is_any_reached() {
+        peers.running = select_hosts(&targets.peers, |peer| runs_k3s(peer.host));
+    }
     Ok(peers)
 }
 
