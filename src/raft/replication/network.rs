@@ -43,7 +43,7 @@ use crate::late_responses::LateResponses;
 use crate::leadership::check_quorum::CheckQuorum;
 use crate::stats::Counters;
 use crate::transport::{Method, Transport};
-use crate::types::{Contact, RaftVote, TypeConfig};
+use crate::types::{Contact, RaftLogId, RaftVote, TypeConfig};
 use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::types::NodeId;
 
@@ -96,7 +96,14 @@ impl Peers {
     fn client(&self, target: u64, contact: &Contact, purpose: Purpose) -> Peer {
         let since = TypeConfig::now();
         let late_heartbeats = LateResponses::default();
-        Peer { to: contact.voter(target), purpose, since, late_heartbeats, peers: self.clone() }
+        Peer {
+            to: contact.voter(target),
+            purpose,
+            since,
+            late_heartbeats,
+            first_request: FirstRequest::NotSent,
+            peers: self.clone(),
+        }
     }
 }
 
@@ -115,7 +122,21 @@ pub(crate) struct Peer {
     /// The time at which this node became the leader, or the membership changed.
     since: InstantOf<TypeConfig>,
     late_heartbeats: LateResponses<Bytes>,
+    first_request: FirstRequest,
     peers: Peers,
+}
+
+/// The state of the first request on a replication connection.
+///
+/// A new leader first sends its newest entry, and a lagging follower responds with a hint that
+/// describes its log. If that request is lost, as when the follower is off, openraft bisects the
+/// log instead. Those probes mostly succeed, so they bring no hint either.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FirstRequest {
+    NotSent,
+    /// The request began with this entry.
+    Unanswered(RaftLogId),
+    Answered,
 }
 
 impl Peer {
@@ -153,9 +174,40 @@ impl Peer {
         }
     }
 
+    /// Asks for the hint that the lost first request would have brought, if `request` searches the
+    /// log before that one. Returns the follower's rejection, which replaces a step of the search.
+    async fn ask_for_hint(&mut self, request: &Append) -> Result<Option<Appended>, RpcError> {
+        let Some(probed) = request.entries.first().map(|entry| entry.log_id) else {
+            return Ok(None);
+        };
+        let newest = match self.first_request {
+            FirstRequest::Unanswered(newest) if probed < newest => newest,
+            FirstRequest::NotSent => {
+                self.first_request = FirstRequest::Unanswered(probed);
+                return Ok(None);
+            }
+            FirstRequest::Unanswered(_) | FirstRequest::Answered => return Ok(None),
+        };
+
+        let question = Append {
+            vote: request.vote,
+            prev_log_id: Some(newest),
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let reply = self.call(Method::Append, wire::encode_append(&question)).await?;
+        self.first_request = FirstRequest::Answered;
+
+        match wire::decode_append_reply(reply).map_err(undecodable_response)? {
+            AppendReply::Done(Err(rejection)) => Ok(Some(Err(rejection))),
+            // openraft must not take this for an acknowledgement of its own request.
+            AppendReply::Done(Ok(_)) | AppendReply::Working => Ok(None),
+        }
+    }
+
     /// Opens a stream that sends each append request without waiting for earlier responses.
     async fn pipelined<S>(
-        &self,
+        &mut self,
         input: S,
     ) -> Result<BoxStream<'static, Result<Appended, RpcError>>, RpcError>
     where
@@ -166,6 +218,10 @@ impl Peer {
         // busy loop.
         let mut input = Box::pin(input.peekable());
         let Some(first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
+        if let Some(rejection) = self.ask_for_hint(&first).await? {
+            return Ok(Box::pin(stream::iter([Ok(rejection)])));
+        }
+
         // While openraft searches for the end of a follower's log, each stream has only one
         // request. A large one must not share the connection of the heartbeats.
         let is_lasting = !matches!(input.as_mut().peek().now_or_never(), Some(None))
@@ -218,7 +274,12 @@ impl NetStreamAppend<TypeConfig> for Peer {
                 Box::pin(async move { Ok(replies) })
             }
             Purpose::Replication => Box::pin(async move {
-                let replies: BoxStream<'s, _> = self.pipelined(input).await?;
+                let replies = self.pipelined(input).await?;
+                let replies: BoxStream<'s, _> = Box::pin(replies.inspect(|reply| {
+                    if reply.is_ok() {
+                        self.first_request = FirstRequest::Answered;
+                    }
+                }));
                 Ok(replies)
             }),
         }

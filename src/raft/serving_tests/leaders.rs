@@ -1,6 +1,7 @@
 //! Tests of writes during leadership changes and network partitions.
 
 use super::*;
+use crate::test_network::TestLink;
 
 #[tokio::test(start_paused = true)]
 async fn proposal_is_never_applied_twice_under_partitions() {
@@ -79,6 +80,39 @@ async fn leadership_moves_under_load_and_nothing_is_lost() {
         for number in 0..100 {
             assert_eq!(stored(cluster.node(2), &format!("{writer}/{number}")).unwrap().1, 1);
         }
+    }
+}
+
+/// Bisecting this log would take ten round trips.
+#[tokio::test(start_paused = true)]
+async fn follower_that_missed_an_election_catches_up_in_a_few_round_trips() {
+    const ROUND_TRIP: Duration = secs(1);
+
+    for missed in [0, 5] {
+        let cluster = Cluster::of(3, 12).await;
+        let mut writers = JoinSet::new();
+        for number in 0..4_000 {
+            let node = cluster.node(1).clone();
+            writers.spawn(async move { write(&node, &number.to_string(), "v").await });
+        }
+        writers.join_all().await;
+        read(cluster.node(3), "0").await.unwrap();
+
+        cluster.network.leave(id(3));
+        for _ in 0..missed {
+            write(cluster.node(1), "missed", "v").await;
+        }
+        cluster.node(1).transfer_leader(id(2), deadline(secs(10))).await.unwrap();
+        write(cluster.node(2), "last", "v").await;
+        tokio::time::sleep(secs(2)).await;
+
+        let link = TestLink { delay: ROUND_TRIP / 2, ..TestLink::default() };
+        cluster.network.set_link(id(2), id(3), link);
+        cluster.network.set_link(id(3), id(2), link);
+        cluster.network.join(id(3), Arc::new(cluster.node(3).clone()));
+        tokio::time::sleep(6 * ROUND_TRIP).await;
+
+        assert!(stored(cluster.node(3), "last").is_some(), "after {missed} missed writes");
     }
 }
 
