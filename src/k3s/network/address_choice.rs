@@ -492,6 +492,17 @@ mod tests {
     }
 
     #[test]
+    fn record_of_0_9_0_moves_no_board_from_its_cable_to_a_vlan() {
+        let interfaces =
+            serde_json::from_str(r#"{"used":["eth0","eth0.7"],"awaited":[]}"#).unwrap();
+        let lines = ["eth0.7 10.7.0.5/24", "eth0 10.0.0.5/24"];
+        let network = HostNetwork { interfaces, ..network(&["eth0.7", "eth0"], &lines) };
+
+        assert!(!network.is_superseded("", "10.0.0.5".parse().unwrap()));
+        assert!(network.is_superseded("", "10.7.0.5".parse().unwrap()));
+    }
+
+    #[test]
     fn record_of_0_9_0_keeps_no_board_on_wifi_or_in_another_network() {
         for (used, lines, in_use) in [
             (r#"["eth0","wlan0"]"#, ["br0 10.0.0.5/24", "wlan0 10.5.0.6/24"], "10.5.0.6"),

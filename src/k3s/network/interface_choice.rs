@@ -100,6 +100,10 @@ impl<'a> InterfaceChoice<'a> {
         if !is_vlan(from) || is_vlan(to) || !is_cable(to) {
             return false;
         }
+        // Release 0.9.0 recorded no subnets.
+        if self.record.used.iter().any(|name| name == to) && !self.record.subnets.contains_key(to) {
+            return true;
+        }
 
         self.record
             .names()
