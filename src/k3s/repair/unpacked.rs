@@ -86,10 +86,12 @@ fn is_complete(release: &Path) -> io::Result<bool> {
     Ok(check.stdin(Stdio::null()).status()?.success())
 }
 
-/// Returns whether a link is missing, or has another target than K3s' list gives it.
+/// Returns whether a link is missing, or has another target than K3s' list gives it. The
+/// links in `aux` are exempt, because K3s points them at the variant of iptables that it detects.
 fn has_wrong_link(programs: &Path) -> bool {
     let list = fs::read_to_string(programs.join(LINKS)).unwrap_or_default();
-    let mut links = list.lines().filter_map(|line| line.split_once(' '));
+    let links = list.lines().filter_map(|line| line.split_once(' '));
+    let mut links = links.filter(|(name, _)| !name.starts_with("aux/"));
     links.any(|(name, target)| {
         !fs::read_link(programs.join(name)).is_ok_and(|found| found == Path::new(target))
     })
@@ -204,6 +206,18 @@ mod tests {
             assert_eq!(unpack_and_list(&program).len(), 1, "{damage}");
             assert_eq!(mark_if_damaged(&program, dir.path()).unwrap(), None);
         }
+    }
+
+    #[test]
+    fn link_that_k3s_points_at_a_variant_of_iptables_is_no_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = format!(
+            "cd \"$0\"; mkdir aux; ln -s xtables-nft-multi aux/iptables; \
+             echo aux/iptables iptables-detect.sh >{LINKS}"
+        );
+        shell(&script, &[dir.path()]);
+
+        assert!(!has_wrong_link(dir.path()));
     }
 
     #[test]
