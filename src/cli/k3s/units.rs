@@ -187,6 +187,10 @@ pub(super) fn follow_settings(call: &mut CommandContext<'_>) -> Result<(), Comma
 fn starts_with_k3s(config: &Config, paths: &K3sPaths) -> io::Result<bool> {
     let effective = EffectiveConfig::of(config, paths);
     let config = effective.with_data_dir(config);
+    // K3s' own data may be on a disk that is missing. K3s then does not start either.
+    if wait_until_mounted(&[&config.data_dir]).is_err() {
+        return Ok(false);
+    }
     let found = config_owner::inspect(paths, &effective, &config.data_dir, &config.db_dir);
 
     // Only a running datastore can show that it holds the data of a K3s that was not handed over.
