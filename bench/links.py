@@ -138,7 +138,8 @@ class Cluster:
     def start(self, number: int) -> None:
         with open(f"{self.directory}/{number}.log", "a") as log:
             command = [*self.switch.enter(number), "setpriv", "--pdeathsig", "KILL", *self.command(number)]
-            self.processes[number] = subprocess.Popen(command, stdout=log, stderr=log)
+            # In the clients' scheduler group, a server would starve behind hundreds of etcdctl processes.
+            self.processes[number] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
 
     def kill(self, number: int) -> None:
         process = self.processes.pop(number)
