@@ -503,21 +503,27 @@ mod tests {
     }
 
     #[test]
-    fn record_of_0_9_0_keeps_no_board_on_wifi_or_in_another_network() {
-        for (used, lines, in_use) in [
-            (r#"["eth0","wlan0"]"#, ["br0 10.0.0.5/24", "wlan0 10.5.0.6/24"], "10.5.0.6"),
-            (r#"["eth0","eth1"]"#, ["eth1 10.0.0.5/24", "eth0 10.6.0.5/24"], "10.6.0.5"),
-        ] {
-            let routes = lines.map(|line| line.split(' ').next().unwrap());
-            let record = format!(r#"{{"used":{used},"awaited":[]}}"#);
-            let interfaces = serde_json::from_str(&record).unwrap();
-            let mut network = HostNetwork { interfaces, ..network(&routes, &lines) };
-            let in_use = in_use.parse().unwrap();
-            network.interfaces = network.interfaces_after_use_of(in_use).unwrap();
+    fn record_of_0_9_0_moves_no_board_to_another_cable() {
+        let interfaces = serde_json::from_str(r#"{"used":["eth0","eth1"],"awaited":[]}"#).unwrap();
+        let lines = ["eth1 10.6.0.5/24", CABLE];
+        let mut network = HostNetwork { interfaces, ..network(&["eth1", "eth0"], &lines) };
+        let in_use = "10.0.0.5".parse().unwrap();
+        assert!(!network.is_superseded("", in_use));
 
-            assert!(network.is_superseded("", in_use), "{used}");
-            assert_eq!(network.choose("", Some(in_use)), "10.0.0.5".parse().ok(), "{used}");
-        }
+        network.interfaces = network.interfaces_after_use_of(in_use).unwrap();
+        assert_eq!(network.choose("", None), Some(in_use));
+    }
+
+    #[test]
+    fn record_of_0_9_0_keeps_no_board_on_wifi() {
+        let interfaces = serde_json::from_str(r#"{"used":["eth0","wlan0"],"awaited":[]}"#).unwrap();
+        let lines = ["br0 10.0.0.5/24", "wlan0 10.5.0.6/24"];
+        let mut network = HostNetwork { interfaces, ..network(&["br0", "wlan0"], &lines) };
+        let in_use = "10.5.0.6".parse().unwrap();
+        network.interfaces = network.interfaces_after_use_of(in_use).unwrap();
+
+        assert!(network.is_superseded("", in_use));
+        assert_eq!(network.choose("", Some(in_use)), "10.0.0.5".parse().ok());
     }
 
     #[test]

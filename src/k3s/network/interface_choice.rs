@@ -90,8 +90,11 @@ impl<'a> InterfaceChoice<'a> {
         is_cable(name) && recorded.or_else(|| self.working_in_use()) == Some(name)
     }
 
+    /// A cable that only release 0.9.0 has used does not count. Its subnet is unknown, so it may be
+    /// in another network, and the upgrade must not move the board there.
     fn is_remembered_cable(&self, name: &str) -> bool {
-        let mut cables = self.record.names().filter(|remembered| is_cable(remembered));
+        let used = self.record.subnets.keys().chain(&self.record.awaited);
+        let mut cables = used.filter(|remembered| is_cable(remembered));
         cables.any(|remembered| self.successor(remembered) == Some(name))
     }
 
