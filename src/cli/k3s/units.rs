@@ -187,8 +187,9 @@ pub(super) fn follow_settings(call: &mut CommandContext<'_>) -> Result<(), Comma
 fn starts_with_k3s(config: &Config, paths: &K3sPaths) -> io::Result<bool> {
     let effective = EffectiveConfig::of(config, paths);
     let config = effective.with_data_dir(config);
-    // K3s' own data may be on a disk that is missing. K3s then does not start either.
-    if wait_until_mounted(&[&config.data_dir]).is_err() {
+    // Before the handover, a missing disk may hold K3s' own data. Afterwards, the datastore starts
+    // without that disk, so that the cluster keeps its quorum.
+    if !paths.is_handed_over() && wait_until_mounted(&[&config.data_dir]).is_err() {
         return Ok(false);
     }
     let found = config_owner::inspect(paths, &effective, &config.data_dir, &config.db_dir);

@@ -55,6 +55,21 @@ fn datastore_starts_and_stops_with_the_installers_unit() {
 }
 
 #[test]
+fn datastore_starts_with_the_installers_unit_while_the_disk_of_k3s_is_missing() {
+    let lab = boot(1);
+    let host = &lab.hosts[0];
+    install_server(host);
+    run_installer(host);
+    host.run(&["systemctl", "stop", UNIT]);
+    host.shell("echo 'none /var/lib/rancher tmpfs nofail' >>/etc/fstab; systemctl daemon-reload");
+
+    host.run(&["systemctl", "start", "--no-block", K3S]);
+
+    until("the datastore runs", || host.is_active());
+    assert_eq!(property(host, K3S, "MainPID"), "0");
+}
+
+#[test]
 fn installer_starts_the_datastore_of_a_board_that_is_only_configured() {
     let lab = boot(1);
     let host = &lab.hosts[0];
