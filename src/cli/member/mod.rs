@@ -482,7 +482,12 @@ async fn remove(
     if makes_last_copies {
         volumes.wait_for_board(connection, out).await?;
     }
-    node.prepare(is_orderly, ignores_budgets, out)?;
+    if let Err(error) = node.prepare(is_orderly, ignores_budgets, out) {
+        if makes_last_copies {
+            volumes.release_board(connection, out).await;
+        }
+        return Err(error);
+    }
 
     let removal = async {
         if makes_last_copies {

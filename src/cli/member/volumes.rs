@@ -77,6 +77,16 @@ impl VolumesOfMember {
         operator.prepare_last_copy(&self.names()).await.map_err(refused)
     }
 
+    /// Lets the board make its backups again, after a drain has failed.
+    pub(super) async fn release_board(&self, datastore: &ClientTarget, out: &mut dyn Write) {
+        if self.volumes.is_empty() {
+            return;
+        }
+        let mut operator = Operator::new(ServerAccess { datastore, out });
+        // If this fails, the reservation lapses by itself.
+        drop(operator.cancel_last_copy(&self.names()).await);
+    }
+
     fn names(&self) -> Vec<String> {
         self.volumes.iter().map(|volume| volume.name.clone()).collect()
     }

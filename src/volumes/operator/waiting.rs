@@ -29,6 +29,15 @@ impl<A: ClusterAccess> Operator<A> {
         self.reserve(&needed, ReservedFor::Drain).await
     }
 
+    /// Frees the boards that [`Self::prepare_last_copy`] has reserved, after a drain has failed.
+    pub async fn cancel_last_copy(&mut self, names: &[String]) -> Result<()> {
+        // A new reservation of the same volumes replaces the earlier one.
+        let needed = NeededBoards::of(&self.read().await?, names);
+        self.reserve(&needed, ReservedFor::StoppedApps).await?;
+        self.end_reservation().await;
+        Ok(())
+    }
+
     /// Waits until these reserved boards have ended their jobs. A survey that this takes examines
     /// the files of the volumes `examined`.
     pub(super) async fn wait_for_boards(

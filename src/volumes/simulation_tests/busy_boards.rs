@@ -96,6 +96,18 @@ fn stopped_app_does_not_wait_for_a_board_that_has_no_part_in_its_restore() {
 }
 
 #[test]
+fn removal_whose_drain_has_failed_keeps_no_board_reserved() {
+    let mut world = with_busy_board(1);
+    let volume = world.volume("shop/data").name.clone();
+    terminal::run(&mut world, &format!("prepare-last-copy {volume}"), None).unwrap();
+    assert_eq!(world.state.survey_request.reservations.len(), 1);
+
+    terminal::run(&mut world, &format!("cancel-last-copy {volume}"), None).unwrap();
+
+    assert_eq!(world.state.survey_request.reservations, []);
+}
+
+#[test]
 fn overdue_backup_names_the_job_that_delays_it_and_its_fix_ends_it() {
     let mut world = with_busy_board(0);
     world.state.now += 6 * 3_600;

@@ -96,7 +96,7 @@ impl ClusterAccess for Terminal<'_> {
     }
 }
 
-/// Runs the words after `k3s-server volume`.
+/// Runs the words after `k3s-server volume`, or a step of `member remove`.
 pub fn run(world: &mut World, line: &str, cut: Option<PowerCut>) -> Result<()> {
     let Poll::Ready(result) = poll(world, line, cut, |_| false) else {
         unreachable!("the simulated cluster never blocks")
@@ -141,6 +141,8 @@ fn poll(
         match words[0] {
             "restore" => operator.restore(&command).await,
             "backup" => operator.backup(command.claim.as_deref(), words.contains(&"--force")).await,
+            "prepare-last-copy" => operator.prepare_last_copy(&[words[1].to_owned()]).await,
+            "cancel-last-copy" => operator.cancel_last_copy(&[words[1].to_owned()]).await,
             "dismiss" => operator.dismiss(&command).await.map(drop),
             "release" => operator.release(command.namespace.as_deref()).await,
             "forget" => {
