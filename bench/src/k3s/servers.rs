@@ -118,10 +118,12 @@ impl Host {
         Ok(host)
     }
 
+    /// Returns a command that runs in these namespaces. It gets its own session, because Linux
+    /// divides the processor among sessions, and the clients would otherwise delay the servers.
     fn command(&self, program: &Path) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.holder.0.id().to_string(), "--net", "--mount", "--uts"]);
-        command.arg(program).stdin(Stdio::null()).env_clear();
+        command.arg("setsid").arg(program).stdin(Stdio::null()).env_clear();
         command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.env("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/dev/null");
         command
