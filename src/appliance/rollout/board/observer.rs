@@ -145,8 +145,11 @@ impl Observer<'_> {
         is_final: impl Fn(&Result<Network, String>) -> bool,
     ) -> Result<Network, String> {
         let kubectl = match Kubectl::of_network_controllers(self.config) {
-            Some(kubectl) if tests != NetworkTests::NONE => kubectl,
-            Some(_) | None => return Ok(Network::default()),
+            None => return Ok(Network::default()),
+            Some(_) if tests == NetworkTests::NONE => return Ok(Network::default()),
+            Some(kubectl) if BoardRole::of(self.config).is_worker() => kubectl,
+            // Before K3s 1.32, the network controllers may not list Nodes.
+            Some(_) => Kubectl::of(self.config),
         };
         let own_node = self.node_name();
         let has_flannel = has_run_flannel(&self.config.data_dir);

@@ -111,7 +111,9 @@ fn peer(node: &Json, backend: Backend) -> Option<Peer> {
     }
 
     // flannel gives its interface the first address of the Node's subnet.
-    let target = address_in(&node["spec"]["podCIDR"])?;
+    let subnets = items(&node["spec"]["podCIDRs"]).iter();
+    let ipv4 = subnets.filter_map(address_in).find(IpAddr::is_ipv4);
+    let target = ipv4.or_else(|| address_in(&node["spec"]["podCIDR"]))?;
     let host = address_in(&node["metadata"]["annotations"][FLANNEL_ADDRESS]).unwrap_or(internal);
     Some(Peer { host, target })
 }

@@ -311,6 +311,17 @@ fn peers_are_the_ready_nodes_at_their_address_in_the_tunnel_if_there_is_one() {
 }
 
 #[test]
+fn peer_with_both_families_is_tested_over_ipv4() {
+    let mut objects = [1, 2].map(node);
+    objects[1]["spec"] =
+        json!({ "podCIDR": "fd42:0:0:2::/64", "podCIDRs": ["fd42:0:0:2::/64", "10.42.2.0/24"] });
+
+    let has_flannel = true;
+    let peers = Targets::of(&objects, "pi-1", has_flannel).peers;
+    assert_eq!(peers[0].target.to_string(), "10.42.2.0");
+}
+
+#[test]
 fn only_a_ready_dns_pod_that_stays_is_asked() {
     let mut objects = [1, 2, 2, 2].map(dns_pod);
     objects[1]["status"]["conditions"][0]["status"] = "False".into();
