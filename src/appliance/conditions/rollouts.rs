@@ -187,7 +187,8 @@ fn barred(watched: &WatchedStep, view: &RolloutView) -> Option<Finding> {
         format!("if the upgrade was not the cause, run `{command}`")
     } else if *upgrade == Upgrade::Updates {
         let last_step = format!("on a server, run `{command}`");
-        harmful_update_remedy(&view.updated_boards(&boards_with_update(watched, view)), &last_step)
+        let boards = view.updated_boards(&boards_with_update(watched, view), &watched.step.board);
+        harmful_update_remedy(&boards, &last_step)
     } else {
         let fix = format!("repair {name} or remove it from the cluster, and then run `{command}`");
         with_way_back(fix, upgrade, view)

@@ -61,6 +61,22 @@ fn fix_begins_with_a_drain_only_if_another_node_can_take_the_pods() {
 }
 
 #[test]
+fn fix_drains_only_the_harmed_board_and_moves_the_address_only_from_a_server() {
+    for (failing, is_server) in [("b", true), ("w", false)] {
+        let mut cluster = TestCluster::of("abw");
+        for board in ["a", "b", "w"] {
+            cluster.state(board).facts.node = format!("node-{board}").parse().ok();
+        }
+        cluster.faults.insert(failing, Fault::Fails);
+        cluster.roll_out("upgrade", UPDATES);
+
+        let fix = evaluate(&cluster.view).remove(0).remedy;
+        assert!(fix.contains(&format!("`kubectl drain node-{failing} --force")), "{fix}");
+        assert_eq!(fix.contains(&format!("{failing} holds the cluster address")), is_server);
+    }
+}
+
+#[test]
 fn worker_that_is_off_is_no_sign_that_an_update_has_spread() {
     let mut cluster = TestCluster::of("abw");
     cluster.switch_off("w");

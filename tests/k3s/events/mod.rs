@@ -260,6 +260,11 @@ pub const EVENTS: &[Event] = &[
         network_updates::harmful_updates,
     ),
     with_addons(
+        "network-reboots",
+        "the same harms begin after a reboot; a corrected version",
+        network_updates::harmful_reboots,
+    ),
+    with_addons(
         "windows",
         "`auto-upgrade` with a good update, and one that breaks the runtime",
         windows::good_and_bad_update,

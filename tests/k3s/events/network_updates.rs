@@ -11,14 +11,18 @@ use super::local_package::{
     offer_only, printed_stop, publish, rollout_state, type_command,
 };
 use super::volumes::ALL_KINDS;
+use crate::api::is_ready;
 use crate::apps;
-use crate::home::{BOARDS, until};
+use crate::home::{BOARDS, CLUSTER_ADDRESS, SERVERS, WORKER, until};
 use crate::scene::Scene;
 use crate::support::events::assert_mentions;
+use crate::system::host::Host;
 
 const RULES: &str = "/etc/lab-harm.sh";
 const UNIT: &str = "/etc/systemd/system/lab-harm.service";
 const SHORT_STEPS: &str = "/etc/systemd/system/k3s-server-turn.service.d/short.conf";
+const END_HARM: &str =
+    "for chain in PREROUTING INPUT FORWARD; do iptables -w -t mangle -F $chain; done";
 
 /// A fault of a kernel or a firewall.
 struct Harm {
@@ -39,6 +43,9 @@ const OVERLAY: Harm = Harm { dropped: &["INPUT -p udp --dport 8472"], reason: "n
 const FORWARD: Harm =
     Harm { dropped: &["FORWARD -i flannel.1", "FORWARD -o flannel.1"], reason: "full-size" };
 
+/// The last harm makes the app fail, which the printed fix must end.
+const HARMS: [Harm; 5] = [UDP, LARGE, SERVICES, OVERLAY, FORWARD];
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Begins {
     AtOnce,
@@ -48,20 +55,56 @@ enum Begins {
 pub fn harmful_updates(scene: &mut Scene<'_>) {
     prepare(scene);
     good_upgrade(scene, 2);
+    move_dns_to_worker(scene);
 
-    // CoreDNS would hide this harm on its own board, unless a drain moves it.
-    upgrade(scene, 3, UDP.dropped, Begins::AfterReboot);
-    let [harmed] = follow_rollout(scene, "stopped")[..] else { panic!("expected one reboot") };
-    assert_stopped(scene, 3, harmed, &UDP);
-
-    for (version, harm) in (4..).zip([LARGE, SERVICES, OVERLAY, FORWARD]) {
-        upgrade(scene, version, harm.dropped, Begins::AtOnce);
-        follow_rollout(scene, "stopped");
-        assert_stopped(scene, version, harmed, &harm);
-    }
+    let harmed = try_each_harm(scene, Begins::AtOnce);
 
     follow_the_fix(scene, harmed);
+    clean_up(scene);
+}
 
+pub fn harmful_reboots(scene: &mut Scene<'_>) {
+    prepare(scene);
+
+    try_each_harm(scene, Begins::AfterReboot);
+
+    harmless_upgrade(scene, 8);
+    clean_up(scene);
+}
+
+/// Upgrades to the versions 3 to 7, and returns the only board that they have reached.
+fn try_each_harm(scene: &mut Scene<'_>, begins: Begins) -> usize {
+    let mut first_harmed = None;
+    for (version, harm) in (3..).zip(HARMS) {
+        upgrade(scene, version, harm.dropped, begins);
+        let rebooted = follow_rollout(scene, "stopped");
+
+        let harmed = *first_harmed.get_or_insert_with(|| boards_with(scene, version)[0]);
+        assert_stopped(scene, version, harmed, &harm);
+        match begins {
+            Begins::AtOnce => assert!(rebooted.is_empty(), "{rebooted:?}"),
+            Begins::AfterReboot => assert_eq!(rebooted, [harmed]),
+        }
+    }
+    first_harmed.unwrap()
+}
+
+/// Without a drain, CoreDNS would hide [`UDP`] if it ran on the first board.
+fn move_dns_to_worker(scene: &Scene<'_>) {
+    let servers = SERVERS.map(|at| BOARDS[at]).join(" ");
+    scene.host(0).shell(&format!(
+        "kubectl cordon {servers}
+         kubectl --namespace=kube-system delete pods --selector=k8s-app=kube-dns"
+    ));
+
+    until("CoreDNS is ready on the worker", || {
+        let pods = scene.api.list("/api/v1/pods?labelSelector=k8s-app=kube-dns");
+        matches!(&pods[..], [pod] if is_ready(pod) && pod["spec"]["nodeName"] == BOARDS[WORKER])
+    });
+    scene.host(0).shell(&format!("kubectl uncordon {servers}"));
+}
+
+fn clean_up(scene: &Scene<'_>) {
     for host in &scene.lab.hosts {
         host.run(&["apt-mark", "unhold", PACKAGE]);
         local_package::remove(host);
@@ -91,16 +134,14 @@ fn prepare(scene: &mut Scene<'_>) {
 }
 
 fn installation_script(dropped: &[&str], begins: Begins) -> String {
-    let mut rules =
-        "for chain in PREROUTING INPUT FORWARD; do iptables -w -t mangle -F $chain; done"
-            .to_owned();
+    let mut rules = END_HARM.to_owned();
     for packets in dropped {
         rules = format!("{rules}\niptables -w -t mangle -A {packets} -j DROP");
     }
 
     let effect = match begins {
         Begins::AtOnce => format!("sh -e {RULES}"),
-        Begins::AfterReboot => "touch /run/reboot-required".to_owned(),
+        Begins::AfterReboot => format!("{END_HARM}\ntouch /run/reboot-required"),
     };
     format!("echo '{rules}' >{RULES}\n{effect}")
 }
@@ -122,14 +163,34 @@ fn assert_stopped(scene: &mut Scene<'_>, version: u32, harmed: usize, harm: &Har
     assert_eq!(boards_with(scene, version), [harmed]);
 }
 
+fn holds_address(host: &Host) -> bool {
+    host.run(&["ip", "address"]).contains(&format!(" {CLUSTER_ADDRESS}/"))
+}
+
+/// Creates the worst case, in which every request to the app enters the harmed server.
+fn move_address_to(scene: &Scene<'_>, harmed: usize) {
+    let others: Vec<_> = SERVERS.into_iter().filter(|at| *at != harmed).collect();
+    for at in &others {
+        scene.host(*at).run(&["systemctl", "stop", "k3s"]);
+    }
+
+    until("the harmed server holds the address", || holds_address(scene.host(harmed)));
+
+    for at in &others {
+        scene.host(*at).run(&["systemctl", "start", "k3s"]);
+    }
+    scene.wait_for_nodes();
+}
+
 fn follow_the_fix(scene: &mut Scene<'_>, harmed: usize) {
-    // The first drain has left the board without apps.
-    apps::put_in_order(&scene.api);
-    let returned = Instant::now();
-    until("the app fails", || scene.clients.app.failures(returned).0 > 0);
+    move_address_to(scene, harmed);
+    let stopped = Instant::now();
+    until("the app fails", || scene.clients.app.failures(stopped).0 > 0);
 
     let (_, fix) = printed_stop(scene);
     type_command(scene.host(0), &fix, "kubectl drain");
+    assert!(holds_address(scene.host(harmed)));
+    type_command(scene.host(harmed), &fix, "systemctl restart k3s");
     until("the app works again", || {
         let calls = scene.clients.app.since(Instant::now() - Duration::from_secs(10));
         calls.len() > 8 && calls.iter().all(|(_, has_succeeded)| *has_succeeded)
@@ -146,11 +207,16 @@ fn follow_the_fix(scene: &mut Scene<'_>, harmed: usize) {
     scene.note(format!("the fix has ended after {} s", scene.began.elapsed().as_secs()));
 }
 
-fn good_upgrade(scene: &mut Scene<'_>, version: u32) {
+/// Installs a version without a harm on all boards.
+fn harmless_upgrade(scene: &mut Scene<'_>, version: u32) {
     upgrade(scene, version, &[], Begins::AtOnce);
     follow_rollout(scene, "done");
-
     assert_eq!(boards_with(scene, version).len(), BOARDS.len());
+}
+
+fn good_upgrade(scene: &mut Scene<'_>, version: u32) {
+    harmless_upgrade(scene, version);
+
     assert_eq!(scene.messages.since(scene.began), []);
     for host in &scene.lab.hosts {
         let state = host.run(&["cat", "/var/lib/k3s-server-turn/pod-check.json"]);

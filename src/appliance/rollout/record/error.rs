@@ -47,8 +47,10 @@ pub fn stopped_remedy(why: &str) -> &'static str {
 #[derive(Debug)]
 pub struct UpdatedBoards {
     pub(crate) names: Vec<String>,
-    /// Their Nodes, unless no other Node could take the pods.
+    /// The Nodes of those that were harmed, unless no other Node could take the pods.
     pub(crate) nodes_to_drain: BTreeSet<String>,
+    /// The servers among those that were harmed, unless no other server could take the address.
+    pub(crate) harmed_servers: Vec<String>,
     /// A board that still has the previous packages.
     pub(crate) source: Option<String>,
 }
@@ -66,6 +68,14 @@ pub(crate) fn harmful_update_remedy(boards: &UpdatedBoards, last_step: &str) -> 
             "if apps fail, move them to the other boards: on a server, run \
              `kubectl drain {nodes} --force --ignore-daemonsets --delete-emptydir-data`, which also \
              deletes pods that have no controller"
+        ));
+    }
+    // A drain does not move the cluster address, so requests would still enter that server.
+    if !boards.harmed_servers.is_empty() {
+        steps.push(format!(
+            "if `k3s-server address` shows that {} holds the cluster address, run \
+             `systemctl restart k3s` there, which hands it to another server",
+            boards.harmed_servers.join(" or ")
         ));
     }
 

@@ -200,12 +200,12 @@ impl RolloutView {
     /// Returns the error that describes a stopped rollout and its fix.
     pub fn stop_error(&self, rollout: &Rollout) -> Option<RolloutError> {
         let RolloutState::Stopped(why) = rollout.state.clone() else { return None };
-        let upgrade = rollout.step().and_then(|step| step.action.upgrade());
+        let update = rollout.step().filter(|step| step.action.upgrade() == Some(&Upgrade::Updates));
         let may_have_harmed = !rollout.has_met_obstacle() && !why.ends_with(LEFT_THE_CLUSTER);
         Some(if rollout.awaits_retry() {
             RolloutError::Postponed(why)
-        } else if upgrade == Some(&Upgrade::Updates) && may_have_harmed {
-            let boards = Box::new(self.updated_boards(&rollout.changed_boards()));
+        } else if may_have_harmed && let Some(step) = update {
+            let boards = Box::new(self.updated_boards(&rollout.changed_boards(), &step.board));
             RolloutError::UpdateFailed { why, boards }
         } else {
             RolloutError::Stopped(why)
@@ -213,18 +213,31 @@ impl RolloutView {
     }
 
     /// Returns what the way back from an update needs to know about the boards that have it.
-    pub(crate) fn updated_boards(&self, names: &[&str]) -> UpdatedBoards {
-        let others = self.boards.iter().filter(|board| !names.contains(&board.name.as_str()));
-        let responding: Vec<_> =
-            others.filter(|it| it.state.is_some()).map(|it| &*it.name).collect();
-        let has_other_node = !self.nodes_of(&responding).is_empty();
+    /// `suspect` is the one whose step has failed. An update may harm only one model of board.
+    pub(crate) fn updated_boards(&self, names: &[&str], suspect: &str) -> UpdatedBoards {
+        let is_harmed = |name: &&str| {
+            *name == suspect || matches!(self.upgrade_check(name), Some(CheckResult::Harmed(_)))
+        };
+        let harmed: Vec<_> = names.iter().copied().filter(is_harmed).collect();
+
+        let unharmed = self.responding_except(&harmed);
+        let has_other_node = !self.nodes_of(&unharmed).is_empty();
+        let is_server = |name: &&str| self.servers().any(|server| server.name == *name);
+        let has_other_server = unharmed.iter().any(is_server);
+        let harmed_servers = harmed.iter().filter(|name| has_other_server && is_server(name));
 
         UpdatedBoards {
             names: names.iter().map(ToString::to_string).collect(),
-            nodes_to_drain: if has_other_node { self.nodes_of(names) } else { BTreeSet::new() },
+            nodes_to_drain: if has_other_node { self.nodes_of(&harmed) } else { BTreeSet::new() },
+            harmed_servers: harmed_servers.map(ToString::to_string).collect(),
             // Workers are upgraded last, so an earlier command is least likely to have reached one.
-            source: responding.last().map(ToString::to_string),
+            source: self.responding_except(names).last().map(ToString::to_string),
         }
+    }
+
+    fn responding_except(&self, names: &[&str]) -> Vec<&str> {
+        let responding = self.boards.iter().filter(|board| board.state.is_some());
+        responding.map(|board| board.name.as_str()).filter(|name| !names.contains(name)).collect()
     }
 
     /// Returns the settings of the responding servers.
