@@ -30,6 +30,8 @@ const (
 	minimumHistory = 200
 	// settleTime is how long clients use the healthy cluster before and after each fault.
 	settleTime = 2 * time.Second
+	// lastKey is the key of the write that ends every history.
+	lastKey = "last"
 )
 
 type scenario struct {
@@ -125,7 +127,7 @@ func (s scenario) record(c *cluster, dir string) (reports []report.ClientReport)
 
 	// The validation needs a history that ends with a successful write.
 	c.until("the last write", func(ctx context.Context) error {
-		response, err := recorded.Put(ctx, "last", time.Now().String())
+		response, err := recorded.Put(ctx, lastKey, time.Now().String())
 		if err == nil {
 			lastRevision <- response.Header.Revision
 		}

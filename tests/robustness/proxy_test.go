@@ -36,7 +36,12 @@ func droppedWatchResponses() tamper {
 		}
 		var response pb.WatchResponse
 		err := proto.Unmarshal(message.ProtoReflect().GetUnknown(), &response)
-		return err != nil || len(response.Events) == 0 || count.Add(1)%10 != 0
+		if err != nil || len(response.Events) == 0 {
+			return true
+		}
+		// The watchers end only when they have seen the last write.
+		isLast := string(response.Events[len(response.Events)-1].Kv.Key) == lastKey
+		return isLast || count.Add(1)%10 != 0
 	}
 }
 
