@@ -440,7 +440,7 @@ impl Machine {
 
     /// Sends SIGSTOP. The server hangs, and its connections stay open.
     pub fn pause(&self) {
-        self.signal(Signal::SIGSTOP);
+        self.process().pause();
     }
 
     /// Sends SIGCONT.

@@ -10,6 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{self, Signal};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
 use super::{HANG_TIMEOUT, evidence, wait};
@@ -91,6 +92,15 @@ impl Process {
     pub fn signal(&self, signal: Signal) {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).expect("a pid"));
         signal::kill(pid, signal).expect("signal to an own child");
+    }
+
+    /// Sends SIGSTOP, and waits until every thread has stopped. One may be in a system call.
+    pub fn pause(&self) {
+        self.signal(Signal::SIGSTOP);
+
+        let pid = Pid::from_raw(i32::try_from(self.child.id()).expect("a pid"));
+        let changes = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+        waitid(Id::Pid(pid), changes).expect("the state of an own child");
     }
 
     pub fn usage(&self) -> Usage {
