@@ -221,8 +221,9 @@ impl World {
         // downgrade is part of the repair.
         let quoted = condition.remedy.split('`').skip(1).step_by(2);
         let mut commands = quoted.filter_map(|text| text.strip_prefix("k3s-server "));
+        let only_shows = |it: &str| it.contains("status") || it == "address";
         let is_skipped =
-            |it: &str| it.contains("status") || it == "rollout cancel" || it.starts_with("reboot ");
+            |it: &str| only_shows(it) || it == "rollout cancel" || it.starts_with("reboot ");
         if let Some(command) = commands.find(|it| !is_skipped(it)) {
             self.log(format_args!("the operator runs `{command}`"));
             self.type_command(command, condition.board.as_deref());
