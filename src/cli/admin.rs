@@ -85,10 +85,7 @@ impl AdminError {
                 "check the result with `k3s-server {check}`, and run this command again if needed"
             )),
             Self::Member(_) => Some("`k3s-server member list` shows names and ids".to_owned()),
-            Self::NotConfirmed => Some(
-                "answer `y` on a terminal; in a script, or over ssh without -t, add --yes"
-                    .to_owned(),
-            ),
+            Self::NotConfirmed => Some(super::prompt::HOW_TO_CONFIRM.to_owned()),
             Self::Refused(_) | Self::Io(_) => None,
         }
     }

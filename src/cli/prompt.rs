@@ -8,6 +8,10 @@ use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
 use k3s_server_base::env::threads;
 
+/// The fix of a command that was not confirmed.
+pub(super) const HOW_TO_CONFIRM: &str =
+    "answer `y` on a terminal; in a script, or over ssh without -t, add --yes";
+
 /// Asks a yes/no question. Returns false if standard input is not a terminal.
 pub(super) fn confirm(question: &str) -> bool {
     let input = io::stdin();

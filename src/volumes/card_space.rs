@@ -25,6 +25,14 @@ const RATE_MIN: u64 = 2 << 20;
 /// The command that deletes unused images at once.
 pub const PRUNE_IMAGES: &str = "k3s crictl rmi --prune";
 
+/// Returns whether a backup may add `growth` bytes to a card with `usable` bytes above its reserve.
+///
+/// An attempt that does not fit writes all that space, and deletes it again. Half of it stays for
+/// the changes of later backups, and for the volumes of other boards.
+pub const fn fits(growth: u64, usable: u64) -> bool {
+    growth <= usable / 2
+}
+
 /// Returns the time to wait before `bytes` are written to a card with `free` of `capacity` bytes.
 ///
 /// A copy that hit the reserve before the kubelet's next check would fail and be pruned, and the

@@ -63,9 +63,14 @@ impl RememberedVolumes {
         small_file::replace(env, &path, &bytes).await.cannot(format!("write {}", path.display()))
     }
 
-    /// Returns whether volume backups were ever turned on.
+    /// Returns whether volume backups were ever turned on or off.
     pub const fn has_policy(&self) -> bool {
         self.policy.is_some()
+    }
+
+    /// Returns whether volume backups were ever on.
+    pub fn have_backups_begun(&self) -> bool {
+        self.policy.as_ref().is_some_and(BackupPolicy::has_begun)
     }
 
     /// Takes over every value that is newer than the remembered one.

@@ -8,6 +8,23 @@ use thiserror::Error;
 
 use k3s_server_base::fix_steps;
 
+/// The steps of a fix that give volumes a second target.
+pub const SECOND_TARGET_STEPS: [&str; 2] = [
+    "copy to a disk: `k3s-server volume enable --disk SERVER:PATH`",
+    "or to the bucket of `etcd-s3`: `k3s-server volume enable --s3`",
+];
+
+/// Returns whether restic's output reports damage, for which restic 0.14 to 0.18 have no exit status.
+pub fn is_report_of_damage(output: &str) -> bool {
+    let reports = [
+        "repository contains errors",
+        "LoadIndex returned errors",
+        "ciphertext verification failed",
+        "invalid data returned",
+    ];
+    reports.iter().any(|words| output.contains(words))
+}
+
 /// The class of a failure. It selects the condition and the fix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -22,8 +39,14 @@ pub enum VolumeFailureKind {
     Unmounted,
     /// The target has no free space for backups.
     Full,
-    /// restic found damage in the repository.
+    /// A volume's new data would take too much of a card's free space, so nothing was written.
+    TooLarge,
+    /// The repository lacks a file, or has one with the wrong content.
     Damaged,
+    /// The bucket has refused a request for a reason that lasts.
+    Refused,
+    /// The board lacks restic or bubblewrap.
+    NotInstalled,
     /// A pod uses the directory that a restore would replace.
     InUse,
     /// The data has changed since a restore was planned, so the restore has to be planned again.
@@ -73,12 +96,13 @@ impl VolumeFailureKind {
                  lower --keep of `volume enable`; then run `k3s-server volume backup`"
             }
             Self::Damaged => {
-                "move the repository's directory away on the target, and run `k3s-server volume \
-                 backup`"
+                "run `k3s-server volume backup --new-repository`, which starts a new repository \
+                 beside each damaged one, and deletes nothing"
             }
+            Self::Refused => "remove that cause in the bucket or at its provider, and try again",
             Self::InUse => "repeat the command with --restart, or stop the app first",
             Self::Outdated => "repeat the command",
-            Self::Unmounted | Self::Other => return None,
+            Self::TooLarge | Self::NotInstalled | Self::Unmounted | Self::Other => return None,
         };
         Some(fix.to_owned())
     }
@@ -111,6 +135,11 @@ impl VolumeFailure {
         let fix = failures.iter().find_map(|failure| failure.fix.clone());
         let all = |first: &Self| Self { kind: first.kind, message: messages.join("\n"), fix };
         failures.first().map(all).map_or(Ok(()), Err)
+    }
+
+    /// Returns the failure for a repository that lacks a file, or has a wrong one.
+    pub fn damaged(cause: impl Display) -> Self {
+        VolumeFailureKind::Damaged.because(format!("the repository is damaged: {cause}"))
     }
 
     /// Returns the failure for a directory whose disk is not mounted.

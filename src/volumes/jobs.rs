@@ -5,7 +5,7 @@
 //! has done its part and the premises of their plan still hold.
 
 use crate::changes::VolumeChanges;
-use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
+use crate::failure::{Result, SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
 use crate::protocol::{BackupTask, JobResult, VolumeJob, VolumeTask};
 use crate::records::{
     DirectoryState, Repository, RestoreStage, RestoredChoice, VolumeAction, VolumeRecord,
@@ -72,7 +72,9 @@ pub fn finish(state: &VolumeClusterState, node: &str, result: &JobResult) -> Res
     record.set_directories(node, result.directories.as_deref().unwrap_or_default());
     note_directory_change(state, volume, record);
     match &result.job.task {
-        VolumeTask::Backup(task) if volume.node == node => finish_backup(record, task, result),
+        VolumeTask::Backup(task) if volume.node == node => {
+            finish_backup(volume, record, task, result)
+        }
         VolumeTask::Restore(_) | VolumeTask::Verify => {
             advance_restore(state, &mut changes, node, result)?
         }
@@ -95,8 +97,31 @@ pub fn note_directory_change(
     }
 }
 
-fn finish_backup(record: &mut VolumeRecord, task: &BackupTask, result: &JobResult) {
-    let JobResult { job, generations, outcome, .. } = result;
+/// Adds the fix of a volume that is too large for a card, which only a store can word.
+fn with_fix_for(volume: &Volume, failure: VolumeFailure) -> VolumeFailure {
+    if failure.kind != VolumeFailureKind::TooLarge {
+        return failure;
+    }
+
+    let mut steps = SECOND_TARGET_STEPS.map(str::to_owned).to_vec();
+    steps.extend([
+        format!("or try all the same: `k3s-server volume backup {}`", volume.label()),
+        "or free space on that card with `k3s-server volume forget --all`, or with a lower --keep \
+         of `volume enable`"
+            .to_owned(),
+        format!("or do without a copy of it: `{}`", volume.exclusion_command()),
+    ]);
+    failure.with_fix(fix_steps::numbered(steps))
+}
+
+fn finish_backup(
+    volume: &Volume,
+    record: &mut VolumeRecord,
+    task: &BackupTask,
+    result: &JobResult,
+) {
+    let JobResult { job, generations, .. } = result;
+    let outcome = &result.outcome.clone().map_err(|failure| with_fix_for(volume, failure));
     let repository = record.repository_mut(&task.target);
     if let Some(generations) = generations {
         repository.generations.clone_from(generations);

@@ -2,7 +2,7 @@
 //!
 //! # Structure
 //!
-//! Three processes take part. The store and the agent run only where the feature is turned on.
+//! Three processes take part. The store and the agent run only once backups have begun.
 //!
 //! - The daemon's [`monitor`] task publishes the state of the backups, and starts the other two.
 //! - The [`store`] runs on every server, without privileges and at a low priority. It holds restic
@@ -26,6 +26,8 @@
 //!
 //! # Invariants
 //!
+//! - A generation is deleted only after restic has found its repository whole, with a newer one in
+//!   it. A damaged repository gets no generation, and loses none.
 //! - A generation is the state of all files at one instant, unless it is marked as unverified. An
 //!   unverified one is restored only by its number, and displaces no consistent one.
 //! - Repositories and directories describe themselves. Surveys rebuild the records from them.
@@ -39,6 +41,7 @@
 
 pub mod card_space;
 pub mod failure;
+pub mod repository_names;
 
 pub mod records;
 

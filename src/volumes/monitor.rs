@@ -1,9 +1,11 @@
 //! The daemon's task for volume backups. It publishes their state, starts the store and the
 //! agent through files in `/run`, and repeats what a restore of the datastore has undone. On
-//! one server it also applies `volume-backups`, and ends the holds of interrupted commands.
+//! one server it also applies the default or `volume-backups`, and ends the holds of interrupted
+//! commands.
 //!
-//! On a cluster that never turned backups on, the task reads one key, on a tick that it shares with
-//! the other background tasks. It writes nothing, and publishes only its `StoreFacts`.
+//! On a cluster without a policy or a PersistentVolume, the task only looks for those, on a tick
+//! that it shares with the other background tasks. It writes nothing, and publishes only its
+//! `StoreFacts`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,6 +15,7 @@ use std::time::Duration;
 use crate::carry_over::RememberedVolumes;
 use crate::changes::{self, VolumeChanges};
 use crate::failure::{Context as _, Result, VolumeFailure};
+use crate::policy::{DueChange, PolicyChange};
 use crate::protocol::store_address;
 use crate::records::{BackupPolicy, BoardSurvey};
 use crate::routine_writes::{self, WriteEffect};
@@ -32,7 +35,8 @@ use k3s_server_base::{run_dir, task_health};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::AuthorityHash;
 use k3s_server_k3s::node_sync::decoded::KeysVersion;
-use k3s_server_k3s::objects::{self, secret};
+use k3s_server_k3s::objects::schema::PersistentVolume;
+use k3s_server_k3s::objects::{self, Object as _, secret};
 use k3s_server_k3s::storage::disks;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, S3Texts};
@@ -75,13 +79,13 @@ pub async fn run(node: Node, boards: ReportRegistry, config: Config) {
         cache: StateCache::default(),
     };
     loop {
-        // This comes first, because a server that reports jobs and no facts counts as an old one.
         let Monitor { node, boards, config, .. } = &monitor;
         sealer.iterate(node, boards, config).await.unwrap_or_else(task_health::failed);
         if let Err(failure) = monitor.iterate().await {
             task_health::failed(failure);
         }
-        let is_used = monitor.remembered.as_ref().is_some_and(RememberedVolumes::has_policy);
+        let is_used =
+            monitor.remembered.as_ref().is_some_and(RememberedVolumes::have_backups_begun);
         let interval = if is_used { INTERVAL } else { INTERVAL_WHEN_UNUSED };
         task_health::rest(&*monitor.node.env().clock, Timings::of_process().pause(interval)).await;
     }
@@ -94,12 +98,12 @@ impl Monitor {
             self.remembered = blocking(|| self.read_remembered());
         }
 
-        if let Some(policy) = &policy.value {
+        if let Some(policy) = policy.value.as_ref().filter(|policy| policy.has_begun()) {
             blocking(|| self.publish_and_start_units(policy))?;
         } else {
-            let is_wanted = self.are_backups_wanted()?;
-            blocking(|| self.publish_without_policy(is_wanted))?;
-            if !is_wanted {
+            let may_be_due = policy.value.is_some() || blocking(|| self.may_need_policy())?;
+            blocking(|| self.publish_without_policy(may_be_due))?;
+            if !may_be_due {
                 return Ok(());
             }
         }
@@ -136,31 +140,39 @@ impl Monitor {
         Some(RememberedVolumes::read(self.node.env(), &self.config.db_dir, cluster))
     }
 
-    /// Returns whether this server remembers a policy, or a server's file turns backups on.
-    fn are_backups_wanted(&self) -> Result<bool> {
+    /// Returns whether the cluster has a PersistentVolume, this server remembers a policy, or a
+    /// server's file has `volume-backups`.
+    fn may_need_policy(&self) -> Result<bool> {
+        let view = self.node.store().read().cannot("read the datastore")?;
+        let volumes = KeysVersion::of(&view, &[PersistentVolume::PREFIX]);
+        if volumes.cannot("read the datastore")?.count > 0
+            || self.remembered.as_ref().is_some_and(RememberedVolumes::has_policy)
+        {
+            return Ok(true);
+        }
+
         let unused_time = 0;
         let servers = VolumeClusterState::new(&[], &self.boards.all(), unused_time)?.boards;
-        let is_configured =
-            servers.iter().filter_map(policy::PolicyChange::configured_on).any(|it| it.is_enabled);
-        Ok(is_configured || self.remembered.as_ref().is_some_and(RememberedVolumes::has_policy))
+        Ok(servers.iter().any(|server| PolicyChange::configured_on(server).is_some()))
     }
 
-    /// Publishes the conditions of a cluster whose datastore has no policy, and stops the store.
-    fn publish_without_policy(&mut self, are_backups_wanted: bool) -> Result<()> {
+    /// Publishes the conditions of a cluster whose backups have not begun, and stops the store.
+    fn publish_without_policy(&mut self, may_need_policy: bool) -> Result<()> {
         let Self { node, boards, config, cache, .. } = self;
         // A restore of the datastore can remove the policy.
         if boards.own::<VolumeJobs>().is_some() {
             boards.publish(&VolumeJobs::default());
         }
 
-        let mut conditions = Vec::new();
-        if are_backups_wanted {
+        let mut report = VolumeReport::default();
+        if may_need_policy {
             cache.refresh(node, &boards.all())?;
-            conditions.clone_from(&cache.report.conditions);
+            report.conditions.clone_from(&cache.report.conditions);
+            report.lacks_copies = cache.report.lacks_copies;
         }
-        conditions.extend(unmounted_storage(boards, config));
-        if !conditions.is_empty() || boards.own::<VolumeReport>().is_some() {
-            boards.publish(&VolumeReport { conditions, ..VolumeReport::default() });
+        report.conditions.extend(unmounted_storage(boards, config));
+        if report != VolumeReport::default() || boards.own::<VolumeReport>().is_some() {
+            boards.publish(&report);
         }
 
         keep_store_running(None)
@@ -225,9 +237,17 @@ fn is_maintainer(state: &VolumeClusterState, boards: &ReportRegistry) -> bool {
 
 /// Makes the writes that only one server has to make.
 async fn maintain(datastore: &ClientTarget, state: &VolumeClusterState) -> Result<()> {
-    if let Some(change) = policy::due(state) {
-        policy::change(datastore, change).await?;
-        tracing::info!("applied `volume-backups` of the servers' configuration");
+    if policy::due(state).is_some() {
+        match policy::apply_due(datastore).await? {
+            Some(DueChange::Configured(_)) => {
+                tracing::info!("applied `volume-backups` of the servers' configuration");
+            }
+            Some(DueChange::Default) => tracing::info!(
+                "volumes are copied to another server from now on; `k3s-server volume disable` \
+                 turns that off"
+            ),
+            None => {}
+        }
     }
     for volume in state.volumes.values().filter(|it| changes::is_hold_abandoned(state, it)) {
         let mut state = state.clone();

@@ -39,6 +39,7 @@ pub struct OldCopy {
 
 impl OldCopy {
     fn in_repository(
+        state: &VolumeClusterState,
         name: &str,
         repository: &Repository,
         is_old: impl Fn(&Generation) -> bool,
@@ -57,7 +58,9 @@ impl OldCopy {
                 old.iter().map(|it| it.id.clone()).collect(),
             ),
             bytes: measured.or(old.iter().map(|it| it.bytes).max()).unwrap_or(0),
-            is_adopted: !repository.target.is_card() && !repository.is_written(),
+            is_adopted: !repository.target.is_card()
+                && !repository.is_written()
+                && !state.has_succeeded(name, &repository.target),
         }
     }
 
@@ -104,7 +107,10 @@ impl OldCopy {
     /// on a former target.
     pub fn is_only_listed(&self, state: &VolumeClusterState) -> bool {
         let OldData::Generations(target, _) = &self.data else { return false };
-        state.record(&self.volume).repository(target).is_some_and(|it| is_only_listed(state, it))
+        state
+            .record(&self.volume)
+            .repository(target)
+            .is_some_and(|it| is_only_listed(state, &self.volume, it))
     }
 
     /// Returns whether the records still have any of it.
@@ -152,9 +158,8 @@ impl fmt::Display for OldCopy {
     }
 }
 
-fn is_only_listed(state: &VolumeClusterState, repository: &Repository) -> bool {
-    !state.has_target(&repository.target)
-        || (repository.unreadable.is_some() && repository.generations.is_empty())
+fn is_only_listed(state: &VolumeClusterState, name: &str, repository: &Repository) -> bool {
+    !state.has_target(&repository.target) || state.is_foreign(name, repository)
 }
 
 /// Returns the old copies of one volume.
@@ -164,11 +169,11 @@ pub fn of_volume(state: &VolumeClusterState, name: &str) -> Vec<OldCopy> {
 
     for repository in &record.repositories {
         if !state.gets_new_copies(name) {
-            copies.push(OldCopy::in_repository(name, repository, |_| true));
+            copies.push(OldCopy::in_repository(state, name, repository, |_| true));
         } else if state.has_target(&repository.target) {
             let rule = retention::for_repository(state, &state.volumes[name], &repository.target);
             let ids = retention::kept_for_shrinks(&repository.generations, &rule);
-            let copy = OldCopy::in_repository(name, repository, |it| ids.contains(&it.id));
+            let copy = OldCopy::in_repository(state, name, repository, |it| ids.contains(&it.id));
             if !copy.is_empty() {
                 copies.push(copy);
             }
@@ -226,7 +231,7 @@ pub fn generation(state: &VolumeClusterState, name: &str, number: u64) -> Result
         [(it, one)] if newest_in_place(record, it) == Some(one) => {
             refusal(&format!("is the newest on {}", it.target))
         }
-        [(it, one)] => Ok(vec![OldCopy::in_repository(name, it, |other| other == one)]),
+        [(it, one)] => Ok(vec![OldCopy::in_repository(state, name, it, |other| other == one)]),
         [..] => refusal("exists more than once"),
     }
 }
@@ -270,7 +275,7 @@ pub fn tidied(
 
     // The cluster cannot delete the files of these repositories, so it only drops their entries.
     tidied.repositories.retain(|it| {
-        !(retention::is_wholly_forgotten(state, name, it) && is_only_listed(state, it))
+        !(retention::is_wholly_forgotten(state, name, it) && is_only_listed(state, name, it))
     });
 
     for repository in &mut tidied.repositories {

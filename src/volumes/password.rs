@@ -17,9 +17,6 @@ use k3s_server_cluster::client::ClientTarget;
 
 const POLL: Duration = Duration::from_millis(500);
 
-/// The number of polls for which a server that has just started may lack its report.
-const REPORT_POLLS: u32 = 10;
-
 /// The number of polls for which a change waits for the stores.
 const CHANGE_POLLS: u32 = 1_200;
 
@@ -31,20 +28,14 @@ pub fn current(state: &VolumeClusterState, datastore: &ClientTarget) -> Result<S
     }
 }
 
-/// Makes sure that the cluster has a password before backups are turned on. Returns the text for a
-/// new policy's field `password`, which is empty if the password is stored encrypted.
-pub async fn establish(datastore: &ClientTarget) -> Result<String> {
-    let mut polls = 0;
+/// Makes sure that the cluster has a password before backups are turned on. A new one is only ever
+/// stored encrypted.
+pub async fn establish(datastore: &ClientTarget) -> Result<()> {
     loop {
         let state = VolumeClusterState::read(datastore).await?;
         if state.sealed.is_some() || state.policy.as_ref().is_some_and(|it| !it.password.is_empty())
         {
-            return Ok(String::new());
-        }
-        if state.policy.is_none() && !state.allows_encryption() && polls < REPORT_POLLS {
-            polls += 1;
-            tokio::time::sleep(POLL).await;
-            continue;
+            return Ok(());
         }
 
         // Repositories may exist from before the datastore was restored to an earlier state.
@@ -53,11 +44,7 @@ pub async fn establish(datastore: &ClientTarget) -> Result<String> {
             Ok(earlier) if !earlier.current.is_empty() => earlier.current,
             Ok(_) | Err(_) => secrets::random(),
         };
-        let key = ClusterKey::beside(datastore);
-        if state.policy.is_none() && (key.is_err() || !state.allows_encryption()) {
-            return Ok(password);
-        }
-        let record = key?.seal(&Keyring::new(password), Vec::new());
+        let record = ClusterKey::beside(datastore)?.seal(&Keyring::new(password), Vec::new());
         state::commit(datastore, state.replacing_secrets(&record, None)).await?;
     }
 }
@@ -84,8 +71,8 @@ pub async fn change(datastore: &ClientTarget) -> Result<String> {
         let state = VolumeClusterState::read(datastore).await?;
         if !state.policy()?.password.is_empty() {
             return Err(VolumeFailure::other(
-                "the new password would be stored unencrypted; repeat the command when every \
-                 server runs this release, the upgrade has finished, and no volume is being copied",
+                "the present password is still stored unencrypted; repeat the command when no \
+                 volume is being copied or restored",
             ));
         }
         let keyring = state.keyring(&key).unwrap_or_default().changed(secrets::random());

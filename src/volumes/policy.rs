@@ -1,4 +1,5 @@
-//! Changes the cluster's settings for volume backups, by command or from `volume-backups`.
+//! Changes the cluster's settings for volume backups: by default, by command, or from
+//! `volume-backups`.
 //!
 //! That key decides whether backups are on, and the second target if it names one. A command may
 //! change everything else. While the servers' keys contradict each other, none of them applies.
@@ -9,7 +10,7 @@ use tokio::net::TcpStream;
 
 use crate::failure::{Result, VolumeFailure};
 use crate::records::{BackupPolicy, BackupTarget};
-use crate::state::{self, VolumeClusterState, VolumeHost};
+use crate::state::{self, Volume, VolumeClusterState, VolumeHost};
 use crate::{password, secrets};
 use k3s_server_appliance::boards::record::swapping;
 use k3s_server_base::timings::Timings;
@@ -62,7 +63,7 @@ impl PolicyChange {
 
     /// Returns whether the cluster has the switch and the second target of this change.
     pub fn is_in_effect(&self, state: &VolumeClusterState) -> bool {
-        self.is_enabled == state.is_enabled()
+        state.policy.as_ref().is_some_and(|policy| policy.is_enabled == self.is_enabled)
             && self.second_target.as_ref().is_none_or(|it| *it == state.second_target())
     }
 
@@ -78,7 +79,8 @@ impl PolicyChange {
 
     fn applied_to(self, mut policy: BackupPolicy, now: i64) -> BackupPolicy {
         let second = self.second_target.unwrap_or(policy.second_target.clone());
-        if !policy.is_enabled || (second.is_some() && second != policy.second_target) {
+        let has_new_target = second.is_some() && second != policy.second_target;
+        if self.is_enabled && (!policy.is_enabled || has_new_target) {
             policy.enabled_at = now;
         }
         policy.is_enabled = self.is_enabled;
@@ -96,38 +98,100 @@ impl PolicyChange {
     }
 }
 
-/// Returns the change that the servers' configuration asks for. The first policy waits for the
-/// reports of all servers, so that its password is never stored unencrypted.
-pub fn due(state: &VolumeClusterState) -> Option<PolicyChange> {
-    let mut all = state.boards.iter().filter_map(PolicyChange::configured_on);
-    let change = all.find(|it| !it.is_in_effect(state) && it.contradicted_by(state).is_none());
-    if state.policy.is_some() || state.allows_encryption() { change } else { None }
+/// Returns whether the owner has left backups on, even if they have not begun.
+pub fn are_copies_wanted(state: &VolumeClusterState) -> bool {
+    match &state.policy {
+        Some(policy) => policy.is_enabled,
+        None => state.boards.iter().filter_map(PolicyChange::configured_on).all(|it| it.is_enabled),
+    }
+}
+
+/// A change of the policy that the servers make by themselves.
+#[derive(Clone, Debug)]
+pub enum DueChange {
+    /// The servers' `volume-backups` asks for it.
+    Configured(PolicyChange),
+    /// Backups begin, because nobody has decided otherwise.
+    Default,
+}
+
+/// Returns the change that is due.
+pub fn due(state: &VolumeClusterState) -> Option<DueChange> {
+    let configured: Vec<_> = state.boards.iter().filter_map(PolicyChange::configured_on).collect();
+    if configured.is_empty() && is_default_due(state) {
+        return Some(DueChange::Default);
+    }
+
+    let mut changes = configured.into_iter().filter(|change| !change.is_in_effect(state));
+    changes.find(|change| change.contradicted_by(state).is_none()).map(DueChange::Configured)
+}
+
+/// Returns whether backups begin now without any setting. They wait for the first volume, so that a
+/// cluster without one runs no store and no survey.
+fn is_default_due(state: &VolumeClusterState) -> bool {
+    let running = state.boards.iter().filter(|board| board.is_up && board.facts.is_some());
+    let releases: Vec<_> = running.map(|board| &board.release).collect();
+    // A board that waits for its upgrade or for new settings may lack the owner's choice.
+    let is_changing = state.has_rollout
+        || state.is_format_held
+        || releases.iter().any(|release| *release != releases[0]);
+
+    state.policy.is_none()
+        && releases.len() > 1
+        && !is_changing
+        && state.volumes.values().any(Volume::needs_copy)
+}
+
+/// Makes the change that is due, if it still is in the quorum's state. Returns that change.
+pub async fn apply_due(datastore: &ClientTarget) -> Result<Option<DueChange>> {
+    let state = VolumeClusterState::read(datastore).await?;
+    let Some(due) = due(&state) else { return Ok(None) };
+    let change = match &due {
+        DueChange::Configured(change) => change.clone(),
+        DueChange::Default => PolicyChange { is_enabled: true, ..PolicyChange::default() },
+    };
+    let is_stored = store(datastore, state, change).await?;
+    Ok(is_stored.then_some(due))
 }
 
 /// Changes the policy. Turning backups off keeps the copies and their password.
 pub async fn change(datastore: &ClientTarget, change: PolicyChange) -> Result<()> {
-    let state = VolumeClusterState::read(datastore).await?;
-    if let Some(VolumeHost { name, .. }) = change.contradicted_by(&state) {
-        let message =
-            format!("`volume-backups` in the configuration of {name} asks for something else");
-        let fix = "change or remove that key in your file, and run `k3s-server config apply FILE`";
-        return Err(VolumeFailure::other(message).with_fix(fix));
+    loop {
+        let state = VolumeClusterState::read(datastore).await?;
+        if let Some(VolumeHost { name, .. }) = change.contradicted_by(&state) {
+            let message =
+                format!("`volume-backups` in the configuration of {name} asks for something else");
+            let fix =
+                "change or remove that key in your file, and run `k3s-server config apply FILE`";
+            return Err(VolumeFailure::other(message).with_fix(fix));
+        }
+
+        // The default may begin at the same time.
+        if store(datastore, state, change.clone()).await? {
+            return Ok(());
+        }
     }
-    let password = match (change.is_enabled, &state.policy) {
-        (true, _) => password::establish(datastore).await?,
-        (false, Some(policy)) => policy.password.clone(),
-        (false, None) => return Ok(()),
-    };
+}
+
+/// Stores a change unless the policy is no longer that of `state`, and returns whether it did. "Off"
+/// is stored too, so that the default never undoes it.
+async fn store(
+    datastore: &ClientTarget,
+    state: VolumeClusterState,
+    change: PolicyChange,
+) -> Result<bool> {
+    if change.is_enabled {
+        password::establish(datastore).await?;
+    }
+
     let policy = state.policy.unwrap_or_else(|| BackupPolicy {
         interval_seconds: DEFAULT_INTERVAL_SECONDS,
         keep: DEFAULT_KEEP,
-        password,
         server_secret: secrets::random(),
         ..BackupPolicy::default()
     });
     let write = swapping(state.policy_revision, Some(&change.applied_to(policy, state.now)));
-    let conflict = || VolumeFailure::other("another command changed the settings at the same time");
-    state::commit(datastore, write).await?.then_some(()).ok_or_else(conflict)
+    state::commit(datastore, write).await
 }
 
 /// Waits until the stores of the running servers accept connections, and returns the names of the

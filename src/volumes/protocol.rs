@@ -11,6 +11,7 @@
 //! | `POST /progress` | [`RequestProgress`] | the names of the pods that use the volume on this board |
 //! | `POST /result` | [`JobResult`] | |
 //! | `POST /session` | [`SessionRequest`] | [`RepositorySession`] |
+//! | `GET /repository/last-failure` | | `Option<VolumeFailure>` of the session's storage |
 //! | `/repository/…` | restic's REST API | |
 //!
 //! A board authenticates with its name and key (HTTP Basic), and restic with a session's token. The
@@ -23,10 +24,15 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Result;
-use crate::records::{BackupTarget, BoardSurvey, Generation, RestoreOrder, VolumeDirectory};
+use crate::records::{
+    BackupExceptions, BackupTarget, BoardSurvey, Generation, RestoreOrder, VolumeDirectory,
+};
 
 /// The distance between a server's peer port and the port of its store: 2382 by default.
 const PORT_OFFSET: u16 = 2;
+
+/// The path below a session's repository that has the last failure of its storage.
+pub const LAST_FAILURE: &str = "last-failure";
 
 /// The summary of a restore that had nothing to do.
 pub const PRESENT: &str = "its directory is present, and was left as it is";
@@ -47,6 +53,9 @@ pub struct BackupTask {
     pub retention: Retention,
     /// Whether an empty or diverged directory is accepted.
     pub force: bool,
+    /// The other things that the operator has allowed.
+    #[serde(default)]
+    pub exceptions: BackupExceptions,
     /// The number of earlier successes, which selects the part of the repository to check.
     pub successes: u32,
     /// How the volume is read.
@@ -208,6 +217,9 @@ pub enum SurveyFinding {
         target: BackupTarget,
         /// The digest in the record when the survey began. A backup since then knows better.
         recorded: String,
+        /// The digest that the store has computed, which includes unreadable snapshots.
+        #[serde(default)]
+        found: String,
         /// Its content, or the reason why restic cannot read it.
         content: Result<RepositoryContent>,
     },
@@ -258,6 +270,26 @@ pub struct SessionRequest {
     pub target: BackupTarget,
     /// Whether the session may change the repository.
     pub writes: bool,
+    /// Whether the session is for a new repository beside the present one, which is damaged.
+    #[serde(default)]
+    pub starts_successor: bool,
+}
+
+impl SessionRequest {
+    /// Returns the request for a session that only reads.
+    pub fn reading(volume: &str, target: &BackupTarget) -> Self {
+        Self {
+            volume: volume.to_owned(),
+            target: target.clone(),
+            writes: false,
+            starts_successor: false,
+        }
+    }
+
+    /// Returns the request for a session that may change the repository.
+    pub fn writing(volume: &str, target: &BackupTarget) -> Self {
+        Self { writes: true, ..Self::reading(volume, target) }
+    }
 }
 
 /// Exclusive access to a repository, until the next session on it is opened.
@@ -267,6 +299,20 @@ pub struct RepositorySession {
     pub token: String,
     /// The password of the repository.
     pub password: String,
+    /// The state of the repository when the session began.
+    #[serde(flatten)]
+    pub facts: RepositoryFacts,
+}
+
+/// What a store knows about a repository without its password.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RepositoryFacts {
     /// Whether `restic init` has completed.
     pub is_initialized: bool,
+    /// The bytes that a session which writes to a card can use above the card's reserve.
+    pub card_space: Option<u64>,
+    /// The sizes of the index files and the snapshots by their ids, for a session that writes to a
+    /// bucket. restic reads these from its cache, and would not notice that one was cut off.
+    pub metadata_sizes: BTreeMap<String, u64>,
 }

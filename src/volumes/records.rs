@@ -55,11 +55,18 @@ pub struct BackupPolicy {
     pub is_keep_explicit: bool,
     /// A disk or S3, in addition to another server.
     pub second_target: Option<BackupTarget>,
-    /// The password of the repositories, for older releases. It is empty once it is stored
-    /// encrypted; see `secrets`.
+    /// The unencrypted password that releases up to 0.10.0 could store. `sealing` moves it into
+    /// the encrypted record.
     pub password: String,
     /// The secret from which the keys of servers are derived while `password` is set.
     pub server_secret: String,
+}
+
+impl BackupPolicy {
+    /// Returns whether backups were ever on. Otherwise the policy only records the owner's "off".
+    pub const fn has_begun(&self) -> bool {
+        self.is_enabled || self.enabled_at != 0
+    }
 }
 
 impl ClusterRecord for BackupPolicy {
@@ -359,6 +366,16 @@ impl Repository {
         self.successes > 0 || self.generations.iter().any(|it| it.time == self.attempted_at)
     }
 
+    /// Returns whether the last attempt has succeeded, and so has found the repository whole.
+    pub const fn was_found_whole(&self) -> bool {
+        self.successes > 0 && self.failure.is_none() && !self.is_running
+    }
+
+    /// Returns whether the last attempt has found it damaged.
+    pub fn is_damaged(&self) -> bool {
+        self.has_failed_with(VolumeFailureKind::Damaged)
+    }
+
     /// Returns whether the last attempt has failed with a failure of this kind.
     pub fn has_failed_with(&self, kind: VolumeFailureKind) -> bool {
         self.failure.as_ref().is_some_and(|failure| failure.kind == kind)
@@ -412,6 +429,16 @@ pub struct RestoreBasis {
     pub was_node_up: bool,
 }
 
+/// What a requested backup may do, and a scheduled one never does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupExceptions {
+    /// Whether it is attempted although the volume seems too large for the receiver's card.
+    pub ignores_size: bool,
+    /// Whether it starts a new repository if it finds the present one damaged.
+    pub replaces_damaged: bool,
+}
+
 /// An action that the operator can request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -426,6 +453,9 @@ pub enum VolumeAction {
         /// after that restore completes the request.
         #[serde(default)]
         follows_restore: bool,
+        /// The other things that the operator has allowed.
+        #[serde(default)]
+        exceptions: BackupExceptions,
     },
     /// A restore or a move.
     Restore(RestoreOrder),

@@ -2,7 +2,8 @@
 //!
 //! A copy is deleted unasked only if the same place holds a newer copy that continues it
 //! ([`continuity`]). A volume's generations on the cards of all servers are one series, and those
-//! on the second target are another.
+//! on the second target are another. That newer copy must have been seen to be whole, and a
+//! repository that was found damaged loses nothing.
 //!
 //! The functions that delete take [`DeletableSnapshots`], [`DeletableRepository`] or
 //! [`ForgottenDirectory`]. Only this module creates those, by that rule or for `volume forget`.
@@ -11,7 +12,6 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::failure::VolumeFailureKind;
 use crate::generations::{self, ResticSnapshot, complete};
 use crate::protocol::{Retention, SurveyedTarget, VolumeJob};
 use crate::records::{
@@ -129,7 +129,7 @@ pub fn for_repository(
     }
 
     let elsewhere = in_same_place(state, volume, target)
-        .filter(|repository| repository.target != *target)
+        .filter(|repository| repository.target != *target && !repository.is_damaged())
         .flat_map(|repository| &repository.generations)
         .map(|generation| Generation { past: None, ..generation.clone() })
         .collect();
@@ -249,7 +249,7 @@ fn may_be_thinned(state: &VolumeClusterState, name: &str, repository: &Repositor
     is_long_unused
         && repository.generations.len() > 1
         && repository.is_written()
-        && !repository.has_failed_with(VolumeFailureKind::Damaged)
+        && !repository.is_damaged()
 }
 
 /// Returns the ids of the last generation's ancestors, except for those of the `kept_instants`.
@@ -364,7 +364,7 @@ impl DeletableRepository {
         repository: &Repository,
         receiver: Option<&BackupTarget>,
     ) -> Option<Self> {
-        let Repository { generations, listing, unreadable, .. } = repository;
+        let Repository { generations, listing, .. } = repository;
         let is_deletable = if state.gets_new_copies(name) {
             is_superseded(state, &state.volumes[name], repository, receiver?)
         } else {
@@ -372,13 +372,12 @@ impl DeletableRepository {
             let is_leftover = generations.is_empty()
                 && listing.is_empty()
                 && repository.attempted_at != 0
-                && repository.successes == 0;
+                && repository.successes == 0
+                && !repository.is_damaged();
             is_leftover || is_wholly_forgotten(state, name, repository)
         };
 
-        // Snapshots that no password of this cluster has opened may belong to another one.
-        let is_foreign = unreadable.is_some() && generations.is_empty();
-        if !is_deletable || is_foreign {
+        if !is_deletable || state.is_foreign(name, repository) {
             return None;
         }
         Some(Self { listing: listing.clone() })
@@ -411,7 +410,12 @@ pub(crate) fn is_superseded(
 ) -> bool {
     let Repository { target, generations, unreadable, .. } = repository;
     let is_previous_receiver = target.is_card() && target != receiver;
-    if !is_previous_receiver || unreadable.is_some() || has_recent_request(state, volume) {
+    let is_intact = unreadable.is_none() && !repository.is_damaged();
+    if !is_previous_receiver || !is_intact || has_recent_request(state, volume) {
+        return false;
+    }
+    // Without its successor, a damaged repository would have the volume's name again.
+    if state.earlier_repositories(&volume.name).any(|(_, it)| it.repository(target).is_some()) {
         return false;
     }
     let Some(newest) = newest_confirmed_copy(state, volume, receiver) else { return false };
@@ -435,8 +439,8 @@ fn has_recent_request(state: &VolumeClusterState, volume: &Volume) -> bool {
     })
 }
 
-/// Returns a volume's newest generation on the receiver, if that is known to be readable now and to
-/// survive a reboot.
+/// Returns a volume's newest generation on the receiver, if the last backup has found that whole,
+/// and it is known to be readable now and to survive a reboot.
 fn newest_confirmed_copy<'a>(
     state: &'a VolumeClusterState,
     volume: &Volume,
@@ -450,7 +454,8 @@ fn newest_confirmed_copy<'a>(
     }
 
     let repository = state.record(&volume.name).repository(receiver)?;
-    if repository.unreadable.is_some() || state.obstacle(receiver).is_some() {
+    let is_readable = repository.unreadable.is_none() && state.obstacle(receiver).is_none();
+    if !is_readable || !repository.was_found_whole() {
         return None;
     }
     repository.newest()

@@ -10,8 +10,8 @@ use sha2::{Digest as _, Sha256};
 use crate::failure::VolumeFailureKind;
 use crate::protocol::{BackupTask, SessionRequest, VolumeJob, VolumeTask};
 use crate::records::{
-    BackupPolicy, BackupTarget, DirectoryState, Repository, RestoreOrder, RestoreStage,
-    VolumeAction, VolumeRequest,
+    BackupExceptions, BackupPolicy, BackupTarget, DirectoryState, Repository, RestoreOrder,
+    RestoreStage, VolumeAction, VolumeRequest,
 };
 use crate::state::{Volume, VolumeClusterState, VolumeHost};
 use crate::{apps, history, retention};
@@ -48,8 +48,8 @@ pub fn receiver(state: &VolumeClusterState, volume: &Volume) -> Option<BackupTar
 struct ReceiverRank {
     is_gone: bool,
     is_volatile: bool,
-    /// The time of the last attempt, if that found the card full.
-    full_at: Option<i64>,
+    /// The time of the last attempt, if that found the card too full or the repository damaged.
+    unusable_at: Option<i64>,
     newest_generation: Reverse<Option<u64>>,
     is_down: bool,
     /// A hash that spreads the volumes, and finds a repository again if its record is lost.
@@ -71,12 +71,12 @@ fn best_receiver(
             continue;
         }
 
-        let full = repository.filter(|it| it.has_failed_with(VolumeFailureKind::Full));
+        let unusable = repository.filter(|it| is_unusable(it));
         let newest = repository.and_then(|it| it.generations.last());
         let rank = ReceiverRank {
             is_gone: is_gone(board),
             is_volatile: board.is_store_volatile(),
-            full_at: full.map(|repository| repository.attempted_at),
+            unusable_at: unusable.map(|repository| repository.attempted_at),
             newest_generation: Reverse(newest.map(|generation| generation.number)),
             is_down: !board.is_up,
             hash: Sha256::digest(format!("{}/{}", volume.name, board.name)).to_vec(),
@@ -85,6 +85,12 @@ fn best_receiver(
     }
 
     receivers.into_values().next()
+}
+
+/// Returns whether the last attempt has failed for a reason that another receiver may not have.
+fn is_unusable(repository: &Repository) -> bool {
+    use VolumeFailureKind::{Damaged, Full, TooLarge};
+    [Full, TooLarge, Damaged].into_iter().any(|kind| repository.has_failed_with(kind))
 }
 
 fn is_due(policy: &BackupPolicy, repository: Option<&Repository>, now: i64) -> bool {
@@ -144,7 +150,14 @@ fn scheduled_backup(state: &VolumeClusterState, node: &str) -> Option<VolumeJob>
     let local = state.volumes.values().filter(|volume| volume.node == node);
     let due = local.filter_map(|volume| Some((volume, due_target(state, volume)?)));
     let (volume, target) = due.min_by_key(|(_, target)| !target.is_card())?;
-    Some(backup_job(state, volume, &target, false))
+
+    // The retries of a volume that no card has space for must not repeat its companions' backups.
+    let repository = state.record(&volume.name).repository(&target);
+    let mut task = backup_task_with_companions(state, volume, &target);
+    if repository.is_some_and(|it| it.has_failed_with(VolumeFailureKind::TooLarge)) {
+        task.companions.clear();
+    }
+    Some(job_of(state, volume, node, VolumeTask::Backup(task)))
 }
 
 /// Returns a node's part in the pending request of a volume.
@@ -153,7 +166,11 @@ fn requested_job(state: &VolumeClusterState, volume: &Volume, node: &str) -> Opt
     let job = match &request.action {
         VolumeAction::Backup { .. } if volume.node != node => return None,
         VolumeAction::Backup { .. } if is_reserved_for_others(state, volume) => return None,
-        VolumeAction::Backup { target, force, .. } => backup_job(state, volume, target, *force),
+        VolumeAction::Backup { target, force, exceptions, .. } => {
+            let task = backup_task_with_companions(state, volume, target);
+            let task = BackupTask { force: *force, exceptions: *exceptions, ..task };
+            job_of(state, volume, node, VolumeTask::Backup(task))
+        }
         VolumeAction::Restore(_) => restore_job(state, request.id, node)?,
     };
     Some(VolumeJob { request: Some(request.id), ..job })
@@ -250,8 +267,22 @@ fn due_target(state: &VolumeClusterState, volume: &Volume) -> Option<BackupTarge
     targets(state, volume).into_iter().find(|target| {
         // A receiver that reboots is waited for, and is no reason for a failure.
         let is_away = target.is_card() && state.store_of(target).is_err();
-        !is_away && is_due(policy, record.repository(target), state.now)
+        let repository = record.repository(target);
+        let is_wanted = is_due(policy, repository, state.now)
+            || repository.is_some_and(|it| lacks_first_files(state, volume, it));
+        !is_away && is_wanted
     })
+}
+
+/// Returns whether a volume has got its first files since a repository got an empty copy of it. The
+/// first backup often comes before the app has started.
+fn lacks_first_files(state: &VolumeClusterState, volume: &Volume, repository: &Repository) -> bool {
+    let has_files =
+        state.live_directory(volume).is_some_and(|it| it.state == DirectoryState::Present);
+    has_files
+        && repository.was_found_whole()
+        && repository.newest().is_some_and(|newest| newest.bytes == 0)
+        && repository.attempted_at < state.record(&volume.name).directory_changed_at
 }
 
 /// Returns whether the schedule copies a volume. A released volume may have been excluded by its
@@ -272,12 +303,11 @@ pub fn is_scheduled(state: &VolumeClusterState, volume: &Volume) -> bool {
 
 /// Returns the backup of a volume and its companions. They share the target, so that one server has
 /// all of an instant.
-fn backup_job(
+fn backup_task_with_companions(
     state: &VolumeClusterState,
     volume: &Volume,
     target: &BackupTarget,
-    force: bool,
-) -> VolumeJob {
+) -> BackupTask {
     let group = apps::copied_together(state, volume);
     let follows_restore = group
         .iter()
@@ -290,9 +320,7 @@ fn backup_job(
         companions.push(job_of(state, other, &other.node, VolumeTask::Backup(task)));
     }
 
-    let task =
-        BackupTask { force, companions, ..backup_task(state, volume, target, follows_restore) };
-    job_of(state, volume, &volume.node, VolumeTask::Backup(task))
+    BackupTask { companions, ..backup_task(state, volume, target, follows_restore) }
 }
 
 /// Returns whether a repository lacks the data of a restore, and no lasting failure is the cause.
@@ -319,6 +347,7 @@ fn backup_task(
         target: target.clone(),
         retention,
         force: false,
+        exceptions: BackupExceptions::default(),
         successes: repository.map_or(0, |repository| repository.successes),
         options: apps::copy_options(state, volume),
         companions: Vec::new(),

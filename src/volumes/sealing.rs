@@ -1,7 +1,7 @@
 //! The daemon's part in keeping the passwords encrypted; `secrets` has the design.
 //!
-//! The leader encrypts the password of an existing cluster once every server can read the result,
-//! and replaces the servers' secret in the same write.
+//! The leader encrypts a password that an earlier release has stored in the policy, and replaces the
+//! servers' secret in the same write.
 
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt as _;
@@ -33,7 +33,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 pub fn is_encryption_due(state: &VolumeClusterState) -> bool {
     let is_plain = state.policy.as_ref().is_some_and(|policy| !policy.password.is_empty());
     // A running agent could not report its result with the previous key.
-    is_plain && state.allows_encryption() && !state.has_running_job()
+    is_plain && !state.has_running_job()
 }
 
 /// A write that is due.
@@ -66,7 +66,8 @@ impl Sealer {
         boards: &ReportRegistry,
         config: &Config,
     ) -> Result<()> {
-        let policy = record::get::<BackupPolicy>(node).map(|found| found.value);
+        let policy = record::get::<BackupPolicy>(node)
+            .map(|found| found.value.filter(BackupPolicy::has_begun));
         let change = match policy.cannot("read the policy") {
             Ok(Some(policy)) => blocking(|| self.decide(node, boards, config, &policy)),
             Ok(None) => {

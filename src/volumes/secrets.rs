@@ -8,8 +8,8 @@
 //!
 //! The keys of the servers' agents are derived from the CA's key too, so no record holds them.
 //!
-//! Servers of older releases read both secrets from the policy. While such a server is a member,
-//! the policy has a password, and its `server_secret` applies; see `sealing`.
+//! Releases up to 0.10.0 could store both secrets in the policy. They apply until `sealing` has
+//! replaced them.
 
 use std::fs;
 use std::path::PathBuf;

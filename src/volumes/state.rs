@@ -16,11 +16,13 @@ use crate::records::{
     BackupPolicy, BackupTarget, BoardSurvey, CrowdedTargets, HOLD_PREFIX, RECORD_PREFIX,
     Repository, SURVEY_PREFIX, SurveyRequest, VolumeDirectory, VolumeRecord,
 };
+use crate::repository_names;
 use crate::secrets::{ClusterKey, Keyring, PendingChange, SealedKeyring, StoreFacts};
 use k3s_server_appliance::boards::record::{self, ClusterRecord, swapping, swapping_at};
 use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
 use k3s_server_appliance::boards::{self, ReportedBoard, silence};
-use k3s_server_appliance::conditions::formatting::unix;
+use k3s_server_appliance::conditions::BoardMeasurements;
+use k3s_server_appliance::conditions::formatting::{one_line, unix};
 use k3s_server_appliance::rollout::{BoardState, RegisteredWorkers, RolloutReport, RolloutView};
 use k3s_server_base::env::host;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
@@ -112,6 +114,16 @@ impl Volume {
         self.node == node && self.path == path
     }
 
+    /// Returns whether it is in use, and its owner has not chosen to do without a copy of it.
+    pub const fn needs_copy(&self) -> bool {
+        !self.is_released && (self.exclusion.is_none() || self.omission.is_some())
+    }
+
+    /// Returns the command with which its owner does without a copy of it.
+    pub fn exclusion_command(&self) -> String {
+        format!("kubectl annotate --overwrite {} {BACKUP}=false", one_line(&self.annotated_object))
+    }
+
     /// Returns the namespace of its claim.
     pub fn namespace(&self) -> &str {
         self.claim.split('/').next().unwrap_or_default()
@@ -143,19 +155,14 @@ pub struct VolumeHost {
     pub lacks_surveys: bool,
     /// What a server of this release reports about its store.
     pub facts: Option<StoreFacts>,
-    /// Whether it is a server that has reported on the backups, in any release.
-    pub has_seen_policy: bool,
+    /// The release of k3s-server on a server that has reported it.
+    pub release: Option<String>,
 }
 
 impl VolumeHost {
     /// Returns whether a reboot erases the repositories on its card.
     pub fn is_store_volatile(&self) -> bool {
         self.facts.as_ref().is_some_and(|facts| facts.is_volatile)
-    }
-
-    /// Returns whether it is known to run a release that needs the secrets in the policy.
-    pub const fn has_plain_secrets_only(&self) -> bool {
-        self.has_seen_policy && self.facts.is_none()
     }
 }
 
@@ -177,7 +184,7 @@ pub struct ClaimFacts {
 /// The state of the cluster at one revision.
 #[derive(Clone, Default)]
 pub struct VolumeClusterState {
-    /// The policy; `None` if backups were never turned on.
+    /// The policy; `None` until backups are first turned on or off.
     pub policy: Option<BackupPolicy>,
     /// The encrypted passwords.
     pub sealed: Option<SealedKeyring>,
@@ -420,10 +427,10 @@ impl VolumeClusterState {
         Self::new(&keys, &reports, unix(host::env().clock.wall()))
     }
 
-    /// Returns the policy, or a failure if backups were never turned on.
+    /// Returns the policy, or a failure if backups have not begun.
     pub fn policy(&self) -> Result<&BackupPolicy> {
-        self.policy.as_ref().ok_or_else(|| {
-            VolumeFailure::other("volume backups were never turned on")
+        self.policy.as_ref().filter(|policy| policy.has_begun()).ok_or_else(|| {
+            VolumeFailure::other("this cluster has not copied any volume yet")
                 .with_fix("run `k3s-server volume enable`")
         })
     }
@@ -438,11 +445,6 @@ impl VolumeClusterState {
             None => "the datastore has no password for the volume backups",
         };
         Some(keyring).filter(|it| !it.current.is_empty()).ok_or_else(|| VolumeFailure::other(cause))
-    }
-
-    /// Returns whether every server reads an encrypted keyring, and none is about to be downgraded.
-    pub fn allows_encryption(&self) -> bool {
-        !self.is_format_held && self.boards.iter().all(|it| !it.is_server || it.facts.is_some())
     }
 
     /// Returns whether an agent may be working with a key or a password that it got earlier.
@@ -544,6 +546,30 @@ impl VolumeClusterState {
         all.map(|(name, _)| name.as_str()).collect()
     }
 
+    /// Returns the names and the records of a volume's damaged repositories that have a successor.
+    pub fn earlier_repositories<'a>(
+        &'a self,
+        volume: &'a str,
+    ) -> impl Iterator<Item = (&'a str, &'a VolumeRecord)> {
+        let all = self.records.iter().map(|(name, (record, _))| (name.as_str(), record));
+        all.filter(move |(name, _)| repository_names::volume_of_earlier(name) == Some(volume))
+    }
+
+    /// Returns whether this cluster has written the successor of the repository with this name, and
+    /// so has made that repository too.
+    pub fn has_succeeded(&self, name: &str, target: &BackupTarget) -> bool {
+        let Some(volume) = repository_names::volume_of_earlier(name) else { return false };
+        self.record(volume).repository(target).is_some_and(Repository::is_written)
+    }
+
+    /// Returns whether a repository may be another cluster's, because no password of this one has
+    /// ever opened it.
+    pub fn is_foreign(&self, name: &str, repository: &Repository) -> bool {
+        repository.unreadable.is_some()
+            && repository.generations.is_empty()
+            && !self.has_succeeded(name, &repository.target)
+    }
+
     /// Returns the directory that a volume's pods get, as its board has last reported it.
     pub fn live_directory(&self, volume: &Volume) -> Option<&VolumeDirectory> {
         self.record(&volume.name).directory(&volume.node, &volume.path)
@@ -552,9 +578,8 @@ impl VolumeClusterState {
     /// Returns the repositories without a volume that this cluster has never been able to read.
     pub fn unreadable_copies(&self) -> impl Iterator<Item = (&String, &Repository)> {
         self.records.iter().filter_map(|(name, (record, _))| {
-            let is_unread = |it: &&Repository| {
-                it.unreadable.is_some() && it.generations.is_empty() && self.has_target(&it.target)
-            };
+            let is_unread =
+                |it: &&Repository| self.is_foreign(name, it) && self.has_target(&it.target);
             let found = record.repositories.iter().find(is_unread)?;
             (!self.volumes.contains_key(name) && !record.is_dismissed).then_some((name, found))
         })
@@ -700,7 +725,7 @@ fn boards(reports: &[ReportedBoard], view: &RolloutView) -> Vec<VolumeHost> {
             silent_for: report.silent_for,
             store: if jobs.is_some() || !report.has_reported { address } else { None },
             facts: report.section(),
-            has_seen_policy: jobs.is_some(),
+            release: report.section::<BoardMeasurements>().map(|it| it.release),
             member: report.member.id.get(),
             lacks_surveys: jobs.as_ref().is_some_and(|jobs| !jobs.makes_surveys),
             bucket: jobs.as_ref().and_then(|jobs| jobs.bucket.clone()),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 
 use crate::annotations::{BACKUP, EXCLUDE, PAUSE};
-use crate::policy::{self, PolicyChange};
+use crate::policy::{self, DueChange, PolicyChange};
 use crate::records::{BackupPolicy, BackupTarget, Generation, VolumeRecord};
 use crate::schedule;
 use crate::sealing::is_encryption_due;
@@ -99,7 +99,6 @@ fn cluster(objects: &[KeyValue]) -> VolumeClusterState {
             is_up: true,
             store: Some(([127, 0, 0, number], 2382).into()),
             facts: Some(StoreFacts::default()),
-            has_seen_policy: true,
             ..VolumeHost::default()
         });
     }
@@ -361,26 +360,37 @@ fn store_in_memory_receives_copies_only_as_a_last_resort_and_is_then_a_condition
 }
 
 #[test]
-fn password_is_encrypted_only_while_every_server_can_read_it() {
+fn stored_plain_password_is_encrypted_as_soon_as_no_agent_runs() {
+    let mut state = cluster(&[provisioned("a")]);
+    assert!(!is_encryption_due(&state));
+
+    state.policy.as_mut().unwrap().password = "plain".into();
+    state.boards[2].facts = None;
+    assert!(is_encryption_due(&state));
+
+    let target = BackupTarget::Server("pi-2".into());
+    state.records.entry("a".into()).or_default().0.repository_mut(&target).is_running = true;
+    assert!(!is_encryption_due(&state));
+}
+
+#[test]
+fn backups_begin_by_default_with_a_volume_and_two_servers_unless_the_owner_has_chosen() {
     type Change = fn(&mut VolumeClusterState);
-    let running: Change = |state| {
-        let target = BackupTarget::Server("pi-2".into());
-        state.records.entry("a".into()).or_default().0.repository_mut(&target).is_running = true;
-    };
-    let unknown: Change =
-        |state| (state.boards[2].facts, state.boards[2].has_seen_policy) = (None, false);
-    let cases: [(&str, Change, bool); 5] = [
-        ("all are new", |_| (), true),
-        ("one is old", |state| state.boards[2].facts = None, false),
-        ("one has not reported", unknown, false),
-        ("the upgrade may be undone", |state| state.is_format_held = true, false),
-        ("an agent runs", running, false),
+    let cases: [(&str, Change, bool); 10] = [
+        ("three servers", |_| (), true),
+        ("one has not reported", |it| it.boards[2].facts = None, true),
+        ("one server", |it| it.boards.truncate(1), false),
+        ("no volume", |it| it.volumes.clear(), false),
+        ("excluded", |it| it.volumes.get_mut("a").unwrap().exclusion = Some("excluded"), false),
+        ("turned off", |it| it.policy = Some(BackupPolicy::default()), false),
+        ("key", |it| it.boards[1].facts.as_mut().unwrap().setting = Some("false".into()), false),
+        ("rollout", |it| it.has_rollout = true, false),
+        ("unfinished upgrade", |it| it.is_format_held = true, false),
+        ("two releases", |it| it.boards[1].release = Some("0.10.0".into()), false),
     ];
-    for (case, change, is_due) in cases {
-        let mut state = cluster(&[provisioned("a")]);
+    for (case, change, expected) in cases {
+        let mut state = VolumeClusterState { policy: None, ..cluster(&[provisioned("a")]) };
         change(&mut state);
-        assert!(!is_encryption_due(&state), "{case}");
-        state.policy.as_mut().unwrap().password = "plain".into();
-        assert_eq!(is_encryption_due(&state), is_due, "{case}");
+        assert_eq!(matches!(policy::due(&state), Some(DueChange::Default)), expected, "{case}");
     }
 }

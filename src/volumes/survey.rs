@@ -14,7 +14,7 @@ use crate::records::{
     VolumeDirectory, VolumeRecord,
 };
 use crate::state::{Volume, VolumeClusterState, VolumeHost};
-use crate::{history, jobs, retention, schedule};
+use crate::{history, jobs, repository_names, retention, schedule};
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::{self, ObjectChange};
@@ -60,7 +60,9 @@ fn due_targets(state: &VolumeClusterState, board: &VolumeHost) -> Option<Vec<Bac
 
     let last = state.surveys.get(&board.node)?;
     let has_new_target = !last.is_unsupported && targets.iter().any(|it| !last.has_tried(it));
-    if !has_new_target && state.now.abs_diff(last.time) < INTERVAL {
+    // Each survey is a write, and a cluster without volumes has no directory to look at.
+    let is_idle = state.volumes.is_empty() && state.records.is_empty() && last.failures.is_empty();
+    if !has_new_target && (is_idle || state.now.abs_diff(last.time) < INTERVAL) {
         return None;
     }
 
@@ -266,7 +268,7 @@ pub fn apply(
             record.claim.clone_from(&volume.claim);
             Some((name, record))
         }
-        SurveyFinding::Repository { volume: name, target, recorded, content } => {
+        SurveyFinding::Repository { volume: name, target, recorded, found, content } => {
             let mut record = record_for_finding(state, &name);
             let listing = record.repository(&target).map_or("", |it| &it.listing);
             if listing != recorded.trim_end_matches('?') || !may_list(state, node, &target) {
@@ -286,6 +288,11 @@ pub fn apply(
                     }
                 }
                 Err(failure) => repository.unreadable = Some(failure.message),
+            }
+
+            // A deletion compares the files, and restic does not list all of a damaged repository's.
+            if repository_names::volume_of_earlier(&name).is_some() {
+                record.repository_mut(&target).listing = found;
             }
             Some((name, record))
         }

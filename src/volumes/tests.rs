@@ -8,8 +8,8 @@ use crate::generations::{self, BASE_TAG, ResticSnapshot, StoredGeneration};
 use crate::pods::ClaimUser;
 use crate::protocol::{JobResult, Retention, SessionRequest, SurveyFinding, VolumeTask};
 use crate::records::{
-    BackupPolicy, BackupTarget, BoardSurvey, DirectoryState, Generation, Repository, RestoreOrder,
-    VolumeAction, VolumeDirectory, VolumeRecord, VolumeRequest,
+    BackupExceptions, BackupPolicy, BackupTarget, BoardSurvey, DirectoryState, Generation,
+    Repository, RestoreOrder, VolumeAction, VolumeDirectory, VolumeRecord, VolumeRequest,
 };
 use crate::restore::advice::VolumeRestore;
 use crate::restore::command::{self, GenerationChoice, RestoreCommand};
@@ -161,6 +161,70 @@ fn attempts_on_a_full_target_back_off_to_a_week_and_others_to_the_interval() {
 }
 
 #[test]
+fn first_files_of_an_empty_volume_are_copied_without_waiting_for_the_interval() {
+    for (copied_bytes, is_due) in [(0, true), (1, false)] {
+        let mut state = cluster();
+        attempt(&mut state, None);
+        record(&mut state).repositories[0].generations[0].bytes = copied_bytes;
+        state.now += 300;
+        assert_eq!(schedule::next_job(&state, "pi-1"), None);
+
+        let found = vec![VolumeDirectory::default()];
+        let finding =
+            SurveyFinding::Directories { volume: "pv".into(), claim: String::new(), found };
+        *record(&mut state) = survey::apply(&state, "pi-1", finding).unwrap().1;
+        assert_eq!(schedule::next_job(&state, "pi-1").is_some(), is_due);
+    }
+}
+
+#[test]
+fn lasting_failure_is_one_warning_however_late_the_copy_gets() {
+    use VolumeFailureKind::{Damaged, NotInstalled, Refused, TooLarge};
+    for kind in [Damaged, NotInstalled, Refused, TooLarge] {
+        let mut state = cluster();
+        state.boards.truncate(2);
+        attempt(&mut state, Some(kind));
+        state.now += 24 * HOUR;
+        let expected = [("volume-backup-failed".to_owned(), Severity::Warning)];
+        assert_eq!(conditions(&state), expected, "{kind:?}");
+    }
+}
+
+#[test]
+fn volume_without_a_copy_changes_the_headline_once_it_is_no_longer_new() {
+    let mut state = cluster();
+    state.volumes.get_mut("pv").unwrap().created_at = NOW;
+    assert!(!report::report(&state).lacks_copies);
+    state.now += HOUR / 2;
+    assert!(report::report(&state).lacks_copies);
+
+    let cases: [(Case, bool); 5] = [
+        (("backups have not begun", |it| it.policy = None), true),
+        (("copied", |it| attempt(it, None)), false),
+        (("turned off", |it| it.policy.as_mut().unwrap().is_enabled = false), false),
+        (("excluded", |it| it.volumes.get_mut("pv").unwrap().exclusion = Some("")), false),
+        (("a warning says so", |it| it.now += HOUR), false),
+    ];
+    for ((case, change), expected) in cases {
+        let mut state = state.clone();
+        change(&mut state);
+        assert_eq!(report::report(&state).lacks_copies, expected, "{case}");
+    }
+}
+
+#[test]
+fn cluster_without_volumes_repeats_no_survey() {
+    let mut state = surveyed();
+    for board in &state.boards {
+        state.surveys.get_mut(&board.node).unwrap().listed.push(server(&board.name));
+    }
+    state.now += HOUR;
+    assert!(state.boards.iter().all(|board| survey::is_due(&state, board)));
+    state.volumes.clear();
+    assert!(state.boards.iter().all(|board| !survey::is_due(&state, board)));
+}
+
+#[test]
 fn a_move_blocks_backups_only_while_its_destination_is_reachable() {
     let mut state = cluster();
     request_move(&mut state, "pi-4");
@@ -252,7 +316,8 @@ fn a_previous_receiver_keeps_its_repository_while_the_rule_keeps_a_generation_of
         assert!(!report::report(&state).volumes[0].has_copy);
         for day in 1..=u64::min(days, 50) {
             let next = generation(day + 1, NOW + day.cast_signed() * 24 * HOUR);
-            record(&mut state).repository_mut(&server("pi-2")).generations.push(next);
+            repository(&mut state, "pi-2").generations.push(next);
+            repository(&mut state, "pi-2").successes += 1;
             let all = state.record("pv").repositories.iter();
             let can_go = all.map(|it| {
                 retention::is_superseded(&state, &state.volumes["pv"], it, &server("pi-2"))
@@ -270,6 +335,7 @@ fn a_previous_receiver_keeps_its_repository_for_a_day_after_a_restore() {
         let generations = &mut record(&mut state).repository_mut(&server(target)).generations;
         generations.push(generation(number, NOW));
     }
+    repository(&mut state, "pi-2").successes = 2;
     request_move(&mut state, "pi-1");
     record(&mut state).request.as_mut().unwrap().outcome = Some(Ok(String::new()));
     for (hours, can_go) in [(23, false), (24, true)] {
@@ -297,9 +363,18 @@ fn a_previous_receiver_keeps_its_repository_while_anything_about_the_new_one_is_
     state.policy.as_mut().unwrap().is_keep_explicit = true;
     repository(&mut state, "pi-3").generations = vec![generation(1, NOW)];
     repository(&mut state, "pi-2").generations = vec![generation(2, NOW), generation(3, NOW)];
+    repository(&mut state, "pi-2").successes = 2;
     assert!(is_superseded(&state));
 
-    let doubts: [Case; 7] = [
+    let doubts: [Case; 11] = [
+        ("new copy was only listed", |it| repository(it, "pi-2").successes = 0),
+        ("new copy is being checked", |it| repository(it, "pi-2").is_running = true),
+        ("new copy is damaged", |it| {
+            repository(it, "pi-2").failure = Some(VolumeFailure::damaged(""))
+        }),
+        ("old copy is damaged", |it| {
+            repository(it, "pi-3").failure = Some(VolumeFailure::damaged(""))
+        }),
         ("receiver is off", |it| it.boards[1].is_up = false),
         ("receiver has restarted", |it| it.surveys.get_mut("pi-2").unwrap().time = 0),
         ("receiver has a new card", |it| it.boards[1].member = 9),
@@ -379,7 +454,7 @@ fn a_restore_of_the_datastore_undoes_no_setting_and_an_empty_cluster_removes_non
 #[test]
 fn only_the_owner_writes_and_only_the_destination_of_a_restore_reads() {
     let allowed = |state: &VolumeClusterState, writes| {
-        let session = SessionRequest { volume: "pv".to_owned(), target: server("pi-2"), writes };
+        let session = SessionRequest { writes, ..SessionRequest::reading("pv", &server("pi-2")) };
         let nodes = ["pi-1", "pi-2", "pi-3", "pi-4"].into_iter();
         nodes.filter(|node| schedule::may_open(state, node, &session)).collect::<Vec<_>>()
     };
@@ -524,7 +599,8 @@ fn the_schedules_backup_after_a_restore_completes_only_the_request_for_that_back
         let repository = record.repository_mut(&target);
         repository.generations.push(Generation::default());
         (repository.is_outdated, repository.is_running) = (is_outdated, is_running);
-        let action = VolumeAction::Backup { target, force: false, follows_restore };
+        let exceptions = BackupExceptions::default();
+        let action = VolumeAction::Backup { target, force: false, follows_restore, exceptions };
         record.request = Some(VolumeRequest::new(1, action, 0));
         jobs::complete_backup_after_restore(&mut record, "copied");
         record.request.unwrap().outcome.is_some()

@@ -133,9 +133,10 @@ fn main() -> ExitCode {
         let began = Instant::now();
         let ran = catch_unwind(AssertUnwindSafe(|| {
             // A cluster in which an event fails is dropped, and saves its journals.
-            let fitting = home
-                .take()
-                .filter(|_| setup.first == setup.k3s && setup.earlier_packages.is_none());
+            let needs_new_cluster = setup.first != setup.k3s
+                || setup.earlier_packages.is_some()
+                || event.name == "volume-dead-card";
+            let fitting = home.take().filter(|_| !needs_new_cluster);
             let mut here = fitting.unwrap_or_else(|| Home::bootstrap(setup));
             let mut scene = Scene::begin(&mut here);
             (event.happens)(&mut scene);

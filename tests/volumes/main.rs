@@ -16,6 +16,8 @@ mod as_root {
     mod apps;
     mod backups;
     mod copies;
+    mod damage;
+    mod defaults;
     mod discovery;
     mod history;
     mod lab;

@@ -47,12 +47,14 @@ pub struct HealthOverview {
     pub shared: ClusterOverview,
     /// The servers that have not rejoined since a reset and are still reported as missing.
     pub left_behind: Vec<MissingServers>,
-    /// The volumes and their copies; empty if volume backups were never turned on.
+    /// The volumes and their copies; empty until volume backups have begun.
     pub volumes: Vec<VolumeOverview>,
     /// See [`VolumeReport::old_copies_bytes`].
     pub old_copies_bytes: Option<u64>,
     /// See [`VolumeReport::is_unchecked`].
     pub has_unchecked_volumes: bool,
+    /// See [`VolumeReport::lacks_copies`].
+    pub has_uncopied_volumes: bool,
     /// The pods that crash or wait for a reason of their own, which is no condition.
     pub failing_pods: PodList,
 }
@@ -96,6 +98,7 @@ impl HealthOverview {
             volumes: volumes.volumes,
             old_copies_bytes: volumes.old_copies_bytes,
             has_unchecked_volumes: volumes.is_unchecked,
+            has_uncopied_volumes: volumes.lacks_copies,
             failing_pods: local.failing_pods,
         }
     }
@@ -118,6 +121,7 @@ impl HealthOverview {
             || !self.unready_boards().is_empty()
             || self.has(Kind::WorkerAway)
             || self.has(Kind::AppNotReturned)
+            || self.has_uncopied_volumes
             || !self.boards_not_starting_pods().is_empty();
         self.alarm().or(is_degraded.then_some(Severity::Notice))
     }
@@ -201,8 +205,11 @@ impl HealthOverview {
                 "Apps have not returned from a drain yet."
             }
             (None, None) if self.has_unchecked_volumes => "The volumes have not been checked yet.",
-            (None, None) if unready.is_empty() => "All is well.",
-            (None, None) => &format!("Kubernetes is not ready on {unready}."),
+            (None, None) if !unready.is_empty() => {
+                &format!("Kubernetes is not ready on {unready}.")
+            }
+            (None, None) if self.has_uncopied_volumes => "Not every volume has a copy yet.",
+            (None, None) => "All is well.",
         };
         match self.tolerated_failures {
             0 => format!("{state} No redundancy: a server failure stops writes."),

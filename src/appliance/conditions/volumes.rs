@@ -79,6 +79,8 @@ pub struct VolumeReport {
     /// Whether the volumes may be missing, because a server has not looked at its directories since
     /// it got a new card or a restored datastore.
     pub is_unchecked: bool,
+    /// Whether a volume that is no longer new waits for its first copy, without a condition.
+    pub lacks_copies: bool,
 }
 
 impl ReportSection for VolumeReport {

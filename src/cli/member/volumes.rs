@@ -41,7 +41,7 @@ impl VolumesOfMember {
                 return Ok(Self::default());
             }
         };
-        if state.policy.is_none() {
+        if state.policy().is_err() {
             return Ok(Self::default());
         }
         let Some(index) = state.boards.iter().position(|board| board.member == member.get()) else {

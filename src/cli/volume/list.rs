@@ -16,11 +16,16 @@ use k3s_server_volumes::records::{Generation, Repository};
 use k3s_server_volumes::restore::advice::VolumeRestore;
 use k3s_server_volumes::restore::command::{self, RestoreCommand};
 use k3s_server_volumes::state::VolumeClusterState;
-use k3s_server_volumes::{old_copies, report};
+use k3s_server_volumes::{old_copies, policy, report};
 
 pub(super) fn describe_policy(state: &VolumeClusterState) -> String {
-    let Some(policy) = state.policy.as_ref().filter(|policy| policy.is_enabled) else {
+    if !policy::are_copies_wanted(state) {
         return "Volume backups are off. To turn them on, run `k3s-server volume enable`."
+            .to_owned();
+    }
+    let Some(policy) = &state.policy else {
+        return "Volume backups begin by themselves once the cluster has a volume and two running \
+                servers, and no rollout is unfinished."
             .to_owned();
     };
     let second =

@@ -3,7 +3,7 @@
 mod list;
 
 use std::fs;
-use std::io::{self, IsTerminal as _, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
@@ -40,11 +40,11 @@ pub(super) enum VolumeSubcommand {
         /// List every generation and directory of this claim instead
         claim: Option<String>,
     },
-    /// Turn on scheduled backups for the whole cluster, or change their settings
+    /// Change the settings of the scheduled backups, or turn them on again
     ///
-    /// Every local-path volume is copied to another server. The annotation
-    /// `k3s-server.io/backup=false` on a claim excludes it. A setting that is not given keeps its
-    /// value.
+    /// A cluster with two or more servers copies every local-path volume to another server by
+    /// default. The annotation `k3s-server.io/backup=false` on a claim excludes it. A setting that
+    /// is not given keeps its value.
     Enable(EnableArgs),
     /// Turn off scheduled backups; the existing copies are kept
     Disable {
@@ -60,6 +60,9 @@ pub(super) enum VolumeSubcommand {
         /// Accept the directory even if it is empty or does not descend from the newest copy
         #[arg(long, requires = "claim")]
         force: bool,
+        /// Start a new repository beside each damaged one, which is kept
+        #[arg(long, conflicts_with = "force")]
+        new_repository: bool,
     },
     /// Restore the volumes that are missing, or restore or move an app
     ///
@@ -93,8 +96,8 @@ pub(super) enum VolumeSubcommand {
     /// Delete old copies, which are otherwise kept for ever
     ///
     /// Old copies are the repositories of deleted and excluded volumes, the generations from before
-    /// a volume lost most of its data, and the directories that a restore or a move has renamed. On
-    /// a terminal, the command lists them and asks first.
+    /// a volume lost most of its data, and the directories that a restore or a move has renamed. The
+    /// command lists them and asks first; without a terminal, it needs --yes.
     Forget(ForgetArgs),
     /// Print the password of the restic repositories, or change it
     Password {
@@ -287,7 +290,11 @@ pub(super) fn run(
             block_on(policy::change(&call.connection(&target)?, PolicyChange::default()))??;
             Ok(writeln!(call.out, "Volume backups are off. The existing copies are kept.")?)
         }
-        VolumeSubcommand::Backup { target, claim, force } => {
+        VolumeSubcommand::Backup { target, claim, new_repository: true, .. } => {
+            let datastore = call.connection(&target)?;
+            Ok(block_on(operator(&datastore, call.out).replace_damaged(claim.as_deref()))??)
+        }
+        VolumeSubcommand::Backup { target, claim, force, .. } => {
             let datastore = call.connection(&target)?;
             Ok(block_on(operator(&datastore, call.out).backup(claim.as_deref(), force))??)
         }
@@ -358,10 +365,8 @@ fn forget(
     } else if args.dry_run {
         return Ok(writeln!(out, "This was a dry run, and nothing was deleted.")?);
     }
-    // Scripts have always run this command without --yes.
-    if !args.yes && io::stdin().is_terminal() && !prompt::confirm("This cannot be undone. Delete?")
-    {
-        return Err(failed("nothing was deleted"));
+    if !args.yes && !prompt::confirm("This cannot be undone. Delete?") {
+        return Err(failed("nothing was deleted").fix(prompt::HOW_TO_CONFIRM));
     }
     Ok(block_on(operator(datastore, out).forget(&copies))??)
 }

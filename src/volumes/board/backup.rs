@@ -6,14 +6,16 @@ use std::path::Path;
 
 use super::client::JobLink;
 use super::copy::{self, Copied, VolumeCopy};
+use super::directories::Measurement;
 use super::lineage::{self, Lineage};
 use super::restic::SandboxAccess;
 use super::{directories, survey};
-use crate::failure::{Result, VolumeFailureKind};
+use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::generations::{self, StoredGeneration};
-use crate::protocol::{BackupTask, JobResult};
+use crate::instant::{Excludes, TreeScan};
+use crate::protocol::{BackupTask, JobResult, SessionRequest};
 use crate::records::Generation;
-use crate::{history, instant};
+use crate::{card_space, history, instant};
 use k3s_server_appliance::conditions::formatting::size;
 
 /// Every so many backups, one of [`CHECK_PARTS`] parts of the repository is read and verified: all
@@ -26,6 +28,8 @@ struct Planned {
     generation: Generation,
     /// The fingerprint of the directory before the copy. A later change must not count as copied.
     fingerprint: String,
+    /// The total size of its files.
+    bytes: u64,
 }
 
 /// Backs up volumes at one instant, and returns the result of each. A volume that cannot be backed
@@ -34,18 +38,21 @@ pub(super) fn run(volumes: &[(JobLink<'_>, &BackupTask)]) -> Vec<JobResult> {
     let mut results = Vec::new();
     let mut copies = Vec::new();
     let mut plans = Vec::new();
+    let mut added_space = 0;
     for (link, task) in volumes {
-        match VolumeCopy::open(link, task) {
-            // The check comes first. A generation in a damaged repository may refer to the damaged
-            // data, and must not push out the older ones.
-            Ok(mut copy) => match check(&copy).and_then(|()| plan(&mut copy)) {
-                Ok(planned) => {
-                    copies.push(copy);
-                    plans.push(planned);
-                }
-                Err(failure) => results.push(result(&copy, Err(failure))),
-            },
-            Err(failure) => results.push(JobResult::new(link.job.clone(), Err(failure))),
+        let mut copy = match open_checked(link, task) {
+            Ok(copy) => copy,
+            Err(failed) => {
+                results.push(*failed);
+                continue;
+            }
+        };
+        match prepare(&mut copy, &mut added_space) {
+            Ok(planned) => {
+                copies.push(copy);
+                plans.push(planned);
+            }
+            Err(failure) => results.push(result(&copy, Err(failure))),
         }
     }
     if copies.is_empty() {
@@ -62,8 +69,83 @@ pub(super) fn run(volumes: &[(JobLink<'_>, &BackupTask)]) -> Vec<JobResult> {
     results
 }
 
+/// Opens and checks a volume's repository, because a new generation would refer to its damaged data.
+/// If the operator has asked for that, a damaged repository gets a successor.
+fn open_checked<'a>(
+    link: &'a JobLink<'a>,
+    task: &'a BackupTask,
+) -> std::result::Result<VolumeCopy<'a>, Box<JobResult>> {
+    let not_opened = |failure| Box::new(JobResult::new(link.job.clone(), Err(failure)));
+    let request = SessionRequest::writing(&link.job.volume, &task.target);
+    let failed = match VolumeCopy::open(link, task, &request) {
+        Ok(copy) => match check(&copy) {
+            Ok(()) => return Ok(copy),
+            Err(failure) => Box::new(result(&copy, Err(failure))),
+        },
+        Err(failure) => not_opened(failure),
+    };
+
+    let is_damaged = failed.outcome.as_ref().is_err_and(|it| it.kind == VolumeFailureKind::Damaged);
+    if !is_damaged || !task.exceptions.replaces_damaged {
+        return Err(failed);
+    }
+
+    let request = SessionRequest { starts_successor: true, ..request };
+    let mut copy = VolumeCopy::open(link, task, &request).map_err(not_opened)?;
+    if copy.restic.facts().is_initialized {
+        // A store of 0.10.0 ignores that wish, and has opened the damaged repository again.
+        return Err(failed);
+    }
+    copy.notes.push("it is in a new repository, and the damaged one is kept".to_owned());
+    Ok(copy)
+}
+
+/// Plans a generation, and creates its repository if there is none. `added_space` is the space that
+/// the job's earlier volumes are about to take on the target, and grows by that of this one.
+fn prepare(copy: &mut VolumeCopy<'_>, added_space: &mut u64) -> Result<Planned> {
+    let planned = plan(copy)?;
+    if let Some(usable) = copy.restic.facts().card_space
+        && !copy.task.exceptions.ignores_size
+    {
+        let checked = check_size(copy, planned.bytes, usable.saturating_sub(*added_space));
+        // The owner may have lowered the retention in order to make space.
+        if checked.is_err() && copy.has_obsolete_snapshots() {
+            copy.clean_up(Some(VolumeFailureKind::TooLarge))?;
+        }
+        *added_space += checked?;
+    }
+
+    if !copy.restic.facts().is_initialized {
+        copy.restic.run(SandboxAccess::Nothing, &["init"])?;
+    }
+    Ok(planned)
+}
+
+/// Returns the space that a volume with files of so many bytes adds to its repository, or fails if
+/// a card with this usable space should not get it.
+fn check_size(copy: &VolumeCopy<'_>, bytes: u64, usable: u64) -> Result<u64> {
+    let copied = copy.copied_space();
+    let mut growth = bytes.saturating_sub(copied);
+    if !card_space::fits(growth, usable) {
+        // That estimate counts excluded paths, holes and every hard link, but needs no second scan.
+        let excludes = Excludes::new(&copy.task.options.excludes);
+        growth = TreeScan::take(&copy.link.job.path, excludes)?.space().saturating_sub(copied);
+    }
+    if card_space::fits(growth, usable) {
+        return Ok(growth);
+    }
+
+    Err(VolumeFailureKind::TooLarge.because(format!(
+        "it has {} of new data, which is more than half of the {} that the card of {} can spare",
+        size(growth),
+        size(usable),
+        copy.task.target
+    )))
+}
+
 fn result(copy: &VolumeCopy<'_>, outcome: Result<String>) -> JobResult {
-    if outcome.as_ref().is_err_and(|it| it.kind != VolumeFailureKind::Inconsistent) {
+    use VolumeFailureKind::{Inconsistent, Refused};
+    if outcome.as_ref().is_err_and(|it| !matches!(it.kind, Inconsistent | Refused)) {
         copy.restic.discard_cache();
     }
     let content = survey::content(&copy.snapshots);
@@ -84,7 +166,7 @@ fn plan(copy: &mut VolumeCopy<'_>) -> Result<Planned> {
     let past = Some(history::before_backup(job, &lineage.ancestors, &known, force)?);
     let newest = known.iter().max_by_key(|generation| generation.number);
 
-    let fingerprint = directories::measure(&job.path).fingerprint;
+    let Measurement { fingerprint, bytes, .. } = directories::measure(&job.path);
     // A directory that is as it was restored may be empty, because the operator chose that.
     let is_unchanged = lineage.fingerprint.as_ref() == Some(&fingerprint);
     copy.had_data = newest.is_some_and(|newest| newest.bytes > 0) && !force && !is_unchanged;
@@ -98,7 +180,7 @@ fn plan(copy: &mut VolumeCopy<'_>) -> Result<Planned> {
         app: copy.task.options.app.clone(),
         ..Generation::default()
     };
-    Ok(Planned { generation, fingerprint })
+    Ok(Planned { generation, fingerprint, bytes })
 }
 
 /// Fails unless a volume's directory is complete, and on a supported file system.
@@ -141,6 +223,12 @@ fn finish(copy: &mut VolumeCopy<'_>, planned: Planned, outcome: Result<()>) -> R
         Some(_) => Ok(()),
     };
     outcome?;
+    // The new generation may refer to the damaged data, so it is not announced.
+    if let Err(failure) = &cleaned
+        && failure.kind == VolumeFailureKind::Damaged
+    {
+        return Err(failure.clone());
+    }
 
     let job = copy.link.job;
     let Generation { number, bytes, is_unverified, .. } = planned.generation;
@@ -153,21 +241,28 @@ fn finish(copy: &mut VolumeCopy<'_>, planned: Planned, outcome: Result<()>) -> R
     let lineage =
         Lineage { fingerprint: Some(planned.fingerprint), ..Lineage::read(job, &job.path) };
     lineage::write(job, vec![(&job.path, lineage)])?;
-    cleaned.map(|()| stored)
+
+    match cleaned {
+        Ok(()) => Ok(stored),
+        Err(failure) if failure.kind == VolumeFailureKind::Refused => {
+            let message = format!("{stored}, but the old ones stay: {failure}");
+            Err(VolumeFailure { message, ..failure })
+        }
+        Err(failure) => Err(failure),
+    }
 }
 
-/// Verifies a part of the repository if that is due. A failure repeats the same part next time.
+/// Checks the repository, and verifies a part of its data if that is due. A failure repeats the same
+/// part next time.
 fn check(copy: &VolumeCopy<'_>) -> Result<()> {
-    if copy.task.successes % CHECK_EVERY != CHECK_EVERY - 1 {
+    if !copy.restic.facts().is_initialized {
         return Ok(());
     }
+
     copy.link.step("checking the repository")?;
+    if copy.task.successes % CHECK_EVERY != CHECK_EVERY - 1 {
+        return copy.restic.check().map(drop);
+    }
     let part = copy.task.successes / CHECK_EVERY % CHECK_PARTS + 1;
-    let subset = format!("--read-data-subset={part}/{CHECK_PARTS}");
-    copy.restic.run(SandboxAccess::Nothing, &["check", "--with-cache", &subset]).map_err(
-        |failure| {
-            let is_damage = failure.message.contains("repository contains errors");
-            if is_damage { VolumeFailureKind::Damaged.because(failure.message) } else { failure }
-        },
-    )
+    copy.restic.check_with_data(part, CHECK_PARTS).map(drop)
 }

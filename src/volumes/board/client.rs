@@ -5,6 +5,7 @@
 //! identity URI. So a store's certificate is verified first, and is then the only one that this
 //! client and restic trust.
 
+use std::fmt::Display;
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -22,11 +23,14 @@ use ureq::Agent;
 
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::protocol::{
-    JobResult, RepositorySession, RequestProgress, SessionRequest, VolumeJob, store_address,
+    JobResult, LAST_FAILURE, RepositorySession, RequestProgress, SessionRequest, VolumeJob,
+    store_address,
 };
 use k3s_server_appliance::boards::volume_jobs::AgentRequest;
 use k3s_server_base::env::host;
+use k3s_server_base::fix_steps;
 use k3s_server_base::limits::{HOST_TIMEOUT, PEER_TIMEOUT};
+use k3s_server_cluster::access::REPOSITORY_PATH;
 use k3s_server_cluster::pki::{self, CertificateClock, CertificateIdentity, CertificateRole};
 use k3s_server_cluster::token::AuthorityHash;
 use k3s_server_host::http_client::{self, TrustedCertificates};
@@ -36,6 +40,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The rounds of calls to all stores before the agent gives up. A store may be starting.
 const ROUNDS: u32 = 15;
 const ROUND_PAUSE: Duration = Duration::from_secs(2);
+
+/// The time for which a job tries to connect to the store of its repository.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An authenticated client of the cluster's stores.
 pub(super) struct StoreClient {
@@ -53,6 +60,10 @@ fn agent(trust: TrustedCertificates) -> Agent {
     http_client::client(settings.timeout_global(Some(CALL_TIMEOUT)), trust)
 }
 
+fn basic_authorization(user: &str, password: &str) -> String {
+    format!("Basic {}", BASE64.encode(format!("{user}:{password}")))
+}
+
 /// Tries one store after the other until a call succeeds.
 fn any_store<T>(stores: &[SocketAddr], call: impl Fn(SocketAddr) -> Result<T>) -> Result<T> {
     let mut failure = VolumeFailure::other("no server is known");
@@ -67,6 +78,17 @@ fn any_store<T>(stores: &[SocketAddr], call: impl Fn(SocketAddr) -> Result<T>) -
         }
     }
     Err(failure)
+}
+
+/// Returns the failure for a store that accepts no connection.
+fn not_accepted(store: SocketAddr, cause: &dyn Display) -> VolumeFailure {
+    let port = store.port();
+    let server = store.ip();
+    let message = format!("cannot connect to the volume store at {store}: {cause}");
+    VolumeFailure::other(message).with_fix(fix_steps::numbered([
+        format!("if {server} has a firewall, open TCP port {port} in it: `ufw allow {port}/tcp`"),
+        "otherwise see `journalctl -u k3s-server-volume-store` there".to_owned(),
+    ]))
 }
 
 /// Downloads a store's CA certificate over an unverified connection, and checks its hash.
@@ -95,7 +117,7 @@ impl StoreClient {
         fs::write(&authority, "").cannot(format!("write {}", authority.display()))?;
 
         let tls = pki::call_with_authority(&pem, CertificateClock::new(host::env().clock));
-        let authorization = format!("Basic {}", BASE64.encode(format!("{board}:{key}")));
+        let authorization = basic_authorization(&board, &key);
         Ok(Self { tls: tls.cannot("use the CA certificate")?, stores, authorization, authority })
     }
 
@@ -103,7 +125,8 @@ impl StoreClient {
     /// inner one says whether the cluster has issued the certificate to a server.
     fn certificate(&self, store: SocketAddr) -> Result<Result<CertificateDer<'static>>> {
         let action = format!("verify the volume store at {store}");
-        let mut socket = TcpStream::connect_timeout(&store, HOST_TIMEOUT).cannot(&action)?;
+        let socket = TcpStream::connect_timeout(&store, HOST_TIMEOUT);
+        let mut socket = socket.map_err(|error| not_accepted(store, &error))?;
         socket.set_read_timeout(Some(CALL_TIMEOUT)).cannot(&action)?;
         let mut tls =
             ClientConnection::new(Arc::clone(&self.tls), store.ip().into()).cannot(&action)?;
@@ -118,8 +141,8 @@ impl StoreClient {
     }
 
     /// Lets restic trust a store. Go accepts a server's certificate that is itself in the pool.
-    fn trust(&self, store: SocketAddr) -> Result<()> {
-        let encoded = BASE64.encode(any_store(&[store], |store| self.certificate(store))??);
+    fn trust(&self, certificate: &CertificateDer<'_>) -> Result<()> {
+        let encoded = BASE64.encode(certificate);
         let pem = format!("-----BEGIN CERTIFICATE-----\n{encoded}\n-----END CERTIFICATE-----\n");
         let known = fs::read_to_string(&self.authority).unwrap_or_default().replace(&pem, "");
         fs::write(&self.authority, known + &pem)
@@ -179,13 +202,55 @@ pub(super) struct JobLink<'a> {
     pub(super) scratch: &'a Path,
 }
 
+/// A session, with the store that has granted it.
+pub(super) struct StoreSession {
+    pub(super) store: SocketAddr,
+    pub(super) granted: RepositorySession,
+    certificate: CertificateDer<'static>,
+}
+
+impl StoreSession {
+    /// Returns the failure of the session's storage that no retry has overcome, if there is one.
+    /// Fails if the store does not respond, or has ended the session.
+    pub(super) fn last_failure(&self) -> Result<Option<VolumeFailure>> {
+        let action = "ask the volume store for the cause";
+        let agent = agent(TrustedCertificates::Only(vec![self.certificate.clone()]));
+        let request = agent.get(format!("https://{}{REPOSITORY_PATH}{LAST_FAILURE}", self.store));
+        let authorization = basic_authorization("session", &self.granted.token);
+        let mut response = request.header("authorization", authorization).call().cannot(action)?;
+        if !response.status().is_success() {
+            return Err(response.status()).cannot(action);
+        }
+        serde_json::from_slice(&response.body_mut().read_to_vec().cannot(action)?).cannot(action)
+    }
+}
+
 impl JobLink<'_> {
-    /// Opens a session on the job's repository, and returns it with the address of its store.
-    pub(super) fn open(&self, request: &SessionRequest) -> Result<(SocketAddr, RepositorySession)> {
+    /// Opens a session on the job's repository.
+    pub(super) fn open(&self, request: &SessionRequest) -> Result<StoreSession> {
         let unreachable = || VolumeFailure::other(format!("{} is unreachable", request.target));
         let store = self.job.store.ok_or_else(unreachable)?;
-        self.client.trust(store)?;
-        Ok((store, any_store(&[store], |store| self.client.call(store, "session", request))??))
+        let certificate = self.wait_for_store(store)?;
+        self.client.trust(&certificate)?;
+
+        let granted = any_store(&[store], |store| self.client.call(store, "session", request))??;
+        Ok(StoreSession { store, granted, certificate })
+    }
+
+    /// Returns the certificate of a store that may be starting, and tells the operator of the wait.
+    fn wait_for_store(&self, store: SocketAddr) -> Result<CertificateDer<'static>> {
+        let began = Instant::now();
+        loop {
+            let failure = match self.client.certificate(store) {
+                Ok(verified) => return verified,
+                Err(failure) => failure,
+            };
+            if began.elapsed() >= CONNECT_TIMEOUT {
+                return Err(failure);
+            }
+            self.step(format!("trying again, because the board {failure}"))?;
+            thread::sleep(ROUND_PAUSE);
+        }
     }
 
     /// Reports the current step of the operator's request, and returns the pods that use the volume

@@ -181,15 +181,29 @@ fn describe_pauses(pauses: &[Duration]) -> Option<String> {
 }
 
 impl<'a> VolumeCopy<'a> {
-    /// Opens the repository of a job for writing.
-    pub(super) fn open(link: &'a JobLink<'a>, task: &'a BackupTask) -> Result<Self> {
+    /// Opens the repository of a job, without writing to it yet.
+    pub(super) fn open(
+        link: &'a JobLink<'a>,
+        task: &'a BackupTask,
+        request: &SessionRequest,
+    ) -> Result<Self> {
         instant::remove_abandoned_stages(&lineage::state_directory(link.job))?;
-        let volume = link.job.volume.clone();
-        let target = task.target.clone();
-        let restic = Restic::open(link, &SessionRequest { volume, target, writes: true })?;
-        let snapshots = restic.snapshots().inspect_err(|_| restic.discard_cache())?;
+        let restic = Restic::open(link, request)?;
+        let mut snapshots = Vec::new();
+        if restic.facts().is_initialized {
+            snapshots = restic.snapshots().inspect_err(|_| restic.discard_cache())?;
+        }
+
         let parent = Parent::newest(&snapshots);
         Ok(Self { link, task, restic, snapshots, had_data: false, notes: Vec::new(), parent })
+    }
+
+    /// Returns the space that the files of the newest generation took in the volume.
+    pub(super) fn copied_space(&self) -> u64 {
+        let Some(newest) = generations::complete(&self.snapshots).pop() else { return 0 };
+        let changes = self.snapshots.iter().find(|snapshot| snapshot.id == newest.changes);
+        let space = changes.and_then(|changes| changes.value("space")?.parse().ok());
+        space.unwrap_or(newest.generation.bytes)
     }
 
     fn stage_directory(&self) -> PathBuf {
@@ -334,17 +348,36 @@ impl<'a> VolumeCopy<'a> {
         Ok(summary)
     }
 
-    /// Forgets obsolete snapshots and frees their space.
+    fn obsolete_snapshots(&self) -> DeletableSnapshots {
+        DeletableSnapshots::after_backup(&self.snapshots, &self.task.retention)
+    }
+
+    pub(super) fn has_obsolete_snapshots(&self) -> bool {
+        !self.obsolete_snapshots().ids().is_empty()
+    }
+
+    /// Checks the repository with its new generation, and only then deletes obsolete snapshots and
+    /// frees their space.
     pub(super) fn clean_up(&mut self, failure: Option<VolumeFailureKind>) -> Result<()> {
-        let obsolete = DeletableSnapshots::after_backup(&self.snapshots, &self.task.retention);
+        let checked = self.restic.check()?;
+        let obsolete = self.obsolete_snapshots();
         if obsolete.ids().is_empty() && failure != Some(VolumeFailureKind::Full) {
             return Ok(());
         }
+
         self.link.step("removing old generations")?;
         // Repacking wears the card, so much unused data is tolerated. A full target cannot repack.
         let limit = if failure.is_some() { "--max-repack-size=0" } else { "--max-unused=40%" };
         self.snapshots.retain(|snapshot| !obsolete.ids().contains(&snapshot.id));
-        self.restic.delete(&obsolete, limit)
+        let deleted = self.restic.delete(checked, &obsolete, limit);
+
+        // A bucket that refuses deletions still has those generations.
+        if deleted.is_err()
+            && let Ok(remaining) = self.restic.snapshots()
+        {
+            self.snapshots = remaining;
+        }
+        deleted
     }
 }
 

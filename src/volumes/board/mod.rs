@@ -1,10 +1,11 @@
 //! The agent: root's part on a server or a worker. It asks a store for jobs until there are none.
 //!
-//! `backup`, `restore` and `survey` implement the jobs. `restic` runs restic in a sandbox,
-//! `lineage` stores the history of each directory, `directories` describes them, `replace` renames
-//! them, `omissions` tells what a restore may leave out, and `client` calls the stores.
+//! `backup`, `restore` and `survey` implement the jobs. `restic` runs restic in a sandbox, with a
+//! `cache`. `lineage` stores the history of each directory, `directories` describes them, `replace`
+//! renames them, `omissions` tells what a restore may leave out, and `client` calls the stores.
 
 mod backup;
+mod cache;
 mod client;
 mod copy;
 mod directories;
@@ -25,7 +26,7 @@ use std::path::Path;
 
 use self::client::{JobLink, StoreClient};
 use self::directories::Inspection;
-use crate::failure::{Context as _, Result};
+use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::{JobResult, VolumeJob, VolumeTask};
 use k3s_server_appliance::boards::volume_jobs::AgentRequest;
 use k3s_server_base::announce;
@@ -46,6 +47,7 @@ pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
         let Some(job) = client.next_job()? else { return Ok(()) };
         for mut result in work(&JobLink { client: &client, job: &job, scratch }) {
             let is_examined = job.task == VolumeTask::Verify;
+            result.outcome = result.outcome.map_err(|failure| with_fix_for(&job, failure));
             if !result.is_skipped && !is_examined {
                 log(&result.job, &result.outcome);
             }
@@ -84,6 +86,21 @@ fn work(link: &JobLink<'_>) -> Vec<JobResult> {
         VolumeTask::Verify | VolumeTask::List => Ok(String::new()),
     };
     vec![JobResult::new(job.clone(), outcome)]
+}
+
+/// Adds the fix of a failure whose fix depends on the job.
+fn with_fix_for(job: &VolumeJob, failure: VolumeFailure) -> VolumeFailure {
+    let VolumeJob { node, claim, task, .. } = job;
+    if failure.kind == VolumeFailureKind::NotInstalled {
+        return failure.with_fix(format!("run `apt install restic bubblewrap` on {node}"));
+    }
+    if failure.kind == VolumeFailureKind::Damaged && matches!(task, VolumeTask::Restore(_)) {
+        return failure.with_fix(format!(
+            "choose another generation from `k3s-server volume list {claim}`, and restore it with \
+             --at; older ones, and those on another target, may be whole"
+        ));
+    }
+    failure
 }
 
 fn log(job: &VolumeJob, outcome: &Result<String>) {

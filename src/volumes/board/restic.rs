@@ -1,24 +1,21 @@
 //! Runs restic against a store, in a sandbox.
 
-use std::fs::DirBuilder;
 use std::io::{self, BufRead as _, BufReader, Read};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use super::client::JobLink;
-use super::lineage;
+use super::cache::MetadataCache;
+use super::client::{JobLink, StoreSession};
 use super::omissions::{self, RestoreErrors};
 pub(super) use super::sandbox::SandboxAccess;
 use super::sandbox::{self, find_program};
-use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind, is_report_of_damage};
 use crate::generations::ResticSnapshot;
-use crate::instant::{self, FreeSpace, ListedNode, RESTORED_ATTRIBUTES, SparseFile};
-use crate::protocol::{SessionRequest, VolumeJob};
-use crate::records::BackupTarget;
+use crate::instant::{ListedNode, RESTORED_ATTRIBUTES, SparseFile};
+use crate::protocol::{RepositoryFacts, SessionRequest};
 use crate::retention::DeletableSnapshots;
 
 /// The number of failed requests after which restic is stopped. By itself, restic 0.17 and later
@@ -43,9 +40,6 @@ const TUNING: [(&str, &str); 5] = [
 /// restic's path in the sandbox, and the options of every command.
 const RESTIC: [&str; 3] = ["/restic", "--cacert=/ca.crt", "--option=rest.connections=2"];
 
-/// The share of a file system that must be free for a cache.
-const CACHE_RESERVE_PERCENT: u64 = 15;
-
 /// The longest time between two checks of a running restore.
 const WATCH_EVERY: Duration = Duration::from_millis(100);
 
@@ -63,51 +57,12 @@ pub(super) struct RestoredSnapshot<'a> {
 pub(super) struct Restic {
     program: PathBuf,
     authority: PathBuf,
-    variables: [(&'static str, String); 2],
-    token: String,
+    session: StoreSession,
     cache: MetadataCache,
 }
 
-/// The place of restic's cache. Without one, restic makes a request for each directory.
-enum MetadataCache {
-    /// Requests to a card or a disk cost less than a cache does.
-    None,
-    /// The memory of the sandbox, for one command.
-    Memory,
-    /// A directory beside the volume. It only receives what a backup adds.
-    Directory(PathBuf),
-}
-
-impl MetadataCache {
-    fn of(job: &VolumeJob, request: &SessionRequest) -> Self {
-        if request.target != BackupTarget::S3 {
-            return Self::None;
-        }
-        if !request.writes {
-            return Self::Memory;
-        }
-        Self::directory(job).map_or(Self::Memory, Self::Directory)
-    }
-
-    /// Returns the directory for this mount. restic does not sync its cache, so the one from before
-    /// a power cut is removed.
-    fn directory(job: &VolumeJob) -> Option<PathBuf> {
-        let top = lineage::state_directory(job).join("cache");
-        let of_mount = top.join(instant::mount_identity(job.path.parent()?).ok()?);
-        let own = of_mount.join(&job.volume);
-        let has_space =
-            FreeSpace::of(job.path.parent()?).ok()?.bytes_above(CACHE_RESERVE_PERCENT) > 0;
-        if !has_space || !of_mount.exists() {
-            instant::remove_tree(&top).ok()?;
-        }
-        if !has_space {
-            return None;
-        }
-
-        DirBuilder::new().recursive(true).mode(0o700).create(&own).ok()?;
-        Some(own)
-    }
-}
+/// The proof that restic has just found every generation of a repository complete.
+pub(super) struct WholeRepository(());
 
 enum Line {
     Output(String),
@@ -124,35 +79,48 @@ fn forward(stream: Option<impl Read>, to: &mpsc::SyncSender<Line>, wrap: fn(Stri
 }
 
 impl Restic {
-    /// Opens a session, and creates the repository if the session writes and there is none.
+    /// Opens a session. Only one that writes may find no repository.
     pub(super) fn open(link: &JobLink<'_>, request: &SessionRequest) -> Result<Self> {
-        let program = find_program("restic", "restic")?;
-        let (store, session) = link.open(request)?;
-        let url = format!("rest:https://session:{}@{store}/repository/", session.token);
-        let variables = [("RESTIC_REPOSITORY", url), ("RESTIC_PASSWORD", session.password)];
-        let authority = link.client.authority.clone();
-        let restic = Self {
-            program,
-            authority,
-            variables,
-            token: session.token,
-            cache: MetadataCache::of(link.job, request),
-        };
-        match (session.is_initialized, request.writes) {
-            (true, _) => {}
-            (false, true) => restic.run(SandboxAccess::Nothing, &["init"])?,
-            (false, false) => {
-                return Err(VolumeFailure::other(format!(
-                    "{} has no repository for it",
-                    request.target
-                )));
-            }
+        let program = find_program("restic")?;
+        find_program("bwrap")?;
+        let session = link.open(request)?;
+        if !session.granted.facts.is_initialized && !request.writes {
+            let message = format!("{} has no repository for it", request.target);
+            return Err(VolumeFailure::other(message));
         }
-        Ok(restic)
+
+        let cache = MetadataCache::of(link.job, request);
+        cache.discard_if_different(&session.granted.facts.metadata_sizes)?;
+        Ok(Self { program, authority: link.client.authority.clone(), session, cache })
+    }
+
+    /// Returns the state of the repository when the session began.
+    pub(super) const fn facts(&self) -> &RepositoryFacts {
+        &self.session.granted.facts
+    }
+
+    /// Checks that every file which the snapshots need exists, and has its size. It reads only the
+    /// index and the directories, and takes those of a bucket from the cache.
+    pub(super) fn check(&self) -> Result<WholeRepository> {
+        self.run(SandboxAccess::Nothing, &["check", "--with-cache"])?;
+        Ok(WholeRepository(()))
+    }
+
+    /// Checks like [`Self::check`], and also reads and verifies one of several parts of the data.
+    pub(super) fn check_with_data(&self, part: u32, parts: u32) -> Result<WholeRepository> {
+        let subset = format!("--read-data-subset={part}/{parts}");
+        self.run(SandboxAccess::Nothing, &["check", "--with-cache", &subset])?;
+        Ok(WholeRepository(()))
     }
 
     /// Deletes snapshots, and frees as much space as `limit`, an option of `restic prune`, allows.
-    pub(super) fn delete(&self, snapshots: &DeletableSnapshots, limit: &str) -> Result<()> {
+    /// restic itself would delete the snapshots first, and notice damage only afterwards.
+    pub(super) fn delete(
+        &self,
+        _checked: WholeRepository,
+        snapshots: &DeletableSnapshots,
+        limit: &str,
+    ) -> Result<()> {
         let ids: Vec<_> = snapshots.ids().iter().map(String::as_str).collect();
         let mut batches = ids.chunks(FORGOTTEN_AT_ONCE);
         let arguments = match batches.next_back() {
@@ -173,9 +141,24 @@ impl Restic {
 
     /// Removes the cache after a failure, which it may have caused.
     pub(super) fn discard_cache(&self) {
-        if let MetadataCache::Directory(path) = &self.cache {
-            drop(instant::remove_tree(path));
+        self.cache.discard();
+    }
+
+    fn without_token(&self, text: &str) -> String {
+        text.replace(&self.session.granted.token, "***")
+    }
+
+    /// Returns the cause of a failure that restic has reported.
+    fn explain(&self, failure: VolumeFailure) -> VolumeFailure {
+        cause_of(failure, self.session.last_failure())
+    }
+
+    fn check_status(&self, name: &str, (status, messages): (ExitStatus, String)) -> Result<()> {
+        if status.success() {
+            return Ok(());
         }
+        let message = format!("restic {name} failed ({status}): {messages}");
+        Err(self.explain(VolumeFailure::other(message)))
     }
 
     /// Returns the 18 of restic 0.18.1, or the largest number for a later or unknown version.
@@ -205,7 +188,12 @@ impl Restic {
             MetadataCache::Directory(path) => ("--cache-dir=/cache", Some(&**path)),
         };
         let mut command = sandbox::command(access, &files, cache)?;
-        command.envs(TUNING).envs(self.variables.clone());
+        let StoreSession { store, granted, .. } = &self.session;
+        let url = format!("rest:https://session:{}@{store}/repository/", granted.token);
+        command
+            .envs(TUNING)
+            .env("RESTIC_REPOSITORY", url)
+            .env("RESTIC_PASSWORD", &granted.password);
         command.args(wrapper).args(RESTIC).arg(option).args(arguments);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(command)
@@ -257,7 +245,7 @@ impl Restic {
             each(line.as_ref())?;
 
             let Some(Line::Error(text)) = line else { continue };
-            let text = text.replace(&self.token, "***");
+            let text = self.without_token(&text);
             // Each omitted device has such a line, which must not displace the cause of a failure.
             if omissions::is_denied(&text) {
                 last_denied = Some(text);
@@ -267,7 +255,7 @@ impl Restic {
                 retries += 1;
             }
             if let Some(failure) = fatal_message(&text, retries) {
-                return Err(failure);
+                return Err(self.explain(failure));
             }
 
             messages.drain(..messages.len().saturating_sub(2));
@@ -293,7 +281,7 @@ impl Restic {
         if name == "backup" && ended.0.code() == Some(INCOMPLETE_SNAPSHOT) {
             return Ok(());
         }
-        check_status(name, ended)
+        self.check_status(name, ended)
     }
 
     /// Restores a snapshot into a directory, without the paths that match `excludes`. `watch` is
@@ -333,7 +321,7 @@ impl Restic {
                 return Ok(());
             }
         }
-        check_status("restore", ended)
+        self.check_status("restore", ended)
     }
 
     /// Restores one file of a snapshot with all its holes and hard links.
@@ -352,7 +340,7 @@ impl Restic {
         wrapper.extend(values.iter().map(String::as_str));
         let dump = ["dump", "--no-lock", "--", snapshot, first];
         let command = self.command(SandboxAccess::Write(target), &wrapper, &dump)?;
-        check_status("dump", self.supervise(command, &mut |_| watch())?)
+        self.check_status("dump", self.supervise(command, &mut |_| watch())?)
     }
 
     /// Runs a command whose output is not needed.
@@ -396,16 +384,23 @@ impl Restic {
             return Ok(output.stdout);
         }
 
-        let message = String::from_utf8_lossy(&output.stderr).replace(&self.token, "***");
-        Err(message).cannot(format!("read {path}"))
+        let message = self.without_token(&String::from_utf8_lossy(&output.stderr));
+        Err(message).cannot(format!("read {path}")).map_err(|failure| self.explain(failure))
     }
 }
 
-fn check_status(name: &str, (status, messages): (ExitStatus, String)) -> Result<()> {
-    if status.success() {
-        return Ok(());
+/// Returns the cause of restic's failure. restic calls a file damaged that it merely cannot read, so
+/// its report counts only if the store responds, and has seen no failure of the storage.
+fn cause_of(of_restic: VolumeFailure, of_store: Result<Option<VolumeFailure>>) -> VolumeFailure {
+    if of_restic.kind == VolumeFailureKind::Full {
+        return of_restic;
     }
-    Err(VolumeFailure::other(format!("restic {name} failed ({status}): {messages}")))
+
+    match of_store {
+        Ok(Some(of_storage)) => of_storage,
+        Ok(None) if is_report_of_damage(&of_restic.message) => VolumeFailure::damaged(of_restic),
+        Ok(None) | Err(_) => of_restic,
+    }
 }
 
 /// Returns the failure for a line of restic's error output after which waiting is pointless.
@@ -414,18 +409,14 @@ fn fatal_message(text: &str, retries: usize) -> Option<VolumeFailure> {
         let message = "the target has reached the free space that backups must leave";
         return Some(VolumeFailureKind::Full.because(message));
     }
-    let failure = VolumeFailure::other(format!("restic failed: {text}"));
-    if ["401 Unauthorized", "403 Forbidden"].iter().any(|it| text.contains(it)) {
-        return Some(failure);
+
+    let refusals = ["401 Unauthorized", "403 Forbidden", "424 Failed Dependency"];
+    // restic 0.14 retries even a pack that the store has not found.
+    let is_missing = text.starts_with("Load(<data/") && text.ends_with("does not exist");
+    if retries >= RETRIES_MAX || is_missing || refusals.iter().any(|status| text.contains(status)) {
+        return Some(VolumeFailure::other(format!("restic failed: {text}")));
     }
-    if retries < RETRIES_MAX {
-        return None;
-    }
-    // restic reports a missing or shortened file of the repository like a broken connection.
-    let is_about_a_file = text.starts_with("Load(<data/");
-    let fix = "run `k3s-server volume backup` again; if it fails at the same file, the repository \
-               is damaged: move its directory away on the target, and repeat the command";
-    Some(if is_about_a_file { failure.with_fix(fix) } else { failure })
+    None
 }
 
 #[cfg(test)]
@@ -433,10 +424,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_that_cannot_be_read_has_a_fix_after_the_last_retry() {
-        let line = "Load(<data/8a8684e4a3>, 235, 701) returned error, retrying after 5.6s: EOF";
+    fn busy_storage_is_retried_and_a_refusal_is_not() {
+        let line = |status| format!("Load(<data/8a>) returned error, retrying after 5s: {status}");
 
-        assert_eq!(fatal_message(line, RETRIES_MAX - 1), None);
-        assert!(fatal_message(line, RETRIES_MAX).unwrap().fix.is_some());
+        assert_eq!(fatal_message(&line("503 Service Unavailable"), RETRIES_MAX - 1), None);
+        assert!(fatal_message(&line("503 Service Unavailable"), RETRIES_MAX).is_some());
+        assert!(fatal_message(&line("424 Failed Dependency"), 1).is_some());
+    }
+
+    #[test]
+    fn repository_that_cannot_be_read_is_not_damaged() {
+        use VolumeFailureKind::{Damaged, Other, Refused};
+        let timeout = VolumeFailure::other("timeout");
+        for (of_store, expected) in [
+            (Ok(None), Damaged),
+            (Ok(Some(Refused.because("archived"))), Refused),
+            (Ok(Some(timeout.clone())), Other),
+            (Err(timeout), Other),
+        ] {
+            let of_restic = VolumeFailure::other("Fatal: repository contains errors");
+            assert_eq!(cause_of(of_restic, of_store).kind, expected);
+        }
+        assert_eq!(cause_of(VolumeFailure::other("out of memory"), Ok(None)).kind, Other);
     }
 }

@@ -168,12 +168,7 @@ fn parent_device(path: &Path) -> Option<u64> {
 fn use_generation(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> {
     let job = link.job;
     check_unused(link, "reading the repository")?;
-    let session = SessionRequest {
-        volume: order.source.clone(),
-        target: order.target.clone(),
-        writes: false,
-    };
-    let restic = Restic::open(link, &session)?;
+    let restic = Restic::open(link, &SessionRequest::reading(&order.source, &order.target))?;
 
     let stored = generations::complete(&restic.snapshots()?);
     let all: Vec<_> = stored.iter().map(|it| it.generation.clone()).collect();

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use crate::failure::{Context as _, Result, VolumeFailure};
+use crate::failure::{Context as _, Result, VolumeFailureKind};
 
 /// The capabilities to read every file, and those to restore owners and modes as well.
 const READING: [&str; 1] = ["dac_override"];
@@ -37,14 +37,10 @@ pub(super) enum SandboxAccess<'a> {
 /// A bind mount: bubblewrap's option for it, the source, and the path in the sandbox.
 type Bind = (&'static str, PathBuf, String);
 
-pub(super) fn find_program(name: &str, package: &str) -> Result<PathBuf> {
+pub(super) fn find_program(name: &str) -> Result<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let found = env::split_paths(&path).map(|it| it.join(name)).find(|it| it.is_file());
-    found.ok_or_else(|| {
-        VolumeFailure::other(format!(
-            "{name} is not installed on this board: `apt install {package}`"
-        ))
-    })
+    found.ok_or_else(|| VolumeFailureKind::NotInstalled.because(format!("{name} is not installed")))
 }
 
 fn read_only(source: &Path, at: &str) -> Bind {
@@ -78,7 +74,7 @@ fn confined(bubblewrap: Option<&Path>, capabilities: &[&str], binds: Vec<Bind>) 
 /// Returns the path of bubblewrap, unless its children lack the capabilities that it gives them.
 fn usable_bubblewrap() -> Result<Option<PathBuf>> {
     static KEEPS_CAPABILITIES: OnceLock<bool> = OnceLock::new();
-    let program = find_program("bwrap", "bubblewrap")?;
+    let program = find_program("bwrap")?;
     let probe = || {
         let mut command = confined(Some(&program), &WRITING, Vec::new());
         command.args(["chown", "+1:+1", "/tmp"]).output().is_ok_and(|it| it.status.success())

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::client::{JobLink, StoreClient};
 use super::directories::Inspection;
-use super::restic::{Restic, SandboxAccess};
+use super::restic::Restic;
 use super::{directories, lineage, location, replace};
 use crate::failure::Result;
 use crate::generations::{self, ResticSnapshot};
@@ -99,17 +99,13 @@ fn prune(client: &StoreClient, scratch: &Path, surveyed: &SurveyedTarget) -> boo
 
 fn prune_repository(link: &JobLink<'_>, surveyed: &SurveyedTarget, volume: &str) -> Result<()> {
     let SurveyedTarget { target, surplus, .. } = surveyed;
-    let session =
-        SessionRequest { volume: volume.to_owned(), target: target.clone(), writes: true };
-    let restic = Restic::open(link, &session)?;
+    let restic = Restic::open(link, &SessionRequest::writing(volume, target))?;
     let Some(deletable) = DeletableSnapshots::in_survey(&restic.snapshots()?, surveyed, volume)
     else {
         return Ok(());
     };
 
-    // The generations that stay must be complete.
-    restic.run(SandboxAccess::Nothing, &["check", "--with-cache"])?;
-    restic.delete(&deletable, "--max-unused=5%")?;
+    restic.delete(restic.check()?, &deletable, "--max-unused=5%")?;
     announce!(
         EventId::VolumeCopiesDeleted,
         "{volume}: deleted {} of its generations on {target}",
@@ -135,14 +131,14 @@ fn list(client: &StoreClient, scratch: &Path, surveyed: &SurveyedTarget) -> Resu
         let snapshots = if listing.is_empty() {
             Ok(Vec::new())
         } else {
-            let session =
-                SessionRequest { volume: volume.clone(), target: target.clone(), writes: false };
+            let session = SessionRequest::reading(volume, target);
             Restic::open(&link, &session).and_then(|restic| restic.snapshots())
         };
         let finding = SurveyFinding::Repository {
             volume: volume.clone(),
             target: target.clone(),
             recorded,
+            found: listing,
             content: snapshots.map(|snapshots| content(&snapshots)),
         };
         client.ask::<()>(None, "survey-finding", &finding)??;

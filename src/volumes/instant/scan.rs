@@ -286,6 +286,20 @@ impl TreeScan {
         Ok(Self { root, unmatched, matched, outdated, unverified: None, lossy, lossy_outdated })
     }
 
+    /// Returns the space that the regular files take, without holes, and with each hard link
+    /// counted once.
+    pub fn space(&self) -> u64 {
+        let mut inodes = HashSet::new();
+        let mut space = 0;
+        for (path, stamp) in self.unmatched.iter().chain(&self.matched) {
+            if stamp.size > 0 && inodes.insert(stamp.id) {
+                let allocated = self.root.metadata(path).ok().flatten().map(|it| it.blocks() * 512);
+                space += allocated.map_or(stamp.size, |allocated| allocated.min(stamp.size));
+            }
+        }
+        space
+    }
+
     /// Returns the total size of the regular files.
     pub fn bytes(&self) -> u64 {
         self.unmatched.values().map(|stamp| stamp.size).sum()

@@ -4,22 +4,37 @@ use std::collections::BTreeMap;
 
 use super::requests::{ClusterAccess, Operator};
 use super::reservation::{NeededBoards, ReservedFor};
-use crate::failure::{Result, VolumeFailure};
-use crate::records::{BackupTarget, Repository, VolumeAction};
+use crate::failure::{Result, SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
+use crate::records::{BackupExceptions, BackupTarget, Repository, VolumeAction};
 use crate::restore::{advice, command};
 use crate::state::{Volume, VolumeClusterState};
 use crate::{apps, schedule};
 use k3s_server_appliance::conditions::formatting::size;
+use k3s_server_base::fix_steps;
 
 /// The reason for a requested backup.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum BackupPurpose {
     /// A new generation is wanted.
     Copy,
+    /// The operator has named the claim, so a copy is attempted whatever its size.
+    NamedCopy,
     /// The directory has to supersede all other data.
     Force,
     /// The targets have to show a restore.
     AfterRestore,
+}
+
+impl BackupPurpose {
+    fn action(self, target: &BackupTarget) -> VolumeAction {
+        let ignores_size = matches!(self, Self::NamedCopy | Self::Force);
+        VolumeAction::Backup {
+            target: target.clone(),
+            force: self == Self::Force,
+            follows_restore: self == Self::AfterRestore,
+            exceptions: BackupExceptions { ignores_size, ..BackupExceptions::default() },
+        }
+    }
 }
 
 /// One backup of a volume.
@@ -29,6 +44,10 @@ struct Attempt {
 }
 
 impl Attempt {
+    fn was_too_large(&self) -> bool {
+        self.result.as_ref().is_err_and(|failure| failure.kind == VolumeFailureKind::TooLarge)
+    }
+
     /// Returns whether no attempt on `target` has to follow. One copy on a card is enough.
     fn settles(&self, target: &BackupTarget) -> bool {
         self.target == *target || (self.result.is_ok() && self.target.is_card() == target.is_card())
@@ -48,12 +67,7 @@ impl<A: ClusterAccess> Operator<A> {
 
     async fn back_up_claims(&mut self, claim: Option<&str>, force: bool) -> Result<()> {
         let state = self.read().await?;
-        let volumes = match claim {
-            Some(claim) => vec![command::existing(&state, &command::resolve(&state, claim)?)?],
-            None => {
-                state.volumes.values().filter(|it| schedule::is_scheduled(&state, it)).collect()
-            }
-        };
+        let volumes = selected(&state, claim)?;
         let names: Vec<_> = volumes.iter().map(|volume| volume.name.clone()).collect();
         if names.is_empty() {
             self.access.print("No volume qualifies; `k3s-server volume list` shows them all.");
@@ -63,8 +77,67 @@ impl<A: ClusterAccess> Operator<A> {
             let others = state.other_volumes(volumes[0]).into_iter().map(str::to_owned);
             self.refresh(&Vec::from_iter(others.chain(names.clone()))).await?;
         }
-        self.copy_to_all(&names, if force { BackupPurpose::Force } else { BackupPurpose::Copy })
-            .await
+
+        let purpose = match claim {
+            Some(_) if force => BackupPurpose::Force,
+            Some(_) => BackupPurpose::NamedCopy,
+            None => BackupPurpose::Copy,
+        };
+        self.copy_to_all(&names, purpose).await
+    }
+
+    /// Backs up one claim or all of them to each target whose repository is damaged. A board that
+    /// finds the damage again starts a new repository beside that one.
+    pub async fn replace_damaged(&mut self, claim: Option<&str>) -> Result<()> {
+        let result = self.back_up_damaged(claim).await;
+        self.end_reservation().await;
+        result
+    }
+
+    async fn back_up_damaged(&mut self, claim: Option<&str>) -> Result<()> {
+        let state = self.read().await?;
+        let mut damaged = Vec::new();
+        for volume in selected(&state, claim)? {
+            let repositories = state.record(&volume.name).repositories.iter();
+            let found = repositories.filter(|it| it.is_damaged() && state.has_target(&it.target));
+            damaged.extend(found.map(|repository| (volume, &repository.target)));
+        }
+        if damaged.is_empty() {
+            self.access.print(
+                "No repository is known to be damaged; `k3s-server volume backup` checks them.",
+            );
+            return Ok(());
+        }
+
+        let mut failures = Vec::new();
+        for (volume, target) in damaged {
+            if let Err(failure) = self.back_up_to_damaged(&state, volume, target).await {
+                failures.push(failure.of(volume.label()));
+            }
+        }
+
+        // Only a survey finds the damaged repositories under their new names.
+        self.refresh(&[]).await?;
+        VolumeFailure::check_all(&failures)
+    }
+
+    async fn back_up_to_damaged(
+        &mut self,
+        state: &VolumeClusterState,
+        volume: &Volume,
+        target: &BackupTarget,
+    ) -> Result<()> {
+        targets(state, volume)?;
+        self.reserve(&NeededBoards::of(state, [&volume.name]), ReservedFor::Backup).await?;
+
+        // The volume has fitted this target before, and no other command could repair it.
+        let action = VolumeAction::Backup {
+            target: target.clone(),
+            force: false,
+            follows_restore: false,
+            exceptions: BackupExceptions { replaces_damaged: true, ignores_size: true },
+        };
+        self.request(&[(volume.name.clone(), action)]).await
     }
 
     /// Backs up volumes, and fails unless every target has got its copies.
@@ -96,8 +169,12 @@ impl<A: ClusterAccess> Operator<A> {
             let staying = attempts
                 .into_iter()
                 .filter(|it| leaving.is_none() || it.target.server() != leaving);
+            let results: Vec<_> = staying.map(|attempt| attempt.result).collect();
+            if results.iter().any(Result::is_ok) {
+                return Ok(());
+            }
             let none = || Err(VolumeFailure::other("no target would remain to hold a copy"));
-            staying.map(|it| it.result).min_by_key(Result::is_err).unwrap_or_else(none)
+            results.into_iter().next().unwrap_or_else(none)
         })
         .await
     }
@@ -120,12 +197,7 @@ impl<A: ClusterAccess> Operator<A> {
                 self.reserve(&needed, ReservedFor::Backup).await?;
             }
 
-            let action = VolumeAction::Backup {
-                target: target.clone(),
-                force: purpose == BackupPurpose::Force,
-                follows_restore: purpose == BackupPurpose::AfterRestore,
-            };
-            let result = self.request(&[(name.clone(), action)]).await;
+            let result = self.request(&[(name.clone(), purpose.action(&target))]).await;
 
             let before = std::mem::replace(&mut state, self.read().await?);
             for (other, repository) in companions(&before, &state, &name, &target) {
@@ -156,11 +228,23 @@ impl<A: ClusterAccess> Operator<A> {
             if made.iter().any(|attempt| attempt.target.is_card() && attempt.result.is_ok()) {
                 made.retain(|attempt| attempt.result.is_ok() || !attempt.target.is_card());
             }
+            // The second target is the fix for a volume that is too large for the cards.
+            if made.iter().any(|attempt| attempt.result.is_ok()) {
+                made.retain(|attempt| !attempt.was_too_large());
+            }
             if let Err(failure) = targets(&state, volume).and_then(|_| judge(made)) {
                 failures.push(failure.of(volume.label()));
             }
         }
         VolumeFailure::check_all(&failures)
+    }
+}
+
+/// Returns the volume of a claim, or else all that the schedule copies.
+fn selected<'a>(state: &'a VolumeClusterState, claim: Option<&str>) -> Result<Vec<&'a Volume>> {
+    match claim {
+        Some(claim) => Ok(vec![command::existing(state, &command::resolve(state, claim)?)?]),
+        None => Ok(state.volumes.values().filter(|it| schedule::is_scheduled(state, it)).collect()),
     }
 }
 
@@ -193,7 +277,9 @@ fn targets(state: &VolumeClusterState, volume: &Volume) -> Result<Vec<BackupTarg
         None if !state.is_up(&volume.node) => Err(advice::unreachable(&volume.node)),
         None if targets.is_empty() => {
             Err(VolumeFailure::other("no other server, disk or S3 bucket can receive a copy")
-                .with_fix("add a server, or run `k3s-server volume enable` with --disk or --s3"))
+                .with_fix(fix_steps::numbered(
+                    SECOND_TARGET_STEPS.into_iter().chain(["or add a server"]),
+                )))
         }
         None => Ok(targets),
     }

@@ -462,8 +462,9 @@ fn describe_wait(node: &str, busy: Option<&BusyBoard<'_>>, seconds: u64) -> Opti
 /// Describes a node that runs no job, and has not responded all the same.
 pub(super) fn unresponsive(node: &str) -> String {
     format!(
-        "the volume agent of {node} is checking its directories and copies, or does not run; \
-         see `journalctl -u k3s-server-volume-agent` there"
+        "the volume agent of {node} is checking its directories and copies, does not run, or is \
+         blocked by a firewall at the servers' port 2382; see `journalctl -u \
+         k3s-server-volume-agent` there"
     )
 }
 

@@ -8,7 +8,7 @@ use super::problem::Problem;
 use crate::annotations::{BACKUP, InvalidAnnotation};
 use crate::old_copies::OldCopy;
 use crate::policy::{self, PolicyChange};
-use crate::records::{BackupPolicy, BackupTarget};
+use crate::records::BackupTarget;
 use crate::state::{Omission, Volume, VolumeClusterState, VolumeHost};
 use k3s_server_appliance::conditions::formatting::{one_line, size};
 use k3s_server_appliance::conditions::{Kind, Severity};
@@ -23,9 +23,11 @@ pub(super) fn problems(state: &VolumeClusterState) -> Vec<Problem> {
     if !state.has_rollout {
         all.extend(state.boards.iter().filter_map(|board| ignored_setting(state, board)));
     }
-    all.extend(state.policy.as_ref().and_then(|policy| password(state, policy)));
-    if state.is_enabled() {
+    all.extend(unreadable_password(state).or_else(|| unfinished_password_change(state)));
+    if policy::are_copies_wanted(state) {
         all.extend(state.volumes.values().flat_map(|volume| of_volume(state, volume)));
+    }
+    if state.is_enabled() {
         all.extend(volatile_copies(state).chain(unreadable_copies(state)));
     }
     all
@@ -38,22 +40,14 @@ fn ignored_setting(state: &VolumeClusterState, board: &VolumeHost) -> Option<Pro
         return unused_bucket(state, board);
     };
 
+    // A key that no other one contradicts is about to be applied.
+    let other = &change.contradicted_by(state)?.name;
     let name = &board.name;
-    let sentence = format!("The key volume-backups of {name} is not in effect");
-    if let Some(other) = change.contradicted_by(state) {
-        let sentence = format!("{sentence}, because that of {} differs", other.name);
-        let fix = make_equal_fix("volume-backups");
-        return Some(Problem::new(Kind::VolumeSettingIgnored, Some(name), sentence, fix));
-    }
-
-    let is_about_to_apply = policy::due(state).is_some();
-    if is_about_to_apply {
-        return None;
-    }
-
-    let sentence = format!("{sentence} until all servers run this release and have reported");
-    let fix = "start or upgrade the other servers, or run `k3s-server volume enable`";
-    Some(Problem::new(Kind::VolumeSettingIgnored, Some(name), sentence, fix).with(Severity::Notice))
+    let sentence = format!(
+        "The key volume-backups of {name} is not in effect, because that of {other} differs"
+    );
+    let fix = make_equal_fix("volume-backups");
+    Some(Problem::new(Kind::VolumeSettingIgnored, Some(name), sentence, fix))
 }
 
 fn unused_bucket(state: &VolumeClusterState, board: &VolumeHost) -> Option<Problem> {
@@ -157,7 +151,7 @@ fn not_copied(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
     };
 
     let cause = format!("is not backed up, because {cause}");
-    let fix = format!("{alternative} exclude it with `{annotate}=false`");
+    let fix = format!("{alternative} exclude it with `{}`", volume.exclusion_command());
     Some(Problem::of(state, volume, Kind::VolumeNotCopied, &cause, fix))
 }
 
@@ -175,13 +169,6 @@ fn volatile_copies(state: &VolumeClusterState) -> impl Iterator<Item = Problem> 
         );
         Some(Problem::new(Kind::VolumeCopiesVolatile, Some(name), sentence, fix))
     })
-}
-
-/// Returns the most serious problem of the repositories' password.
-fn password(state: &VolumeClusterState, policy: &BackupPolicy) -> Option<Problem> {
-    unreadable_password(state)
-        .or_else(|| unfinished_password_change(state))
-        .or_else(|| unencrypted_password(state, policy))
 }
 
 fn unreadable_password(state: &VolumeClusterState) -> Option<Problem> {
@@ -210,19 +197,4 @@ fn unfinished_password_change(state: &VolumeClusterState) -> Option<Problem> {
         }
         None => Problem::new(Kind::VolumePassword, None, sentence, keep).with(Severity::Notice),
     })
-}
-
-fn unencrypted_password(state: &VolumeClusterState, policy: &BackupPolicy) -> Option<Problem> {
-    if policy.password.is_empty() {
-        return None;
-    }
-    let old_server = state.boards.iter().find(|it| it.is_up && it.has_plain_secrets_only())?;
-
-    let name = one_line(&old_server.name);
-    let sentence = format!(
-        "The password of the volume backups is unencrypted in the datastore and its backups, \
-         because {name} runs an older release"
-    );
-    let fix = format!("upgrade k3s-server on {name}");
-    Some(Problem::new(Kind::VolumePassword, None, sentence, fix).with(Severity::Notice))
 }

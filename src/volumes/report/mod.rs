@@ -9,18 +9,25 @@ use std::collections::BTreeSet;
 
 use self::problem::Problem;
 use crate::activity::{INTERRUPT, RunningJob};
-use crate::failure::VolumeFailureKind;
+use crate::failure::{SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
 use crate::old_copies::{self, OldCopy};
 use crate::records::{BackupPolicy, BackupTarget, FOUND_WITHOUT_VOLUME, Repository};
 use crate::restore::advice;
 use crate::state::{Volume, VolumeClusterState};
-use crate::{choice, schedule};
+use crate::{choice, policy, schedule};
 use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
 use k3s_server_appliance::conditions::{Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport};
 use k3s_server_base::fix_steps;
 
 /// The longest time that a backup may be late, in seconds. It covers a reboot and two retries.
 const GRACE_MAX: u32 = 3_600;
+
+/// The seconds for which a new volume may lack its first copy under the headline "All is well".
+const FIRST_COPY_GRACE: i64 = 10 * 60;
+
+/// The seconds after which the absence of any target is reported. The other servers need a moment
+/// to report that they have seen a new policy.
+const NO_TARGET_GRACE: i64 = 30;
 
 /// The number of deleted claims in the report that the servers exchange.
 const DELETED_MAX: usize = 20;
@@ -67,13 +74,33 @@ pub fn report(state: &VolumeClusterState) -> VolumeReport {
         volumes,
         conditions: problem::conditions(state, &problems),
         old_copies_bytes: old_sizes.reduce(u64::saturating_add),
+        lacks_copies: state.volumes.values().any(|it| awaits_first_copy(state, it, &problems)),
         is_unchecked: state.is_enabled() && state.bound_volumes().any(|it| is_unchecked(state, it)),
     }
 }
 
+/// Returns whether a volume that is no longer new has no copy, and no warning says so. The owner may
+/// have silenced such a warning.
+fn awaits_first_copy(state: &VolumeClusterState, volume: &Volume, problems: &[Problem]) -> bool {
+    if !volume.needs_copy() || state.now <= volume.created_at + FIRST_COPY_GRACE {
+        return false;
+    }
+
+    let own_card = state.board_of(&volume.node).map(|it| BackupTarget::Server(it.name.clone()));
+    let has_copy = state.record(&volume.name).repositories.iter().any(|repository| {
+        let Repository { target, .. } = repository;
+        state.has_target(target)
+            && Some(target) != own_card.as_ref()
+            && repository.newest().is_some()
+    });
+    !has_copy
+        && policy::are_copies_wanted(state)
+        && !problems.iter().any(|problem| problem.is_warning_about(&volume.name))
+}
+
 fn existing_volume(state: &VolumeClusterState, volume: &Volume) -> VolumeOverview {
     let note = match volume.exclusion {
-        None if !state.is_enabled() => Some("volume backups are off"),
+        None if !policy::are_copies_wanted(state) => Some("volume backups are off"),
         exclusion => exclusion,
     };
     let mut overview = VolumeOverview {
@@ -127,7 +154,15 @@ fn is_restoring(state: &VolumeClusterState, volume: &Volume) -> bool {
 fn problems(state: &VolumeClusterState, old: &[OldCopy]) -> Vec<Problem> {
     let mut problems = coverage::problems(state);
     problems.extend(directories::kept_holds(state));
-    let Some(policy) = state.policy.as_ref().filter(|policy| policy.is_enabled) else {
+    if !policy::are_copies_wanted(state) {
+        return problems;
+    }
+    let Some(policy) = &state.policy else {
+        // With several servers, backups are about to begin.
+        if state.boards.iter().filter(|board| board.is_server).count() == 1 {
+            let scheduled = state.volumes.values().filter(|it| schedule::is_scheduled(state, it));
+            problems.extend(scheduled.filter_map(|it| without_target(state, it, it.created_at)));
+        }
         return problems;
     };
 
@@ -202,8 +237,21 @@ fn retry(volume: &Volume) -> String {
     )
 }
 
+/// Returns the fix of a failed backup. If the cause is outside the cluster, only the next backup
+/// shows that it is gone.
+fn fix_of(failure: &VolumeFailure, volume: &Volume) -> String {
+    use VolumeFailureKind::{NotInstalled, Other, Refused};
+    let Some(fix) = failure.remedy(volume.label()) else { return retry(volume) };
+    if !matches!(failure.kind, NotInstalled | Refused | Other) {
+        return fix;
+    }
+
+    let repeat = format!("then run `k3s-server volume backup {}`", volume.label());
+    fix_steps::numbered(fix_steps::steps(&fix).into_iter().chain([&*repeat]))
+}
+
 fn failed(state: &VolumeClusterState, volume: &Volume, repository: &Repository) -> Option<Problem> {
-    use VolumeFailureKind::{Damaged, Diverged, Inconsistent, Missing, Other, Unmounted};
+    use VolumeFailureKind::{Diverged, Inconsistent, Missing, Other, Unmounted};
     let failure = repository.failure.as_ref()?;
     // The conditions on the directory report these causes.
     let is_of_directory = matches!(failure.kind, Missing | Unmounted)
@@ -212,8 +260,8 @@ fn failed(state: &VolumeClusterState, volume: &Volume, repository: &Repository) 
         return None;
     }
     // restic's own messages are for the journal and for `volume backup`.
-    let reason = if failure.kind == Damaged {
-        "restic check found errors"
+    let reason = if repository.is_damaged() {
+        "the repository is damaged, and gets no new generations"
     } else if failure.message.starts_with("restic") && failure.message.contains(" failed") {
         "restic could not use the repository"
     } else {
@@ -225,7 +273,7 @@ fn failed(state: &VolumeClusterState, volume: &Volume, repository: &Repository) 
         Kind::VolumeBackupFailed
     };
     let cause = format!("has a failed backup to {}: {reason}", repository.target);
-    let fix = failure.remedy(volume.label()).unwrap_or_else(|| retry(volume));
+    let fix = fix_of(failure, volume);
     let may_pass = matches!(failure.kind, Inconsistent | Other) && repository.failures == 1;
     let problem = Problem::of(state, volume, kind, &cause, fix).since(repository.attempted_at);
     Some(problem.with(if may_pass { Severity::Notice } else { Severity::Warning }))
@@ -239,17 +287,45 @@ fn backup_problems(
 ) -> Vec<Problem> {
     let targets = schedule::targets(state, volume);
     if targets.is_empty() {
-        // The other servers need a moment to report that they have seen a new policy.
-        let deadline = policy.enabled_at.max(volume.created_at) + 30;
-        let cause = "has no copy, because no other server can receive one";
-        let fix = "add a server, or run `k3s-server volume enable` with --disk or --s3";
-        return Vec::from_iter(overdue_after(state, volume, deadline, cause, fix));
+        let since = policy.enabled_at.max(volume.created_at);
+        return Vec::from_iter(without_target(state, volume, since));
     }
 
+    // Another receiver may have taken the place of one whose repository is damaged.
     let record = state.record(&volume.name);
-    let failed = targets.iter().filter_map(|it| failed(state, volume, record.repository(it)?));
-    let late = targets.iter().filter_map(|target| late_copy(state, policy, volume, target));
-    failed.chain(late).collect()
+    let damaged = record.repositories.iter().filter(|it| {
+        it.is_damaged() && state.has_target(&it.target) && !targets.contains(&it.target)
+    });
+    let mut problems: Vec<_> = damaged.filter_map(|it| failed(state, volume, it)).collect();
+
+    for target in &targets {
+        let repository = record.repository(target);
+        let kind = repository.and_then(|it| Some(it.failure.as_ref()?.kind));
+        // The second target is the fix for a volume that is too large for the cards.
+        if kind == Some(VolumeFailureKind::TooLarge) && policy.second_target.is_some() {
+            continue;
+        }
+
+        problems.extend(repository.and_then(|it| failed(state, volume, it)));
+        if !kind.is_some_and(explains_lateness) {
+            problems.extend(late_copy(state, policy, volume, target));
+        }
+    }
+    problems
+}
+
+/// Returns whether the warning about such a failure makes one about the late copy needless.
+const fn explains_lateness(kind: VolumeFailureKind) -> bool {
+    use VolumeFailureKind::{Damaged, NotInstalled, Refused, TooLarge};
+    matches!(kind, Damaged | NotInstalled | Refused | TooLarge)
+}
+
+/// Returns the problem of a volume that has had no target since a time.
+fn without_target(state: &VolumeClusterState, volume: &Volume, since: i64) -> Option<Problem> {
+    let cause = "has no copy, because no other server can receive one";
+    let exclude = format!("or do without a copy of it: `{}`", volume.exclusion_command());
+    let steps = SECOND_TARGET_STEPS.into_iter().chain(["or add a server", &exclude]);
+    overdue_after(state, volume, since + NO_TARGET_GRACE, cause, &fix_steps::numbered(steps))
 }
 
 fn late_copy(
@@ -290,7 +366,15 @@ fn late_copy(
         let cause = format!("{cause}, because {} {job}", volume.node);
         return overdue_after(state, volume, deadline, &cause, &fix_behind(job, volume));
     }
-    overdue_after(state, volume, deadline, &cause, &retry(volume))
+
+    // An agent that reaches no store cannot report that.
+    let fix = if record.repositories.is_empty() {
+        let firewall = "if the servers have a firewall, open TCP port 2382 in it to all boards";
+        fix_steps::numbered([firewall, &retry(volume)])
+    } else {
+        retry(volume)
+    };
+    overdue_after(state, volume, deadline, &cause, &fix)
 }
 
 /// Returns the fix for a volume whose backup is late because its board runs this job.

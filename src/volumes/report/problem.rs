@@ -58,6 +58,10 @@ impl Problem {
         self.finding.kind == Kind::VolumeDirectoryMissing && self.volume.as_deref() == Some(volume)
     }
 
+    pub(super) fn is_warning_about(&self, volume: &str) -> bool {
+        self.finding.severity > Severity::Notice && self.volume.as_deref() == Some(volume)
+    }
+
     pub(super) fn since(self, time: i64) -> Self {
         Self { since: Some(time), ..self }
     }

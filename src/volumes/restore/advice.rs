@@ -1,7 +1,6 @@
 //! Words the alternatives of a restore as commands that work as they are printed.
 
 use super::command::RestoreCommand;
-use crate::annotations::BACKUP;
 use crate::apps;
 use crate::choice::{self, Candidate, Choice, Source};
 use crate::failure::{VolumeFailure, VolumeFailureKind};
@@ -27,8 +26,8 @@ pub fn unreachable(node: &str) -> VolumeFailure {
 
 /// Returns the failure of a backup on a worker that runs pods, but is not registered.
 pub fn unregistered_worker(volume: &Volume) -> VolumeFailure {
-    let Volume { node, annotated_object, .. } = volume;
-    let exclude = format!("kubectl annotate --overwrite {annotated_object} {BACKUP}=false");
+    let node = &volume.node;
+    let exclude = volume.exclusion_command();
     let fix = fix_steps::numbered([
         format!("run k3s-server on {node} with the servers' token instead of an agent token"),
         format!("or do without backups of this volume: `{exclude}`"),

@@ -1,5 +1,7 @@
 //! Picks the data that each volume of an app gets.
 
+use std::collections::BTreeSet;
+
 use super::advice::{self, VolumeRestore};
 use super::command::{self, GenerationChoice, RestoreIntent};
 use crate::choice::{self, Candidate, Choice, LiveDirectory};
@@ -302,8 +304,12 @@ impl<'a> VolumeRestore<'a> {
         earlier: &[Candidate],
         at: GenerationChoice,
     ) -> Result<Candidate> {
-        let names = [name].into_iter().chain(earlier.iter().map(|it| &*it.volume));
-        let mut found: Vec<_> = names.flat_map(|it| choice::everything(self.state, it)).collect();
+        let mut names = BTreeSet::from([name]);
+        names.extend(earlier.iter().map(|it| &*it.volume));
+        names.extend(self.state.earlier_repositories(name).map(|(name, _)| name));
+
+        let mut found: Vec<_> =
+            names.iter().flat_map(|it| choice::everything(self.state, it)).collect();
         found.retain(|candidate| {
             candidate.generation().is_some_and(|it| match at {
                 GenerationChoice::NotAfter(time) => !it.is_unverified && it.time <= time,

@@ -190,7 +190,14 @@ impl World {
                 let content = self.content(target, &volume);
                 if content.as_ref().is_ok_and(|it| it.listing != recorded) {
                     let target = target.clone();
-                    findings.push(SurveyFinding::Repository { volume, target, recorded, content });
+                    let found = String::new();
+                    findings.push(SurveyFinding::Repository {
+                        volume,
+                        target,
+                        recorded,
+                        found,
+                        content,
+                    });
                 }
             }
         }

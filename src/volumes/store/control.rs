@@ -3,6 +3,7 @@
 //! Every request is decided on a linearizable read, and every write compares the revisions that it
 //! was decided on. So any store can serve any board.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -10,11 +11,13 @@ use http::StatusCode;
 use serde::de::DeserializeOwned;
 
 use super::service::{
-    BoardKey, HandlerResult, OpenSession, Rejection, StoreService, blocking, json,
+    BoardKey, HandlerResult, LastFailure, OpenSession, Rejection, StoreService, blocking, json,
 };
-use crate::failure::{Result, VolumeFailure};
+use super::storage::{RepositoryFileKind, RepositoryStorage, TargetStorage};
+use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::{
-    JobResult, RepositorySession, RequestProgress, SessionRequest, SurveyFinding, VolumeTask,
+    JobResult, RepositoryFacts, RepositorySession, RequestProgress, SessionRequest, SurveyFinding,
+    VolumeTask,
 };
 use crate::records::{BackupTarget, BoardSurvey};
 
@@ -100,6 +103,12 @@ async fn parse<T: DeserializeOwned>(body: Body) -> std::result::Result<T, Reject
 /// Rejects a request whose target cannot be used. The agent does not repeat such a request.
 const fn unusable(failure: VolumeFailure) -> Rejection {
     Rejection(StatusCode::FAILED_DEPENDENCY, failure)
+}
+
+/// Rejects a request to a bucket that has just responded. The agent repeats it after a timeout or a
+/// server error, as restic would.
+fn unusable_unless_busy(failure: VolumeFailure) -> Rejection {
+    if failure.kind == VolumeFailureKind::Other { failure.into() } else { unusable(failure) }
 }
 
 impl Call<'_> {
@@ -207,17 +216,18 @@ impl Call<'_> {
         }
 
         let target = service.open(&self.state, &request.target).await.map_err(unusable)?;
-        let storage = target.repository(&request.volume).map_err(unusable)?;
-        if request.writes {
-            blocking(move || target.check_writable()).await.map_err(unusable)?;
-        }
+        let failed =
+            if request.target == BackupTarget::S3 { unusable_unless_busy } else { unusable };
+        let requested = request.clone();
+        let storage = blocking(move || locate(&target, &requested)).await.map_err(failed)?;
 
         let _writing = service.queue(&storage).writing.lock().await;
         let probed = storage.clone();
-        let is_initialized = blocking(move || probed.is_initialized()).await.map_err(unusable)?;
+        let requested = request.clone();
+        let facts = blocking(move || examine(&probed, &requested)).await.map_err(failed)?;
         let token = Password::random(&host::env());
         let password = service.password_of(&self.state, &storage).await.map_err(unusable)?;
-        let session = RepositorySession { token: token.text(), password, is_initialized };
+        let session = RepositorySession { token: token.text(), password, facts };
 
         if is_exclusive {
             service.end_session(&request.volume, &request.target);
@@ -231,7 +241,44 @@ impl Call<'_> {
             node,
             request,
             storage,
+            last_failure: LastFailure::default(),
         });
         Ok(json(&session))
     }
+}
+
+/// Returns the place of the repository that a session asks for.
+fn locate(target: &TargetStorage, request: &SessionRequest) -> Result<RepositoryStorage> {
+    if !request.writes {
+        return target.repository(&request.volume);
+    }
+
+    target.check_writable()?;
+    if request.starts_successor {
+        target.successor(&request.volume)
+    } else {
+        target.repository(&request.volume)
+    }
+}
+
+/// Returns what the agent has to know before it runs restic.
+fn examine(storage: &RepositoryStorage, request: &SessionRequest) -> Result<RepositoryFacts> {
+    let mut facts =
+        RepositoryFacts { is_initialized: storage.check_exists()?, ..RepositoryFacts::default() };
+    if !request.writes {
+        return Ok(facts);
+    }
+
+    match request.target {
+        BackupTarget::Server(_) => facts.card_space = storage.target.space()?.map(|it| it.usable),
+        BackupTarget::Disk { .. } => {}
+        BackupTarget::S3 => facts.metadata_sizes = metadata_sizes(storage)?,
+    }
+    Ok(facts)
+}
+
+fn metadata_sizes(storage: &RepositoryStorage) -> Result<BTreeMap<String, u64>> {
+    let mut sizes = BTreeMap::from_iter(storage.list(RepositoryFileKind::Index)?);
+    sizes.extend(storage.list(RepositoryFileKind::Snapshots)?);
+    Ok(sizes)
 }

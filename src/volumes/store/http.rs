@@ -111,7 +111,7 @@ fn evicted() -> VolumeFailure {
 }
 
 fn rejected(Rejection(status, failure): Rejection) -> Response<Body> {
-    if status.is_server_error() {
+    if status.is_server_error() || status == StatusCode::FAILED_DEPENDENCY {
         tracing::info!("a request failed: {failure}");
     }
     let mut response = json(&failure);

@@ -12,7 +12,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 use super::storage::{RepositoryFile, RepositoryFileKind, RepositoryStorage};
-use crate::failure::{Context as _, Result, VolumeFailure};
+use crate::failure::{Context as _, Result, VolumeFailure, is_report_of_damage};
 use crate::secrets::{self, Keyring};
 
 /// Whether a password opens a key, by the key's name and the password's digest. Each trial takes
@@ -86,6 +86,9 @@ fn opens(storage: &RepositoryStorage, key: &str, password: &str) -> Result<bool>
         return Ok(*known);
     }
     let output = KeyCopy::of(storage, key)?.restic(password, &["cat", "--no-lock", "config"])?;
+    if is_report_of_damage(&message(&output)) {
+        return Err(VolumeFailure::damaged(message(&output)));
+    }
     if !output.status.success() && !message(&output).contains("wrong password or no key found") {
         return Err(message(&output)).cannot("try a password");
     }

@@ -12,7 +12,7 @@ use super::keyring_backup::KeyringBackup;
 use super::keys::KnownKeys;
 use super::service::{StoreService, blocking};
 use super::storage::RepositoryStorage;
-use crate::failure::{Context as _, Result};
+use crate::failure::{Context as _, Result, VolumeFailureKind};
 use crate::password_files;
 use crate::records::{BackupTarget, Repository};
 use crate::secrets::{ClusterKey, Keyring, PASSWORD_FILE, SealedKeyring};
@@ -85,7 +85,6 @@ async fn update_passwords(
 ) -> Result<Option<Duration>> {
     let state = VolumeClusterState::read(&service.datastore).await?;
     let key = ClusterKey::beside(&service.datastore)?;
-    // The policy keeps a plaintext password for older releases until the keyring is encrypted.
     let is_encrypted = state.policy()?.password.is_empty();
 
     let env = host::env();
@@ -197,13 +196,26 @@ async fn convert_target(
     let listed = opened.clone();
     let mut result = Ok(());
     for name in blocking(move || listed.listings()).await?.into_keys() {
-        let storage = opened.repository(&name)?;
+        let searched = opened.clone();
+        let wanted = name.clone();
+        let storage = blocking(move || searched.repository(&wanted)).await?;
         let is_own = target.is_card()
             || state.record(&name).repository(target).is_some_and(Repository::is_written);
         let converted = convert(service, storage, keyring, is_own, may_remove).await;
         result = result.and(converted.cannot(format!("change the password of {name}")));
     }
     result
+}
+
+/// Returns the keys of a repository, or `None` if there is no repository.
+fn known_keys<'a>(
+    storage: &'a RepositoryStorage,
+    keyring: &'a Keyring,
+) -> Result<Option<KnownKeys<'a>>> {
+    if !storage.check_exists()? {
+        return Ok(None);
+    }
+    KnownKeys::of(storage, keyring).map(Some)
 }
 
 async fn convert(
@@ -216,10 +228,13 @@ async fn convert(
     let _writing = service.queue(&storage).writing.lock().await;
     let keyring = keyring.clone();
     blocking(move || {
-        if !storage.is_initialized()? {
-            return Ok(());
-        }
-        let mut keys = KnownKeys::of(&storage, &keyring)?;
+        let mut keys = match known_keys(&storage, &keyring) {
+            Ok(Some(keys)) => keys,
+            Ok(None) => return Ok(()),
+            // No password opens such a repository, and it must not hold up the others for ever.
+            Err(failure) if failure.kind == VolumeFailureKind::Damaged => return Ok(()),
+            Err(failure) => return Err(failure),
+        };
         // An adopted repository stays exactly as its cluster has left it.
         if !is_own && keys.retired().next().is_none() {
             return Ok(());

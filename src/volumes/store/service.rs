@@ -69,6 +69,32 @@ pub(super) struct OpenSession {
     pub(super) node: String,
     pub(super) request: SessionRequest,
     pub(super) storage: RepositoryStorage,
+    pub(super) last_failure: LastFailure,
+}
+
+/// The failure of a session's storage that no retry has overcome, with the request that failed.
+/// restic prints only the status of a response, so the agent asks for the reason.
+#[derive(Clone, Default)]
+pub(super) struct LastFailure(Arc<Mutex<Option<(String, VolumeFailure)>>>);
+
+impl LastFailure {
+    fn lock(&self) -> MutexGuard<'_, Option<(String, VolumeFailure)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records the outcome of an access for a request, and returns that outcome. The request is its
+    /// method and its path, because restic deletes a file that it has failed to write.
+    pub(super) fn note<T>(&self, request: &str, outcome: Result<T>) -> Result<T> {
+        match &outcome {
+            Ok(_) => drop(self.lock().take_if(|(failed, _)| failed == request)),
+            Err(failure) => *self.lock() = Some((request.to_owned(), failure.clone())),
+        }
+        outcome
+    }
+
+    pub(super) fn get(&self) -> Option<VolumeFailure> {
+        self.lock().as_ref().map(|(_, failure)| failure.clone())
+    }
 }
 
 /// The name and the key with which a board has authenticated.
@@ -111,6 +137,10 @@ impl From<VolumeFailure> for Rejection {
     fn from(failure: VolumeFailure) -> Self {
         if failure.kind == VolumeFailureKind::Full {
             Self(StatusCode::INSUFFICIENT_STORAGE, failure)
+        } else if failure.kind == VolumeFailureKind::Refused {
+            Self(StatusCode::FAILED_DEPENDENCY, failure)
+        } else if failure.kind == VolumeFailureKind::Damaged {
+            Self(StatusCode::NOT_FOUND, failure)
         } else {
             Self(StatusCode::SERVICE_UNAVAILABLE, failure)
         }

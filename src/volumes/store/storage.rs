@@ -17,17 +17,20 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use http::StatusCode;
 use sha2::{Digest as _, Sha256};
 
 use crate::card_space;
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::generations;
 use crate::old_copies::TargetSpace;
+use crate::repository_names;
 use crate::retention::DeletableRepository;
 use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
 use k3s_server_base::env::{host, small_file};
 use k3s_server_base::fix_steps::quoted_path;
 use k3s_server_cluster::client::block_on;
+use k3s_server_data::backup::s3::BucketError;
 use k3s_server_data::backup::s3::objects::ObjectFolder;
 use k3s_server_k3s::storage::backup_target;
 use k3s_server_settings::config::{S3, is_file_name};
@@ -51,6 +54,9 @@ const DISK_RESERVE: Reserve = Reserve { data_percent: 5, index_percent: 2 };
 
 /// The time that the second target gets for one file or listing.
 const TRANSFER_TIMEOUT: Duration = Duration::from_mins(2);
+
+/// The size of the nonce and the checksum, which every encrypted file has.
+const ENCRYPTION_BYTES: u64 = 32;
 
 /// The file that a write goes to before it is renamed. The next write replaces a leftover.
 const INCOMING: &str = "incoming";
@@ -118,7 +124,7 @@ impl RepositoryFile {
         self.kind == RepositoryFileKind::Config || hex::encode(Sha256::digest(content)) == self.hash
     }
 
-    fn path(&self) -> String {
+    pub(super) fn path(&self) -> String {
         match self.kind {
             RepositoryFileKind::Config => self.kind.name().to_owned(),
             RepositoryFileKind::Data => format!("data/{}/{}", &self.hash[..2], self.hash),
@@ -164,6 +170,30 @@ fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
+/// Returns the conversion of a bucket's errors, which keeps the bucket's reason. `action` ends with
+/// the word that "S3" follows.
+fn of_bucket(action: &'static str) -> impl Fn(BucketError) -> VolumeFailure {
+    move |error| {
+        let message = format!("cannot {action} S3: {error}");
+        let BucketError::Refused { status, code, .. } = &error else {
+            return VolumeFailure::other(message);
+        };
+
+        if error.is_transient() {
+            VolumeFailure::other(message)
+        } else if *status == StatusCode::RANGE_NOT_SATISFIABLE {
+            VolumeFailure::damaged("an object is shorter than it was written")
+        } else if code == "InvalidObjectState" {
+            VolumeFailureKind::Refused.because(message).with_fix(
+                "have the provider restore the archived objects in the folder `volumes`, remove \
+                 the lifecycle rule that archives them, and try again",
+            )
+        } else {
+            VolumeFailureKind::Refused.because(message)
+        }
+    }
+}
+
 impl TargetStorage {
     /// Runs an access, and gives it up if the second target does not respond.
     fn access<T: Send + 'static>(
@@ -186,7 +216,7 @@ impl TargetStorage {
         let target = self.clone();
         self.access(backup_target::TIMEOUT, move || {
             let Self::Disk(directory) = &target else {
-                return target.repository("any")?.files.size(&CONFIG).map(drop);
+                return target.in_directory("any")?.files.size(&CONFIG).map(drop);
             };
             let action = format!("use {}", directory.display());
             backup_target::check_mounted(directory).cannot(&action)?;
@@ -229,14 +259,50 @@ impl TargetStorage {
         self.access(backup_target::TIMEOUT, move || space(&directory, percent).map(Some))
     }
 
-    /// Returns the place of a volume's repository, without an access.
-    pub(super) fn repository(&self, volume: &str) -> Result<RepositoryStorage> {
-        let volume = checked(volume)?;
+    /// Returns the place of the repository with this name.
+    pub(super) fn repository(&self, name: &str) -> Result<RepositoryStorage> {
+        self.in_directory(&repository_names::directory_of(name, &self.successors(name)?))
+    }
+
+    /// Returns the place for a repository that is to succeed a volume's present one.
+    pub(super) fn successor(&self, volume: &str) -> Result<RepositoryStorage> {
+        let successors = self.successors(volume)?;
+        self.in_directory(&repository_names::directory_of_successor(volume, &successors))
+    }
+
+    /// Returns the directories of the repositories that have succeeded a volume's first one.
+    fn successors(&self, volume: &str) -> Result<Vec<String>> {
+        let prefix = repository_names::prefix_of_successors(checked(volume)?);
+        let target = self.clone();
+        self.access(TRANSFER_TIMEOUT, move || {
+            let mut directories = Vec::new();
+            match &target {
+                Self::Card(top) | Self::Disk(top) => {
+                    for entry in fs::read_dir(top).cannot(format!("list {}", top.display()))? {
+                        let name = entry.cannot(format!("list {}", top.display()))?.file_name();
+                        directories.push(name.to_string_lossy().into_owned());
+                    }
+                }
+                Self::S3(s3) => {
+                    let keys = ObjectFolder::open(s3, "volumes").and_then(|it| it.list(&prefix));
+                    for (key, _) in keys.map_err(of_bucket("list"))? {
+                        directories.extend(key.split_once('/').map(|(name, _)| name.to_owned()));
+                    }
+                }
+            }
+            directories.retain(|name| name.starts_with(&prefix));
+            Ok(directories)
+        })
+    }
+
+    /// Returns the place of the repository in a directory, without an access.
+    fn in_directory(&self, name: &str) -> Result<RepositoryStorage> {
+        let name = checked(name)?;
         let files = match self {
-            Self::Card(top) => Files::Directory { path: top.join(volume), reserve: CARD_RESERVE },
-            Self::Disk(top) => Files::Directory { path: top.join(volume), reserve: DISK_RESERVE },
+            Self::Card(top) => Files::Directory { path: top.join(name), reserve: CARD_RESERVE },
+            Self::Disk(top) => Files::Directory { path: top.join(name), reserve: DISK_RESERVE },
             Self::S3(s3) => Files::S3(
-                ObjectFolder::open(s3, &format!("volumes/{volume}")).cannot("use S3")?.into(),
+                ObjectFolder::open(s3, &format!("volumes/{name}")).cannot("use S3")?.into(),
             ),
         };
         Ok(RepositoryStorage { target: self.clone(), files })
@@ -247,8 +313,14 @@ impl TargetStorage {
         let target = self.clone();
         let mut snapshots = self.access(TRANSFER_TIMEOUT, move || target.snapshots())?;
         snapshots.retain(|name, _| is_file_name(name));
-        let listing = |ids: Vec<String>| generations::listing(ids.iter().map(String::as_str));
-        Ok(snapshots.into_iter().map(|(name, ids)| (name, listing(ids))).collect())
+        let directories: Vec<_> = snapshots.keys().cloned().collect();
+
+        let mut listings = BTreeMap::new();
+        for (directory, ids) in snapshots {
+            let name = repository_names::name_of(&directory, &directories);
+            listings.insert(name, generations::listing(ids.iter().map(String::as_str)));
+        }
+        Ok(listings)
     }
 
     fn snapshots(&self) -> Result<BTreeMap<String, Vec<String>>> {
@@ -270,7 +342,7 @@ impl TargetStorage {
             Self::S3(s3) => {
                 let keys = ObjectFolder::open(s3, "volumes")
                     .and_then(|it| it.list(""))
-                    .cannot("list S3")?;
+                    .map_err(of_bucket("list"))?;
                 for (name, file) in keys.iter().filter_map(|(key, _)| key.split_once('/')) {
                     let id = file.strip_prefix("snapshots/").filter(|id| is_hash(id));
                     snapshots.entry(name.to_owned()).or_default().extend(id.map(str::to_owned));
@@ -328,10 +400,36 @@ impl RepositoryStorage {
         Ok(self.size(CONFIG)?.is_some())
     }
 
+    /// Returns whether there is a repository, and fails if its configuration or its key is lost. A
+    /// new key among the old files would make them unreadable even after the lost file is back.
+    pub(super) fn check_exists(&self) -> Result<bool> {
+        use RepositoryFileKind::{Data, Index, Keys, Snapshots};
+        let Some(config_bytes) = self.size(CONFIG)? else {
+            for kind in [Snapshots, Index, Data] {
+                if !self.list(kind)?.is_empty() {
+                    return Err(VolumeFailure::damaged("its file `config` is missing"));
+                }
+            }
+            return Ok(false);
+        };
+        if config_bytes <= ENCRYPTION_BYTES {
+            return Err(VolumeFailure::damaged("its file `config` is cut off"));
+        }
+
+        for (hash, bytes) in self.list(Keys)? {
+            let key = RepositoryFile { kind: Keys, hash };
+            if bytes > 0 && self.read(key.clone(), 0, bytes)?.is_some_and(|it| key.is_name_of(&it))
+            {
+                return Ok(true);
+            }
+        }
+        Err(VolumeFailure::damaged("it has no intact key"))
+    }
+
     /// Prepares `restic init`. It removes the key of an interrupted one, which would make restic
     /// refuse, but never a key that protects data.
     pub(super) fn create(&self) -> Result<()> {
-        if self.is_initialized()? || !self.list(RepositoryFileKind::Data)?.is_empty() {
+        if self.check_exists()? {
             return Ok(());
         }
         self.remove_kind(RepositoryFileKind::Keys)
@@ -378,7 +476,9 @@ impl Files {
         let mut files = match self {
             Self::Directory { path, .. } => list_directory(&path.join(kind.name()))
                 .cannot(format!("list {}", path.display()))?,
-            Self::S3(folder) => folder.list(&format!("{}/", kind.name())).cannot("list S3")?,
+            Self::S3(folder) => {
+                folder.list(&format!("{}/", kind.name())).map_err(of_bucket("list"))?
+            }
         };
         for (name, _) in &mut files {
             name.drain(..name.rfind('/').map_or(0, |slash| slash + 1));
@@ -395,7 +495,7 @@ impl Files {
                 Ok(found.cannot(format!("inspect {}/{name}", path.display()))?.map(|it| it.len()))
             }
             Self::S3(folder) => {
-                let mut found = folder.list(&name).cannot("list S3")?.into_iter();
+                let mut found = folder.list(&name).map_err(of_bucket("list"))?.into_iter();
                 Ok(found.find(|(key, _)| *key == name).map(|(_, size)| size))
             }
         }
@@ -413,7 +513,9 @@ impl Files {
                 });
                 if_found(read).cannot(format!("read {}", path.display()))
             }
-            Self::S3(folder) => folder.read(&file.path(), from, length).cannot("read from S3"),
+            Self::S3(folder) => {
+                folder.read(&file.path(), from, length).map_err(of_bucket("read from"))
+            }
         }
     }
 
@@ -426,7 +528,7 @@ impl Files {
                 let written = block_on(write_paced(path, &file.path(), bytes)).flatten();
                 written.cannot(format!("write to {}", path.display()))
             }
-            Self::S3(folder) => folder.write(&file.path(), bytes).cannot("write to S3"),
+            Self::S3(folder) => folder.write(&file.path(), bytes).map_err(of_bucket("write to")),
         }
     }
 
@@ -439,7 +541,7 @@ impl Files {
                 let removed = if_found(small_file::withdraw(&path).and_then(sync));
                 removed.map(drop).cannot(format!("remove {}", path.display()))
             }
-            Self::S3(folder) => folder.remove(&file.path()).cannot("delete from S3"),
+            Self::S3(folder) => folder.remove(&file.path()).map_err(of_bucket("delete from")),
         }
     }
 }

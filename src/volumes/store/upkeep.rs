@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 
 use super::service::{StoreService, blocking};
-use super::storage::{RepositoryFileKind, TargetStorage};
+use super::storage::{RepositoryFileKind, RepositoryStorage, TargetStorage};
 use crate::failure::Result;
 use crate::records::{BackupTarget, Repository};
 use crate::retention::{self, DeletableRepository};
@@ -68,6 +68,12 @@ impl Round<'_> {
         opened.get_or_init(|| self.service.open(self.state, target)).await.clone()
     }
 
+    async fn repository(&self, target: &BackupTarget, name: &str) -> Result<RepositoryStorage> {
+        let opened = self.open(target).await?;
+        let name = name.to_owned();
+        blocking(move || opened.repository(&name)).await
+    }
+
     /// Maintains this store's repositories of one volume, and writes the record if it changed.
     async fn update(&self, name: &str) -> Result<()> {
         let Self { service, state, .. } = self;
@@ -98,11 +104,10 @@ impl Round<'_> {
         if !self.serves(target) {
             return Ok(true);
         }
-        let open = async || self.open(target).await?.repository(name);
         let receiver = state.volumes.get(name).and_then(|it| schedule::receiver(state, it));
         if let Some(decision) = DeletableRepository::of(state, name, repository, receiver.as_ref())
         {
-            let storage = open().await?;
+            let storage = self.repository(target, name).await?;
             let _writing = service.queue(&storage).writing.lock().await;
             // A backup that still runs must fail, because its base is about to be deleted.
             service.end_session(name, target);
@@ -115,7 +120,7 @@ impl Round<'_> {
             return Ok(false);
         }
         if !state.gets_new_copies(name) && repository.stored_bytes().is_none() {
-            let storage = open().await?;
+            let storage = self.repository(target, name).await?;
             repository.measured =
                 Some((repository.listing.clone(), blocking(move || storage.bytes()).await?));
         } else if state.gets_new_copies(name)
@@ -123,7 +128,7 @@ impl Round<'_> {
             && !repository.generations.is_empty()
         {
             // This server may have a new card, and then the record promises copies that are lost.
-            let storage = open().await?;
+            let storage = self.repository(target, name).await?;
             return Ok(!blocking(move || storage.list(RepositoryFileKind::Snapshots))
                 .await?
                 .is_empty());

@@ -170,7 +170,11 @@ pub const EVENTS: &[Event] = &[
     ours("new-card", "a new card, whose first start loses its power", jobs::new_card),
     ours("volume-pause", "a backup pauses an app; the agent stalls", volume_pauses::pause),
     ours("eviction", "backups on full cards; a pod fills the rest", full_card::eviction),
-    ours("volume-dead-card", "a card dies; `volume restore`", volumes::dead_card),
+    ours(
+        "volume-dead-card",
+        "a card dies without any setting; `volume restore`",
+        volumes::dead_card,
+    ),
     ours(
         "volume-move",
         "the worker dies; `volume restore --to`; it returns",

@@ -55,9 +55,14 @@ impl Notes {
             json!(["/bin/busybox", "sh", "-c", "busybox cp /data/note /data/seen; exec /app"]);
         scene.api.apply(SETS, &apps::controller("StatefulSet", app, &pod));
         notes.runs_with(scene, at, "first");
-        assert!(scene.run(&["status"]).contains(&format!("default/{app}")), "it has no copy yet");
-        scene.run(&["volume", "enable"]);
-        until("the first backup", || notes.listed(scene)["has_copy"] == true);
+        // An earlier event may have turned the default off.
+        if scene.run(&["volume", "list"]).contains("Volume backups are off") {
+            scene.run(&["volume", "enable"]);
+        }
+        until("the first backup with the note", || {
+            let listed = notes.listed(scene);
+            listed["has_copy"] == true && listed["copies"][0]["bytes"] != 0
+        });
         notes
     }
 

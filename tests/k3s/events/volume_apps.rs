@@ -213,7 +213,7 @@ pub fn namespace(scene: &mut Scene<'_>) {
     assert!(copied <= shop.started(scene).1);
     scene.host(1).shell(&format!("test -s {}/orders", shop.directory(scene)));
     print!("{}", scene.run(&["volume", "list"]));
-    print!("{}", scene.run(&["volume", "forget", "--all"]));
+    print!("{}", scene.run(&["volume", "forget", "--all", "--yes"]));
     for at in [1, 2] {
         scene.host(at).shell("! ls -d /var/lib/rancher/k3s/storage/*_shop_*.replaced-*");
     }

@@ -77,20 +77,20 @@ pub(super) fn run_printed(scene: &Scene<'_>, command: &[String]) {
     print!("{}", scene.run(&arguments));
 }
 
-/// A server's card dies. The pod waits on the new card until the operator restores its volume.
+/// A server's card dies in a cluster whose owner has done nothing about backups. The pod waits on
+/// the new card until the operator restores its volume.
 pub fn dead_card(scene: &mut Scene<'_>) {
     scene.expect_notifications(&["server-away"]);
+    assert!(scene.run(&["volume", "list"]).contains("begin by themselves"));
     let at = 1;
     let notes = Notes::start(scene, "diary", at);
-    notes.write(scene, at, "second");
-    print!("{}", scene.run(&["volume", "backup"]));
     scene.cut_power(at);
     scene.wait_for_headline("attention");
     scene.wait_for_notification("server-away");
     replace_dead_card(scene, at);
     assert_ne!(scene.host(at).command(&["test", "-e", &notes.path]).0, 0);
     wait_for_fix(scene, "volume-directory-missing");
-    notes.restore(scene, &[], at, "second");
+    notes.restore(scene, &[], at, "first");
     print!("{}", scene.run(&["volume", "backup"]));
     notes.remove(scene);
 }

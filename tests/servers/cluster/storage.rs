@@ -32,6 +32,9 @@ pub enum Fault {
     Busy(u32),
     /// Every upload is rejected.
     Full,
+    /// Each request with this method is refused if its path contains `folder`.
+    #[allow(dead_code, reason = "only the suite `volumes` injects it")]
+    Refusal { method: &'static str, folder: &'static str, status: u16, code: &'static str },
     /// A range is sent with the status 200, as by `rclone serve s3`.
     RangeWithStatusOk,
     /// The whole object is sent in place of a range.
@@ -70,7 +73,13 @@ fn refusal(fault: &Mutex<Fault>, request: &Request<Incoming>) -> Option<Response
         Fault::Full if *request.method() == Method::PUT => {
             Some(answer(StatusCode::INSUFFICIENT_STORAGE, "XMinioStorageFull"))
         }
+        Fault::Refusal { method, folder, status, code }
+            if request.method() == method && request.uri().path().contains(folder) =>
+        {
+            Some(answer(StatusCode::from_u16(status).unwrap(), code))
+        }
         Fault::None
+        | Fault::Refusal { .. }
         | Fault::Busy(_)
         | Fault::Full
         | Fault::RangeWithStatusOk

@@ -41,8 +41,7 @@ fn files_that_change_during_a_backup_are_restored_as_of_one_instant_also_by_plai
         entry.is_some_and(|entry| entry.contains("pi-1"))
     });
 
-    // The second run of restic is the pass over the live directory.
-    lab.pause_after(2);
+    lab.pause_after(Lab::RUNS_TO_BASE);
     shell(&volume, "echo journal >warm/journal");
     let command = lab.start(&["backup"]);
     let mut agent = lab.paused_agent(OWNER);
@@ -92,7 +91,7 @@ fn a_missing_empty_or_recreated_directory_never_replaces_the_copies() {
 }
 
 #[test]
-fn a_receiver_keeps_its_reserve_and_damage_is_reported() {
+fn a_receiver_keeps_its_reserve_and_changed_bytes_are_found() {
     let mut lab = Lab::new(2, "");
     lab.enable(&[]);
     let card = lab.card(RECEIVER);
@@ -105,7 +104,7 @@ fn a_receiver_keeps_its_reserve_and_damage_is_reported() {
         "fallocate -l $(df --output=size,avail -B1 . | awk 'NR == 2 {print int($2 - $1 * 0.17)}') other",
     );
     shell(&lab.volume(OWNER), "head -c 20M /dev/urandom >large");
-    assert!(lab.fails(&["backup"]).contains("--keep"));
+    assert!(lab.fails(&["backup", CLAIM]).contains("--keep"));
     lab.condition("volume-backup-failed");
     assert_eq!(lab.generations(), [1]);
     assert!(free_percent() >= 16, "the partial upload is pruned");
@@ -115,9 +114,15 @@ fn a_receiver_keeps_its_reserve_and_damage_is_reported() {
     lab.succeeds(&["backup"]);
 
     shell(&card, "rm other");
-    shell(&card, "for pack in store/pvc-1/data/*/*; do echo >>$pack; done");
-    let failure = (0..4).map(|_| lab.finish(lab.start(&["backup"]))).find(|(is_done, _)| !is_done);
-    assert!(failure.unwrap().1.contains("restic check"));
+    // The pack keeps its size, so only a check that reads it finds the damage. Its name decides
+    // which part that is.
+    let pack = shell(&card, "ls -S store/pvc-1/data/*/* | head -n 1");
+    shell(&card, &format!("printf damaged | dd conv=notrunc seek=1 of={pack}"));
+    let part = u32::from_str_radix(pack.split('/').nth(3).unwrap(), 16).unwrap() % 7;
+    let mut record = lab.state().record(VOLUME).clone();
+    record.repositories[0].successes = 4 * part + 3;
+    lab.put(&format!("/k3s-server/volumes/{VOLUME}"), &serde_json::to_vec(&record).unwrap());
+    assert!(lab.fails(&["backup"]).contains("restic check"));
     let kept = lab.generations();
     assert!(lab.fails(&["backup"]).contains("restic check"));
     assert_eq!(lab.generations(), kept, "a damaged repository gets no new generations");
@@ -188,7 +193,7 @@ fn a_bucket_or_a_disk_is_a_second_target_that_restores_without_the_first() {
 fn copies_outlive_their_claim_and_an_annotation_excludes_one() {
     let mut lab = Lab::new(2, "");
     lab.enable(&[]);
-    lab.fails(&["forget", VOLUME]);
+    lab.fails(&["forget", VOLUME, "--yes"]);
     lab.cluster.any().ctl(&["del", &format!("{}{VOLUME}", PersistentVolume::PREFIX)]);
     let mut claim = AnyObject::default();
     claim.metadata.annotations.insert("k3s-server.io/backup".to_owned(), "false".to_owned());
@@ -203,7 +208,9 @@ fn copies_outlive_their_claim_and_an_annotation_excludes_one() {
     shell(&new, "rm data");
     lab.succeeds(&["restore", CLAIM, "--from", VOLUME]);
     assert_eq!(shell(&new, "cat data"), "1\n");
-    lab.succeeds(&["forget", VOLUME]);
+    assert!(lab.fails(&["forget", VOLUME]).contains("--yes"), "nobody can be asked");
+    assert!(repository.exists());
+    lab.succeeds(&["forget", VOLUME, "--yes"]);
     assert!(!repository.exists());
 }
 
@@ -218,7 +225,7 @@ fn old_copies_on_a_filling_card_are_a_warning_whose_command_frees_only_them() {
     until("the line in status", || {
         lab.cluster.any().run(&["status"]).contains("volume forget --all")
     });
-    lab.fails(&["forget", CLAIM, "--at=2"]);
+    lab.fails(&["forget", CLAIM, "--at=2", "--yes"]);
     lab.succeeds(&["forget", CLAIM, "--dry-run"]);
     assert_eq!((lab.generations(), lab.replaced(OWNER).len()), (vec![1, 2], 1));
 

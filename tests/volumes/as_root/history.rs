@@ -163,6 +163,6 @@ fn a_new_cluster_adopts_a_disk_with_only_its_password_and_never_changes_those_co
     assert_eq!(fingerprint(&lab.card(OWNER).join("storage/pvc-2")), expected);
 
     lab.succeeds(&["password", "--change"]);
-    lab.succeeds(&["forget", "--all"]);
+    lab.succeeds(&["forget", "--all", "--yes"]);
     assert_eq!(fingerprint(&lab.cluster.dir().join("disk").join(VOLUME)), adopted);
 }

@@ -78,9 +78,32 @@ pub fn envelope(object: &[u8]) -> Vec<u8> {
     value
 }
 
+/// Returns the seed of a randomized test, and prints it. `CLUSTER_SEED` sets it.
+pub fn seed() -> u64 {
+    let given = std::env::var("CLUSTER_SEED").ok().map(|seed| seed.parse().unwrap());
+    let seed = given.unwrap_or_else(|| getrandom::u64().unwrap() % 1_000_000);
+    println!("CLUSTER_SEED={seed}");
+    seed
+}
+
 impl Lab {
-    /// Starts servers, and creates the volume on `pi-2` with one file. Backups are off.
+    /// The runs of restic with which a backup to an existing repository gets its base: it lists the
+    /// snapshots, checks the repository, and passes over the live directory.
+    pub const RUNS_TO_BASE: usize = 3;
+
+    /// Starts servers, and creates the volume on `pi-2` with one file. Backups are off, unless the
+    /// lines turn them on.
     pub fn new(servers: usize, lines: &str) -> Self {
+        let lab = Self::without_volume(servers, lines);
+        if !lines.contains("volume-backups") {
+            lab.cluster.any().run(&["volume", "disable"]);
+        }
+        lab.add_volume(VOLUME);
+        lab
+    }
+
+    /// Starts servers, and runs no command on them.
+    pub fn without_volume(servers: usize, lines: &str) -> Self {
         crate::support::require::root();
         // The mounts belong to this thread and its children, and end with them.
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
@@ -101,7 +124,6 @@ impl Lab {
         fs::set_permissions(shim, PermissionsExt::from_mode(0o755)).unwrap();
         (0..servers).for_each(|board| lab.new_card(board));
         lab.put("/registry/minions/pi-2", stored::NODE);
-        lab.add_volume(VOLUME);
         lab
     }
 
@@ -117,6 +139,15 @@ impl Lab {
 
     /// Creates a claim's volume on `pi-2` with one file.
     pub fn add_claim(&self, name: &str, claim: &str) {
+        shell(
+            &self.card(OWNER),
+            &format!("mkdir -pm 777 storage/{name}; echo 1 >storage/{name}/data"),
+        );
+        self.store_volume(name, claim);
+    }
+
+    /// Stores the PersistentVolume of a claim on `pi-2`.
+    pub fn store_volume(&self, name: &str, claim: &str) {
         let mut volume = PersistentVolume::read(stored::VOLUME).unwrap();
         claim.clone_into(&mut volume.spec.claim.as_mut().unwrap().name);
         name.clone_into(&mut volume.metadata.name);
@@ -125,10 +156,6 @@ impl Lab {
         volume.metadata.annotations.extend([provisioner]);
         let path = self.cluster.dir().join("mounted/storage").join(name).display().to_string();
         volume.spec.source.local = Some(schema::NamedField { name: path });
-        shell(
-            &self.card(OWNER),
-            &format!("mkdir -pm 777 storage/{name}; echo 1 >storage/{name}/data"),
-        );
         self.put(
             &format!("{}{name}", PersistentVolume::PREFIX),
             &envelope(&volume.encode_to_vec()),
@@ -159,6 +186,10 @@ impl Lab {
             self.stores[board] = None;
             self.start_store(board);
         }
+    }
+
+    pub fn stop_store(&mut self, board: usize) {
+        self.stores[board] = None;
     }
 
     pub fn dir(&self, board: usize) -> &Path {
@@ -378,7 +409,12 @@ impl Lab {
     pub fn type_printed(&self, text: &str, position: usize) -> String {
         let mut all = text.split('`').filter_map(|it| it.strip_prefix("k3s-server volume "));
         let command = all.nth(position).unwrap_or_else(|| panic!("{text}"));
-        self.succeeds(&command.split(' ').collect::<Vec<_>>())
+        let mut arguments: Vec<_> = command.split(' ').collect();
+        // On a terminal, the owner would answer the question.
+        if command.starts_with("forget") {
+            arguments.push("--yes");
+        }
+        self.succeeds(&arguments)
     }
 
     /// Types a command of a condition's fix, and checks that the condition is gone.

@@ -15,14 +15,13 @@ fn check_repository(lab: &Lab) {
 fn a_backup_resumes_after_both_boards_lose_power_at_any_step() {
     let mut lab = Lab::new(2, "");
     lab.enable(&["--keep=1"]);
-    // The runs are: snapshots, the pass, its listing, the changes, and forget. The third of these
-    // backups also checks the repository, so its fifth run stores the changes.
-    for (count, step) in (2..).zip([2, 3, 5, 5]) {
+    // The runs are: snapshots, a check, the pass, its listing, the changes, a check, and forget.
+    for (count, step) in (2..).zip([3, 4, 5, 6, 7]) {
         shell(&lab.volume(OWNER), &format!("echo {count} >data; sync -f ."));
         lab.pause_after(step);
         let command = lab.start(&["backup"]);
         let mut agent = lab.paused_agent(OWNER);
-        if step == 5 {
+        if step >= 5 {
             until("the command prints its progress", || command.printed().contains(CLAIM));
         }
         lab.cut_power(OWNER, || agent.kill());

@@ -128,7 +128,7 @@ fn directories_that_an_app_names_like_renamed_ones_are_neither_reported_nor_dele
     let assert_ignored = || {
         let before = shell(&volume, "ls -Ab");
         lab.succeeds(&["backup"]);
-        lab.succeeds(&["forget", "--all"]);
+        lab.succeeds(&["forget", "--all", "--yes"]);
         assert_eq!(lab.state().record(VOLUME).directories.len(), 1);
         assert_eq!(shell(&volume, "ls -Ab"), before);
     };

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::lab::{Lab, OWNER, shell};
+use super::lab::{Lab, OWNER, seed, shell};
 
 /// `change SEED COUNT` makes random changes to the current directory, and `describe` prints
 /// everything that a restore must preserve.
@@ -19,8 +19,7 @@ fn trees(directory: &Path, arguments: &str) -> String {
 fn round_trip(lab: &mut Lab, seed: u64) {
     let volume = lab.volume(OWNER);
     trees(&volume, &format!("change {seed}-before 120"));
-    // The second run of restic is the pass over the live directory.
-    lab.pause_after(2);
+    lab.pause_after(Lab::RUNS_TO_BASE);
     let command = lab.start(&["backup"]);
     let mut agent = lab.paused_agent(OWNER);
     trees(&volume, &format!("change {seed}-during 60"));
@@ -42,9 +41,7 @@ fn restore_and_compare(lab: &mut Lab) {
 
 #[test]
 fn a_random_tree_that_changes_during_the_backup_is_restored_exactly() {
-    let given = std::env::var("CLUSTER_SEED").ok().map(|seed| seed.parse().unwrap());
-    let seed: u64 = given.unwrap_or_else(|| getrandom::u64().unwrap() % 1_000_000);
-    println!("CLUSTER_SEED={seed}");
+    let seed = seed();
     let mut lab = Lab::new(2, "");
     lab.enable(&[]);
     round_trip(&mut lab, seed);

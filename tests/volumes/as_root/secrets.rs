@@ -34,9 +34,16 @@ fn stored(lab: &Lab, key: &str) -> String {
 
 #[test]
 fn backup_of_the_datastore_has_no_password_and_the_rotated_token_alone_decrypts_it() {
-    let lab = Lab::new(2, "");
+    // The third server has not reported since the others started.
+    let mut lab = Lab::without_volume(3, "");
+    lab.cluster.machines.iter_mut().for_each(Machine::stop);
+    lab.cluster.machines[..2].iter_mut().for_each(Machine::start);
+    lab.cluster.machines[..2].iter_mut().for_each(|machine| {
+        machine.ready();
+    });
     let server = lab.cluster.any();
     server.run(&["volume", "enable"]);
+    assert_eq!(lab.state().policy.unwrap().password, "");
     let written_down = password(server);
     until("the token's copy", || !lab.state().sealed.unwrap().for_token.is_empty());
     server.run(&["etcd-snapshot", "save"]);
@@ -65,8 +72,14 @@ fn backup_of_the_datastore_has_no_password_and_the_rotated_token_alone_decrypts_
 #[test]
 fn plain_secrets_of_an_earlier_release_are_encrypted_and_the_servers_keys_are_replaced() {
     let mut lab = Lab::new(2, "");
-    let hold = "/k3s-server/format-hold";
-    lab.put(hold, b"{}");
+    // A running job keeps the password in the policy, and no agent takes this one.
+    let job = format!(
+        r#"{{"request":{{"id":1,"action":{{"backup":{{"target":"s3","force":false}}}},
+            "time":{},"starts":1,"progress":"","outcome":null}}}}"#,
+        lab.state().now
+    );
+    let job_key = "/k3s-server/volumes/other";
+    lab.put(job_key, job.as_bytes());
     lab.put(
         POLICY,
         br#"{"is_enabled":true,"enabled_at":1,"interval_seconds":21600,"keep":8,
@@ -79,7 +92,7 @@ fn plain_secrets_of_an_earlier_release_are_encrypted_and_the_servers_keys_are_re
     assert_eq!(status(&leaked), 200);
     assert!(lab.fails(&["password", "--change"]).contains("unencrypted"));
 
-    lab.cluster.any().ctl(&["del", hold]);
+    lab.cluster.any().ctl(&["del", job_key]);
     until("the encryption", || !stored(&lab, POLICY).contains("written-down"));
     assert_eq!((status(&leaked), password(lab.cluster.any())), (401, "written-down".to_owned()));
     let mut policy = lab.state().policy.unwrap();

@@ -56,7 +56,7 @@ fn one_file_fills_a_bucket_that_a_new_cluster_keeps_and_one_command_restores() {
     lab.revive_stores();
     lab.apply_fix("volume-copies-unreadable", 2);
     let surveys = lab.state().survey_request.serial;
-    lab.succeeds(&["forget", VOLUME]);
+    lab.succeeds(&["forget", VOLUME, "--yes"]);
     assert_eq!(lab.state().survey_request.serial, surveys + 1, "a second one restores the record");
     until("the record is gone", || !lab.state().records.contains_key(VOLUME));
     assert_eq!(fingerprint(&bucket.folder().join("volumes")), repositories);

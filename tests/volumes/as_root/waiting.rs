@@ -21,7 +21,7 @@ fn with_long_backup(servers: usize) -> (Lab, Process) {
 
     let mut record = lab.state().record(PHOTOS).clone();
     record.repositories[0].is_outdated = true;
-    lab.pause_after(2);
+    lab.pause_after(Lab::RUNS_TO_BASE);
     lab.put(&key, &serde_json::to_vec(&record).unwrap());
     let agent = lab.paused_agent(OWNER);
 

@@ -152,7 +152,7 @@ fn tls_remedy(url: &str, error: &ureq::Error) -> &'static str {
 
 impl BucketError {
     /// Returns whether the error is transient, so that a retry may succeed.
-    pub(super) fn is_transient(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable { source, .. } => tls_error(source).is_none(),
             Self::Refused { status, code, .. } => {
