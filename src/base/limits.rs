@@ -342,7 +342,9 @@ pub const MEMORY_BUDGETED: u64 = {
     let write_buffers = GATHERING_CONNECTIONS_MAX as u64 * 64 * KIB;
     let responses = RESPONSE_MEMORY_MAX + RESPONSE_MEMORY_SINGLE_MAX + write_buffers;
     let watchers = WATCH_CACHE_BYTES + WATCH_QUEUES_BYTES_MAX + REVISION_EVENTS_BYTES_MAX;
-    program_and_threads + state + log + requests + responses + watchers
+    // scrypt, which derives the key of a backup. Only one backup is made at a time.
+    let backup_key = 8 * MIB;
+    program_and_threads + state + log + requests + responses + watchers + backup_key
 };
 
 const _: () = {

@@ -1,17 +1,28 @@
-//! Compresses one file into a zip archive while it is being produced, as K3s does with its backups.
+//! Packs a snapshot into a backup file while it is being produced.
 //!
-//! The writer is streaming and never seeks back, so the sizes are stored after the data.
+//! A backup is a zip archive with the label in its comment, and one stored file: the encrypted
+//! snapshot. With compression, what is encrypted is an archive like those of K3s. The writers are
+//! streaming and never seek back, so the sizes are stored after the data.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use k3s_server_cluster::token::Password;
 use zip::write::{SimpleFileOptions, StreamWriter};
 use zip::{CompressionMethod, ZipWriter};
+
+use super::name::ZIP;
+use crate::etcd_file::encryption::{self, EncryptingWriter};
+use crate::etcd_file::label::BackupStamp;
+
+/// The size of a snapshot from which its archives use Zip64. That is needed from 4 GiB, and the
+/// layers add to the size.
+const ZIP64_BYTES_MIN: u64 = 4_000_000_000;
 
 /// The permissions of the file when it is extracted.
 const MODE: u32 = 0o600;
 
-/// A shared buffer for compressed bytes that have not been taken yet.
+/// A shared buffer for finished bytes that have not been taken yet.
 #[derive(Clone, Default)]
 struct OutputBuffer(Arc<Mutex<Vec<u8>>>);
 
@@ -32,72 +43,71 @@ impl Write for OutputBuffer {
     }
 }
 
-/// An archive that is being written.
+/// The description of a backup file.
+pub(super) struct Packing<'a> {
+    /// The name of the file.
+    pub(super) name: &'a str,
+    pub(super) stamp: &'a BackupStamp,
+    pub(super) password: &'a Password,
+    pub(super) is_compressed: bool,
+}
+
+type Archive<W> = ZipWriter<StreamWriter<W>>;
+type Encrypted = EncryptingWriter<Archive<OutputBuffer>>;
+
+/// The layer that receives the snapshot.
+enum Input {
+    Plain(Box<Encrypted>),
+    Compressed(Box<Archive<Encrypted>>),
+}
+
+/// A backup file that is being written.
 pub(super) struct ArchiveWriter {
-    writer: ZipWriter<StreamWriter<OutputBuffer>>,
+    input: Input,
     ready: OutputBuffer,
 }
 
 impl ArchiveWriter {
-    /// Starts an archive that contains one file called `name`.
-    pub(super) fn new(name: &str, comment: &str) -> io::Result<Self> {
-        let ready = OutputBuffer::default();
-        let mut writer = ZipWriter::new_stream(ready.clone());
+    /// Starts the file for a snapshot of about `bytes` bytes.
+    pub(super) fn new(packing: &Packing<'_>, bytes: u64) -> io::Result<Self> {
+        let Packing { name, stamp, password, is_compressed } = *packing;
         let options = SimpleFileOptions::default()
-            .compression_method(CompressionMethod::Deflated)
-            .unix_permissions(MODE);
-        writer.set_comment(comment)?;
-        writer.start_file(name, options)?;
-        Ok(Self { writer, ready })
+            .unix_permissions(MODE)
+            .large_file(bytes >= ZIP64_BYTES_MIN);
+
+        let ready = OutputBuffer::default();
+        let mut outer = ZipWriter::new_stream(ready.clone());
+        outer.set_comment(stamp.comment())?;
+        let member = format!("{name}{}", encryption::SUFFIX);
+        outer.start_file(member, options.compression_method(CompressionMethod::Stored))?;
+        let encrypted = encryption::encrypt(password, outer)?;
+        if !is_compressed {
+            return Ok(Self { input: Input::Plain(Box::new(encrypted)), ready });
+        }
+
+        let mut inner = ZipWriter::new_stream(encrypted);
+        inner.set_comment(stamp.comment())?;
+        let member = name.strip_suffix(ZIP).unwrap_or(name);
+        inner.start_file(member, options.compression_method(CompressionMethod::Deflated))?;
+        Ok(Self { input: Input::Compressed(Box::new(inner)), ready })
     }
 
-    /// Appends bytes to the archived file.
-    pub(super) fn push(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.writer.write_all(bytes)
-    }
-
-    /// Takes the compressed bytes produced so far.
-    pub(super) fn take(&self) -> Vec<u8> {
-        self.ready.take()
-    }
-
-    /// Finishes the archive and returns the remaining bytes. Without Zip64, the file must be
-    /// smaller than 4 GiB.
-    pub(super) fn finish(self) -> io::Result<Vec<u8>> {
-        self.writer.finish()?;
+    /// Appends bytes to the snapshot, and returns the bytes of the file that are ready.
+    pub(super) fn push(&mut self, bytes: &[u8]) -> io::Result<Vec<u8>> {
+        match &mut self.input {
+            Input::Plain(encrypted) => encrypted.write_all(bytes)?,
+            Input::Compressed(inner) => inner.write_all(bytes)?,
+        }
         Ok(self.ready.take())
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use std::process::Command;
-
-    use super::*;
-
-    #[test]
-    #[ignore = "needs python3: make test-system"]
-    fn archive_can_be_extracted_by_another_zip_implementation() {
-        let mut archive = ArchiveWriter::new("etcd-snapshot-pi-1-1800000000", "a comment").unwrap();
-        let data: Vec<u8> = (0..300_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
-        let mut file = Vec::new();
-        for piece in data.chunks(70_000) {
-            archive.push(piece).unwrap();
-            file.extend(archive.take());
-        }
-        file.extend(archive.finish().unwrap());
-        assert!(file.len() < data.len() / 2);
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a.zip");
-        std::fs::write(&path, file).unwrap();
-        let script = "import sys, zipfile\n\
-            archive = zipfile.ZipFile(sys.argv[1])\n\
-            assert archive.testzip() is None and archive.comment == b'a comment'\n\
-            [info] = archive.infolist()\n\
-            assert info.filename == 'etcd-snapshot-pi-1-1800000000', info\n\
-            open(sys.argv[1] + '.out', 'wb').write(archive.read(info))";
-        let status = Command::new("python3").args(["-c", script]).arg(&path).status();
-        assert!(status.expect("python3").success());
-        assert_eq!(std::fs::read(dir.path().join("a.zip.out")).unwrap(), data);
+    /// Finishes all layers, and returns the remaining bytes of the file.
+    pub(super) fn finish(self) -> io::Result<Vec<u8>> {
+        let encrypted = match self.input {
+            Input::Plain(encrypted) => *encrypted,
+            Input::Compressed(inner) => inner.finish()?.into_inner(),
+        };
+        encrypted.finish()?.finish()?;
+        Ok(self.ready.take())
     }
 }

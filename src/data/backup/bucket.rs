@@ -20,6 +20,7 @@ use super::s3::{BucketClient, BucketError, run_on_thread};
 use super::service::BackupService;
 use super::write::{PAUSE_MAX, STALL_POLL};
 use super::{name, places};
+use crate::etcd_file::blocks::{BlockFile, BlockSource};
 use crate::etcd_file::label;
 
 /// The node name that K3s shows for backups in S3.
@@ -27,6 +28,9 @@ const S3_HOLDER: &str = "s3";
 
 /// The number of backups in a listing whose labels are read.
 const ATTRIBUTED_MAX: usize = 200;
+
+/// The size of one download from an object that is read in place.
+const BLOCK_BYTES: u64 = 4 << 20;
 
 /// An S3 operation that a command requested.
 #[derive(Debug)]
@@ -216,6 +220,36 @@ fn read_yielding_to_wal(
         at += piece.len() as u64;
     }
     Ok(())
+}
+
+/// An object in the bucket, from which ranges are downloaded on demand.
+struct RemoteObject {
+    bucket: BucketClient,
+    name: String,
+}
+
+impl BlockSource for RemoteObject {
+    fn fill(&mut self, block: &mut [u8], offset: u64) -> io::Result<()> {
+        let range = offset..offset + block.len() as u64;
+        self.bucket.get(&self.name, range).map_err(io::Error::other)?.read_exact(block)
+    }
+}
+
+/// Opens a backup in S3 as a file whose reads block. Returns `None` if there is no backup of that
+/// name.
+pub async fn open_remote(
+    config: &Config,
+    name: &str,
+) -> Result<Option<Arc<dyn DiskFile>>, BucketError> {
+    let s3 = config.backups.s3.read()?;
+    let name = name.to_owned();
+    let open = move || {
+        let bucket = BucketClient::open(&s3)?;
+        let entry = bucket.list()?.into_iter().find(|entry| entry.name == name);
+        let object = RemoteObject { bucket, name };
+        Ok(entry.map(|entry| BlockFile::open(object, entry.bytes, BLOCK_BYTES)))
+    };
+    run_on_thread(open).await
 }
 
 /// Downloads a backup from S3 into a directory, for a restore. Returns `None` if there is no backup

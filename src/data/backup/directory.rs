@@ -21,7 +21,7 @@ use super::target_disk::TargetDisk;
 use super::write::FREE_BYTES_MIN;
 use super::{name, places};
 use crate::etcd_file::label::{self, BackupLabel};
-use crate::etcd_file::snapshot::RangeReader;
+use crate::etcd_file::range_reader::RangeReader;
 
 /// The time that a listing may take for each file, on a NAS behind a slow link.
 const TIMEOUT_PER_FILE: Duration = Duration::from_millis(100);
@@ -148,9 +148,7 @@ impl BackupDirectory {
     }
 
     fn label(&self, name: &str) -> io::Result<BackupLabel> {
-        let file = self.disk.open(&self.path().join(name), Open::Read)?;
-        let bytes = file.len()?;
-        label::read(bytes, &|range| Ok(Box::new(RangeReader::new(Arc::clone(&file), range))))
+        label::of_file(&self.disk.open(&self.path().join(name), Open::Read)?)
     }
 
     /// Lists the backups, including those of K3s and of other clusters, oldest first.

@@ -48,7 +48,7 @@ mod target_disk;
 mod upload;
 mod write;
 
-pub use bucket::fetch;
+pub use bucket::{fetch, open_remote};
 pub use directory::directory;
 pub use schedule::run;
 pub use service::BackupService;

@@ -1,5 +1,6 @@
 //! Backup file names, which follow K3s: series, server and Unix time, such as
-//! `etcd-snapshot-pi-1-1800000000`, with `.zip` appended if the file is compressed.
+//! `etcd-snapshot-pi-1-1800000000`, with `.zip` appended if the snapshot is compressed.
+//! Every file is an archive, but retention compares only sizes of one kind, which the suffix shows.
 //!
 //! The *series* is the value of `etcd-snapshot-name`, or of a command's `--name`. Retention applies
 //! to each series separately.

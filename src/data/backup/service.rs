@@ -16,11 +16,12 @@ use k3s_server_k3s::objects::secret;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{self, Config, S3, S3Texts, is_file_name};
 
+use super::archive::Packing;
 use super::catalog::{BackupCatalog, ListedFile};
 use super::directory::BackupDirectory;
 use super::places::{self, LargerRetention, PlaceRetention, ServerBackups};
 use super::s3::BucketError;
-use super::source::BackupProducer;
+use super::source::{BackupProducer, LabelledStream};
 use super::{name, write};
 use crate::etcd_file::label::BackupStamp;
 
@@ -297,14 +298,20 @@ impl BackupService {
         let stamp =
             BackupStamp { cluster: catalog.cluster(), serial, server: self.server().to_owned() };
 
-        let backup = self.source().stream(Some(&stamp))?;
+        let LabelledStream { stream, password } = self.source().labelled_stream(&stamp)?;
+        let packing = Packing {
+            name: &name,
+            stamp: &stamp,
+            password: &password,
+            is_compressed: job.compress,
+        };
         let path = directory.path().join(&name);
         let target = write::BackupDestination {
             env: &directory.env(),
             path: &path,
             is_private: directory.is_private(),
         };
-        let written = write::write(self.node(), backup, target, job.compress.then_some(&stamp));
+        let written = write::write(self.node(), stream, target, &packing);
         let bytes = written.await.map_err(|error| directory.error(&name, &error))?;
         catalog.record_serial(serial);
 

@@ -37,6 +37,14 @@ struct StoreSnapshot {
     stopping: watch::Receiver<bool>,
 }
 
+/// The content of a backup file.
+pub(super) struct LabelledStream {
+    pub(super) stream: BackupStream,
+    /// The password that encrypts the CA in the stream. It also encrypts the file, so that one
+    /// token restores a backup that was made during a rotation.
+    pub(super) password: Password,
+}
+
 /// A shared handle that produces backups of a node's store.
 #[derive(Clone)]
 pub struct BackupProducer(Arc<Inner>);
@@ -91,13 +99,16 @@ fn io_error(error: StoreError) -> WriteError {
 }
 
 impl StoreSnapshot {
-    fn of(source: &Inner, stamp: Option<&BackupStamp>) -> Result<Self, StoreError> {
+    /// Returns the snapshot of `view`, with the CA encrypted by `password`.
+    fn of(
+        source: &Inner,
+        view: ReadTxn,
+        password: Password,
+        stamp: Option<&BackupStamp>,
+    ) -> Result<Self, StoreError> {
         let node = &source.node;
-        let view = node.store().read()?;
         let applied = view.applied().unwrap_or_default();
         let cluster = node.status().cluster;
-        let rotated = rotation::recorded(&view, &source.pki)?;
-        let password = rotated.unwrap_or_else(|| source.password.password());
         let origin = BackupOrigin {
             cluster,
             authority: source.authority(cluster, password),
@@ -225,9 +236,22 @@ impl BackupProducer {
         &self.0.node
     }
 
-    /// Starts streaming the current state of the store. May block.
-    pub fn stream(&self, stamp: Option<&BackupStamp>) -> io::Result<BackupStream> {
-        StoreSnapshot::of(&self.0, stamp).map_err(io::Error::other)?.stream()
+    /// Starts streaming the current state of the store, for a backup file. May block.
+    pub(super) fn labelled_stream(&self, stamp: &BackupStamp) -> io::Result<LabelledStream> {
+        let (snapshot, password) = self.snapshot(Some(stamp)).map_err(io::Error::other)?;
+        Ok(LabelledStream { stream: snapshot.stream()?, password })
+    }
+
+    /// Returns the current state of the store, and the cluster's password in that state.
+    fn snapshot(
+        &self,
+        stamp: Option<&BackupStamp>,
+    ) -> Result<(StoreSnapshot, Password), StoreError> {
+        let source = &*self.0;
+        let view = source.node.store().read()?;
+        let rotated = rotation::recorded(&view, &source.pki)?;
+        let password = rotated.unwrap_or_else(|| source.password.password());
+        Ok((StoreSnapshot::of(source, view, password.clone(), stamp)?, password))
     }
 
     /// Runs `work`, but aborts it if the server stops. A backup would otherwise delay the shutdown
@@ -245,10 +269,13 @@ impl BackupProducer {
         }
     }
 
-    /// Returns the source that serves `etcdctl snapshot save`.
+    /// Returns the source that serves `etcdctl snapshot save`. etcd's API defines it as plain.
     pub fn for_clients(&self) -> BackupSource {
         let source = self.clone();
-        Arc::new(move || source.stream(None))
+        Arc::new(move || {
+            let (snapshot, _password) = source.snapshot(None).map_err(io::Error::other)?;
+            snapshot.stream()
+        })
     }
 }
 

@@ -22,9 +22,8 @@ use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_raft::Node;
 use sha2::{Digest as _, Sha256};
 
-use super::archive::ArchiveWriter;
+use super::archive::{ArchiveWriter, Packing};
 use super::name::{self, UNFINISHED};
-use crate::etcd_file::label::BackupStamp;
 
 /// The time without a change after which an unfinished file counts as abandoned.
 const ABANDONED: Duration = Duration::from_hours(1);
@@ -103,18 +102,17 @@ fn remove_abandoned(node: &Node, env: &Env, directory: &Path, is_private: bool) 
     Ok(())
 }
 
-/// Writes a backup to a new file, and returns its length once it is durable. The file is a zip
-/// archive if `packed` gives the stamp for its comment. Blocks, so it must run on its own thread.
+/// Writes a backup to a new file, and returns its length once it is durable. Blocks, so it must run
+/// on its own thread.
 pub(super) async fn write(
     node: &Node,
     mut backup: BackupStream,
     target: BackupDestination<'_>,
-    packed: Option<&BackupStamp>,
+    packing: &Packing<'_>,
 ) -> io::Result<u64> {
-    let inner = target.path.file_stem().unwrap_or_default().to_string_lossy();
-    let zip = packed.map(|stamp| ArchiveWriter::new(&inner, &stamp.comment())).transpose()?;
     let bytes = backup.bytes;
-    into_file(node, target, bytes, async |out| fill(out, &mut backup, zip).await).await
+    let archive = ArchiveWriter::new(packing, bytes)?;
+    into_file(node, target, bytes, async |out| fill(out, &mut backup, archive).await).await
 }
 
 fn ensure_free(env: &Env, path: &Path) -> io::Result<()> {
@@ -180,11 +178,11 @@ pub(super) async fn into_file(
     Ok(out.at)
 }
 
-/// Writes the database file followed by its SHA-256, as etcd's tools expect.
+/// Packs the database file followed by its SHA-256, as etcd's tools expect.
 async fn fill(
     out: &mut PacedWriter<'_>,
     backup: &mut BackupStream,
-    mut zip: Option<ArchiveWriter>,
+    mut archive: ArchiveWriter,
 ) -> io::Result<()> {
     let mut piece = vec![0; PIECE_BYTES];
     let mut sum = Sha256::new();
@@ -196,26 +194,13 @@ async fn fill(
         }
         left = left.saturating_sub(length as u64);
         sum.update(&piece[..length]);
-        put_packed(out, zip.as_mut(), &piece[..length]).await?;
+        out.put(&archive.push(&piece[..length])?).await?;
     }
     if left != 0 {
         return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the backup ended early"));
     }
-    put_packed(out, zip.as_mut(), &sum.finalize()).await?;
-    match zip {
-        Some(zip) => out.put(&zip.finish()?).await,
-        None => Ok(()),
-    }
-}
-
-async fn put_packed(
-    out: &mut PacedWriter<'_>,
-    zip: Option<&mut ArchiveWriter>,
-    bytes: &[u8],
-) -> io::Result<()> {
-    let Some(zip) = zip else { return out.put(bytes).await };
-    zip.push(bytes)?;
-    out.put(&zip.take()).await
+    out.put(&archive.push(&sum.finalize())?).await?;
+    out.put(&archive.finish()?).await
 }
 
 /// A writer for a backup file that gives the WAL priority on the card.
@@ -247,6 +232,10 @@ impl PacedWriter<'_> {
     /// Waits until the pause is over and the WAL is not waiting for the card. Returns the time at
     /// which the next piece starts.
     async fn yield_to_wal(&self) -> Instant {
+        // The caller must get the chance to abandon the backup. The server may have stopped while
+        // this thread was deriving the key or writing, and a timer panics once the runtime is gone.
+        tokio::task::yield_now().await;
+
         let clock = &*self.env.clock;
         if let Some(left) = self.paused_until.checked_duration_since(clock.now()) {
             clock.sleep(left).await;

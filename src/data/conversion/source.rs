@@ -88,6 +88,10 @@ impl SourceReadError {
                 "check that the card is neither full nor read-only, and see `journalctl -k -g \
                  mmc`"
             }
+            Self::Etcd(database::DatabaseReadError::WrongToken { .. }) => {
+                "nothing was changed; run the same command with `--token=` and the token that the \
+                 cluster had when the backup was made"
+            }
             Self::Log { .. } => {
                 "nothing was changed; import another server's datastore or a snapshot; to \
                  continue without the lost writes, import a copy of only the database file \

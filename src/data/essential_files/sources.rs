@@ -7,6 +7,8 @@ use std::sync::Arc;
 use prost::Message as _;
 
 use crate::backup;
+use crate::etcd_file::database::DatabaseReadError;
+use crate::etcd_file::label::{self, BackupLabel};
 use crate::etcd_file::snapshot;
 use crate::recovery::replayed;
 use k3s_server_base::env::{Env, Open, small_file};
@@ -136,7 +138,14 @@ impl Sources<'_> {
         let mut failure = NotFound::NoSource;
 
         for path in self.newest_backups() {
-            let Some(encrypted) = self.encrypted_authority(&path) else { continue };
+            let encrypted = match self.encrypted_authority(&path, passwords) {
+                Ok(Some(encrypted)) => encrypted,
+                Err(DatabaseReadError::WrongToken { .. }) if self.is_own_backup(&path) => {
+                    failure = NotFound::OtherToken;
+                    continue;
+                }
+                Ok(None) | Err(_) => continue,
+            };
             let opened = passwords.iter().find_map(|it| sealed::open(it, &about, &encrypted).ok());
             let Some(opened) = opened else {
                 failure = NotFound::OtherToken;
@@ -169,15 +178,26 @@ impl Sources<'_> {
         backup_target::call(&directory, backup_target::TIMEOUT, list).unwrap_or_default()
     }
 
-    /// Returns the encrypted CA in an intact backup of this cluster.
-    fn encrypted_authority(&self, path: &Path) -> Option<Vec<u8>> {
-        let file = self.env.disk.open(path, Open::Read).ok()?;
+    /// Returns the encrypted CA, if the file is a backup of this cluster.
+    fn encrypted_authority(
+        &self,
+        path: &Path,
+        passwords: &[Password],
+    ) -> Result<Option<Vec<u8>>, DatabaseReadError> {
+        let file = self.env.disk.open(path, Open::Read).map_err(DatabaseReadError::io(path))?;
         let unpacked = self.scratch.join(UNPACKED);
-        let database = snapshot::open(self.env, path, file, &unpacked);
+        let database = snapshot::open(self.env, path, file, passwords, &unpacked);
         drop(small_file::remove(&*self.env.disk, &unpacked));
 
-        let database = database.ok()?;
-        database.origin().filter(|origin| origin.cluster == self.own.cluster)?.authority.clone()
+        let database = database?;
+        let origin = database.origin().filter(|origin| origin.cluster == self.own.cluster);
+        Ok(origin.and_then(|origin| origin.authority.clone()))
+    }
+
+    /// Returns whether the label of a file, which needs no token, names this cluster.
+    fn is_own_backup(&self, path: &Path) -> bool {
+        let label = self.env.disk.open(path, Open::Read).and_then(|file| label::of_file(&file));
+        matches!(label, Ok(BackupLabel::Cluster { cluster, .. }) if cluster == self.own.cluster)
     }
 
     /// Requests the CA as a joining server does, but asks for no admission.

@@ -11,12 +11,14 @@
 //! - Memory holds only one page of changes and the path to it, regardless of the file's size.
 //! - Changes are returned in revision order, or else there is an error.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
+use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
 use super::bolt::{self, BoltBucket, BoltReader, BucketCursor};
@@ -49,6 +51,9 @@ pub enum DatabaseReadError {
     /// The file is of another kind, or its content is corrupt.
     #[error("{}: found {found}, expected {expected}", path.display())]
     Foreign { path: PathBuf, found: String, expected: &'static str },
+    /// The file is encrypted, and none of the given passwords decrypts it.
+    #[error("{}: the backup is encrypted with a token that this server does not have", path.display())]
+    WrongToken { path: PathBuf },
 }
 
 impl DatabaseReadError {
@@ -141,6 +146,54 @@ impl EtcdDatabase {
         self.cursor = self.keys.cursor();
     }
 
+    /// Calls `visit` with each key that `is_wanted` accepts and that exists at the last revision,
+    /// and with its value. Reads the file twice, and keeps 24 bytes for each such key.
+    pub fn for_each_live(
+        &mut self,
+        is_wanted: impl Fn(&[u8]) -> bool,
+        mut visit: impl FnMut(&[u8], &[u8]),
+    ) -> Result<(), DatabaseReadError> {
+        let mut last_writes = BTreeMap::new();
+        self.for_each_change(|number, change| {
+            if !is_wanted(&change.key) {
+                return;
+            }
+            match change.written {
+                Some(_) => last_writes.insert(fingerprint(&change.key), number),
+                None => last_writes.remove(&fingerprint(&change.key)),
+            };
+        })?;
+
+        self.for_each_change(|number, change| {
+            if let Some(written) = &change.written
+                && is_wanted(&change.key)
+                && last_writes.get(&fingerprint(&change.key)) == Some(&number)
+            {
+                visit(&change.key, &written.value);
+            }
+        })
+    }
+
+    /// Calls `visit` with the number of each change, and with that change.
+    fn for_each_change(
+        &mut self,
+        mut visit: impl FnMut(u64, &KeyChange),
+    ) -> Result<(), DatabaseReadError> {
+        self.rewind();
+        let mut number = 0;
+        loop {
+            let page = self.page()?;
+            if page.is_empty() {
+                self.rewind();
+                return Ok(());
+            }
+            for change in &page {
+                visit(number, change);
+                number += 1;
+            }
+        }
+    }
+
     fn change(&self, key: &[u8], value: Bytes) -> Result<KeyChange, DatabaseReadError> {
         let foreign = |found: String| DatabaseReadError::Foreign {
             path: self.path.clone(),
@@ -159,6 +212,12 @@ impl EtcdDatabase {
         });
         Ok(KeyChange { revision, sub, key: found.key, written })
     }
+}
+
+/// Returns a value that identifies a key, and is shorter than most keys.
+fn fingerprint(key: &[u8]) -> [u8; 16] {
+    let digest = Sha256::digest(key);
+    std::array::from_fn(|index| digest[index])
 }
 
 fn no_bucket(path: &Path, name: &str) -> DatabaseReadError {

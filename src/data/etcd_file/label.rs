@@ -21,7 +21,9 @@ use k3s_server_base::types::ClusterId;
 
 use super::bolt::{self, BoltReader, WrittenBy};
 use super::database::members;
+use super::encryption;
 use super::origin::{self, BackupOrigin};
+use super::range_reader::RangeReader;
 use super::snapshot::{DAMAGE, ZIP};
 
 const SERIAL: &[u8] = b"serial";
@@ -130,6 +132,11 @@ pub fn read(bytes: u64, content: &ContentReader<'_>) -> io::Result<BackupLabel> 
     Ok(BackupLabel::Snapshot)
 }
 
+/// Classifies a local file.
+pub fn of_file(file: &Arc<dyn DiskFile>) -> io::Result<BackupLabel> {
+    read(file.len()?, &|range| Ok(Box::new(RangeReader::new(Arc::clone(file), range))))
+}
+
 fn first(from: impl Read, bytes: u64) -> io::Result<Vec<u8>> {
     let mut out = Vec::new();
     from.take(bytes).read_to_end(&mut out).map(|_| out)
@@ -153,7 +160,13 @@ fn unpack(mut archive: impl Read) -> io::Result<BackupLabel> {
     let [.., a, b, c, d] = header;
     let name_and_extra = [[a, b], [c, d]].map(|length| u64::from(u16::from_le_bytes(length)));
     first(&mut archive, name_and_extra.iter().sum())?;
-    let mut file = DeflateDecoder::new(archive);
+    let start = first(&mut archive, encryption::MAGIC.len() as u64)?;
+    if start == encryption::MAGIC {
+        // Only a truncated backup has lost its comment.
+        return Ok(BackupLabel::Snapshot);
+    }
+
+    let mut file = DeflateDecoder::new(start.as_slice().chain(archive));
     let head = first(&mut file, HEAD_BYTES)?;
     if let Some(label) = of_head(&head) {
         return Ok(label);

@@ -8,8 +8,9 @@
 //!
 //! [`bolt`] handles pages, trees and checksums, and knows nothing about etcd. [`buckets`] defines
 //! etcd's buckets and their encoding, and feeds them to the writer. [`database`] reads such a file,
-//! and [`snapshot`] opens a backup of one, compressed or not. [`origin`] adds the cluster's
-//! identity for restores, and [`label`] reads that from the two ends of a file.
+//! and [`snapshot`] opens a backup of one, through its `encryption` and compression (`inflate`).
+//! [`origin`] adds the cluster's identity for restores, and [`label`] reads that from the two ends
+//! of a file.
 //!
 //! # Out of scope
 //!
@@ -22,3 +23,8 @@ pub mod database;
 pub mod label;
 pub mod origin;
 pub mod snapshot;
+
+pub(crate) mod blocks;
+pub(crate) mod encryption;
+mod inflate;
+pub(crate) mod range_reader;

@@ -1,23 +1,31 @@
 //! Opens an etcd snapshot: a database file followed by its SHA-256, as written by `etcdctl snapshot
-//! save` and K3s, either plain or as the only file in a zip archive.
+//! save` and K3s.
+//!
+//! The first bytes show which layers are around it. From the outside, and each of them optional,
+//! they are: a zip archive with one stored file, the [`encryption`], and a zip archive with one
+//! compressed file.
 //!
 //! # Invariants
 //!
-//! - A snapshot with a wrong checksum is rejected, and so is an archive whose content does not
-//!   match its headers.
+//! - A snapshot with a wrong checksum is rejected, and so is a compressed file that neither a
+//!   checksum nor its archive's headers confirm.
+//! - A wrong token is reported only if the archive's checksum rules out damage.
+//! - Decrypted data is never written to a file.
 //! - An archive is extracted only if there is enough free space.
 
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
-use std::ops::Range;
+use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
-use zip::ZipArchive;
 use zip::result::ZipError;
+use zip::{CompressionMethod, ZipArchive};
 
 use super::database::{DatabaseReadError, EtcdDatabase};
+use super::range_reader::RangeReader;
+use super::{encryption, inflate};
 use k3s_server_base::env::{DiskFile, Env, Open};
+use k3s_server_cluster::token::Password;
 
 /// A database file's length is a multiple of this, so any remainder is its checksum.
 const PAGE_BYTES: u64 = 512;
@@ -35,25 +43,93 @@ pub(super) const DAMAGE: [ErrorKind; 3] =
 
 const EXPECTED: &str = "an etcd snapshot (a `.db` file, or a `.zip` that contains one)";
 
-/// Verifies a snapshot and opens its database. `path` is used only in error messages. An archive is
-/// extracted to `unpacked`, replacing any leftover file, and the caller must delete it afterwards.
+/// Verifies a snapshot and opens its database, with whichever of `passwords` decrypts it. `path` is
+/// used only in error messages.
+///
+/// A compressed snapshot that is not encrypted is extracted to `unpacked`, because K3s stores its
+/// pages in no order. That replaces any leftover file, and the caller must delete it afterwards.
 pub fn open(
     env: &Env,
     path: &Path,
     file: Arc<dyn DiskFile>,
+    passwords: &[Password],
     unpacked: &Path,
 ) -> Result<EtcdDatabase, DatabaseReadError> {
-    let mut start = [0; 4];
-    if SUM < file.len().map_err(DatabaseReadError::io(path))? {
-        file.read_at(&mut start, 0).map_err(DatabaseReadError::io(path))?;
+    if let Some(mut archive) = Archive::open(path, &file)?
+        && !archive.is_encrypted()?
+    {
+        return open_database(path, archive.extract(env, unpacked)?);
     }
-    let file = if start == ZIP { unpack(env, path, file, unpacked)? } else { file };
+    open_in_place(path, file, passwords)
+}
+
+/// Works like [`open`], but writes no file. That is slow only for a compressed snapshot of K3s.
+pub fn open_in_place(
+    path: &Path,
+    file: Arc<dyn DiskFile>,
+    passwords: &[Password],
+) -> Result<EtcdDatabase, DatabaseReadError> {
+    let file = decrypt(path, file, passwords)?;
+    match Archive::open(path, &file)? {
+        Some(mut archive) => open_database(path, archive.content()?),
+        None => open_database(path, file),
+    }
+}
+
+fn open_database(path: &Path, file: Arc<dyn DiskFile>) -> Result<EtcdDatabase, DatabaseReadError> {
     check_sum(path, &file)?;
     EtcdDatabase::open(path, file)
 }
 
+/// Returns the decrypted content of a file, or the file itself if it is not encrypted.
+fn decrypt(
+    path: &Path,
+    file: Arc<dyn DiskFile>,
+    passwords: &[Password],
+) -> Result<Arc<dyn DiskFile>, DatabaseReadError> {
+    let mut archive = Archive::open(path, &file)?;
+    let encrypted = match &archive {
+        Some(archive) => archive.raw.clone(),
+        None => whole(path, &file)?,
+    };
+    if !starts_with(path, &encrypted, encryption::MAGIC)? {
+        return Ok(file);
+    }
+
+    if let Some(decrypted) = encryption::decrypt(&encrypted, passwords).map_err(damaged(path))? {
+        return Ok(decrypted);
+    }
+    if let Some(archive) = &mut archive {
+        archive.check_crc()?;
+    }
+    Err(DatabaseReadError::WrongToken { path: path.to_owned() })
+}
+
+fn whole(path: &Path, file: &Arc<dyn DiskFile>) -> Result<RangeReader, DatabaseReadError> {
+    let length = file.len().map_err(DatabaseReadError::io(path))?;
+    Ok(RangeReader::new(Arc::clone(file), 0..length))
+}
+
+fn starts_with(path: &Path, data: &RangeReader, magic: &[u8]) -> Result<bool, DatabaseReadError> {
+    let mut start = Vec::new();
+    data.clone().take(magic.len() as u64).read_to_end(&mut start).map_err(damaged(path))?;
+    Ok(start == magic)
+}
+
 fn foreign(path: &Path, found: impl Into<String>) -> DatabaseReadError {
     DatabaseReadError::Foreign { path: path.to_owned(), found: found.into(), expected: EXPECTED }
+}
+
+/// Returns a function that converts an error of a layer, which may come from the file's content or
+/// from the card.
+fn damaged(path: &Path) -> impl Fn(io::Error) -> DatabaseReadError {
+    move |error| {
+        if DAMAGE.contains(&error.kind()) {
+            foreign(path, format!("a damaged file ({error})"))
+        } else {
+            DatabaseReadError::io(path)(error)
+        }
+    }
 }
 
 fn check_sum(path: &Path, file: &Arc<dyn DiskFile>) -> Result<(), DatabaseReadError> {
@@ -68,55 +144,101 @@ fn check_sum(path: &Path, file: &Arc<dyn DiskFile>) -> Result<(), DatabaseReadEr
     let mut sum = Sha256::new();
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
-        let count = from.read(&mut chunk).map_err(DatabaseReadError::io(path))?;
+        let count = from.read(&mut chunk).map_err(damaged(path))?;
         if count == 0 {
             break;
         }
         sum.update(&chunk[..count]);
     }
     let mut expected = [0; SUM_BYTES];
-    file.read_at(&mut expected, length - SUM).map_err(DatabaseReadError::io(path))?;
+    file.read_at(&mut expected, length - SUM).map_err(damaged(path))?;
     if sum.finalize().as_slice() != expected {
         return Err(foreign(path, "a damaged file that does not match its SHA-256"));
     }
     Ok(())
 }
 
-/// Extracts the only file of the archive `file` to `unpacked`.
-fn unpack(
-    env: &Env,
-    path: &Path,
-    file: Arc<dyn DiskFile>,
-    unpacked: &Path,
-) -> Result<Arc<dyn DiskFile>, DatabaseReadError> {
-    let length = file.len().map_err(DatabaseReadError::io(path))?;
-    let mut archive =
-        ZipArchive::new(RangeReader::new(file, 0..length)).map_err(|it| zip_error(path, it))?;
-    if archive.len() != 1 {
-        return Err(foreign(path, format!("a zip archive with {} files", archive.len())));
+/// A zip archive with exactly one file.
+struct Archive<'a> {
+    path: &'a Path,
+    zip: ZipArchive<RangeReader>,
+    /// The bytes of that file as they are stored.
+    raw: RangeReader,
+    method: CompressionMethod,
+    /// The size that the file has when it is extracted.
+    size: u64,
+}
+
+impl<'a> Archive<'a> {
+    /// Returns `None` if `file` is not an archive.
+    fn open(path: &'a Path, file: &Arc<dyn DiskFile>) -> Result<Option<Self>, DatabaseReadError> {
+        let reader = whole(path, file)?;
+        if !starts_with(path, &reader, ZIP)? {
+            return Ok(None);
+        }
+        let mut zip = ZipArchive::new(reader).map_err(|error| zip_error(path, error))?;
+        if zip.len() != 1 {
+            return Err(foreign(path, format!("a zip archive with {} files", zip.len())));
+        }
+
+        let member = zip.by_index_raw(0).map_err(|error| zip_error(path, error))?;
+        let start = member.data_start().unwrap_or_default();
+        let end = start.saturating_add(member.compressed_size());
+        let raw = RangeReader::new(Arc::clone(file), start..end);
+        let method = member.compression();
+        let size = member.size();
+        drop(member);
+        Ok(Some(Self { path, zip, raw, method, size }))
     }
 
-    let mut content = archive.by_index(0).map_err(|error| zip_error(path, error))?;
-    let size = content.size();
-    let output =
-        create_output(env, path, unpacked, size).map_err(DatabaseReadError::io(unpacked))?;
+    fn is_encrypted(&self) -> Result<bool, DatabaseReadError> {
+        starts_with(self.path, &self.raw, encryption::MAGIC)
+    }
 
-    let mut chunk = vec![0; CHUNK_BYTES];
-    let mut written = 0;
-    loop {
-        let count = content.read(&mut chunk).map_err(|error| zip_error(path, error.into()))?;
-        if count == 0 {
-            return Ok(output);
-        }
-        if written + count as u64 > size {
-            return Err(foreign(
-                path,
-                "a damaged zip archive (its content is longer than declared)",
-            ));
-        }
+    /// Reads the whole file, so that the library compares it with the archive's checksum.
+    fn check_crc(&mut self) -> Result<(), DatabaseReadError> {
+        let path = self.path;
+        let mut content = self.zip.by_index(0).map_err(|error| zip_error(path, error))?;
+        io::copy(&mut content, &mut io::sink()).map(drop).map_err(damaged(path))
+    }
 
-        output.write_at(&chunk[..count], written).map_err(DatabaseReadError::io(unpacked))?;
-        written += count as u64;
+    /// Returns the file without extracting it.
+    fn content(&mut self) -> Result<Arc<dyn DiskFile>, DatabaseReadError> {
+        if self.size % PAGE_BYTES != SUM {
+            self.check_crc()?;
+        }
+        if self.method == CompressionMethod::Deflated {
+            return Ok(inflate::open(self.raw.clone(), self.size));
+        }
+        Err(foreign(self.path, "a zip archive that is not compressed with deflate"))
+    }
+
+    /// Extracts the file to `unpacked`.
+    fn extract(
+        &mut self,
+        env: &Env,
+        unpacked: &Path,
+    ) -> Result<Arc<dyn DiskFile>, DatabaseReadError> {
+        let path = self.path;
+        let mut content = self.zip.by_index(0).map_err(|error| zip_error(path, error))?;
+        let output = create_output(env, path, unpacked, self.size)
+            .map_err(DatabaseReadError::io(unpacked))?;
+
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut written = 0;
+        loop {
+            let count = content.read(&mut chunk).map_err(|error| zip_error(path, error.into()))?;
+            if count == 0 {
+                return Ok(output);
+            }
+            if written + count as u64 > self.size {
+                let found = "a damaged zip archive (its content is longer than declared)";
+                return Err(foreign(path, found));
+            }
+
+            output.write_at(&chunk[..count], written).map_err(DatabaseReadError::io(unpacked))?;
+            written += count as u64;
+        }
     }
 }
 
@@ -156,48 +278,13 @@ fn create_output(
     Ok(output)
 }
 
-/// A reader for a byte range of a file. Seek positions are relative to the whole file.
-pub(crate) struct RangeReader {
-    file: Arc<dyn DiskFile>,
-    offset: u64,
-    end: u64,
-}
-
-impl RangeReader {
-    pub(crate) const fn new(file: Arc<dyn DiskFile>, range: Range<u64>) -> Self {
-        Self { file, offset: range.start, end: range.end }
-    }
-}
-
-impl Read for RangeReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = usize::try_from(self.end.saturating_sub(self.offset)).unwrap_or(usize::MAX);
-        let count = left.min(buffer.len());
-        self.file.read_at(&mut buffer[..count], self.offset)?;
-        self.offset += count as u64;
-        Ok(count)
-    }
-}
-
-impl Seek for RangeReader {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let offset = match to {
-            SeekFrom::Start(offset) => Some(offset),
-            SeekFrom::End(by) => self.end.checked_add_signed(by),
-            SeekFrom::Current(by) => self.offset.checked_add_signed(by),
-        };
-        self.offset = offset.ok_or(ErrorKind::InvalidInput)?;
-        Ok(self.offset)
-    }
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use std::io::Write as _;
 
     use expect_test::{Expect, expect};
+    use zip::ZipWriter;
     use zip::write::SimpleFileOptions;
-    use zip::{CompressionMethod, ZipWriter};
 
     use super::*;
     use crate::etcd_file::bolt::WriteError;
@@ -268,7 +355,7 @@ pub(crate) mod tests {
         let path = dir.path().join("snapshot");
         std::fs::write(&path, bytes).unwrap();
         let file = env.disk.open(&path, Open::Read).unwrap();
-        open(&env, Path::new("backup.db"), file, &dir.path().join("unpacked"))?.page()
+        open(&env, Path::new("backup.db"), file, &[], &dir.path().join("unpacked"))?.page()
     }
 
     #[test]

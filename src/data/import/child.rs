@@ -5,7 +5,7 @@ use std::io::{self, BufRead as _, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::protocol::{self, RootSide};
+use super::protocol::{self, ChildSettings, RootSide};
 use super::root_side::ImportCommandError;
 use super::unprivileged_side::{ChildResult, Importer};
 use crate::conversion::ConversionProgress;
@@ -13,6 +13,7 @@ use crate::conversion::description::ImportRefusal;
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::{Phases, StartupPhase};
 use k3s_server_cluster::client::block_on;
+use k3s_server_cluster::token::Token;
 use k3s_server_store::mvcc::DrainOn;
 
 /// The interval between progress reports.
@@ -26,12 +27,21 @@ pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
 
     let mut first_line = String::new();
     from_parent.read_line(&mut first_line)?;
-    let quota = serde_json::from_str(&first_line).map_err(io::Error::from)?;
+    let ChildSettings { quota, tokens } =
+        serde_json::from_str(&first_line).map_err(io::Error::from)?;
+    let tokens = tokens.iter().filter_map(|text| Token::parse(text).ok());
+    let passwords: Vec<_> = tokens.map(|token| token.password).collect();
 
     let mut reporter = ProgressReporter { phases: Phases::from_environment(), reported_at: None };
     let mut progress = |progress| reporter.report(progress, env.clock.now());
-    let mut importer =
-        Importer { env: &env, dir, drain: DrainOn::Thread, quota, progress: &mut progress };
+    let mut importer = Importer {
+        env: &env,
+        dir,
+        drain: DrainOn::Thread,
+        quota,
+        passwords: &passwords,
+        progress: &mut progress,
+    };
     let mut root_side = RootSide { words: &mut from_parent, request_pipe: &mut to_parent };
     let response = match block_on(importer.take(&mut root_side))? {
         Ok(taken) => ChildResult::Done(taken),

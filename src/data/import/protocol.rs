@@ -5,7 +5,7 @@
 //! the bytes that are requested. The unprivileged process runs as the daemon's user and contains
 //! all code that parses foreign formats.
 //!
-//! They communicate over two pipes. Root first sends the quota and the description of the
+//! They communicate over two pipes. Root first sends the settings and the description of the
 //! datastore, as one line of JSON each. The child then sends `send N` as often as it needs, and
 //! root responds with the bytes of file N. Between requests, the child reports its progress with
 //! `say TEXT`.
@@ -29,7 +29,17 @@ const PROGRESS_PREFIX: &str = "say ";
 /// The number of bytes sent between two progress reports.
 const PART_BYTES: u64 = 1 << 20;
 
-/// The root process's first message, which says what it found and what to do.
+/// The part of the configuration that the child needs. It is sent over the pipe, because other
+/// users can read a process's arguments.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ChildSettings {
+    /// The server's storage quota in bytes, if it has one.
+    pub(super) quota: Option<u64>,
+    /// The tokens that may decrypt a backup.
+    pub(super) tokens: Vec<String>,
+}
+
+/// The root process's message that says what it found and what to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum ReplyHeader {

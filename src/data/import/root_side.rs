@@ -18,13 +18,15 @@ use thiserror::Error;
 
 use super::error::ImportError;
 use super::find::{ImportPaths, SourceDatastore};
-use super::protocol::{self, ReplyHeader};
+use super::protocol::{self, ChildSettings, ReplyHeader};
 use super::source_locks::{self, LockedSource, Locking};
 use super::unprivileged_side::{ChildResult, ImportOutcome};
 use crate::conversion::description::{DatastoreKind, ImportRefusal, SourceDescription};
 use crate::data_dir::READ_ONLY_REMEDY;
 use k3s_server_base::env::host;
 use k3s_server_base::systemd::Notifier;
+use k3s_server_cluster::token::{self, Password};
+use k3s_server_k3s::token::rotate;
 use k3s_server_settings::config::{Config, Quota};
 
 /// The hidden subcommand that runs the child process.
@@ -158,7 +160,9 @@ pub(super) fn run_child(
         Quota::Bytes(bytes) => Some(bytes),
         Quota::Unlimited => None,
     };
-    let given = writeln!(to, "{}", serde_json::Value::from(quota)).and_then(|()| {
+    let settings = ChildSettings { quota, tokens: known_tokens(config) };
+    let settings = serde_json::to_string(&settings).map_err(io::Error::from)?;
+    let given = writeln!(to, "{settings}").and_then(|()| {
         protocol::serve_files(
             word,
             files,
@@ -177,6 +181,13 @@ pub(super) fn run_child(
             "start again to resume the import",
         )),
     }
+}
+
+/// Returns the configured token, and that of the K3s on this board.
+fn known_tokens(config: &Config) -> Vec<String> {
+    let configured = config.token.as_ref().and_then(|source| token::peek(&host::env(), source));
+    let of_k3s = rotate::token_of_k3s(&config.data_dir).map(|secret| secret.expose().to_owned());
+    configured.iter().map(Password::text).chain(of_k3s).collect()
 }
 
 /// Returns a callback that shows progress in `systemctl status`, and in the journal or terminal.

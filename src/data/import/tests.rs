@@ -83,8 +83,14 @@ fn import_within(
     });
     let mut words = BufReader::new(words);
     let taken = testkit::wait(async {
-        let mut importer =
-            Importer { env, dir, drain: DrainOn::Thread, quota, progress: &mut |_| {} };
+        let mut importer = Importer {
+            env,
+            dir,
+            drain: DrainOn::Thread,
+            quota,
+            passwords: &[],
+            progress: &mut |_| {},
+        };
         importer.take(&mut RootSide { words: &mut words, request_pipe: &mut request_pipe }).await
     });
     drop((words, request_pipe));

@@ -33,6 +33,7 @@ use crate::etcd_file::snapshot;
 use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
 use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_cluster::identity::Identity;
+use k3s_server_cluster::token::Password;
 use k3s_server_store::mvcc::DrainOn;
 
 /// The path of an etcd's database file, for messages.
@@ -82,6 +83,8 @@ pub(super) struct Importer<'a> {
     pub(super) drain: DrainOn,
     /// The server's storage quota in bytes, if it has one.
     pub(super) quota: Option<u64>,
+    /// The passwords that may decrypt a backup.
+    pub(super) passwords: &'a [Password],
     /// A callback for progress reports.
     pub(super) progress: &'a mut dyn FnMut(ConversionProgress),
 }
@@ -353,8 +356,9 @@ impl Importer<'_> {
             DatastoreKind::Snapshot => {
                 let main = offer.files.first().ok_or(ImportError::NoDatabase)?;
                 let unpacked = stage::copy_of(self.dir, "unpacked.db");
+                let file = self.open(&main.name)?;
                 let opened =
-                    snapshot::open(self.env, &offer.origin, self.open(&main.name)?, &unpacked);
+                    snapshot::open(self.env, &offer.origin, file, self.passwords, &unpacked);
                 Box::new(opened.map_err(SourceReadError::from)?)
             }
         })

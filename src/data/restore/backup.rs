@@ -120,15 +120,24 @@ impl RestoreRequest {
             let made = made.map_err(|why| RestoreError::Quarantine { path: path.clone(), why })?;
             return Ok((path.clone(), open(env, &made)?));
         }
-        let name = self.named.to_str().filter(|name| !name.contains('/'));
-        if let Some(name) = name
-            && config.backups.s3.is_on()
+        if let Some(name) = self.name_in_bucket(config)
             && let Some(path) = backup::fetch(config, env, name, &scratch.join("s3")).await?
         {
             return Ok((self.named.clone(), open(env, &path)?));
         }
+        Err(self.not_found(config, env).await)
+    }
+
+    /// Returns the name under which the bucket may have the backup.
+    fn name_in_bucket(&self, config: &Config) -> Option<&str> {
+        let name = self.named.to_str()?;
+        (config.backups.s3.is_on() && !name.contains('/')).then_some(name)
+    }
+
+    /// Returns the error for a backup that does not exist, which offers those that do.
+    async fn not_found(&self, config: &Config, env: &Env) -> RestoreError {
         let listing = lost_cluster::list_without_server(config, env).await;
-        Err(RestoreError::NoBackup {
+        RestoreError::NoBackup {
             named: self.named.clone(),
             directory: backup::directory(config),
             newest: lost_cluster::newest_of_each_cluster(&listing.files)
@@ -136,7 +145,7 @@ impl RestoreRequest {
                 .cloned()
                 .collect(),
             errors: listing.errors,
-        })
+        }
     }
 
     /// Returns the passwords to try, without duplicates, and how many of them are current. The
@@ -180,6 +189,42 @@ fn add_new(all: &mut Vec<Password>, more: impl IntoIterator<Item = Password>) {
 
 fn open(env: &Env, path: &Path) -> Result<Arc<dyn DiskFile>, RestoreError> {
     env.disk.open(path, Open::Read).map_err(RestoreError::io(path))
+}
+
+/// A backup that is read where it is, without scratch space.
+#[derive(Debug)]
+pub struct OpenBackup {
+    pub path: PathBuf,
+    pub database: EtcdDatabase,
+    /// All passwords that this server knows, the current ones first.
+    pub passwords: Vec<Password>,
+}
+
+impl OpenBackup {
+    /// Opens and verifies a file, or the backup of that name on this server or in S3. Blocks.
+    pub async fn open(config: &Config, env: &Env, named: &Path) -> Result<Self, RestoreError> {
+        let request = RestoreRequest::open(config, env, named).await?;
+        let mut found = request.file.clone();
+        if found.is_none()
+            && let Some(name) = request.name_in_bucket(config)
+        {
+            found = backup::open_remote(config, name).await?.map(|file| (named.to_owned(), file));
+        }
+        let Some((path, file)) = found else { return Err(request.not_found(config, env).await) };
+
+        let (passwords, _current) = request.passwords(env, &config.db_dir);
+        let database = snapshot::open_in_place(&path, file, &passwords)?;
+        Ok(Self { path, database, passwords })
+    }
+
+    /// Calls [`EtcdDatabase::for_each_live`]. Each of its passes downloads a backup in S3 again.
+    pub fn for_each_live(
+        &mut self,
+        is_wanted: impl Fn(&[u8]) -> bool,
+        visit: impl FnMut(&[u8], &[u8]),
+    ) -> Result<(), RestoreError> {
+        Ok(self.database.for_each_live(is_wanted, visit)?)
+    }
 }
 
 /// The encrypted part of a backup, with the password that decrypts it if one was found.
@@ -251,10 +296,11 @@ impl LoadedBackup {
     ) -> Result<Self, RestoreError> {
         let (path, file) = request.file(config, env, scratch).await?;
         let bytes = file.len().map_err(RestoreError::io(&path))?;
-        let mut database = snapshot::open(env, &path, file, &scratch.join("unpacked.db"))?;
+        let (passwords, current) = request.passwords(env, &config.db_dir);
+        let unpacked = scratch.join("unpacked.db");
+        let mut database = snapshot::open(env, &path, file, &passwords, &unpacked)?;
         let mut objects = BoardObjects::default();
         let (changes, bootstrap) = scan(&mut database, &mut objects)?;
-        let (passwords, current) = request.passwords(env, &config.db_dir);
         let secrets = secrets(&database, &bootstrap, &passwords, request.of_k3s.as_ref());
         let record = database.origin().and_then(|origin| origin.record("flags"));
         let flags = record.and_then(|record| ClusterFlags::decode(&record).ok());

@@ -16,7 +16,7 @@ use crate::backup::s3::BucketError;
 use crate::conversion::ConversionError;
 use crate::conversion::source::SourceReadError;
 use crate::data_dir::DataDirError;
-use crate::etcd_file::database;
+use crate::etcd_file::database::DatabaseReadError;
 
 /// The reason why a backup was not restored or a split brain not resolved.
 #[derive(Debug, Error)]
@@ -41,8 +41,11 @@ pub enum RestoreError {
     /// The backup cannot be read, or the new state cannot be written.
     #[error(transparent)]
     Conversion(#[from] ConversionError),
+    /// The backup is damaged, or the file is no backup.
+    #[error(transparent)]
+    Unusable(DatabaseReadError),
     /// The backup belongs to a cluster whose token this server does not have.
-    #[error("{}: the backup's CA is encrypted with a different token from this server's", .0.display())]
+    #[error("{}: the backup is encrypted with a different token from this server's", .0.display())]
     OtherToken(PathBuf),
     /// The backup is a snapshot of K3s' etcd, and its token is not known here.
     #[error("{}: K3s' data in this backup is encrypted with a token that this server does not have", .0.display())]
@@ -163,9 +166,15 @@ impl From<PkiError> for RestoreError {
     }
 }
 
-impl From<database::DatabaseReadError> for RestoreError {
-    fn from(error: database::DatabaseReadError) -> Self {
-        Self::Conversion(SourceReadError::from(error).into())
+impl From<DatabaseReadError> for RestoreError {
+    fn from(error: DatabaseReadError) -> Self {
+        match error {
+            DatabaseReadError::WrongToken { path } => Self::OtherToken(path),
+            DatabaseReadError::Bolt { .. } | DatabaseReadError::Foreign { .. } => {
+                Self::Unusable(error)
+            }
+            DatabaseReadError::Io { .. } => Self::Conversion(SourceReadError::from(error).into()),
+        }
     }
 }
 
@@ -197,6 +206,9 @@ impl RestoreError {
             Self::Conversion(error) => error.fix(),
             Self::OtherToken(_) | Self::TokenOfK3s(_) => {
                 "nothing was changed; run the same command with `--token=` and the token that the cluster had when the backup was made"
+            }
+            Self::Unusable(_) => {
+                "nothing was changed; use another copy or another backup, which `k3s-server etcd-snapshot ls` lists"
             }
             Self::SecondToken(_) => {
                 "follow `k3s-server status`, and then save a new backup; after a restore of this one, \
@@ -266,6 +278,7 @@ impl RestoreError {
     pub fn is_configuration(&self) -> bool {
         match self {
             Self::NoBackup { .. }
+            | Self::Unusable(_)
             | Self::OtherToken(_)
             | Self::TokenOfK3s(_)
             | Self::SecondToken(_)

@@ -40,7 +40,7 @@ pub mod unit;
 #[cfg(test)]
 mod tests;
 
-pub use backup::{RestoreRequest, verify};
+pub use backup::{OpenBackup, RestoreRequest, verify};
 pub use copies::{OtherCopy, other_copies};
 pub use error::RestoreError;
 pub use plan::{Restore, RestoreScope};
