@@ -155,6 +155,7 @@ pub async fn run(config: &Config, env: &Env) {
     let mut sensors = WorkerSensors::new(config);
     let mut link = LinkPublisher::new(worker.has_agent_token);
     let mut has_outdated_token = false;
+    let mut lacks_hash = false;
     probe::request(config, Vec::new());
 
     loop {
@@ -172,9 +173,16 @@ pub async fn run(config: &Config, env: &Env) {
         // handover may have written it for a K3s that does not run yet.
         has_outdated_token =
             state.k3s != K3sState::Ready && (has_outdated_token || worker.has_new_token(&before));
-        if is_registered_again || (has_outdated_token && state.working().is_none()) {
+        // A K3s that has started without the CA's hash would offer the password to any host.
+        let has_first_hash =
+            before.pinned_authority().is_none() && worker.known.k3s.pinned_authority().is_some();
+        lacks_hash = state.k3s != K3sState::Ready && (lacks_hash || has_first_hash);
+        let needs_new_token = has_outdated_token || lacks_hash;
+        if is_registered_again || (needs_new_token && state.working().is_none()) {
             let is_ordered = local.restart_k3s();
             has_outdated_token &= !is_ordered;
+            // A K3s that does not run yet compares its inputs before it starts.
+            lacks_hash = false;
         }
         link.publish(response.as_ref().err().map(|why| worker.problem(why)));
 
@@ -572,8 +580,7 @@ impl<'a> Worker<'a> {
 
     /// Returns whether the last report has changed the token that K3s gets.
     fn has_new_token(&self, before: &ReportedK3s) -> bool {
-        let differs =
-            |line: String| before.current_token(&line) != self.known.k3s.current_token(&line);
+        let differs = |line: String| self.known.k3s.invalidates(before, &line);
         *before != self.known.k3s && self.token_line().is_ok_and(|line| differs(line.trim().into()))
     }
 

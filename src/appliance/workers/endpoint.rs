@@ -14,6 +14,7 @@ use super::names::{
     RefusedWorkers, WorkerNames,
 };
 use super::trust::{AgentToken, TokenEvidence};
+use crate::boards::K3sState;
 use crate::boards::config_report::{Refusal, RefusedServers};
 use crate::boards::faults::{ClockDifference, ClockReading};
 use crate::boards::joins::JoinedBoard;
@@ -188,6 +189,24 @@ fn read_agent_token(config: &Config) -> AgentToken {
 }
 
 impl WorkerEndpoint {
+    /// Returns the hash of K3s' CA, preferably that of this server. A K3s that is not ready may
+    /// have missed a renewal or a restore, and its hash would make workers refuse the others.
+    fn k3s_authority(&self) -> Option<String> {
+        let boards = &self.server.boards;
+        let own = boards.own_shared::<RolloutReport>();
+        if let Some(own) = &own
+            && own.board.k3s == K3sState::Ready
+        {
+            return own.board.facts.authority_hash.clone();
+        }
+
+        let all = boards.all();
+        let reports = all.iter().filter_map(|server| server.section::<RolloutReport>());
+        let mut ready = reports.filter(|report| report.board.k3s == K3sState::Ready);
+        let of_ready = ready.find_map(|report| report.board.facts.authority_hash);
+        of_ready.or_else(|| own?.board.facts.authority_hash.clone())
+    }
+
     pub fn new(
         server: RolloutCoordinator,
         decoded: DecodedObjects,
@@ -564,9 +583,7 @@ impl WorkerHandler for WorkerEndpoint {
                 .iter()
                 .any(|it| it.has_registries(RegistriesFile::Configured));
             response.k3s_version = k3s_version::of_servers(&boards.all());
-            let own = boards.own_shared::<RolloutReport>();
-            response.k3s_authority =
-                own.and_then(|report| report.board.facts.authority_hash.clone());
+            response.k3s_authority = self.k3s_authority();
             Ok(serde_json::to_vec(&response).unwrap_or_default().into())
         })
     }

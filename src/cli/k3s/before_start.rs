@@ -25,6 +25,7 @@ use k3s_server_k3s::handover::{first_start, inputs};
 use k3s_server_k3s::pki::password_file;
 use k3s_server_k3s::repair::flannel_subnet;
 use k3s_server_k3s::service::{program, units};
+use k3s_server_k3s::worker::{self, first_report};
 use k3s_server_settings::config::{self, Config};
 
 /// The number of repeated handovers after which K3s starts although its inputs keep changing.
@@ -84,6 +85,12 @@ fn prepare_start(config: &Config, call: &mut CommandContext<'_>) -> Result<(), C
         let command = k3s_version::install_command(refusal.cluster);
         failed(refusal).fix(format!("run `{command}`; without a network, add --file"))
     })?;
+
+    if worker::is_worker(&config) && first_report::wait(&config, &*env.clock) {
+        report(
+            "no server has reported its CA, so K3s starts with the token's password alone".into(),
+        );
+    }
 
     certificates::repair(&env, &config, report);
     match block_on(password_file::backdate_if_changed(&config))? {

@@ -142,8 +142,9 @@ impl InputLocations {
 
     fn credentials_digest(&self) -> String {
         if self.is_worker {
-            let reported = ReportedK3s::stored(&self.db_dir);
-            return digest(&(reported.authorities, reported.agent_password));
+            let ReportedK3s { authorities, confirmed_authority, agent_password, .. } =
+                ReportedK3s::stored(&self.db_dir);
+            return digest(&(authorities, confirmed_authority, agent_password));
         }
         // The token contains the hash of the CA.
         digest(&credentials::read(&self.db_dir).ok().map(|it| it.token))

@@ -21,6 +21,7 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::pbkdf2;
 use serde_json::{Map, Value as Json};
 use sha2::{Digest as _, Sha256};
+use x509_parser::pem::Pem;
 
 use crate::objects::{self, ObjectChange};
 use crate::pki::certificates::CertificateDates;
@@ -166,11 +167,23 @@ fn encrypt(password: &str, entropy: &dyn Entropy, mut data: Vec<u8>) -> Option<V
     Some(format!("{salt}:{}", BASE64.encode([&nonce[..], &data].concat())).into())
 }
 
-/// Returns the hash with which a token pins the CA of this board's K3s server. Returns `None` for
-/// the operator's own CA, whose root K3s pins instead.
+/// Returns the hash with which a token pins the CA of this board's K3s server.
 pub fn pinned_hash(data_dir: &Path) -> Option<String> {
     let file = fs::read(server_file(data_dir, "tls/server-ca.crt")).ok()?;
-    renewal::is_renewable(&file).then(|| hex::encode(Sha256::digest(file)))
+    let token = fs::read_to_string(server_file(data_dir, "token")).unwrap_or_default();
+    hash_of_authority(&file, &token)
+}
+
+/// Returns the hash of the file of a single CA. Of a chain, K3s pins the root that it has chosen,
+/// and writes that hash into its `token`. The handover also writes that file, with another hash.
+fn hash_of_authority(file: &[u8], token: &str) -> Option<String> {
+    let certificates: Vec<_> = Pem::iter_from_buffer(file).map_while(Result::ok).collect();
+    if certificates.len() == 1 || renewal::is_renewable(file) {
+        return Some(hex::encode(Sha256::digest(file)));
+    }
+
+    let mut hashes = certificates.iter().map(|pem| hex::encode(Sha256::digest(&pem.contents)));
+    hashes.find(|hash| token.starts_with(&format!("K10{hash}::")))
 }
 
 #[cfg(test)]
@@ -210,6 +223,22 @@ mod tests {
         let sec1 = BASE64.encode(&key.serialized_der()[29..]);
         let pem = format!("-----BEGIN EC PRIVATE KEY-----\n{sec1}\n-----END EC PRIVATE KEY-----\n");
         (params.self_signed(&key).unwrap().pem(), pem)
+    }
+
+    #[test]
+    fn chain_is_pinned_only_with_the_hash_of_one_of_its_certificates() {
+        let (root, _) = authority(2040);
+        let chain = authority(2035).0 + &root;
+        let root_der = Pem::iter_from_buffer(root.as_bytes()).next().unwrap().unwrap().contents;
+        let of_root = hex::encode(Sha256::digest(root_der));
+        let of_file = hex::encode(Sha256::digest(&root));
+        let pinned = |file: &str, hash: &str| {
+            hash_of_authority(file.as_bytes(), &format!("K10{hash}::server:password"))
+        };
+
+        assert_eq!(pinned(&chain, &of_root), Some(of_root.clone()));
+        assert_eq!(pinned(&chain, &of_file), None);
+        assert_eq!(pinned(&root, &of_root), Some(of_file));
     }
 
     #[test]

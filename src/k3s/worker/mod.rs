@@ -5,6 +5,7 @@
 //! and `status k3s-server` behave the same on every board.
 
 pub mod agent_password;
+pub mod first_report;
 pub mod link;
 pub mod node_id;
 pub mod reported;
