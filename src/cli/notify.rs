@@ -40,7 +40,7 @@ pub(super) fn test(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> 
     let heartbeat = config.heartbeat_url();
     if receiver.is_none() && heartbeat.is_none() {
         return Err(CommandFailure::configuration("neither notify-url nor heartbeat-url is set").fix(
-            "write `notify-url: https://ntfy.sh/TOPIC` into /etc/k3s/config.yaml, with a topic that is hard to guess",
+            "write `notify-url: https://ntfy.sh/TOPIC` into /etc/k3s/config.yaml, with a topic that nobody can guess in place of TOPIC",
         ));
     }
 

@@ -4,8 +4,12 @@
 use http::Uri;
 
 use super::check::Validator;
+use super::example_tokens::TOKEN_PLACEHOLDER;
 use super::problem::{Problem, ProblemKind};
 use super::secret::Secret;
+
+/// The topics in the examples of this release and of earlier ones.
+const EXAMPLE_TOPICS: [&str; 3] = [TOKEN_PLACEHOLDER, "TOPIC", "a-topic-that-is-hard-to-guess"];
 
 /// The request format of a notification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +58,13 @@ fn host(text: &str) -> Result<String, &'static str> {
     Ok(authority.host().to_lowercase())
 }
 
+/// Returns whether a URL names the topic of an example. Every reader of the manual knows those.
+fn has_example_topic(url: &str) -> bool {
+    let path = url.split_once('?').map_or(url, |(path, _)| path);
+    let topic = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    EXAMPLE_TOPICS.contains(&topic)
+}
+
 impl NotificationReceiver {
     /// Creates the receiver from the values of `notify-url` and `notify-format`.
     pub(super) fn of(url: &str, format: &str) -> Option<Self> {
@@ -94,6 +105,14 @@ impl Validator<'_> {
                 self.problems.push(problem);
             }
         }
+        if has_example_topic(self.text("notify-url")) {
+            let what = "notify-url has the topic of an example, which anyone can read";
+            let problem = Problem::error(self.settings.origin("notify-url"), what)
+                .about("notify-url")
+                .expected("a topic that nobody can guess")
+                .fix("end the URL with the output of `openssl rand -hex 16`, and subscribe to that topic");
+            self.problems.push(problem);
+        }
         if self.text("notify-format") != "auto" && self.text("notify-url").is_empty() {
             let origin = self.settings.origin("notify-format");
             let problem = Problem::warning(
@@ -109,6 +128,19 @@ impl Validator<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn topics_of_the_examples_are_refused() {
+        for (url, is_refused) in [
+            ("https://ntfy.sh/TOPIC", true),
+            ("https://ntfy.sh/CHANGE-ME/", true),
+            ("https://ntfy.sh/a-topic-that-is-hard-to-guess?priority=5", true),
+            ("https://ntfy.sh/TOPIC-5f1c9a0b77e2", false),
+        ] {
+            let loaded = super::super::resolve_text(&format!("notify-url: {url}\n"));
+            assert_eq!(loaded.is_err(), is_refused, "{url}");
+        }
+    }
 
     #[test]
     fn url_errors_do_not_reveal_the_url() {
