@@ -114,8 +114,6 @@ kinds! {
     BackupWithoutCopy = "backup-without-copy",
     /// The backup directory or the bucket has backups of a cluster that this one may replace.
     BackupsOfOtherCluster = "backups-of-other-cluster",
-    /// Backups with unencrypted Secrets go to a bucket or to another device.
-    BackupSecretsReadable = "backup-secrets-readable",
     /// The last backup of a volume failed.
     VolumeBackupFailed = "volume-backup-failed",
     /// The last backup of a volume was discarded, because it is not the state of one instant.
@@ -227,6 +225,9 @@ kinds! {
     /// A worker has an agent token, so the servers do not manage it.
     WorkerUnmanaged = "worker-unmanaged",
 }
+
+/// The ids of conditions that earlier releases had. `silence-notices` still accepts them.
+pub const RETIRED_IDS: [&str; 1] = ["backup-secrets-readable"];
 
 impl Kind {
     /// Returns whether `silence-notices` accepts this kind. The others are always critical.

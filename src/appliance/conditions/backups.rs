@@ -1,11 +1,14 @@
 //! Checks the datastore's backups by their results: the cluster, and each directory and bucket that
 //! this server names, must have a recent one.
 
+use std::path::Path;
 use std::time::Duration;
 
 use k3s_server_base::events::EventId;
+use k3s_server_base::hardware::{self, Mount};
 use k3s_server_base::metrics::backups::{BackupsSeen, LostBackup};
 use k3s_server_base::timings::Timings;
+use k3s_server_k3s::storage::disks;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{BackupSettings, Config};
 
@@ -19,6 +22,37 @@ const BACKUP_LATE: Duration = Duration::from_hours(2);
 
 /// The number of backup scheduler intervals within which a new backup is normally copied.
 const COPY_INTERVALS: u32 = 6;
+
+/// The device that holds this server's backup directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum DirectoryPlace {
+    /// The device of the datastore, with which the backups would be lost.
+    #[default]
+    WithDatastore,
+    OtherDevice,
+}
+
+impl DirectoryPlace {
+    /// Looks the configured directory up. Blocks.
+    pub(super) fn of(config: &Config) -> Self {
+        let Some(directory) = &config.backups.dir else { return Self::WithDatastore };
+        Self::among(&hardware::host_mounts(), directory, &config.db_dir)
+    }
+
+    /// Decides from the table of mounts, because an access to a NAS may hang.
+    fn among(mounts: &[Mount], directory: &Path, db_dir: &Path) -> Self {
+        if device_of(mounts, directory) == device_of(mounts, db_dir) {
+            Self::WithDatastore
+        } else {
+            Self::OtherDevice
+        }
+    }
+}
+
+fn device_of<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a str> {
+    let mount = disks::mount_of(mounts, &disks::resolve_local(mounts, path))?;
+    Some(&mount.source)
+}
 
 /// Returns the problem of this server's directory and bucket. A failure is reported at once, and
 /// a target that stays behind without one after [`BACKUP_LATE`].
@@ -40,11 +74,12 @@ pub(super) fn of_server(seen: &BackupsSeen, config: &Config) -> Option<Finding> 
 pub(super) fn of_cluster(
     seen: &BackupsSeen,
     settings: &BackupSettings,
+    directory: DirectoryPlace,
     overview: &HealthOverview,
 ) -> Vec<Finding> {
     let found = [
         late_schedule(seen.overdue),
-        copy(settings, overview),
+        copy(settings, directory, overview),
         seen.lost.as_ref().map(lost_cluster),
     ];
     found.into_iter().flatten().collect()
@@ -85,7 +120,11 @@ fn late_schedule(overdue: Duration) -> Option<Finding> {
 }
 
 /// Checks that the newest backup has a copy. A missing copy is a warning only if one was expected.
-fn copy(settings: &BackupSettings, overview: &HealthOverview) -> Option<Finding> {
+fn copy(
+    settings: &BackupSettings,
+    directory: DirectoryPlace,
+    overview: &HealthOverview,
+) -> Option<Finding> {
     if overview.is_backup_in_s3 {
         return None;
     }
@@ -99,8 +138,12 @@ fn copy(settings: &BackupSettings, overview: &HealthOverview) -> Option<Finding>
         let has_others =
             overview.boards.iter().any(|board| board.name != *server && board.is_reachable());
         (if has_others { Severity::Warning } else { Severity::Notice }, remedy)
-    } else if settings.dir.is_some() {
+    } else if directory == DirectoryPlace::OtherDevice {
         return None;
+    } else if settings.dir.is_some() {
+        let remedy = "`etcd-snapshot-dir` is on the same device as the datastore; mount a disk \
+                      there, or set `etcd-s3`";
+        (Severity::Notice, remedy)
     } else {
         (Severity::Notice, "set `etcd-s3`, or `etcd-snapshot-dir` to a directory on another device")
     };
@@ -173,6 +216,7 @@ mod tests {
             (3, 1, true, None, None),
             (1, 1, false, None, Some(Severity::Notice)),
             (1, 1, false, Some("/mnt/usb"), None),
+            (1, 1, false, Some("/mnt/unmounted"), Some(Severity::Notice)),
         ] {
             let settings = BackupSettings {
                 schedule: CronSchedule::parse("@daily").ok(),
@@ -192,7 +236,11 @@ mod tests {
                 is_backup_in_s3: in_s3,
                 ..HealthOverview::of(&Vec::from_iter((1..=servers).map(board)))
             };
-            let found = copy(&settings, &overview).map(|finding| finding.severity);
+            let directory = match dir {
+                Some("/mnt/usb") => DirectoryPlace::OtherDevice,
+                Some(_) | None => DirectoryPlace::WithDatastore,
+            };
+            let found = copy(&settings, directory, &overview).map(|finding| finding.severity);
             assert_eq!(found, expected, "{servers} {holders} {in_s3} {dir:?}");
         }
     }

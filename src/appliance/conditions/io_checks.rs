@@ -76,7 +76,7 @@ pub(super) struct SlowFacts {
     /// address.
     pub(super) refuses_at: Option<SocketAddr>,
     pub(super) has_published_token: bool,
-    pub(super) exposes_secrets: bool,
+    pub(super) backup_directory: super::backups::DirectoryPlace,
     pub(super) old_servicelb_namespace: Option<String>,
     /// See [`kubernetes::awaits_first_node`].
     pub(super) awaits_first_node: bool,
@@ -125,7 +125,7 @@ fn stored(
     facts.awaits_first_node = kubernetes::awaits_first_node(&view)?;
     let wall = super::formatting::unix(node.env().clock.wall());
     facts.lost_files = super::lost_files::recent(&config.db_dir, wall);
-    facts.exposes_secrets = super::security_advice::exposes_secrets(&view, config)?;
+    facts.backup_directory = super::backups::DirectoryPlace::of(config);
 
     let cluster = RolloutView::shared(&boards.all());
     let own_node = cluster.board(&config.node_name).map_or(&*config.node_name, node_of);

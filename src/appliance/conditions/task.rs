@@ -210,7 +210,12 @@ impl Checker {
         if slow.has_published_token {
             findings.push(super::published_token::finding());
         }
-        findings.extend(super::backups::of_cluster(&backups::seen(), &config.backups, overview));
+        findings.extend(super::backups::of_cluster(
+            &backups::seen(),
+            &config.backups,
+            slow.backup_directory,
+            overview,
+        ));
         findings.extend(slow.quota.iter().map(super::quota::QuotaUsage::finding));
 
         // Rollouts, and what they maintain: versions, settings and certificates.
@@ -234,12 +239,7 @@ impl Checker {
         findings.extend(worker_checks::evaluate(&view.boards, &overview.conditions));
         findings
             .extend(super::setting_needs::evaluate(view, slow.old_servicelb_namespace.as_deref()));
-        findings.extend(super::security_advice::evaluate(
-            config,
-            slow.exposes_secrets,
-            &view.boards,
-            self.facts.wall,
-        ));
+        findings.extend(super::security_advice::overdue_updates(&view.boards, self.facts.wall));
         findings.extend(pods::evaluate(&slow.pods, view, &boards.own().unwrap_or_default(), now));
         findings.extend(super::apps::evaluate(view));
         findings.extend(super::memory_checks::evaluate(&view.boards));

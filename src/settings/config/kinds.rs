@@ -16,7 +16,7 @@ use super::suggest;
 use super::upgrades;
 use super::url::ServerUrl;
 use super::volume_backups::VolumeBackups;
-use k3s_server_base::condition_kinds::Kind;
+use k3s_server_base::condition_kinds::{Kind, RETIRED_IDS};
 
 pub use super::primitives::{ParseProblem, boolean, duration, integer};
 
@@ -170,6 +170,7 @@ fn condition_id(text: &str) -> Result<(), ParseProblem> {
     match Kind::ALL.iter().find(|kind| kind.id() == text) {
         Some(kind) if kind.can_be_silenced() => Ok(()),
         Some(_) => Err(ParseProblem::new("names a critical condition", expected)),
+        None if RETIRED_IDS.contains(&text) => Ok(()),
         None => {
             let unknown = ParseProblem::new("has an unknown value", expected);
             let ids = Kind::ALL.iter().filter(|kind| kind.can_be_silenced()).map(|kind| kind.id());

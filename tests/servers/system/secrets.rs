@@ -104,43 +104,33 @@ fn no_output_and_no_file_that_every_user_can_read_has_a_secret() {
 }
 
 #[test]
-fn notices_on_readable_secrets_and_missing_updates_end_with_their_cause_or_when_silenced() {
-    const READABLE: &str = "backup-secrets-readable";
+fn notice_on_missing_updates_ends_with_its_cause_or_when_silenced() {
     const OVERDUE: &str = "updates-overdue";
-    const SECRET: &str = "/registry/secrets/default/password";
 
     let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     host.write("/etc/systemd/system-preset/10-k3s-server-first-boot.preset", "");
     host.shell(
         "touch -d '61 days ago' /var/lib/dpkg/info/*.list /etc/systemd/system-preset/*
-         touch /var/lib/dpkg/status
-         mkdir /mnt/usb; mount -t tmpfs usb /mnt/usb; chown k3s-server /mnt/usb",
+         touch /var/lib/dpkg/status",
     );
 
     restart_with_silenced(host, OVERDUE);
-    host.put(SECRET, "plain");
-    wait_for_only(host, READABLE, OVERDUE);
+    until("the notice is silenced", || {
+        host.status().json["silenced"].to_string().contains(OVERDUE)
+    });
+    assert!(!host.status().has(OVERDUE));
 
-    restart_with_silenced(host, READABLE);
-    wait_for_only(host, OVERDUE, READABLE);
+    // A file may still name a notice that no longer exists.
+    restart_with_silenced(host, "backup-secrets-readable");
+    host.run(&["k3s-server", "check"]);
+    until("the notice", || host.status().has(OVERDUE));
 
-    restart_with_silenced(host, "");
-    until("both notices", || host.status().has(READABLE) && host.status().has(OVERDUE));
-
-    host.put(SECRET, "k8s:enc:aescbc:v1:key:text");
     host.run(&["touch", "/var/lib/dpkg/info/base-files.list"]);
-    until("no notice", || !host.status().has(READABLE) && !host.status().has(OVERDUE));
+    until("no notice", || !host.status().has(OVERDUE));
 }
 
 fn restart_with_silenced(host: &Host, id: &str) {
-    let file =
-        format!("cluster-init: true\netcd-snapshot-dir: /mnt/usb\nsilence-notices: [{id}]\n");
-    host.write(CONFIG, file);
+    host.write(CONFIG, format!("cluster-init: true\nsilence-notices: [{id}]\n"));
     host.run(&["systemctl", "restart", UNIT]);
-}
-
-fn wait_for_only(host: &Host, shown: &str, silenced: &str) {
-    until(shown, || host.status().has(shown));
-    assert!(!host.status().has(silenced));
 }
