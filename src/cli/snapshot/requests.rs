@@ -13,6 +13,7 @@ use serde_json::{Value as Json, json};
 
 use crate::cli::admin::AdminError;
 use crate::cli::options::OutputFormat;
+use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::env::host;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -273,6 +274,9 @@ fn table(files: &[BackupFile], out: &mut dyn Write) -> io::Result<()> {
         if let Some(id) = file.other_cluster {
             created += &format!(" by another cluster ({})", ClusterId::new(id));
         }
+        if !file.unreadable.is_empty() {
+            created += &format!(" cannot be read: {}", one_line(&file.unreadable));
+        }
         rows.push([file.name.clone(), file.location.clone(), file.bytes.to_string(), created]);
     }
 
@@ -295,6 +299,14 @@ fn list(files: &[BackupFile]) -> Json {
         if let Some(id) = file.other_cluster {
             labels["k3s-server.io/other-cluster"] = ClusterId::new(id).to_string().into();
         }
+        let mut status = json!({
+            "size": file.bytes.to_string(),
+            "creationTime": time(file.made, TimeZone::UTC),
+            "readyToUse": file.unreadable.is_empty(),
+        });
+        if !file.unreadable.is_empty() {
+            status["error"] = json!({ "message": file.unreadable });
+        }
         json!({
             "apiVersion": "k3s.cattle.io/v1",
             "kind": "ETCDSnapshotFile",
@@ -307,11 +319,7 @@ fn list(files: &[BackupFile]) -> Json {
                 "nodeName": file.server,
                 "location": file.location,
             },
-            "status": {
-                "size": file.bytes.to_string(),
-                "creationTime": time(file.made, TimeZone::UTC),
-                "readyToUse": true,
-            },
+            "status": status,
         })
     };
     let items: Vec<Json> = files.iter().map(item).collect();

@@ -186,12 +186,16 @@ impl Folder {
         name: String,
         entries: &[ListedFile],
     ) -> Result<BackupFile, BucketError> {
-        if entries.iter().any(|entry| entry.name == name) {
-            return Err(BucketError::Unusable(format!(
-                "{} already exists and will not be overwritten; give each cluster its own \
-                 etcd-s3-folder",
-                self.bucket.location(&name)
-            )));
+        if let Some(entry) = entries.iter().find(|entry| entry.name == name) {
+            let BackupFile { location, unreadable, .. } = self.describe_entry(entry)?;
+            return Err(BucketError::Unusable(if unreadable.is_empty() {
+                format!(
+                    "{location} already exists and will not be overwritten; give each cluster its \
+                     own etcd-s3-folder"
+                )
+            } else {
+                format!("{location} exists, but cannot be read: {unreadable}")
+            }));
         }
         let env = directory.env();
         let file = env.disk.open(&directory.path().join(&name), Open::Read)?;

@@ -110,8 +110,10 @@ impl BackupCatalog {
         read: impl FnOnce() -> io::Result<BackupLabel>,
     ) -> Option<BackupFile> {
         let file = location.file(entry);
-        let Some(label) = self.label(location, entry, read) else {
-            return name::made(&entry.name).map(|_| file);
+        let label = match self.label(location, entry, read) {
+            Ok(label) => label,
+            Err(_) if name::made(&entry.name).is_none() => return None,
+            Err(error) => return Some(BackupFile { unreadable: error.to_string(), ..file }),
         };
         match label {
             BackupLabel::Cluster { cluster, serial, servers } if cluster == self.cluster => {
@@ -140,11 +142,11 @@ impl BackupCatalog {
         location: &BackupLocation,
         entry: &ListedFile,
         read: impl FnOnce() -> io::Result<BackupLabel>,
-    ) -> Option<BackupLabel> {
+    ) -> io::Result<BackupLabel> {
         let key = (location.url.clone(), entry.name.clone());
         let before = self.known().labels.get(&key).filter(|(was, _)| was == entry).cloned();
         if let Some((_, Some(label))) = before {
-            return Some(label);
+            return Ok(label);
         }
         let label = read();
         if before.is_none()
@@ -156,8 +158,7 @@ impl BackupCatalog {
                  deleted: {error}"
             );
         }
-        let label = label.ok();
-        self.known().labels.insert(key, (entry.clone(), label.clone()));
+        self.known().labels.insert(key, (entry.clone(), label.as_ref().ok().cloned()));
         label
     }
 }

@@ -107,6 +107,9 @@ fn remedy(code: &str) -> &'static str {
             "; correct etcd-s3-access-key and etcd-s3-secret-key"
         }
         "AccessDenied" => "; allow this key to list, read, write and delete objects in the bucket",
+        "InvalidObjectState" => {
+            "; restore the object from the bucket's archive, and let no lifecycle rule archive backups"
+        }
         "RequestTimeTooSkewed" => "; correct the clock of this host: see `timedatectl`",
         "PermanentRedirect"
         | "TemporaryRedirect"
