@@ -83,12 +83,12 @@
 # ===== Cluster =====
 
 # Shared secret that servers and agents use to join the cluster. [membership]
-# A change needs a procedure: run `k3s-server token rotate`.
+# A change needs a procedure: run `k3s-server token rotate --new-token-file FILE`.
 # Environment: K3S_TOKEN.
 #token:
 
 # File that contains the token; takes precedence over token. [membership]
-# A change needs a procedure: run `k3s-server token rotate`.
+# A change needs a procedure: run `k3s-server token rotate --new-token-file FILE`.
 # Environment: K3S_TOKEN_FILE.
 #token-file:
 

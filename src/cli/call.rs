@@ -173,8 +173,13 @@ mod tests {
 
     #[test]
     fn a_key_may_precede_the_subcommand() {
-        let matches =
-            parser(None).get_matches_from(["k3s-server", "token", "--db-dir=/d", "rotate"]);
+        let matches = parser(None).get_matches_from([
+            "k3s-server",
+            "token",
+            "--db-dir=/d",
+            "rotate",
+            "--dry-run",
+        ]);
         let world = CommandEnvironment::of_process();
         let out = &mut io::sink();
         let given = CommandContext::new(&world, &matches, out).given;

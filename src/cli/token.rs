@@ -1,7 +1,7 @@
 //! The `token` command, which shows or rotates the cluster token.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -18,15 +18,14 @@ use k3s_server_appliance::workers::access::{Exclusion, TokenRecipient};
 use k3s_server_base::env::host;
 use k3s_server_base::layout::TOKEN;
 use k3s_server_cluster::client::{self, ClientTarget};
-use k3s_server_cluster::token::Token;
+use k3s_server_cluster::token::{Password, Token};
 use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::credentials;
 use k3s_server_k3s::token::rotate::{self, RotateError};
 use k3s_server_settings::config::Config;
 
-const KEPT_FILE_NOTICE: &str = "IMPORTANT: backups from now on can be restored only with the new \
-    token. Copy the `token` line of `k3s-server config new-board` into the file that you keep, and \
-    keep the old token for older backups.";
+const KEPT_FILE_NOTICE: &str = "Backups from now on open only with the given token. Put it into \
+    the file that you keep, and keep the old token for older backups.";
 
 /// Print the cluster token or the path of its file, or rotate the token
 #[derive(Args)]
@@ -54,8 +53,9 @@ enum TokenCommand {
 struct RotateArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    /// File that contains the new token [default: generate a random token]
-    #[arg(long, value_name = "FILE")]
+    /// File that contains the new token, or - for standard input. Create the token with `openssl
+    /// rand -hex 16`, and store it outside the boards first, because later backups need it
+    #[arg(long, value_name = "FILE", required_unless_present = "dry_run")]
     new_token_file: Option<PathBuf>,
     /// Give this worker neither the new token nor a later one; may be repeated
     #[arg(long, value_name = "WORKER")]
@@ -111,21 +111,19 @@ fn rotate(
         found => found?,
     };
     choose_recipients(config, args, out)?;
-    if args.dry_run {
+    let Some(new) = wanted.filter(|_| !args.dry_run) else {
         return Ok(writeln!(out, "nothing was changed")?);
-    }
+    };
 
     if by_rollout {
         client::block_on(reconfigure::rotation::request_rollout(&connection))??;
     }
 
-    let rotated = client::block_on(rotate::rotate(&env, config, paths, wanted.as_deref()))?;
+    let rotated = client::block_on(rotate::rotate(&env, config, paths, &new))?;
     let has_changed_k3s = rotated?;
-    // The fix of `token-outdated` gives the cluster's own token again.
-    let which = if wanted.is_some() { "the given" } else { "a new" };
     writeln!(
         out,
-        "the cluster has {which} token; `k3s-server token --show` will print it in a few seconds"
+        "the cluster has the given token; `k3s-server token --show` will print it in a few seconds"
     )?;
     writeln!(out, "{KEPT_FILE_NOTICE}")?;
 
@@ -148,11 +146,24 @@ fn rotate(
 }
 
 /// Reads the new token, and checks it before any worker is left out.
-fn read_token_file(path: &Path) -> Result<String, CommandFailure> {
-    let text = fs::read_to_string(path)
-        .map_err(|error| CommandFailure::failed(format!("{}: {error}", path.display())))?;
-    Token::parse(&text).map_err(RotateError::from)?;
-    Ok(text)
+fn read_token_file(path: &Path) -> Result<Password, CommandFailure> {
+    let text =
+        if path == Path::new("-") { read_standard_input() } else { fs::read_to_string(path) };
+    let text =
+        text.map_err(|error| CommandFailure::failed(format!("{}: {error}", path.display())))?;
+    Ok(Token::parse(&text).map_err(RotateError::from)?.password)
+}
+
+/// Reads all of a pipe, or one line from a terminal.
+fn read_standard_input() -> io::Result<String> {
+    if !io::stdin().is_terminal() {
+        return io::read_to_string(io::stdin());
+    }
+
+    write!(io::stderr(), "New token: ")?;
+    let mut line = String::new();
+    io::stdin().read_line(&mut line)?;
+    Ok(line)
 }
 
 /// Locks out the workers of `--without`, and prints the boards that get the new token.
@@ -215,8 +226,8 @@ impl From<RotateError> for CommandFailure {
 const fn remedy(error: &RotateError) -> &'static str {
     match error {
         RotateError::Token(_) => {
-            "write a different token into the file, or omit --new-token-file to generate a random \
-             one"
+            "create a token with `openssl rand -hex 16`, store it outside the boards, and give it \
+             with --new-token-file"
         }
         RotateError::Unconfirmed(_) => {
             "if K3s still takes the token, the servers finish the rotation, and \

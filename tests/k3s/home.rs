@@ -155,6 +155,13 @@ impl Home {
         output
     }
 
+    /// Runs `token rotate` with a new token and these flags, and returns its output.
+    pub fn rotate_token(&self, flags: &[&str]) -> String {
+        let server = self.lab.hosts.iter().find(|host| host.is_on()).unwrap();
+        server.run(&["cp", "/proc/sys/kernel/random/uuid", "/run/new-token"]);
+        self.run(&[&["token", "rotate", "--new-token-file=/run/new-token"], flags].concat())
+    }
+
     pub fn cut_power(&mut self, at: usize) {
         self.previous_exits += exits(self.host(at));
         self.lab.unplug(at);

@@ -1,8 +1,11 @@
 //! Requests to a [`Machine`]: k3s-server's commands, `etcdctl`, gRPC and the metrics port.
 
+use std::fs;
 use std::process::Command;
 
+use k3s_server::env::host;
 use k3s_server::proto::etcdserverpb as pb;
+use k3s_server::token::Password;
 use pb::maintenance_client::MaintenanceClient;
 use serde_json::Value;
 use tonic::transport::Channel;
@@ -32,6 +35,20 @@ impl Machine {
         let (status, output) = self.command(arguments);
         assert_eq!(status, 0, "{arguments:?}: {output}");
         output
+    }
+
+    /// Writes a token that no cluster has had to a file, and returns the path of that file.
+    pub fn new_token_file(&self) -> String {
+        let path = self.dir.join("new-token");
+        fs::write(&path, Password::random(&host::env()).text()).unwrap();
+        path.display().to_string()
+    }
+
+    /// Runs `token rotate` with a new token and these flags, and returns its output.
+    pub fn rotate_token(&self, flags: &[&str]) -> String {
+        self.run(
+            &[&["token", "rotate", "--new-token-file", &self.new_token_file()], flags].concat(),
+        )
     }
 
     /// Runs `etcdctl` with this machine as its only endpoint.

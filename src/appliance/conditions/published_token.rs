@@ -17,6 +17,7 @@ pub(super) fn is_in_use(env: &Env, db_dir: &Path) -> bool {
 pub(super) fn finding() -> Finding {
     let sentence = "The cluster's token is an example from the manual, with which anyone in your \
                     network can become root on every board";
-    let fix = "run `k3s-server token rotate`, and write the new token into your copy of the file";
+    let fix = "write the output of `openssl rand -hex 16` as the token into your copy of the file, \
+               and alone into FILE; then run `k3s-server token rotate --new-token-file FILE`";
     Finding::new(Kind::TokenPublished, sentence.to_owned(), fix)
 }

@@ -186,8 +186,8 @@ fn own_token_of_k3s(servers: &BTreeMap<&str, ServerSettings>) -> Option<Finding>
     );
     // K3s accepts the token in its file only after a restart.
     let fix = format!(
-        "run `systemctl restart k3s && k3s-server token rotate` as root on {name}, and then save a \
-         new backup"
+        "save a new token as FILE on {name}, and keep a copy; run `systemctl restart k3s && \
+         k3s-server token rotate --new-token-file FILE` there as root, and then save a new backup"
     );
     Some(Finding::new(Kind::TokenOutdated, sentence, &fix).on(&name))
 }

@@ -40,16 +40,18 @@ impl RevocationError {
         match self {
             Self::Rollout(RolloutError::Unknown { .. }) => Some(
                 "check the name; a worker that was forgotten is no longer listed, and a plain \
-                 `k3s-server token rotate` locks it out"
+                 `k3s-server token rotate --new-token-file FILE` locks it out"
                     .to_owned(),
             ),
             Self::Rollout(error) => error.remedy(),
             Self::Reporting(name) => Some(format!(
-                "to lock it out, run `k3s-server token rotate --without {name}`; if you have just \
+                "to lock it out, save a new token as FILE, and run \
+                 `k3s-server token rotate --new-token-file FILE --without {name}`; if you have just \
                  switched it off, try again in a minute"
             )),
             Self::Server(name) => Some(format!(
-                "run `k3s-server member remove {name}`, and then `k3s-server token rotate`"
+                "run `k3s-server member remove {name}`, and then \
+                 `k3s-server token rotate --new-token-file FILE` with a new token in FILE"
             )),
             Self::OlderServer(_) => Some("upgrade all servers first".to_owned()),
         }

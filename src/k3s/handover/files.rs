@@ -85,7 +85,8 @@ impl fmt::Display for HandoverOutcome {
             Self::OwnToken(error) => write!(
                 f,
                 "K3s runs on this datastore and keeps its own token, which servers cannot join with: {error}. \
-                 `systemctl restart k3s && k3s-server token rotate` gives both a new one"
+                 `systemctl restart k3s && k3s-server token rotate --new-token-file FILE` gives both \
+                 the token in FILE"
             ),
             Self::Worker => f.write_str("K3s runs as a worker"),
             Self::Left(ConfigOwner::Operator(path)) => {
@@ -121,7 +122,7 @@ pub enum HandoverError {
     /// No known token decrypts K3s' data in the datastore.
     #[error(
         "K3s' data in this datastore is encrypted with another token. Write that token into {0}, \
-         or run `k3s-server token rotate` on a server where K3s runs"
+         or run `k3s-server token rotate --new-token-file FILE` on a server where K3s runs"
     )]
     Unknown(PathBuf),
     /// K3s would not read the files that the handover writes.

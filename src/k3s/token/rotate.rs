@@ -19,7 +19,7 @@ use crate::datastore_error::DatastoreError;
 use crate::{K3sPaths, server_file};
 use k3s_server_base::env::Env;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_cluster::token::{Password, Token, TokenError, rotation};
+use k3s_server_cluster::token::{Password, TokenError, rotation};
 use k3s_server_settings::config::{Config, Secret};
 
 /// The time for which the command waits for a K3s that has not answered its request.
@@ -59,17 +59,13 @@ pub enum RotateError {
     Elsewhere,
 }
 
-/// Rotates the token, to a random one if none is given. Returns whether K3s has received it.
+/// Makes `new` the cluster's password. Returns whether K3s has received it.
 pub async fn rotate(
     env: &Env,
     config: &Config,
     paths: &K3sPaths,
-    wanted: Option<&str>,
+    new: &Password,
 ) -> Result<bool, RotateError> {
-    let new = match wanted {
-        Some(text) => Token::parse(text)?.password,
-        None => Password::random(env),
-    };
     let credentials = credentials::read(&config.db_dir)?;
     let store = ClientTarget::of(config);
 
@@ -80,12 +76,12 @@ pub async fn rotate(
         return Err(RotateError::Elsewhere);
     }
 
-    store.announce(sealed(env, &credentials, &new)).await?;
+    store.announce(sealed(env, &credentials, new)).await?;
     if has_local_k3s {
-        rotate_in_k3s(config, &store, &new).await?;
+        rotate_in_k3s(config, &store, new).await?;
     }
 
-    let settled = store.settle(sealed(env, &credentials, &new)).await;
+    let settled = store.settle(sealed(env, &credentials, new)).await;
     settled.map_err(|error| RotateError::Unconfirmed(error.to_string()))?;
     Ok(has_local_k3s)
 }
@@ -158,7 +154,7 @@ pub fn token_of_k3s(data_dir: &Path) -> Option<Secret> {
     Some(password_of(&line)).filter(|password| !password.expose().is_empty())
 }
 
-/// Extracts the password from K3s' token file. K3s allows shorter passwords than [`Token`] does.
+/// Extracts the password from K3s' token file. K3s allows shorter passwords than we do.
 pub(crate) fn password_of(line: &str) -> Secret {
     let line = line.trim();
     let password = line.strip_prefix("K10").and_then(|rest| rest.split_once("::server:"));
@@ -173,6 +169,7 @@ mod tests {
     use crate::token::bootstrap::{self, BootstrapKeys};
     use crate::token::store::StoredTokens;
     use k3s_server_base::env::BoxFuture;
+    use k3s_server_cluster::token::Token;
 
     const NEW: &str = "the-token-after-the-rotation";
 

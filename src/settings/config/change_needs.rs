@@ -111,7 +111,7 @@ impl ChangeProcedure {
     /// Returns the instructions for the operator.
     pub const fn steps(self) -> &'static str {
         match self {
-            Self::Token => "run `k3s-server token rotate`",
+            Self::Token => "run `k3s-server token rotate --new-token-file FILE`",
             Self::AgentToken => {
                 "write the new token into the file of each worker that has the previous agent token"
             }

@@ -36,7 +36,8 @@ pub(super) fn problem(settings: &MergedSettings) -> Option<Problem> {
         let what = "token is an example from the manual, with which anyone in your network can \
                     become root on every board";
         let fix = format!(
-            "in an existing cluster, run `k3s-server token rotate`; for a new one, {NEW_TOKEN_FIX}"
+            "in an existing cluster, run `k3s-server token rotate --new-token-file FILE` with a new \
+             token in FILE; for a new cluster, {NEW_TOKEN_FIX}"
         );
         Problem::warning(ProblemKind::Exposed, origin, what).fix(fix)
     })

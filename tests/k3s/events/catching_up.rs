@@ -28,7 +28,7 @@ pub fn token_with_worker_off(scene: &mut Scene<'_>) {
     scene.cut_power(WORKER);
     until("the worker is missed", || scene.has_condition("worker-away"));
 
-    let output = scene.run(&["token", "rotate"]);
+    let output = scene.rotate_token(&[]);
 
     let new = password(scene);
     assert!(output.contains(BOARDS[WORKER]), "{output}");

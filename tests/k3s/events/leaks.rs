@@ -80,7 +80,7 @@ fn lose_worker(scene: &mut Scene<'_>) {
     scene.cut_power(WORKER);
     assert!(is_listed(scene, name));
 
-    print!("{}", scene.run(&["token", "rotate", "--without", name]));
+    print!("{}", scene.rotate_token(&["--without", name]));
     scene.host(0).run(&["kubectl", "delete", "node", name]);
     match &leaked.agent_token {
         Some(token) => change_agent_token(scene, token),

@@ -166,7 +166,8 @@ fn rotate_token(scene: &mut Scene<'_>) {
         let found = all.iter().find(|it| it["id"] == "token-outdated" && it["board"] == BOARDS[0]);
         found.and_then(|it| it["remedy"].as_str()).map(str::to_owned).ok_or(all)
     });
-    scene.host(0).shell(quoted(&fix, "systemctl restart k3s"));
+    scene.host(0).write("/run/new-token", "the-token-after-the-short-one\n");
+    scene.host(0).shell(&quoted(&fix, "systemctl restart k3s").replace("FILE", "/run/new-token"));
 
     until("the condition ends", || !scene.has_condition("token-outdated"));
 }

@@ -197,7 +197,7 @@ pub fn token(scene: &mut Scene<'_>) {
     let recipients = scene.run(&["token", "rotate", "--dry-run"]);
     assert!(home::BOARDS.iter().all(|board| recipients.contains(board)), "{recipients}");
 
-    scene.run(&["token", "rotate"]);
+    scene.rotate_token(&[]);
     scene.note_duration();
 
     let current = scene.run(&["token", "--show"]);

@@ -178,7 +178,7 @@ fn server_that_was_off_while_the_token_was_rotated_starts_with_the_new_one() {
     let before = cluster.machines[0].token();
     let backup = save(&cluster.machines[0]);
     cluster.machines[2].stop();
-    cluster.machines[0].run(&["token", "rotate"]);
+    cluster.machines[0].rotate_token(&[]);
     until("the first server has the new token", || cluster.machines[0].token() != before);
     let first = &cluster.machines[0];
     let lines = format!("server: {}\ntoken: {}\n", first.url(), first.token());
@@ -198,7 +198,7 @@ fn backup_right_after_a_rotation_opens_with_the_new_token() {
     let cluster = Cluster::of(1, "");
     let machine = &cluster.machines[0];
     let before = machine.token();
-    machine.run(&["token", "rotate"]);
+    machine.rotate_token(&[]);
     let backup = save(machine);
     until("it has the new token", || machine.token() != before);
     let output = machine.run(&["etcd-snapshot", "verify", &backup]);
@@ -241,11 +241,29 @@ fn new_token_that_is_too_short_is_refused() {
 }
 
 #[test]
+fn rotation_makes_no_token_and_reads_one_from_standard_input() {
+    let cluster = Cluster::of(1, "");
+    let machine = &cluster.machines[0];
+    let before = machine.token();
+
+    let (status, output) = machine.command(&["token", "rotate"]);
+    assert!(status == 64 && output.contains("--new-token-file"), "{output}");
+    assert_eq!(machine.token(), before);
+
+    let file = machine.new_token_file();
+    let mut rotate = machine.program(&["token", "rotate", "--new-token-file", "-"]);
+    let output = rotate.stdin(fs::File::open(&file).unwrap()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let given = fs::read_to_string(&file).unwrap();
+    until("it has the new token", || machine.token().ends_with(&given));
+}
+
+#[test]
 fn file_may_keep_the_token_from_before_a_rotation_also_after_a_restore() {
     let mut cluster = Cluster::of(1, "cluster-init: true\ntoken: the-token-of-then\n");
     let machine = &mut cluster.machines[0];
     let before = machine.token();
-    machine.run(&["token", "rotate"]);
+    machine.rotate_token(&[]);
     until("it has the new token", || machine.token() != before);
     let (backup, token) = (save(machine), machine.token());
     machine.stop();

@@ -19,7 +19,7 @@ const AGENT_TOKEN: &str = "only-for-the-workers";
 /// Rotates the token, waits until the server has the new one, and returns the command's output.
 pub(super) fn rotate(server: &Machine, flags: &[&str]) -> String {
     let before = server.token();
-    let output = server.run(&[&["token", "rotate"], flags].concat());
+    let output = server.rotate_token(flags);
     until("the new token", || server.token() != before);
     output
 }
@@ -42,9 +42,10 @@ fn worker_that_a_rotation_leaves_out_can_neither_report_nor_register() {
     let key = register(server, "pi-5");
     assert_eq!(report(server, "pi-4", &key), Err(Code::Unauthenticated));
 
+    let file = server.new_token_file();
     for name in ["pi-1", "mistyped"] {
-        let (status, output) =
-            server.command(&["token", "rotate", "--without=pi-4", "--without", name]);
+        let rotate = ["token", "rotate", "--new-token-file", &file, "--without=pi-4"];
+        let (status, output) = server.command(&[&rotate[..], &["--without", name]].concat());
         assert!(status == 1 && output.contains(name), "{output}");
     }
     server.run(&["token", "rotate", "--without=pi-4", "--dry-run"]);
@@ -58,9 +59,8 @@ fn worker_that_a_rotation_leaves_out_can_neither_report_nor_register() {
     report(server, "pi-5", &key).unwrap();
     let (status, refusal) = server.command(&["rollout", "forget", "pi-5"]);
     assert_eq!(status, 1, "{refusal}");
-    let fix: Vec<&str> =
-        quoted(&refusal, "k3s-server token rotate").split_whitespace().skip(1).collect();
-    let output = server.run(&fix);
+    let fix = quoted(&refusal, "k3s-server token rotate").replace("FILE", &file);
+    let output = server.run(&Vec::from_iter(fix.split_whitespace().skip(1)));
 
     assert_mentions(&output, &["pi-1 (server)", "pi-4 (worker; not responding"]);
     assert!(!output.contains("pi-5 (worker"), "{output}");

@@ -128,7 +128,8 @@ fn three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token() {
     lab.hosts.iter().for_each(serves);
     assert!(processes().eq(before), "K3s has ended with the store");
 
-    let rotate = ["k3s-server", "token", "rotate"];
+    lab.hosts[0].write("/run/new", "the-token-after-the-rotation\n");
+    let rotate = ["k3s-server", "token", "rotate", "--new-token-file=/run/new"];
     lab.hosts[0].run(&["systemctl", "stop", K3S]);
     let (status, output) = lab.hosts[0].command(&rotate);
     assert_ne!(status, 0, "{output}");

@@ -136,7 +136,7 @@ fn restore_needs_a_card_that_was_not_removed_and_the_current_token() {
     assert!(retired.contents() == before);
 
     // An empty card gets the CA key from the backup, but only the previous token.
-    live.run(&["token", "rotate"]);
+    live.rotate_token(&[]);
     until("the new token", || live.token() != previous);
     new_card(retired, &format!("cluster-init: true\ntoken: {previous}\n"));
     let (status, output) = retired.command(&["restore", &backup, "--yes"]);
@@ -227,7 +227,7 @@ fn both_sides_of_a_restore_on_a_new_card_report_a_split_brain() {
 fn command_run_twice_resyncs_all_online_servers_and_restores_the_token() {
     let (mut cluster, backup) = three();
     let token = cluster.machines[0].token();
-    cluster.machines[0].run(&["token", "rotate"]);
+    cluster.machines[0].rotate_token(&[]);
     until("all have a new token", || cluster.machines.iter().all(|one| one.token() != token));
     // This server's file has `server:`. The command is refused while the server holds its lock.
     let (status, output) = cluster.machines[1].command(&["restore", &backup, "--yes"]);
@@ -305,7 +305,7 @@ fn servers_resync_from_the_backup_of_another_cluster() {
 fn later_backups_lack_the_token_that_the_previous_authority_has_encrypted() {
     let old = Cluster::of(1, "");
     let first_token = old.machines[0].token();
-    old.machines[0].run(&["token", "rotate"]);
+    old.machines[0].rotate_token(&[]);
     until("the new token", || old.machines[0].token() != first_token);
     let record = old.machines[0].json(&["get", "/k3s-server/token"]);
     let encrypted = BASE64.decode(record["kvs"][0]["value"].as_str().unwrap()).unwrap();
@@ -398,7 +398,7 @@ fn backup_from_before_a_rotation_opens_with_the_token_that_the_server_has_kept()
     let backup = save(&cluster, "before");
     let machine = &mut cluster.machines[0];
     let token = machine.token();
-    machine.run(&["token", "rotate"]);
+    machine.rotate_token(&[]);
     until("it has the new token", || machine.token() != token);
     machine.stop();
 

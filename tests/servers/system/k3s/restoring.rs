@@ -149,7 +149,8 @@ fn real_k3s_starts_on_a_backup_from_before_a_rotation() {
     lab.hosts[1].shell("k3s kubectl create configmap then");
     save(&lab.hosts[1]);
     lab.hosts[1].shell("k3s kubectl create configmap since");
-    lab.hosts[0].run(&["k3s-server", "token", "rotate"]);
+    lab.hosts[0]
+        .shell("echo the-token-after-the-rotation | k3s-server token rotate --new-token-file -");
 
     restore_on_the_second(&mut lab);
 
