@@ -16,6 +16,7 @@ use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client;
 use k3s_server_cluster::token::{self, Password};
+use k3s_server_data::restore::trial::TrialDropin;
 use k3s_server_data::restore::{
     Restore, RestoreError, RestorePreview, RestoreRequest, RestoreScope, unit,
 };
@@ -52,7 +53,8 @@ pub(super) struct RestoreArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Restore on a spare board as a separate cluster, which cannot affect the real one
+    /// Restore on a spare board as a separate cluster, which runs no pods and leaves the real one
+    /// alone
     #[arg(long)]
     trial: bool,
     /// Let --trial replace the data of a cluster that is already on this board
@@ -134,6 +136,7 @@ pub(super) fn run(
     let config = &call.config()?;
     let environment = call.world;
     let token_in_file = token_in_file(call);
+    let sources = call.request();
     let out = &mut *call.out;
 
     if let Some(step) = arguments.step {
@@ -157,7 +160,9 @@ pub(super) fn run(
         create_service_directory(&config.db_dir)?;
     }
 
-    let done = confirm_and_replace(arguments, is_service, environment, out);
+    let dropin = TrialDropin::of(&sources);
+    let restore = ParentProcess { arguments, config, environment, dropin: dropin.as_ref() };
+    let done = confirm_and_replace(&restore, is_service, out);
     if done.is_err() && is_new {
         // This removes the directory only if it is empty.
         drop(fs::remove_dir(&config.db_dir));
@@ -165,12 +170,22 @@ pub(super) fn run(
     done
 }
 
+/// The inputs of the parent process.
+#[derive(Clone, Copy)]
+struct ParentProcess<'a> {
+    arguments: &'a RestoreArgs,
+    config: &'a Config,
+    environment: &'a CommandEnvironment,
+    /// The drop-in of a trial, or `None` if the configuration is read from no file.
+    dropin: Option<&'a TrialDropin<'a>>,
+}
+
 fn confirm_and_replace(
-    arguments: &RestoreArgs,
+    restore: &ParentProcess<'_>,
     is_service: bool,
-    environment: &CommandEnvironment,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
+    let ParentProcess { arguments, environment, .. } = *restore;
     let ChildMessage::Preview(preview) = child(environment, &["--step=preview".to_owned()], out)?
     else {
         return Err(failed("the child process has returned no preview; nothing was changed"));
@@ -181,7 +196,7 @@ fn confirm_and_replace(
     }
 
     if !is_service {
-        replace(&preview, environment, out)?;
+        restore.replace_with_settings(&preview, out)?;
         return Ok(writeln!(out, "Start k3s-server on this board to serve the restored data.")?);
     }
 
@@ -189,7 +204,7 @@ fn confirm_and_replace(
     SigSet::from_iter([Signal::SIGHUP, Signal::SIGINT]).thread_block().map_err(failed)?;
     let was_wanted = unit::is_wanted();
     unit::stop().map_err(failed)?;
-    if let Err(failure) = replace(&preview, environment, out) {
+    if let Err(failure) = restore.replace_with_settings(&preview, out) {
         if was_wanted {
             unit::resume().map_err(failed)?;
         }
@@ -199,6 +214,57 @@ fn confirm_and_replace(
     unit::start().map_err(|error| failed(format!("the backup is restored, but {error}")))?;
     writeln!(out, "This server now serves the restored data.")?;
     Ok(writeln!(out, "`k3s-server status` shows when K3s and any other servers are ready.")?)
+}
+
+impl ParentProcess<'_> {
+    /// Replaces the data, and writes or removes the settings of a trial.
+    fn replace_with_settings(
+        &self,
+        preview: &RestorePreview,
+        out: &mut dyn Write,
+    ) -> Result<(), CommandFailure> {
+        if self.arguments.trial {
+            return self.replace_as_trial(preview, out);
+        }
+
+        replace(preview, self.environment, out)?;
+        let Some(dropin) = self.dropin else { return Ok(()) };
+        let path = dropin.path().display();
+        // The data is restored, so the server must start whatever happens here.
+        match dropin.remove() {
+            Ok(true) => drop(writeln!(out, "Removed {path}, which a trial had written.")),
+            Ok(false) => {}
+            Err(error) => drop(writeln!(out, "warning: cannot remove a trial's {path}: {error}")),
+        }
+        Ok(())
+    }
+
+    fn replace_as_trial(
+        &self,
+        preview: &RestorePreview,
+        out: &mut dyn Write,
+    ) -> Result<(), CommandFailure> {
+        let Some(dropin) = self.dropin else {
+            let why = "a trial needs a configuration file for its settings; nothing was changed";
+            return Err(CommandFailure::configuration(why).fix("name a file with `--config`"));
+        };
+        let path = dropin.path().display();
+        let refusal = |error| failed(format!("nothing was changed, because of {path}: {error}"));
+
+        let existed = dropin.exists().map_err(refusal)?;
+        if let Err(error) = dropin.write(self.config) {
+            if !existed {
+                drop(dropin.remove());
+            }
+            return Err(refusal(error));
+        }
+
+        // The drop-in stays after a failure, because the next start may still finish the restore.
+        let note = "turns off pods, notifications and backups on this board. To run the apps, remove \
+                    `disable-agent` there, and restart k3s-server.";
+        drop(writeln!(out, "{path} {note}"));
+        replace(preview, self.environment, out)
+    }
 }
 
 /// Runs the child process that replaces the data, for the servers that the prompt has named.

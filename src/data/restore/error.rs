@@ -18,6 +18,11 @@ use crate::conversion::source::SourceReadError;
 use crate::data_dir::DataDirError;
 use crate::etcd_file::database::DatabaseReadError;
 
+const NO_SPARE_FIX: &str = "run it on a spare board whose configuration has the token, and none of \
+    `cluster-servers`, `server` and `cluster-address`; if this board was to be the spare and has \
+    joined, first run `k3s-server member remove NAME` with its name on another server, and write \
+    its card again";
+
 /// The reason why a backup was not restored or a split brain not resolved.
 #[derive(Debug, Error)]
 pub enum RestoreError {
@@ -235,10 +240,7 @@ impl RestoreError {
                  that server; if the backup needs an older token, put that output into this \
                  board's configuration file instead, and give the older one with `--token=`"
             }
-            Self::NoSpare(_) => {
-                "run it on a spare board whose configuration has the token, and none of \
-                 `cluster-servers`, `server` and `cluster-address`"
-            }
+            Self::NoSpare(_) => NO_SPARE_FIX,
             Self::TrialOverData(_) => "use a spare board, or add `--replace-data`",
             Self::OrderRefused(_) => {
                 "run this command again; if it fails again, check that those servers have free \

@@ -9,7 +9,8 @@
 //! checks, and `report` describes the result. `run` carries the plan out, and [`replace_files`]
 //! replaces the files. [`unit`] stops and starts the service. `from_quarantine` turns quarantined
 //! data into a backup, `copies` compares it with that of the other servers, and [`resolve_split`]
-//! ends a split brain. `board_objects` compares node passwords and claims.
+//! ends a split brain. `board_objects` compares node passwords and claims. [`trial`] writes the
+//! settings of a rehearsal.
 //!
 //! # Invariants
 //!
@@ -35,6 +36,7 @@ pub mod replaced_history;
 mod report;
 pub mod resolve_split;
 mod run;
+pub mod trial;
 pub mod unit;
 
 #[cfg(test)]

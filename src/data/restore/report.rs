@@ -26,7 +26,7 @@ pub(super) fn warning(plan: &RestorePlan, here: &LocalData, scope: RestoreScope)
     let replaced = server.name.clone() + &others.collect::<String>();
     let mut text = format!("{}: {}\n", backup.path.display(), backup.describe());
     if matches!(scope, RestoreScope::Trial { .. }) {
-        text += "The backup becomes a separate cluster with a new id and CA. Its K3s runs the backup's pods and jobs.\n";
+        text += "The backup becomes a separate cluster with a new id and CA. It starts no pod, and sends no notification.\n";
     }
     if plan.is_new_card && recipients.is_empty() && !matches!(scope, RestoreScope::Trial { .. }) {
         text += "This card has no record of volumes that were moved, or of changes to `volume enable`, \

@@ -22,7 +22,7 @@ use super::error::RestoreError;
 use super::local_data::LocalData;
 use super::peer_client::{OrderTarget, SideId};
 use super::plan::{Restore, RestorePlan, RestoreScope, Step};
-use super::{replace_files, report};
+use super::{replace_files, report, trial};
 use crate::conversion::convert::{ConversionSummary, RestoreAdjustments, TargetNode};
 use crate::conversion::stage::RestoredCredentials;
 use crate::conversion::{ConversionError, ConversionProgress};
@@ -39,6 +39,14 @@ pub async fn as_reset(config: &Config, env: &Env, named: &Path) -> Result<String
     let restore = Restore { config, env, request: &request, scope: RestoreScope::Alone };
     let done = restore.run(&mut |progress| tracing::info!("{progress}")).await?;
     reset_flag::done(env, dir).await?;
+
+    // The service's user cannot change the configuration.
+    if let Some(path) = trial::dropin_in_force(config) {
+        let path = path.display();
+        tracing::warn!(
+            "delete {path}, which turns off pods, notifications and backups for a trial"
+        );
+    }
     Ok(format!("{}. {}", done.restored, reset_flag::guidance(&done.left)))
 }
 

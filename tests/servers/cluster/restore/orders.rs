@@ -242,6 +242,33 @@ fn trial_is_a_separate_cluster_and_replaces_data_only_with_a_flag() {
 }
 
 #[test]
+fn trial_turns_off_pods_and_messages_until_a_real_restore() {
+    let cluster = Cluster::of(1, "");
+    let backup = save(&cluster, "tried");
+    // Nothing listens at these URLs, and the spare's server is never started.
+    let receivers =
+        "notify-url: http://127.0.0.1:1/phone\nheartbeat-url: http://127.0.0.1:1/ping\n";
+    let spare = Machine::configured("spare", &(with_its_token(&cluster) + receivers));
+    let dropin = spare.dir.join("config.yaml.d/zz-trial.yaml");
+    let trial = ["restore", "--trial", "--replace-data", &backup, "--yes"];
+    let has_kubelet = || !spare.run(&["config", "show"]).contains("disable-agent: true");
+
+    let (status, output) = spare.command(&[&trial[..], &["--disable-agent=false"]].concat());
+    assert!(status != 0 && output.contains("disable-agent"), "{output}");
+    assert!(!dropin.exists() && !spare.db_dir().exists());
+
+    for _ in 0..2 {
+        assert_mentions(&spare.run(&trial), &[dropin.to_str().unwrap()]);
+        assert!(!has_kubelet());
+        let (status, output) = spare.command(&["notify", "test"]);
+        assert_eq!(status, CONFIGURATION, "no URL is set: {output}");
+    }
+
+    spare.run(&["restore", &backup, "--yes"]);
+    assert!(!dropin.exists() && has_kubelet());
+}
+
+#[test]
 fn second_restore_at_the_same_time_is_refused() {
     let (mut cluster, backup) = three();
     cluster.machines[..2].iter_mut().for_each(Machine::stop);
