@@ -99,8 +99,9 @@ async fn round(
     let mut round = vec![("quiet", pod.during(idle()).await?)];
     round.push(("backup", pod.during(async { save(subject, &data, &[]) }).await?));
     let backup = files_below(&data.join("db/backups")).pop().ok_or("no backup was written")?;
+    let token = data.join("db/token");
     round.push(("upload", upload(subject, &data, &pod).await?));
-    round.push(("import", other_pod.during(async { import(&cluster, &backup) }).await?));
+    round.push(("import", other_pod.during(async { import(&cluster, &backup, &token) }).await?));
 
     restart_cold(&mut cluster).await?;
     let receiving = other_pod.start();
@@ -144,14 +145,14 @@ async fn upload(subject: &Subject, data: &Path, pod: &Pod) -> Result<Latencies, 
 }
 
 /// Imports a backup on the second card, in the class that the unit's `ExecStartPre` has.
-fn import(cluster: &Cluster, backup: &Path) -> Result<(), Failure> {
+fn import(cluster: &Cluster, backup: &Path, token: &Path) -> Result<(), Failure> {
     let card = cluster.media[1].path();
     let (config, target) = (card.join("import.yaml"), card.join("imported"));
     let settings = format!("db-dir: {}\ndata-dir: {}/k3s\n", text(&target), text(&card));
     fs::write(&config, settings + "cluster-init: true\nnode-ip: 127.0.0.1\n")?;
     let program = text(&cluster.subject.program);
-    let arguments = ["-c", "realtime", program, "import", "--config", text(&config), text(backup)];
-    run("ionice", &arguments).map(drop)
+    let import = ["import", "--config", text(&config), "--token-file", text(token), text(backup)];
+    run("ionice", &[&["-c", "realtime", program][..], &import].concat()).map(drop)
 }
 
 fn evict_from_cache(directory: &Path) {

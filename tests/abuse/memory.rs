@@ -292,10 +292,11 @@ async fn serves_within_the_limit(objects: Objects) {
     receive(watch(machine, filled + 1).await, objects, |event| &event.prev_kv).await;
     first.survived("deletes with previous values on the leader");
     second.survived("deletes with previous values on the follower");
+    let token = format!("--token={}", cluster.machines[0].token());
     cluster.stop();
 
-    load(&["import", &backup], objects).await;
-    load(&["restore", &backup, "--yes"], objects).await;
+    load(&["import", &backup, &token], objects).await;
+    load(&["restore", &backup, "--yes", &token], objects).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

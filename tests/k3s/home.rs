@@ -162,6 +162,17 @@ impl Home {
         self.run(&[&["token", "rotate", "--new-token-file=/run/new-token"], flags].concat())
     }
 
+    /// Waits until the worker's K3s has been given the hash that the first server's K3s pins.
+    pub fn wait_for_hash_on_worker(&self) {
+        let hash = |at: usize, file: &str| {
+            self.host(at).shell(&format!("cut -d: -f1 /var/lib/rancher/k3s/{file}"))
+        };
+        until("the worker's token has the CA's hash", || {
+            let given = hash(WORKER, "agent/join-token");
+            given.starts_with("K10") && given == hash(0, "server/token")
+        });
+    }
+
     pub fn cut_power(&mut self, at: usize) {
         self.previous_exits += exits(self.host(at));
         self.lab.unplug(at);

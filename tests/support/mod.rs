@@ -13,6 +13,7 @@
 pub mod certificates;
 pub mod client;
 pub mod cluster;
+pub mod decrypt;
 pub mod etcd;
 pub mod events;
 pub mod evidence;

@@ -31,6 +31,8 @@ pub mod s3;
 pub mod source;
 
 mod archive;
+#[cfg(test)]
+mod archive_tests;
 mod bucket;
 mod catalog;
 mod copies;

@@ -83,6 +83,7 @@ pub fn fire(scene: &mut Scene<'_>) {
     // This client has the lost cluster's certificates.
     scene.wait_for_nodes();
     scene.note(format!("all Nodes are back {} s after `restore`", began.elapsed().as_secs()));
+    scene.wait_for_hash_on_worker();
 
     // The empty cluster had another key for its Secrets.
     for at in SERVERS {

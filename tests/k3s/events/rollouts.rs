@@ -193,6 +193,7 @@ fn k3s_accepts(scene: &Scene<'_>, server: usize, token: &str) -> [bool; 2] {
 
 /// Follows the manual's advice for a leaked token.
 pub fn token(scene: &mut Scene<'_>) {
+    scene.wait_for_hash_on_worker();
     let leaked = scene.run(&["token", "--show"]);
     let recipients = scene.run(&["token", "rotate", "--dry-run"]);
     assert!(home::BOARDS.iter().all(|board| recipients.contains(board)), "{recipients}");

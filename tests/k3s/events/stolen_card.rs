@@ -54,6 +54,7 @@ pub fn stolen_card(scene: &mut Scene<'_>) {
     reconnect_clients(scene);
     finish(scene);
     scene.note_duration();
+    scene.wait_for_hash_on_worker();
 
     let access_after = card.access_to(&remaining_servers(scene));
     let keys_in_use = card.keys_in_use(&remaining_servers(scene));
@@ -129,6 +130,7 @@ fn prepare(scene: &Scene<'_>) {
     let file = scene.host(FIRST).run(&["cat", CONFIG]);
     let file = file.replace(&server_list(scene), "cluster-servers: [pi-1.lan, pi-2.lan]");
     assert_eq!(apply(scene, &file).0, 0);
+    scene.host(FIRST).shell("openssl rand -hex 16 >/run/new-token");
     run_step(scene, 3, &[FIRST]);
 }
 

@@ -17,6 +17,7 @@ mod backup_targets;
 mod backups;
 mod broken_links;
 mod conditions;
+mod encrypted_backups;
 mod failures;
 mod faults;
 mod flags;

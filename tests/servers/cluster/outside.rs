@@ -44,7 +44,7 @@ fn backup_in_s3_is_restored_on_an_empty_disk() {
     machine.kill();
     fs::remove_dir_all(machine.db_dir()).unwrap();
     machine.configure(&storage.lines());
-    let output = machine.run(&["etcd-snapshot", "verify", &name]);
+    let output = machine.run(&["etcd-snapshot", "verify", &name, "--token=the-token-of-then"]);
     assert_mentions(&output, &[&name]);
     let restore = ["--cluster-reset", "--cluster-reset-restore-path", &name];
     machine.start_with(&[&restore[..], &["--token=the-token-of-then"]].concat());
@@ -55,6 +55,27 @@ fn backup_in_s3_is_restored_on_an_empty_disk() {
 
     let output = machine.run(&["etcd-snapshot", "delete", &name]);
     assert_eq!((output, storage.names().len()), (format!("Snapshot {name} deleted.\n"), 0));
+}
+
+#[test]
+fn archived_backup_is_listed_with_the_reason_and_is_never_deleted() {
+    let storage = Storage::new();
+    let name = save(&Machine::configured("pi-1", &storage.lines()).started(), &[]);
+    storage.inject(Fault::Archived);
+    let successor = Machine::configured("pi-1", &storage.lines()).started();
+
+    let list = successor.run(&["etcd-snapshot", "ls"]);
+    assert_mentions(&list, &[&name, "InvalidObjectState"]);
+    let json = successor.cli(&["etcd-snapshot", "ls", "-o", "json"]).json();
+    assert_eq!(json["items"][0]["status"]["readyToUse"], false);
+
+    assert_ne!(successor.command(&["etcd-snapshot", "delete", &name]).0, 0);
+    save(&successor, &["--name=later"]);
+    assert_eq!(storage.names().len(), 2);
+
+    storage.inject(Fault::None);
+    let list = successor.run(&["etcd-snapshot", "ls", "-o", "json"]);
+    assert!(list.contains("other-cluster") && !list.contains("InvalidObjectState"), "{list}");
 }
 
 /// The command takes K3s' S3 flags and passes them to the server.

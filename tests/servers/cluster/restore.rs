@@ -43,7 +43,7 @@ fn backup_replaces_newer_data_and_the_others_join_again() {
     fs::write(&damaged, bytes).unwrap();
     let damaged = damaged.to_str().unwrap();
     let (status, output) = cluster.machines[0].command(&["etcd-snapshot", "verify", damaged]);
-    assert!(status == 1 && output.contains("SHA-256"), "{output}");
+    assert!(status == 1 && output.contains("damaged file"), "{output}");
     cluster.machines[0].put("kept", "since");
     cluster.machines[0].put("late", "yes");
     let (before, token) = (revision(&cluster.machines[0]), cluster.machines[0].token());

@@ -35,6 +35,8 @@ pub enum Fault {
     /// Each request with this method is refused if its path contains `folder`.
     #[allow(dead_code, reason = "only the suite `volumes` injects it")]
     Refusal { method: &'static str, folder: &'static str, status: u16, code: &'static str },
+    /// Every object is in cold storage, and cannot be downloaded.
+    Archived,
     /// A range is sent with the status 200, as by `rclone serve s3`.
     RangeWithStatusOk,
     /// The whole object is sent in place of a range.
@@ -78,8 +80,12 @@ fn refusal(fault: &Mutex<Fault>, request: &Request<Incoming>) -> Option<Response
         {
             Some(answer(StatusCode::from_u16(status).unwrap(), code))
         }
+        Fault::Archived if request.headers().contains_key("range") => {
+            Some(answer(StatusCode::FORBIDDEN, "InvalidObjectState"))
+        }
         Fault::None
         | Fault::Refusal { .. }
+        | Fault::Archived
         | Fault::Busy(_)
         | Fault::Full
         | Fault::RangeWithStatusOk

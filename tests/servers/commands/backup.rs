@@ -7,6 +7,7 @@ use std::time::UNIX_EPOCH;
 
 use sha2::{Digest, Sha256};
 
+use crate::support::decrypt::decrypt_as_in_the_manual;
 use crate::support::events::{EventId, assert_mentions};
 use crate::support::machine::Machine;
 
@@ -37,8 +38,10 @@ fn etcd_snapshot_commands_work_as_in_k3s() {
     );
 
     // etcd's format: whole pages, followed by their SHA-256.
-    let bytes = fs::read(server.db_dir().join("backups").join(name)).unwrap();
-    let (data, sum) = bytes.split_at(bytes.len() - 32);
+    let path = server.db_dir().join("backups").join(name);
+    let bytes = fs::read(&path).unwrap();
+    let snapshot = fs::read(decrypt_as_in_the_manual(&path, &server.token())).unwrap();
+    let (data, sum) = snapshot.split_at(snapshot.len() - 32);
     assert_eq!((data.len() % 512, Sha256::digest(data).as_slice()), (0, sum));
 
     let list = server.cli(&["etcd-snapshot", "ls"]).done();

@@ -117,7 +117,7 @@ fn notice_on_missing_updates_ends_with_its_cause_or_when_silenced() {
 
     restart_with_silenced(host, OVERDUE);
     until("the notice is silenced", || {
-        host.status().json["silenced"].to_string().contains(OVERDUE)
+        host.status().json["cluster"]["silenced"].to_string().contains(OVERDUE)
     });
     assert!(!host.status().has(OVERDUE));
 

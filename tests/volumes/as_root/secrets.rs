@@ -46,8 +46,9 @@ fn backup_of_the_datastore_has_no_password_and_the_rotated_token_alone_decrypts_
     assert_eq!(lab.state().policy.unwrap().password, "");
     let written_down = password(server);
     until("the token's copy", || !lab.state().sealed.unwrap().for_token.is_empty());
-    server.run(&["etcd-snapshot", "save"]);
-    let found = |text: &str| shell(server.db_dir(), &format!("grep -rlF {text} backups || true"));
+    // Unlike a backup of the server's own, this file is not encrypted as a whole.
+    server.ctl(&["snapshot", "save", server.dir.join("snapshot").to_str().unwrap()]);
+    let found = |text: &str| shell(&server.dir, &format!("grep -lF {text} snapshot || true"));
     assert_eq!((written_down.len(), found(&written_down)), (64, String::new()));
     assert_ne!(found("volume-secrets"), "");
 

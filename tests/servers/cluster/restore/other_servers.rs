@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 
 use crate::cluster::conditions::{listed, wait_for_condition};
 use crate::support::cluster::Cluster;
+use crate::support::decrypt::decrypt_as_in_the_manual;
 use crate::support::events::{EventId, assert_logged, assert_mentions};
 use crate::support::fixes::expect_fix;
 use crate::support::machine::{CONFIGURATION, Machine, until};
@@ -309,12 +310,13 @@ fn later_backups_lack_the_token_that_the_previous_authority_has_encrypted() {
     until("the new token", || old.machines[0].token() != first_token);
     let record = old.machines[0].json(&["get", "/k3s-server/token"]);
     let encrypted = BASE64.decode(record["kvs"][0]["value"].as_str().unwrap()).unwrap();
+    let token = old.machines[0].token();
     let has_record = |backup: &str| {
-        fs::read(backup).unwrap().windows(encrypted.len()).any(|bytes| bytes == encrypted)
+        let snapshot = fs::read(decrypt_as_in_the_manual(backup.as_ref(), &token)).unwrap();
+        snapshot.windows(encrypted.len()).any(|bytes| bytes == encrypted)
     };
     let backup = save(&old, "old");
     assert!(has_record(&backup));
-    let token = old.machines[0].token();
     let password = token.rsplit(':').next().unwrap();
     let mut cluster = Cluster::of(2, &format!("token: {password}\n"));
     cluster.machines[0].stop();
@@ -364,7 +366,7 @@ fn snapshot_of_k3s_on_a_new_card_gives_the_server_the_token_that_opens_it() {
     let name = k3s_server::k3s::token::bootstrap::name("the-token-of-then");
     cluster.machines[0].put(&name, "encrypted");
     let snapshot = save(&cluster, "snapshot");
-    as_etcd_writes_it(&snapshot);
+    as_etcd_writes_it(&snapshot, &cluster.machines[0].token());
     let machine = &mut cluster.machines[0];
     new_card(machine, "cluster-init: true\ntoken: not-the-one-of-then\n");
 
@@ -379,10 +381,10 @@ fn snapshot_of_k3s_on_a_new_card_gives_the_server_the_token_that_opens_it() {
     assert_eq!(machine.value(&name), "encrypted");
 }
 
-/// Renames our own bucket so that it is ignored, and updates the checksum of the file.
-fn as_etcd_writes_it(path: &str) {
+/// Decrypts a backup, renames our own bucket so that it is ignored, and updates the checksum.
+fn as_etcd_writes_it(path: &str, token: &str) {
     use sha2::{Digest, Sha256};
-    let mut bytes = fs::read(path).unwrap();
+    let mut bytes = fs::read(decrypt_as_in_the_manual(path.as_ref(), token)).unwrap();
     bytes.truncate(bytes.len() - 32);
     let at = bytes.windows(10).rposition(|name| name == b"k3s-server").unwrap();
     bytes[at + 9] = b'x';
