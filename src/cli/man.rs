@@ -426,7 +426,7 @@ pub const METHODS: &[(&str, &str)] = &[
         "Backup",
         "Writes a consistent snapshot of the datastore to a file with this name in the backup \
          directory, and returns its path. With an empty argument the name is made from the \
-         server name and the time. etcdutl can restore the file.",
+         server name and the time. The file is encrypted with the token.",
     ),
     (
         "Reload",
