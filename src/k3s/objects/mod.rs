@@ -6,7 +6,7 @@
 //! may compress that (`compression`). Its field numbers never change. [`schema`] declares the
 //! fields that are read. [`node`], [`pod`], [`volume`], [`lease`] and [`secret`] interpret them,
 //! and make changes with `wire`. This file looks up objects, in the local store or through a client
-//! connection.
+//! connection. [`manifest`] prepares an object of any kind from a backup for the API server.
 //!
 //! # Invariants
 //!
@@ -16,15 +16,19 @@
 
 pub mod app;
 mod compression;
+pub mod encryption;
 pub mod finalizer;
 pub mod json;
 pub mod lease;
+pub mod manifest;
+pub mod metadata;
 pub mod node;
 pub mod placement;
 pub mod pod;
 pub mod progress;
 pub mod schema;
 pub mod secret;
+pub mod selector;
 #[cfg(any(test, feature = "testkit"))]
 pub mod stored;
 pub mod volume;
@@ -157,6 +161,13 @@ pub async fn each(
             Some(_) | None => return Ok(()),
         }
     }
+}
+
+/// Returns the value of a key.
+pub async fn fetch(connection: &ClientTarget, key: Bytes) -> Result<Option<Bytes>, DatastoreError> {
+    let mut client = KvClient::new(connection.open().await?);
+    let found = client.range(RangeRequest { key, ..Default::default() }).await?;
+    Ok(found.into_inner().kvs.pop().map(|stored| stored.value))
 }
 
 /// A change to a stored object.

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
 use thiserror::Error;
 
 use super::Object;
+use super::encryption::is_encrypted;
 use super::schema::{ConfigMap, SecretObject};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
-
-/// The prefix of an encrypted value.
-const ENCRYPTED: &[u8] = b"k8s:enc:";
 
 /// The keys for a CA certificate, and for the name of a ConfigMap with CA certificates.
 const AUTHORITY: &str = "etcd-s3-endpoint-ca";
@@ -36,25 +35,36 @@ pub enum SecretError {
     Store(#[from] StoreError),
 }
 
-fn object<T: Object>(view: &ReadTxn, kind: &str, name: &str) -> Result<T, SecretError> {
+/// A function that returns the value of a key.
+pub type ValueLookup<'a> = dyn Fn(Bytes) -> Result<Option<Bytes>, SecretError> + 'a;
+
+fn object<T: Object>(lookup: &ValueLookup<'_>, kind: &str, name: &str) -> Result<T, SecretError> {
     let shown = || format!("{kind} {name}");
-    let found = view.get(&T::key(&format!("kube-system/{name}")), None)?;
+    let found = lookup(T::key(&format!("kube-system/{name}")))?;
     let found = found.ok_or_else(|| SecretError::Missing(shown()))?;
-    if found.value.starts_with(ENCRYPTED) {
+    if is_encrypted(&found) {
         return Err(SecretError::Encrypted(shown()));
     }
-    T::read(&found.value).ok_or_else(|| SecretError::Unreadable(shown()))
+    T::read(&found).ok_or_else(|| SecretError::Unreadable(shown()))
 }
 
 /// Returns the S3 settings in a Secret, with the keys and values that the configuration file would
 /// have.
 pub fn s3(view: &ReadTxn, name: &str) -> Result<BTreeMap<String, String>, SecretError> {
-    let SecretObject { mut data } = object(view, "secret", name)?;
+    s3_with(&|key| Ok(view.get(&key, None)?.map(|stored| stored.value)), name)
+}
+
+/// Works like [`s3`], for a process that has no store of its own.
+pub fn s3_with(
+    lookup: &ValueLookup<'_>,
+    name: &str,
+) -> Result<BTreeMap<String, String>, SecretError> {
+    let SecretObject { mut data } = object(lookup, "secret", name)?;
     // K3s' template lists all keys, and leaves the unused ones empty.
     data.retain(|_, value| !value.trim_ascii().is_empty());
     let mut authorities: Vec<Vec<u8>> = data.remove(AUTHORITY).into_iter().collect();
     if let Some(name) = data.remove(AUTHORITY_NAME) {
-        let map: ConfigMap = object(view, "configmap", String::from_utf8_lossy(&name).trim())?;
+        let map: ConfigMap = object(lookup, "configmap", String::from_utf8_lossy(&name).trim())?;
         authorities.extend(map.data.into_values().chain(map.binary_data.into_values()));
     }
     let mut texts: BTreeMap<String, String> = data
@@ -68,8 +78,6 @@ pub fn s3(view: &ReadTxn, name: &str) -> Result<BTreeMap<String, String>, Secret
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
     use crate::objects::stored;
     use k3s_server_base::env::host;

@@ -10,7 +10,8 @@ use super::compression::decompressed;
 /// The first bytes of a stored object.
 const MAGIC: &[u8] = b"k8s\0";
 
-/// The field of the envelope that holds the object.
+/// The fields of the envelope that hold the object's type, and the object.
+const TYPE: u32 = 1;
 const RAW: u32 = 2;
 
 /// The numbers of the fields that every object has.
@@ -46,8 +47,26 @@ pub(super) fn object(value: &[u8]) -> Option<Cow<'_, [u8]>> {
 }
 
 fn raw(value: &[u8]) -> Option<&[u8]> {
-    let mut rest = value.strip_prefix(MAGIC)?;
-    std::iter::from_fn(|| next(&mut rest)).find(|field| field.0 == RAW).map(|field| field.2)
+    field(value.strip_prefix(MAGIC)?, &[RAW])
+}
+
+/// Returns the `TypeMeta` and the object in an uncompressed value, or `None` if it is not protobuf.
+pub(super) fn envelope(value: &[u8]) -> Option<(&[u8], &[u8])> {
+    Some((field(value.strip_prefix(MAGIC)?, &[TYPE])?, raw(value)?))
+}
+
+/// Returns the content of the first field at a path of field numbers.
+pub(super) fn field<'a>(mut message: &'a [u8], path: &[u32]) -> Option<&'a [u8]> {
+    for &number in path {
+        message = fields(message, number).next()?;
+    }
+    Some(message)
+}
+
+/// Returns the contents of all fields with this number.
+pub(super) fn fields(mut message: &[u8], number: u32) -> impl Iterator<Item = &[u8]> {
+    let all = std::iter::from_fn(move || next(&mut message));
+    all.filter(move |field| field.0 == number).map(|field| field.2)
 }
 
 /// Returns the stored value with its object edited, or `None` if it cannot be decoded or does not

@@ -11,7 +11,8 @@ use crate::{K3sPaths, server_file};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_settings::config::{Config, EnvVariables, MergedSettings, read_unnamed_layer};
 
-const KUBECONFIG: &str = "cred/admin.kubeconfig";
+/// The administrator's kubeconfig, in the `server` directory of K3s.
+pub(super) const KUBECONFIG: &str = "cred/admin.kubeconfig";
 
 const QUERY_TIMEOUT: &str = "--request-timeout=20s";
 

@@ -2,9 +2,10 @@
 //!
 //! [`detect`] finds its unit and its binary ([`program`]), and [`effective`] reads the settings
 //! that the operator has given it. [`units`] and [`role`] start and stop it, [`runs`] follows its
-//! state, and [`inventory`] notices missing units. [`kubectl`] and [`kubeconfig`] give access to
-//! its API.
+//! state, and [`inventory`] notices missing units. [`api_client`], [`kubectl`] and [`kubeconfig`]
+//! give access to its API.
 
+pub mod api_client;
 pub mod detect;
 pub mod effective;
 pub mod in_force;

@@ -1,0 +1,163 @@
+//! Decrypts the Secrets that the API server has stored with `secrets-encryption`.
+//!
+//! # Format
+//!
+//! | value | content |
+//! |---|---|
+//! | a Secret | `k8s:enc:PROVIDER:v1:KEY:`, and the ciphertext |
+//! | the ciphertext of `aescbc` | an IV of 16 bytes, and the value with PKCS #7 padding |
+//! | the ciphertext of `secretbox` | a nonce of 24 bytes, and NaCl's box |
+//! | K3s' bootstrap data | `SALT:`, and in base64 a nonce of 12 bytes and JSON under AES-GCM |
+//!
+//! The bootstrap data has the keys of its time, so a backup opens after any later rotation.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU32;
+
+use aes::cipher::{BlockModeDecrypt as _, KeyIvInit as _};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use poly1305::Poly1305;
+use poly1305::universal_hash::KeyInit as _;
+use ring::{aead, pbkdf2};
+use salsa20::XSalsa20;
+use salsa20::cipher::StreamCipher as _;
+use serde_json::Value as Json;
+
+use super::json::items;
+use super::manifest::Manifest;
+
+/// The file with the current keys, in the `server` directory of K3s.
+pub const CONFIG_FILE: &str = "cred/encryption-config.json";
+
+/// The prefix of an encrypted value.
+const ENCRYPTED: &[u8] = b"k8s:enc:";
+
+const AES_BLOCK_BYTES: usize = 16;
+
+/// The number of rounds with which K3s derives the key of its bootstrap data.
+const BOOTSTRAP_ROUNDS: NonZeroU32 = NonZeroU32::new(4_096).expect("the number is not zero");
+
+/// Returns whether the API server has encrypted a stored value.
+pub fn is_encrypted(value: &[u8]) -> bool {
+    value.starts_with(ENCRYPTED)
+}
+
+/// The providers that K3s configures.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Provider {
+    AesCbc,
+    Secretbox,
+}
+
+impl Provider {
+    const ALL: [Self; 2] = [Self::AesCbc, Self::Secretbox];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::AesCbc => "aescbc",
+            Self::Secretbox => "secretbox",
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct SecretKey {
+    provider: Provider,
+    /// The start of the values that the key has encrypted.
+    prefix: String,
+    bytes: [u8; 32],
+}
+
+/// The keys of one or more `EncryptionConfiguration`s. Several may have the same name.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct SecretKeys(BTreeSet<SecretKey>);
+
+impl SecretKeys {
+    /// Adds the keys of an `EncryptionConfiguration` in JSON.
+    pub fn add_config(&mut self, config: &[u8]) {
+        let config: Json = serde_json::from_slice(config).unwrap_or_default();
+        let entries = items(&config["resources"]).iter().flat_map(|it| items(&it["providers"]));
+        for entry in entries {
+            for provider in Provider::ALL {
+                let keys = items(&entry[provider.name()]["keys"]);
+                self.0.extend(keys.iter().filter_map(|key| SecretKey::of_json(provider, key)));
+            }
+        }
+    }
+
+    /// Adds the keys in K3s' bootstrap data, if one of these passwords decrypts it.
+    pub fn add_bootstrap(&mut self, value: &[u8], passwords: &[String]) {
+        let files = passwords.iter().find_map(|password| open_bootstrap(value, password));
+        let files = files.unwrap_or_default();
+        let content = files["EncryptionConfig"]["Content"].as_str().unwrap_or_default();
+        self.add_config(&BASE64.decode(content).unwrap_or_default());
+    }
+
+    /// Decodes a stored value, which may be encrypted.
+    pub fn read(&self, value: &[u8]) -> Option<Manifest> {
+        if !is_encrypted(value) {
+            return Manifest::read(value);
+        }
+        // AES-CBC does not detect a wrong key, but its result is then no object.
+        self.0.iter().find_map(|key| Manifest::read(&key.decrypt(value)?))
+    }
+}
+
+impl SecretKey {
+    fn of_json(provider: Provider, key: &Json) -> Option<Self> {
+        let prefix = format!("k8s:enc:{}:v1:{}:", provider.name(), key["name"].as_str()?);
+        let bytes = BASE64.decode(key["secret"].as_str()?).ok()?.try_into().ok()?;
+        Some(Self { provider, prefix, bytes })
+    }
+
+    fn decrypt(&self, value: &[u8]) -> Option<Vec<u8>> {
+        let ciphertext = value.strip_prefix(self.prefix.as_bytes())?;
+        match self.provider {
+            Provider::AesCbc => open_aes_cbc(&self.bytes, ciphertext),
+            Provider::Secretbox => open_secretbox(&self.bytes, ciphertext),
+        }
+    }
+}
+
+fn open_aes_cbc(key: &[u8; 32], ciphertext: &[u8]) -> Option<Vec<u8>> {
+    let (iv, blocks) = ciphertext.split_first_chunk::<AES_BLOCK_BYTES>()?;
+    let mut plain = blocks.to_vec();
+    let (blocks, []) = aes::Block::slice_as_chunks_mut(&mut plain) else { return None };
+    cbc::Decryptor::<aes::Aes256>::new(key.into(), iv.into()).decrypt_blocks(blocks);
+
+    let padding = usize::from(*plain.last()?);
+    plain.truncate(plain.len().checked_sub(padding)?);
+    Some(plain)
+}
+
+fn open_secretbox(key: &[u8; 32], ciphertext: &[u8]) -> Option<Vec<u8>> {
+    let (nonce, sealed) = ciphertext.split_first_chunk::<24>()?;
+    let (tag, message) = sealed.split_first_chunk::<{ poly1305::BLOCK_SIZE }>()?;
+
+    // The first bytes of the key stream are the key of the tag.
+    let mut stream = XSalsa20::new(key.into(), nonce.into());
+    let mut tag_key = poly1305::Key::default();
+    stream.apply_keystream(&mut tag_key);
+    if Poly1305::new(&tag_key).compute_unpadded(message).as_slice() != tag {
+        return None;
+    }
+
+    let mut plain = message.to_vec();
+    stream.apply_keystream(&mut plain);
+    Some(plain)
+}
+
+/// Returns the files in K3s' bootstrap data.
+fn open_bootstrap(value: &[u8], password: &str) -> Option<Json> {
+    let (salt, sealed) = str::from_utf8(value).ok()?.split_once(':')?;
+    let mut key = [0; 32];
+    let hash = pbkdf2::PBKDF2_HMAC_SHA1;
+    pbkdf2::derive(hash, BOOTSTRAP_ROUNDS, salt.as_bytes(), password.as_bytes(), &mut key);
+    let key = aead::LessSafeKey::new(aead::UnboundKey::new(&aead::AES_256_GCM, &key).ok()?);
+
+    let mut sealed = BASE64.decode(sealed).ok()?;
+    let (nonce, message) = sealed.split_first_chunk_mut::<{ aead::NONCE_LEN }>()?;
+    let nonce = aead::Nonce::assume_unique_for_key(*nonce);
+    serde_json::from_slice(key.open_in_place(nonce, aead::Aad::empty(), message).ok()?).ok()
+}

@@ -1,0 +1,255 @@
+//! Turns a stored object of any kind into the body of a request that creates it again.
+//!
+//! The API server accepts what it has stored: protobuf for a built-in kind, and JSON for a custom
+//! resource. It replaces the uid, the times and the status by itself. So only the fields that refer
+//! to other objects, or to something that the cluster allocates, are edited here.
+
+use std::fmt;
+
+use prost::Message as _;
+use serde_json::Value as Json;
+
+use super::compression::decompressed;
+use super::json::items;
+use super::metadata::{self, Metadata, ObjectType};
+use super::schema::{NamedField, Pair};
+use super::wire::{self, EncodedFields, METADATA, SPEC};
+use super::{Object, volume};
+
+/// Fields of `ObjectMeta`.
+const ANNOTATIONS: u32 = 12;
+const OWNERS: u32 = 13;
+
+/// Fields of `PersistentVolumeClaimSpec`.
+const VOLUME_NAME: u32 = 3;
+const DATA_SOURCES: [u32; 2] = [7, 8];
+
+/// The claim in `PersistentVolumeSpec`, and the uid and the resource version in that reference.
+const CLAIM_REFERENCE: u32 = 4;
+const CLAIM_IDENTITY: [u32; 2] = [4, 6];
+
+/// Fields of `ServiceSpec` and `ServicePort`.
+const PORTS: u32 = 1;
+const SELECTOR: u32 = 2;
+const CLUSTER_IPS: [u32; 2] = [3, 18];
+const HEALTH_CHECK_NODE_PORT: u32 = 12;
+const NODE_PORT: u32 = 5;
+
+/// Fields of `PodSpec`.
+const NODE_NAME: u32 = 10;
+const EPHEMERAL_CONTAINERS: u32 = 34;
+
+/// Fields of `Secret` and `ServiceAccount`.
+const SECRET_DATA: u32 = 2;
+const SECRET_TYPE: u32 = 3;
+const IMAGE_PULL_SECRETS: u32 = 3;
+
+/// The annotations with which Kubernetes records how a claim got its volume. A claim that has them
+/// without that volume is `Lost`.
+const BINDING_ANNOTATIONS: [&str; 5] = [
+    "pv.kubernetes.io/bind-completed",
+    "pv.kubernetes.io/bound-by-controller",
+    "volume.kubernetes.io/selected-node",
+    "volume.kubernetes.io/storage-provisioner",
+    "volume.beta.kubernetes.io/storage-provisioner",
+];
+
+const TOKEN_TYPE: &[u8] = b"kubernetes.io/service-account-token";
+const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
+
+/// Something that the cluster has allocated to a Service, and may have given to another one since.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Allocation {
+    ClusterIp,
+    /// The node port of the port at this index.
+    NodePort(usize),
+    HealthCheckNodePort,
+}
+
+impl Allocation {
+    /// Returns the allocation in a field that the API server has refused.
+    pub fn of_field(field: &str) -> Option<Self> {
+        if field.starts_with("spec.clusterIP") {
+            return Some(Self::ClusterIp);
+        }
+        let index = field.strip_prefix("spec.ports[")?.strip_suffix("].nodePort")?;
+        index.parse().ok().map(Self::NodePort)
+    }
+}
+
+/// An object in the encoding in which it was stored.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Manifest {
+    pub object_type: ObjectType,
+    /// The metadata as it was stored. No edit changes it.
+    pub metadata: Metadata,
+    body: Vec<u8>,
+}
+
+impl fmt::Debug for Manifest {
+    /// Leaves out the content, which may be that of a Secret.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.object_type.kind, self.metadata.name)
+    }
+}
+
+impl Manifest {
+    /// Decodes a stored value that is not encrypted.
+    pub fn read(value: &[u8]) -> Option<Self> {
+        let body = decompressed(value)?.into_owned();
+        let (object_type, metadata) = match wire::envelope(&body) {
+            Some((object_type, object)) => (
+                ObjectType::decode(object_type).ok()?,
+                Metadata::of_protobuf(wire::field(object, &[METADATA])?)?,
+            ),
+            None => {
+                let object: Json = serde_json::from_slice(&body).ok()?;
+                (ObjectType::of_json(&object), Metadata::of_json(&object["metadata"]))
+            }
+        };
+        Some(Self { object_type, metadata, body })
+    }
+
+    /// Returns the body of the request.
+    pub fn body(&self) -> &[u8] {
+        &self.body
+    }
+
+    /// Returns the `Content-Type` of the body.
+    pub fn media_type(&self) -> &'static str {
+        match wire::envelope(&self.body) {
+            Some(_) => "application/vnd.kubernetes.protobuf",
+            None => "application/json",
+        }
+    }
+
+    /// Decodes a built-in object. Returns `None` if the API server has stored it as JSON.
+    pub fn decode<T: Object>(&self) -> Option<T> {
+        T::read(&self.body)
+    }
+
+    fn field(&self, path: &[u32]) -> Option<&[u8]> {
+        wire::field(wire::envelope(&self.body)?.1, path)
+    }
+
+    fn json(&self) -> Json {
+        serde_json::from_slice(&self.body).unwrap_or_default()
+    }
+
+    /// Returns the entries of `managedFields`.
+    pub fn managed_fields(&self) -> Vec<Json> {
+        match self.field(&[METADATA]) {
+            Some(message) => metadata::managed_fields(message),
+            None => items(&self.json()["metadata"]["managedFields"]).to_vec(),
+        }
+    }
+
+    /// Returns whether a Service has a selector.
+    pub fn has_selector(&self) -> bool {
+        self.field(&[SPEC, SELECTOR]).is_some() || self.json()["spec"]["selector"].is_object()
+    }
+
+    /// Returns whether a Service has a node port for health checks.
+    pub fn has_health_check_port(&self) -> bool {
+        self.field(&[SPEC, HEALTH_CHECK_NODE_PORT]).is_some_and(|varint| varint != [0])
+    }
+
+    /// Returns the names of a ServiceAccount's `imagePullSecrets`.
+    pub fn image_pull_secrets(&self) -> Vec<String> {
+        let references = wire::fields(self.field(&[]).unwrap_or_default(), IMAGE_PULL_SECRETS);
+        references.filter_map(|it| NamedField::decode(it).ok()).map(|it| it.name).collect()
+    }
+
+    fn edit(&mut self, edit: impl Fn(&mut EncodedFields)) {
+        if let Some(edited) = wire::edited(&self.body, edit) {
+            self.body = edited;
+        }
+    }
+
+    fn remove_annotations(&mut self, keys: &[&str]) {
+        let is_listed = |entry: &[u8]| Pair::decode(entry).is_ok_and(|it| keys.contains(&&*it.key));
+        self.edit(|object| object.each(METADATA, |it| it.remove(ANNOTATIONS, is_listed)));
+    }
+
+    /// Removes the owner references. The garbage collector would delete an object whose owner has
+    /// another uid by now.
+    pub fn remove_owners(&mut self) {
+        if self.metadata.owners.is_empty() {
+            return;
+        }
+        self.edit(|object| object.each(METADATA, |metadata| remove_all(metadata, &[OWNERS])));
+
+        let mut object = self.json();
+        if let Some(metadata) = object.get_mut("metadata").and_then(Json::as_object_mut) {
+            metadata.remove("ownerReferences");
+            self.body = object.to_string().into_bytes();
+        }
+    }
+
+    /// Makes a claim ask for the named volume, or else for a new and empty one.
+    pub fn request_volume(&mut self, volume: Option<&str>) {
+        self.remove_annotations(&BINDING_ANNOTATIONS);
+        self.edit(|claim| {
+            claim.each(SPEC, |spec| match volume {
+                Some(volume) => spec.set(VOLUME_NAME, volume),
+                None => remove_all(spec, &[[VOLUME_NAME].as_slice(), &DATA_SOURCES].concat()),
+            });
+        });
+    }
+
+    /// Reserves a PersistentVolume for the next claim with the name of its last one.
+    pub fn reserve_for_claim(&mut self) {
+        if let Some(free) = volume::without_hold(&self.body) {
+            self.body = free;
+        }
+        self.edit(|volume| {
+            volume.each(SPEC, |spec| {
+                spec.each(CLAIM_REFERENCE, |claim| remove_all(claim, &CLAIM_IDENTITY));
+            });
+        });
+    }
+
+    /// Lets the API server allocate something new to a Service.
+    pub fn give_up(&mut self, allocation: Allocation) {
+        self.edit(|service| {
+            service.each(SPEC, |spec| match allocation {
+                Allocation::ClusterIp => remove_all(spec, &CLUSTER_IPS),
+                Allocation::HealthCheckNodePort => remove_all(spec, &[HEALTH_CHECK_NODE_PORT]),
+                Allocation::NodePort(index) => {
+                    let ports = std::cell::Cell::new(0);
+                    spec.each(PORTS, |port| {
+                        if ports.replace(ports.get() + 1) == index {
+                            remove_all(port, &[NODE_PORT]);
+                        }
+                    });
+                }
+            });
+        });
+    }
+
+    /// Removes what a pod got after its creation: its debug containers, and its node unless its
+    /// manifest has named that.
+    pub fn reset_pod(&mut self) {
+        let names_node = |entry: &Json| entry["fieldsV1"]["f:spec"]["f:nodeName"].is_object();
+        let mut removed = vec![EPHEMERAL_CONTAINERS];
+        if !self.managed_fields().iter().any(names_node) {
+            removed.push(NODE_NAME);
+        }
+        self.edit(|pod| pod.each(SPEC, |spec| remove_all(spec, &removed)));
+    }
+
+    /// Empties a Secret that holds the token of a ServiceAccount, so that Kubernetes issues a new
+    /// one. The old token names the uid of the deleted account or Secret, and is not valid again.
+    pub fn reset_account_token(&mut self) {
+        if self.field(&[SECRET_TYPE]) == Some(TOKEN_TYPE) {
+            self.remove_annotations(&[ACCOUNT_UID]);
+            self.edit(|secret| remove_all(secret, &[SECRET_DATA]));
+        }
+    }
+}
+
+fn remove_all(message: &mut EncodedFields, numbers: &[u32]) {
+    for &number in numbers {
+        message.remove(number, |_| true);
+    }
+}
