@@ -249,6 +249,7 @@ impl From<VolumeRestoreArgs> for RestoreCommand {
         Self {
             claim: args.claim,
             namespace: args.namespace,
+            only: Default::default(),
             from_node: args.from_node,
             to: args.to,
             at: args.at,

@@ -11,7 +11,7 @@ use super::waiting::BoardsFree;
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::records::{RestoreOrder, VolumeAction};
 use crate::restore::advice::{self, VolumeRestore};
-use crate::restore::command::{RestoreCommand, RestoreIntent, existing};
+use crate::restore::command::{RestoreCommand, RestoreIntent, existing, fix_for_deleted_app};
 use crate::restore::plan::{RestorePlan, RestoreProgress, RestoreStep};
 use crate::restore::selection::is_established;
 use crate::state::{Volume, VolumeClusterState};
@@ -445,7 +445,7 @@ fn unknown_scope(state: &VolumeClusterState, command: &RestoreCommand) -> Option
     if let Some(namespace) = &command.namespace {
         let failure =
             VolumeFailure::other(format!("the namespace {namespace:?} has no local volume"));
-        return Some(failure.with_fix("apply its manifests again, and repeat the command"));
+        return Some(failure.with_fix(fix_for_deleted_app(state, namespace)));
     }
     let node = command.from_node.as_ref().filter(|node| state.board_of(node).is_none())?;
     let was_left = state.records.values().any(|(record, _)| record.former_nodes.contains(node));

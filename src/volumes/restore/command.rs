@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use crate::failure::{Result, VolumeFailure};
 use crate::records::HoldScope;
 use crate::state::{Volume, VolumeClusterState};
+use k3s_server_base::fix_steps::{self, quoted};
 
 /// The operator's choice of a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +24,8 @@ pub enum GenerationChoice {
 pub struct RestoreCommand {
     pub claim: Option<String>,
     pub namespace: Option<String>,
+    /// The names of the only volumes that a command without a claim is about, if it has any.
+    pub only: BTreeSet<String>,
     pub from_node: Option<String>,
     pub to: Option<String>,
     pub at: Option<GenerationChoice>,
@@ -87,11 +90,19 @@ impl RestoreCommand {
             return Ok(vec![existing(state, &resolve(state, claim)?)?]);
         }
         let all = state.bound_volumes().filter(|volume| {
-            volume.exclusion.is_none()
+            self.includes(volume)
                 && self.namespace.as_ref().is_none_or(|it| it == volume.namespace())
                 && self.from_node.as_ref().is_none_or(|it| *it == volume.node)
         });
         Ok(all.collect())
+    }
+
+    fn includes(&self, volume: &Volume) -> bool {
+        if self.only.is_empty() {
+            volume.exclusion.is_none()
+        } else {
+            self.only.contains(&volume.name)
+        }
     }
 }
 
@@ -99,10 +110,40 @@ impl RestoreCommand {
 pub fn existing<'a>(state: &'a VolumeClusterState, name: &str) -> Result<&'a Volume> {
     state.volumes.get(name).ok_or_else(|| {
         let claim = &state.record(name).claim;
-        VolumeFailure::other(format!("the volume {name} of {claim} was deleted")).with_fix(format!(
-            "install the app again, and run `k3s-server volume restore {claim} --from {name} --restart`"
-        ))
+        let namespace = claim.split('/').next().unwrap_or_default();
+        VolumeFailure::other(format!("the volume {name} of {claim} was deleted"))
+            .with_fix(fix_for_deleted_app(state, namespace))
     })
+}
+
+/// Returns the steps that give the deleted claims of a namespace volumes again.
+pub fn fix_for_deleted_app(state: &VolumeClusterState, namespace: &str) -> String {
+    let prefix = format!("{namespace}/");
+    let namespace = quoted(namespace);
+
+    let mut steps = Vec::new();
+    for claim in state.claims.keys().filter(|claim| may_be_lost(state, claim)) {
+        let Some(name) = claim.strip_prefix(&prefix) else { continue };
+        steps.push(format!(
+            "if the claim {name} is Lost, its volumeName names a deleted volume: stop its pods, \
+             and run `kubectl delete pvc {name} --namespace {namespace}`"
+        ));
+    }
+    steps.push(format!("bring the app back with its data: `k3s-server undelete {namespace}`"));
+    steps.push(
+        "or install it again with claims that have no volumeName, after which \
+         `k3s-server status` prints the command that restores their data"
+            .to_owned(),
+    );
+    fix_steps::numbered(steps)
+}
+
+/// Returns whether a claim that has had a local volume names one that is not among the existing
+/// ones. It may also have a volume of another kind now.
+fn may_be_lost(state: &VolumeClusterState, claim: &str) -> bool {
+    state.claims[claim].is_bound
+        && state.bound_volumes().all(|volume| volume.claim != claim)
+        && state.records.values().any(|(record, _)| record.claim == claim)
 }
 
 /// Returns the volumes that the operator may mean by `NAMESPACE/CLAIM`, by a claim's name alone, or

@@ -23,6 +23,7 @@ mod deletions;
 mod last_copies;
 mod scenarios;
 mod terminal;
+mod undeleted;
 mod world;
 
 use std::collections::BTreeMap;

@@ -123,6 +123,7 @@ fn poll(
     let command = RestoreCommand {
         claim: words.get(1).filter(|it| !it.starts_with('-')).map(|it| (*it).to_owned()),
         namespace: value("--namespace"),
+        only: value("--only").iter().flat_map(|it| it.split(',')).map(str::to_owned).collect(),
         from_node: value("--from-node"),
         to: value("--to"),
         at: value("--at").map(|at| match at.strip_prefix("id:") {
