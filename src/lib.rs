@@ -17,5 +17,6 @@ pub use k3s_server_store::*;
 pub use k3s_server_volumes as volumes;
 
 pub mod server;
+pub mod undelete;
 
 pub mod cli;

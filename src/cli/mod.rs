@@ -40,6 +40,7 @@ mod snapshot;
 mod status;
 mod table;
 mod token;
+mod undelete;
 mod upgrade;
 mod volume;
 mod wal;
@@ -99,6 +100,7 @@ enum Command {
     #[command(subcommand)]
     EtcdSnapshot(snapshot::EtcdSnapshotCommand),
     Restore(restore::RestoreArgs),
+    Undelete(undelete::UndeleteArgs),
     #[command(subcommand)]
     Volume(volume::VolumeSubcommand),
     #[command(subcommand, alias = "aside")]
@@ -177,6 +179,7 @@ impl Command {
             Self::EtcdSnapshot(command) => snapshot::run(command, call),
             Self::Volume(command) => volume::run(command, call),
             Self::Restore(args) => restore::run(&args, call),
+            Self::Undelete(args) => undelete::run(args, call),
             Self::Quarantine(command) => quarantine::run(command, call),
             Self::ResolveSplit(args) => resolve_split::run(args, call),
             Self::Join(args) => join::run(&args, call),

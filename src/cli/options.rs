@@ -99,7 +99,7 @@ pub(super) fn with_other_keys(command: clap::Command) -> clap::Command {
 }
 
 /// Adds configuration keys as flags. Unless `shown` is set, the help lists only `--config`, and
-/// `-o` is left free for the output format.
+/// `-o` is left free for the output format. A letter that the command uses itself stays its own.
 fn with_keys(
     command: clap::Command,
     keys: impl Iterator<Item = &'static ConfigKey>,
@@ -107,7 +107,8 @@ fn with_keys(
 ) -> clap::Command {
     keys.fold(command, |command, key| {
         let visible = !key.hidden && (shown || key.name == "config");
-        let letter = key.short.filter(|letter| shown || *letter != 'o');
+        let is_taken = |letter| command.get_arguments().any(|it| it.get_short() == Some(letter));
+        let letter = key.short.filter(|&letter| (shown || letter != 'o') && !is_taken(letter));
         command.arg(flag(key).short(letter).hide(!visible))
     })
 }

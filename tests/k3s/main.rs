@@ -8,6 +8,7 @@
 //! | `K3S=FILE` | the K3s binary to use instead of a download |
 //! | `K3S_BEFORE=FILE` | an older K3s for `upgrade` to start from; with a download, the pinned one |
 //! | `K3S_INSTALLER=FILE` | K3s' `install.sh` for `k3s-procedures`; with a download, that release's |
+//! | `HELM=FILE` | the Helm for `undelete`, instead of the one in `PATH` |
 //! | `PACKAGES_BEFORE=DIRECTORY` | an earlier release for `upgrade-packages` to start from |
 //! | `IMAGES=DIRECTORY` | image archives, such as K3s' air-gap images; CoreDNS and `local-path` then run |
 //! | `ONLY=a,b` | only the events with these names |
@@ -93,6 +94,9 @@ fn missing_input(event: &Event, images: Option<&str>) -> Option<&'static str> {
     }
     if event.name == "k3s-procedures" && variable("K3S_INSTALLER").is_none() {
         return Some("K3S_INSTALLER=FILE with K3s' install.sh");
+    }
+    if event.name == "undelete" && variable("HELM").is_none() {
+        return Some("HELM=FILE, or helm in PATH");
     }
     None
 }

@@ -1,7 +1,7 @@
 //! The `etcd-snapshot` command. It has the same command line as K3s', so that existing scripts keep
 //! working.
 
-mod requests;
+pub(super) mod requests;
 
 use std::path::PathBuf;
 

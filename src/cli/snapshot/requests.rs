@@ -201,6 +201,22 @@ fn fail_on_trouble(trouble: String) -> Result<(), AdminError> {
     if trouble.is_empty() { Ok(()) } else { Err(AdminError::Refused(trouble)) }
 }
 
+/// Lists the backups of all servers and of the bucket. The text names what could not be listed.
+pub(in crate::cli) async fn list_all(
+    connection: &ClientTarget,
+    s3: S3Texts,
+) -> Result<(Vec<BackupFile>, String), AdminError> {
+    let order = SnapshotCommand {
+        dir: String::new(),
+        task: SnapshotOperation::List,
+        s3,
+        s3_flags: S3Texts::default(),
+        needless: Vec::new(),
+    };
+    let CombinedResponses { files, trouble } = send_to_all(connection, &order).await?;
+    Ok((files, trouble))
+}
+
 /// Sends the request to all members. The first server must respond; any other that is unreachable
 /// causes only a warning.
 async fn send_to_all(

@@ -84,6 +84,7 @@ fn print_volumes(
     }
 
     if let Some(space) = overview.old_copies_bytes.map(size) {
+        crate::cli::undelete::print_offer(&overview.volumes, out)?;
         let command = "k3s-server volume forget --all";
         writeln!(out, "volumes: old copies take about {space}; `{command}` deletes them")?;
     }

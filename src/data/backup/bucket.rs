@@ -256,6 +256,12 @@ pub async fn open_remote(
     run_on_thread(open).await
 }
 
+/// Works like [`open_remote`], for a backup that a server has listed.
+pub fn open_in_bucket(s3: &S3, file: &BackupFile) -> Result<Arc<dyn DiskFile>, BucketError> {
+    let object = RemoteObject { bucket: BucketClient::open(s3)?, name: file.name.clone() };
+    Ok(BlockFile::open(object, file.bytes, BLOCK_BYTES))
+}
+
 /// Downloads a backup from S3 into a directory, for a restore. Returns `None` if there is no backup
 /// of that name. A failed download leaves no file behind.
 pub async fn fetch(

@@ -26,6 +26,7 @@
 
 pub mod continuity;
 pub mod lost_cluster;
+pub mod on_server;
 pub mod places;
 pub mod s3;
 pub mod source;
@@ -50,7 +51,7 @@ mod target_disk;
 mod upload;
 mod write;
 
-pub use bucket::{fetch, open_remote};
+pub use bucket::{fetch, open_in_bucket, open_remote};
 pub use directory::directory;
 pub use schedule::run;
 pub use service::BackupService;

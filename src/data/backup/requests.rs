@@ -21,7 +21,7 @@ use super::{name, peers};
 
 /// The size of one piece when another server reads a backup. gRPC clients accept messages of up to
 /// 4 MiB.
-const READ_BYTES: u64 = 1 << 20;
+pub(super) const READ_BYTES: u64 = 1 << 20;
 
 impl BackupManagement for BackupService {
     fn execute(&self, request: BackupsRequest) -> BoxFuture<'_, Result<BackupsReply, Status>> {

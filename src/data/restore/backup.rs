@@ -64,6 +64,19 @@ impl RestoreRequest {
             }
         }
 
+        let named = named.to_owned();
+        Ok(Self { named, file, quarantine_dir, ..Self::without_backup(config, env).await? })
+    }
+
+    /// Returns all passwords with which this server can try to open a backup.
+    pub async fn known_passwords(
+        config: &Config,
+        env: &Env,
+    ) -> Result<Vec<Password>, RestoreError> {
+        Ok(Self::without_backup(config, env).await?.passwords(env, &config.db_dir).0)
+    }
+
+    async fn without_backup(config: &Config, env: &Env) -> Result<Self, RestoreError> {
         let has_stored_token = matches!(token::load(env, &config.db_dir), Ok(Some(_)));
         let given = match &config.token {
             // A server that has its own token does not wait for the file.
@@ -74,9 +87,9 @@ impl RestoreRequest {
         let of_k3s = rotate::token_of_k3s(&config.data_dir);
 
         Ok(Self {
-            named: named.to_owned(),
-            file,
-            quarantine_dir,
+            named: PathBuf::new(),
+            file: None,
+            quarantine_dir: None,
             given,
             of_k3s,
             token_in_file: None,

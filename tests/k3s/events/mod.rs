@@ -28,6 +28,7 @@ mod rollouts;
 mod settings;
 mod stolen_card;
 mod stopping;
+mod undelete;
 mod volume_annotations;
 mod volume_apps;
 mod volume_pauses;
@@ -216,6 +217,11 @@ pub const EVENTS: &[Event] = &[
     ),
     with_addons("volume-clone", "a new receiver; a cloned card", volume_apps::receiver_and_clone),
     with_addons("volume-recreated", "`restore` to before a claim", volume_apps::recreated),
+    with_addons(
+        "undelete",
+        "a Helm release is deleted, thrice; `undelete`",
+        undelete::undelete_app,
+    ),
     ours("apply", "`config apply` of a new `notify-url`", settings::notify_url),
     ours(
         "apply-generated",

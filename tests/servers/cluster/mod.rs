@@ -40,4 +40,5 @@ mod processors;
 mod reset;
 mod restore;
 mod serving;
+mod undelete;
 mod upgrade;

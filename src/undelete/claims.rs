@@ -1,0 +1,192 @@
+//! Decides which volume and which data a missing claim gets. Every function is pure.
+
+use k3s_server_base::fix_steps;
+use k3s_server_k3s::objects::json::text;
+use k3s_server_k3s::objects::manifest::Manifest;
+use k3s_server_k3s::objects::schema::PersistentVolume;
+use k3s_server_volumes::jobs;
+use k3s_server_volumes::restore::deleted::{self, MissingData};
+use k3s_server_volumes::state::VolumeClusterState;
+use serde_json::Value as Json;
+
+use super::error::{Result, UndeleteError};
+
+/// The annotation of a volume whose provisioner deletes its files.
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+
+/// A PersistentVolume that exists in the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct LiveVolume {
+    pub(super) uid: String,
+    pub(super) resource_version: String,
+    /// The claim that it names, as `NAMESPACE/NAME`.
+    pub(super) claim: Option<String>,
+    /// Whether it names the uid of that claim too, so that no new claim can get it.
+    pub(super) was_bound: bool,
+    /// Whether its files are deleted with its claim.
+    pub(super) is_disposable: bool,
+    pub(super) is_being_deleted: bool,
+}
+
+impl LiveVolume {
+    pub(super) fn of(volume: &Json) -> Self {
+        let metadata = &volume["metadata"];
+        let claim = &volume["spec"]["claimRef"];
+        Self {
+            uid: text(&metadata["uid"]),
+            resource_version: text(&metadata["resourceVersion"]),
+            claim: claim["name"]
+                .as_str()
+                .map(|name| format!("{}/{name}", text(&claim["namespace"]))),
+            was_bound: claim["uid"].is_string(),
+            is_disposable: volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
+                && metadata["annotations"][PROVISIONED_BY].is_string(),
+            is_being_deleted: metadata["deletionTimestamp"].is_string(),
+        }
+    }
+}
+
+/// What has to happen to a PersistentVolume before its claim can get it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum VolumeStep {
+    /// The object was deleted, and is created from the backup.
+    Create(Box<Manifest>),
+    /// The volume was retained, and has to be reserved for the new claim.
+    Reserve { resource_version: String },
+    /// An interrupted command has done one of the above.
+    Done,
+}
+
+/// The restore of a volume's directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct CopyPlan {
+    pub(super) data: MissingData,
+    /// Whether the directory may still exist, in which case it is kept.
+    pub(super) is_fallback: bool,
+    /// The volume's node if that does not run, so that the volume moves to another one.
+    pub(super) unreachable_node: Option<String>,
+}
+
+/// The data of a claim that comes back.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum ClaimPlan {
+    /// The claim gets its old volume.
+    Volume { name: String, step: VolumeStep, copy: Option<CopyPlan> },
+    /// The claim gets a new volume.
+    Empty {
+        /// Whether the claim has had data that does not qualify, such as an unverified copy.
+        has_other_data: bool,
+    },
+}
+
+/// A missing claim, with the volume that it had in the backup.
+pub(super) struct MissingClaim<'a> {
+    /// The claim as `NAMESPACE/NAME`.
+    pub(super) claim: String,
+    /// The name of the volume; empty if the claim had none.
+    pub(super) volume: String,
+    pub(super) in_backup: Option<&'a Manifest>,
+    pub(super) in_cluster: Option<LiveVolume>,
+}
+
+impl MissingClaim<'_> {
+    pub(super) fn plan(&self, state: &VolumeClusterState) -> Result<ClaimPlan> {
+        let plan = match (&self.in_cluster, self.in_backup) {
+            (Some(live), _) if live.claim.as_ref().is_some_and(|it| *it != self.claim) => None,
+            (Some(live), _) => Some(self.with_existing_volume(state, live)?),
+            (None, Some(stored)) => self.with_deleted_volume(state, stored)?,
+            (None, None) => None,
+        };
+        let has_other_data = deleted::has_any_data(state, &self.claim);
+        Ok(plan.unwrap_or(ClaimPlan::Empty { has_other_data }))
+    }
+
+    fn with_existing_volume(
+        &self,
+        state: &VolumeClusterState,
+        live: &LiveVolume,
+    ) -> Result<ClaimPlan> {
+        if live.is_being_deleted || (live.was_bound && live.is_disposable) {
+            return Err(self.still_being_deleted());
+        }
+
+        let is_reserved = live.claim.is_some() && !live.was_bound;
+        let is_recreated =
+            is_reserved && self.in_backup.is_some_and(|it| it.metadata.uid != live.uid);
+        let local = state.volumes.get(&self.volume);
+        let mut copy = None;
+        if is_recreated || local.is_some_and(|volume| jobs::is_unmountable(state, volume)) {
+            copy = self.copy(state, live.is_disposable)?;
+        }
+
+        let step = if is_reserved {
+            VolumeStep::Done
+        } else {
+            VolumeStep::Reserve { resource_version: live.resource_version.clone() }
+        };
+        Ok(ClaimPlan::Volume { name: self.volume.clone(), step, copy })
+    }
+
+    /// Returns the plan that creates the volume again, unless neither files nor a copy are left.
+    fn with_deleted_volume(
+        &self,
+        state: &VolumeClusterState,
+        stored: &Manifest,
+    ) -> Result<Option<ClaimPlan>> {
+        let moved = deleted::on_last_node(state, &self.volume, stored.body());
+        let mut manifest =
+            moved.and_then(|it| Manifest::read(&it)).unwrap_or_else(|| stored.clone());
+        manifest.reserve_for_claim();
+
+        let object: PersistentVolume = manifest.decode().unwrap_or_default();
+        let is_disposable = object.spec.reclaim_policy == "Delete"
+            && object.metadata.annotations.contains_key(PROVISIONED_BY);
+        let state = deleted::with_volume(state, &self.volume, manifest.body())?;
+        let copy = self.copy(&state, is_disposable)?;
+        if is_disposable && copy.is_none() {
+            return Ok(None);
+        }
+
+        let step = VolumeStep::Create(Box::new(manifest));
+        Ok(Some(ClaimPlan::Volume { name: self.volume.clone(), step, copy }))
+    }
+
+    /// Returns the restore of the volume's directory, if it is a local volume with a copy.
+    fn copy(&self, state: &VolumeClusterState, is_disposable: bool) -> Result<Option<CopyPlan>> {
+        let Some(volume) = state.volumes.get(&self.volume) else { return Ok(None) };
+        let is_up = state.is_up(&volume.node);
+        // Retained files on a board that is off are newer than any copy.
+        if !is_up && !is_disposable {
+            return Ok(None);
+        }
+
+        match deleted::missing_data(state, volume) {
+            None => Ok(None),
+            Some(MissingData::Unreachable(cause)) if is_disposable => Err(self.unreachable(&cause)),
+            Some(data) => Ok(Some(CopyPlan {
+                data,
+                is_fallback: !is_disposable,
+                unreachable_node: if is_up { None } else { Some(volume.node.clone()) },
+            })),
+        }
+    }
+
+    fn still_being_deleted(&self) -> UndeleteError {
+        let Self { claim, volume, .. } = self;
+        let retain = r#"'{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'"#;
+        UndeleteError::new(format!("the volume {volume} of {claim} is still being deleted")).fix(
+            fix_steps::numbered([
+                format!("wait until it is gone: `kubectl wait --for=delete pv/{volume} --timeout=2m`"),
+                format!("or, if its board is off, keep its files: `kubectl patch pv {volume} -p {retain}`"),
+            ]),
+        )
+    }
+
+    fn unreachable(&self, cause: &str) -> UndeleteError {
+        let Self { claim, volume, .. } = self;
+        UndeleteError::new(format!("{claim}: {cause}")).fix(fix_steps::numbered([
+            format!("bring back a place with its copies, which `k3s-server volume list {volume}` shows"),
+            format!("or give them up, so that the claim comes back empty: `k3s-server volume forget {volume}`"),
+        ]))
+    }
+}

@@ -1,0 +1,3 @@
+database: true
+greeting: hello
+node: pi-2
