@@ -77,7 +77,6 @@ impl Host {
     }
 
     /// Waits until commands can run on the host.
-    #[allow(dead_code, reason = "for tests/k3s")]
     pub fn wait_for_init(&mut self) {
         let (process, leader) = self.running.as_mut().expect("a host that is on");
         let nspawn = process.pid();

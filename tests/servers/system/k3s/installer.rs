@@ -54,6 +54,53 @@ fn datastore_starts_and_stops_with_the_installers_unit() {
     assert!(is_off(host, K3S) && is_off(host, UNIT));
 }
 
+/// Stops the datastore, and asserts that nothing is left that would start it again.
+fn assert_stop_holds(host: &Host) {
+    host.run(&["systemctl", "stop", UNIT]);
+
+    let is_down = |unit| {
+        let state = property(host, unit, "ActiveState");
+        (state == "inactive" || state == "failed") && property(host, unit, "Job").is_empty()
+    };
+    until("both units are down", || {
+        [K3S, UNIT, "k3s-server-handover", "k3s-server-memory"].into_iter().all(is_down)
+    });
+}
+
+#[test]
+fn stop_holds_while_the_datastore_starts_awaits_its_restart_or_has_failed() {
+    const DROP_IN: &str = "/etc/systemd/system/k3s-server.service.d/state.conf";
+    let mut lab = boot(1);
+    let host = &mut lab.hosts[0];
+    install_server(host);
+    run_installer(host);
+    let start_again = |host: &Host| {
+        host.shell(&format!("rm {DROP_IN}; systemctl daemon-reload; systemctl start {UNIT}"));
+        ready(host, K3S);
+        handed_over(host);
+    };
+
+    // The delay stands for a missing quorum. The start of K3s is queued behind it.
+    host.write(DROP_IN, "[Service]\nExecStartPre=/bin/sleep 600\n");
+    host.shell("sync -f /");
+    host.power_cut();
+    host.switch_on();
+    host.wait_for_init();
+    until("the datastore is starting", || property(host, UNIT, "SubState") == "start-pre");
+    assert_stop_holds(host);
+    start_again(host);
+
+    for (setting, state) in [("RestartSec=600", "auto-restart"), ("Restart=no", "failed")] {
+        host.write(DROP_IN, format!("[Service]\n{setting}\n"));
+        host.shell(&format!("systemctl daemon-reload; kill -9 {}", host.main_pid()));
+        until(state, || property(host, UNIT, "SubState") == state);
+        assert_eq!(property(host, K3S, "ActiveState"), "active");
+
+        assert_stop_holds(host);
+        start_again(host);
+    }
+}
+
 #[test]
 fn datastore_starts_with_the_installers_unit_while_the_disk_of_k3s_is_missing() {
     let lab = boot(1);
