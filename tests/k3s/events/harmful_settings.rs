@@ -34,6 +34,27 @@ fn assert_no_test_pod_is_left(scene: &Scene<'_>) {
     }
 }
 
+/// Files stand for the kernel's settings, and a boot would fill them with the kubelet's values. So
+/// the event resets them to the kernel's own, and restarts K3s.
+pub fn protect_kernel_defaults(scene: &mut Scene<'_>) {
+    let before = files(scene).swap_remove(0);
+    assert_eq!(apply(scene, &format!("{before}protect-kernel-defaults: true\n")).0, 0);
+
+    for at in [0, WORKER] {
+        let unit = home::unit(at);
+        scene.host(at).shell(&format!(
+            "for name in vm/overcommit_memory kernel/panic kernel/panic_on_oops; do
+                 mountpoint --quiet /proc/sys/$name; echo 0 >/proc/sys/$name
+             done
+             timeout 300 systemctl restart {unit}"
+        ));
+        wait_until_pods_start(scene, at);
+        assert_eq!(scene.host(at).shell(&format!("systemctl show -P NRestarts {unit}")), "0\n");
+    }
+
+    assert_eq!(apply(scene, &before).0, 0);
+}
+
 /// Adds an `agent-token` while the worker is cordoned, and then gives the worker a new card.
 pub fn agent_token(scene: &mut Scene<'_>) {
     const PASSWORD: &str = "a-password-for-workers";

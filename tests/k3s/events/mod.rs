@@ -239,6 +239,11 @@ pub const EVENTS: &[Event] = &[
         "`config apply` of an `agent-token`; a new worker",
         harmful_settings::agent_token,
     ),
+    ours(
+        "apply-kernel-defaults",
+        "`config apply` of `protect-kernel-defaults`; the kernel's own values return",
+        harmful_settings::protect_kernel_defaults,
+    ),
     ours("lost-cards", "`token rotate --without`; a new cluster", leaks::lost_cards),
     ours("edit-by-hand", "`disable` is edited on every card", settings::by_hand),
     ours("token-interrupted", "`token rotate` gets no answer", settings::interrupted_rotation),

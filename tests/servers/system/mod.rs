@@ -32,6 +32,7 @@ mod k3s;
 mod k3s_elsewhere;
 mod k3s_install;
 mod k3s_remedies;
+mod kernel_defaults;
 mod lost_settings;
 mod mismatches;
 mod moving;
