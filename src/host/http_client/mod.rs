@@ -21,7 +21,7 @@ use ureq::config::ConfigBuilder;
 use ureq::tls::TlsConfig;
 use ureq::typestate::AgentScope;
 use ureq::unversioned::resolver::Resolver;
-use ureq::unversioned::transport::DefaultConnector;
+use ureq::unversioned::transport::{Connector as _, RustlsConnector};
 
 pub use known_hosts::{HostAddresses, KnownHosts};
 
@@ -61,7 +61,8 @@ pub fn client_with_resolver(
         TrustedCertificates::Any => {
             let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider);
             let settings = settings.tls_config(tls.disable_verification(true).build());
-            return Agent::with_parts(settings.build(), DefaultConnector::default(), resolver);
+            let connector = proxy::connector().chain(RustlsConnector::default());
+            return Agent::with_parts(settings.build(), connector, resolver);
         }
     };
     match tls::connector(authorities, provider) {

@@ -17,9 +17,11 @@ use rustls::{
     SignatureScheme, StreamOwned,
 };
 use ureq::unversioned::transport::{
-    Buffers, ConnectProxyConnector, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout,
-    SocksConnector, TcpConnector, Transport, TransportAdapter,
+    Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, Transport,
+    TransportAdapter,
 };
+
+use super::proxy;
 
 /// Returns a connector that works like ureq's default one but trusts `authorities`.
 pub(super) fn connector(
@@ -32,8 +34,7 @@ pub(super) fn connector(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
-    let proxies = ().chain(SocksConnector::default()).chain(ConnectProxyConnector::default());
-    Ok(proxies.chain(TcpConnector::default()).chain(Handshake(Arc::new(config))))
+    Ok(proxy::connector().chain(Handshake(Arc::new(config))))
 }
 
 #[derive(Debug)]
