@@ -84,8 +84,9 @@ impl Link {
         match self.fault {
             // One large report that is lost also blocks the calls behind it.
             LinkFault::OneWay => {
-                "allow TCP port 2380 in the firewall of each server, and compare the MTU in \
-                 `ip link` on both"
+                "allow TCP port 2380 in the firewall of each server, compare the MTU in `ip link` \
+                 on both, and check with `ip route get ADDRESS` that neither reaches the other \
+                 through a VPN, as after `tailscale up --accept-routes`"
             }
             LinkFault::LosesEntries => {
                 "the receiving board is overloaded, or large packets are lost: check `uptime` there, \
