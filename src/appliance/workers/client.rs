@@ -49,6 +49,10 @@ const POWEROFF_INTERVAL: Duration = Duration::from_millis(500);
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The time for a lookup while the worker knows no server's address. The C library waits 5 s for
+/// each name server that is down.
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The time for which a board that shuts down tries to report its shutdown.
 const SHUTDOWN_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -105,6 +109,8 @@ struct Worker<'a> {
     name_problem: Option<LinkProblem>,
     /// The reason why the last proof of the token has failed, if the token was at fault.
     token_problem: Option<LinkProblem>,
+    /// Whether the last report has failed because no server's name could be resolved.
+    is_unresolved: bool,
     has_agent_token: bool,
     volumes_after: Instant,
 }
@@ -273,6 +279,7 @@ impl<'a> Worker<'a> {
             claim,
             name_problem: None,
             token_problem: None,
+            is_unresolved: false,
             has_agent_token: token_kind::has_agent_token(config),
             volumes_after: env.clock.now(),
         }
@@ -280,6 +287,17 @@ impl<'a> Worker<'a> {
 
     /// Returns the problem to show for a report that has failed.
     fn problem(&self, why: &str) -> LinkProblem {
+        if self.is_unresolved
+            && let Some(url) = self.config.named_servers().first()
+        {
+            let fix = format!(
+                "check the name with `getent hosts {}`, or write the server's address in its place; \
+                 a name that ends in .local needs that server to be on, and UDP port 5353 to be open",
+                url.host()
+            );
+            return LinkProblem { why: why.to_owned(), fix };
+        }
+
         let refusal = self.name_problem.as_ref().or(self.token_problem.as_ref());
         refusal.cloned().unwrap_or_else(|| LinkProblem::unreachable(why))
     }
@@ -344,10 +362,15 @@ impl<'a> Worker<'a> {
             return Ok(response);
         }
 
+        // A worker that knows addresses must try them before its last report is too old.
+        let lookup_timeout =
+            if self.known.servers.is_empty() { FIRST_LOOKUP_TIMEOUT } else { HOST_TIMEOUT };
+
+        self.is_unresolved = false;
         let mut failures = Vec::new();
         for (host, port) in self.server_endpoints() {
             let found = names::addresses(&host, port);
-            let found = tokio::time::timeout(HOST_TIMEOUT, found).await;
+            let found = tokio::time::timeout(lookup_timeout, found).await;
             for address in found.into_iter().flatten().flatten() {
                 match self.report_to(address, state).await {
                     Ok(response) => return Ok(response),
@@ -361,7 +384,8 @@ impl<'a> Worker<'a> {
         }
 
         failures.truncate(FAILURES_SHOWN);
-        Err(if failures.is_empty() {
+        self.is_unresolved = failures.is_empty();
+        Err(if self.is_unresolved {
             "the server's name cannot be resolved".to_owned()
         } else {
             failures.join("; ")

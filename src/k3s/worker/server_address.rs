@@ -12,6 +12,8 @@
 //! - A server that is off keeps its last address. K3s uses its saved list of the other servers only
 //!   while its configured address is unchanged, and needs that list most in this case.
 //! - A name that was never resolved is passed on unchanged, because a DNS server may know it.
+//! - Of a name's addresses, K3s keeps the one that it has, unless only another one accepts
+//!   connections.
 
 use std::fmt;
 use std::fs;
@@ -22,7 +24,7 @@ use std::time::Duration;
 
 use k3s_server_base::env::{Clock, Env, small_file};
 use k3s_server_cluster::peers::names;
-use k3s_server_settings::config::Config;
+use k3s_server_settings::config::{Config, needs_scope};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -97,11 +99,13 @@ impl Server {
         ResolvedServer { name: self.name.clone(), address: SocketAddr::new(ip, self.port) }
     }
 
-    async fn resolve(&self) -> Option<ResolvedServer> {
+    /// Returns the server's addresses. IPv4 comes first, because a home's IPv6 prefix changes.
+    async fn resolve(&self) -> Vec<ResolvedServer> {
+        let mut all = names::addresses(&self.name, self.port).await.unwrap_or_default();
         // A URL cannot name the interface that a link-local IPv6 address needs.
-        let fits = |ip: &IpAddr| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        let all = names::addresses(&self.name, self.port).await.ok()?;
-        all.iter().map(SocketAddr::ip).find(fits).map(|ip| self.at(ip))
+        all.retain(|address| !needs_scope(&address.ip()));
+        all.sort_by_key(SocketAddr::is_ipv6);
+        all.iter().map(|address| self.at(address.ip())).collect()
     }
 
     /// Reads this server's address from a file that holds the output of [`ResolvedServer`].
@@ -119,9 +123,14 @@ pub async fn look_up(config: &Config) -> Option<ResolvedServer> {
     let servers = Server::all(config);
     let of_daemon = noted(&servers, &Path::new(run_dir::DAEMON).join(FILE));
     match of_daemon.or_else(|| noted(&servers, &note(config))) {
-        Some((server, last)) => server.resolve().await.or(Some(last)),
-        None => servers.first()?.resolve().await,
+        Some((server, last)) => preferred(&server.resolve().await, Some(&last)).or(Some(last)),
+        None => preferred(&servers.first()?.resolve().await, None),
     }
+}
+
+/// Returns `current` if the name still has that address, and else the name's first one.
+fn preferred(all: &[ResolvedServer], current: Option<&ResolvedServer>) -> Option<ResolvedServer> {
+    all.iter().find(|it| Some(*it) == current).or(all.first()).cloned()
 }
 
 /// Returns the server that a file names, with its address there.
@@ -186,7 +195,8 @@ pub async fn follow(config: &Config, clock: &dyn Clock) {
     loop {
         let (server, given) = noted(&servers, &Path::new(run_dir::HANDOVER).join(FILE)).unzip();
         let server = server.unwrap_or(first);
-        let found = server.resolve().await;
+        let all = server.resolve().await;
+        let found = preferred(&all, given.as_ref());
         if last.replace(found.clone()).as_ref() != Some(&found) {
             match &found {
                 Some(found) => tracing::info!("{found}"),
@@ -200,11 +210,13 @@ pub async fn follow(config: &Config, clock: &dyn Clock) {
         }
         let moved = found.filter(|found| given.as_ref() != Some(found));
         // A board with both Ethernet and Wi-Fi responds with either address, and both work.
-        if (moved.is_some() || 1 < servers.len())
+        if (moved.is_some() || all.len() > 1 || servers.len() > 1)
             && !accepts(given.as_ref(), clock).await
-            && let Some(found) = match moved {
+            && let Some(found) = match first_to_accept(&all, given.as_ref(), clock).await.or(moved)
+            {
                 Some(moved) => Some(moved),
-                None => substitute(config, &servers, clock).await,
+                None if servers.len() > 1 => substitute(config, &servers, clock).await,
+                None => None,
             }
             && let Err(error) = found.note(runtime_dir).and_then(|()| RootRequest::Handover.make())
         {
@@ -218,8 +230,8 @@ pub async fn follow(config: &Config, clock: &dyn Clock) {
 /// restart.
 async fn substitute(config: &Config, all: &[Server], clock: &dyn Clock) -> Option<ResolvedServer> {
     for server in all {
-        let found = server.resolve().await;
-        if accepts(found.as_ref(), clock).await {
+        let found = first_to_accept(&server.resolve().await, None, clock).await;
+        if found.is_some() {
             let is_connected = tokio::select! {
                 response = request_through_balancer(config) => response.is_ok(),
                 () = clock.sleep(BALANCER_TIMEOUT) => false,
@@ -237,6 +249,20 @@ async fn request_through_balancer(config: &Config) -> io::Result<u8> {
         TcpStream::connect(format!("localhost:{}", config.text("lb-server-port"))).await?;
     stream.write_all(b"GET /ping HTTP/1.0\r\n\r\n").await?;
     stream.read_u8().await
+}
+
+/// Returns the first address other than `except` that accepts a connection.
+async fn first_to_accept(
+    all: &[ResolvedServer],
+    except: Option<&ResolvedServer>,
+    clock: &dyn Clock,
+) -> Option<ResolvedServer> {
+    for server in all.iter().filter(|it| Some(*it) != except) {
+        if accepts(Some(server), clock).await {
+            return Some(server.clone());
+        }
+    }
+    None
 }
 
 async fn accepts(server: Option<&ResolvedServer>, clock: &dyn Clock) -> bool {
@@ -296,7 +322,7 @@ mod tests {
         assert_eq!(look_up(&config).await.unwrap().url(), "https://10.0.0.1:7443");
 
         let second = Server::all(&config)[1].resolve().await;
-        remember(&host::env(), &config, second.as_ref()).await.unwrap();
+        remember(&host::env(), &config, second.first()).await.unwrap();
         assert_eq!(look_up(&config).await.unwrap().url(), "https://10.0.0.2:7443");
     }
 

@@ -49,6 +49,7 @@ mod reconfiguring;
 mod remedies;
 mod rollouts;
 mod secrets;
+mod server_names;
 mod setting_needs;
 mod status_page;
 mod stopping;
