@@ -41,7 +41,7 @@ pub const MAP: &[Entry] = &[
     entry("volumes.json", Record, Operator, "the volumes' nodes and backup settings"),
     entry("suspect-upgrades.json", Record, Operator, "the upgrades that may have harmed a board"),
     entry("receiver-addresses.json", Record, Operator, "the addresses of notification receivers"),
-    entry("interfaces.json", Record, Operator, "the network interfaces that the board has used"),
+    entry("interfaces.json", Record, Operator, "the subnet of the board's cluster"),
     // What a worker remembers.
     entry("worker.json", Record, Operator, "the worker's cluster and its servers"),
     entry("refused-name", Record, Completion, "the name that the cluster has refused"),

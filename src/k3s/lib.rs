@@ -27,11 +27,11 @@
 
 pub mod credentials;
 pub mod datastore_error;
-pub mod network;
 pub mod release;
 pub mod service;
 
 pub mod generated_config;
+pub mod network;
 pub mod objects;
 pub mod pod_memory;
 pub mod repair;

@@ -33,6 +33,7 @@ pub const SERVER_KEYS: &[&str] = &[
 ];
 pub const AGENT_KEYS: &[&str] = &[
     "kubelet-arg",
+    "node-ip",
     "node-label",
     "node-name",
     "resolv-conf",

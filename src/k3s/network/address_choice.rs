@@ -7,10 +7,10 @@
 //! - An address with a full-length prefix comes after one with a subnet. kube-vip and keepalived
 //!   add their virtual addresses that way.
 //! - A cable comes before Wi-Fi in the same subnet, whichever came up first.
-//! - An interface that the board has used comes before a new VPN or Wi-Fi (`interface_choice`).
+//! - The subnet of the board's cluster comes before a better route (`interface_choice`).
 //! - Among addresses that are equally good, the one that is in use stays.
 //!
-//! The methods that read and write are first, and the others decide.
+//! The methods that read are first, and the others decide.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
@@ -20,10 +20,10 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 
-use super::interface_choice::{InterfaceChoice, WorkingInterface};
+use super::interface_choice::{self, WorkingInterface};
 use super::interface_kind::{is_cable, is_wireless};
+use super::record::{Record, StoredRecord};
 use super::subnet::{Subnet, bits};
-use super::used_interfaces::UsedInterfaces;
 use k3s_server_settings::config::{Interfaces, IpFamily, is_global};
 
 /// The flags in `/proc/net/if_inet6` of an address that is temporary, duplicate or deprecated.
@@ -36,14 +36,17 @@ struct HostAddress {
     ip: IpAddr,
     prefix: u32,
     has_carrier: bool,
-    is_wireless: bool,
     is_short_lived: bool,
 }
 
 impl HostAddress {
     /// Returns how likely the board is to lose this address; lower is better.
     fn risk(&self) -> (bool, bool) {
-        (self.is_short_lived, self.prefix == u32::from(IpFamily::of(self.ip).bits()))
+        (self.is_short_lived, !self.has_subnet())
+    }
+
+    fn has_subnet(&self) -> bool {
+        self.prefix < u32::from(IpFamily::of(self.ip).bits())
     }
 
     const fn subnet(&self) -> Subnet {
@@ -60,7 +63,7 @@ pub struct HostNetwork {
     routes: Vec<(String, IpFamily)>,
     /// The interfaces that are up.
     links: Vec<HostLink>,
-    interfaces: UsedInterfaces,
+    stored: StoredRecord,
 }
 
 /// An interface that is up.
@@ -112,7 +115,6 @@ impl HostNetwork {
         let mut network = Self { routes, ..Self::default() };
         let is_up = |one: &InterfaceAddress| one.flags.contains(InterfaceFlags::IFF_UP);
         for one in getifaddrs().into_iter().flatten().filter(is_up) {
-            let is_wireless = is_wireless(&one.interface_name);
             let has_carrier = one.flags.contains(InterfaceFlags::IFF_RUNNING);
             if network.links.iter().all(|link| link.name != one.interface_name) {
                 network.links.push(HostLink { name: one.interface_name.clone(), has_carrier });
@@ -123,56 +125,70 @@ impl HostNetwork {
                 ip: address,
                 prefix: one.netmask.as_ref().and_then(ip).map_or(0, |it| bits(it).count_ones()),
                 has_carrier,
-                is_wireless,
                 is_short_lived: short_lived.contains(&address),
             });
         }
         network
     }
 
-    /// Reads the current state, and the interfaces that the board with this data directory has
-    /// used.
+    /// Reads the current state, and the record of the board with this data directory.
     pub fn of_board(db_dir: &Path) -> Self {
         let mut network = Self::read();
         // Most boards have no choice, and they call this every few seconds.
-        if network.routes.windows(2).any(|pair| pair[0].0 != pair[1].0) {
-            network.interfaces = UsedInterfaces::read(db_dir);
+        if network.may_have_choice() {
+            network.stored = StoredRecord::read(db_dir);
         }
         network
     }
 
-    /// Works like [`Self::of_board`], but reads the used interfaces even if there is no choice.
+    /// An interface that has lost its route counts too, because the board may still be on it.
+    fn may_have_choice(&self) -> bool {
+        let is_link = |name: &str| is_cable(name) || is_wireless(name);
+        let ipv4 = self.addresses.iter().filter(|it| it.ip.is_ipv4() && is_link(&it.interface));
+        ipv4.count() > 1 || self.routes.windows(2).any(|pair| pair[0].0 != pair[1].0)
+    }
+
+    /// Works like [`Self::of_board`], but reads the record even if there is no choice.
     pub fn with_record(db_dir: &Path) -> Self {
-        Self { interfaces: UsedInterfaces::read(db_dir), ..Self::read() }
+        Self { stored: StoredRecord::read(db_dir), ..Self::read() }
     }
 
-    /// Records that the board uses this address, and returns whether that is now on the card.
-    pub async fn record_use(db_dir: &Path, ip: IpAddr) -> bool {
-        let network = Self::with_record(db_dir);
-        let Some(interfaces) = network.interfaces_after_use_of(ip) else { return false };
-        let written = interfaces.write(db_dir).await;
-        if let Err(error) = &written {
-            tracing::debug!(%error, "cannot record the interface of {ip}; retrying");
-        }
-        written.is_ok()
+    /// Returns the interface and the subnet of one of the board's addresses.
+    pub(super) fn record_of(&self, ip: IpAddr) -> Option<Record> {
+        let own = self.addresses.iter().find(|it| it.ip == ip)?;
+        Some(Record { interface: own.interface.clone(), subnet: own.subnet() })
     }
 
-    /// Returns the record for a board that uses this address, or `None` if no interface with a
-    /// carrier has it.
-    fn interfaces_after_use_of(&self, ip: IpAddr) -> Option<UsedInterfaces> {
-        let own = self.addresses.iter().find(|it| it.ip == ip && it.has_carrier)?;
-        let mut interfaces = self.interfaces.clone();
-
-        if interfaces.used.is_empty() {
-            // Beside Wi-Fi, every cable counts: it may have got its address since the choice, or
-            // its switch may still be starting.
-            let cables = self.links.iter().filter(|link| is_cable(&link.name));
-            let awaited = cables.filter(|link| own.is_wireless || self.awaits_address(link));
-            interfaces.awaited = awaited.map(|link| link.name.clone()).collect();
+    /// Returns the record that applies to a board that has used `in_use` so far.
+    fn record(&self, in_use: Option<IpAddr>) -> Option<Record> {
+        match &self.stored {
+            StoredRecord::Missing => None,
+            StoredRecord::Unusable => self.record_of(in_use?),
+            StoredRecord::Found(record) => Some(record.clone()),
         }
-        interfaces.add_use(&own.interface, own.subnet());
+    }
 
-        Some(interfaces)
+    /// Returns the next record of a board that uses this address, or `None` if the board does not
+    /// belong there, or has only fallen back to it.
+    pub(super) fn record_after_use_of(&self, ip: IpAddr) -> Option<Record> {
+        let working = self.working(IpFamily::of(ip));
+        let home = match self.record(Some(ip)) {
+            Some(record) => interface_choice::by_record(&working, &record)?,
+            None => interface_choice::choose(&working, None)?,
+        };
+        self.record_of(ip).filter(|next| next.interface == home)
+    }
+
+    /// Returns whether `next` has a new subnet, while a cable may still lead to the cluster's.
+    pub(super) fn should_await_cable(&self, next: &Record) -> bool {
+        let record = self.record(Some(next.subnet.address));
+        record.is_none_or(|it| !it.subnet.is_same_as(next.subnet))
+            && self.has_cable_without_address()
+    }
+
+    fn has_cable_without_address(&self) -> bool {
+        let mut plugged = self.links.iter().filter(|link| is_cable(&link.name) && link.has_carrier);
+        plugged.any(|link| self.candidates(&link.name, IpFamily::V4).is_empty())
     }
 
     /// Returns the addresses of each interface that is up, with those that will last first.
@@ -201,41 +217,21 @@ impl HostNetwork {
         names.into_iter().flat_map(of_interface).collect()
     }
 
-    /// Returns whether an address is on Wi-Fi, while a cable with a default route is in its subnet.
-    fn has_cable_beside(&self, ip: IpAddr) -> bool {
-        let cables = self.candidates("", IpFamily::of(ip));
-        let mut cables = cables.into_iter().filter(|it| !it.is_wireless && it.has_carrier);
-        let wireless = self.addresses.iter().find(|it| it.ip == ip && it.is_wireless);
-        wireless.is_some_and(|wireless| {
-            cables.any(|cable| {
-                wireless.subnet().contains(cable.ip) && cable.risk() <= wireless.risk()
-            })
-        })
-    }
-
-    /// Returns the addresses that a board without `flannel-iface` may choose, in a new board's
-    /// order.
-    fn routed(&self, family: IpFamily) -> Vec<&HostAddress> {
-        let mut all = self.candidates("", family);
-        all.retain(|it| !self.has_cable_beside(it.ip));
-        all
-    }
-
-    /// Returns the inputs for the choice of the interface, for a board that has used `in_use`.
-    fn choice(&self, family: IpFamily, in_use: Option<IpAddr>) -> InterfaceChoice<'_> {
+    /// Returns the interfaces that work for one family, with the best route first.
+    fn working(&self, family: IpFamily) -> Vec<WorkingInterface<'_>> {
         let mut working: Vec<WorkingInterface<'_>> = Vec::new();
-        for address in self.routed(family) {
-            let name = address.interface.as_str();
-            if address.has_carrier && working.iter().all(|known| known.name != name) {
-                let addresses = self.addresses.iter().filter(|it| it.interface == name);
-                let subnets = addresses.map(HostAddress::subnet).collect();
-                working.push(WorkingInterface { name, subnets });
+        for address in self.candidates("", family) {
+            if address.has_carrier && working.iter().all(|known| known.name != address.interface) {
+                working.push(self.as_working(&address.interface));
             }
         }
+        working
+    }
 
-        let own = self.addresses.iter().find(|it| Some(it.ip) == in_use);
-        let in_use = own.map(|own| own.interface.as_str());
-        InterfaceChoice { working, record: &self.interfaces, in_use }
+    fn as_working<'a>(&self, name: &'a str) -> WorkingInterface<'a> {
+        let addresses = self.addresses.iter().filter(|it| it.interface == name);
+        let in_subnets = addresses.filter(|it| is_global(&it.ip) && it.has_subnet());
+        WorkingInterface { name, subnets: in_subnets.map(HostAddress::subnet).collect() }
     }
 
     /// Returns whether the board should leave an address although it still has it: for the
@@ -251,60 +247,51 @@ impl HostNetwork {
 
     /// Returns whether the board belongs on another interface than that of `own`.
     fn belongs_elsewhere(&self, own: &HostAddress) -> bool {
-        if self.routes.iter().all(|(name, _)| *name == own.interface) {
-            return false;
-        }
+        let record = self.record(Some(own.ip));
+        let mut working = self.working(IpFamily::of(own.ip));
 
         // The loss of a route or a carrier alone is no reason to leave, because the router or the
-        // switch may be restarting. A board that has only fallen back to a dead port leaves it.
-        let family = IpFamily::of(own.ip);
-        let mut repaired = self.clone();
-        repaired.routes.push((own.interface.clone(), family));
-        if self.interfaces.last_address().is_none_or(|last| last == own.ip) {
-            for address in &mut repaired.addresses {
-                address.has_carrier |= address.interface == own.interface;
-            }
+        // switch may be restarting. A board that has only fallen back to a dead port does return.
+        let is_down = working.iter().all(|it| it.name != own.interface);
+        let can_return = record.as_ref().is_some_and(|record| {
+            record.interface != own.interface
+                && interface_choice::by_record(&working, record).is_some()
+        });
+        if is_down && !can_return {
+            working.insert(0, self.as_working(&own.interface));
         }
 
-        let home = repaired.choice(family, Some(own.ip)).home();
-        self.has_cable_beside(own.ip) || home.is_some_and(|home| home != own.interface)
+        interface_choice::choose(&working, record.as_ref()) != Some(&own.interface)
     }
 
-    /// Returns whether a booting board should wait before it takes an address, because the cable of
-    /// its last run has none yet, or because the address is on Wi-Fi and a plugged cable has none.
+    /// Returns whether a booting board should wait before it takes an address, because its record
+    /// leads to no interface yet, or because the address is on Wi-Fi and a plugged cable has none.
     pub fn awaits_cable(&self, ip: IpAddr) -> bool {
-        let Some(own) = self.addresses.iter().find(|it| it.ip == ip) else { return false };
+        let working = self.working(IpFamily::of(ip));
+        let lacks_recorded = |record| interface_choice::by_record(&working, &record).is_none();
+        let is_on_wifi = self.record_of(ip).is_some_and(|own| is_wireless(&own.interface));
 
-        if let Some(last) = &self.interfaces.current
-            && is_cable(last)
-            && *last != own.interface
-            && self.choice(IpFamily::of(ip), None).successor(last).is_none()
-        {
-            return true;
-        }
-        own.is_wireless
-            && self.links.iter().any(|link| is_cable(&link.name) && self.awaits_address(link))
-    }
-
-    fn awaits_address(&self, link: &HostLink) -> bool {
-        link.has_carrier && self.candidates(&link.name, IpFamily::V4).is_empty()
+        self.record(Some(ip)).is_some_and(lacks_recorded)
+            || (is_on_wifi && self.has_cable_without_address())
     }
 
     fn best(&self, interface: &str, family: IpFamily, in_use: Option<IpAddr>) -> Option<IpAddr> {
-        let all = match (interface, self.choice(family, in_use).home()) {
-            ("", Some(home)) => self.candidates(home, family),
-            ("", None) => self.routed(family),
-            (named, _) => self.candidates(named, family),
-        };
-        // The order of the routes decides between the interfaces, and a tunnel or a rented server
-        // may have only an address with a full-length prefix.
-        let first = all.iter().find(|it| it.has_carrier).or(all.first())?;
-        let best = all.iter().filter(|it| it.interface == first.interface);
-        let best = best.min_by_key(|it| it.risk())?;
-        let stays = |it: &&&HostAddress| {
-            Some(it.ip) == in_use && it.interface == best.interface && it.risk() <= best.risk()
-        };
-        Some(all.iter().find(stays).unwrap_or(best).ip)
+        let record = self.record(in_use);
+        let all =
+            match (interface, interface_choice::choose(&self.working(family), record.as_ref())) {
+                ("", Some(home)) => self.candidates(home, family),
+                (named, _) => self.candidates(named, family),
+            };
+
+        // If no interface has a carrier, the best route decides. A tunnel or a rented server may
+        // have only an address with a full-length prefix.
+        let first = all.first()?;
+        let of_interface = all.iter().filter(|it| it.interface == first.interface);
+        let best = of_interface.min_by_key(|address| {
+            let is_recorded = record.as_ref().is_some_and(|it| it.subnet.contains(address.ip));
+            (address.risk(), Some(address.ip) != in_use, !is_recorded)
+        })?;
+        Some(best.ip)
     }
 
     /// Returns the board's address, which is IPv4 if there is one. `interface` is the value of
@@ -346,8 +333,8 @@ impl HostNetwork {
 }
 
 #[cfg(test)]
-#[path = "history_tests.rs"]
-mod history_tests;
+#[path = "situation_tests.rs"]
+mod situation_tests;
 
 #[cfg(test)]
 mod tests {
@@ -355,7 +342,7 @@ mod tests {
 
     /// Builds a network from the interfaces with default routes, and from lines such as
     /// `eth0 10.0.0.5/24`, which may end in `temporary` or `unplugged`.
-    fn network(routes: &[&str], lines: &[&str]) -> HostNetwork {
+    pub(super) fn network(routes: &[&str], lines: &[&str]) -> HostNetwork {
         let address = |line: &&str| {
             let words: Vec<_> = line.split([' ', '/']).collect();
             HostAddress {
@@ -363,7 +350,6 @@ mod tests {
                 ip: words[1].parse().unwrap(),
                 prefix: words[2].parse().unwrap(),
                 has_carrier: !words.contains(&"unplugged"),
-                is_wireless: line.starts_with("wl"),
                 is_short_lived: words.contains(&"temporary"),
             }
         };
@@ -372,36 +358,12 @@ mod tests {
             addresses: lines.iter().map(address).collect(),
             routes: of_family(IpFamily::V4).chain(of_family(IpFamily::V6)).collect(),
             links: Vec::new(),
-            interfaces: UsedInterfaces::default(),
+            stored: StoredRecord::Missing,
         }
     }
 
-    fn link(name: &str, has_carrier: bool) -> HostLink {
+    pub(super) fn link(name: &str, has_carrier: bool) -> HostLink {
         HostLink { name: name.to_owned(), has_carrier }
-    }
-
-    /// Takes a running board through several states of its network, each given as its addresses in
-    /// the order of their routes. `eth0` is always plugged in. Returns the board's interfaces.
-    fn interfaces_in_use(states: &[&[&str]]) -> String {
-        let mut interfaces = UsedInterfaces::default();
-        let mut in_use = None;
-        let mut names = Vec::new();
-
-        for lines in states {
-            let routes: Vec<_> = lines.iter().filter_map(|line| line.split(' ').next()).collect();
-            let links = vec![link("eth0", true)];
-            let now = HostNetwork { links, interfaces, ..network(&routes, lines) };
-
-            let has = |ip| now.addresses.iter().any(|it| it.ip == ip);
-            if !in_use.is_some_and(|ip| has(ip) && !now.is_superseded("", ip)) {
-                in_use = now.choose("", in_use);
-            }
-            interfaces = now.interfaces_after_use_of(in_use.unwrap()).unwrap();
-            let own = now.addresses.iter().find(|it| Some(it.ip) == in_use).unwrap();
-            names.push(own.interface.clone());
-        }
-
-        names.join(" ")
     }
 
     const CABLE: &str = "eth0 10.0.0.5/24";
@@ -438,118 +400,9 @@ mod tests {
     }
 
     #[test]
-    fn board_returns_to_the_interface_that_it_was_forced_to_leave_and_follows_no_new_one() {
-        const GUESTS: &str = "wlan0 10.5.0.6/24";
-        const VLAN: &str = "eth0.7 10.7.0.5/24";
-        const VPN: &str = "tun0 10.8.0.5/24";
-        const OTHER_LEASE: &str = "eth0 10.0.0.9/24";
-        let cases: [(&[&[&str]], &str); 15] = [
-            (&[&[CABLE, GUESTS], &[GUESTS], &[CABLE, GUESTS]], "eth0 wlan0 eth0"),
-            (&[&[CABLE, WIFI], &[WIFI], &[WIFI, CABLE]], "eth0 wlan0 eth0"),
-            (&[&[CABLE, VLAN], &[VLAN], &[OTHER_LEASE, VLAN]], "eth0 eth0.7 eth0"),
-            (&[&[CABLE], &[GUESTS, CABLE], &[GUESTS], &[GUESTS, CABLE]], "eth0 eth0 wlan0 eth0"),
-            (&[&[CABLE], &[VPN, CABLE], &[VPN], &[VPN, CABLE]], "eth0 eth0 tun0 eth0"),
-            (&[&[CABLE], &[VLAN], &[GUESTS], &[VLAN, GUESTS]], "eth0 eth0.7 wlan0 eth0.7"),
-            // DHCP on the cable is late at the first boot.
-            (&[&[GUESTS], &[CABLE, GUESTS]], "wlan0 eth0"),
-            (&[&[WIFI], &[WIFI, CABLE]], "wlan0 eth0"),
-            (&[&[VLAN], &[CABLE, VLAN], &[VLAN], &[CABLE, VLAN]], "eth0.7 eth0 eth0.7 eth0"),
-            (&[&[GUESTS], &[CABLE, GUESTS], &[VPN, CABLE, GUESTS]], "wlan0 eth0 eth0"),
-            (&[&[VLAN], &[CABLE, VLAN], &[VPN, CABLE, VLAN]], "eth0.7 eth0 eth0"),
-            // The owner prefers another interface to the cable.
-            (&[&[VLAN], &[VLAN, CABLE]], "eth0.7 eth0.7"),
-            (&[&[GUESTS, CABLE], &[CABLE], &[GUESTS, CABLE]], "wlan0 eth0 wlan0"),
-            (&[&[WIFI], &[VPN, WIFI]], "wlan0 wlan0"),
-            (&[&[GUESTS], &[CABLE], &[CABLE, GUESTS]], "wlan0 eth0 eth0"),
-        ];
-        for (states, expected) in cases {
-            assert_eq!(interfaces_in_use(states), expected, "{states:?}");
-        }
-    }
-
-    #[test]
-    fn board_follows_its_cable_to_another_interface() {
-        const GUESTS: &str = "wlan0 10.5.0.6/24";
-        const BRIDGE: &str = "br0 10.0.0.5/24";
-        const TAGGED: &str = "eth0.9 10.0.0.8/24";
-        const ADAPTER: &str = "eth1 10.0.0.7/24";
-        const DEVICES: &str = "eth0 10.6.0.5/24";
-        const VLAN: &str = "eth0.7 10.7.0.5/24";
-        let cases: [(&[&[&str]], &str); 9] = [
-            (&[&[CABLE, GUESTS], &[GUESTS], &[BRIDGE, GUESTS]], "eth0 wlan0 br0"),
-            (&[&[CABLE, GUESTS], &[GUESTS], &["end0 10.9.0.5/24", GUESTS]], "eth0 wlan0 end0"),
-            (&[&[CABLE, VLAN], &[VLAN], &[BRIDGE, VLAN]], "eth0 eth0.7 br0"),
-            (&[&[CABLE], &[VLAN, CABLE], &[VLAN], &[VLAN, CABLE]], "eth0 eth0 eth0.7 eth0"),
-            (&[&[CABLE], &[ADAPTER], &[ADAPTER, DEVICES]], "eth0 eth1 eth1"),
-            (&[&[CABLE], &[ADAPTER], &[DEVICES, ADAPTER]], "eth0 eth1 eth1"),
-            (&[&[CABLE], &[ADAPTER], &[DEVICES], &[ADAPTER, DEVICES]], "eth0 eth1 eth0 eth1"),
-            (&[&[CABLE], &[TAGGED], &[DEVICES], &[TAGGED, DEVICES]], "eth0 eth0.9 eth0 eth0.9"),
-            (&[&[WIFI], &[WIFI, ADAPTER]], "wlan0 eth1"),
-        ];
-        for (states, expected) in cases {
-            assert_eq!(interfaces_in_use(states), expected, "{states:?}");
-        }
-    }
-
-    #[test]
-    fn record_of_0_9_0_moves_no_board_from_its_cable_to_a_vlan() {
-        let interfaces =
-            serde_json::from_str(r#"{"used":["eth0","eth0.7"],"awaited":[]}"#).unwrap();
-        let lines = ["eth0.7 10.7.0.5/24", "eth0 10.0.0.5/24"];
-        let network = HostNetwork { interfaces, ..network(&["eth0.7", "eth0"], &lines) };
-
-        assert!(!network.is_superseded("", "10.0.0.5".parse().unwrap()));
-        assert!(network.is_superseded("", "10.7.0.5".parse().unwrap()));
-    }
-
-    #[test]
-    fn record_of_0_9_0_moves_no_board_to_another_cable() {
-        let interfaces = serde_json::from_str(r#"{"used":["eth0","eth1"],"awaited":[]}"#).unwrap();
-        let lines = ["eth1 10.6.0.5/24", CABLE];
-        let mut network = HostNetwork { interfaces, ..network(&["eth1", "eth0"], &lines) };
-        let in_use = "10.0.0.5".parse().unwrap();
-        assert!(!network.is_superseded("", in_use));
-
-        network.interfaces = network.interfaces_after_use_of(in_use).unwrap();
-        assert_eq!(network.choose("", None), Some(in_use));
-    }
-
-    #[test]
-    fn record_of_0_9_0_keeps_no_board_on_wifi() {
-        let interfaces = serde_json::from_str(r#"{"used":["eth0","wlan0"],"awaited":[]}"#).unwrap();
-        let lines = ["br0 10.0.0.5/24", "wlan0 10.5.0.6/24"];
-        let mut network = HostNetwork { interfaces, ..network(&["br0", "wlan0"], &lines) };
-        let in_use = "10.5.0.6".parse().unwrap();
-        network.interfaces = network.interfaces_after_use_of(in_use).unwrap();
-
-        assert!(network.is_superseded("", in_use));
-        assert_eq!(network.choose("", Some(in_use)), "10.0.0.5".parse().ok());
-    }
-
-    #[test]
     fn no_cable_supersedes_the_address_of_flannel_iface() {
         let network = network(&["eth0", "wlan0"], &[CABLE, WIFI]);
         assert!(!network.is_superseded("wlan0", [10, 0, 0, 6].into()));
-    }
-
-    #[test]
-    fn booting_board_awaits_its_last_cable_unless_another_one_is_in_that_subnet() {
-        let last_run = network(&["eth0"], &[CABLE]);
-        let interfaces = last_run.interfaces_after_use_of([10, 0, 0, 5].into()).unwrap();
-
-        for (line, expected) in [("eth1 10.6.0.5/24", true), ("eth1 10.0.0.7/24", false)] {
-            let interfaces = interfaces.clone();
-            let network = HostNetwork { interfaces, ..network(&["eth1"], &[line]) };
-            assert_eq!(network.awaits_cable(network.addresses[0].ip), expected, "{line}");
-        }
-    }
-
-    #[test]
-    fn board_stays_on_a_cable_that_has_lost_only_its_carrier() {
-        let mut network = network(&["eth0", "wlan0"], &[CABLE, "wlan0 10.5.0.6/24"]);
-        network.interfaces.used = vec!["eth0".to_owned(), "wlan0".to_owned()];
-        network.addresses[0].has_carrier = false;
-        assert!(!network.is_superseded("", network.addresses[0].ip));
     }
 
     #[test]

@@ -14,7 +14,3 @@ pub(super) fn is_cable(interface: &str) -> bool {
     (is_lan_interface(interface) && !is_wireless(interface))
         || OTHER_PREFIXES.iter().any(|prefix| interface.starts_with(prefix))
 }
-
-pub(super) fn is_vlan(interface: &str) -> bool {
-    interface.contains('.') || interface.starts_with("vlan")
-}

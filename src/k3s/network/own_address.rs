@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
 use crate::network::address_choice::HostNetwork;
+use crate::network::recorder::SubnetRecorder;
+use crate::service::runs;
 use k3s_server_base::backoff::Backoff;
 use k3s_server_base::env::Clock;
 use k3s_server_base::env::small_file;
@@ -116,26 +118,34 @@ impl Supersession {
     }
 }
 
+/// Returns whether K3s has reported that it is ready, which an agent does once it has its Node.
+fn has_joined(handover: &Path) -> bool {
+    runs::current(handover).is_ok_and(|run| !run.is_empty()) && !runs::is_starting(handover)
+}
+
 /// Watches the addresses for as long as the daemon runs. Without systemd, this does nothing.
 pub async fn follow(config: &Config, clock: &dyn Clock) {
     let Some(handover) = run_dir::of_handover() else { return };
     let mut watch = Watch::default();
     let mut supersession = Supersession::new();
-    let mut recorded = None;
+    let mut recorder: Option<SubnetRecorder> = None;
     let db_dir = &config.db_dir;
     let interface = config.text("flannel-iface");
-    // On a server, the datastore records the interface.
+    // On a server, the datastore records the subnet.
     let is_worker = config.boolean("agent");
 
     loop {
         task_health::rest(clock, INTERVAL).await;
         let Some(noted) = noted(&handover) else { continue };
-        if is_worker && recorded != Some(noted) && HostNetwork::record_use(db_dir, noted).await {
-            recorded = Some(noted);
+        let network = HostNetwork::of_board(db_dir);
+        if is_worker {
+            recorder.take_if(|it| it.address() != noted);
+            let recorder = recorder.get_or_insert_with(|| SubnetRecorder::new(noted, clock.now()));
+            recorder.update(db_dir, &network, clock.now(), || has_joined(&handover)).await;
         }
 
         let Some(mut usable) = addresses() else { continue };
-        let is_superseded = HostNetwork::of_board(db_dir).is_superseded(interface, noted);
+        let is_superseded = network.is_superseded(interface, noted);
         if supersession.is_due(clock.now(), noted, is_superseded) {
             usable.remove(&noted);
         }

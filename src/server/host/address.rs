@@ -39,6 +39,7 @@ use k3s_server_cluster::identity::Identity;
 use k3s_server_cluster::join;
 use k3s_server_data::recovery::instance_end::{AfterInstance, stopped};
 use k3s_server_k3s::network::address_choice::HostNetwork;
+use k3s_server_k3s::network::recorder::SubnetRecorder;
 use k3s_server_settings::config::{Config, Interfaces};
 
 /// The interval at which the host's addresses are checked.
@@ -131,15 +132,6 @@ fn recorded(config: &Config, env: &Env) -> Option<IpAddr> {
     Some(url.strip_prefix("https://")?.parse::<SocketAddr>().ok()?.ip())
 }
 
-/// Returns whether the server should remember the interface of its address: the cluster lists that
-/// address, and the server is not about to leave it. Once its cable is back, a server reaches the
-/// cluster from any address, which says nothing about that address's network.
-fn is_established(config: &Config, env: &Env, address: IpAddr) -> bool {
-    let interface = config.text("flannel-iface");
-    recorded(config, env).is_none_or(|listed| listed == address)
-        && !HostNetwork::of_board(&config.db_dir).is_superseded(interface, address)
-}
-
 /// Returns the configuration for a start, with the server's previous address if it still applies.
 pub(crate) fn resume(config: &Config, env: &Env) -> Config {
     let Some(previous) = recorded(config, env) else { return config.clone() };
@@ -217,14 +209,8 @@ impl AddressWatcher {
         tokio::pin!(stopped);
         let current = config.node_ips.first().copied();
         let mut follow = AddressTracker::new(current, SETTLE.max(pause));
-        let mut unrecorded = if is_found(&config) { current } else { None };
+        let mut recorder = current.map(|address| SubnetRecorder::new(address, clock.now()));
         loop {
-            if let Some(address) = unrecorded
-                && is_established(&config, &env, address)
-                && HostNetwork::record_use(&config.db_dir, address).await
-            {
-                unrecorded = None;
-            }
             tokio::select! {
                 () = &mut stopped => return AfterInstance::Stop,
                 () = clock.sleep(POLL_INTERVAL) => {}
@@ -233,6 +219,10 @@ impl AddressWatcher {
                 continue;
             }
             let network = HostNetwork::of_board(&config.db_dir);
+            if let Some(recorder) = &mut recorder {
+                let is_listed = || recorded(&config, &env) == current;
+                recorder.update(&config.db_dir, &network, clock.now(), is_listed).await;
+            }
             let seen = observe(&network, config.text("flannel-iface"), current);
             if let Some(to) = follow.record_addresses(clock.now(), &seen) {
                 let before = current.map_or_else(|| "none".to_owned(), |before| before.to_string());

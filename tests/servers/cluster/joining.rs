@@ -327,7 +327,7 @@ fn lease_address(lan: &Lan, interface: &str) {
 fn wait_for_record(machine: &mut Machine, interface: &str) {
     machine.wait_until(&format!("has recorded {interface}"), |it| {
         let record = fs::read_to_string(it.db_dir().join("interfaces.json")).unwrap_or_default();
-        record.contains(&format!(r#""current":"{interface}""#))
+        record.contains(&format!(r#""interface":"{interface}""#))
     });
 }
 
@@ -336,6 +336,73 @@ fn wait_for_move(machine: &mut Machine, address: &str) {
         let changes = it.logged(EventId::MembersChanged);
         changes.iter().any(|entry| entry.contains(&format!("to {address};")))
     });
+}
+
+fn wait_for_listing(machine: &mut Machine, address: &str) {
+    machine.wait_until(&format!("is listed at {address}"), |it| {
+        let changes = it.logged(EventId::MembersChanged);
+        changes.iter().any(|entry| entry.contains(&format!("https://{address}:2380")))
+    });
+}
+
+#[test]
+fn as_root_single_server_returns_from_a_second_cable_although_its_route_is_now_worse() {
+    let lan = Lan::new(1);
+    let mut cluster = Cluster::that_finds_addresses(&lan, 1);
+    let machine = &mut cluster.machines[0];
+    wait_for_record(machine, "eth0");
+    add_second_network(&lan, "eth1", 50);
+
+    lan.take_address(0);
+    wait_for_listing(machine, SECOND_ADDRESS);
+    // The server must have had the time to record the second network.
+    thread::sleep(Duration::from_secs(5));
+    lease_address(&lan, "eth0");
+
+    wait_for_listing(machine, &lan.address(0).to_string());
+}
+
+#[test]
+fn as_root_server_on_wifi_stays_beside_a_cable_into_another_network() {
+    let lan = Lan::new(2);
+    let line = "ip link set eth0 down; ip link set eth0 name wlan0; ip link set wlan0 up
+                ip route add default via 10.77.1.254 metric 600
+                ip route add 10.77.0.0/16 via 10.77.1.254";
+    lan::run(lan.place(0).own, line);
+    let mut cluster = Cluster::that_finds_addresses(&lan, 2);
+    let machine = &mut cluster.machines[0];
+    wait_for_record(machine, "wlan0");
+
+    add_second_network(&lan, "usb0", 100);
+    machine.stop();
+    machine.up();
+
+    machine.put("beside", "the adapter");
+    let url = format!("https://{}:2379", lan.address(0));
+    assert!(machine.logged(EventId::Ready).last().unwrap().contains(&url));
+}
+
+#[test]
+fn as_root_server_with_an_earlier_record_keeps_its_address_beside_a_better_route() {
+    let lan = Lan::new(1);
+    let mut cluster = Cluster::that_finds_addresses(&lan, 1);
+    let machine = &mut cluster.machines[0];
+    lan.take_address(0);
+    lease_address(&lan, "eth0");
+    wait_for_record(machine, "eth0");
+    add_second_network(&lan, "eth1", 50);
+
+    let own = lan.address(0);
+    let subnets = format!(r#""subnets":{{"eth0":{{"address":"{own}","prefix":24}}}}"#);
+    for fields in [format!(r#","current":"eth0",{subnets}"#), String::new()] {
+        machine.stop();
+        let record = format!(r#"{{"used":["eth1","eth0"],"awaited":[]{fields}}}"#);
+        fs::write(machine.db_dir().join("interfaces.json"), record).unwrap();
+        machine.up();
+
+        wait_for_record(machine, "eth0");
+        assert_eq!(listed_address(machine), format!("https://{own}:2380"));
+    }
 }
 
 #[test]
@@ -347,7 +414,7 @@ fn as_root_server_returns_from_a_second_network_to_its_cable_in_a_bridge() {
     add_second_network(&lan, "wlan0", 600);
 
     lan.take_address(0);
-    wait_for_record(machine, "wlan0");
+    wait_for_listing(machine, SECOND_ADDRESS);
     let bridge = "ip link add br0 type bridge; ip link set eth0 master br0; ip link set br0 up";
     lan::run(lan.place(0).own, bridge);
     lease_address(&lan, "br0");

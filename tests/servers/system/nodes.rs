@@ -126,6 +126,37 @@ fn k3s_follows_its_board_to_a_new_address() {
     assert!(server.value("/registry/minions/pi-1").contains("10.88.0.21"));
 }
 
+#[test]
+fn worker_returns_from_a_second_cable_although_its_route_is_now_worse() {
+    const AGENT: &str = "k3s-agent.service";
+    let lab = cluster(1, 1, "");
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+    let output_has = |line: &str, text: &str| worker.command(&["sh", "-c", line]).1.contains(text);
+    let uses = |address| {
+        until(address, || output_has("cat /run/k3s-server-handover/own-address", address));
+        ready(worker, AGENT);
+    };
+    worker.write(CONFIG, server.run(&["k3s-server", "config", "new-board", "--worker"]));
+    worker.run(&["systemctl", "start", UNIT]);
+    until("the subnet is recorded", || {
+        output_has("cat /var/lib/k3s-server/interfaces.json", "10.88.0.2")
+    });
+
+    worker.shell(
+        "ip link add eth1 type veth peer name devices; ip link set devices up; ip link set eth1 up
+         ip address add 10.89.0.2/24 dev eth1; ip route add default via 10.89.0.254 metric 101
+         ip -4 address flush eth0",
+    );
+    uses("10.89.0.2");
+    // The daemon must have had the time to record the second network.
+    std::thread::sleep(std::time::Duration::from_secs(7));
+    worker.shell(
+        "ip address add 10.88.0.2/24 dev eth0; ip route add default via 10.88.0.254 metric 102",
+    );
+
+    uses("10.88.0.2");
+}
+
 /// The firewall rule stands for the datastore's own restart at the new address, and makes it
 /// coincide with the handover.
 #[test]
