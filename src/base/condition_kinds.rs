@@ -158,6 +158,8 @@ kinds! {
     UpgradeBarred = "upgrade-barred",
     /// A board lacks an upgrade that other boards have.
     UpgradeMissed = "upgrade-missed",
+    /// An upgrade within the last day has left out a part of the check around its steps.
+    UpgradeUnchecked = "upgrade-unchecked",
     /// Two windows of `auto-upgrade` have not updated a board, or could not look for a K3s patch.
     AutoUpgradeOverdue = "auto-upgrade-overdue",
     /// Another device on the network is using the cluster address.

@@ -322,6 +322,7 @@ fn show_json(rollout: Option<&Rollout>, view: &RolloutView, out: &mut dyn Write)
             "turn": rollout.current_node(),
             "cordoned": rollout.cordoned,
             "unchecked_pods": rollout.unchecked_pods,
+            "omitted_tests": rollout.omitted_tests,
             "already_failing": rollout.already_failing,
             "skipped": rollout.skipped_boards(),
             "will_retry": rollout.awaits_retry(),

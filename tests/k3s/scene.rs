@@ -98,8 +98,16 @@ impl<'a> Scene<'a> {
         until(id, || self.messages.since(self.began).iter().any(|sent| sent.1 == id));
     }
 
+    /// Returns the notifications of this event. `upgrade-unchecked` is left out, because it follows
+    /// every upgrade without CoreDNS, and may belong to the previous event.
+    pub fn notifications(&self) -> Vec<(Instant, String)> {
+        let mut sent = self.messages.since(self.began);
+        sent.retain(|(_, id)| id != "upgrade-unchecked");
+        sent
+    }
+
     fn assert_notifications(&self, expected: &[&str]) {
-        let sent = || self.messages.since(self.began);
+        let sent = || self.notifications();
         // The notification of a past event has no end, and may belong to the previous event.
         for (at, id) in sent().iter().filter(|(_, id)| id != "restored" && id != "token-changed") {
             assert!(expected.contains(&&**id), "{id} was notified; expected only {expected:?}");

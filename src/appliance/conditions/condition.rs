@@ -86,6 +86,7 @@ impl Condition {
             || self.is(Kind::DataSetAside)
             || self.is(Kind::TokenChanged)
             || self.is(Kind::BoardJoined)
+            || self.is(Kind::UpgradeUnchecked)
     }
 
     /// Returns whether the operator needs to act, which is true for warnings and critical

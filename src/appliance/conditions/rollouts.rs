@@ -11,6 +11,7 @@ use crate::rollout::leader::rules::{barring, waiting};
 use crate::rollout::record::error::harmful_update_remedy;
 use crate::rollout::record::timeouts::Timeouts;
 use crate::rollout::record::upgrade::Upgrade;
+use crate::rollout::record::view::UncheckedUpgrade;
 use crate::rollout::record::window::OverdueUpgrades;
 use crate::rollout::{
     MissCause, MissedUpgrade, Rollout, RolloutBoard, RolloutState, RolloutView, StepResult,
@@ -45,7 +46,20 @@ pub(crate) fn evaluate(view: &RolloutView) -> Vec<Finding> {
     let mut lacking: Vec<_> = unplanned.map(|it| missed(it, view)).collect();
     lacking.sort_by_key(|finding| finding.severity == Severity::Notice);
     found.extend(lacking);
+    found.extend(view.unchecked_upgrade.as_ref().map(unchecked));
     found
+}
+
+fn unchecked(upgrade: &UncheckedUpgrade) -> Finding {
+    let notes: Vec<_> = upgrade.notes.iter().map(|note| one_line(note)).collect();
+    let sentence = format!(
+        "The rollout \"{}\" has left out checks. {}",
+        one_line(&upgrade.name),
+        notes.join(" ").trim_end_matches('.')
+    );
+    let fix = "check that your apps work; \"The check around a step\" in the manual's \
+               reference/rollouts.md says what each test needs";
+    Finding::new(Kind::UpgradeUnchecked, sentence, fix).with(Severity::Notice)
 }
 
 /// Returns the unfinished rollouts, in the order in which `rollout resume` reaches them.

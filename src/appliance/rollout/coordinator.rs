@@ -19,6 +19,7 @@ use super::record::error::RolloutError;
 use super::record::job::{BoardState, JobOrder, JobTask, RolloutJob};
 use super::record::plan::{Origin, RegisteredWorkers, Rollout, RolloutPlan};
 use super::record::settings::{BoardSettings, SealedChange, SettingsChange};
+use super::record::unchecked::UncheckedWatch;
 use super::record::view::{RolloutBoard, RolloutReport, RolloutView};
 use crate::boards::poweroff_files;
 use crate::boards::record::{self, RecordError, RevisedRecord};
@@ -65,6 +66,7 @@ struct LoopState {
     workers_reviewed: Option<Instant>,
     /// The rollout summary that was logged last.
     logged: Option<String>,
+    unchecked: UncheckedWatch,
 }
 
 /// The data that one iteration reads from the store.
@@ -126,6 +128,7 @@ impl RolloutCoordinator {
             is_leaving: false,
             workers_reviewed: None,
             logged: None,
+            unchecked: UncheckedWatch::default(),
         };
         let mut changes = self.boards.changes();
         loop {
@@ -257,6 +260,7 @@ impl RolloutCoordinator {
             worker_versions: versions.collect(),
             backlog: rollout.as_ref().map(|it| it.backlog.clone()).unwrap_or_default(),
             rollout: rollout.filter(|it| !it.is_over()),
+            unchecked_upgrade: loop_state.unchecked.observe(record, self.node.env().clock.now()),
         }
     }
 

@@ -66,7 +66,7 @@ impl World {
         };
         let peers =
             Peers { is_tunnelled: true, from_pod, from_board: Some(running.clone()), running };
-        Network { policies: Some(0), peers, dns: None }
+        Network { policies: Some(0), peers, ..Network::default() }
     }
 
     /// Returns the Nodes that the order of a board's job names, and its own.

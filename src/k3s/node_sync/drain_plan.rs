@@ -16,8 +16,7 @@
 
 use serde_json::Value as Json;
 
-use crate::objects::json::{self, items, text};
-use crate::objects::placement::has_labels;
+use crate::objects::json::{self, items, selects, text};
 use crate::objects::schema::NodeObject;
 
 /// Controllers that are built into Kubernetes and replace an evicted pod.
@@ -278,15 +277,6 @@ fn is_pinned(pod: &Json, volumes: &[&Json], node: &str, nodes: &[NodeObject]) ->
     let fits =
         |other: &NodeObject| other.takes(&spec) && affinities.iter().all(|it| other.matches(it));
     !nodes.is_empty() && !nodes.iter().filter(|other| other.metadata.name != node).any(fits)
-}
-
-/// Evaluates a `LabelSelector`. An absent selector matches nothing, and an empty one everything.
-fn selects(selector: &Json, pod: &Json) -> bool {
-    let labels = json::labels(&pod["metadata"]["labels"]);
-    let rules = json::requirements(&selector["matchExpressions"]);
-    selector.is_object()
-        && has_labels(&labels, &json::labels(&selector["matchLabels"]))
-        && rules.iter().all(|rule| rule.holds(labels.get(&rule.key)))
 }
 
 #[cfg(test)]

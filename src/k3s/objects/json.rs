@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::Value as Json;
 
 use super::app::AppPod;
+use super::placement::has_labels;
 use super::progress::{ContainerStatus, PodProgress};
 use super::schema::{
     NodeObject, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, ObjectCondition,
@@ -35,6 +36,15 @@ pub fn requirements(list: &Json) -> Vec<NodeSelectorRequirement> {
         values: items(&rule["values"]).iter().map(text).collect(),
     };
     items(list).iter().map(requirement).collect()
+}
+
+/// Evaluates a `LabelSelector`. An absent selector matches nothing, and an empty one everything.
+pub fn selects(selector: &Json, pod: &Json) -> bool {
+    let of_pod = labels(&pod["metadata"]["labels"]);
+    let rules = requirements(&selector["matchExpressions"]);
+    selector.is_object()
+        && has_labels(&of_pod, &labels(&selector["matchLabels"]))
+        && rules.iter().all(|rule| rule.holds(of_pod.get(&rule.key)))
 }
 
 /// Converts a `NodeSelector`, if there is one.

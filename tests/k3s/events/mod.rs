@@ -280,6 +280,11 @@ pub const EVENTS: &[Event] = &[
         network_updates::harmful_reboots,
     ),
     with_addons(
+        "default-deny",
+        "`upgrade` under a default deny, and with the manual's policy",
+        network_updates::default_deny,
+    ),
+    with_addons(
         "windows",
         "`auto-upgrade` with a good update, and one that breaks the runtime",
         windows::good_and_bad_update,

@@ -72,6 +72,42 @@ pub fn harmful_reboots(scene: &mut Scene<'_>) {
     clean_up(scene);
 }
 
+/// Returns the policy of the manual that allows the test pod's traffic.
+fn policy_of_the_manual() -> &'static str {
+    let manual = include_str!("../../../docs/reference/rollouts.md");
+    let mut blocks = manual.split("```").filter_map(|block| block.strip_prefix("yaml"));
+    blocks.find(|block| block.contains("kind: NetworkPolicy")).unwrap()
+}
+
+/// The lab's K3s enforces no policy, so CoreDNS needs no exception.
+pub fn default_deny(scene: &mut Scene<'_>) {
+    const DENY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, \
+        metadata: {name: deny, namespace: kube-system}, \
+        spec: {podSelector: {}, policyTypes: [Ingress, Egress]}}";
+    let apply = |scene: &Scene<'_>, policy: &str| {
+        scene.host(0).write("/root/policy.yaml", format!("---\n{policy}"));
+        scene.host(0).shell("kubectl apply --filename=/root/policy.yaml");
+    };
+    prepare(scene);
+    apply(scene, DENY);
+
+    harmless_upgrade(scene, 2);
+    let status = scene.run(&["rollout", "status"]);
+    assert_mentions(&status, &[&BOARDS.join(", "), "NetworkPolicy"]);
+    scene.wait_for_notification("upgrade-unchecked");
+
+    apply(scene, policy_of_the_manual());
+    upgrade(scene, 3, FORWARD.dropped, Begins::AtOnce);
+    follow_rollout(scene, "stopped");
+    assert_stopped(scene, 3, boards_with(scene, 3)[0], &FORWARD);
+
+    harmless_upgrade(scene, 4);
+    let omitted = scene.rollout_status()["rollout"]["omitted_tests"].to_string();
+    assert!(!omitted.contains("NetworkPolicy"), "{omitted}");
+    scene.host(0).shell("kubectl --namespace=kube-system delete networkpolicies --all");
+    clean_up(scene);
+}
+
 /// Upgrades to the versions 3 to 7, and returns the only board that they have reached.
 fn try_each_harm(scene: &mut Scene<'_>, begins: Begins) -> usize {
     let mut first_harmed = None;
@@ -217,7 +253,8 @@ fn harmless_upgrade(scene: &mut Scene<'_>, version: u32) {
 fn good_upgrade(scene: &mut Scene<'_>, version: u32) {
     harmless_upgrade(scene, version);
 
-    assert_eq!(scene.messages.since(scene.began), []);
+    assert_eq!(scene.notifications(), []);
+    assert!(!scene.run(&["rollout", "status"]).contains("Not checked on"));
     for host in &scene.lab.hosts {
         let state = host.run(&["cat", "/var/lib/k3s-server-turn/pod-check.json"]);
         let before = &serde_json::from_str::<serde_json::Value>(&state).unwrap()["before"];

@@ -97,7 +97,7 @@ pub fn poweroff(scene: &mut Scene<'_>) {
     assert_eq!(output.matches("is powering off").count(), BOARDS.len(), "{output}");
     (0..BOARDS.len()).for_each(|at| scene.lab.hosts[at].wait_for_poweroff());
     scene.note(format!("all off after {} s", scene.began.elapsed().as_secs()));
-    assert_eq!(scene.messages.since(scene.began), [], "notifications were sent");
+    assert_eq!(scene.notifications(), [], "notifications were sent");
     (0..BOARDS.len()).rev().for_each(|at| scene.power_on(at));
     databases.into_iter().for_each(|postgres| postgres.assert_stopped_cleanly(scene));
 }

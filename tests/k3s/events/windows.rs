@@ -53,7 +53,7 @@ fn good_window(scene: &mut Scene<'_>) {
     assert_eq!(boards_with(scene, 2).len(), BOARDS.len());
     assert_eq!(scene.rollout_status()["rollout"]["unchecked_pods"], serde_json::json!({}));
     scene.wait_until_well();
-    assert_eq!(scene.messages.since(scene.began), []);
+    assert_eq!(scene.notifications(), []);
     scene.note(format!("the good window took {} s", scene.began.elapsed().as_secs()));
 }
 

@@ -1,14 +1,15 @@
 //! The check that what worked before a rollout step still works after it.
 
 use k3s_server::k3s::objects::stored;
+use serde_json::{Value as Json, json};
 
 use crate::support::events::assert_mentions;
 use crate::system::applying::DROPIN;
 use crate::system::fake;
-use crate::system::host::{Host, until};
+use crate::system::host::{Host, UNIT, until};
 use crate::system::lab::Lab;
 use crate::system::rollouts::{
-    TURN, WRAPPER, assert_stopped, cluster, set_step_timeout, status, succeeds,
+    TURN, WRAPPER, assert_stopped, cluster, follow, set_step_timeout, status, succeeds,
 };
 use crate::system::scenario::CONFIG;
 use crate::system::upgrading::repository::{Repository, package};
@@ -34,7 +35,11 @@ esac
 "#;
 
 fn server_with_kubelet() -> Lab {
-    let lab = cluster(1, 0);
+    with_kubelet(cluster(1, 0))
+}
+
+/// Gives the first host a kubelet.
+fn with_kubelet(lab: Lab) -> Lab {
     let host = &lab.hosts[0];
     let records_start = format!("[ \"$1\" != server ] || cp {DROPIN} /run/started-with\n");
     fake::install(host, WRAPPER.replacen('\n', &format!("{KUBELET}{records_start}"), 1));
@@ -180,4 +185,93 @@ fn add_on_and_app_must_return_from_the_reboot_after_an_update() {
     until("the app has returned", || host.value("/k3s-server/drained-apps").is_empty());
     host.shell(&format!("rm /run/dns-fails; systemctl restart {TURN}"));
     succeeds(host, &["rollout", "resume"]);
+}
+
+/// The response to the query for the pod network's objects, which precedes [`KUBELET`].
+const OBJECTS: &str = r#"
+case $* in
+*networkpolicies*) cat /objects.json; exit ;;
+esac
+"#;
+
+fn serve_objects(host: &Host, objects: &[Json]) {
+    fake::install(host, WRAPPER.replacen('\n', &format!("{OBJECTS}{KUBELET}"), 1));
+    host.write(&format!("{AGENT}/k3scontroller.kubeconfig"), "");
+    host.write("/objects.json", json!({ "items": objects }).to_string());
+}
+
+/// Installs a package on the host, and offers an update with this installation script.
+fn offer_update(host: &Host, repository: &Repository, postinst: &str) {
+    host.write("/root/first.deb", package("firewall", 1, &[]));
+    host.shell("dpkg --install /root/first.deb");
+    repository.publish("firewall", 2, &[("postinst", postinst)]);
+}
+
+#[test]
+fn tests_that_a_network_policy_prevents_are_named_in_the_summary_the_status_and_a_notification() {
+    let lab = server_with_kubelet();
+    let repository = Repository::of(&lab.hosts);
+    let host = &lab.hosts[0];
+    host.write("/srv/cgi-bin/note", "#!/bin/sh\nhead -c $CONTENT_LENGTH >>/run/notes; echo\n");
+    host.shell(&format!(
+        "touch /run/notes; chmod +x /srv/cgi-bin/note
+         systemd-run --quiet busybox httpd -f -p 8080 -h /srv
+         echo 'notify-url: http://127.0.0.1:8080/cgi-bin/note' >>{CONFIG}; systemctl restart {UNIT}"
+    ));
+    let spec = json!({ "podSelector": {}, "policyTypes": ["Ingress", "Egress"] });
+    serve_objects(host, &[json!({ "kind": "NetworkPolicy", "spec": spec })]);
+    offer_update(host, &repository, "true");
+
+    let summary = succeeds(host, &["upgrade"]);
+
+    let omitted = &status(host)["rollout"]["omitted_tests"]["pi-1"][0]["phrase"];
+    let omitted = omitted.as_str().unwrap();
+    assert_mentions(omitted, &["NetworkPolicy", "k3s-server.io/test-pod"]);
+    assert_mentions(&summary, &[omitted]);
+    assert_mentions(&host.run(&["k3s-server", "rollout", "status"]), &[omitted]);
+    let notes = || host.run(&["cat", "/run/notes"]);
+    until("the operator is notified", || notes().contains("upgrade-unchecked"));
+    assert_mentions(&notes(), &[omitted]);
+}
+
+fn node(number: u8) -> Json {
+    json!({
+        "kind": "Node",
+        "metadata": {
+            "name": format!("pi-{number}"),
+            "annotations": { "flannel.alpha.coreos.com/backend-type": "vxlan" },
+        },
+        "spec": { "podCIDR": format!("10.42.{number}.0/24") },
+        "status": {
+            "addresses": [{ "type": "InternalIP", "address": format!("10.88.0.{number}") }],
+            "conditions": [{ "type": "Ready", "status": "True" }],
+        },
+    })
+}
+
+/// A route stands for the tunnel. The update also makes the worker's Node unready at once.
+#[test]
+fn update_that_cuts_the_only_server_off_from_its_worker_stops_with_the_way_back() {
+    let lab = with_kubelet(cluster(1, 1));
+    let repository = Repository::of(&lab.hosts);
+    let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
+    worker.shell(
+        "ip address add 10.42.2.0/32 dev eth0; systemd-run --quiet busybox httpd -f -p 10250",
+    );
+    server.shell(&format!(
+        "ip route add 10.42.2.0/24 via 10.88.0.2
+         echo '# {AGENT}/etc/cni/net.d' >>{AGENT}/etc/containerd/config.toml"
+    ));
+    server.write(&format!("{AGENT}/etc/flannel/net-conf.json"), "{}");
+    serve_objects(server, &[node(1), node(2)]);
+    let harm =
+        "iptables -A INPUT -s 10.42.0.0/16 -j DROP; iptables -A INPUT -i eth0 -p tcp --syn -j DROP
+                sed -i s/True/Unknown/2 /objects.json";
+    offer_update(server, &repository, harm);
+
+    let (code, output) = follow(server, &["upgrade"]);
+
+    assert_ne!(code, 0, "{output}");
+    assert_stopped(server, &["pi-1", "10.88.0.2"]);
+    assert_mentions(&output, &["apt-get install PACKAGE=VERSION", "k3s-server reboot pi-1"]);
 }

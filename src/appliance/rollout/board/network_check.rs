@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::rollout::record::check::{Baseline, Before, CheckResult, NetworkBaseline};
+use crate::rollout::record::check::{Baseline, Before, CheckResult, NetworkBaseline, PodObstacle};
 
 /// The tests that an observation includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +44,10 @@ impl NetworkTests {
 pub struct Network {
     /// See [`NetworkBaseline::policies`].
     pub policies: Option<u32>,
+    /// The reason why the tests of the pod have not run.
+    pub obstacle: Option<PodObstacle>,
+    /// Whether the cluster has another Node.
+    pub has_peers: bool,
     pub peers: Peers,
     /// The state of the cluster's DNS, or `None` if it was not tested or has no ready pod.
     pub dns: Option<Dns>,
@@ -147,6 +151,7 @@ impl Network {
                 .as_ref()
                 .is_some_and(|it| it.works_across_boards(&self.peers)),
             policies: self.policies,
+            obstacle: self.obstacle,
         }
     }
 }

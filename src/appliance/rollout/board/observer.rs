@@ -9,7 +9,7 @@ use super::leftovers;
 use super::network_check::{self, Network, NetworkTests};
 use super::pod_network::{self, PodNamespace, Targets};
 use super::step_check::{self, AddOnPod, AddOns, Answer, Observation};
-use crate::rollout::record::check::{Baseline, Before, ChangeKind, CheckResult};
+use crate::rollout::record::check::{Baseline, Before, ChangeKind, CheckResult, PodObstacle};
 use crate::rollout::record::timeouts::Timeouts;
 use k3s_server_base::env::Env;
 use k3s_server_base::timings::Timings;
@@ -145,7 +145,10 @@ impl Observer<'_> {
         is_final: impl Fn(&Result<Network, String>) -> bool,
     ) -> Result<Network, String> {
         let kubectl = match Kubectl::of_network_controllers(self.config) {
-            None => return Ok(Network::default()),
+            None => {
+                let obstacle = Some(PodObstacle::NoCredentials);
+                return Ok(Network { obstacle, ..Network::default() });
+            }
             Some(_) if tests == NetworkTests::NONE => return Ok(Network::default()),
             Some(kubectl) if BoardRole::of(self.config).is_worker() => kubectl,
             // Before K3s 1.32, the network controllers may not list Nodes.
@@ -155,9 +158,9 @@ impl Observer<'_> {
         let has_flannel = has_run_flannel(&self.config.data_dir);
 
         let probe = || {
-            let namespace = pod.as_ref().map_or(Ok(None), |pod| namespace_of(pod, tests))?;
+            let namespace = namespace_of(pod.as_ref(), tests)?;
             let targets = Targets::fetch(&kubectl, &own_node, has_flannel)?;
-            pod_network::probe(namespace.as_ref(), &targets, tests)
+            pod_network::probe(namespace.as_ref().map_err(|it| *it), &targets, tests)
         };
         self.poll(limit, || probe().map_err(|error| error.to_string()), is_final)
     }
@@ -263,24 +266,28 @@ fn without_node(node: Answer) -> Observation {
     Observation { node, pod, add_ons: Err(why.to_owned()), network: Ok(Network::default()) }
 }
 
-/// Returns the network of the test pod, if it can be tested.
-fn namespace_of(pod: &StartedPod<'_>, tests: NetworkTests) -> io::Result<Option<PodNamespace>> {
+/// Returns the network of the test pod, or the reason why it is not tested.
+fn namespace_of(
+    pod: Option<&StartedPod<'_>>,
+    tests: NetworkTests,
+) -> io::Result<Result<PodNamespace, PodObstacle>> {
+    let Some(pod) = pod else { return Ok(Err(PodObstacle::NoPod)) };
+
     // After a change such as of flannel's backend, pods may be cut off until every board has
     // rebooted.
     if leftovers::is_reboot_needed() {
-        tracing::info!("the test pod's network is not tested, because settings await a reboot");
-        return Ok(None);
+        return Ok(Err(PodObstacle::RebootNeeded));
     }
 
     let process = pod.process().ok_or_else(|| io::Error::other("its process was not found"));
     match process.and_then(|process| PodNamespace::of_process(&process)) {
-        Ok(namespace) => Ok(Some(namespace)),
+        Ok(namespace) => Ok(Ok(namespace)),
         Err(error) if tests.needs_pod => {
             Err(io::Error::other(format!("cannot open the test pod's network: {error}")))
         }
         Err(error) => {
             tracing::warn!("cannot test the test pod's network: {error}");
-            Ok(None)
+            Ok(Err(PodObstacle::NoNamespace))
         }
     }
 }

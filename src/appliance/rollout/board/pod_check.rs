@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::network_check::NetworkTests;
 use super::observer::Observer;
+use super::omitted_tests;
 use super::step_check::{self, Observation};
 use crate::rollout::record::check::{
     Baseline, Before, CheckResult, NetworkBaseline, PodCheckState, UpgradeCheck,
@@ -83,6 +84,11 @@ impl<'a> PodCheck<'a> {
             let result = step_check::conclude(state, before, after);
             if let Some(why) = &state.unchecked {
                 tracing::info!("it was not checked that a new pod starts on this board: {why}");
+            }
+
+            state.omitted = omitted_tests::after_check(before, after, &result);
+            for omitted in &state.omitted {
+                tracing::info!("not checked on this board: {}", omitted.phrase);
             }
             result
         })

@@ -239,6 +239,7 @@ pub(super) fn adopt(state: &mut PodCheckState, job: u64, before: &Baseline) {
     state.could_start_before = before.pod == Before::Worked;
     state.before = Some(before.clone());
     state.unchecked = None;
+    state.omitted.clear();
     state.is_unanswered = false;
 }
 

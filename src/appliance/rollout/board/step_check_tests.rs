@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use super::*;
 use crate::rollout::board::network_check::{Dns, DnsServer, Lookup, NetworkTests, Peers};
+use crate::rollout::board::omitted_tests;
+use crate::rollout::record::check::PodObstacle;
 use crate::rollout::test_cluster::{UPDATES, k3s};
 use k3s_server_k3s::objects::app::AppId;
 
@@ -244,7 +246,9 @@ fn with_peers(signs: &str) -> Observation {
     if peers.has_failed_test() {
         peers.running = peers_with("+pb-");
     }
-    Observation { network: Ok(Network { policies: Some(0), peers, dns: None }), ..seen("+++") }
+    let has_peers = !signs.is_empty();
+    let network = Network { policies: Some(0), has_peers, peers, ..Network::default() };
+    Observation { network: Ok(network), ..seen("+++") }
 }
 
 /// Adds the result of a lookup to [`with_peers`], and the ready DNS pods. Each is its Node's name
@@ -456,5 +460,53 @@ fn pod_network_counts_against_an_update_until_its_reboot_has_passed() {
 
         repeat(state, &with_peers("--"));
         assert_eq!(run_between(state, 200, &UPDATE, ["--", "--"].map(with_peers)), later_upgrade);
+    }
+}
+
+#[test]
+fn every_test_that_a_passed_check_has_left_out_is_named() {
+    let healthy = || with_lookup("+", Lookup::Resolved, "other+");
+    let changed = |change: fn(&mut Network)| {
+        let mut observation = healthy();
+        change(observation.network.as_mut().unwrap());
+        observation
+    };
+    let restricted = || {
+        changed(|network| {
+            network.obstacle = Some(PodObstacle::NetworkPolicy);
+            network.peers.from_pod = None;
+            network.dns = None;
+        })
+    };
+    let alone = || with_lookup("", Lookup::Resolved, "own+");
+    let failing = || with_lookup("b", Lookup::Silent, "otherb");
+    let unlisted = || Observation { add_ons: Err(String::new()), ..healthy() };
+
+    for (first, last, expected) in [
+        (healthy(), healthy(), None),
+        (alone(), alone(), None),
+        (failing(), failing(), None),
+        (seen("///"), seen("///"), None),
+        (restricted(), restricted(), Some("NetworkPolicy")),
+        (healthy(), restricted(), Some("NetworkPolicy")),
+        (restricted(), seen("+++"), Some("NetworkPolicy")),
+        (healthy(), changed(|it| it.policies = Some(1)), Some("changed")),
+        (seen("+/+"), seen("+/+"), Some("no test pod")),
+        (with_peers("+"), with_peers("+"), Some("no ready pod")),
+        (healthy(), with_peers("+"), Some("later")),
+        (healthy(), with_lookup("/", Lookup::Resolved, "own+"), Some("no other board")),
+        (unlisted(), unlisted(), Some("add-ons")),
+    ] {
+        let state = &mut PodCheckState::default();
+        let before = begin(state, 1, &UPDATE, changed_nodes(), || first).unwrap();
+        let result = conclude(state, &before, &last);
+        assert_eq!(result, CheckResult::Passed, "{expected:?}");
+
+        let omitted = omitted_tests::after_check(&before, &last, &result);
+        assert_eq!(omitted.len(), expected.iter().len(), "{omitted:?}");
+        for (test, word) in omitted.iter().zip(expected) {
+            assert!(test.phrase.contains(word), "{test:?}");
+            assert_eq!(test.is_postponed, word == "later", "{test:?}");
+        }
     }
 }

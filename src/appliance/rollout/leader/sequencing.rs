@@ -588,6 +588,9 @@ fn follow_job(rollout: &mut Rollout, view: &RolloutView) {
         if let Some(reason) = check.printable_reason() {
             rollout.unchecked_pods.insert(job.board.clone(), reason);
         }
+        for test in check.printable_omissions() {
+            rollout.omitted_tests.entry(job.board.clone()).or_default().insert(test);
+        }
     }
 
     rollout.finish_job(outcome);

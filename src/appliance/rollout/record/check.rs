@@ -9,6 +9,7 @@ const REASON_CHARACTERS_MAX: usize = 120;
 
 /// The limits of a report, which for a worker must fit into one small request.
 const REPORTED_ADD_ONS_MAX: usize = 8;
+const REPORTED_OMISSIONS_MAX: usize = 4;
 const REPORTED_NAME_BYTES_MAX: usize = 120;
 const REPORTED_RESULT_BYTES_MAX: usize = 600;
 
@@ -24,6 +25,9 @@ pub struct PodCheckState {
     pub before: Option<Baseline>,
     /// The reason why the job went on although no pod was seen starting.
     pub unchecked: Option<String>,
+    /// The other tests that the check of that job has left out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<OmittedTest>,
     /// The kubelet's reason for not starting the latest test pod.
     pub failure: Option<String>,
     /// Whether the job is part of an upgrade, and has failed only for lack of an answer.
@@ -40,6 +44,14 @@ impl PodCheckState {
     pub(crate) fn printable_reason(&self) -> Option<String> {
         let printable = self.unchecked.as_ref()?.chars().filter(|it| !it.is_control());
         Some(printable.take(REASON_CHARACTERS_MAX).collect())
+    }
+
+    /// Returns [`Self::omitted`] in a form that fits into the rollout's record.
+    pub(crate) fn printable_omissions(&self) -> impl Iterator<Item = OmittedTest> {
+        self.omitted.iter().take(REPORTED_OMISSIONS_MAX).map(|omitted| OmittedTest {
+            phrase: printable(&omitted.phrase, 2 * REPORTED_NAME_BYTES_MAX),
+            is_postponed: omitted.is_postponed,
+        })
     }
 
     /// Returns the state without the lists that only the board needs, whose size users determine.
@@ -97,6 +109,28 @@ impl PodCheckState {
 
 fn printable(text: &str, bytes_max: usize) -> String {
     text[..text.floor_char_boundary(bytes_max)].replace(char::is_control, "")
+}
+
+/// A test that the check around a step has left out.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct OmittedTest {
+    /// The test and the reason, as in "DNS for pods, because …".
+    pub phrase: String,
+    /// Whether the board runs the test later, when it repeats the check of an upgrade.
+    pub is_postponed: bool,
+}
+
+/// The reason why no request is sent from the test pod's network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PodObstacle {
+    NoPod,
+    NetworkPolicy,
+    RebootNeeded,
+    NoCredentials,
+    /// The pod's namespace cannot be opened, or a later release has named another reason.
+    #[serde(other)]
+    NoNamespace,
 }
 
 /// The check of a board's latest upgrade, which goes on after its job.
@@ -188,6 +222,9 @@ pub struct NetworkBaseline {
     /// A checksum of the network policies in `kube-system`, or `None` if they were not listed.
     /// Results of the test pod under different policies are not compared.
     pub policies: Option<u32>,
+    /// The reason why the tests of the pod have not run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<PodObstacle>,
 }
 
 impl NetworkBaseline {

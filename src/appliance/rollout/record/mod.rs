@@ -14,6 +14,7 @@ pub(crate) mod plan;
 pub mod settings;
 pub mod settled;
 pub mod timeouts;
+pub(crate) mod unchecked;
 pub mod upgrade;
 pub(crate) mod view;
 pub mod window;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::action::{ActionKind, NodeName, RolloutAction};
+use super::check::OmittedTest;
 use super::job::RolloutJob;
 use super::settled::SettledChanges;
 use super::upgrade::Upgrade;
@@ -187,6 +188,9 @@ pub struct Rollout {
     /// The boards whose steps have ended although no new pod was seen starting, with the reasons.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unchecked_pods: BTreeMap<String, String>,
+    /// The other tests that the steps have left out, by board.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub omitted_tests: BTreeMap<String, BTreeSet<OmittedTest>>,
     /// The add-ons and other parts that failed before a step, and so were not checked.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub already_failing: BTreeSet<String>,
@@ -497,10 +501,32 @@ impl Rollout {
             let boards = boards.join(", ");
             notes.push(format!("It was not checked that a new pod starts on {boards}: {reason}."));
         }
+
+        let mut boards_by_test = BTreeMap::<_, Vec<&str>>::new();
+        for (board, tests) in &self.omitted_tests {
+            for test in tests {
+                boards_by_test.entry(&test.phrase).or_default().push(board);
+            }
+        }
+        for (phrase, boards) in boards_by_test {
+            notes.push(format!("Not checked on {}: {phrase}.", boards.join(", ")));
+        }
+
         for part in &self.already_failing {
             notes.push(format!("Not checked, because it already failed before a step: {part}."));
         }
         notes
+    }
+
+    pub(crate) fn is_upgrade(&self) -> bool {
+        self.steps.iter().any(|step| step.action.upgrade().is_some())
+    }
+
+    /// Returns whether a step has left out a test that its board does not run later.
+    pub(crate) fn has_omitted_checks(&self) -> bool {
+        !self.unchecked_pods.is_empty()
+            || !self.already_failing.is_empty()
+            || self.omitted_tests.values().flatten().any(|test| !test.is_postponed)
     }
 
     /// Returns a one-line summary of the progress.

@@ -46,6 +46,18 @@ pub struct RolloutReport {
     pub worker_versions: BTreeMap<String, K3sVersion>,
     /// The backlog in the rollout record, even if the rollout is over.
     pub backlog: Backlog,
+    /// The latest upgrade of the last day that has left out tests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unchecked_upgrade: Option<UncheckedUpgrade>,
+}
+
+/// An upgrade that has ended or stopped, with the sentences that say what it has not checked.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UncheckedUpgrade {
+    /// The name of its rollout.
+    pub name: String,
+    pub notes: Vec<String>,
 }
 
 impl ReportSection for RolloutReport {
@@ -121,6 +133,9 @@ pub struct RolloutView {
     pub backlog: Backlog,
     /// The observing server's report on the apps, or `None` if their state is unknown.
     pub apps: Option<AppReport>,
+    /// See [`RolloutReport::unchecked_upgrade`]. It comes from any server's report, because a
+    /// server that has restarted no longer has it.
+    pub unchecked_upgrade: Option<UncheckedUpgrade>,
 }
 
 impl RolloutView {
@@ -158,6 +173,7 @@ impl RolloutView {
                 ..RolloutBoard::default()
             });
 
+            view.unchecked_upgrade = view.unchecked_upgrade.or(report.unchecked_upgrade);
             if board.is_own {
                 view.rollout = report.rollout;
                 view.apps = board.section::<Option<AppReport>>().flatten();

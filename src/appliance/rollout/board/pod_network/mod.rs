@@ -25,6 +25,7 @@ use self::dns::Resolver;
 pub(super) use self::targets::Targets;
 use self::targets::{Backend, DnsPod, Peer};
 use super::network_check::{Dns, DnsServer, Lookup, Network, NetworkTests, Peers};
+use crate::rollout::record::check::PodObstacle;
 use k3s_server_base::limits::HOST_TIMEOUT;
 
 const KUBELET_PORT: u16 = 10250;
@@ -57,18 +58,24 @@ impl PodNamespace {
     }
 }
 
-/// Runs the wanted tests.
+/// Runs the wanted tests. Without the pod's namespace, only the board's own test runs.
 pub(super) fn probe(
-    pod: Option<&PodNamespace>,
+    pod: Result<&PodNamespace, PodObstacle>,
     targets: &Targets,
     wanted: NetworkTests,
 ) -> io::Result<Network> {
-    let mut network = Network { policies: Some(targets.policies), ..Network::default() };
-
     // K3s enforces a policy only some seconds after a pod has started, so the result would vary.
-    let pod = if targets.restricts_test_pod { None } else { pod };
+    let pod = if targets.restricts_test_pod { Err(PodObstacle::NetworkPolicy) } else { pod };
 
-    if wanted.peers && !targets.peers.is_empty() {
+    let mut network = Network {
+        policies: Some(targets.policies),
+        obstacle: pod.err(),
+        has_peers: !targets.peers.is_empty(),
+        ..Network::default()
+    };
+    let pod = pod.ok();
+
+    if wanted.peers && network.has_peers {
         network.peers = probe_peers(pod, targets)?;
     }
     if wanted.dns

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 
 use super::dns;
 use k3s_server_k3s::objects::json::{self, items};
@@ -22,7 +22,7 @@ pub(super) enum Backend {
     Other,
 }
 
-/// Another board whose Node is ready.
+/// Another board. Its Node may be unready, because the change that is tested can cause that.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Peer {
     pub(super) host: IpAddr,
@@ -47,7 +47,7 @@ pub(in crate::rollout::board) struct Targets {
     pub(super) dns_pods: Vec<DnsPod>,
     /// A checksum of the network policies in `kube-system`.
     pub(super) policies: u32,
-    /// Whether one of them limits the test pod's outgoing traffic.
+    /// Whether they limit the test pod's outgoing traffic.
     pub(super) restricts_test_pod: bool,
 }
 
@@ -70,7 +70,7 @@ impl Targets {
             Some(node) if has_flannel => backend_of(node),
             Some(_) | None => Backend::Other,
         };
-        let others = of_kind("Node").filter(|node| !is_own(node) && is_ready(node));
+        let others = of_kind("Node").filter(|node| !is_own(node));
 
         let specs: String = of_kind("NetworkPolicy").map(|it| it["spec"].to_string()).collect();
         Self {
@@ -78,7 +78,7 @@ impl Targets {
             peers: others.filter_map(|node| peer(node, backend)).collect(),
             dns_pods: of_kind("Pod").filter_map(|pod| dns_pod(pod, own_node)).collect(),
             policies: crc32c::crc32c(specs.as_bytes()),
-            restricts_test_pod: of_kind("NetworkPolicy").any(restricts_test_pod),
+            restricts_test_pod: restricts_test_pod(of_kind("NetworkPolicy")),
         }
     }
 }
@@ -136,15 +136,25 @@ fn dns_pod(pod: &Json, own_node: &str) -> Option<DnsPod> {
     })
 }
 
-fn restricts_test_pod(policy: &Json) -> bool {
-    let selector = &policy["spec"]["podSelector"];
-    let mut required_labels: Vec<_> = json::labels(&selector["matchLabels"]).into_keys().collect();
-    for rule in json::requirements(&selector["matchExpressions"]) {
-        if rule.operator == "In" || rule.operator == "Exists" {
-            required_labels.push(rule.key);
-        }
-    }
+/// Policies only add to each other, so one that allows all egress lifts the limits of the others.
+fn restricts_test_pod<'a>(policies: impl Iterator<Item = &'a Json>) -> bool {
+    // Each test has another value of the label, so no policy can name it.
+    let pod = json!({ "metadata": { "labels": { test_pod::LABEL: "*" } } });
 
-    let limits_egress = items(&policy["spec"]["policyTypes"]).iter().any(|it| *it == "Egress");
-    limits_egress && required_labels.iter().all(|label| label == test_pod::LABEL)
+    let mut is_restricted = false;
+    for spec in policies.map(|policy| &policy["spec"]) {
+        let has_egress = items(&spec["policyTypes"]).iter().any(|it| *it == "Egress");
+        if !has_egress || !json::selects(&spec["podSelector"], &pod) {
+            continue;
+        }
+        if items(&spec["egress"]).iter().any(allows_everything) {
+            return false;
+        }
+        is_restricted = true;
+    }
+    is_restricted
+}
+
+fn allows_everything(egress_rule: &Json) -> bool {
+    items(&egress_rule["to"]).is_empty() && items(&egress_rule["ports"]).is_empty()
 }

@@ -13,6 +13,7 @@ use serde_json::{Value as Json, json};
 use super::*;
 use crate::rollout::board::network_check;
 use crate::rollout::record::check::{Baseline, Before, ChangeKind, CheckResult};
+use k3s_server_k3s::test_pod::LABEL;
 
 const RESOLV_CONF: &str =
     "search kube-system.svc.cluster.local svc.cluster.local\nnameserver 10.43.0.10";
@@ -117,7 +118,7 @@ impl Lab {
     fn observe(&self, wanted: NetworkTests) -> Network {
         let has_flannel = true;
         let targets = Targets::of(&self.objects, "pi-1", has_flannel);
-        self.board(OWN).run(|| probe(Some(&self.pod), &targets, wanted)).unwrap().unwrap()
+        self.board(OWN).run(|| probe(Ok(&self.pod), &targets, wanted)).unwrap().unwrap()
     }
 
     /// Returns the result of an update of the first board, during which `change` happens.
@@ -253,6 +254,16 @@ fn policy(selector: &Json, direction: &str) -> Json {
     json!({ "kind": "NetworkPolicy", "spec": { "podSelector": selector, "policyTypes": [direction] } })
 }
 
+fn policy_that_allows(selector: &Json, egress_rule: &Json) -> Json {
+    let mut policy = policy(selector, "Egress");
+    policy["spec"]["egress"] = json!([egress_rule]);
+    policy
+}
+
+fn of_test_pod() -> Json {
+    json!({ "matchExpressions": [{ "key": LABEL, "operator": "Exists" }] })
+}
+
 fn is_harmed(result: &CheckResult) -> bool {
     matches!(result, CheckResult::Harmed(_))
 }
@@ -300,9 +311,45 @@ fn broken_tunnel_is_found_although_a_policy_isolates_the_test_pod() {
 }
 
 #[test]
-fn peers_are_the_ready_nodes_at_their_address_in_the_tunnel_if_there_is_one() {
-    let mut objects: Vec<_> = (1..=3).map(node).collect();
-    objects[2]["status"]["conditions"][0]["status"] = "Unknown".into();
+#[ignore = "needs root: make test-system"]
+fn policy_that_allows_the_test_pod_brings_its_tests_back() {
+    let mut lab = Lab::with_dns_on(OTHERS[0]);
+    lab.objects.push(policy(&json!({}), "Egress"));
+    assert_eq!(lab.observe(NetworkTests::ALL).obstacle, Some(PodObstacle::NetworkPolicy));
+
+    lab.objects.push(policy_that_allows(&of_test_pod(), &json!({})));
+    assert!(is_harmed(&lab.check_around(|lab| drop_packets(lab.board(OWN), FORWARD))));
+}
+
+#[test]
+#[ignore = "needs root: make test-system"]
+fn harm_that_makes_every_other_node_unready_is_found_but_boards_that_are_off_are_none() {
+    const NEW_CONNECTIONS: [&str; 2] = ["prerouting", "tcp flags == syn"];
+    let result_with_unready_peers = |fault: fn(&Lab)| {
+        Lab::with_dns_on(OWN).check_around(|lab| {
+            fault(lab);
+            for number in OTHERS {
+                lab.objects[number - 1]["status"]["conditions"][0]["status"] = "Unknown".into();
+            }
+        })
+    };
+
+    let cut_off = result_with_unready_peers(|lab| {
+        drop_packets(lab.board(OWN), OVERLAY);
+        drop_packets(lab.board(OWN), NEW_CONNECTIONS);
+    });
+    assert!(is_harmed(&cut_off), "{cut_off:?}");
+
+    let off = result_with_unready_peers(|lab| {
+        OTHERS.iter().for_each(|number| drop_packets(lab.board(*number), EVERYTHING));
+    });
+    assert_eq!(off, CheckResult::Passed);
+}
+
+#[test]
+fn peers_are_the_other_nodes_at_their_address_in_the_tunnel_if_there_is_one() {
+    let mut objects = [1, 2].map(node);
+    objects[1]["status"]["conditions"][0]["status"] = "Unknown".into();
 
     for (has_flannel, target) in [(true, [10, 42, 2, 0]), (false, [192, 0, 2, 2])] {
         let expected = Peer { host: [192, 0, 2, 2].into(), target: target.into() };
@@ -339,6 +386,12 @@ fn policy_restricts_the_test_pod_only_if_it_selects_it_for_egress() {
     for (selector, direction, expected) in [
         (json!({}), "Egress", true),
         (rule("DoesNotExist"), "Egress", true),
+        (of_test_pod(), "Egress", true),
+        (
+            json!({ "matchExpressions": [{ "key": LABEL, "operator": "DoesNotExist" }] }),
+            "Egress",
+            false,
+        ),
         (json!({}), "Ingress", false),
         (rule("Exists"), "Egress", false),
         (json!({ "matchLabels": { "app": "dns" } }), "Egress", false),
@@ -346,5 +399,21 @@ fn policy_restricts_the_test_pod_only_if_it_selects_it_for_egress() {
         let has_flannel = true;
         let targets = Targets::of(&[policy(&selector, direction)], "pi-1", has_flannel);
         assert_eq!(targets.restricts_test_pod, expected, "{selector} {direction}");
+    }
+}
+
+#[test]
+fn only_a_rule_that_allows_the_test_pod_all_egress_lifts_a_default_deny() {
+    for (selector, rule, is_restricted) in [
+        (of_test_pod(), json!({}), false),
+        (json!({}), json!({ "to": [] }), false),
+        (of_test_pod(), json!({ "ports": [{ "port": 53 }] }), true),
+        (of_test_pod(), json!({ "to": [{ "podSelector": {} }] }), true),
+        (json!({ "matchLabels": { "k8s-app": "kube-dns" } }), json!({}), true),
+    ] {
+        let policies = [policy(&json!({}), "Egress"), policy_that_allows(&selector, &rule)];
+        let has_flannel = true;
+        let targets = Targets::of(&policies, "pi-1", has_flannel);
+        assert_eq!(targets.restricts_test_pod, is_restricted, "{selector} {rule}");
     }
 }
