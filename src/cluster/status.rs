@@ -11,6 +11,7 @@ use std::time::{Instant, SystemTime};
 
 use k3s_server_base::env::{Clock, host};
 use k3s_server_base::events::trouble::{self, LoggedError};
+use k3s_server_base::fix_steps;
 use k3s_server_base::metrics::MICROS;
 use k3s_server_base::metrics::backups;
 use k3s_server_base::metrics::today::{BytesWritten, TODAY};
@@ -148,21 +149,36 @@ impl Outage {
         (self.silent.len() + majority(self.voters)).saturating_sub(self.voters)
     }
 
-    /// Returns the fix to suggest to the operator of the running server `name`.
+    /// Returns the fix to suggest to the operator of the running server `name`. The safest
+    /// choice comes first.
     pub fn remedy(&self, name: &str) -> String {
         if self.missing() == 0 {
             return "wait; if the outage continues, check that each server can reach port 2380 of \
                     the others"
                 .to_owned();
         }
-        format!(
-            "start those servers, and check that port 2380 is reachable between the servers; if \
-             their addresses have changed, set `server: https://ADDRESS:6443` in \
-             /etc/k3s/config.yaml on {name} to the current address of one of them, and run \
-             `systemctl restart k3s-server` there; if the other servers are permanently lost, stop \
-             k3s-server on {name}, remove `server` from the configuration file, run \
-             `runuser -u k3s-server -- k3s-server server --cluster-reset`, and start k3s-server again"
-        )
+
+        let names: Vec<&str> = self.silent.iter().map(|(name, _)| name.as_str()).collect();
+        let servers = if names.is_empty() { "the other servers" } else { &names.join(" and ") };
+        fix_steps::numbered([
+            format!("start {servers}, and check that port 2380 is reachable between the servers"),
+            format!(
+                "or, if their addresses have changed, set `server: https://ADDRESS:6443` in \
+                 /etc/k3s/config.yaml on {name} to the current address of one of them, and run \
+                 `systemctl restart k3s-server` there"
+            ),
+            format!(
+                "or, if the other servers are permanently lost, stop k3s-server on {name}, remove \
+                 `server` from the configuration file, run \
+                 `runuser -u k3s-server -- k3s-server server --cluster-reset`, and start \
+                 k3s-server again"
+            ),
+        ])
+    }
+
+    /// Returns [`Self::remedy`] for a log entry or a field of etcd's API.
+    pub fn remedy_in_one_line(&self, name: &str) -> String {
+        fix_steps::steps(&self.remedy(name)).join("; ")
     }
 }
 

@@ -23,7 +23,7 @@ use super::wiring::health::NodeHealth;
 use super::wiring::metrics::{NodeMetrics, encode_without_node};
 use k3s_server_api::etcd;
 use k3s_server_appliance::conditions::ConditionMonitor;
-use k3s_server_appliance::status_page;
+use k3s_server_appliance::status_page::StatusPage;
 use k3s_server_base::env::Env;
 use k3s_server_base::metrics::{Metrics, Page, Versions};
 use k3s_server_base::systemd::Phases;
@@ -32,6 +32,7 @@ use k3s_server_cluster::listen::{
     AddressPresence, ConnectionLimits, Inherited, ListenError, Listeners, Security,
 };
 use k3s_server_cluster::peers::Peers;
+use k3s_server_data::backup;
 use k3s_server_data::data_dir::scrub::ScrubMetrics;
 use k3s_server_host::telemetry::http::{self, VersionResponse};
 use k3s_server_settings::config::{Config, ListenAddresses};
@@ -108,6 +109,12 @@ fn also_on(mut sockets: Vec<SocketAddr>, ips: &[IpAddr]) -> Vec<SocketAddr> {
     sockets
 }
 
+/// Returns the port at which other hosts reach one of the sockets, if they do.
+fn network_port(sockets: &[SocketAddr], node_ips: &[IpAddr]) -> Option<u16> {
+    let is_on_network = |socket: &&SocketAddr| node_ips.iter().any(|ip| covers(&[**socket], *ip));
+    sockets.iter().find(is_on_network).map(SocketAddr::port)
+}
+
 /// The addresses being served, and the task that serves them.
 struct Open {
     addresses: Vec<SocketAddr>,
@@ -181,9 +188,14 @@ impl MetricsServer {
         let listeners = Self::bind(&addresses, config, cluster_address)?;
         let incoming =
             listeners.accept(ConnectionLimits::OBSERVERS, self.metrics.connections.clone());
-        let status_page =
-            status_page::router(config.node_name.clone(), self.monitor.clone(), self.phase.clone());
-        let pages = self.pages().merge(status_page);
+        let status_page = StatusPage {
+            name: config.node_name.clone(),
+            monitor: self.monitor.clone(),
+            phase: self.phase.clone(),
+            own_backups: backup::last_listing,
+            network_port: network_port(&addresses, &config.node_ips),
+        };
+        let pages = self.pages().merge(status_page.router());
 
         let (stop, stopped) = oneshot::channel();
         // The server also stops when the sender is dropped together with `self`.
@@ -274,6 +286,16 @@ mod tests {
             ("[::]:2381", "[[::]:2381]"),
         ] {
             assert_eq!(format!("{:?}", also_on(vec![given.parse().unwrap()], &ips)), expected);
+        }
+    }
+
+    #[test]
+    fn page_on_loopback_has_no_port_for_links_to_other_servers() {
+        let ips = ["10.0.0.5".parse().unwrap()];
+        for (socket, expected) in
+            [("127.0.0.1:2381", None), ("10.0.0.5:9000", Some(9000)), ("[::]:2381", Some(2381))]
+        {
+            assert_eq!(network_port(&[socket.parse().unwrap()], &ips), expected);
         }
     }
 }

@@ -13,6 +13,7 @@
 mod support;
 
 mod appliance;
+mod browser;
 mod cluster;
 mod commands;
 mod etcd;

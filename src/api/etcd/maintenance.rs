@@ -85,7 +85,7 @@ impl Api {
             format!(
                 "{}; {}",
                 outage.sentence(&*node.env().clock),
-                outage.remedy(&status::own_name(node))
+                outage.remedy_in_one_line(&status::own_name(node))
             )
         }));
         errors.extend(alarms.iter().map(|(member, alarm)| alarm_text(*member, *alarm)));

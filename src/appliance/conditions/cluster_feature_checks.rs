@@ -117,8 +117,10 @@ impl ClusterOverview {
 
 fn unreachable_worker(name: &str) -> Finding {
     let remedy = format!(
-        "check its power supply and network cable; if it is off on purpose, add `worker-away` to the \
-         list `silence-notices`, which silences it for all workers; if it is permanently gone, run \
+        "check its power supply and network cable\n\
+         or, if it is off on purpose, add `worker-away` to the list `silence-notices`, which \
+         silences it for all workers\n\
+         or, if it is permanently gone, run \
          `k3s-server rollout forget {name}` on a server"
     );
     let sentence = format!("The worker {name} is not responding");

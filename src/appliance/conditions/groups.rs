@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use k3s_server_base::fix_steps;
+
 use super::condition::Condition;
 
 /// The time within which conditions count as having begun together.
@@ -52,11 +54,24 @@ impl ConditionGroup {
 
         summary.sentence = self.sentence();
         if self.others.iter().any(|other| other.remedy != self.first.remedy) {
-            let others = if self.first.app.is_some() { "apps" } else { "boards" };
-            summary.remedy =
-                format!("{}; do the same for each of the other {others}", summary.remedy);
+            summary.remedy = self.remedy_for_all();
         }
         summary
+    }
+
+    fn remedy_for_all(&self) -> String {
+        let repetition = match self.first.app {
+            Some(_) => "do the same for each of the other apps".to_owned(),
+            None => format!("do the same for {}", self.boards()[1..].join(", ")),
+        };
+
+        // At the end of a list, the repetition would seem to belong to the last choice alone.
+        let mut steps = fix_steps::steps(&self.first.remedy);
+        if steps.len() > 1 {
+            steps.push(&repetition);
+            return fix_steps::numbered(steps);
+        }
+        format!("{}; {repetition}", self.first.remedy)
     }
 
     fn sentence(&self) -> String {
@@ -111,11 +126,19 @@ mod tests {
         let mut all = ["w-1", "w-10", "w-2", "w-3"].map(away);
         let summary = ConditionGroup::all(&all)[0].summary();
         assert_eq!(summary.sentence, "w-1 is off. The same applies to w-10, w-2, w-3");
-        assert_eq!(summary.remedy, "run `forget w-1`; do the same for each of the other boards");
+        assert_eq!(summary.remedy, "run `forget w-1`; do the same for w-10, w-2, w-3");
 
         all[1].sentence = "w-10 is slow".to_owned();
         let summary = ConditionGroup::all(&all)[0].summary();
         assert_eq!(summary.sentence, "w-1 is off. w-10 is slow. w-2 is off. This also affects w-3");
+    }
+
+    #[test]
+    fn repetition_of_a_fix_with_choices_is_a_step_of_its_own() {
+        let all = ["w-1", "w-2"]
+            .map(|name| Condition { remedy: format!("start {name}\nor forget it"), ..away(name) });
+        let summary = ConditionGroup::all(&all)[0].summary();
+        assert_eq!(summary.remedy, "1. start w-1\nor forget it\n2. do the same for w-2");
     }
 
     #[test]

@@ -189,7 +189,8 @@ fn not_registered(node: &str, board: &RolloutBoard) -> Finding {
          help, read `journalctl -u {unit}` there"
     );
     if !board.is_worker {
-        remedy = format!("{remedy}; if {name} should leave, run `k3s-server member remove {name}`");
+        remedy =
+            format!("{remedy}\nor, if {name} should leave, run `k3s-server member remove {name}`");
     }
 
     let sentence = format!("The Node {node} is not registered");
@@ -199,7 +200,7 @@ fn not_registered(node: &str, board: &RolloutBoard) -> Finding {
 
 fn not_ready(node: &str) -> Finding {
     let remedy = format!(
-        "run `kubectl describe node {node}` to see why; if the machine is permanently gone, run \
+        "run `kubectl describe node {node}` to see why\nor, if the machine is permanently gone, run \
          `kubectl delete node {node}`"
     );
     let sentence = format!("The Node {node} is not ready");

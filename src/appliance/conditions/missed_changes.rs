@@ -23,7 +23,7 @@ const TOKEN_FIX: &str = "run `k3s-server token --show | k3s-server token rotate 
     of the file too";
 const TOKEN_OF_FILES_FIX: &str = "if a restore has brought back an older token, save the token of \
     your file alone as FILE, and run `k3s-server token rotate --new-token-file FILE` as root, which \
-    also lets workers with that token back in; if the files have the older token, run \
+    also lets workers with that token back in\nor, if the files have the older token, run \
     `k3s-server token --show | k3s-server token rotate --new-token-file /dev/stdin` as root, and \
     update your own copy too";
 const ENCRYPTION_FIX: &str =
@@ -86,7 +86,7 @@ fn finding(kind: Kind, differences: &[&Difference], command_fix: &str) -> Option
             "wait for the rollout; `k3s-server rollout status` shows its progress".to_owned()
         }
         Resolution::CatchUp => {
-            format!("wait until the board catches up by itself; or {command_fix}")
+            format!("wait until the board catches up by itself\nor {command_fix}")
         }
         Resolution::HandEdit | Resolution::Command => command_fix.to_owned(),
     };

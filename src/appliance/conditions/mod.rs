@@ -32,6 +32,7 @@ mod io_checks;
 mod joins;
 mod k3s_support;
 mod k3s_versions;
+mod known_backups;
 mod kubernetes;
 mod local_checks;
 mod lost_files;
@@ -74,6 +75,7 @@ pub use condition::{Condition, Kind, Severity};
 pub use groups::ConditionGroup;
 pub use history::{CardUsage, UsageGraph};
 pub use io_checks::{IoCheckInputs, IoCheckResults, run_io_checks};
+pub use known_backups::{KnownBackups, NewestBackup, OwnBackups};
 pub use monitor::{BlockedStartup, ConditionMonitor, MonitorSnapshot};
 pub use overview::HealthOverview;
 pub use pods::PodList;
@@ -103,7 +105,7 @@ pub fn list(boards: &[ReportedBoard]) -> Vec<Condition> {
 /// Returns the condition of a joining server that has no data and no contact with a leader.
 pub(crate) fn waiting_for_leader(name: &str, wall: std::time::SystemTime) -> Condition {
     let sentence = format!("{name} has no data yet and cannot reach a leader to get it from");
-    let remedy = "start the other servers; if they are permanently lost, restore a backup with \
+    let remedy = "start the other servers\nor, if they are permanently lost, restore a backup with \
          `k3s-server restore BACKUP`";
     Finding::new(Kind::NoQuorum, sentence, remedy)
         .with(Severity::Critical)

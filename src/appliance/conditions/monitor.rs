@@ -56,6 +56,7 @@ impl BlockedStartup<'_> {
             let mut report = ReportedBoard::new(member.clone(), member.id == self.own);
             if self.outage.silent.iter().any(|(name, _)| *name == member.name) {
                 report.silent_for = waited.max(silence::UNREACHABLE);
+                report.has_reported = false;
             }
             reports.push(report);
         }
@@ -110,6 +111,12 @@ struct MonitorState {
 pub struct MonitorSnapshot {
     /// The cluster overview, or `None` while this server has no information about its cluster.
     pub overview: Option<Arc<HealthOverview>>,
+    /// The time since `overview` was computed; zero if there is none.
+    pub overview_age: Duration,
+    /// The latest overview, even if it is no longer valid.
+    pub last_overview: Arc<HealthOverview>,
+    /// The time at which the process started.
+    pub started: Instant,
     /// The I/O history of each server's card.
     pub graphs: BTreeMap<NodeId, UsageGraph>,
     /// The recent events, newest first.
@@ -160,8 +167,15 @@ impl ConditionMonitor {
         let overview = self.overview();
         let minute = self.minute();
         let state = self.state();
+        let overview_age = match (&overview, state.shown) {
+            (Some(_), Some(shown)) => self.clock.now().saturating_duration_since(shown),
+            _ => Duration::ZERO,
+        };
         MonitorSnapshot {
             overview,
+            overview_age,
+            last_overview: Arc::clone(&state.overview),
+            started: self.started,
             graphs: state.histories.iter().map(|(id, one)| (*id, one.graph(minute))).collect(),
             events: state.events.iter().cloned().collect(),
             now: self.clock.now(),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use super::cluster_feature_checks::ClusterOverview;
 use super::condition::{Condition, Kind, OF_A_LOST_BOARD, Severity};
+use super::known_backups::KnownBackups;
 use super::pods::PodList;
 use super::sections::MissingServers;
 use super::sections::{BackupSummary, ConditionsSection};
@@ -39,10 +40,12 @@ pub struct HealthOverview {
     pub silenced: Vec<Condition>,
     /// The number of further server failures that the cluster can tolerate without losing quorum.
     pub tolerated_failures: usize,
-    /// The newest backup that any server knows of.
+    /// The newest backup that any responding server knows of.
     pub backup: Option<BackupSummary>,
     /// Whether the newest backup has been uploaded to S3.
     pub is_backup_in_s3: bool,
+    /// The backups that any server has reported, including the servers that are away.
+    pub known_backups: KnownBackups,
     /// The state of the cluster address, the rollout and the certificates.
     pub shared: ClusterOverview,
     /// The servers that have not rejoined since a reset and are still reported as missing.
@@ -90,6 +93,7 @@ impl HealthOverview {
             tolerated_failures,
             silenced,
             is_backup_in_s3: backup.as_ref().is_some_and(|backup| is_in_s3(backup, &boards)),
+            known_backups: KnownBackups::of(reports, &boards),
             boards,
             conditions,
             backup,
@@ -181,6 +185,20 @@ impl HealthOverview {
         !self.has(Kind::NoQuorum)
     }
 
+    /// Returns whether `condition` may be older than its start time, because it is about servers
+    /// that were already away when the local server started.
+    pub fn may_have_begun_earlier(&self, condition: &Condition) -> bool {
+        let away = self.boards.iter().filter(|board| !board.is_reachable());
+        let causes: Vec<_> = if condition.is(Kind::NoQuorum) {
+            away.filter(|board| board.is_voter).collect()
+        } else if condition.is(Kind::ServerAway) {
+            away.filter(|board| condition.board.as_ref() == Some(&board.name)).collect()
+        } else {
+            return false;
+        };
+        !causes.is_empty() && causes.iter().all(|board| !board.has_reported)
+    }
+
     /// Returns the summary line: whether the cluster is healthy, and how many server failures it
     /// can tolerate.
     pub fn headline(&self) -> String {
@@ -243,9 +261,10 @@ fn is_outdated(condition: &Condition, boards: &[BoardOverview]) -> bool {
 
 fn not_reported(name: &str) -> Finding {
     let sentence = format!("{name} has not reported its health yet");
-    let remedy = "wait for that server to finish starting; if this persists, upgrade it, because its \
-         release may be too old to report its health";
-    Finding::new(Kind::Unknown, sentence, remedy).on(name)
+    let remedy = format!(
+        "wait for {name} to finish starting; if this persists, read `journalctl -u k3s-server` there"
+    );
+    Finding::new(Kind::Unknown, sentence, &remedy).on(name)
 }
 
 /// The conditions in the reports of the reachable servers.
@@ -494,6 +513,25 @@ mod tests {
             "The cluster needs attention now. No redundancy: a server failure stops writes."
         );
         assert_eq!((overview.boards[3].role(), &overview.boards[3].measurements), ("away", &None));
+    }
+
+    #[test]
+    fn outage_is_dated_only_if_the_local_server_has_seen_it_begin() {
+        let undated = |third_has_reported| {
+            let mut reports = [board(1), board(2), board(3)];
+            reports[1].silent_for = UNREACHABLE;
+            reports[1].has_reported = false;
+            reports[2].silent_for = UNREACHABLE;
+            reports[2].has_reported = third_has_reported;
+
+            let overview = HealthOverview::of(&reports);
+            let mut conditions = overview.conditions.clone();
+            conditions.retain(|condition| overview.may_have_begun_earlier(condition));
+            Vec::from_iter(conditions.into_iter().map(|it| it.board.unwrap_or(it.id)))
+        };
+
+        assert_eq!(undated(false), ["no-quorum", "pi-2", "pi-3"]);
+        assert_eq!(undated(true), ["pi-2"]);
     }
 
     #[test]

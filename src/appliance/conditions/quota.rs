@@ -108,7 +108,7 @@ impl QuotaUsage {
             sentence += &format!("; most of it is {}", kinds.collect::<Vec<_>>().join(", "));
         }
         let remedy = format!(
-            "delete objects that you do not need; or add `quota-backend-bytes={}` to `etcd-arg` and \
+            "delete objects that you do not need\nor add `quota-backend-bytes={}` to `etcd-arg` and \
              run `systemctl restart k3s-server`, on one server after the other",
             quota.saturating_mul(2)
         );

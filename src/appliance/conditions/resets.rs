@@ -76,9 +76,10 @@ pub(super) fn ordered(order: &Order, own: &str) -> Finding {
 /// Reports a server with the data from before a reset. `own` has the new data.
 pub(super) fn missed(MissingServers { name, .. }: &MissingServers, own: &str) -> Finding {
     let fix = format!(
-        "wait if {name} was online during the restore, because it is then resyncing. Otherwise switch \
-         it on, then run `k3s-server resolve-split --keep-local` on {own}, which has the new \
-         data; if {name} is gone for good, run `k3s-server member remove {name}` on {own}"
+        "wait if {name} was online during the restore, because it is then resyncing\n\
+         or switch it on, then run `k3s-server resolve-split --keep-local` on {own}, which has the \
+         new data\n\
+         or, if {name} is gone for good, run `k3s-server member remove {name}` on {own}"
     );
     let sentence = format!("{name} has not rejoined since the restore or reset");
     Finding::new(Kind::ServerAway, sentence, &fix).on(name)

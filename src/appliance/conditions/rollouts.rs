@@ -240,7 +240,7 @@ fn with_way_back(fix: String, upgrade: &Upgrade, view: &RolloutView) -> String {
 
     match installed.filter(|it| it.has_minor_of(*version) && it < version).max() {
         Some(earlier) => {
-            format!("{fix}; or go back on all boards with `k3s-server upgrade --k3s {earlier}`")
+            format!("{fix}\nor go back on all boards with `k3s-server upgrade --k3s {earlier}`")
         }
         None => fix,
     }
@@ -298,7 +298,7 @@ pub(crate) fn overdue(reports: &[ReportedBoard]) -> Option<Finding> {
 
         let sentence =
             format!("The last two upgrade windows have installed no updates on {boards}");
-        let remedy = "run `k3s-server upgrade` while the boards are on; if a board is always off \
+        let remedy = "run `k3s-server upgrade` while the boards are on\nor, if a board is always off \
              during the window, choose another time for `auto-upgrade`";
         return Some(Finding::new(Kind::AutoUpgradeOverdue, sentence, remedy));
     }

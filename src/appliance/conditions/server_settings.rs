@@ -217,9 +217,9 @@ fn unapplied(name: &str, settings: &[UnappliedSetting]) -> Option<Finding> {
     let keep = "to keep the cluster's value, write it into your copy of the file, and run \
                 `k3s-server config apply FILE`";
     let fix = if is_old || decrypts {
-        format!("{keep}; or, {take}")
+        format!("{keep}\nor, {take}")
     } else {
-        format!("{take}; or, {keep}")
+        format!("{take}\nor, {keep}")
     };
 
     let warning_after = Timings::of_process().pause(EDIT_WARNING_AFTER);

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use k3s_server_base::fix_steps;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::majority;
 
@@ -30,6 +31,9 @@ pub struct BoardOverview {
     pub is_leader: bool,
     /// The time since the server's last report, if it counts as unreachable.
     pub unreachable_for: Option<Duration>,
+    /// Whether a report has arrived since the local server started. If not, the server may have
+    /// been away for longer than `unreachable_for`.
+    pub has_reported: bool,
     /// The failure of its card that the server reported before it stopped.
     pub card_failure: Option<CardFailure>,
     /// The health of K3s. `None` if the server is unreachable or runs an older release.
@@ -55,6 +59,7 @@ impl BoardOverview {
             is_voter: !member.learner,
             is_leader: unreachable_for.is_none() && leader == Some(member.id.get()),
             unreachable_for,
+            has_reported: board.has_reported,
             card_failure: board.section(),
             k3s: board.section().filter(|_| unreachable_for.is_none()),
             measurements: board.section().filter(|_| unreachable_for.is_none()),
@@ -129,26 +134,31 @@ pub(super) fn has_quorum(boards: &[BoardOverview]) -> bool {
 /// because removal needs one.
 pub(super) fn unreachable_server(board: &BoardOverview, has_quorum: bool) -> Option<Finding> {
     let BoardOverview { name, host, .. } = board;
-    let removal = format!(
-        "; if its SD card is dead, `k3s-server config new-board {name}` prints the file for a new \
-         one; if it is permanently gone, run `k3s-server member remove {name}`"
-    );
-    let removal = if has_quorum { &removal } else { "" };
-    let finding = match &board.card_failure {
-        Some(CardFailure { error }) => Finding::new(
-            Kind::ServerAway,
+    let (sentence, first_choice) = match &board.card_failure {
+        Some(CardFailure { error }) => (
             format!("{name} ({host}) has stopped, because its storage failed: {}", one_line(error)),
-            &format!("switch {name} off and on, then run `k3s-server doctor` there{removal}"),
+            format!("switch {name} off and on, then run `k3s-server doctor` there"),
         ),
-        None => Finding::new(
-            Kind::ServerAway,
+        None => (
             format!("{name} ({host}) is not responding"),
-            &format!(
+            format!(
                 "check the power supply and network cable of {name}, then run `k3s-server status` \
-                 there{removal}"
+                 there"
             ),
         ),
     };
+
+    let mut choices = vec![first_choice];
+    if has_quorum {
+        choices.push(format!(
+            "or, if its SD card is dead, `k3s-server config new-board {name}` prints the file for \
+             a new one"
+        ));
+        choices
+            .push(format!("or, if it is permanently gone, run `k3s-server member remove {name}`"));
+    }
+
+    let finding = Finding::new(Kind::ServerAway, sentence, &fix_steps::numbered(choices));
     let severity = if board.is_voter { Severity::Warning } else { Severity::Notice };
     Some(Finding {
         board: Some(name.clone()),

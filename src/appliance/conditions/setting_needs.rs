@@ -59,7 +59,7 @@ fn missing_files(board: &RolloutBoard) -> Option<Finding> {
     let files: Vec<_> = missing.iter().map(|file| one_line(&file.to_string())).collect();
     let sentence = format!("{name} lacks {}", files.join(", and "));
     let fix = format!(
-        "copy each file to {name}, and run `k3s-server restart {}` on a server; or remove \
+        "copy each file to {name}, and run `k3s-server restart {}` on a server\nor remove \
          its setting",
         shell_word(&name)
     );

@@ -76,7 +76,7 @@ pub(super) fn unmanaged_workers(NodesSeen(nodes): &NodesSeen) -> Vec<Finding> {
     for (node, _) in nodes.iter().filter(|(_, seen)| seen.has_agent_token) {
         let name = one_line(node);
         let sentence = format!("The worker {name} {WITH_AGENT_TOKEN}");
-        let fix = "update that board yourself; or give it the `token` line of `k3s-server config \
+        let fix = "update that board yourself\nor give it the `token` line of `k3s-server config \
                    new-board --worker --server-token`, with which its card gives full access to \
                    the cluster, and reboot it";
         let finding = Finding::new(Kind::WorkerUnmanaged, sentence, fix);
@@ -90,7 +90,7 @@ fn not_reporting(node: &str) -> Finding {
     let sentence =
         format!("The worker {name} runs pods but is not registered, so upgrades skip it");
     let fix = format!(
-        "`k3s-server status` on that board shows the cause and its fix; if you have left the board \
+        "`k3s-server status` on that board shows the cause and its fix\nor, if you have left the board \
          out of a token rotation, switch it off, and run `kubectl delete node {name}`"
     );
     let grace_period = Timings::of_process().pause(FIRST_REPORT_TIMEOUT);

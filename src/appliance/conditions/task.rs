@@ -45,6 +45,7 @@ pub async fn run(inputs: IoCheckInputs, monitor: ConditionMonitor) {
         monitor,
         sensors,
         measured: None,
+        measured_backups: backups::BackupsSeen::default(),
         restarts: Restarts::default(),
         certificates: BTreeMap::new(),
         own: FindingTracker::default(),
@@ -115,6 +116,8 @@ struct Checker {
     monitor: ConditionMonitor,
     sensors: Sensors,
     measured: Option<Instant>,
+    /// The state of the backups at the last measurement.
+    measured_backups: backups::BackupsSeen,
     facts: local_checks::BoardFacts,
     restarts: Restarts,
     /// The last certificate expiry that each node reported.
@@ -134,7 +137,11 @@ impl Checker {
     fn check(&mut self, slow: &SlowFacts) {
         let now = self.inputs.node.env().clock.now();
         let interval = Timings::of_process().pause(MEASURE_INTERVAL);
-        if self.measured.is_none_or(|at| now.saturating_duration_since(at) >= interval) {
+        let is_due = self.measured.is_none_or(|at| now.saturating_duration_since(at) >= interval);
+        // A new backup is reported at once, so that the others know of it if this server dies.
+        let seen = backups::seen();
+        if is_due || seen != self.measured_backups {
+            self.measured_backups = seen;
             self.measured = Some(now);
             self.measure();
         }

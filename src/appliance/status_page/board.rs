@@ -3,6 +3,7 @@
 use maud::{Markup, html};
 
 use super::graph;
+use super::text::words;
 use crate::conditions::formatting::{size, span};
 use crate::conditions::{BoardMeasurements, BoardOverview, HealthOverview, UsageGraph};
 use crate::rollout::board::certificates::day;
@@ -10,8 +11,10 @@ use crate::rollout::board::certificates::day;
 /// The placeholder for a value that the server does not report.
 const UNKNOWN: &str = "–";
 
+/// Renders the panel of `board` on the page of the server `own_name`.
 pub(super) fn board(
     board: &BoardOverview,
+    own_name: &str,
     overview: &HealthOverview,
     graph: Option<&UsageGraph>,
 ) -> Markup {
@@ -19,19 +22,22 @@ pub(super) fn board(
     let tone = own.filter(|one| one.is_alarm()).map_or("", |one| one.severity.word());
     let measurements = board.measurements.as_ref();
     html! {
-        article class={ "panel board " (tone) } {
+        article class={ "panel board " (tone) } data-key=(board.id.to_string()) {
             header {
-                h3 { (board.name) }
+                h3 { (words(&board.name)) }
                 @if overview.shared.holder() == Some(&board.name) { span.role { "address" } }
                 span class={ "role " (board.role()) } { (board.role()) }
             }
             p.quiet {
-                (board.host)
+                (words(&board.host))
                 @if let Some(model) = measurements.and_then(|measurements| measurements.model.as_ref()) { " · " (model) }
             }
             @match (board.unreachable_for, measurements) {
+                (Some(_), _) if !board.has_reported => p.note {
+                    "No response since " (words(own_name)) " started. It may have been away for longer."
+                },
                 (Some(silent), _) => p.note { "No response for " (span(silent.as_secs())) "." },
-                (None, None) => p.note { "No report yet: the server is starting, or runs an older release." },
+                (None, None) => p.note { "No report yet: the server is starting." },
                 (None, Some(measurements)) => (facts(board, measurements)),
             }
             @if let Some(graph) = graph {
@@ -43,7 +49,7 @@ pub(super) fn board(
                     @if let Some(card) = &measurements.card { (card) " · " }
                     "k3s-server " (measurements.release)
                     @if let Some(end) = overview.shared.certificates.get(&board.name) {
-                        br; "K3s' certificates valid until " (day(*end))
+                        br; "K3s' certificates valid until " (words(&day(*end)))
                     }
                 }
             }

@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 
+use super::text::{code, words};
 use crate::conditions::VolumeOverview;
 
 /// The number of volumes that are shown, which bounds the size of the page.
@@ -12,20 +13,20 @@ pub(super) fn section(volumes: &[VolumeOverview], wall: i64) -> Markup {
     let hidden = volumes.len().saturating_sub(VOLUMES_MAX);
     html! {
         @if !volumes.is_empty() {
-            section {
+            section id="volumes" {
                 h2 { "Volumes" }
                 div.panel {
                     @for volume in volumes.iter().take(VOLUMES_MAX) {
                         p.sentence {
-                            (volume.claim)
-                            @if !volume.node.is_empty() { " on " (volume.node) }
+                            (words(&volume.claim))
+                            @if !volume.node.is_empty() { " on " (words(&volume.node)) }
                         }
-                        @for copy in &volume.copies { p { "Copy on " (copy.summary(wall)) } }
+                        @for copy in &volume.copies { p { "Copy on " (words(&copy.summary(wall))) } }
                         @if !volume.has_copy { p { b { "No reachable copy on another device" } } }
-                        @if !volume.note.is_empty() { p.quiet { (volume.note) } }
+                        @if !volume.note.is_empty() { p.quiet { (words(&volume.note)) } }
                     }
                     @if hidden > 0 {
-                        p.quiet { "And " (hidden) " more; see " code { "k3s-server volume list" } "." }
+                        p.quiet { "And " (hidden) " more; see " (code("k3s-server volume list")) "." }
                     }
                 }
             }

@@ -5,6 +5,7 @@
 //! server does not respond, the command shows its last startup phase, the state of its systemd unit
 //! and its identity on disk.
 
+mod backups;
 mod overview;
 mod server;
 
@@ -24,7 +25,7 @@ use super::member::{self, ClusterMembers};
 use super::options::{OutputFormat, TableOrJson, TargetFlags};
 use k3s_server_appliance::boards::{self, silence};
 use k3s_server_appliance::conditions::formatting::size;
-use k3s_server_appliance::conditions::{self, HealthOverview};
+use k3s_server_appliance::conditions::{self, HealthOverview, OwnBackups};
 use k3s_server_base::env::{host, threads};
 use k3s_server_base::hardware::{self, BoardHardware, Card, Importance, Mount, THROTTLING_CELSIUS};
 use k3s_server_base::proto::node::admin_client::AdminClient;
@@ -64,6 +65,8 @@ struct Page {
     overview: Option<HealthOverview>,
     /// The volumes that exist on only one board.
     volumes: Vec<LocalVolume>,
+    /// The backups on this server, or `None` if it has no datastore.
+    own_backups: Option<OwnBackups>,
     /// Whether there is a configuration file.
     configured: bool,
     /// The last startup phase that the server recorded.
@@ -260,7 +263,14 @@ impl Page {
         };
         let volumes = if reports.is_some() { volumes::fetch(connection).await.ok() } else { None };
 
+        let own_backups = match (&server, &identity) {
+            (Ok((status, _)), _) => Some(backups::of_running(&status.name, connection).await),
+            (Err(_), Ok(Some(known))) => Some(backups::of_stopped(config, known.cluster).await),
+            (Err(_), _) => None,
+        };
+
         Self {
+            own_backups,
             volumes: volumes.unwrap_or_default(),
             token_cost: if worker_of.is_some() { link::token_cost() } else { None },
             worker_of,
@@ -305,7 +315,9 @@ impl Page {
     fn print(&self, out: &mut dyn Write) -> io::Result<()> {
         match &self.server {
             Ok((status, roll)) => {
-                write!(out, "{}", running(status))?;
+                let backups =
+                    backups::lines(status, self.overview.as_ref(), self.own_backups.as_ref());
+                write!(out, "{}", running(status, &backups))?;
                 write!(out, "{}", self.surroundings())?;
                 writeln!(out)?;
                 match (&self.overview, roll) {
@@ -344,7 +356,13 @@ impl Page {
         let starting = self.report.as_ref().filter(|report| report.is_still_starting());
         if let Some(report) = starting {
             text.push_str("k3s-server is not serving yet\n");
-            line(&mut text, report.phase.word(), &report.detail);
+            match report.detail.split_once("; fix: ") {
+                Some((activity, fix)) => {
+                    line(&mut text, "startup", activity);
+                    line(&mut text, "fix", fix);
+                }
+                None => line(&mut text, "startup", &report.detail),
+            }
         } else {
             text.push_str("k3s-server is not responding\n");
             line(&mut text, "error", &why.replace(":\n  ", ": ").replace("\n  ", "; "));
@@ -363,6 +381,9 @@ impl Page {
         }
 
         line(&mut text, "on disk", &self.disk.sentence());
+        if let Some(own) = &self.own_backups {
+            line(&mut text, backups::OWN_LABEL, &backups::own_files(own));
+        }
         if !self.configured && matches!(self.disk.identity, Ok(None)) {
             line(&mut text, "fix", FIRST_STEPS);
         }
@@ -447,6 +468,7 @@ impl Page {
             "worker_of": self.worker_of,
             "server": server,
             "cluster": self.overview.as_ref().map(|all| overview::as_json(all, &self.volumes)),
+            "own_backups": self.own_backups.as_ref().map(backups::own_as_json),
             "phase": self.report,
             "unit": self.unit.as_ref().map(|unit| json!({
                 "active": unit.active, "sub": unit.sub, "result": unit.result,

@@ -52,7 +52,7 @@ pub(super) fn print(
 
     writeln!(out, "{}", overview.headline())?;
     let groups = ConditionGroup::all(&overview.conditions);
-    groups.iter().try_for_each(|group| condition(&group.summary(), out))
+    groups.iter().try_for_each(|group| condition(&group.summary(), overview, out))
 }
 
 /// Prints how many volumes have a copy, which ones have none, and the size of old copies.
@@ -151,10 +151,15 @@ fn row(board: &BoardOverview, roll: Option<&ClusterMembers>) -> [String; 8] {
     .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
 }
 
-fn condition(condition: &Condition, out: &mut dyn Write) -> io::Result<()> {
+fn condition(
+    condition: &Condition,
+    overview: &HealthOverview,
+    out: &mut dyn Write,
+) -> io::Result<()> {
     let Condition { id, severity, since, sentence, remedy, .. } = condition;
     let lead = format!("{}: ", severity.word().to_uppercase());
-    let what = format!("{sentence} ({id}, since {})", to_the_minute(*since));
+    let or_earlier = if overview.may_have_begun_earlier(condition) { " or earlier" } else { "" };
+    let what = format!("{sentence} ({id}, since {}{or_earlier})", to_the_minute(*since));
     writeln!(out, "{}\n{}", hanging(&lead, &what), fix_steps::wrapped("  fix: ", remedy))
 }
 
@@ -198,6 +203,14 @@ pub(super) fn as_json(overview: &HealthOverview, volumes: &[LocalVolume]) -> Jso
             "done": rollout.done,
             "steps": rollout.steps.len(),
         })),
+        "backup": overview.known_backups.newest(None).map(|backup| json!({
+            "name": backup.name,
+            "made": backup.made,
+            "bytes": backup.bytes,
+            "servers": backup.servers,
+            "servers_away": backup.away,
+            "in_s3": backup.is_in_s3,
+        })),
         "auto_upgrade": shared.auto_upgrade,
         "failing_pods": overview.failing_pods.count,
         "volumes": volumes,
@@ -224,6 +237,7 @@ mod tests {
             name: name.to_owned(),
             host: name.replace("pi-", "10.0.0."),
             is_voter: true,
+            has_reported: true,
             ..BoardOverview::default()
         };
         let measurements = BoardMeasurements {

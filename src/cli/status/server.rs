@@ -1,17 +1,16 @@
 //! Formats the status that a running server reports about itself, as text and as JSON.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 
 use serde_json::{Value as Json, json};
 
 use super::line;
 use k3s_server_appliance::conditions::formatting::{micros, size, to_the_minute};
-use k3s_server_base::proto::node::{BackupStatus, ServerStatus};
+use k3s_server_base::proto::node::ServerStatus;
 use k3s_server_base::types::{ClusterId, NodeId};
 
-/// Formats the status that a running server reports.
-pub(super) fn running(status: &ServerStatus) -> String {
+/// Formats the status that a running server reports, with the lines about its backups.
+pub(super) fn running(status: &ServerStatus, backups: &str) -> String {
     let mut text = format!(
         "{} is {} in term {}, k3s-server {}, pid {}\n",
         status.name, status.role, status.term, status.release, status.pid
@@ -33,9 +32,7 @@ pub(super) fn running(status: &ServerStatus) -> String {
     line(&mut text, "fsyncs", &barriers(status));
     line(&mut text, "written", &written_today(status));
     line(&mut text, "memory", &size(status.resident_bytes));
-    if let Some(backups) = &status.backups {
-        line(&mut text, "backup", &backup(backups));
-    }
+    text.push_str(backups);
 
     for alarm in &status.alarms {
         line(&mut text, "ALARM", alarm);
@@ -95,25 +92,6 @@ fn broken_links(status: &ServerStatus) -> String {
     let remedies: BTreeSet<&str> = status.broken_links.iter().map(|link| &*link.remedy).collect();
     for remedy in remedies {
         line(&mut text, "fix", remedy);
-    }
-    text
-}
-
-/// Describes the newest backup, and any overdue or failed backup.
-fn backup(seen: &BackupStatus) -> String {
-    let mut text = match seen.name.as_str() {
-        "" => "none known".to_owned(),
-        name => {
-            let made = to_the_minute(seen.made);
-            let servers = seen.servers.join(", ");
-            format!("{made}, {}: {name} on {servers}", size(seen.bytes))
-        }
-    };
-    if 3_600 < seen.overdue_secs {
-        let _always = write!(text, "; the next one is {} hours OVERDUE", seen.overdue_secs / 3_600);
-    }
-    if !seen.trouble.is_empty() {
-        let _always = write!(text, "; the last attempt FAILED: {}", seen.trouble);
     }
     text
 }

@@ -4,7 +4,7 @@ use expect_test::expect;
 
 use super::*;
 use k3s_server_base::hardware::{Medium, Missing};
-use k3s_server_base::proto::node::BackupStatus;
+use k3s_server_base::proto::node::{BackupFile, BackupStatus};
 
 fn status() -> ServerStatus {
     ServerStatus {
@@ -81,6 +81,7 @@ fn page(server: Result<(ServerStatus, Option<ClusterMembers>), String>) -> Page 
         server,
         overview: None,
         volumes: Vec::new(),
+        own_backups: None,
         configured: true,
         report: Some(PhaseReport {
             phase: StartupPhase::Failed,
@@ -107,7 +108,7 @@ fn page(server: Result<(ServerStatus, Option<ClusterMembers>), String>) -> Page 
 
 #[test]
 fn a_running_server_is_one_page() {
-    let mut text = running(&status());
+    let mut text = running(&status(), &backups::lines(&status(), None, None));
     let page = page(Err(String::new()));
     text.push_str(&page.surroundings());
     text.push_str(&advice(&page.board));
@@ -152,6 +153,37 @@ fn an_unresponsive_server_is_shown_with_its_last_phase() {
     assert_eq!(json["serves"], json!(false));
     assert_eq!(json["phase"]["exit"], json!(78));
     assert_eq!(json["card"]["name"], json!("SC32G"));
+}
+
+#[test]
+fn a_server_that_waits_for_the_others_lists_its_backups_and_the_choices_of_the_fix() {
+    let file = |made| BackupFile {
+        name: format!("etcd-snapshot-pi-1-{made}"),
+        made,
+        bytes: 2_048,
+        ours: Some(true),
+        ..BackupFile::default()
+    };
+    let mut page = page(Err(String::new()));
+    page.unit = None;
+    page.own_backups =
+        Some(OwnBackups::of("pi-1", Ok(vec![file(1_800_000_000), file(1_800_003_600)])));
+    page.report = Some(PhaseReport {
+        phase: StartupPhase::Meeting,
+        detail: "waiting for pi-2; fix: start pi-2\nor reset".to_owned(),
+        pid: std::process::id(),
+        exit: None,
+    });
+    expect![[r#"
+        k3s-server is not serving yet
+          startup     waiting for pi-2
+          fix         start pi-2
+                      or reset
+          on disk     /var/lib/k3s-server: no datastore yet
+          own backups etcd-snapshot-pi-1-1800003600, 2027-01-15 09:00 UTC, 2.0 KiB
+                      etcd-snapshot-pi-1-1800000000, 2027-01-15 08:00 UTC, 2.0 KiB
+    "#]]
+    .assert_eq(&page.stopped(""));
 }
 
 #[test]

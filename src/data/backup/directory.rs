@@ -19,7 +19,7 @@ use super::copy_list::CopyList;
 use super::retention::{self, Deletable};
 use super::target_disk::TargetDisk;
 use super::write::FREE_BYTES_MIN;
-use super::{name, places};
+use super::{name, own_files, places};
 use crate::etcd_file::label::{self, BackupLabel};
 use crate::etcd_file::range_reader::RangeReader;
 
@@ -43,6 +43,8 @@ pub(super) struct BackupDirectory {
     catalog: Arc<BackupCatalog>,
     server: String,
     db_dir: PathBuf,
+    /// The directory that the configuration names.
+    configured: PathBuf,
 }
 
 impl BackupDirectory {
@@ -57,7 +59,7 @@ impl BackupDirectory {
         let db_dir = config.db_dir.clone();
         let disk =
             TargetDisk { inner: Arc::clone(&env.disk), directory: directory(config), stopping };
-        Self { env: env.clone(), disk, catalog, server, db_dir }
+        Self { env: env.clone(), disk, catalog, server, db_dir, configured: directory(config) }
     }
 
     /// Returns another backup directory on the same server.
@@ -153,7 +155,7 @@ impl BackupDirectory {
 
     /// Lists the backups, including those of K3s and of other clusters, oldest first.
     pub(super) fn list(&self) -> io::Result<Vec<BackupFile>> {
-        blocking(|| {
+        let listed = blocking(|| {
             let location = self.location();
             let entries = self.entries()?;
             let copy_list = CopyList::load(&self.env, &self.db_dir);
@@ -165,7 +167,11 @@ impl BackupDirectory {
             let mut files: Vec<BackupFile> = entries.iter().filter_map(describe).collect();
             files.sort_by(|a, b| retention::order(a).cmp(&retention::order(b)));
             Ok(files)
-        })
+        });
+        if self.path() == self.configured {
+            own_files::record_listing(&listed);
+        }
+        listed
     }
 
     /// Reads up to `bytes` bytes of a backup from offset `from`. The result is empty at the end of
@@ -199,7 +205,11 @@ impl BackupDirectory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             removed => removed.and_then(|()| disk.sync_dir(self.path())).map(|()| true),
         };
-        OperationResult::deleting(backups, remove)
+        let deleted = OperationResult::deleting(backups, remove);
+        if self.path() == self.configured {
+            own_files::record_deleted(&deleted.files);
+        }
+        deleted
     }
 
     /// Deletes the backups with these names. Reports an error for a file that is not one of this

@@ -19,6 +19,7 @@
 //! | identifying files | `name`, `catalog` | `directory`, `target_disk`, `copy_list`, [`lost_cluster`] |
 //! | creating a backup | `retention` | `service`, [`source`], `write`, `archive` |
 //! | deleting | `retention`, [`continuity`] | `catalog`, [`places`] |
+//! | showing this server's files | | `own_files`, `without_node` |
 //! | copies on other servers | `copies` | `peers` |
 //! | S3 | `retention` | `upload`, `bucket`, [`s3`] |
 //!
@@ -40,6 +41,7 @@ mod copies;
 mod copy_list;
 mod directory;
 mod name;
+mod own_files;
 mod peers;
 mod requests;
 mod retention;
@@ -49,13 +51,16 @@ mod schedule;
 mod service;
 mod target_disk;
 mod upload;
+mod without_node;
 mod write;
 
 pub use bucket::{fetch, open_in_bucket, open_remote};
 pub use directory::directory;
+pub use own_files::{BackupListing, last_listing};
 pub use schedule::run;
 pub use service::BackupService;
 pub use upload::run as run_upload;
+pub use without_node::OfflineDirectory;
 
 /// The time after which a backup iteration counts as stuck. Even a large backup on a slow card or
 /// link takes less.

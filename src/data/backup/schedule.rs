@@ -25,7 +25,7 @@ use k3s_server_settings::config::CronSchedule;
 use super::places::{LargerRetention, ServerBackups};
 use super::retention::{Deletable, TargetAge};
 use super::service::{BackupJob, BackupService, BackupStage, FileNaming};
-use super::{copies, peers, retention};
+use super::{copies, own_files, peers, retention};
 use k3s_server_base::task_health;
 
 /// The interval at which the schedule is checked. The wall clock may be set at any time.
@@ -49,6 +49,8 @@ pub(super) fn compare_every(service: &BackupService) -> Duration {
 /// Runs the backup schedule until the future is dropped.
 pub async fn run(service: BackupService) {
     let Some(schedule) = service.options().schedule.clone() else {
+        // The status page shows the result of this listing.
+        let _recorded = service.directory().list();
         return task_health::idle(std::future::pending()).await;
     };
     let clock = Arc::clone(&service.node().env().clock);
@@ -276,6 +278,9 @@ impl Scheduler {
     async fn fetch(&mut self, holder: NodeId, file: &BackupFile) -> io::Result<()> {
         let BackupFile { name, server, .. } = file;
         let fetched = peers::fetch(&self.service, holder, file).await;
+        if fetched.is_ok() {
+            own_files::record_written(file);
+        }
         match &fetched {
             Ok(()) => tracing::info!(
                 { fields::CODE } = "backup-copied",

@@ -22,7 +22,7 @@ use super::directory::BackupDirectory;
 use super::places::{self, LargerRetention, PlaceRetention, ServerBackups};
 use super::s3::BucketError;
 use super::source::{BackupProducer, LabelledStream};
-use super::{name, write};
+use super::{name, own_files, write};
 use crate::etcd_file::label::BackupStamp;
 
 /// The time that a server may take to catch up before it creates a backup in place of the leader.
@@ -333,6 +333,7 @@ impl BackupService {
         backups::note(|seen| seen.made += 1);
         if directory.path() == self.directory().path() {
             self.record_failure(BackupStage::Copy, None);
+            own_files::record_written(file);
         }
         self.made(file);
     }

@@ -125,7 +125,7 @@ fn announce_outage(node: &Node, before: Option<&Outage>, now: Option<&Outage>) {
         (before, Some(now)) if before.is_some_and(|before| before.silent == now.silent) => {}
         (_, Some(now)) => announce!(
             EventId::LeaderLost,
-            fix: now.remedy(&status::own_name(node)).as_str(),
+            fix: now.remedy_in_one_line(&status::own_name(node)).as_str(),
             "no quorum: {}",
             now.sentence(&*node.env().clock)
         ),

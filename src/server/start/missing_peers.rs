@@ -178,16 +178,18 @@ impl WaitReporter<'_> {
     }
 
     fn report_outage(&mut self, outage: &Outage, unreachable: BTreeSet<NodeId>) {
-        let sentence = outage.sentence(&*self.context.env.clock);
-        let fix = outage.remedy(self.name);
+        // The outage may have begun long before this start, so the sentence has no time.
+        let sentence = format!("writes are blocked, waiting for {}", outage.awaited());
 
         if self.status != sentence {
             self.context.notifier.status(&sentence);
-            self.context.phases.set(StartupPhase::Meeting, format!("{sentence}; {fix}"));
+            let fix = outage.remedy(self.name);
+            self.context.phases.set(StartupPhase::Meeting, format!("{sentence}; fix: {fix}"));
             self.status.clone_from(&sentence);
         }
 
         if self.logged_peers.as_ref() != Some(&unreachable) {
+            let fix = outage.remedy_in_one_line(self.name);
             announce!(EventId::LeaderLost, fix: fix, "no quorum: {sentence}");
             self.logged_peers = Some(unreachable);
         }

@@ -36,6 +36,7 @@ use k3s_server_cluster::start_check::{
     StartupCheckParts, StartupDecision,
 };
 use k3s_server_cluster::token::rotation::Current;
+use k3s_server_data::backup::OfflineDirectory;
 use k3s_server_data::data_dir::DataDir;
 use k3s_server_data::recovery::instance_end::{AfterInstance, stopped};
 use k3s_server_data::recovery::rejoin::Rejoin;
@@ -233,10 +234,13 @@ impl PeerLinks {
         };
         let check = StartupCheck::new(parts).map_err(RunError::StartupCheck)?;
         let own = check.own().clone();
+        let stopping = follower.stopping.clone();
+        let backups = OfflineDirectory::new(&follower.config, env, dir.identity.cluster, stopping);
         let waits = async {
             tokio::select! {
                 decision = check.run() => decision,
                 never = missed.report_wait(context) => match never {},
+                never = backups.keep_listed() => match never {},
             }
         };
         let decision = match follower.unless_moved(waits).await {

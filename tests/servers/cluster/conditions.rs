@@ -33,12 +33,14 @@ pub(super) fn wait_for_condition(machine: &Machine, id: &str, board: Option<&str
     found.unwrap()
 }
 
-/// Waits until a page on port 2381 contains all these texts, and returns the page.
-fn shows(machine: &Machine, path: &str, texts: &[&str]) -> String {
+/// Waits until a page on port 2381 contains all these texts, with or without its tags, and returns
+/// the page.
+pub(super) fn shows(machine: &Machine, path: &str, texts: &[&str]) -> String {
     let mut page = String::new();
     until(&format!("{path} of {} has {texts:?}", machine.name), || {
         page = machine.get(path);
-        texts.iter().all(|text| page.contains(text))
+        let plain = without_tags(&page);
+        texts.iter().all(|text| page.contains(text) || plain.contains(text))
     });
     page
 }
@@ -102,7 +104,7 @@ fn every_server_reports_lost_servers_and_a_lost_quorum() {
     });
     let sentence = away["sentence"].as_str().unwrap();
     shows_headline(first, 0);
-    shows(first, "/", &[sentence, "<code>k3s-server member remove pi-3"]);
+    shows(first, "/", &[sentence, "k3s-server member remove pi-3"]);
     let gauge = r#"k3s_server_condition{id="server-away",board="pi-3",severity="warning"} 1"#;
     shows(first, "/metrics", &[gauge, "k3s_server_board_up{board=\"pi-3\"} 0"]);
     until("status succeeds with a warning", || {
@@ -153,7 +155,7 @@ fn status_page_escapes_error_text_and_causes_no_writes() {
     let failed = wait_for_condition(&server, "backup-failed", Some("pi-1"));
     assert!(failed["sentence"].as_str().unwrap().contains("<script>x&"), "{failed}");
     let page = shows(&server, "/", &["&lt;script&gt;x&amp;", "<figure>"]);
-    assert!(!page.contains("<script") && !page.contains(&server.token()), "{page}");
+    assert!(page.matches("<script").count() == 1 && !page.contains(&server.token()), "{page}");
     assert!(page.contains("content-security-policy: default-src 'none'"), "{page}");
 
     let written = || {
@@ -174,7 +176,7 @@ fn status_page_escapes_error_text_and_causes_no_writes() {
     fs::remove_file(&obstacle).unwrap();
     fs::create_dir_all(&backups).unwrap();
     server.run(&["etcd-snapshot", "save"]);
-    shows(&server, "/", &["<dd>on-demand-pi-1-"]);
+    shows(&server, "/", &["on-demand-pi-1-"]);
     until("an event for the end of the condition", || {
         (&recent_events(&server) - &before).iter().any(|event| event.contains("&lt;script&gt;"))
     });

@@ -15,6 +15,7 @@ mod storage;
 
 mod backup_targets;
 mod backups;
+mod backups_shown;
 mod broken_links;
 mod conditions;
 mod encrypted_backups;

@@ -1,0 +1,72 @@
+//! Renders the text of the status page: names, commands, fixes and times.
+
+use maud::{Markup, html};
+
+use k3s_server_base::fix_steps;
+
+use crate::conditions::formatting::{span, to_the_minute};
+
+/// The length from which a word may not fit into a line on a phone. Such a word scrolls.
+const LONG_WORD_CHARS: usize = 24;
+
+/// Renders text that a browser breaks at no hyphen. A name or a flag that is broken at its hyphen
+/// reads as two words, or as one without the hyphen.
+pub(super) fn words(text: &str) -> Markup {
+    html! {
+        @for (at, word) in text.split(' ').enumerate() {
+            @if at > 0 { " " }
+            @if word.contains('-') {
+                span.word.long[word.chars().count() >= LONG_WORD_CHARS] { (word) }
+            } @else {
+                (word)
+            }
+        }
+    }
+}
+
+/// Renders a command or a file name, which one tap selects.
+pub(super) fn code(text: &str) -> Markup {
+    html! { code { (words(text)) } }
+}
+
+/// Renders text, with the parts between backticks as code. A command that lacks its closing
+/// backtick has been cut off, and stays ordinary text.
+pub(super) fn prose(text: &str) -> Markup {
+    let parts: Vec<&str> = text.split('`').collect();
+    html! {
+        @for (at, part) in parts.iter().enumerate() {
+            @if at % 2 == 1 && at + 1 < parts.len() { (code(part)) } @else { (words(part)) }
+        }
+    }
+}
+
+/// Renders a fix. A sequence is a numbered list, and the choices of a step are a list with bullets.
+pub(super) fn fix(remedy: &str) -> Markup {
+    let sequence = fix_steps::sequence(remedy);
+    html! {
+        div.fix {
+            @match sequence.as_slice() {
+                [] => {},
+                [only] if only.len() == 1 => { p { b { "Fix: " } (choices(only)) "." } },
+                [only] => { p { b { "Fix:" } } (choices(only)) },
+                steps => {
+                    p { b { "Fix:" } }
+                    ol.steps { @for step in steps { li { (choices(step)) } } }
+                },
+            }
+        }
+    }
+}
+
+fn choices(step: &[&str]) -> Markup {
+    match step {
+        [only] => prose(only),
+        _ => html! { ul.choices { @for choice in step { li { (prose(choice)) } } } },
+    }
+}
+
+/// Renders a Unix time relative to `now`, such as "5 minutes ago".
+pub(super) fn ago(then: i64, now: i64) -> Markup {
+    let seconds = u64::try_from(now.saturating_sub(then)).unwrap_or(0);
+    html! { span title=(to_the_minute(then)) { (span(seconds)) " ago" } }
+}
