@@ -34,11 +34,15 @@ pub struct NewestBackup {
     pub is_in_s3: bool,
 }
 
-/// This cluster's backups in the local server's directory.
+/// The backups in the local server's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OwnBackups {
-    /// The backups, newest first.
-    Listed(Vec<BackupSummary>),
+    Listed {
+        /// This cluster's backups, newest first.
+        files: Vec<BackupSummary>,
+        /// The number of backups that K3s or another cluster has made.
+        foreign: usize,
+    },
     /// The reason why the directory could not be listed.
     Unreadable(String),
 }
@@ -128,12 +132,28 @@ impl OwnBackups {
             bytes: file.bytes,
             servers: vec![name.to_owned()],
         };
-        Self::Listed(files.iter().rev().filter(|file| file.ours()).map(summary).collect())
+        Self::Listed {
+            files: files.iter().rev().filter(|file| file.ours()).map(summary).collect(),
+            foreign: files.iter().filter(|file| !file.ours()).count(),
+        }
+    }
+
+    /// Counts the files that are not named: the older ones, and those of other clusters.
+    pub fn unnamed(&self) -> Vec<String> {
+        let Self::Listed { files, foreign } = self else { return Vec::new() };
+        let mut counts = Vec::new();
+        if files.len() > Self::SHOWN_MAX {
+            counts.push(format!("{} older ones", files.len() - Self::SHOWN_MAX));
+        }
+        if *foreign > 0 {
+            counts.push(format!("{foreign} of K3s or of another cluster"));
+        }
+        counts
     }
 
     pub fn newest(&self) -> Option<&BackupSummary> {
         match self {
-            Self::Listed(files) => files.first(),
+            Self::Listed { files, .. } => files.first(),
             Self::Unreadable(_) => None,
         }
     }
@@ -183,5 +203,6 @@ mod tests {
         let newest = KnownBackups::default().newest(own.newest()).unwrap();
 
         assert_eq!((newest.made, newest.places().as_str()), (2, "pi-1"));
+        assert_eq!(own.unnamed(), ["1 of K3s or of another cluster"]);
     }
 }

@@ -51,8 +51,8 @@ fn own_files(name: &str, own: &OwnBackups, wall: i64) -> Markup {
                 OwnBackups::Unreadable(error) => {
                     p { "They cannot be listed: " (words(error)) }
                 },
-                OwnBackups::Listed(files) if files.is_empty() => { p.quiet { "None." } },
-                OwnBackups::Listed(files) => {
+                OwnBackups::Listed { files, foreign: 0 } if files.is_empty() => { p.quiet { "None." } },
+                OwnBackups::Listed { files, .. } => {
                     ul.files {
                         @for file in files.iter().take(OwnBackups::SHOWN_MAX) {
                             li data-key=(file.made) {
@@ -61,9 +61,7 @@ fn own_files(name: &str, own: &OwnBackups, wall: i64) -> Markup {
                             }
                         }
                     }
-                    @if files.len() > OwnBackups::SHOWN_MAX {
-                        p.quiet { "And " (files.len() - OwnBackups::SHOWN_MAX) " older ones." }
-                    }
+                    @for count in own.unnamed() { p.quiet { (count) } }
                 },
             }
         }

@@ -146,6 +146,12 @@ fn startup_page_lists_the_choices_of_a_fix_and_does_not_name_the_phase() {
 }
 
 #[test]
+fn choices_in_one_line_are_a_list_but_a_command_stays_whole() {
+    let fix = super::text::fix("wait; or run `a; or b`; then check").into_string();
+    assert!(fix.contains("<li>wait</li><li>or run <code>a; or b</code>; then check</li>"), "{fix}");
+}
+
+#[test]
 fn command_that_was_cut_off_cannot_be_selected_as_one() {
     let text = super::text::prose("run `a`, then `rm /var/li…").into_string();
     assert_eq!(text, "run <code>a</code>, then rm /var/li…");

@@ -42,7 +42,10 @@ pub(super) fn prose(text: &str) -> Markup {
 
 /// Renders a fix. A sequence is a numbered list, and the choices of a step are a list with bullets.
 pub(super) fn fix(remedy: &str) -> Markup {
-    let sequence = fix_steps::sequence(remedy);
+    let sequence: Vec<Vec<&str>> = fix_steps::sequence(remedy)
+        .into_iter()
+        .map(|step| step.into_iter().flat_map(inline_choices).collect())
+        .collect();
     html! {
         div.fix {
             @match sequence.as_slice() {
@@ -56,6 +59,23 @@ pub(super) fn fix(remedy: &str) -> Markup {
             }
         }
     }
+}
+
+/// Splits a line before each "; or" outside a command. A fix that the journal shares has one line.
+fn inline_choices(line: &str) -> Vec<&str> {
+    let mut choices = Vec::new();
+    let mut start = 0;
+    for (at, separator) in line.match_indices("; ") {
+        let next = at + separator.len();
+        let is_choice = line[next..].starts_with("or ") || line[next..].starts_with("or, ");
+        let is_in_command = line[..at].matches('`').count() % 2 == 1;
+        if is_choice && !is_in_command {
+            choices.push(&line[start..at]);
+            start = next;
+        }
+    }
+    choices.push(&line[start..]);
+    choices
 }
 
 fn choices(step: &[&str]) -> Markup {

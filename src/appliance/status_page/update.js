@@ -187,3 +187,4 @@ document.addEventListener("visibilitychange", tick);
 addEventListener("pageshow", tick);
 setInterval(tick, 1000);
 setTimeout(tick, INTERVAL);
+document.documentElement.classList.add("has-script");

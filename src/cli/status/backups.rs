@@ -62,7 +62,9 @@ pub(super) fn lines(
     }
 
     match own {
-        Some(OwnBackups::Listed(files)) if status.leader != 0 && !files.is_empty() => {
+        Some(OwnBackups::Listed { files, foreign: 0 })
+            if status.leader != 0 && !files.is_empty() =>
+        {
             let count = format!("{}; see `k3s-server etcd-snapshot ls`", files.len());
             line(&mut text, OWN_LABEL, &count);
         }
@@ -106,8 +108,8 @@ fn problems(seen: &BackupStatus) -> String {
 /// Lists the files, one on each line and the newest first.
 pub(super) fn own_files(own: &OwnBackups) -> String {
     let files = match own {
-        OwnBackups::Listed(files) if files.is_empty() => return "none".to_owned(),
-        OwnBackups::Listed(files) => files,
+        OwnBackups::Listed { files, foreign: 0 } if files.is_empty() => return "none".to_owned(),
+        OwnBackups::Listed { files, .. } => files,
         OwnBackups::Unreadable(error) => return format!("cannot be listed: {error}"),
     };
 
@@ -115,9 +117,7 @@ pub(super) fn own_files(own: &OwnBackups) -> String {
     for file in files.iter().take(OwnBackups::SHOWN_MAX) {
         lines.push(format!("{}, {}, {}", file.name, to_the_minute(file.made), size(file.bytes)));
     }
-    if files.len() > OwnBackups::SHOWN_MAX {
-        lines.push(format!("and {} older ones", files.len() - OwnBackups::SHOWN_MAX));
-    }
+    lines.extend(own.unnamed());
     lines.join("\n")
 }
 
@@ -125,8 +125,8 @@ pub(super) fn own_as_json(own: &OwnBackups) -> Json {
     let file_json =
         |file: &BackupSummary| json!({ "name": file.name, "made": file.made, "bytes": file.bytes });
     match own {
-        OwnBackups::Listed(files) => {
-            json!({ "files": Vec::from_iter(files.iter().map(file_json)) })
+        OwnBackups::Listed { files, foreign } => {
+            json!({ "files": Vec::from_iter(files.iter().map(file_json)), "foreign": foreign })
         }
         OwnBackups::Unreadable(error) => json!({ "error": error }),
     }

@@ -65,7 +65,7 @@ struct Page {
     overview: Option<HealthOverview>,
     /// The volumes that exist on only one board.
     volumes: Vec<LocalVolume>,
-    /// The backups on this server, or `None` if it has no datastore.
+    /// The backups on this server, or `None` if they were not listed.
     own_backups: Option<OwnBackups>,
     /// Whether there is a configuration file.
     configured: bool,
@@ -264,6 +264,8 @@ impl Page {
         let volumes = if reports.is_some() { volumes::fetch(connection).await.ok() } else { None };
 
         let own_backups = match (&server, &identity) {
+            // `etcd-snapshot-dir` may be a NAS that is off, or a disk that a listing would wake.
+            (Ok((status, _)), _) if status.leader != 0 && config.backups.dir.is_some() => None,
             (Ok((status, _)), _) => Some(backups::of_running(&status.name, connection).await),
             (Err(_), Ok(Some(known))) => Some(backups::of_stopped(config, known.cluster).await),
             (Err(_), _) => None,

@@ -101,6 +101,7 @@ fn as_root_page_is_marked_as_old_while_its_server_is_silent_or_refuses() {
     let [first, second, third] = &mut cluster.machines[..] else { unreachable!() };
     let browser = &mut open(first, &page_of(first));
     let while_current = appearance(browser);
+    assert_eq!(browser.value("document.getAnimations().length"), 0, "the script needs no cover");
 
     first.pause();
     browser.value(&format!("clock.advance({AGE_MAX})"));
@@ -260,4 +261,9 @@ fn as_root_page_reloads_itself_without_scripts() {
     let loaded = until("the page", || browser.try_value("performance.timeOrigin"));
 
     until("a reload", || browser.try_value("performance.timeOrigin").is_ok_and(|at| at != loaded));
+
+    // If no reload came, an animation would cover the headline.
+    let cover = "getComputedStyle(document.getElementById('current'), '::after').visibility";
+    let after_animations = format!("(document.getAnimations().forEach(a => a.finish()), {cover})");
+    until("the cover", || browser.try_value(&after_animations).is_ok_and(|it| it == "visible"));
 }
