@@ -14,7 +14,8 @@ pub const SECOND_TARGET_STEPS: [&str; 2] = [
     "or to the bucket of `etcd-s3`: `k3s-server volume enable --s3`",
 ];
 
-/// Returns whether restic's output reports damage, for which restic 0.14 to 0.18 have no exit status.
+/// Returns whether restic's output reports damage, for which restic 0.14 to 0.18 have no exit
+/// status.
 pub fn is_report_of_damage(output: &str) -> bool {
     let reports = [
         "repository contains errors",

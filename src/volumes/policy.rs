@@ -111,7 +111,7 @@ pub fn are_copies_wanted(state: &VolumeClusterState) -> bool {
 pub enum DueChange {
     /// The servers' `volume-backups` asks for it.
     Configured(PolicyChange),
-    /// Backups begin, because nobody has decided otherwise.
+    /// Backups begin, because the owner has not decided otherwise.
     Default,
 }
 
@@ -173,8 +173,8 @@ pub async fn change(datastore: &ClientTarget, change: PolicyChange) -> Result<()
     }
 }
 
-/// Stores a change unless the policy is no longer that of `state`, and returns whether it did. "Off"
-/// is stored too, so that the default never undoes it.
+/// Stores a change unless the policy is no longer that of `state`, and returns whether it did.
+/// "Off" is stored too, so that the default never undoes it.
 async fn store(
     datastore: &ClientTarget,
     state: VolumeClusterState,

@@ -1,7 +1,7 @@
 //! The daemon's part in keeping the passwords encrypted; `secrets` has the design.
 //!
-//! The leader encrypts a password that an earlier release has stored in the policy, and replaces the
-//! servers' secret in the same write.
+//! The leader encrypts a password that an earlier release has stored in the policy, and replaces
+//! the servers' secret in the same write.
 
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt as _;

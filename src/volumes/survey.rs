@@ -290,7 +290,8 @@ pub fn apply(
                 Err(failure) => repository.unreadable = Some(failure.message),
             }
 
-            // A deletion compares the files, and restic does not list all of a damaged repository's.
+            // A deletion compares the files, and restic does not list all of a damaged
+            // repository's.
             if repository_names::volume_of_earlier(&name).is_some() {
                 record.repository_mut(&target).listing = found;
             }

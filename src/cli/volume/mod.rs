@@ -96,8 +96,8 @@ pub(super) enum VolumeSubcommand {
     /// Delete old copies, which are otherwise kept for ever
     ///
     /// Old copies are the repositories of deleted and excluded volumes, the generations from before
-    /// a volume lost most of its data, and the directories that a restore or a move has renamed. The
-    /// command lists them and asks first; without a terminal, it needs --yes.
+    /// a volume lost most of its data, and the directories that a restore or a move has renamed.
+    /// The command lists them and asks first; without a terminal, it needs --yes.
     Forget(ForgetArgs),
     /// Print the password of the restic repositories, or change it
     Password {

@@ -69,8 +69,8 @@ pub(super) fn run(volumes: &[(JobLink<'_>, &BackupTask)]) -> Vec<JobResult> {
     results
 }
 
-/// Opens and checks a volume's repository, because a new generation would refer to its damaged data.
-/// If the operator has asked for that, a damaged repository gets a successor.
+/// Opens and checks a volume's repository, because a new generation would refer to its damaged
+/// data. If the operator has asked for that, a damaged repository gets a successor.
 fn open_checked<'a>(
     link: &'a JobLink<'a>,
     task: &'a BackupTask,
@@ -252,8 +252,8 @@ fn finish(copy: &mut VolumeCopy<'_>, planned: Planned, outcome: Result<()>) -> R
     }
 }
 
-/// Checks the repository, and verifies a part of its data if that is due. A failure repeats the same
-/// part next time.
+/// Checks the repository, and verifies a part of its data if that is due. A failure repeats the
+/// same part next time.
 fn check(copy: &VolumeCopy<'_>) -> Result<()> {
     if !copy.restic.facts().is_initialized {
         return Ok(());

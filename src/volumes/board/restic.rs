@@ -389,8 +389,8 @@ impl Restic {
     }
 }
 
-/// Returns the cause of restic's failure. restic calls a file damaged that it merely cannot read, so
-/// its report counts only if the store responds, and has seen no failure of the storage.
+/// Returns the cause of restic's failure. restic calls a file damaged that it merely cannot read,
+/// so its report counts only if the store responds, and has seen no failure of the storage.
 fn cause_of(of_restic: VolumeFailure, of_store: Result<Option<VolumeFailure>>) -> VolumeFailure {
     if of_restic.kind == VolumeFailureKind::Full {
         return of_restic;

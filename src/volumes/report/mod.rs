@@ -79,8 +79,8 @@ pub fn report(state: &VolumeClusterState) -> VolumeReport {
     }
 }
 
-/// Returns whether a volume that is no longer new has no copy, and no warning says so. The owner may
-/// have silenced such a warning.
+/// Returns whether a volume that is no longer new has no copy, and no warning says so. The owner
+/// may have silenced such a warning.
 fn awaits_first_copy(state: &VolumeClusterState, volume: &Volume, problems: &[Problem]) -> bool {
     if !volume.needs_copy() || state.now <= volume.created_at + FIRST_COPY_GRACE {
         return false;

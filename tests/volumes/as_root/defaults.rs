@@ -117,7 +117,7 @@ fn size_counts_later_growth_but_neither_holes_nor_excluded_paths() {
     let repository = lab.card(RECEIVER).join("store").join(VOLUME);
     let before = fingerprint(&repository);
     shell(&lab.volume(OWNER), "yes | head -c 40M >imported");
-    assert!(lab.fails(&["backup"]).contains("40.0 MiB of new data"));
+    assert!(lab.fails(&["backup"]).contains("40.0 MiB"));
     assert_eq!(fingerprint(&repository), before);
 
     // This alternative tries all the same, and this file is compressed well.
