@@ -91,12 +91,12 @@ pub(super) fn run(args: UndeleteArgs, call: &mut CommandContext<'_>) -> Result<(
         SearchResult::Missing(undeletion) => undeletion,
         SearchResult::AlreadyBack(backup, others) => {
             let text = preview::already_back(&backup, &others, namespace, now);
-            return print_with_pods(&text, &mut cluster, call.out);
+            return print_with_state(&text, &mut cluster, namespace, call.out);
         }
         SearchResult::NothingMissing => {
             let text =
                 preview::already_back("the backups", &OtherBackups::default(), namespace, now);
-            return print_with_pods(&text, &mut cluster, call.out);
+            return print_with_state(&text, &mut cluster, namespace, call.out);
         }
     };
 
@@ -112,13 +112,18 @@ pub(super) fn run(args: UndeleteArgs, call: &mut CommandContext<'_>) -> Result<(
     Ok(undelete::run::run(&undeletion, &backups, &mut cluster, call.out)?)
 }
 
-fn print_with_pods(
+/// Prints why nothing comes back, the claims that lack their data all the same, and the pods.
+fn print_with_state(
     text: &str,
     cluster: &mut Cluster,
+    namespace: &str,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
-    let pods = undelete::describe_pods(cluster)?;
-    Ok(writeln!(out, "{text}\n\n{pods}")?)
+    writeln!(out, "{text}")?;
+    for line in preview::recreated(&cluster.recreated_claims()?, namespace) {
+        writeln!(out, "{line}")?;
+    }
+    Ok(writeln!(out, "\n{}", undelete::describe_pods(cluster)?)?)
 }
 
 /// Prints the lines of `status` that name this command for the claims that have left only copies.

@@ -51,7 +51,7 @@ pub struct Backups {
     datastore: ClientTarget,
     cluster: ClusterId,
     files: Vec<BackupFile>,
-    /// The reasons why places could not be listed.
+    /// The reasons why the list may lack backups.
     pub(super) unlisted: Vec<String>,
     /// The client URLs of each server.
     servers: BTreeMap<String, Vec<String>>,
@@ -82,8 +82,8 @@ impl Backups {
         Ok(Self {
             datastore,
             cluster: ClusterId::new(members.header.map_or(0, |header| header.cluster_id)),
+            unlisted: unlisted(&files, errors),
             files,
-            unlisted: errors.lines().map(|line| format!("cannot list backups: {line}")).collect(),
             servers: members.members.into_iter().map(|it| (it.name, it.client_ur_ls)).collect(),
             s3: config.backups.s3.clone(),
             passwords: passwords.map_err(of_restore)?,
@@ -91,11 +91,9 @@ impl Backups {
         })
     }
 
-    /// Returns this cluster's backups, the newest first. They include the files whose label a
-    /// server could not read, so that the search reports those.
+    /// Returns this cluster's backups, the newest first.
     pub(super) fn newest_first(&self) -> Vec<Backup> {
-        let may_be_ours = |file: &&BackupFile| file.ours.unwrap_or(!is_in_bucket(file));
-        let mut files: Vec<_> = self.files.iter().filter(may_be_ours).collect();
+        let mut files: Vec<_> = self.files.iter().filter(|file| file.ours()).collect();
         files.sort_by_key(|file| Reverse((file.serial, file.made, &file.name)));
         files.chunk_by(|one, other| one.name == other.name).filter_map(Backup::of_copies).collect()
     }
@@ -250,6 +248,19 @@ impl Backup {
         let made = copies.iter().map(|file| file.made).min()?;
         Some(Self { name: copies[0].name.clone(), made, places })
     }
+}
+
+/// Returns a line for each place that could not be listed, and for each file whose label could not
+/// be read in any place. Either may hide a backup of this cluster.
+fn unlisted(files: &[BackupFile], errors: &str) -> Vec<String> {
+    let mut lines: Vec<_> =
+        errors.lines().map(|line| format!("cannot list backups: {line}")).collect();
+    for file in files.iter().filter(|file| !file.unreadable.is_empty()) {
+        if !files.iter().any(|copy| copy.name == file.name && copy.unreadable.is_empty()) {
+            lines.push(format!("{}: {}", file.location, file.unreadable));
+        }
+    }
+    lines
 }
 
 fn is_in_bucket(file: &BackupFile) -> bool {

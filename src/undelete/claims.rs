@@ -101,6 +101,13 @@ impl MissingClaim<'_> {
         Ok(plan.unwrap_or(ClaimPlan::Empty { has_other_data }))
     }
 
+    /// Returns the plan for a claim that another client has created for a volume without data.
+    pub(super) fn plan_data_only(&self, state: &VolumeClusterState) -> Result<ClaimPlan> {
+        let is_disposable = self.in_cluster.as_ref().is_some_and(|live| live.is_disposable);
+        let copy = self.copy(state, is_disposable)?;
+        Ok(ClaimPlan::Volume { name: self.volume.clone(), step: VolumeStep::Done, copy })
+    }
+
     fn with_existing_volume(
         &self,
         state: &VolumeClusterState,

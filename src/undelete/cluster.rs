@@ -4,14 +4,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k3s_server_cluster::client::{ClientTarget, block_on};
+use k3s_server_k3s::objects::json::text;
 use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::service::api_client::{ApiClient, Collection, Detail};
+use k3s_server_volumes::choice;
 use k3s_server_volumes::state::VolumeClusterState;
 use serde_json::Value as Json;
 
+use super::claims::LiveVolume;
 use super::contents::{BackupContents, ObjectId};
 use super::error::{Result, UndeleteError};
 use super::plan::{LiveObject, LiveObjects};
+
+/// Returns the type of a PersistentVolume.
+pub(super) fn volume_type() -> ObjectType {
+    ObjectType::new("v1", "PersistentVolume")
+}
 
 /// One namespace of the running cluster.
 pub struct Cluster {
@@ -99,6 +107,9 @@ impl Cluster {
                 self.list(&object.object_type)?;
             }
         }
+        if !contents.volumes.is_empty() {
+            self.list(&volume_type())?;
+        }
         Ok(())
     }
 
@@ -121,6 +132,36 @@ impl Cluster {
     pub(super) fn forget_objects(&mut self) {
         self.live.clear();
         self.listed.clear();
+    }
+
+    /// Returns the name of the newest volume that was retained for `NAMESPACE/CLAIM`.
+    pub(super) fn retained_volume(&mut self, claim: &str) -> Result<Option<String>> {
+        let collection = self.collection(&volume_type())?;
+        let mut by_time = BTreeMap::new();
+        self.api.each(&collection, Detail::Whole, &mut |object| {
+            let volume = LiveVolume::of(object);
+            let is_retained = !volume.is_disposable && !volume.is_being_deleted;
+            if is_retained && volume.claim.as_deref() == Some(claim) {
+                let metadata = &object["metadata"];
+                by_time.insert(text(&metadata["creationTimestamp"]), text(&metadata["name"]));
+            }
+        })?;
+        Ok(by_time.into_values().next_back())
+    }
+
+    /// Returns the existing claims that were created again without their earlier data.
+    pub fn recreated_claims(&self) -> Result<BTreeSet<String>> {
+        let state = self.volumes()?;
+        let prefix = format!("{}/", self.namespace);
+        let mut recreated = BTreeSet::new();
+        for volume in state.bound_volumes().filter(|it| state.claims.contains_key(&it.claim)) {
+            if let Some(name) = volume.claim.strip_prefix(&prefix)
+                && !choice::predecessors(&state, volume).is_empty()
+            {
+                recreated.insert(name.to_owned());
+            }
+        }
+        Ok(recreated)
     }
 
     pub(super) fn volumes(&self) -> Result<VolumeClusterState> {

@@ -8,7 +8,7 @@ use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::encryption::SecretKeys;
 use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::metadata::{ObjectType, Owner};
-use k3s_server_k3s::objects::schema::{PersistentVolume, Pod, Workload};
+use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim, Pod, Workload};
 use k3s_server_k3s::objects::selector::LabelSelector;
 
 /// The size of the objects that stay in memory. The others are read from the backup again.
@@ -17,7 +17,8 @@ pub(super) const KEPT_BYTES_MAX: usize = 4 << 20;
 /// The memory that the decoded metadata of an object takes, in addition to its content.
 const METADATA_BYTES: usize = 1 << 10;
 
-/// The field manager that an object has from its creation until it has its owners again.
+/// The field manager that an object has from its creation until it has its owners again, and a
+/// PersistentVolume until it has its data.
 pub(super) const MANAGER: &str = "k3s-server-undelete";
 
 const REGISTRY: &str = "/registry/";
@@ -232,6 +233,13 @@ impl BackupContents {
     /// Frees what only further changes would need.
     pub(super) fn end(&mut self) {
         self.ids.clear();
+    }
+
+    /// Returns the `volumeName` of a claim, which is empty if it had no volume. Returns `None` if
+    /// the claim is not protobuf.
+    pub(super) fn volume_of(&self, claim: &ObjectId) -> Option<String> {
+        let manifest = self.objects.get(claim)?.manifest.as_ref()?;
+        Some(manifest.decode::<PersistentVolumeClaim>()?.spec.volume_name)
     }
 
     /// Returns whether the namespace was being deleted, so that some of its objects were gone.

@@ -16,8 +16,8 @@
 //!   those that this command has created, and a retained volume of a missing claim.
 //! - A claim is created only after its volume has its data, and a workload only after all claims.
 //!   So no pod can start early, even if its controller was never deleted.
-//! - No progress is stored, because the cluster shows it. A missing claim stands for an unfinished
-//!   volume, and the field manager `contents::MANAGER` for an object that lacks its owners.
+//! - No progress is stored, because the cluster shows it. The field manager `contents::MANAGER`
+//!   marks an object that lacks its owners, and a volume that lacks its data.
 //! - Memory holds the names of the namespace's objects, but only a bounded part of their content.
 //!   That content goes nowhere except to the API server.
 

@@ -81,7 +81,9 @@ pub(super) fn awaited<'a>(
 ) -> Option<&'a ObjectId> {
     let is_workload = Stage::of(id) == Stage::Workloads;
     for (failed, failure) in failures {
-        if !matches!(failure, Failure::Refused(_) | Failure::Unbound) {
+        // A claim that another client has created may have a new and empty volume.
+        let may_be_empty = failed.is_claim() && *failure == Failure::Appeared;
+        if !may_be_empty && !matches!(failure, Failure::Refused(_) | Failure::Unbound) {
             continue;
         }
         let mut owners = contents.objects[failed].owners.iter().map(ObjectId::of_owner);
@@ -123,7 +125,7 @@ pub(super) fn report(
     mut failures: Failures,
     out: &mut dyn Write,
 ) -> Result<()> {
-    let promised: Vec<_> = chosen.plan.missing.union(&chosen.plan.unfinished).collect();
+    let promised: Vec<_> = chosen.plan.work().collect();
     // An interrupted command may have created the workloads.
     let mut workloads =
         chosen.plan.back_already(&chosen.contents, &cluster.live, chosen.backup.made);

@@ -104,6 +104,9 @@ pub(super) struct ObjectPlan {
     pub(super) missing: BTreeSet<ObjectId>,
     /// The objects that an interrupted command has created, and not finished.
     pub(super) unfinished: BTreeSet<ObjectId>,
+    /// The claims that another client has created while an interrupted command had yet to restore
+    /// their volumes.
+    pub(super) unfilled: BTreeSet<ObjectId>,
     pub(super) left_out: BTreeMap<Omission, Vec<ObjectId>>,
     /// The objects that exist, and stay as they are.
     pub(super) existing: Vec<ObjectId>,
@@ -124,6 +127,10 @@ impl ObjectPlan {
                     plan.unfinished.insert(id.clone());
                     continue;
                 }
+                Some(_) if has_unfinished_volume(contents, live, id) => {
+                    plan.unfilled.insert(id.clone());
+                    continue;
+                }
                 Some(_) => {
                     plan.existing.push(id.clone());
                     continue;
@@ -137,14 +144,19 @@ impl ObjectPlan {
         plan
     }
 
+    /// Returns the objects that the command creates, finishes or gives their data.
+    pub(super) fn work(&self) -> impl Iterator<Item = &ObjectId> {
+        self.missing.iter().chain(&self.unfinished).chain(&self.unfilled)
+    }
+
     /// Returns whether the backup has anything to bring back.
     pub(super) fn has_work(&self) -> bool {
-        !self.missing.is_empty() || !self.unfinished.is_empty()
+        self.work().next().is_some()
     }
 
     /// Returns whether the backup has more to bring back than an empty namespace.
     pub(super) fn has_app(&self) -> bool {
-        self.missing.iter().chain(&self.unfinished).any(|id| !id.is_namespace())
+        self.work().any(|id| !id.is_namespace())
     }
 
     /// Returns the existing objects that `undelete` has brought back from a backup that was made at
@@ -177,6 +189,20 @@ impl ObjectPlan {
         let terminating = self.left_out.get(&Omission::IsBeingDeleted);
         terminating.into_iter().flatten().filter(|id| id.is_claim())
     }
+}
+
+/// Returns whether `undelete` has created the volume of a claim after the backup, and has not
+/// restored its data.
+fn has_unfinished_volume(contents: &BackupContents, live: &LiveObjects, id: &ObjectId) -> bool {
+    if !id.is_claim() {
+        return false;
+    }
+    let Some(name) = contents.volume_of(id) else { return false };
+    let Some(stored) = contents.volumes.get(&name) else { return false };
+
+    let found = live.get(&ObjectId::core("PersistentVolume", &name));
+    let was_unfinished = stored.metadata.managers.iter().any(|manager| manager == MANAGER);
+    found.is_some_and(|found| found.is_unfinished) && !was_unfinished
 }
 
 /// Returns the objects that the selector matches, and those without which they would start empty or

@@ -1,5 +1,7 @@
 //! Words what `undelete` is about to do. Every function is pure.
 
+use std::collections::BTreeSet;
+
 use k3s_server_appliance::conditions::formatting::{one_line, span, to_the_minute};
 use k3s_server_base::fix_steps::quoted;
 use k3s_server_base::wrap::hanging;
@@ -93,24 +95,32 @@ fn claims(undeletion: &Undeletion, namespace: &str, now: i64) -> Vec<String> {
                 "EMPTY, because it has neither a retained volume nor a copy".to_owned()
             }
             ClaimPlan::Empty { has_other_data: true } => format!(
-                "EMPTY, because its volume was not retained and has no consistent copy; \
-                 `k3s-server volume list {namespace}/{name}` shows other data of this claim"
+                "EMPTY, because this backup names no volume of it that has left files or a \
+                 consistent copy; `k3s-server volume list {namespace}/{name}` shows its other \
+                 data, which `k3s-server volume restore --namespace {namespace} --restart` can \
+                 restore afterwards"
             ),
         };
         lines.push(hanging("  ", &format!("{name}: {text}")));
     }
-    for name in &undeletion.recreated_claims {
-        let text = format!(
-            "{name}: stays as it is, although it was created again without its earlier data; \
-             `k3s-server volume restore --namespace {namespace} --restart` restores that"
-        );
-        lines.push(hanging("  ", &text));
-    }
+    lines.extend(recreated(&undeletion.recreated_claims, namespace));
 
     if !lines.is_empty() {
         lines.insert(0, "\nData of the claims:".to_owned());
     }
     lines
+}
+
+/// Returns a line for each existing claim that was created again without its earlier data.
+pub fn recreated(claims: &BTreeSet<String>, namespace: &str) -> Vec<String> {
+    let line = |name: &String| {
+        let text = format!(
+            "The claim {name} stays as it is, although it was created again without its earlier \
+             data; `k3s-server volume restore --namespace {namespace} --restart` restores that."
+        );
+        hanging("  ", &text)
+    };
+    claims.iter().map(line).collect()
 }
 
 fn describe_copy(volume: &str, copy: &CopyPlan, now: i64) -> String {

@@ -8,7 +8,6 @@ use http::StatusCode;
 use k3s_server_base::fix_steps;
 use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
-use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::service::api_client::ApiError;
 use k3s_server_volumes::operator::{Operator, ServerAccess};
 use k3s_server_volumes::records::DirectoryState;
@@ -16,7 +15,7 @@ use k3s_server_volumes::restore::command::RestoreCommand;
 
 use super::backups::Backups;
 use super::claims::{ClaimPlan, VolumeStep};
-use super::cluster::Cluster;
+use super::cluster::{Cluster, volume_type};
 use super::contents::{MANAGER, ObjectId};
 use super::edits;
 use super::error::{Result, UndeleteError};
@@ -208,11 +207,11 @@ impl Run<'_> {
             );
             self.restore(&RestoreCommand { only, from_node, ..RestoreCommand::default() })?;
         }
-        Ok(())
+        self.finish_volumes()
     }
 
     fn reserve_volume(&mut self, claim: &ObjectId, name: &str, step: &VolumeStep) -> Result<()> {
-        let volumes = self.cluster.collection(&ObjectType::new("v1", "PersistentVolume"))?;
+        let volumes = self.cluster.collection(&volume_type())?;
         let Cluster { api, namespace, .. } = &*self.cluster;
         let result = match step {
             VolumeStep::Done => Ok(()),
@@ -223,24 +222,53 @@ impl Run<'_> {
             VolumeStep::Create(stored) => {
                 let mut manifest = (**stored).clone();
                 edits::prepare(&mut manifest, None);
-                let uid = api.create(&volumes, MANAGER, manifest.media_type(), manifest.body());
-                uid.and_then(|uid| {
-                    api.patch(&volumes, name, &edits::finishing_patch(&manifest, &uid, Vec::new()))
-                })
+                api.create(&volumes, MANAGER, manifest.media_type(), manifest.body()).map(drop)
             }
         };
         self.note_refusal(claim, result)
+    }
+
+    /// Gives the volumes that were created again their field managers, which records that they have
+    /// their data.
+    fn finish_volumes(&mut self) -> Result<()> {
+        let undeletion = self.undeletion;
+        for (claim, plan) in &undeletion.claims {
+            let ClaimPlan::Volume { name, .. } = plan else { continue };
+            let Some(manifest) = undeletion.chosen.contents.volumes.get(name) else { continue };
+            let id = ObjectId::core("PersistentVolumeClaim", claim);
+            if !self.failures.contains_key(&id)
+                && let Some(found) = self.cluster.find(&volume_type(), name)?
+                && found.is_unfinished
+            {
+                let volumes = self.cluster.collection(&volume_type())?;
+                let patch = edits::finishing_patch(manifest, &found.uid, Vec::new());
+                let result = self.cluster.api.patch(&volumes, name, &patch);
+                self.note_refusal(&id, result)?;
+            }
+        }
+        Ok(())
     }
 
     /// Restores the volumes of a command whose directories are missing, and checks that they have
     /// them. The restore itself skips a volume whose board has just become unreachable.
     fn restore(&mut self, command: &RestoreCommand) -> Result<()> {
         let access = ServerAccess { datastore: &self.cluster.datastore, out: &mut *self.out };
-        block_on(Operator::new(access).restore(command))??;
+        if let Err(failure) = block_on(Operator::new(access).restore(command))? {
+            let error = UndeleteError::from(failure);
+            if self.undeletion.chosen.plan.unfilled.is_empty() {
+                return Err(error);
+            }
+            // A pod may have started on a claim that another client has created.
+            return Err(
+                error.fix("run `k3s-server volume restore --restart`, which stops the pods")
+            );
+        }
 
         let state = self.cluster.volumes()?;
         for name in &command.only {
-            let directory = state.volumes.get(name).and_then(|volume| state.live_directory(volume));
+            // The record of a board that is unreachable may be from before the deletion.
+            let volume = state.volumes.get(name).filter(|volume| state.is_up(&volume.node));
+            let directory = volume.and_then(|volume| state.live_directory(volume));
             let has_directory = directory.is_some_and(|it| {
                 matches!(it.state, DirectoryState::Present | DirectoryState::Empty)
             });

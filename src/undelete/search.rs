@@ -5,15 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use k3s_server_appliance::conditions::formatting::to_the_minute;
 use k3s_server_base::fix_steps;
 use k3s_server_k3s::objects::metadata::ObjectType;
-use k3s_server_k3s::objects::schema::PersistentVolumeClaim;
 use k3s_server_k3s::service::api_client::Detail;
 use k3s_server_settings::config::nearest;
-use k3s_server_volumes::choice;
-use k3s_server_volumes::state::VolumeClusterState;
 
 use super::backups::{Backup, Backups};
 use super::claims::{ClaimPlan, LiveVolume, MissingClaim};
-use super::cluster::Cluster;
+use super::cluster::{Cluster, volume_type};
 use super::contents::{BackupContents, ObjectId, Scope};
 use super::error::{Result, UndeleteError};
 use super::plan::ObjectPlan;
@@ -57,7 +54,7 @@ pub struct Undeletion {
     /// The plans of the missing claims, by name.
     pub(super) claims: BTreeMap<String, ClaimPlan>,
     /// The existing claims that were created again without their earlier data.
-    pub(super) recreated_claims: Vec<String>,
+    pub(super) recreated_claims: BTreeSet<String>,
     pub(super) others: OtherBackups,
 }
 
@@ -103,11 +100,19 @@ impl<'a> Search<'a> {
         let chosen = match from {
             Some(name) => {
                 let named = self.compare(&self.backups.named(name)?)?;
-                named.filter(|compared| !compared.plan.selects_nothing())
+                if named.as_ref().is_some_and(|compared| compared.plan.selects_nothing()) {
+                    let namespace = &self.scope.namespace;
+                    let text = format!("{name} has none of the requested objects in {namespace}");
+                    let fix = "leave out --from, so that all backups are searched";
+                    return Err(UndeleteError::new(text).fix(fix));
+                }
+                named
             }
             None => {
+                let fix =
+                    "make those backups readable; `k3s-server status` shows a server that is off";
                 let unlisted = self.backups.unlisted.iter();
-                self.findings.unreadable.extend(unlisted.map(UndeleteError::new));
+                self.findings.unreadable.extend(unlisted.map(|it| UndeleteError::new(it).fix(fix)));
                 older = self.backups.newest_first();
                 self.choose(&mut older)?
             }
@@ -123,10 +128,9 @@ impl<'a> Search<'a> {
         }
 
         self.check_definitions(&chosen)?;
-        let state = self.cluster.volumes()?;
         Ok(SearchResult::Missing(Box::new(Undeletion {
-            claims: self.plan_claims(&chosen, &state)?,
-            recreated_claims: self.recreated_claims(&chosen.plan, &state),
+            claims: self.plan_claims(&chosen)?,
+            recreated_claims: self.cluster.recreated_claims()?,
             others: self.compare_others(&chosen, &older)?,
             chosen,
         })))
@@ -275,46 +279,45 @@ impl<'a> Search<'a> {
         ))
     }
 
-    fn plan_claims(
-        &mut self,
-        chosen: &ComparedBackup,
-        state: &VolumeClusterState,
-    ) -> Result<BTreeMap<String, ClaimPlan>> {
+    fn plan_claims(&mut self, chosen: &ComparedBackup) -> Result<BTreeMap<String, ClaimPlan>> {
+        let state = self.cluster.volumes()?;
         let mut plans = BTreeMap::new();
         for id in chosen.plan.missing.iter().filter(|id| id.is_claim()) {
-            let claim = format!("{}/{}", self.scope.namespace, id.name);
-            let manifest = chosen.contents.objects[id].manifest.as_ref();
-            let Some(object) = manifest.and_then(|it| it.decode::<PersistentVolumeClaim>()) else {
-                return Err(UndeleteError::new(format!("cannot read {claim}: it is not protobuf")));
-            };
-
-            let volume = object.spec.volume_name;
-            let mut in_cluster = None;
-            if !volume.is_empty() {
-                let volumes = ObjectType::new("v1", "PersistentVolume");
-                in_cluster = self.cluster.get(&volumes, &volume, Detail::Whole)?;
-            }
-            let missing = MissingClaim {
-                claim,
-                in_backup: chosen.contents.volumes.get(&volume),
-                in_cluster: in_cluster.as_ref().map(LiveVolume::of),
-                volume,
-            };
-            plans.insert(id.name.clone(), missing.plan(state)?);
+            let plan = self.with_volume(&chosen.contents, id)?.plan(&state)?;
+            plans.insert(id.name.clone(), plan);
+        }
+        for id in &chosen.plan.unfilled {
+            let plan = self.with_volume(&chosen.contents, id)?.plan_data_only(&state)?;
+            plans.insert(id.name.clone(), plan);
         }
         Ok(plans)
     }
 
-    fn recreated_claims(&self, plan: &ObjectPlan, state: &VolumeClusterState) -> Vec<String> {
-        let mut recreated = Vec::new();
-        for id in plan.existing.iter().filter(|id| id.is_claim()) {
-            let claim = format!("{}/{}", self.scope.namespace, id.name);
-            let volume = state.bound_volumes().find(|volume| volume.claim == claim);
-            if volume.is_some_and(|volume| !choice::predecessors(state, volume).is_empty()) {
-                recreated.push(id.name.clone());
-            }
+    /// Finds the volume of a claim in the backup and in the cluster.
+    fn with_volume<'b>(
+        &mut self,
+        contents: &'b BackupContents,
+        id: &ObjectId,
+    ) -> Result<MissingClaim<'b>> {
+        let claim = format!("{}/{}", self.scope.namespace, id.name);
+        let Some(mut volume) = contents.volume_of(id) else {
+            return Err(UndeleteError::new(format!("cannot read {claim}: it is not protobuf")));
+        };
+        if volume.is_empty() {
+            // The claim may have got its volume after the backup.
+            volume = self.cluster.retained_volume(&claim)?.unwrap_or_default();
         }
-        recreated
+
+        let mut in_cluster = None;
+        if !volume.is_empty() {
+            in_cluster = self.cluster.get(&volume_type(), &volume, Detail::Whole)?;
+        }
+        Ok(MissingClaim {
+            claim,
+            in_backup: contents.volumes.get(&volume),
+            in_cluster: in_cluster.as_ref().map(LiveVolume::of),
+            volume,
+        })
     }
 }
 

@@ -295,6 +295,9 @@ fn workloads_wait_for_every_claim_and_an_owner_for_its_secret() {
     assert!(!waits("v1 PersistentVolumeClaim data", "v1 ResourceQuota limits"));
     assert!(waits("v1 Secret generated", operator));
     assert!(!waits("v1 Secret generated", "apps/v1 StatefulSet web"));
+
+    let appeared = Failures::from([(id("v1 PersistentVolumeClaim data"), Failure::Appeared)]);
+    assert!(outcome::awaited(&contents, &appeared, &id(operator)).is_some());
 }
 
 fn prepared(mut manifest: Manifest, claim: Option<&ClaimPlan>) -> Manifest {
@@ -473,5 +476,34 @@ fn backup_is_back_only_if_a_new_object_has_managers_from_before_it() {
         let live = LiveObjects::from([(id("v1 Secret db"), found)]);
         let plan = ObjectPlan::new(&contents, &scope(""), &live);
         assert_eq!(plan.is_back(&contents, &live, 100), expected, "{uid} {managed_since}");
+    }
+}
+
+#[test]
+fn existing_claim_gets_its_data_if_an_interrupted_command_has_created_its_volume() {
+    let scope = Scope { namespace: "default".to_owned(), ..Scope::default() };
+    let volume = Manifest::read(stored::VOLUME).unwrap().metadata.name;
+    let claim = Manifest::read(stored::CLAIM).unwrap().metadata.name;
+    let mut contents = BackupContents::default();
+    put(
+        &mut contents,
+        &scope,
+        &format!("/registry/persistentvolumes/{volume}"),
+        Some(stored::VOLUME),
+    );
+    let key = format!("/registry/persistentvolumeclaims/default/{claim}");
+    put(&mut contents, &scope, &key, Some(stored::CLAIM));
+
+    for is_unfinished in [true, false] {
+        let live = LiveObjects::from([
+            (ObjectId::core("PersistentVolumeClaim", &claim), LiveObject::default()),
+            (
+                ObjectId::core("PersistentVolume", &volume),
+                LiveObject { is_unfinished, ..LiveObject::default() },
+            ),
+        ]);
+        let plan = ObjectPlan::new(&contents, &scope, &live);
+        assert_eq!(plan.has_app(), is_unfinished);
+        assert!(plan.missing.is_empty() && plan.unfinished.is_empty());
     }
 }

@@ -213,8 +213,10 @@ pub(in crate::cli) async fn list_all(
         s3_flags: S3Texts::default(),
         needless: Vec::new(),
     };
-    let CombinedResponses { files, trouble } = send_to_all(connection, &order).await?;
-    Ok((files, trouble))
+    let (CombinedResponses { files, trouble }, mut unlisted) =
+        query_all(connection, &order).await?;
+    unlisted.extend(trouble.lines().map(str::to_owned));
+    Ok((files, unlisted.join("\n")))
 }
 
 /// Sends the request to all members. The first server must respond; any other that is unreachable
@@ -223,6 +225,18 @@ async fn send_to_all(
     connection: &ClientTarget,
     order: &SnapshotCommand,
 ) -> Result<CombinedResponses, AdminError> {
+    let (responses, unreached) = query_all(connection, order).await?;
+    for line in unreached {
+        writeln!(io::stderr(), "{line}")?;
+    }
+    Ok(responses)
+}
+
+/// Returns the responses of all members, and a line for each member that has not responded.
+async fn query_all(
+    connection: &ClientTarget,
+    order: &SnapshotCommand,
+) -> Result<(CombinedResponses, Vec<String>), AdminError> {
     let channel = connection.open_for(SAVE_TIMEOUT).await?;
     let first_response = AdminClient::new(channel.clone()).backups(order.first_request()).await?;
     let BackupsReply { mut files, mut trouble, .. } = first_response.into_inner();
@@ -233,6 +247,7 @@ async fn send_to_all(
     let others: Vec<_> = list.members.iter().filter(|member| member.id != first_id).collect();
     let responses = join_all(others.iter().map(|member| send_to(member, connection, order))).await;
 
+    let mut unreached = Vec::new();
     for (member, response) in others.iter().zip(responses) {
         let name = &member.name;
         match response {
@@ -245,12 +260,12 @@ async fn send_to_all(
             }
             Err(error) => {
                 let why = error.to_string().replace('\n', " ");
-                writeln!(io::stderr(), "cannot query the backups on {name}: {why}")?;
+                unreached.push(format!("cannot query the backups on {name}: {why}"));
             }
         }
     }
 
-    Ok(CombinedResponses { files, trouble: trouble.trim_start().to_owned() })
+    Ok((CombinedResponses { files, trouble: trouble.trim_start().to_owned() }, unreached))
 }
 
 async fn send_to(

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::backup::BackupPurpose;
 use super::holds::{STOP_TIMEOUT, would_be_stopped};
-use super::requests::{ClusterAccess, Operator};
+use super::requests::{ClusterAccess, Operator, StateRead};
 use super::reservation::{NeededBoards, ReservedFor};
 use super::waiting::BoardsFree;
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
@@ -16,6 +16,7 @@ use crate::restore::plan::{RestorePlan, RestoreProgress, RestoreStep};
 use crate::restore::selection::is_established;
 use crate::state::{Volume, VolumeClusterState};
 use crate::{apps, choice};
+use k3s_server_base::fix_steps::quoted;
 
 /// The number of times that a restore is planned again after its premises have failed.
 const REPLANS_MAX: u32 = 2;
@@ -39,6 +40,19 @@ impl<A: ClusterAccess> Operator<A> {
     pub async fn restore(&mut self, command: &RestoreCommand) -> Result<()> {
         let result = self.restore_and_back_up(command).await;
         self.end_reservation().await;
+
+        // Turning backups on, which is the fix otherwise, brings no deleted app back.
+        if result.is_err()
+            && let Some(namespace) = &command.namespace
+            && let Ok(state) = self.access.read(StateRead::Local).await
+            && let Err(failure) = state.policy()
+        {
+            return Err(failure.with_fix(format!(
+                "`k3s-server undelete {}` brings back a deleted app with its retained volumes, and \
+                 `k3s-server volume enable` copies volumes from now on",
+                quoted(namespace)
+            )));
+        }
         result
     }
 

@@ -204,6 +204,25 @@ fn newest_backup_with_the_app_is_found_on_another_server_and_older_ones_in_the_b
 }
 
 #[test]
+fn server_that_is_off_is_not_taken_for_one_without_backups() {
+    let mut cluster = Cluster::of(3, ON_DEMAND);
+    let off = cluster.followers()[0];
+    let leader = cluster.leader();
+    let empty = save(&cluster.machines[leader], &[]);
+    store_shop(&cluster.machines[off]);
+    save(&cluster.machines[off], &[]);
+    cluster.machines[off].kill();
+    let here = &cluster.machines[leader];
+    let _api = ApiServer::start(here);
+
+    let (status, output) = undelete(here, &["shop", "--yes"]);
+
+    assert!(status == 1 && !output.contains("--restart"), "{output}");
+    assert_mentions(&output, &[&cluster.machines[off].name, "`k3s-server status`"]);
+    assert_exits(here, &["shop", "--yes", "--from", &empty], 1, &[&empty, "--from"]);
+}
+
+#[test]
 fn damaged_backup_is_named_and_never_taken_for_one_without_the_app() {
     let (machine, api) = after_deletion();
     let newest = save(&machine, &["--name", "newest"]);
