@@ -6,12 +6,14 @@ use std::process::Command;
 
 use k3s_server::env::host;
 use k3s_server::token::{AuthorityHash, Token, rotation};
+use k3s_server::volumes::records::{BackupTarget, VolumeRecord, VolumeRequest};
 use k3s_server::volumes::secrets;
 use serde_json::{Value, json};
 
 use super::lab::{Lab, OWNER, RECEIVER, VOLUME, fingerprint, shell};
 use super::port::post;
 use crate::s3::Storage;
+use crate::support::decrypt::decrypt_as_in_the_manual;
 use crate::support::machine::{Machine, until};
 use crate::support::process::CommandResult;
 
@@ -74,13 +76,13 @@ fn backup_of_the_datastore_has_no_password_and_the_rotated_token_alone_decrypts_
 fn plain_secrets_of_an_earlier_release_are_encrypted_and_the_servers_keys_are_replaced() {
     let mut lab = Lab::new(2, "");
     // A running job keeps the password in the policy, and no agent takes this one.
-    let job = format!(
-        r#"{{"request":{{"id":1,"action":{{"backup":{{"target":"s3","force":false}}}},
-            "time":{},"starts":1,"progress":"","outcome":null}}}}"#,
-        lab.state().now
-    );
+    let mut record = VolumeRecord::default();
+    record.repository_mut(&BackupTarget::S3);
+    let action = serde_json::from_value(json!({ "backup": { "target": "s3", "force": false } }));
+    let request = VolumeRequest::new(1, action.unwrap(), lab.state().now);
+    record.request = Some(VolumeRequest { starts: 1, ..request });
     let job_key = "/k3s-server/volumes/other";
-    lab.put(job_key, job.as_bytes());
+    lab.put(job_key, &serde_json::to_vec(&record).unwrap());
     lab.put(
         POLICY,
         br#"{"is_enabled":true,"enabled_at":1,"interval_seconds":21600,"keep":8,
@@ -158,7 +160,13 @@ fn change_of_the_password_reaches_a_bucket_after_a_backup_of_the_datastore_that_
     });
     assert!(lab.succeeds(&["password", "--change"]).contains("S3"));
     let for_token = lab.state().sealed.unwrap().for_token;
-    shell(&bucket.folder(), &format!("grep -qF {} volume-password-*", &for_token[..128]));
+    let backup = shell(&bucket.folder(), "ls -t volume-password-* | head -n 1");
+    let opened =
+        decrypt_as_in_the_manual(&bucket.folder().join(backup.trim()), "a-long-secret-text");
+    shell(
+        lab.cluster.dir(),
+        &format!("grep -qF {} {}", &for_token[..128], opened.path().display()),
+    );
     let (new, target) = (password(lab.cluster.any()), json!("s3"));
     let key = secrets::key_of_server(&lab.state().policy.unwrap(), &lab.datastore(), "pi-2");
     let request = json!({ "volume": VOLUME, "target": target, "writes": true }).to_string();
