@@ -128,7 +128,7 @@ fn rotated_token_reaches_a_worker_that_was_off() {
 
     until("the worker has caught up", || progress(server) == "catch-up done 1/1");
     assert!(server.run(&["cat", CONFIG]).contains(&format!("token: {NEW}\n")));
-    assert!(journal(worker, AGENT).contains(&format!("with {NEW}")));
+    assert!(journal(worker, AGENT).contains(&format!("::server:{NEW}")));
     worker.shell(&format!("! grep -r {NEW} /etc/k3s /etc/credstore*"));
 
     assert_eq!(server.value(PASSWORD), "of the first card");
