@@ -110,7 +110,8 @@ fn back_up_after_damage(lab: &Lab, top: &Path, case: &str) {
 fn damage_each_kind(lab: &Lab, top: &Path, damage: Damage) {
     let mut random = Random::new(seed());
 
-    add_generations(lab, KEEP);
+    // The next backup is not one of those that verify data.
+    add_generations(lab, KEEP + 1);
     inflict(damage, &newest_content(&present_repository(top)), &mut random);
     back_up_after_damage(lab, top, &format!("{damage:?} newest content"));
 
