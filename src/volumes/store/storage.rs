@@ -175,7 +175,7 @@ fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 fn of_bucket(action: &'static str) -> impl Fn(BucketError) -> VolumeFailure {
     move |error| {
         let message = format!("cannot {action} S3: {error}");
-        let BucketError::Refused { status, code, .. } = &error else {
+        let BucketError::Refused { status, .. } = &error else {
             return VolumeFailure::other(message);
         };
 
@@ -183,11 +183,6 @@ fn of_bucket(action: &'static str) -> impl Fn(BucketError) -> VolumeFailure {
             VolumeFailure::other(message)
         } else if *status == StatusCode::RANGE_NOT_SATISFIABLE {
             VolumeFailure::damaged("an object is shorter than it was written")
-        } else if code == "InvalidObjectState" {
-            VolumeFailureKind::Refused.because(message).with_fix(
-                "have the provider restore the archived objects in the folder `volumes`, remove \
-                 the lifecycle rule that archives them, and try again",
-            )
         } else {
             VolumeFailureKind::Refused.because(message)
         }

@@ -285,6 +285,6 @@ fn checks_download_no_data_and_a_restore_names_archived_objects() {
     add_generations(&lab, KEEP - 1);
 
     let printed = lab.fails(&["restore", CLAIM]);
-    assert!(printed.contains(code) && printed.contains("archived"), "{printed}");
+    assert!(printed.contains(code) && printed.contains("archive"), "{printed}");
     assert!(!printed.contains("damaged"), "{printed}");
 }
