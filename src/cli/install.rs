@@ -225,7 +225,7 @@ fn start_and_verify(
         }
         None => {
             if is_worker
-                && let Some(link::LinkProblem { why, fix }) =
+                && let Some(link::LinkProblem { why, fix, .. }) =
                     link::wait(&*host::env().clock, REPORT_TIMEOUT)
             {
                 report(format!("warning: {why}\n  fix: {fix}"));

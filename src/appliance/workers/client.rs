@@ -295,7 +295,7 @@ impl<'a> Worker<'a> {
                  a name that ends in .local needs that server to be on, and UDP port 5353 to be open",
                 url.host()
             );
-            return LinkProblem { why: why.to_owned(), fix };
+            return LinkProblem::new(why, &fix);
         }
 
         let refusal = self.name_problem.as_ref().or(self.token_problem.as_ref());
@@ -568,16 +568,17 @@ impl<'a> Worker<'a> {
         let why = error.to_string();
         let has_code =
             |code| matches!(&error, WorkerRequestError::Refused(it) if it.code() == code);
-        let fix = if has_code(Code::AlreadyExists) {
+        let problem = if has_code(Code::AlreadyExists) {
             self.set_refused(true).await;
-            name_taken_fix(&self.config.node_name, why.contains(&format!("by {HOLDER_IS_SERVER}")))
+            let is_held_by_server = why.contains(&format!("by {HOLDER_IS_SERVER}"));
+            LinkProblem::new(&why, &name_taken_fix(&self.config.node_name, is_held_by_server))
         } else if has_code(Code::Aborted) {
-            "wait a minute; this board then takes over the name by itself".to_owned()
+            LinkProblem::name_pending(&why)
         } else {
             self.name_problem = None;
             return why;
         };
-        self.name_problem = Some(LinkProblem { why: why.clone(), fix });
+        self.name_problem = Some(problem);
         self.proof_after = self.env.clock.now() + Timings::of_process().pause(CLAIM_INTERVAL);
         self.proof_backoff = PROOF_BACKOFF_MIN;
         why

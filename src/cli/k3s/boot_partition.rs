@@ -77,7 +77,7 @@ fn cause(call: &CommandContext<'_>) -> Option<String> {
         return Some(format!("k3s-server is not serving yet: {detail}\n"));
     }
     call.config().ok().filter(is_worker)?;
-    let link::LinkProblem { why, fix } = link::state()?.err()?;
+    let link::LinkProblem { why, fix, .. } = link::state()?.err()?;
     Some(format!("This worker cannot take part in the cluster: {why}\n  fix: {fix}\n"))
 }
 

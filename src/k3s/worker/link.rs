@@ -29,12 +29,26 @@ pub const FIREWALL_FIX: &str = "if a firewall blocks TCP port 2380, open the dat
 pub struct LinkProblem {
     pub why: String,
     pub fix: String,
+    /// Whether a server has responded, and will probably accept the worker soon.
+    #[serde(default)]
+    pub is_pending: bool,
 }
 
 impl LinkProblem {
+    /// Returns a problem that lasts until the operator applies the fix.
+    pub fn new(why: &str, fix: &str) -> Self {
+        Self { why: why.to_owned(), fix: fix.to_owned(), is_pending: false }
+    }
+
+    /// Returns the problem of a worker whose name the servers still keep for a previous worker.
+    pub fn name_pending(why: &str) -> Self {
+        let fix = "wait a minute; this board then takes over the name by itself";
+        Self { is_pending: true, ..Self::new(why, fix) }
+    }
+
     /// Returns the problem of a worker that gets no usable response from any server.
     pub fn unreachable(why: &str) -> Self {
-        Self { why: why.to_owned(), fix: FIREWALL_FIX.to_owned() }
+        Self::new(why, FIREWALL_FIX)
     }
 
     /// Returns the problem of a worker that reaches a server, but cannot register with its token.
@@ -42,7 +56,7 @@ impl LinkProblem {
         let fix = "copy the `token` line of `k3s-server config new-board --worker` on a server into \
                    this board's configuration, and reboot; write an agent token as \
                    `K10::node:PASSWORD`";
-        Self { why: why.to_owned(), fix: fix.to_owned() }
+        Self::new(why, fix)
     }
 }
 
@@ -75,12 +89,12 @@ pub fn token_cost() -> Option<&'static str> {
 /// Returns the result of the daemon's latest report, or `None` before its first attempt has ended.
 pub fn state() -> Option<Result<(), LinkProblem>> {
     let bytes = credentials::read_below(Path::new(run_dir::DAEMON), &[FILE]).ok()?;
-    let Some(LinkProblem { why, fix }) = serde_json::from_slice(&bytes).ok()? else {
+    let Some(LinkProblem { why, fix, is_pending }) = serde_json::from_slice(&bytes).ok()? else {
         return Some(Ok(()));
     };
     let why = format!("this worker cannot report to a server, so upgrades skip it: {why}");
     let [why, fix] = [why, fix].map(|text| text.replace(char::is_control, " "));
-    Some(Err(LinkProblem { why, fix }))
+    Some(Err(LinkProblem { why, fix, is_pending }))
 }
 
 /// Waits until a report has succeeded. Returns the last error if none has within `timeout`.
