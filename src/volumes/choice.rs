@@ -457,13 +457,13 @@ fn why_unknown(
     }
 }
 
-/// Returns whether a target's servers make surveys, but none of them has listed the target since
-/// the datastore was last restored.
+/// Returns whether a target's servers have made surveys, but none of them has listed the target
+/// since the datastore was last restored.
 fn lacks_listing(state: &VolumeClusterState, target: &BackupTarget) -> bool {
     let mut has_surveyor = false;
     for server in state.boards.iter().filter(|board| board.is_server) {
         let Some(survey) = state.surveys.get(&server.node) else { continue };
-        if survey.is_unsupported || target.server().is_some_and(|name| name != server.name) {
+        if target.server().is_some_and(|name| name != server.name) {
             continue;
         }
 

@@ -197,6 +197,8 @@ impl Monitor {
             .iter()
             .filter(|it| survey::is_due(state, it) || with_jobs.contains(&&*it.node))
             .map(|board| board.name.clone());
+        // Without `makes_surveys`, 0.10.0 neither starts nor awaits a survey of this server. Remove
+        // it when `OLDEST_PEER` passes 0.10.0.
         let jobs = VolumeJobs { boards: busy.collect(), has_s3, bucket, makes_surveys: true };
         boards.publish(&jobs);
 
@@ -225,12 +227,10 @@ impl Monitor {
     }
 }
 
-/// Returns whether this server is the first running one that can [`maintain`] the records. The
-/// leader may run an earlier release, which reports no storage path.
+/// Returns whether this server has to [`maintain`] the records, because it is the first running one
+/// that has reported its store.
 fn is_maintainer(state: &VolumeClusterState, boards: &ReportRegistry) -> bool {
-    let first = state.boards.iter().find(|board| {
-        board.is_up && board.facts.as_ref().is_some_and(|facts| facts.storage_path.is_some())
-    });
+    let first = state.boards.iter().find(|board| board.is_up && board.facts.is_some());
     let local = boards.all().into_iter().find(|report| report.is_own);
     first.map(|board| board.member) == local.map(|report| report.member.id.get())
 }

@@ -9,8 +9,7 @@ use std::fmt;
 use crate::choice::{self, Candidate};
 use crate::failure::{Result, VolumeFailure};
 use crate::records::{
-    BackupTarget, DirectoryState, FOUND_WITHOUT_VOLUME, Generation, NEVER, REPLACED, Repository,
-    VolumeDirectory, VolumeRecord,
+    BackupTarget, DirectoryState, Generation, REPLACED, Repository, VolumeDirectory, VolumeRecord,
 };
 use crate::retention;
 use crate::state::VolumeClusterState;
@@ -257,19 +256,14 @@ pub fn tidied(
 
     if gets_new_copies {
         tidied.expires_at = None;
-    } else if record.expires_at != Some(FOUND_WITHOUT_VOLUME) {
-        tidied.expires_at = Some(NEVER);
     }
 
-    // A server of an older release ends a hold without clearing this field.
+    // The owner may have deleted a held volume, or replaced it by one without the hold.
     if !state.volumes.get(name).is_some_and(|volume| volume.is_held) {
         tidied.held_by = None;
     }
 
-    // During an upgrade, a store of a release before 0.8.0 would write these entries again.
-    if !state.is_format_held
-        && let Some(volume) = state.volumes.get(name)
-    {
+    if let Some(volume) = state.volumes.get(name) {
         tidied.drop_unrelated_boards(&volume.node);
     }
 

@@ -7,7 +7,7 @@
 //! | `POST /repositories` | [`BackupTarget`] | the digest of the snapshots of each repository |
 //! | `POST /survey-finding` | [`SurveyFinding`] | |
 //! | `POST /survey-result` | [`BoardSurvey`] | |
-//! | `POST /next-job` | `true` from an agent that makes surveys | `Option<`[`VolumeJob`]`>` |
+//! | `POST /next-job` | `true` | `Option<`[`VolumeJob`]`>` |
 //! | `POST /progress` | [`RequestProgress`] | the names of the pods that use the volume on this board |
 //! | `POST /result` | [`JobResult`] | |
 //! | `POST /session` | [`SessionRequest`] | [`RepositorySession`] |

@@ -26,9 +26,6 @@ pub const HOLD_PREFIX: &str = "/k3s-server/volume-holds/";
 /// The `expires_at` of copies that a survey found without a volume, which is in the year 9999.
 pub const FOUND_WITHOUT_VOLUME: i64 = 253_400_000_000;
 
-/// The `expires_at` of the copies of any other deleted or excluded volume.
-pub const NEVER: i64 = FOUND_WITHOUT_VOLUME - 1;
-
 /// The part of a directory's name which shows that a restore or a move has renamed it.
 pub const REPLACED: &str = ".replaced-";
 
@@ -260,7 +257,7 @@ impl SurveyRequest {
 }
 
 /// A command's claim to be served next by some boards. They start no scheduled backup, and no
-/// requested backup of other volumes. A store of an earlier release ignores it.
+/// requested backup of other volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Reservation {
@@ -299,9 +296,8 @@ pub struct BoardSurvey {
     pub serial: u64,
     /// The time of the survey, in seconds since 1970; 0 after the board has restarted.
     pub time: i64,
-    /// Whether the board runs a release without surveys.
-    pub is_unsupported: bool,
-    /// Whether the board's agent knows `VolumeTask::Verify`. An earlier one drops this field.
+    /// Always set, because 0.10.0 otherwise completes a move without verifying the directory on
+    /// this board. Remove it when `OLDEST_PEER` passes 0.10.0.
     pub can_verify: bool,
     /// The member id of the server at the time of `listed`.
     pub member: u64,
@@ -552,8 +548,8 @@ pub struct VolumeRecord {
     pub request: Option<VolumeRequest>,
     /// The nodes that the volume was moved away from, and that have not renamed its directory yet.
     pub former_nodes: BTreeSet<String>,
-    /// The time from which servers up to 0.5.0 delete the copies. This release deletes nothing
-    /// because of it, and replaces any date by [`NEVER`].
+    /// [`FOUND_WITHOUT_VOLUME`] for copies that a survey has found without a volume. Any other
+    /// stored date has no effect, and stays because 0.10.0 would write it again.
     pub expires_at: Option<i64>,
     /// The directories on all nodes.
     pub directories: Vec<VolumeDirectory>,

@@ -228,9 +228,9 @@ impl PendingRestore<'_> {
 
     /// Returns whether, at a stage, the board that the volume leaves has to examine its directory.
     pub fn awaits_verification(&self, state: &VolumeClusterState, stage: &RestoreStage) -> bool {
-        let old = &self.volume.node;
-        let can_verify = state.is_up(old) && state.surveys.get(old).is_some_and(|it| it.can_verify);
-        matches!(stage, RestoreStage::Installed(_)) && self.moves_newest() && can_verify
+        matches!(stage, RestoreStage::Installed(_))
+            && self.moves_newest()
+            && state.is_up(&self.volume.node)
     }
 }
 

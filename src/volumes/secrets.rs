@@ -112,8 +112,7 @@ pub struct PendingChange {
     pub failure: Option<String>,
 }
 
-/// The record of the encrypted [`Keyring`]. It is apart from the policy, because an older release
-/// drops the fields that it does not know when it changes that.
+/// The record of the encrypted [`Keyring`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SealedKeyring {
@@ -146,8 +145,7 @@ impl SealedKeyring {
     }
 }
 
-/// What a server reports about its store. Older releases do not report this section, and cannot
-/// read a [`SealedKeyring`].
+/// What a server reports about its store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreFacts {

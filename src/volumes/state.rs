@@ -143,7 +143,7 @@ pub struct VolumeHost {
     pub is_up: bool,
     /// The time since a server last reported.
     pub silent_for: Duration,
-    /// The address of its store; `None` for a worker, and for a release without volume backups.
+    /// The address of its store; `None` for a worker, and until a server has seen backups begin.
     pub store: Option<SocketAddr>,
     /// Whether its store can reach S3.
     pub has_s3: bool,
@@ -151,9 +151,7 @@ pub struct VolumeHost {
     pub bucket: Option<String>,
     /// Its member id; 0 for a worker.
     pub member: u64,
-    /// Whether it is a server whose release makes no surveys.
-    pub lacks_surveys: bool,
-    /// What a server of this release reports about its store.
+    /// What a server has reported about its store.
     pub facts: Option<StoreFacts>,
     /// The release of k3s-server on a server that has reported it.
     pub release: Option<String>,
@@ -515,14 +513,14 @@ impl VolumeClusterState {
         }
         self.boards
             .iter()
-            .filter(|board| board.is_server && board.is_up && !board.lacks_surveys)
+            .filter(|board| board.is_server && board.is_up)
             .find(|server| !self.has_read_copies(server))
     }
 
     fn has_read_copies(&self, server: &VolumeHost) -> bool {
         let Some(survey) = self.survey_of(&server.node) else { return false };
         let second_target = self.second_target().filter(|it| self.is_served_by(it, &server.name));
-        survey.is_unsupported || second_target.is_none_or(|target| survey.has_tried(&target))
+        second_target.is_none_or(|target| survey.has_tried(&target))
     }
 
     /// Updates what changes without a write to the datastore.
@@ -620,7 +618,7 @@ impl VolumeClusterState {
     /// Returns the running server that lists a target in its surveys.
     pub fn surveyor_of(&self, target: &BackupTarget) -> Option<&VolumeHost> {
         let store = self.store_of(target).ok()?;
-        self.boards.iter().find(|board| board.store == Some(store) && !board.lacks_surveys)
+        self.boards.iter().find(|board| board.store == Some(store))
     }
 
     /// Returns the reason why a target cannot be read now, if there is one.
@@ -648,7 +646,7 @@ impl VolumeClusterState {
             VolumeFailure::other(match target {
                 BackupTarget::S3 => "no running server has usable etcd-s3 settings".to_owned(),
                 BackupTarget::Server(name) | BackupTarget::Disk { server: name, .. } => {
-                    format!("the server {name} is unreachable, or too old for volume backups")
+                    format!("the server {name} is unreachable, or has not started its store")
                 }
             })
         })
@@ -727,7 +725,6 @@ fn boards(reports: &[ReportedBoard], view: &RolloutView) -> Vec<VolumeHost> {
             facts: report.section(),
             release: report.section::<BoardMeasurements>().map(|it| it.release),
             member: report.member.id.get(),
-            lacks_surveys: jobs.as_ref().is_some_and(|jobs| !jobs.makes_surveys),
             bucket: jobs.as_ref().and_then(|jobs| jobs.bucket.clone()),
             has_s3: jobs.is_some_and(|jobs| jobs.has_s3),
         }

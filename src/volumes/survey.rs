@@ -32,7 +32,7 @@ pub fn is_current(state: &VolumeClusterState, node: &str) -> bool {
 /// Returns whether a board has yet to respond to the operator's request.
 pub fn is_awaited(state: &VolumeClusterState, board: &VolumeHost, serial: u64) -> bool {
     let last = state.survey_of(&board.node);
-    board.is_up && !board.lacks_surveys && last.map_or(0, |last| last.serial) < serial
+    board.is_up && last.map_or(0, |last| last.serial) < serial
 }
 
 /// Returns the targets that a board lists: those that its store serves.
@@ -51,7 +51,7 @@ fn due_targets(state: &VolumeClusterState, board: &VolumeHost) -> Option<Vec<Bac
         return Some(targets);
     }
 
-    if !state.is_enabled() || !board.is_up || board.lacks_surveys {
+    if !state.is_enabled() || !board.is_up {
         return None;
     }
     if !is_current(state, &board.node) {
@@ -59,7 +59,7 @@ fn due_targets(state: &VolumeClusterState, board: &VolumeHost) -> Option<Vec<Bac
     }
 
     let last = state.surveys.get(&board.node)?;
-    let has_new_target = !last.is_unsupported && targets.iter().any(|it| !last.has_tried(it));
+    let has_new_target = targets.iter().any(|it| !last.has_tried(it));
     // Each survey is a write, and a cluster without volumes has no directory to look at.
     let is_idle = state.volumes.is_empty() && state.records.is_empty() && last.failures.is_empty();
     if !has_new_target && (is_idle || state.now.abs_diff(last.time) < INTERVAL) {

@@ -628,7 +628,7 @@ fn board_is_recorded_only_for_a_volume_that_it_has_or_should_have() {
         let (mut job, _) = survey::next(&state, node).unwrap().volumes.remove(0);
         assert_eq!(survey::needs_report(&job, &found), is_recorded);
 
-        // Release 0.7.0 reports and records every directory.
+        // A record that 0.7.0 has stored has an entry for every board.
         let released = VolumeRecord { directories: found.clone(), ..VolumeRecord::default() };
         let tidied = old_copies::tidied(&state, "pv", &released).unwrap();
         let finding = SurveyFinding::Directories {

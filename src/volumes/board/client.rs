@@ -174,6 +174,8 @@ impl StoreClient {
 
     /// Returns this board's next job, which the store records as started.
     pub(super) fn next_job(&self) -> Result<Option<VolumeJob>> {
+        // Without the body `true`, a store of 0.10.0 records that this board makes no surveys.
+        // Remove it when `OLDEST_PEER` passes 0.10.0.
         any_store(&self.stores, |store| self.call(store, "next-job", &true))?
     }
 

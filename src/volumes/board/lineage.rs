@@ -69,7 +69,7 @@ pub(super) struct Exchange {
     pub(super) result: Lineage,
 }
 
-/// The content of the file. Earlier releases read only the fields of `latest`.
+/// The content of the file. A file of an earlier release may have only the fields of `latest`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct LineageFile {

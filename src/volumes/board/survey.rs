@@ -32,9 +32,8 @@ pub(super) fn content(snapshots: &[ResticSnapshot]) -> RepositoryContent {
 
 /// Makes the survey that is due, if one is.
 pub(super) fn run(client: &StoreClient, scratch: &Path) -> Result<()> {
-    // A store of an earlier release refuses the request.
-    let Ok(Some(SurveyJob { mut survey, mut volumes, targets, storage_paths, known_volumes })) =
-        client.ask(None, "next-survey", &())?
+    let Some(SurveyJob { mut survey, mut volumes, targets, storage_paths, known_volumes }) =
+        client.ask(None, "next-survey", &())??
     else {
         return Ok(());
     };

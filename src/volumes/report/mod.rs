@@ -185,7 +185,7 @@ fn problems(state: &VolumeClusterState, old: &[OldCopy]) -> Vec<Problem> {
 /// Returns whether the last survey of a volume's server is from before a new card or a restore of
 /// the datastore.
 fn is_unchecked(state: &VolumeClusterState, volume: &Volume) -> bool {
-    let board = state.board_of(&volume.node).filter(|it| it.is_up && !it.lacks_surveys);
+    let board = state.board_of(&volume.node).filter(|it| it.is_up);
     board.zip(state.surveys.get(&volume.node)).is_some_and(|(it, last)| it.member != last.member)
 }
 

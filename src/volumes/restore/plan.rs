@@ -343,7 +343,7 @@ impl<'a> VolumeRestore<'a> {
 
         let (target, node) = match &chosen.source {
             Source::Generation { target, .. } => (target.clone(), part.node),
-            // No server has this name, so a release that ignores the basis restores nothing.
+            // A directory is in no repository, and no server has this name.
             Source::Directory(directory) => (BackupTarget::Server(String::new()), &*directory.node),
         };
         RestoreOrder {

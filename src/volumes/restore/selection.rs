@@ -191,13 +191,11 @@ impl<'a> VolumeRestore<'a> {
             return Ok(directory.state == DirectoryState::Empty);
         }
 
-        let action = if state.surveys.get(node).is_some_and(|survey| survey.is_unsupported) {
-            "upgrade k3s-server"
-        } else {
-            "check `journalctl -u k3s-server-volume-agent`"
-        };
-        Err(VolumeFailure::other(format!("{node} has not reported its directory"))
-            .with_fix(format!("{action} on {node}, and repeat the command")))
+        Err(VolumeFailure::other(format!("{node} has not reported its directory")).with_fix(
+            format!(
+                "check `journalctl -u k3s-server-volume-agent` on {node}, and repeat the command"
+            ),
+        ))
     }
 
     /// Selects the claim's newest data. With `gives_up_own`, the present directory does not count.

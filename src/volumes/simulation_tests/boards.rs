@@ -146,10 +146,6 @@ impl World {
                 let (name, record) = survey::apply(&self.state, &node, finding).unwrap();
                 self.state.records.insert(name, (record, 1));
             }
-
-            if self.fault == Some(Fault::MoveUnverified) {
-                job.survey.can_verify = false;
-            }
             self.state.surveys.insert(node, job.survey);
         }
     }
@@ -461,6 +457,9 @@ impl World {
             result.listing = content.listing;
         }
         result.directories = Some(self.describe(board, &job.volume));
+        if self.fault == Some(Fault::MoveUnverified) && job.task == VolumeTask::Verify {
+            result.directories = None;
+        }
         self.apply(jobs::finish(&self.state, &job.node, &result).unwrap());
     }
 

@@ -3,7 +3,7 @@
 use super::deletions::DAY;
 use super::world::{APPS, Card, Writes};
 use super::{Owner, first_command, terminal};
-use crate::records::{BackupTarget, NEVER};
+use crate::records::BackupTarget;
 use crate::report;
 use k3s_server_appliance::conditions::Kind;
 
@@ -126,7 +126,7 @@ fn restored_datastore_revives_neither_a_deadline_nor_an_order_for_later_generati
         owner.world.upkeep();
         owner.months_pass();
         assert_eq!(owner.copies_of(DATA, &last), 2);
-        assert_eq!(owner.world.state.record(&name).expires_at, Some(NEVER));
+        assert_eq!(owner.world.state.record(&name).expires_at, deadline);
     }
 }
 

@@ -63,7 +63,7 @@ pub(super) async fn respond(
         "/repositories" => call.repositories(parse(body).await?).await,
         "/survey-finding" => call.finding(parse(body).await?).await,
         "/survey-result" => call.survey_result(parse(body).await?).await,
-        "/next-job" => call.next_job(parse(body).await.unwrap_or(false)).await,
+        "/next-job" => call.next_job().await,
         "/progress" => call.progress(parse(body).await?).await,
         "/result" => call.result(parse(body).await?).await,
         "/session" => call.session(parse(body).await?).await,
@@ -145,11 +145,7 @@ impl Call<'_> {
         Ok(json(&()))
     }
 
-    async fn next_job(mut self, makes_surveys: bool) -> HandlerResult {
-        // The daemon would otherwise start an agent of an earlier release again and again.
-        if !makes_surveys && let Some(job) = survey::next(&self.state, &self.node) {
-            self.survey_result(BoardSurvey { is_unsupported: true, ..job.survey }).await?;
-        }
+    async fn next_job(mut self) -> HandlerResult {
         if schedule::next_job(&self.state, &self.node).is_some() {
             self.state.read_pods(&self.service.datastore).await?;
         }

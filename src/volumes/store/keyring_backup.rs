@@ -67,8 +67,7 @@ impl KeyringBackup {
             match call(&server, Operation::List(Nothing {}), false).await {
                 Ok(reply) => {
                     let mut places = BTreeSet::from_iter(reply.retention.into_keys());
-                    // An older release does not report its places.
-                    if places.remove(DIRECTORY) || places.is_empty() {
+                    if places.remove(DIRECTORY) {
                         places.insert(format!("{DIRECTORY} of {name}"));
                     }
                     self.save(&server, places, &action).await?;
