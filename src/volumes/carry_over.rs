@@ -115,7 +115,7 @@ impl RememberedVolumes {
         let later = self.policy.as_ref()?;
         let Some(stored) = stored else { return Some(later.clone()) };
         let merged = if stored.server_secret == later.server_secret {
-            BackupPolicy { password: stored.password.clone(), ..later.clone() }
+            later.clone()
         } else {
             // The remembered policy may be that of an empty cluster on new cards, whose defaults
             // must not delete generations of the restored one.

@@ -102,7 +102,7 @@ pub fn after_restore(
     known: &[Generation],
 ) -> Vec<String> {
     let mut added = all_ids(known, &[]);
-    added.extend(order.basis.iter().flat_map(|basis| basis.supersedes.clone()));
+    added.extend_from_slice(&order.basis.supersedes);
     added.push(id_of(&format!("restore {:?}", job.request)));
     extended(origin, &added, &[&added[..], &job.related].concat())
 }
@@ -110,8 +110,8 @@ pub fn after_restore(
 /// Checks the premise of an order: that a directory has no data besides what the order supersedes.
 /// `views` describe the one directory, with its files examined or not.
 pub fn check_superseded(order: &RestoreOrder, views: &[VolumeDirectory]) -> Result<()> {
-    let Some((basis, first)) = order.basis.as_ref().zip(views.first()) else { return Ok(()) };
-    let is_known = |it: &VolumeDirectory| basis.supersedes.iter().any(|id| id == it.id());
+    let Some(first) = views.first() else { return Ok(()) };
+    let is_known = |it: &VolumeDirectory| order.basis.supersedes.iter().any(|id| id == it.id());
     if first.state != DirectoryState::Present || views.iter().any(is_known) {
         return Ok(());
     }
@@ -121,10 +121,10 @@ pub fn check_superseded(order: &RestoreOrder, views: &[VolumeDirectory]) -> Resu
 
 /// Returns the generation that an order means among those of its repository.
 pub fn ordered<'a>(order: &RestoreOrder, all: &'a [Generation]) -> Option<&'a Generation> {
-    let id = order.basis.as_ref().map(|basis| &basis.id);
+    let id = &order.basis.id;
     all.iter().rfind(|it| match order.generation {
-        Some(number) => it.number == number && id.is_none_or(|id| *id == it.id),
-        None => !it.is_unverified && id.is_none_or(|id| ancestors(it, all).contains(id)),
+        Some(number) => it.number == number && (id.is_empty() || *id == it.id),
+        None => !it.is_unverified && (id.is_empty() || ancestors(it, all).contains(id)),
     })
 }
 

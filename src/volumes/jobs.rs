@@ -247,7 +247,7 @@ fn use_restored_data(
 
     if order.source != volume.name && order.generation.is_none() {
         // The directory has left its former volume, whose next survey describes what remains.
-        let path = order.basis.as_ref().and_then(|basis| basis.directory.as_ref());
+        let path = order.basis.directory.as_ref();
         for directory in &mut changes.record(&order.source).directories {
             if directory.node == order.node && Some(&directory.path) == path {
                 directory.state = DirectoryState::Missing;
@@ -265,17 +265,15 @@ pub fn check_premises(state: &VolumeClusterState, restore: &PendingRestore<'_>) 
     }
 
     if restore.moves_newest()
-        && let Some(basis) = &order.basis
         && let Some(last) = state.record(&volume.name).last_generation()
-        && !basis.supersedes.contains(&last.id)
+        && !order.basis.supersedes.contains(&last.id)
     {
         return Err(
             VolumeFailureKind::Outdated.because("a newer copy was made since the move began")
         );
     }
     let old = &volume.node;
-    let was_up = order.basis.as_ref().is_some_and(|basis| basis.was_node_up);
-    if restore.moves_newest() && was_up && !state.is_up(old) {
+    if restore.moves_newest() && order.basis.was_node_up && !state.is_up(old) {
         let message = format!("{old} has become unreachable, and may have newer data by now");
         return Err(VolumeFailure::other(message).with_fix(fix_steps::numbered([
             &format!("start {old}, and repeat the command"),
@@ -341,7 +339,11 @@ pub fn complete_backup_after_restore(record: &mut VolumeRecord, summary: &str) {
 /// restore until then. Otherwise the rejected data would return if the card died first.
 fn record_choice(record: &mut VolumeRecord, restore: &PendingRestore<'_>, time: i64) {
     let PendingRestore { volume, order, .. } = restore;
-    let Some(basis) = order.basis.as_ref().filter(|basis| basis.needs_backup) else { return };
+    let basis = &order.basis;
+    if !basis.needs_backup {
+        return;
+    }
+
     record.repositories.iter_mut().for_each(|repository| repository.is_outdated = true);
     let restored =
         if basis.directory.is_none() { record.directory(&order.node, &volume.path) } else { None };

@@ -89,4 +89,6 @@ mod simulation_tests;
 #[cfg(test)]
 mod state_tests;
 #[cfg(test)]
+mod stored_tests;
+#[cfg(test)]
 mod tests;

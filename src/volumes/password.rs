@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::activity::RunningJob;
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::password_files;
-use crate::records::BackupTarget;
+use crate::records::{BackupPolicy, BackupTarget};
 use crate::secrets::{self, ClusterKey, Keyring, PendingChange, STORE_DIRECTORY};
 use crate::state::{self, VolumeClusterState};
 use k3s_server_base::env::host;
@@ -22,10 +22,7 @@ const CHANGE_POLLS: u32 = 1_200;
 
 /// Returns the current password.
 pub fn current(state: &VolumeClusterState, datastore: &ClientTarget) -> Result<String> {
-    match &*state.policy()?.password {
-        "" => Ok(state.keyring(&ClusterKey::beside(datastore)?)?.current),
-        plain => Ok(plain.to_owned()),
-    }
+    Ok(state.keyring(&ClusterKey::beside(datastore)?)?.current)
 }
 
 /// Makes sure that the cluster has a password before backups are turned on. A new one is only ever
@@ -33,7 +30,8 @@ pub fn current(state: &VolumeClusterState, datastore: &ClientTarget) -> Result<S
 pub async fn establish(datastore: &ClientTarget) -> Result<()> {
     loop {
         let state = VolumeClusterState::read(datastore).await?;
-        if state.sealed.is_some() || state.policy.as_ref().is_some_and(|it| !it.password.is_empty())
+        if state.sealed.is_some()
+            || state.policy.as_ref().is_some_and(BackupPolicy::has_plain_secrets)
         {
             return Ok(());
         }
@@ -69,7 +67,8 @@ pub async fn change(datastore: &ClientTarget) -> Result<String> {
     let key = ClusterKey::beside(datastore)?;
     loop {
         let state = VolumeClusterState::read(datastore).await?;
-        if !state.policy()?.password.is_empty() {
+        // A store would give the new password to a key that follows from an old backup.
+        if state.policy()?.has_plain_secrets() {
             return Err(VolumeFailure::other(
                 "the present password is still stored unencrypted; repeat the command when no \
                  volume is being copied or restored",

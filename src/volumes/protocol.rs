@@ -34,9 +34,6 @@ const PORT_OFFSET: u16 = 2;
 /// The path below a session's repository that has the last failure of its storage.
 pub const LAST_FAILURE: &str = "last-failure";
 
-/// The summary of a restore that had nothing to do.
-pub const PRESENT: &str = "its directory is present, and was left as it is";
-
 /// Returns the address of the store on the server with this peer URL.
 pub fn store_address(peer_url: &str) -> Option<SocketAddr> {
     let peer: SocketAddr = peer_url.strip_prefix("https://")?.parse().ok()?;
@@ -241,7 +238,9 @@ pub struct JobResult {
     pub job: VolumeJob,
     /// The generations in the repository after a backup, if it could be read.
     pub generations: Option<Vec<Generation>>,
-    /// Whether a restore found the directory present, and changed nothing.
+    /// Whether an agent of 0.10.0 has found the directory present, and changed nothing. A store of
+    /// 0.10.0 requires the field. Stop sending it when `OLDEST_PEER` passes 0.10.0.
+    #[serde(default)]
     pub is_skipped: bool,
     /// A summary of the success, or the failure.
     pub outcome: Result<String>,

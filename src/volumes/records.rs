@@ -64,6 +64,11 @@ impl BackupPolicy {
     pub const fn has_begun(&self) -> bool {
         self.is_enabled || self.enabled_at != 0
     }
+
+    /// Returns whether it still has secrets that `sealing` has to replace.
+    pub const fn has_plain_secrets(&self) -> bool {
+        !self.password.is_empty()
+    }
 }
 
 impl ClusterRecord for BackupPolicy {
@@ -390,28 +395,60 @@ impl Repository {
 
 /// The parameters of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredOrder", into = "StoredOrder")]
 pub struct RestoreOrder {
     /// The PersistentVolume whose repository is read.
     pub source: String,
     /// The place of that repository.
     pub target: BackupTarget,
-    /// The number of the generation. Earlier releases order the newest one with `None`.
+    /// The number of the generation; `None` for a directory. In an order that 0.4.0 or an earlier
+    /// release has stored, `None` can also mean the newest generation.
     pub generation: Option<u64>,
     /// The node that receives the data. If the volume is on another node, it is moved.
     pub node: String,
-    /// Whether an existing directory with data is left alone instead of being renamed. Only
-    /// earlier releases order that.
-    pub only_if_missing: bool,
-    /// The basis of the order; `None` if it is from a release that did not record one.
+    /// The basis of the order.
+    pub basis: RestoreBasis,
+}
+
+/// A [`RestoreOrder`] as any release has stored or sent it.
+#[derive(Serialize, Deserialize)]
+struct StoredOrder {
+    source: String,
+    target: BackupTarget,
+    generation: Option<u64>,
+    node: String,
+    /// Whether a directory with files must stay, which releases up to 0.4.0 could order. It is
+    /// written because 0.10.0 requires it. Stop writing it when `OLDEST_PEER` passes 0.10.0.
     #[serde(default)]
-    pub basis: Option<RestoreBasis>,
+    only_if_missing: bool,
+    /// `None` in an order of 0.3.0, which replaces any directory unless `only_if_missing` is set.
+    basis: Option<RestoreBasis>,
+}
+
+impl From<StoredOrder> for RestoreOrder {
+    fn from(stored: StoredOrder) -> Self {
+        let StoredOrder { source, target, generation, node, only_if_missing, basis } = stored;
+        let mut basis = basis.unwrap_or(RestoreBasis { is_explicit: true, ..Default::default() });
+        if only_if_missing {
+            // An order that supersedes nothing fails on every directory with files.
+            basis.is_explicit = false;
+            basis.supersedes.clear();
+        }
+        Self { source, target, generation, node, basis }
+    }
+}
+
+impl From<RestoreOrder> for StoredOrder {
+    fn from(RestoreOrder { source, target, generation, node, basis }: RestoreOrder) -> Self {
+        Self { source, target, generation, node, only_if_missing: false, basis: Some(basis) }
+    }
 }
 
 /// What was chosen for a restore, and what it was chosen over.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RestoreBasis {
-    /// The id of the generation.
+    /// The id of the generation; empty for a directory, and in an order that 0.3.0 has stored.
     pub id: String,
     /// A directory on the order's node that is used instead of a generation.
     pub directory: Option<PathBuf>,

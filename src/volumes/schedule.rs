@@ -222,8 +222,7 @@ pub struct PendingRestore<'a> {
 impl PendingRestore<'_> {
     /// Returns whether this is a move whose premise is that its data is the newest.
     pub fn moves_newest(&self) -> bool {
-        self.volume.node != self.order.node
-            && self.order.basis.as_ref().is_some_and(|it| !it.is_explicit)
+        self.volume.node != self.order.node && !self.order.basis.is_explicit
     }
 
     /// Returns whether, at a stage, the board that the volume leaves has to examine its directory.

@@ -31,7 +31,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns whether the password should now leave the policy, which also invalidates the servers'
 /// keys.
 pub fn is_encryption_due(state: &VolumeClusterState) -> bool {
-    let is_plain = state.policy.as_ref().is_some_and(|policy| !policy.password.is_empty());
+    let is_plain = state.policy.as_ref().is_some_and(BackupPolicy::has_plain_secrets);
     // A running agent could not report its result with the previous key.
     is_plain && !state.has_running_job()
 }
@@ -126,10 +126,9 @@ impl Sealer {
             return Ok(None);
         }
         let env = node.env();
-        let is_encrypted = policy.password.is_empty();
 
         // Only the encryption depends on the volumes, whose running jobs it waits for.
-        let keys = read_keys(node, !is_encrypted).cannot("read the datastore")?;
+        let keys = read_keys(node, policy.has_plain_secrets()).cannot("read the datastore")?;
         let state = VolumeClusterState::new(&keys, &boards.all(), unix(env.clock.wall()))?;
         let encrypts_password = is_encryption_due(&state);
 
@@ -150,14 +149,18 @@ impl Sealer {
             // Without a record, a store puts the keyring back from its own files.
             let Some(record) = &state.sealed else { return Ok(None) };
             let attempt = DecryptionAttempt { record_revision: state.sealed_revision, token_id };
-            if failed_before.as_ref() != Some(&attempt)
-                && let Some(keyring) = recover(record, &token, env, &config.db_dir)
-            {
-                keyring
+            let recovered = if failed_before.as_ref() == Some(&attempt) {
+                None
             } else {
+                recover(record, &token, env, &config.db_dir)
+            };
+
+            let keyring = recovered.unwrap_or_default().with_password_of(policy);
+            if keyring.current.is_empty() {
                 self.unreadable = Some(attempt);
                 return Ok(None);
             }
+            keyring
         };
 
         let mut record = key.seal(&keyring, state.pending_password_changes());
@@ -169,7 +172,7 @@ impl Sealer {
 }
 
 fn without_password(policy: BackupPolicy) -> BackupPolicy {
-    // An older release must never derive its keys from an empty or a leaked secret.
+    // `carry_over` relies on two policies with the same secret having the same password.
     BackupPolicy { password: String::new(), server_secret: secrets::random(), ..policy }
 }
 

@@ -58,6 +58,12 @@ impl Keyring {
         Self { current, ..Self::default() }
     }
 
+    /// Returns this keyring with the password that a policy has unencrypted, if it has one.
+    #[must_use]
+    pub fn with_password_of(&self, policy: &BackupPolicy) -> Self {
+        Self::new(policy.password.clone()).merged(self)
+    }
+
     /// Returns all passwords, the current one first.
     pub fn all(&self) -> impl Iterator<Item = &String> {
         [&self.current].into_iter().chain(&self.adopted).chain(&self.retired)
@@ -251,9 +257,12 @@ pub fn key_of_server(
     datastore: &ClientTarget,
     name: &str,
 ) -> Result<String> {
-    if policy.password.is_empty() {
+    if !policy.has_plain_secrets() {
         return Ok(ClusterKey::beside(datastore)?.sign(AGENT_KEY, name));
     }
+
+    // Agents and stores of 0.10.0 use this key until the password is encrypted. Remove it when
+    // `OLDEST_PEER` passes 0.10.0.
     let secret = hmac::Key::new(hmac::HMAC_SHA256, policy.server_secret.as_bytes());
     Ok(hex::encode(hmac::sign(&secret, name.as_bytes())))
 }

@@ -435,14 +435,23 @@ impl VolumeClusterState {
 
     /// Returns the passwords of the repositories.
     pub fn keyring(&self, key: &ClusterKey) -> Result<Keyring> {
-        let opened = self.sealed.as_ref().and_then(|record| key.open(record));
-        let keyring =
-            Keyring::new(self.policy()?.password.clone()).merged(&opened.unwrap_or_default());
-        let cause = match self.sealed {
-            Some(_) => "the password of the volume backups was encrypted by another cluster",
-            None => "the datastore has no password for the volume backups",
+        let policy = self.policy()?;
+        let opened = match &self.sealed {
+            Some(record) => key.open(record).ok_or_else(|| {
+                VolumeFailure::other(
+                    "the password of the volume backups was encrypted by another cluster",
+                )
+            })?,
+            None => Keyring::default(),
         };
-        Some(keyring).filter(|it| !it.current.is_empty()).ok_or_else(|| VolumeFailure::other(cause))
+
+        let keyring = opened.with_password_of(policy);
+        if keyring.current.is_empty() {
+            return Err(VolumeFailure::other(
+                "the datastore has no password for the volume backups",
+            ));
+        }
+        Ok(keyring)
     }
 
     /// Returns whether an agent may be working with a key or a password that it got earlier.

@@ -9,7 +9,8 @@ use crate::pods::ClaimUser;
 use crate::protocol::{JobResult, Retention, SessionRequest, SurveyFinding, VolumeTask};
 use crate::records::{
     BackupExceptions, BackupPolicy, BackupTarget, BoardSurvey, DirectoryState, Generation,
-    Repository, RestoreOrder, VolumeAction, VolumeDirectory, VolumeRecord, VolumeRequest,
+    Repository, RestoreBasis, RestoreOrder, VolumeAction, VolumeDirectory, VolumeRecord,
+    VolumeRequest,
 };
 use crate::restore::advice::VolumeRestore;
 use crate::restore::command::{self, GenerationChoice, RestoreCommand};
@@ -99,14 +100,8 @@ fn conditions(state: &VolumeClusterState) -> Vec<(String, Severity)> {
 
 fn request_move(state: &mut VolumeClusterState, node: &str) {
     let (source, target, node) = ("pv".to_owned(), server("pi-2"), node.to_owned());
-    let order = RestoreOrder {
-        source,
-        target,
-        generation: None,
-        node,
-        only_if_missing: false,
-        basis: None,
-    };
+    let basis = RestoreBasis { is_explicit: true, ..RestoreBasis::default() };
+    let order = RestoreOrder { source, target, generation: Some(1), node, basis };
     record(state).request = Some(VolumeRequest::new(7, VolumeAction::Restore(order), NOW));
 }
 

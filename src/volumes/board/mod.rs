@@ -48,7 +48,7 @@ pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
         for mut result in work(&JobLink { client: &client, job: &job, scratch }) {
             let is_examined = job.task == VolumeTask::Verify;
             result.outcome = result.outcome.map_err(|failure| with_fix_for(&job, failure));
-            if !result.is_skipped && !is_examined {
+            if !is_examined {
                 log(&result.job, &result.outcome);
             }
             let is_volume = location::check(&result.job.path).is_ok();

@@ -17,8 +17,8 @@ use super::restic::Restic;
 use super::{directories, location, replace};
 use crate::failure::{Result, VolumeFailureKind};
 use crate::instant::{self, VOLUME, remove_tree};
-use crate::protocol::{JobResult, PRESENT, SessionRequest, VolumeJob, VolumeTask};
-use crate::records::{DirectoryState, Generation, RestoreOrder};
+use crate::protocol::{JobResult, SessionRequest, VolumeJob, VolumeTask};
+use crate::records::{Generation, RestoreOrder};
 use crate::{generations, history};
 use k3s_server_appliance::conditions::formatting::to_the_minute;
 
@@ -37,14 +37,6 @@ pub(super) fn run(link: &JobLink<'_>) -> Vec<JobResult> {
         if let VolumeTask::Restore(order) = &job.task {
             restores.push((JobLink { job, ..*link }, order));
         }
-    }
-
-    if restores.iter().any(|(_, order)| order.only_if_missing)
-        && directories::describe(link.job, &link.job.path, Inspection::Records).state
-            == DirectoryState::Present
-    {
-        let result = JobResult::new(link.job.clone(), Ok(PRESENT.to_owned()));
-        return vec![JobResult { is_skipped: true, ..result }];
     }
 
     let results = restore_together(&restores);
@@ -100,8 +92,9 @@ fn prepare(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> {
         replace::end_exchange(job)?;
         remove_tree(&replace::staging(job))?;
         // The volume now has the data that the operator chose last.
-        let is_explicit = order.basis.as_ref().is_none_or(|basis| basis.is_explicit);
-        if !is_explicit && let Some((_, summary)) = exchange.result.restored_by {
+        if !order.basis.is_explicit
+            && let Some((_, summary)) = exchange.result.restored_by
+        {
             return Ok(Prepared::Done(summary));
         }
     }
@@ -114,7 +107,7 @@ fn prepare(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> {
         return Ok(Prepared::Done(summary));
     }
 
-    match order.basis.as_ref().and_then(|basis| basis.directory.as_ref()) {
+    match &order.basis.directory {
         Some(directory) => use_directory(link, order, directory),
         None => use_generation(link, order),
     }
@@ -224,7 +217,7 @@ fn check_premises(link: &JobLink<'_>, order: &RestoreOrder, prepared: &Prepared)
         return link.step("keeping the directory").map(drop);
     }
     directories::check(job)?;
-    if order.basis.as_ref().is_some_and(|basis| !basis.is_explicit) {
+    if !order.basis.is_explicit {
         history::check_superseded(
             order,
             &[Inspection::Records, Inspection::Files]

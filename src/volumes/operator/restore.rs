@@ -294,7 +294,7 @@ impl<A: ClusterAccess> Operator<A> {
                     order.node
                 ));
             }
-            if order.basis.is_some_and(|basis| basis.needs_backup) && volume.exclusion.is_none() {
+            if order.basis.needs_backup && volume.exclusion.is_none() {
                 summary.needs_backup.insert(name);
             }
         }

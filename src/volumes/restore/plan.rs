@@ -11,7 +11,6 @@ use super::command::{RestoreIntent, existing};
 use super::selection::SelectedData;
 use crate::choice::{self, Candidate, Source};
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
-use crate::protocol::PRESENT;
 use crate::records::{BackupTarget, DirectoryState, RestoreBasis, RestoreOrder};
 use crate::state::{Volume, VolumeClusterState, VolumeHost};
 use crate::{apps, history, jobs, schedule};
@@ -351,8 +350,7 @@ impl<'a> VolumeRestore<'a> {
             target,
             generation: chosen.generation().map(|it| it.number),
             node: node.to_owned(),
-            only_if_missing: false,
-            basis: Some(basis),
+            basis,
         }
     }
 
@@ -383,7 +381,7 @@ impl<'a> VolumeRestore<'a> {
     fn notes(&self, part: &Part<'_>, parts: &[Part<'_>]) -> Vec<String> {
         let Self { state, volume, .. } = *self;
         if part.is_unchanged() {
-            return vec![PRESENT.to_owned()];
+            return vec!["its directory is present, and was left as it is".to_owned()];
         }
 
         let mut notes = Vec::new();

@@ -342,8 +342,7 @@ impl World {
         if found[0].state != DirectoryState::Missing && !pods.is_empty() {
             return Err(VolumeFailureKind::InUse.because("in use"));
         }
-        let is_explicit = order.basis.as_ref().unwrap().is_explicit;
-        if is_explicit { Ok(()) } else { history::check_superseded(order, &found[..1]) }
+        if order.basis.is_explicit { Ok(()) } else { history::check_superseded(order, &found[..1]) }
     }
 
     fn restore(&mut self, board: usize, job: &VolumeJob, order: &RestoreOrder) -> Result<()> {
@@ -358,7 +357,7 @@ impl World {
             ..Default::default()
         };
 
-        let origin = if let Some(path) = &order.basis.as_ref().unwrap().directory {
+        let origin = if let Some(path) = &order.basis.directory {
             let found = self.cards[board].directories.remove(path).ok_or_else(gone)?;
             new.writes = found.writes;
             new.lineage.identity = found.lineage.identity;

@@ -85,7 +85,7 @@ async fn update_passwords(
 ) -> Result<Option<Duration>> {
     let state = VolumeClusterState::read(&service.datastore).await?;
     let key = ClusterKey::beside(&service.datastore)?;
-    let is_encrypted = state.policy()?.password.is_empty();
+    let policy = state.policy()?;
 
     let env = host::env();
     let in_files = password_files::read(&env, &service.directory)?;
@@ -96,7 +96,8 @@ async fn update_passwords(
     let keyring = in_datastore.merged(&in_files);
     password_files::write(&env, &service.directory, &keyring).await?;
 
-    if !is_encrypted {
+    // The files' passwords must not be served to agents whose keys follow from an old backup.
+    if policy.has_plain_secrets() {
         return Ok(Some(RETRY_INTERVAL));
     }
     if keyring == in_datastore {

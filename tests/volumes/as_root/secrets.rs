@@ -7,7 +7,7 @@ use std::process::Command;
 use k3s_server::env::host;
 use k3s_server::token::{AuthorityHash, Token, rotation};
 use k3s_server::volumes::records::{BackupTarget, VolumeRecord, VolumeRequest};
-use k3s_server::volumes::secrets;
+use k3s_server::volumes::secrets::{self, SealedKeyring};
 use serde_json::{Value, json};
 
 use super::lab::{Lab, OWNER, RECEIVER, VOLUME, fingerprint, shell};
@@ -90,7 +90,7 @@ fn plain_secrets_of_an_earlier_release_are_encrypted_and_the_servers_keys_are_re
     );
     lab.enable(&[]);
     let key = || secrets::key_of_server(&lab.state().policy.unwrap(), &lab.datastore(), "pi-1");
-    let status = |key: &str| post(&lab, &format!("pi-1:{key}"), "next-job", "null").0;
+    let status = |key: &str| post(&lab, &format!("pi-1:{key}"), "next-job", "true").0;
     let leaked = key().unwrap();
     assert_eq!(status(&leaked), 200);
     assert!(lab.fails(&["password", "--change"]).contains("unencrypted"));
@@ -104,6 +104,28 @@ fn plain_secrets_of_an_earlier_release_are_encrypted_and_the_servers_keys_are_re
     assert_eq!(status(&from_backup), 401, "no record yields a key");
     lab.succeeds(&["backup"]);
     assert!(opens(&lab.card(RECEIVER).join("store").join(VOLUME), "written-down"));
+}
+
+#[test]
+fn plain_password_beside_the_keyring_of_another_ca_loses_none_of_its_passwords() {
+    let lab = Lab::without_volume(1, "");
+    let server = lab.cluster.any();
+    server.run(&["volume", "enable"]);
+    let encrypted = password(server);
+    until("the token's copy", || !lab.state().sealed.unwrap().for_token.is_empty());
+    let mut policy = lab.state().policy.unwrap();
+    policy.password = "written-down".to_owned();
+
+    let token = "a-long-secret-text";
+    let other =
+        Machine::configured("other", &format!("cluster-init: true\ntoken: {token}\n")).started();
+    other.ctl(&["put", KEYRING, &stored(&lab, KEYRING)]);
+    other.ctl(&["put", POLICY, &serde_json::to_string(&policy).unwrap()]);
+    until("the encryption", || !other.value(POLICY).contains("written-down"));
+
+    let record: SealedKeyring = serde_json::from_str(&other.value(KEYRING)).unwrap();
+    let keyring = record.open_with_token(&Token::parse(token).unwrap().password).unwrap();
+    assert_eq!(Vec::from_iter(keyring.all()), ["written-down", &encrypted]);
 }
 
 #[test]
