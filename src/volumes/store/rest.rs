@@ -10,9 +10,11 @@ use axum::body::{Body, to_bytes};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RANGE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use sha2::{Digest as _, Sha256};
+use tokio::sync::OwnedMutexGuard;
 
 use super::service::{
-    HandlerResult, OpenSession, Rejection, StoreService, blocking, blocking_write, json,
+    HandlerResult, OpenSession, Rejection, StoreService, TargetQueue, blocking, blocking_write,
+    json,
 };
 use super::storage::{FILE_BYTES_MAX, RepositoryFile, RepositoryFileKind, RepositoryStorage};
 use crate::failure::{self, VolumeFailure};
@@ -43,6 +45,38 @@ fn listing(files: &[(String, u64)]) -> Response<Body> {
     response
 }
 
+/// What a request asks of the repository.
+enum Operation {
+    GetLastFailure,
+    ListLocks,
+    ChangeLock,
+    Create,
+    List(RepositoryFileKind),
+    GetSize(RepositoryFile),
+    Read(RepositoryFile),
+    Save(RepositoryFile),
+    Delete(RepositoryFile),
+}
+
+impl Operation {
+    /// Returns the operation that a method and a path below the repository name.
+    fn parse(method: &Method, path: &str) -> Option<Self> {
+        let directory = path.strip_suffix('/').and_then(RepositoryFileKind::of_directory);
+        match *method {
+            Method::GET if path == LAST_FAILURE => Some(Self::GetLastFailure),
+            Method::GET if path == "locks/" => Some(Self::ListLocks),
+            Method::POST | Method::DELETE if path.starts_with("locks/") => Some(Self::ChangeLock),
+            Method::POST if path.is_empty() => Some(Self::Create),
+            Method::GET if directory.is_some() => directory.map(Self::List),
+            Method::HEAD => RepositoryFile::parse(path).map(Self::GetSize),
+            Method::GET => RepositoryFile::parse(path).map(Self::Read),
+            Method::POST => RepositoryFile::parse(path).map(Self::Save),
+            Method::DELETE => RepositoryFile::parse(path).map(Self::Delete),
+            _ => None,
+        }
+    }
+}
+
 /// Responds to a request for a path below the repository.
 pub(super) async fn respond(
     service: &StoreService,
@@ -50,56 +84,126 @@ pub(super) async fn respond(
     path: &str,
     request: Request<Body>,
 ) -> HandlerResult {
-    let OpenSession { storage, request: granted, last_failure, .. } = session(service, token)?;
-    let method = request.method().clone();
-    if !granted.writes && !matches!(method, Method::GET | Method::HEAD) {
+    let session = session(service, token)?;
+    let method = request.method();
+    if !session.request.writes && !matches!(*method, Method::GET | Method::HEAD) {
         return Err(Rejection::new(StatusCode::FORBIDDEN, "the session is read-only"));
     }
-    let line = format!("{method} {path}");
-    let kind = path.strip_suffix('/').and_then(RepositoryFileKind::of_directory);
-    match (method, kind, RepositoryFile::parse(path)) {
-        (Method::GET, ..) if path == LAST_FAILURE => Ok(json(&last_failure.get())),
-        (Method::GET, ..) if path == "locks/" => Ok(listing(&[])),
-        (Method::POST | Method::DELETE, ..) if path.starts_with("locks/") => {
-            drop(upload(request).await?);
-            Ok(Response::default())
+
+    let operation = Operation::parse(method, path).ok_or_else(not_found)?;
+    let call = Call { service, token, session, line: format!("{method} {path}") };
+    match operation {
+        Operation::GetLastFailure => Ok(json(&call.session.last_failure.get())),
+        Operation::ListLocks => Ok(listing(&[])),
+        Operation::ChangeLock => upload(request).await.map(|_discarded| Response::default()),
+        Operation::Create => call.change(|storage| storage.create()).await,
+        Operation::List(kind) => call.list(kind).await,
+        Operation::GetSize(file) => call.size(file).await,
+        Operation::Read(file) => call.download(file, request.headers().get(RANGE).cloned()).await,
+        Operation::Save(file) => call.save(file, request).await,
+        Operation::Delete(file) => call.change(move |storage| storage.remove(file)).await,
+    }
+}
+
+/// A request in an open session.
+struct Call<'a> {
+    service: &'a StoreService,
+    token: &'a str,
+    session: OpenSession,
+    /// The method and the path, by which the session remembers a failure.
+    line: String,
+}
+
+impl Call<'_> {
+    fn queue(&self) -> &TargetQueue {
+        self.service.queue(&self.session.storage)
+    }
+
+    /// Reads from the storage, and notes the outcome in the session.
+    async fn query<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(RepositoryStorage) -> failure::Result<T> + Send + 'static,
+    ) -> failure::Result<T> {
+        let storage = self.session.storage.clone();
+        let outcome = blocking(move || query(storage)).await;
+        self.session.last_failure.note(&self.line, outcome)
+    }
+
+    /// Waits for the target's other writes. Fails if the session has ended meanwhile.
+    async fn lock_for_write(&self) -> Result<OwnedMutexGuard<()>, Rejection> {
+        let lock = self.queue().lock_for_write().await;
+        session(self.service, self.token)?;
+        Ok(lock)
+    }
+
+    /// Writes to the storage under the target's lock, and notes the outcome in the session.
+    async fn write(
+        &self,
+        lock: OwnedMutexGuard<()>,
+        write: impl FnOnce(RepositoryStorage) -> failure::Result<()> + Send + 'static,
+    ) -> HandlerResult {
+        let storage = self.session.storage.clone();
+        let outcome = blocking_write(lock, move || write(storage)).await;
+        self.session.last_failure.note(&self.line, outcome)?;
+        Ok(Response::default())
+    }
+
+    /// Takes the target's lock, and writes to the storage.
+    async fn change(
+        &self,
+        change: impl FnOnce(RepositoryStorage) -> failure::Result<()> + Send + 'static,
+    ) -> HandlerResult {
+        let lock = self.lock_for_write().await?;
+        self.write(lock, change).await
+    }
+
+    async fn list(&self, kind: RepositoryFileKind) -> HandlerResult {
+        if self.session.request.writes && kind == RepositoryFileKind::Data {
+            // A prune must find the last upload of a backup that was stopped.
+            drop(self.queue().writing.lock().await);
         }
-        (Method::POST, ..) if path.is_empty() => {
-            let lock = service.queue(&storage).lock_for_write().await;
-            session(service, token)?;
-            last_failure.note(&line, blocking_write(lock, move || storage.create()).await)?;
-            Ok(Response::default())
+
+        let files = self.query(move |storage| storage.list(kind)).await?;
+        Ok(listing(&files))
+    }
+
+    async fn size(&self, file: RepositoryFile) -> HandlerResult {
+        let size = self.query(move |storage| storage.size(file)).await?.ok_or_else(not_found)?;
+
+        let mut response = Response::default();
+        response.headers_mut().insert(CONTENT_LENGTH, size.into());
+        Ok(response)
+    }
+
+    async fn download(&self, file: RepositoryFile, range: Option<HeaderValue>) -> HandlerResult {
+        let range = range.as_ref().map(parse_range).transpose()?;
+        let bytes = self.query(move |storage| read(&storage, file, range)).await?;
+
+        let mut response = Response::new(Body::from(bytes.ok_or_else(not_found)?));
+        if range.is_some() {
+            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
-        (Method::GET, Some(kind), _) => {
-            if granted.writes && kind == RepositoryFileKind::Data {
-                // A prune must find the last upload of a backup that was stopped.
-                drop(service.queue(&storage).writing.lock().await);
+        Ok(response)
+    }
+
+    async fn save(&self, file: RepositoryFile, request: Request<Body>) -> HandlerResult {
+        let _upload = self.queue().uploads.acquire().await;
+        let bytes = upload(request).await?;
+        if !file.is_name_of(&bytes) {
+            let message = "the name is not the content's hash";
+            return Err(Rejection::new(StatusCode::BAD_REQUEST, message));
+        }
+
+        let lock = self.lock_for_write().await?;
+        // A snapshot can commit a generation, and the volume may have moved during the session.
+        if file.kind == RepositoryFileKind::Snapshots {
+            let state = VolumeClusterState::read(&self.service.datastore).await?;
+            if !schedule::may_open(&state, &self.session.node, &self.session.request) {
+                let message = "the volume is moved or being restored";
+                return Err(Rejection::new(StatusCode::FORBIDDEN, message));
             }
-            Ok(listing(&last_failure.note(&line, blocking(move || storage.list(kind)).await)?))
         }
-        (Method::HEAD, _, Some(file)) => {
-            let size = last_failure.note(&line, blocking(move || storage.size(file)).await)?;
-            let size = size.ok_or_else(not_found)?;
-            let mut response = Response::default();
-            response.headers_mut().insert(CONTENT_LENGTH, size.into());
-            Ok(response)
-        }
-        (Method::GET, _, Some(file)) => {
-            let range = request.headers().get(RANGE).map(parse_range).transpose()?;
-            let bytes =
-                last_failure.note(&line, blocking(move || read(&storage, file, range)).await)?;
-            let mut response = Response::new(Body::from(bytes.ok_or_else(not_found)?));
-            *response.status_mut() = range.map_or(StatusCode::OK, |_| StatusCode::PARTIAL_CONTENT);
-            Ok(response)
-        }
-        (Method::POST, _, Some(file)) => save(service, token, &line, file, request).await,
-        (Method::DELETE, _, Some(file)) => {
-            let lock = service.queue(&storage).lock_for_write().await;
-            session(service, token)?;
-            last_failure.note(&line, blocking_write(lock, move || storage.remove(file)).await)?;
-            Ok(Response::default())
-        }
-        _ => Err(not_found()),
+        self.write(lock, move |storage| storage.write(file, bytes)).await
     }
 }
 
@@ -154,33 +258,4 @@ async fn upload(request: Request<Body>) -> Result<bytes::Bytes, Rejection> {
     bytes.ok_or_else(|| {
         Rejection::new(StatusCode::BAD_REQUEST, "the upload is cut off or too large")
     })
-}
-
-async fn save(
-    service: &StoreService,
-    token: &str,
-    line: &str,
-    file: RepositoryFile,
-    request: Request<Body>,
-) -> HandlerResult {
-    let queue = service.queue(&session(service, token)?.storage);
-    let _upload = queue.uploads.acquire().await;
-    let bytes = upload(request).await?;
-    if !file.is_name_of(&bytes) {
-        return Err(Rejection::new(StatusCode::BAD_REQUEST, "the name is not the content's hash"));
-    }
-    let lock = queue.lock_for_write().await;
-    let OpenSession { storage, node, request, last_failure, .. } = session(service, token)?;
-    // A snapshot can commit a generation, and the volume may have moved since the session began.
-    if file.kind == RepositoryFileKind::Snapshots
-        && !schedule::may_open(
-            &VolumeClusterState::read(&service.datastore).await?,
-            &node,
-            &request,
-        )
-    {
-        return Err(Rejection::new(StatusCode::FORBIDDEN, "the volume is moved or being restored"));
-    }
-    last_failure.note(line, blocking_write(lock, move || storage.write(file, bytes)).await)?;
-    Ok(Response::default())
 }
