@@ -89,7 +89,7 @@ fn boolean(value: &str) -> Result<bool, String> {
 }
 
 fn shortened(text: &str) -> String {
-    text.chars().take(60).collect()
+    format!("{text:.60}")
 }
 
 /// Returns a pattern without empty and `.` components.
