@@ -476,12 +476,12 @@ fn no_sequence_violates_an_invariant() {
 fn each_planted_fault_violates_an_invariant() {
     // Each seed is one that has detected its fault, and is tried first.
     for (fault, rule, known) in [
-        (Fault::NoCarryOver, "rule 1", 2),
+        (Fault::NoCarryOver, "rule 1", 0),
         (Fault::MoveUnverified, "rule 1", 1),
-        (Fault::OtherDirectoriesUnseen, "rule 1", 1),
+        (Fault::OtherDirectoriesUnseen, "rule 1", 5),
         (Fault::FormerVolumesUnseen, "rule 5", 0),
-        (Fault::AncestryUnchecked, "rule 3", 1),
-        (Fault::ReceiversCountAlone, "rule 4", 0),
+        (Fault::AncestryUnchecked, "rule 3", 16),
+        (Fault::ReceiversCountAlone, "rule 4", 2),
         (Fault::ClaimsAlone, "rule 6", 1),
         (Fault::CopiesExpire, "rule 7", 2),
         (Fault::ShrinksExpire, "rule 7", 1),
