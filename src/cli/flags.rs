@@ -218,12 +218,7 @@ async fn set(
 ) -> Result<(), AdminError> {
     let channel = connection.open().await?;
     majority(&channel).await?;
-    let by_rollout = match reconfigure::is_by_rollout(connection, &K3sPaths::default()).await {
-        // Without a rollout, the first K3s to restart would generate its own encryption key.
-        Err(RolloutError::Older(_)) if flag != Flag::SecretsEncryption.name() => false,
-        found => found?,
-    };
-    if by_rollout {
+    if reconfigure::is_by_rollout(connection, &K3sPaths::default()).await? {
         return roll_out(connection, channel, flag, value, waits, out).await;
     }
 
@@ -324,7 +319,7 @@ async fn remaining_secrets(
 }
 
 /// Returns whether a change of this flag has not reached every board, because it was interrupted,
-/// cancelled, or made by a release without rollouts.
+/// cancelled, or made without a rollout.
 async fn is_unfinished(
     connection: &ClientTarget,
     record: &ClusterFlags,

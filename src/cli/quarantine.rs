@@ -28,7 +28,7 @@ use k3s_server_settings::config::Config;
 #[derive(Subcommand)]
 pub(super) enum QuarantineCommand {
     /// List the quarantine directories with their age, size and last write
-    #[command(after_help = AFTER_HELP, alias = "ls")]
+    #[command(after_help = AFTER_HELP)]
     List {
         #[command(flatten)]
         keys: ConfigFlags,

@@ -13,7 +13,6 @@ use super::rollout::{self, WaitFlag};
 use crate::cli::call::require_server;
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_appliance::reconfigure;
-use k3s_server_appliance::rollout::RolloutError;
 use k3s_server_appliance::workers::access::{Exclusion, TokenRecipient};
 use k3s_server_base::env::host;
 use k3s_server_base::layout::TOKEN;
@@ -106,10 +105,7 @@ fn rotate(
     let env = host::env();
     let connection = ClientTarget::of(config);
 
-    let by_rollout = match client::block_on(reconfigure::is_by_rollout(&connection, paths))? {
-        Err(RolloutError::Older(_)) => false,
-        found => found?,
-    };
+    let by_rollout = client::block_on(reconfigure::is_by_rollout(&connection, paths))??;
     choose_recipients(config, args, out)?;
     let Some(new) = wanted.filter(|_| !args.dry_run) else {
         return Ok(writeln!(out, "nothing was changed")?);

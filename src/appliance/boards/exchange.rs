@@ -21,7 +21,7 @@ use k3s_server_base::proto::node::{BoardReport, BoardsReply, Nothing};
 use k3s_server_base::task_health;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
+use k3s_server_raft::transport::{Method, Transport};
 use k3s_server_raft::{Member, member_from_wire, wire_member};
 
 /// The interval between exchanges with a server while the local report is unchanged.
@@ -73,11 +73,11 @@ pub async fn exchange(boards: ReportRegistry, transport: Arc<dyn Transport>) {
 async fn call(boards: &ReportRegistry, transport: &dyn Transport, to: Member) -> NodeId {
     loop {
         let request = boards.message_for(to.id);
-        let Some(response) = send(transport, &to, &request).await else {
-            // The peer may return with an earlier release, which reads only whole reports.
-            boards.forget_acknowledgement(to.id);
+        let bytes = request.encode().into();
+        let Ok(response) = transport.call(&to, Method::Report, bytes, PEER_TIMEOUT).await else {
             return to.id;
         };
+        let response = ReportMessage::decode(&response);
 
         // A peer that has restarted cannot use the changes, and gets the whole report at once.
         let was_useless = request.is_partial() && response.acknowledged.is_none();
@@ -85,19 +85,6 @@ async fn call(boards: &ReportRegistry, transport: &dyn Transport, to: Member) ->
         if !was_useless {
             return to.id;
         }
-    }
-}
-
-async fn send(
-    transport: &dyn Transport,
-    to: &Member,
-    request: &ReportMessage,
-) -> Option<ReportMessage> {
-    match transport.call(to, Method::Report, request.encode().into(), PEER_TIMEOUT).await {
-        Ok(response) => Some(ReportMessage::decode(&response)),
-        // The peer runs an older release without reports, but it is reachable.
-        Err(CallError::Refused(Refused::Malformed(_))) => Some(ReportMessage::default()),
-        Err(_) => None,
     }
 }
 

@@ -1,8 +1,7 @@
 //! Stores cluster-wide state next to Kubernetes' data, as JSON under the keys `/k3s-server/NAME`.
 //!
-//! Records are ordinary keys, so servers of older releases preserve them and the storage format is
-//! unchanged. They are part of every backup, and a restore brings back the records from the time of
-//! the backup.
+//! Records are ordinary keys, so a new one needs no new storage format. They are part of every
+//! backup, and a restore brings back the records from the time of the backup.
 
 use std::time::Duration;
 

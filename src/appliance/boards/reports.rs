@@ -284,16 +284,6 @@ impl ReportRegistry {
             true
         });
     }
-
-    /// Makes the next message to a server a whole report.
-    pub(super) fn forget_acknowledgement(&self, server: NodeId) {
-        self.others.send_if_modified(|others| {
-            if let Some(received) = others.get_mut(&server) {
-                received.acknowledged = None;
-            }
-            false
-        });
-    }
 }
 
 #[cfg(test)]
@@ -414,17 +404,6 @@ mod tests {
         send(&restarted, &second);
         send(&second, &restarted);
         assert_eq!(restarted.all()[1].section(), Some(Led(true)));
-    }
-
-    #[test]
-    fn earlier_release_sends_and_gets_whole_reports() {
-        let [first, second] = pair(&Arc::new(ManualClock::new()));
-        let released = br#"{"run":5,"version":4,"sections":{"fan":3}}"#;
-
-        second.record_report(NodeId::new(1), ReportMessage::decode(released));
-        assert_eq!(second.all()[0].section(), Some(Fan(3)));
-        let whole = r#"{"run":8,"version":2,"sections":{"fan":1,"led":true},"#;
-        assert!(send(&second, &first).starts_with(whole));
     }
 
     #[test]

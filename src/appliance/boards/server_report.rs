@@ -57,13 +57,12 @@ impl Section {
     }
 }
 
-/// A report on the network. Releases before 0.8.0 know only `run`, `version` and `sections`.
+/// A report on the network. It has either `sections` or `changes`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ReportMessage {
     run: u64,
     version: u64,
-    /// All sections. An earlier release requires this field, and so cannot take `changes` for a
-    /// whole report.
+    /// All sections, for a receiver that has no version of this report.
     #[serde(skip_serializing_if = "Option::is_none")]
     sections: Option<BTreeMap<String, Value>>,
     #[serde(skip_serializing_if = "Option::is_none")]

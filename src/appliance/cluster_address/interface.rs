@@ -24,7 +24,8 @@ use super::protocol::LIFETIME;
 /// unless its name begins with `dummy` or a few other words.
 pub const INTERFACE: &str = "dummy-k3s";
 
-/// The interface's name up to release 0.8.0, which remains as its alternative name.
+/// The interface's alternative name, which the manual of release 0.10.0 shows. Remove it when
+/// `OLDEST_PEER` passes 0.10.0.
 const FORMER_NAME: &str = "k3s-address";
 
 /// Creates the interface unless it exists, and returns its index.
@@ -32,8 +33,6 @@ pub(super) fn create() -> io::Result<u32> {
     if let Ok(index) = if_nametoindex(INTERFACE) {
         return Ok(index);
     }
-    // A unit of an earlier release that was killed has left its interface behind.
-    unless_gone(request(RouteNetlinkMessage::DelLink(named(FORMER_NAME)), 0))?;
 
     let mut link = named(INTERFACE);
     link.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)]));

@@ -38,11 +38,8 @@ fn killed(name: &str, report: &MemoryReport) -> Option<Finding> {
         None => format!("{name} ran out of memory"),
     };
     let pods = one_line(&report.killed.join(", "));
-    let mut sentence = format!("{event}, and the kernel killed the {noun} {pods}");
-    // A board with release 0.5.0 reports no cause.
-    if report.shortage.is_some() {
-        sentence += &format!(". {}", cause(largest_growth.as_ref()));
-    }
+    let cause = cause(largest_growth.as_ref());
+    let sentence = format!("{event}, and the kernel killed the {noun} {pods}. {cause}");
 
     let mut choices = Vec::new();
     if let Some(leak) = largest_growth.filter(|growth| growth.is_leak) {

@@ -71,9 +71,7 @@ fn describe<'a>(
 
 fn full(name: &str, probe: &ProbeResults, is_worker: bool) -> Option<Finding> {
     // The file system of a server's datastore has the condition `card-full`.
-    let is_reported = |LowFileSystem { file_system, .. }: &&LowFileSystem| {
-        !file_system.directories.is_empty() && (is_worker || !file_system.has_datastore)
-    };
+    let is_reported = |low: &&LowFileSystem| is_worker || !low.file_system.has_datastore;
     let all = probe.low_file_systems.iter().filter(is_reported);
     let all =
         all.map(|it| (&it.file_system, if it.is_full { "is full" } else { "is nearly full" }));
@@ -159,11 +157,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_file_system_in_a_report_of_0_4_0_is_a_condition_only_if_the_board_needs_it() {
+    fn full_file_system_is_reported_unless_it_has_the_datastore_of_a_server() {
         let card = json!({ "point": "/", "has_datastore": true, "directories": ["/"] });
         for (low, is_worker, expected) in [
             (json!({ "point": "/var/log", "directories": ["/var/log/pods"] }), false, 1),
-            (json!({ "point": "/mnt/films", "is_full": true, "nested": [] }), false, 0),
             (card.clone(), false, 0),
             (card, true, 1),
         ] {

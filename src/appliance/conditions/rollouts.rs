@@ -160,14 +160,9 @@ fn stuck_job(board: &RolloutBoard, view: &RolloutView) -> Option<Finding> {
 
     let name = one_line(&board.name);
     let sentence = one_line(&format!("A job has not ended: {name} {}", job.activity));
-    // A release that does not know the backlog also lacks `abort-job`.
-    let ending = if state.keeps_backlog {
-        "end it there with `k3s-server rollout abort-job`"
-    } else {
-        "end the process that hangs"
-    };
     let remedy = format!(
-        "`systemctl status k3s-server-turn` on {name} shows its processes; if it makes no progress, {ending}"
+        "`systemctl status k3s-server-turn` on {name} shows its processes; if it makes no progress, \
+         end it there with `k3s-server rollout abort-job`"
     );
 
     let mut finding = Finding::new(Kind::JobStuck, sentence, &remedy).on(&name);

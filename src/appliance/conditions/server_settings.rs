@@ -122,7 +122,7 @@ pub fn keys_agreed_by_servers(reports: &[ReportedBoard]) -> Vec<String> {
     agreed.into_keys().collect()
 }
 
-/// Compares the servers that report their settings, which those of earlier releases do not.
+/// Compares the servers that have reported their settings.
 pub(super) fn evaluate(reports: &[ReportedBoard]) -> Vec<Finding> {
     let servers: BTreeMap<&str, ServerSettings> =
         reports.iter().filter_map(|it| Some((&*it.member.name, it.section()?))).collect();

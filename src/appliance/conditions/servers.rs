@@ -36,9 +36,9 @@ pub struct BoardOverview {
     pub has_reported: bool,
     /// The failure of its card that the server reported before it stopped.
     pub card_failure: Option<CardFailure>,
-    /// The health of K3s. `None` if the server is unreachable or runs an older release.
+    /// The health of K3s. `None` if the server is unreachable or is starting.
     pub k3s: Option<K3sHealth>,
-    /// The hardware measurements. `None` if the server is unreachable or runs an older release.
+    /// The hardware measurements. `None` if the server is unreachable or is starting.
     pub measurements: Option<BoardMeasurements>,
 }
 

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn healthy_worker_sends_no_faults_like_one_of_0_9_0() {
+    fn healthy_worker_sends_no_faults() {
         let state = serde_json::to_value(BoardState::default()).unwrap();
         assert_eq!(state.get("faults"), None);
         assert_eq!(evaluate(&worker(state), &[]), []);

@@ -76,8 +76,7 @@ pub(super) struct MemberState {
     pub(super) has_reported: bool,
     /// The reachability of the member's peer port.
     pub(super) reachability: Reachability,
-    /// The latest report, or `None` if there was none or the member's release does not support
-    /// fences.
+    /// The latest report, or `None` if there was none.
     pub(super) report: Option<FailoverSection>,
 }
 
@@ -203,13 +202,10 @@ impl ClusterObservation {
         held
     }
 
-    /// Returns whether every other server supports fences and has another host name than `server`,
-    /// because any of them may lead next.
+    /// Returns whether every other server has another host name than `server`.
     fn can_be_fenced(&self, server: &MemberState) -> bool {
-        self.servers.iter().filter(|other| other.id != server.id).all(|other| {
-            let knows_fences = other.report.is_some() || !other.has_reported;
-            knows_fences && other.host() != server.host()
-        })
+        let mut others = self.servers.iter().filter(|other| other.id != server.id);
+        others.all(|other| other.host() != server.host())
     }
 
     /// Returns the actions that a server takes when its board shuts down.

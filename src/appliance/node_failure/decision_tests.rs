@@ -238,8 +238,7 @@ fn nothing_moves_when_half_of_the_boards_are_off_or_the_only_server_reaches_none
 #[test]
 fn lease_is_not_released_if_the_holder_or_the_fence_is_uncertain() {
     type Change = fn(&mut World);
-    let reasons: [(&str, Change); 7] = [
-        ("an older release may lead", |world| world.observation.servers[2].report = None),
+    let reasons: [(&str, Change); 6] = [
         ("two boards have one host name", |world| world.policy(3).host = "pi-2".into()),
         ("the host name is only a prefix of the holder", |world| {
             world.policy(2).host = "pi".into()

@@ -13,9 +13,6 @@ const NODE_FAILURE_TAINTS: [&str; 2] =
     ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 const DEFAULT_SECONDS: i64 = 300;
 
-/// The default toleration that release 0.2.0 configured.
-const LEGACY_SECONDS: i64 = 12;
-
 /// A lookup of stored values by key.
 pub(crate) struct ObjectLookup<'a>(pub(crate) &'a dyn Fn(&[u8]) -> Option<bytes::Bytes>);
 
@@ -74,7 +71,7 @@ impl ObjectLookup<'_> {
 
         let mut tolerations = pod.spec.tolerations.iter().filter(|it| tolerates_node_failure(it));
         let has_own_timeout = successor.tolerations.iter().any(tolerates_node_failure)
-            || tolerations.any(|it| !matches!(it.seconds, Some(DEFAULT_SECONDS | LEGACY_SECONDS)));
+            || tolerations.any(|it| it.seconds != Some(DEFAULT_SECONDS));
         if pod.has_ended() || has_own_timeout {
             return false;
         }
@@ -146,7 +143,11 @@ mod tests {
 
     impl Case {
         fn decided(change: fn(&mut Self)) -> (bool, bool) {
-            let pod = read(POD);
+            let mut pod: Pod = read(POD);
+            for toleration in &mut pod.spec.tolerations {
+                toleration.seconds = Some(DEFAULT_SECONDS);
+            }
+
             let set = read(REPLICA_SET);
             let nodes = vec![read(WORKER)];
             let deployment = deployment("RollingUpdate");

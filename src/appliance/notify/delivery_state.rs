@@ -80,15 +80,6 @@ impl SentNotification {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DeliveryState(BTreeMap<String, SentNotification>);
 
-impl DeliveryState {
-    /// Returns the entries about apps, and the others.
-    pub(super) fn split_by_app(&self) -> (Self, Self) {
-        let (of_apps, others) =
-            self.0.clone().into_iter().partition(|(_, sent)| sent.condition.app.is_some());
-        (Self(of_apps), Self(others))
-    }
-}
-
 /// This server's observations of one condition.
 #[derive(Debug)]
 struct Observation {

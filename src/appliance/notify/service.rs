@@ -119,7 +119,8 @@ pub struct SenderSection {
     failures: u32,
     #[serde(rename = "ledger")]
     delivery_state: DeliveryState,
-    /// The entries about apps. Release 0.8.0 would drop their app, and could then never end them.
+    /// The entries about apps, which only release 0.10.0 sends apart from the others. Remove the
+    /// field when `OLDEST_PEER` passes 0.10.0.
     of_apps: DeliveryState,
 }
 
@@ -363,8 +364,11 @@ impl NotifyService {
             state.notifier.merge(sender.delivery_state);
             state.notifier.merge(sender.of_apps);
         }
-        let (of_apps, delivery_state) = state.notifier.delivery_state.split_by_app();
-        boards.publish(&SenderSection { failures: state.failures, delivery_state, of_apps });
+        boards.publish(&SenderSection {
+            failures: state.failures,
+            delivery_state: state.notifier.delivery_state.clone(),
+            ..SenderSection::default()
+        });
 
         let reports = boards.all();
         state.notifier.observe(now, &conditions::list(&reports));

@@ -30,7 +30,7 @@ pub struct FileCheck {
     pub missing: Vec<FileOnBoards>,
     /// The boards that should respond, and have not done so yet.
     pub awaited: Vec<String>,
-    /// The boards that cannot respond: they are off, or run no probe of this release.
+    /// The boards that cannot respond: they are off, or their probe has no result.
     pub unchecked: Vec<String>,
 }
 
@@ -155,19 +155,19 @@ mod tests {
             board("lacks", 2, &files),
             board("late", 1, &[]),
             board("unconcerned", 2, &files),
-            RolloutBoard { state: Some(BoardState::default()), ..board("older", 0, &[]) },
+            RolloutBoard { state: Some(BoardState::default()), ..board("no-probe", 0, &[]) },
             RolloutBoard { state: None, ..board("off", 0, &[]) },
         ];
         let needed = FileOnBoards {
             file: files[0].clone(),
-            boards: ["has", "lacks", "late", "older"].map(str::to_owned).into(),
+            boards: ["has", "lacks", "late", "no-probe"].map(str::to_owned).into(),
         };
 
         let check = collect(2, &[needed], &RolloutView { boards, ..RolloutView::default() });
 
         assert_eq!(check.missing[0].boards, ["lacks"]);
         assert_eq!(check.awaited, ["late"]);
-        assert_eq!(check.unchecked, ["older", "off"]);
+        assert_eq!(check.unchecked, ["no-probe", "off"]);
     }
 
     #[test]

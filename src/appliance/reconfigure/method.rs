@@ -1,7 +1,6 @@
 //! Determines whether a rollout can apply a change, or the operator has to apply it by hand.
 
 use crate::boards::K3sState;
-use crate::boards::record::RecordError;
 use crate::rollout::{BoardState, RolloutError, command};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::K3sPaths;
@@ -19,15 +18,7 @@ pub async fn is_by_rollout(
     if Kubectl::on(connection, paths).is_none() {
         let is_unmanaged = program::is_installed() && !paths.is_handed_over();
         let runs_k3s = |board: &BoardState| board.k3s != K3sState::Absent && !board.lacks_root;
-        let boards = match command::view(connection).await {
-            // A server of an older release has no reports.
-            Err(RolloutError::Record(RecordError::Refused(status)))
-                if status.code() == tonic::Code::Unimplemented =>
-            {
-                Vec::new()
-            }
-            view => view?.boards,
-        };
+        let boards = command::view(connection).await?.boards;
         if is_unmanaged || !boards.iter().filter_map(|board| board.state.as_ref()).any(runs_k3s) {
             return Ok(false);
         }

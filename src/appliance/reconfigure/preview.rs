@@ -198,9 +198,9 @@ impl ClusterSettings {
     }
 
     fn check_boards(&self) -> Result<(), ApplyRefused> {
-        for RolloutBoard { name, state, is_older, .. } in &self.view.boards {
-            let state = state.as_ref();
-            if state.is_some_and(|it| it.lacks_root) {
+        for RolloutBoard { name, state, .. } in &self.view.boards {
+            let Some(state) = state else { continue };
+            if state.lacks_root {
                 return refuse(
                     format!("{name} has not run k3s-server-turn.service, which writes its file"),
                     "if that board has just started, try again; without the package's units, edit \
@@ -208,12 +208,10 @@ impl ClusterSettings {
                      `k3s-server flags set FLAG VALUE`",
                 );
             }
-            if *is_older || state.is_some_and(|it| it.settings.is_none()) {
+            if state.settings.as_ref().is_none_or(|settings| settings.entries.is_none()) {
                 return refuse(
-                    format!(
-                        "{name} runs an older release of k3s-server, which cannot apply a file"
-                    ),
-                    "upgrade all boards with `k3s-server upgrade`, and run this command again",
+                    format!("{name} is starting, and has not reported its settings yet"),
+                    "run this command again in a moment",
                 );
             }
         }
@@ -352,7 +350,6 @@ impl ClusterSettings {
         let old = match self.stored(key.name) {
             Some(stored) if stored != values => shared_values::shown(key, &stored),
             _ if in_files == digest(values).as_ref() => return Effect::Activated(new),
-            _ if in_files.is_some() && board.entries.is_none() => "(unknown)".to_owned(),
             _ => preview_lines::shown(&board.entries_of(key.name).editable),
         };
         Effect::Replaced { old, new }

@@ -21,10 +21,6 @@ use k3s_server_settings::config::{self, ConfigKey};
 impl ClusterSettings {
     /// Returns the effect of applying a version of the cluster's file.
     pub fn preview_file(&self, request: &ApplyRequest) -> Result<Preview, ApplyRefused> {
-        if let Some((board, _)) = self.responding().find(|(_, it)| it.entries.is_none()) {
-            return self.preview_for_older_release(request, &board.name);
-        }
-
         let previous = previous_outline(self, request);
         let current = request.file.outline();
         let mut edits = FileEdits::between(&previous, &current);
@@ -56,35 +52,6 @@ impl ClusterSettings {
         preview.change.file = Some(file);
         preview.change.edits = Some(edits);
         self.with_plan(preview)
-    }
-
-    /// Handles a cluster with a board of release 0.6.0, which can only write exact values.
-    fn preview_for_older_release(
-        &self,
-        request: &ApplyRequest,
-        board: &str,
-    ) -> Result<Preview, ApplyRefused> {
-        let mut values = SharedValues::new();
-        for key in shared_values::keys(BoardRole::Server) {
-            if !request.made_equal.contains(key.name) {
-                return Err(ApplyRefused {
-                    why: format!(
-                        "{board} runs an older release of k3s-server, which would remove the \
-                         board's own settings"
-                    ),
-                    fix: "upgrade all boards with `k3s-server upgrade`, and run this command \
-                          again; or add `--make-equal` to remove all that the file lacks"
-                        .to_owned(),
-                });
-            }
-            values.insert(key.name.to_owned(), request.file.get(key.name).to_vec());
-        }
-        values.extend(request.exact.clone());
-
-        let mut preview = self.preview(values)?;
-        preview.change.appended.clone_from(&request.file.appended);
-        preview.change.file = Some(request.file.clone());
-        Ok(preview)
     }
 
     /// Returns the new values of the keys that have one value in the whole cluster.

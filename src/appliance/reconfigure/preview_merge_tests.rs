@@ -323,20 +323,12 @@ fn neither_a_report_nor_a_workers_job_has_a_secret_of_the_servers() {
 }
 
 #[test]
-fn record_and_board_of_the_previous_release_are_understood() {
+fn record_of_0_6_0_is_the_previous_version() {
     let mut cluster = TestCluster::new(vec![main_file("v: 1\ndebug: true")]);
     let record = r#"{"values": {"v": ["1"], "debug": []}, "appended": []}"#;
     cluster.state.last = serde_json::from_str::<SettingsChange>(record).unwrap();
     cluster.apply("");
     assert!(cluster.boards[0] == main_file("debug: true\n"));
-
-    let state = cluster.state.view.boards[0].state.as_mut().unwrap();
-    state.settings.as_mut().unwrap().entries = None;
-    assert!(cluster.state.preview_file(&request("v: 2", &[])).is_err());
-
-    let all: Vec<_> = shared_values::keys(BoardRole::Server).map(|key| key.name).collect();
-    let preview = cluster.state.preview_file(&request("v: 2", &all)).unwrap();
-    assert_eq!(preview.change.values["v"], ["2"]);
 }
 
 /// The keys of the property test, each with a pattern in which `%` stands for a number.

@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::reconfigure::hand_edits;
-use crate::rollout::BoardState;
+use crate::rollout::{BoardState, RolloutReport};
 use k3s_server_k3s::BoardRole;
+use k3s_server_k3s::shared_settings::entries::BoardEntries;
 use k3s_server_k3s::shared_settings::shared_values::{K3sStart, digests};
 use k3s_server_settings::config::{EnvVariables, MergedSettings};
 
@@ -25,6 +26,7 @@ fn cluster(files: &[&str]) -> ClusterSettings {
             daemon: files.clone(),
             files,
             k3s,
+            entries: Some(BoardEntries::default()),
             configures_k3s: true,
             ..BoardSettings::default()
         });
@@ -86,13 +88,13 @@ fn change_by_a_command_or_on_one_board_is_not_taken_back_silently() {
 }
 
 #[test]
-fn older_release_and_k3s_with_its_own_configuration_are_refused() {
+fn starting_server_and_k3s_with_its_own_configuration_are_refused() {
     let mut cluster = cluster(&["", ""]);
     first(&mut cluster).as_mut().unwrap().configures_k3s = false;
     assert!(cluster.preview(values("status-page: true")).is_ok());
     assert!(cluster.preview(values("disable: traefik")).err().unwrap().fix.contains("k3s adopt"));
-    *first(&mut cluster) = None;
-    assert!(cluster.preview(values("")).err().unwrap().why.contains("pi-1 runs an older release"));
+    cluster.view.boards[0].state = Some(RolloutReport::of_starting_server().board);
+    assert!(cluster.preview(values("")).err().unwrap().why.contains("pi-1 is starting"));
 }
 
 #[test]

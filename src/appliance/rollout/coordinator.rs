@@ -18,7 +18,7 @@ use super::record::action::RolloutAction;
 use super::record::error::RolloutError;
 use super::record::job::{BoardState, JobOrder, JobTask, RolloutJob};
 use super::record::plan::{Origin, RegisteredWorkers, Rollout, RolloutPlan};
-use super::record::settings::{BoardSettings, SealedChange, SettingsChange};
+use super::record::settings::{SealedChange, SettingsChange};
 use super::record::unchecked::UncheckedWatch;
 use super::record::view::{RolloutBoard, RolloutReport, RolloutView};
 use crate::boards::poweroff_files;
@@ -77,16 +77,12 @@ struct StoredRecords {
 }
 
 impl RolloutCoordinator {
-    /// Creates the coordinator and publishes a first report, because a server without one is taken
-    /// for an older release.
+    /// Creates the coordinator.
     pub fn new(node: Node, boards: ReportRegistry) -> Self {
-        let board = BoardState {
-            datastore_problem: Some("is starting".to_owned()),
-            settings: Some(BoardSettings::default()),
-            keeps_backlog: true,
-            ..BoardState::default()
-        };
-        boards.publish(&RolloutReport { board, ..RolloutReport::default() });
+        // Release 0.10.0 takes a server without this section for one that has no rollouts. Remove
+        // the line when `OLDEST_PEER` passes 0.10.0.
+        boards.publish(&RolloutReport::of_starting_server());
+
         let step_timeout = Timings::of_process().rollout_step_timeout;
         Self { node, boards, step_timeout, db_dir: None, worker_reports: Arc::default() }
     }

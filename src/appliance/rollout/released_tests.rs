@@ -15,7 +15,11 @@ const RELEASES: [(&str, &str); 2] = [
 ];
 
 /// The values that no rule reads any more.
-const RETIRED: [&str; 1] = ["rollout/backlog/window_drains/has_lost_app"];
+const RETIRED: [&str; 3] = [
+    "rollout/backlog/window_drains/has_lost_app",
+    "rollout/settled/without_token/0",
+    "pod-check.json/could_start_before",
+];
 
 fn read_and_write<T: Serialize + DeserializeOwned>(stored: &Value) -> Value {
     serde_json::to_value(T::deserialize(stored).unwrap()).unwrap()

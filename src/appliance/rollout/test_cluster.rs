@@ -54,8 +54,7 @@ impl TestCluster {
         let mut view = RolloutView { history: Some(1), apps, ..RolloutView::default() };
         for letter in names.chars() {
             let name = letter.to_string();
-            let mut state =
-                BoardState { k3s: K3sState::Ready, keeps_backlog: true, ..BoardState::default() };
+            let mut state = BoardState { k3s: K3sState::Ready, ..BoardState::default() };
             state.facts.node = name.parse().ok();
             view.boards.push(RolloutBoard {
                 name,
@@ -179,6 +178,9 @@ impl TestCluster {
                     action: action.clone(),
                     has_changed: fault == Fault::Fails,
                 });
+                if fault != Fault::Fails {
+                    state.facts.unchanged_job = Some(job.id);
+                }
                 Some(JobOutcome::Failed("apt failed".to_owned()))
             }
             _ => {

@@ -342,7 +342,10 @@ impl World {
 
         let has_installed_nothing =
             result.is_ok() && !job.is_new && job.change.is_some_and(|it| it.topic.is_software());
-        board.unchanged_job = if has_installed_nothing { Some(job.id) } else { None };
+        let has_failed_before_change =
+            result.is_err() && matches!(job.task, JobTask::Act(_)) && job.change.is_none();
+        let is_unchanged = has_installed_nothing || has_failed_before_change;
+        board.unchanged_job = if is_unchanged { Some(job.id) } else { None };
 
         if result.is_err() {
             if let JobTask::Act(action) = job.task {

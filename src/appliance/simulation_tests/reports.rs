@@ -137,7 +137,6 @@ impl World {
             facts: facts_of(board, &self.k3s_history(board)),
             job,
             is_job_hung: board.hangs() && board.reports_hang_at.is_none(),
-            keeps_backlog: true,
             window: if self.has_window { Some(window) } else { None },
             wants_renewal: board.serves() && board.due.contains(&Topic::Certificates),
             ..BoardState::default()

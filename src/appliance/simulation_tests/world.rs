@@ -25,37 +25,37 @@ const FIRST_DAY: u64 = 21_000;
 /// A wrong rule that a run puts in the place of the product's, to prove that the checks notice it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WrongRule {
-    /// As in 0.6.0, a job starts only while all other boards are healthy.
+    /// A job starts only while all other boards are healthy.
     WaitsForEveryBoard,
-    /// As in 0.6.0, a stopped rollout keeps the record until the operator resumes or cancels it.
+    /// A stopped rollout keeps the record until the operator resumes or cancels it.
     StopBlocksEverything,
-    /// As in 0.6.0, nothing records or derives what a board has missed.
+    /// Nothing records or derives what a board has missed.
     ForgetsMissedChanges,
     /// A board that has fallen silent after its step counts as absent.
     ForgetsHarmedBoards,
     /// The decisions take no notice of servers that are off.
     OverlooksAbsentServers,
-    /// As in 0.7.0, no check surrounds apt's updates and reboots.
+    /// No check surrounds apt's updates and reboots.
     LeavesAptUnchecked,
-    /// As in 0.7.0, a failed query before a step means that the Node was broken.
+    /// A failed query before a step means that the Node was broken.
     TakesSilenceForFailure,
-    /// As in 0.8.0, an add-on counts against apt's updates on any Node.
+    /// An add-on counts against apt's updates on any Node.
     BlamesEveryAddOn,
-    /// As in 0.9.0, an add-on that fails on one board with the update is checked on no other.
+    /// An add-on that fails on one board with the update is checked on no other.
     GivesUpFailingAddOns,
-    /// As in 0.9.0, only the board's own packets are tested, and none of a pod.
+    /// Only the board's own packets are tested, and none of a pod.
     TestsNoPodTraffic,
-    /// As in 0.7.0, an automatic upgrade goes on right after its first board.
+    /// An automatic upgrade goes on right after its first board.
     WatchesNoBoard,
-    /// As in 0.7.0, no card remembers the release from which it has gone back.
+    /// No card remembers the release from which it has gone back.
     ForgetsDowngrades,
-    /// As in 0.7.0, what a board has missed in a window outlasts `auto-upgrade`.
+    /// What a board has missed in a window outlasts `auto-upgrade`.
     OutlastsWindow,
-    /// As in 0.7.0, only a step changes the baseline of the settings.
+    /// Only a step changes the baseline of the settings.
     ForgetsEdits,
-    /// As in 0.7.0, a catch-up assumes that a server has the applied settings.
+    /// A catch-up assumes that a server has the applied settings.
     TrustsAppliedFile,
-    /// As in 0.7.0, a refused drain is retried like any other obstacle.
+    /// A refused drain is retried like any other obstacle.
     RepeatsDrains,
 }
 

@@ -58,13 +58,6 @@ pub fn startable(
     view: &RolloutView,
     wanted: Vec<Upgrade>,
 ) -> Result<Vec<Upgrade>, String> {
-    // A leader with an earlier release forgets which boards have fallen silent after an update.
-    if !view.keeps_backlog()
-        && let Some(why) = view.unhealthy_reason(None)
-    {
-        return Err(why);
-    }
-
     let mut upgrades = Vec::new();
     let mut refusal = None;
     for upgrade in wanted {
@@ -133,9 +126,9 @@ impl UpdateLog {
         self.boards.retain(|name, _| view.board(name).is_some());
 
         for board in &view.boards {
-            // The facts are missing while a board starts, and in the reports of earlier releases.
+            // The facts are missing while a board starts.
             let Some(state) = &board.state else { continue };
-            if state.busy_reason().is_some() || !state.keeps_backlog {
+            if state.busy_reason().is_some() {
                 continue;
             }
 
@@ -235,7 +228,7 @@ mod tests {
         let window = UpgradeWindow::parse("Sun 03:00 UTC").unwrap();
         let mut log = UpdateLog::default();
         let mut is_overdue = |updated, now| {
-            let mut state = BoardState { keeps_backlog: true, ..BoardState::default() };
+            let mut state = BoardState::default();
             state.facts.updated = updated;
             let boards = vec![RolloutBoard { state: Some(state), ..RolloutBoard::default() }];
             let view = RolloutView { boards, ..RolloutView::default() };

@@ -24,8 +24,6 @@ pub enum RevocationError {
     Reporting(String),
     #[error("{0} is a server, and every member receives the token; nothing was changed")]
     Server(String),
-    #[error("{0} runs a release that lets a worker register again; nothing was changed")]
-    OlderServer(String),
 }
 
 impl From<RecordError> for RevocationError {
@@ -53,7 +51,6 @@ impl RevocationError {
                 "run `k3s-server member remove {name}`, and then \
                  `k3s-server token rotate --new-token-file FILE` with a new token in FILE"
             )),
-            Self::OlderServer(_) => Some("upgrade all servers first".to_owned()),
         }
     }
 }
@@ -147,20 +144,10 @@ impl Exclusion<'_> {
     }
 
     fn check_servers(&self, view: &RolloutView) -> Result<(), RevocationError> {
-        if self.names.is_empty() {
-            return Ok(());
+        match view.servers().find(|server| self.names.contains(&server.name)) {
+            Some(server) => Err(RevocationError::Server(server.name.clone())),
+            None => Ok(()),
         }
-
-        for server in view.boards.iter().filter(|board| !board.is_worker) {
-            if self.names.contains(&server.name) {
-                return Err(RevocationError::Server(server.name.clone()));
-            }
-            // The backlog of rollouts came with the same release as the exclusion of workers.
-            if server.is_older || server.state.as_ref().is_some_and(|state| !state.keeps_backlog) {
-                return Err(RevocationError::OlderServer(server.name.clone()));
-            }
-        }
-        Ok(())
     }
 }
 
@@ -171,7 +158,7 @@ fn recipients(view: &RolloutView, workers: &RegisteredWorkers) -> Vec<TokenRecip
         view.boards.iter().filter(|board| !board.is_worker).map(|server| TokenRecipient {
             name: server.name.clone(),
             is_worker: false,
-            is_responding: server.is_older || server.state.is_some(),
+            is_responding: server.state.is_some(),
         });
     let workers = workers.keys.keys().map(|name| TokenRecipient {
         name: name.clone(),

@@ -432,7 +432,9 @@ impl<'a> Worker<'a> {
 
         self.update_membership(session.authority().to_string(), &response).await;
         self.last = Some(address);
-        if response.keeps_connection {
+        // The connection of a registration takes one of the few slots for joining servers.
+        let is_registration = !response.key.is_empty();
+        if !is_registration {
             self.session = Some(session);
         }
         self.name_problem = None;
@@ -492,8 +494,7 @@ impl<'a> Worker<'a> {
             ..WorkerRequest::default()
         };
 
-        // A server of another cluster must not get the key. Its refusal shows that it supports
-        // workers.
+        // A server of another cluster must not get the key.
         if self.is_of_known_cluster(session) {
             request.key.clone_from(&self.known.key);
             request.state = state.clone();
@@ -522,9 +523,6 @@ impl<'a> Worker<'a> {
             Ok(response) if is_known => return Ok(response.to_vec()),
             Ok(_) => return Err("the server responded without requiring authentication".to_owned()),
             Err(WorkerRequestError::Refused(status)) if status.code() == Code::Unauthenticated => {}
-            Err(WorkerRequestError::Refused(status)) if status.code() == Code::Unimplemented => {
-                return Err("the server's release does not support rollouts".to_owned());
-            }
             Err(error) => return Err(self.note_failure(error).await),
         }
         self.register(session).await

@@ -83,8 +83,7 @@ pub(super) struct WorkerRequest {
     pub(super) token_proof: Option<String>,
     /// See [`TokenEvidence::was_confirmed`].
     pub(super) was_token_confirmed: bool,
-    /// The key of a worker that now has an agent token. It is not sent as `key`, because a release
-    /// before 0.7.0 would take the request for a report, and might respond with the servers' token.
+    /// The key of a worker that now has an agent token, and asks to be unregistered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) returned_key: Option<String>,
     /// See [`poweroff_files::boards_checksum`].
@@ -134,8 +133,8 @@ pub(super) struct WorkerResponse {
     pub(super) k3s_agent_password: Option<String>,
     /// Whether any board has settings in its `registries.yaml`.
     pub(super) uses_registries: bool,
-    /// Whether the worker may keep the connection for its next report. On a release before 0.8.0,
-    /// it would take one of the few slots for joining servers.
+    /// A flag without which a worker of release 0.10.0 connects anew for each report. Remove it
+    /// when `OLDEST_PEER` passes 0.10.0.
     pub(super) keeps_connection: bool,
 }
 

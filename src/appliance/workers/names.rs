@@ -154,7 +154,7 @@ impl ReportSection for RefusedWorkers {
     const NAME: &'static str = "refused-workers";
 }
 
-/// The end of the refusal if a server has the name. Earlier releases send the same words.
+/// The end of the refusal if a server has the name. The worker chooses its advice by these words.
 pub(super) const HOLDER_IS_SERVER: &str = "a server";
 
 /// Returns the advice for a board that was refused the name `name`.

@@ -19,7 +19,6 @@ pub async fn report(config: &Config, env: &Env, refusal: Refusal) {
         address: config.node_ips.first().copied(),
         ..refusal
     };
-    // The request has no worker's name, so an earlier release rejects it.
     let request = WorkerRequest { refusal: Some(refusal), ..WorkerRequest::default() };
     let message = serde_json::to_vec(&request).unwrap_or_default();
     if tokio::time::timeout(TIMEOUT, send(config, env, &message)).await != Ok(Some(())) {

@@ -9,7 +9,7 @@ use k3s_server_cluster::token::Password;
 #[derive(Clone, Copy)]
 pub(super) struct TokenEvidence<'a> {
     pub(super) key: &'a str,
-    /// The output of [`token_proof`], or `None` from a release before 0.7.0.
+    /// The output of [`token_proof`], if the request has one.
     pub(super) proof: Option<&'a str>,
     /// Whether a server has once confirmed this token as the current one. A server that has joined
     /// after a rotation does not know the previous tokens.
@@ -52,9 +52,6 @@ impl TokenEvidence<'_> {
         previous: &[Password],
         agent: &AgentToken,
     ) -> bool {
-        if self.proof.is_none() {
-            return matches!(agent, AgentToken::Unset);
-        }
         if self.shows_agent_token(current, agent) {
             return false;
         }
@@ -82,8 +79,7 @@ mod tests {
             ("unreadable agent token", Some(&of_agents), &AgentToken::Unusable, false),
             ("agent token in K3s' own file", Some(&of_agents), &AgentToken::Unset, false),
             ("previous token is the agent token", Some(&previous), &reused, false),
-            ("older release", None, &AgentToken::Unset, true),
-            ("older release beside an agent token", None, &known, false),
+            ("no proof", None, &AgentToken::Unset, false),
         ] {
             let proof = configured.map(|password| token_proof(password, "key"));
             let evidence =

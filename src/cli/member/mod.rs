@@ -44,7 +44,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) enum MemberCommand {
     /// List the members with their role, reachability and replication lag, and show whether the
     /// cluster has a quorum
-    #[command(after_help = AFTER_HELP, alias = "ls")]
+    #[command(after_help = AFTER_HELP)]
     List {
         #[command(flatten)]
         target: TargetFlags,

@@ -61,7 +61,7 @@ struct Page {
     /// The cost of a worker's kind of token.
     token_cost: Option<&'static str>,
     server: Result<(ServerStatus, Option<ClusterMembers>), String>,
-    /// The state of all boards, or `None` if the server does not respond or runs an older release.
+    /// The state of all boards, or `None` if the server does not respond.
     overview: Option<HealthOverview>,
     /// The volumes that exist on only one board.
     volumes: Vec<LocalVolume>,

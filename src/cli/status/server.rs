@@ -74,11 +74,7 @@ fn written_today(status: &ServerStatus) -> String {
 
 fn last_error(status: &ServerStatus) -> String {
     let error = status.last_error.replace('\n', "; ");
-    match status.last_error_at {
-        // Older servers do not report the time of the error.
-        0 => error,
-        time => format!("{}, {error}", to_the_minute(time)),
-    }
+    format!("{}, {error}", to_the_minute(status.last_error_at))
 }
 
 /// Formats each broken link, followed by each distinct fix.

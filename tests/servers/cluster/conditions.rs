@@ -226,7 +226,7 @@ fn cluster_with_the_token_of_a_former_example_serves_and_warns() {
 }
 
 #[test]
-fn clock_of_a_worker_is_compared_unless_its_release_sends_none() {
+fn clock_of_a_worker_is_compared_only_if_its_report_has_the_time() {
     let server = Machine::configured("pi-1", "cluster-init: true\n").started();
     let key = worker_client::register(&server, "w-1");
     let report_until = |clock: Value, id: &str, is_listed: bool| {
@@ -240,7 +240,6 @@ fn clock_of_a_worker_is_compared_unless_its_release_sends_none() {
         });
     };
 
-    // Release 0.9.0 sends no time.
     report_until(Value::Null, "worker-away", false);
     assert_eq!(listed(&server, "clock-wrong", Some("w-1")), None);
 

@@ -44,7 +44,13 @@ fn store_apps(machine: &Machine) {
     let set = pod.path_of(&pod.controller().unwrap().name);
     store(machine, &format!("{}{set}", ReplicaSet::PREFIX), stored::REPLICA_SET);
     store(machine, "/registry/minions/pi-2", stored::NODE);
-    store(machine, "/registry/pods/default/on-pi-2", stored::POD);
+
+    // Only a pod with Kubernetes' default tolerations is deleted early.
+    for toleration in &mut pod.spec.tolerations {
+        toleration.seconds = Some(300);
+    }
+    store(machine, "/registry/pods/default/on-pi-2", &encoded(&pod));
+
     for name in ["pi-1", "pi-3"] {
         (node.metadata.name, pod.spec.node_name) = (name.to_owned(), name.to_owned());
         store(machine, &format!("/registry/minions/{name}"), &encoded(&node));

@@ -102,8 +102,7 @@ pub struct FileSystemUse {
     /// The mount point.
     pub point: PathBuf,
     pub has_datastore: bool,
-    /// The checked directories on it. A report has only the first one. Release 0.4.0 also reports
-    /// file systems without any.
+    /// The checked directories on it. A report has only the first one.
     pub directories: Vec<PathBuf>,
     /// The claim and the size of the first volume on it.
     pub first_volume: Option<String>,
@@ -149,7 +148,7 @@ pub struct ProbeResults {
     pub unwritable_file_systems: Vec<UnwritableFileSystem>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damaged_state: Option<DamagedState>,
-    /// The missing input files, or `None` if the check hangs or the release has none.
+    /// The missing input files, or `None` if the check hangs or the probe does not run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missing_files: Option<MissingFiles>,
     /// The path units that had failed at the last check.

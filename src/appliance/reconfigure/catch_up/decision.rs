@@ -75,13 +75,8 @@ fn lacks_of(
     last: Option<&Rollout>,
     view: &RolloutView,
 ) -> Vec<(Lack, Resolution)> {
-    let mut lacks = desired.lacks_of(board, view);
-    if last.is_some_and(|last| has_unreported_old_token(last, board)) {
-        lacks.push(Lack::TokenInK3s);
-    }
-
     let mut found = Vec::new();
-    for lack in lacks {
+    for lack in desired.lacks_of(board, view) {
         let resolution = if is_hand_edit(board, &lack) {
             Resolution::HandEdit
         } else if desired.is_on_a_server(&lack, view) {
@@ -103,11 +98,6 @@ fn lacks_of(
         }
     }
     found
-}
-
-fn has_unreported_old_token(last: &Rollout, board: &RolloutBoard) -> bool {
-    let is_older = board.settings().is_some_and(|settings| settings.entries.is_none());
-    board.is_worker && is_older && last.boards_without_token().contains(&board.name)
 }
 
 /// Returns whether a rollout is running that gives the board what it lacks, or that leads to a
@@ -135,12 +125,12 @@ fn allows_catch_up(last: &Rollout, view: &RolloutView, board: &RolloutBoard, lac
     let subject = Subject::of_lack(lack);
     let attempt = Attempt { board: board.name.clone(), subject };
 
-    // Any server may have to pass the settings on, which one of release 0.6.0 cannot do.
+    // A catch-up could undo an edit by hand that is unknown, as on a server that is starting.
     let mut involved = view.server_settings().chain(board.settings());
-    let is_supported =
+    let has_enough_facts =
         subject == Subject::Token || involved.all(|settings| settings.edited.is_some());
 
-    is_supported
+    has_enough_facts
         && action_for(lack).is_some()
         && last.settled_subjects(view.history).contains(&subject)
         && !has_unfinished_change(last, subject)

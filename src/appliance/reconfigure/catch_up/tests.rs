@@ -97,7 +97,6 @@ impl Cluster {
         self.view.boards[at].state = Some(BoardState {
             settings: Some(settings),
             k3s: K3sState::Ready,
-            keeps_backlog: true,
             ..BoardState::default()
         });
     }
@@ -221,21 +220,6 @@ fn k3s_that_still_accepts_the_old_token_is_reported_during_the_rollout_and_after
 
     cluster.cancel();
     cluster.assert_needs("token-outdated", "token --show");
-}
-
-#[test]
-fn skipped_worker_that_reports_no_token_gets_it_once() {
-    let mut cluster = Cluster::new();
-    cluster.begin(RolloutAction::ApplyToken);
-    cluster.last.skipped = cluster.last.steps.split_off(WORKER);
-    cluster.finish();
-    cluster.run(RolloutAction::RestartK3s);
-
-    *cluster.settings(WORKER) = BoardSettings::default();
-    assert_eq!(cluster.lead(), Some(RolloutAction::ApplyToken));
-
-    cluster.finish();
-    assert_eq!(cluster.differences(), []);
 }
 
 #[test]

@@ -96,7 +96,7 @@ pub(crate) struct UnfinishedJob {
     /// What worked before the job, once that has been observed.
     #[serde(default)]
     before: Option<Baseline>,
-    /// The part of `before` that release 0.7.0 stores and reads.
+    /// Whether the board's Node was ready before the job.
     #[serde(default)]
     was_node_ready: bool,
     /// Whether K3s ran its own flannel before the job.
@@ -171,8 +171,7 @@ pub(crate) fn boot() -> String {
 }
 
 fn one_line(text: &str) -> String {
-    let plain = |one: char| if one.is_control() { ' ' } else { one };
-    text.trim().chars().map(plain).take(TEXT_CHARACTERS_MAX).collect()
+    format!("{:.TEXT_CHARACTERS_MAX$}", text.trim()).replace(char::is_control, " ")
 }
 
 impl<'a> JobRunner<'a> {
@@ -436,12 +435,6 @@ impl<'a> JobRunner<'a> {
 
     /// Finds out and stores what works before the job changes anything.
     fn begin_check(&self, job: &mut UnfinishedJob) -> Result<(), String> {
-        let is_from_earlier_release = job.was_node_ready || job.performed.is_some();
-        if is_from_earlier_release {
-            job.before = Some(self.check.earlier_baseline(&job.order, job.was_node_ready));
-            return Ok(());
-        }
-
         // A power cut may have interrupted the first observation. A K3s that is only starting must
         // not count as broken, and one that stays down is observed as such.
         if job.boot != boot() {

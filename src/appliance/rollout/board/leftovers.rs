@@ -79,22 +79,16 @@ impl BootRecord {
 
 /// Records the latest start of K3s, and returns the keys for which this board must reboot.
 pub(crate) fn observe(config: &Config, is_k3s_ready: bool) -> Vec<String> {
-    let Some(start) = run_dir::of_handover().and_then(|it| K3sStart::read(&it)) else {
-        return Vec::new();
-    };
+    let start = run_dir::of_handover().and_then(|directory| K3sStart::read(&directory));
+    let Some(started) = start.and_then(|start| start.leftovers) else { return Vec::new() };
 
     let mut wanted = Leftovers::new();
     for key in KEYS.iter().filter(|key| matches!(key.needs, ChangeNeeds::Reboot(_))) {
-        let digest = match &start.leftovers {
-            // A worker's K3s fetches the critical flags from a server.
-            _ if key.critical && config.boolean("agent") => continue,
-            Some(started) => {
-                started.get(key.name).cloned().unwrap_or_else(|| leftover_digest(key, &[]))
-            }
-            // Release 0.6.0 has started this K3s. Only a critical flag is sure to be in our files.
-            None if key.critical => leftover_digest(key, &[config.text(key.name).to_owned()]),
-            None => continue,
-        };
+        // A worker's K3s fetches the critical flags from a server.
+        if key.critical && config.boolean("agent") {
+            continue;
+        }
+        let digest = started.get(key.name).cloned().unwrap_or_else(|| leftover_digest(key, &[]));
         wanted.insert(key.name.to_owned(), digest);
     }
 

@@ -8,9 +8,7 @@ use super::network_check::NetworkTests;
 use super::observer::Observer;
 use super::omitted_tests;
 use super::step_check::{self, Observation};
-use crate::rollout::record::check::{
-    Baseline, Before, CheckResult, NetworkBaseline, PodCheckState, UpgradeCheck,
-};
+use crate::rollout::record::check::{Baseline, CheckResult, PodCheckState, UpgradeCheck};
 use crate::rollout::record::job::JobOrder;
 use crate::rollout::record::timeouts::Timeouts;
 use k3s_server_base::env::{Env, kept_file};
@@ -57,21 +55,6 @@ impl<'a> PodCheck<'a> {
         let mut nodes = order.changed_nodes.clone();
         nodes.insert(own_node);
         self.update(|state| step_check::begin(state, order.id, &order.task, nodes, observe))
-    }
-
-    /// Returns the baseline of a job that release 0.7.0 or an earlier one has begun.
-    pub(super) fn earlier_baseline(&self, order: &JobOrder, was_node_ready: bool) -> Baseline {
-        let has_started =
-            self.state().is_some_and(|it| it.job == order.id && it.could_start_before);
-        Baseline {
-            change: step_check::change_of(&order.task),
-            node: if was_node_ready { Before::Worked } else { Before::Untestable },
-            pod: if has_started { Before::Worked } else { Before::Untestable },
-            add_ons: Some([].into()),
-            nodes: None,
-            failing_add_ons: [].into(),
-            network: NetworkBaseline::default(),
-        }
     }
 
     /// Decides on the job `job`.

@@ -236,7 +236,6 @@ pub(super) fn adopt(state: &mut PodCheckState, job: u64, before: &Baseline) {
     }
 
     state.job = job;
-    state.could_start_before = before.pod == Before::Worked;
     state.before = Some(before.clone());
     state.unchecked = None;
     state.omitted.clear();

@@ -198,7 +198,7 @@ impl Leader {
             let is_deleted = if workers.nodes.contains_key(name) {
                 !nodes.contains_key(node)
             } else {
-                // Release 0.6.0 did not record the Node, which may have any name.
+                // A Node that was never recorded may have any name.
                 let is_of_another = |node: &String| is_node_of_another_board(node, name, view);
                 !nodes.is_empty() && nodes.keys().all(is_of_another)
             };

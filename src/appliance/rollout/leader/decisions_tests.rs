@@ -302,10 +302,6 @@ fn stopped_rollout_of_0_6_0_keeps_its_bar_and_finishes() {
         {"board":"b","action":{"upgrade":"updates"}}]}"#;
     let mut cluster = in_window("ab");
     cluster.store(serde_json::from_str(record).unwrap());
-
-    cluster.state("b").keeps_backlog = false;
-    assert!(matches!(cluster.begin("restart", RestartK3s), Err(RolloutError::Busy(_))));
-    cluster.state("b").keeps_backlog = true;
     assert_updates_barred(&mut cluster);
 
     cluster.set_window(WindowState::Closed);
@@ -341,7 +337,7 @@ fn worker_is_forgotten_only_if_it_is_silent_and_its_node_was_deleted() {
         review(&cluster, &RegisteredWorkers { keys, ..RegisteredWorkers::default() }, "wxy")
             .unwrap();
 
-    // x still reports, y keeps its Node, and that of z was deleted under an earlier release.
+    // x still reports, y keeps its Node, and that of z was deleted before it was recorded.
     for name in ["w", "y", "z"] {
         cluster.switch_off(name);
     }

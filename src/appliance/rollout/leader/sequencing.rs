@@ -25,9 +25,6 @@ pub fn check_can_start(before: Option<&Rollout>, view: &RolloutView) -> Result<u
     if let Some(before) = before.filter(|before| !failures::yields(before, view)) {
         return Err(RolloutError::Busy(before.summary()));
     }
-    if let Some(older) = view.boards.iter().find(|board| board.is_older) {
-        return Err(RolloutError::Older(older.name.clone()));
-    }
     view.history.ok_or(RolloutError::Starting)
 }
 

@@ -16,12 +16,7 @@ struct Scenario {
 fn boards() -> RolloutView {
     let board = |name: &str| {
         let facts = RootFacts { node: name.parse().ok(), ..RootFacts::default() };
-        let state = Some(BoardState {
-            k3s: K3sState::Ready,
-            facts,
-            keeps_backlog: true,
-            ..BoardState::default()
-        });
+        let state = Some(BoardState { k3s: K3sState::Ready, facts, ..BoardState::default() });
         let (is_worker, leads) = (name == "w", name == "a");
         RolloutBoard { name: name.to_owned(), is_worker, leads, state, ..RolloutBoard::default() }
     };
@@ -131,7 +126,7 @@ fn passes_go_through_followers_then_the_leader_then_workers() {
 }
 
 #[test]
-fn rollout_is_rejected_during_another_or_with_an_older_release_or_an_unknown_node() {
+fn rollout_is_rejected_during_another_or_with_an_unknown_node() {
     let plan = |on| RolloutPlan::one("test", RolloutAction::Reboot, on);
     let refusal = |before: Option<&Rollout>, view: &RolloutView, on| {
         begin(before, view, &plan(on), 7).unwrap_err().to_string()
@@ -145,9 +140,6 @@ fn rollout_is_rejected_during_another_or_with_an_older_release_or_an_unknown_nod
         refusal(None, &boards(), PassScope::Boards(vec!["x".into()])),
         "found no board \"x\", expected one of: a, b, c, w"
     );
-    *scenario.board("c") =
-        RolloutBoard { name: "c".into(), is_older: true, ..RolloutBoard::default() };
-    assert!(refusal(None, &scenario.view, PassScope::All).starts_with("c runs a release"));
 }
 
 #[test]

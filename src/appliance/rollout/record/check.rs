@@ -19,8 +19,6 @@ const REPORTED_RESULT_BYTES_MAX: usize = 600;
 pub struct PodCheckState {
     /// The id of the job that was checked.
     pub job: u64,
-    /// The part of `before` that release 0.7.0 stores and reads.
-    pub could_start_before: bool,
     /// What worked before that job.
     pub before: Option<Baseline>,
     /// The reason why the job went on although no pod was seen starting.
@@ -203,7 +201,7 @@ pub struct AddOnOnNode {
     pub node: String,
 }
 
-/// What worked in the network of a board's pods. Release 0.9.0 stores and reads only `peers`.
+/// What worked in the network of a board's pods. Release 0.9.0 has stored only `peers`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkBaseline {

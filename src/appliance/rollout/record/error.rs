@@ -125,9 +125,6 @@ pub enum RolloutError {
     /// Another rollout is unfinished, and only one can run at a time.
     #[error("another rollout has not finished: {0}")]
     Busy(String),
-    /// A server runs an older release, which would never report the result of its step.
-    #[error("{0} runs a release of k3s-server that does not support rollouts")]
-    Older(String),
     /// The operator named a node that does not exist.
     #[error("found no {kind} {name:?}, expected one of: {known}")]
     Unknown {
@@ -177,9 +174,6 @@ impl RolloutError {
                  finish with `k3s-server rollout status --watch`, or cancel it with \
                  `k3s-server rollout cancel`"
                     .to_owned()
-            }
-            Self::Older(_) => {
-                "upgrade that server to this release manually; this is needed only once".to_owned()
             }
             Self::Stopped(why) => stopped_remedy(why).to_owned(),
             Self::UpdateFailed { boards, .. } => harmful_update_remedy(

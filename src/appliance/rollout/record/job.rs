@@ -244,7 +244,7 @@ pub struct BoardState {
     /// The state of the memory reserve, and the pods that were killed for lack of memory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<MemoryReport>,
-    /// The shared settings, or `None` if the release cannot apply any.
+    /// The shared settings, or `None` if the root unit has not run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settings: Option<BoardSettings>,
     pub k3s: K3sState,
@@ -254,8 +254,8 @@ pub struct BoardState {
     pub job: Option<JobState>,
     /// Whether that job has been running for longer than any job should.
     pub is_job_hung: bool,
-    /// Whether the node's release knows the backlog of a rollout. An earlier one drops it when it
-    /// writes the record, and starts a job only while all boards are healthy.
+    /// A flag that only release 0.10.0 reads, which starts fewer steps beside a board without it.
+    /// Send `true`, and remove the field when `OLDEST_PEER` passes 0.10.0.
     pub keeps_backlog: bool,
     /// The state of the node's `auto-upgrade` window, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -238,7 +238,7 @@ impl SealedChange {
 pub struct BoardSettings {
     /// The settings in the board's files.
     pub files: SettingDigests,
-    /// The entries in those files. Release 0.6.0 does not report them.
+    /// The entries in those files, or `None` while the server is starting.
     pub entries: Option<BoardEntries>,
     /// The settings with which the daemon was started.
     pub daemon: SettingDigests,

@@ -72,8 +72,6 @@ pub struct SettledChanges {
     pub limited_to: Option<Subject>,
     /// The catch-ups whose difference has not been seen to end. They are not repeated.
     pub attempts: BTreeSet<Attempt>,
-    /// The boards whose step of a token rollout is not done. Release 0.6.0 reports no token.
-    pub without_token: BTreeSet<String>,
     /// The edits by hand that each board has last reported.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub edits: BTreeMap<String, SeenEdits>,

@@ -51,6 +51,19 @@ pub struct RolloutReport {
     pub unchecked_upgrade: Option<UncheckedUpgrade>,
 }
 
+impl RolloutReport {
+    /// Returns the report of a server that has not read its store yet.
+    pub(crate) fn of_starting_server() -> Self {
+        let board = BoardState {
+            datastore_problem: Some("is starting".to_owned()),
+            settings: Some(BoardSettings::default()),
+            keeps_backlog: true,
+            ..BoardState::default()
+        };
+        Self { board, ..Self::default() }
+    }
+}
+
 /// An upgrade that has ended or stopped, with the sentences that say what it has not checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -72,9 +85,7 @@ pub struct RolloutBoard {
     pub is_worker: bool,
     /// Whether the node is the leader.
     pub leads: bool,
-    /// Whether the node responds but runs a release without rollouts.
-    pub is_older: bool,
-    /// The reported state, or `None` if the node is not responding or runs an older release.
+    /// The reported state, or `None` if the node is not responding.
     pub state: Option<BoardState>,
     /// See [`RolloutReport::unreachable_peer`].
     pub unreachable_peer: Option<String>,
@@ -101,7 +112,6 @@ impl RolloutBoard {
     fn lacks(&self, reason_of: fn(&BoardState) -> Option<&str>) -> Option<String> {
         let why = match &self.state {
             Some(state) => reason_of(state)?,
-            None if self.is_older => "runs a release that does not support rollouts",
             None => "is not responding",
         };
         Some(format!("{} {why}", self.name))
@@ -152,16 +162,11 @@ impl RolloutView {
 
         for board in boards {
             let name = board.member.name.clone();
-            let is_reachable = board.is_responding();
-            let report = if is_reachable { board.section::<RolloutReport>() } else { None };
-            let Some(report) = report else {
-                view.boards.push(RolloutBoard {
-                    name,
-                    is_older: is_reachable,
-                    ..RolloutBoard::default()
-                });
+            if !board.is_responding() {
+                view.boards.push(RolloutBoard { name, ..RolloutBoard::default() });
                 continue;
-            };
+            }
+            let report = board.section().unwrap_or_else(RolloutReport::of_starting_server);
 
             let job = report.rollout.as_ref().and_then(|rollout| rollout.job.as_ref());
             view.boards.push(RolloutBoard {
@@ -329,20 +334,12 @@ impl RolloutView {
 
     /// Returns whether a finished job has provably installed, written and evicted nothing.
     pub fn has_changed_nothing(&self, job: &RolloutJob) -> bool {
-        let Some(BoardState { facts, .. }) = self.state(&job.board) else { return false };
-        // Release 0.7.0 reports this only with a failure.
-        facts.unchanged_job == Some(job.id)
-            || facts.failure.as_ref().is_some_and(|it| it.job == job.id && !it.has_changed)
+        self.state(&job.board).is_some_and(|state| state.facts.unchanged_job == Some(job.id))
     }
 
     /// Returns whether the cluster may start a disruptive step by itself now.
     pub fn may_disrupt(&self) -> bool {
         self.window().is_none_or(|state| state == WindowState::Open)
-    }
-
-    /// Returns whether every responding server would keep the backlog if it became the leader.
-    pub fn keeps_backlog(&self) -> bool {
-        self.servers().filter_map(|server| server.state.as_ref()).all(|state| state.keeps_backlog)
     }
 
     /// Returns the reason why the node `but` cannot start its step now or, with `None`, why the
@@ -399,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_or_older_server_or_an_unhealthy_worker_makes_the_cluster_unhealthy() {
+    fn unreachable_or_starting_server_or_an_unhealthy_worker_makes_the_cluster_unhealthy() {
         let (ready, down) = (Some(K3sState::Ready), Some(K3sState::Down));
         let mut silent = with_worker("b", ready);
         silent.silent_for = silence::UNRESPONSIVE;
@@ -409,7 +406,7 @@ mod tests {
             (ready, with_worker("b", down), Some("w has a K3s that is not ready")),
             (down, with_worker("b", ready), Some("w has a K3s that is not ready")),
             (ready, silent, Some("b is not responding")),
-            (ready, server("b"), Some("b runs a release that does not support rollouts")),
+            (ready, server("b"), Some("b is starting")),
         ] {
             let view = RolloutView::of(&[with_worker("a", own), other]);
             assert_eq!(view.unhealthy_reason(None).as_deref(), expected);

@@ -56,10 +56,7 @@ pub fn migrated(record: &Rollout) -> Rollout {
 /// Returns whether another rollout may take the place of this one now.
 pub fn yields(rollout: &Rollout, view: &RolloutView) -> bool {
     match rollout.state {
-        RolloutState::Done | RolloutState::Cancelled(_) => true,
-        // A leader with an earlier release would forget the deferred rollout and its failure.
-        _ if !view.keeps_backlog() => false,
-        RolloutState::Stopped(_) => true,
+        RolloutState::Done | RolloutState::Cancelled(_) | RolloutState::Stopped(_) => true,
         RolloutState::Paused => false,
         RolloutState::Running => {
             waiting::is_between_steps(rollout, view)

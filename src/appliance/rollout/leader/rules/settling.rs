@@ -27,23 +27,6 @@ impl Rollout {
         subjects
     }
 
-    /// Returns the boards that this or an earlier rollout has not given the token.
-    pub fn boards_without_token(&self) -> BTreeSet<String> {
-        let mut boards = self.settled.without_token.clone();
-
-        for (position, step) in self.steps.iter().chain(&self.skipped).enumerate() {
-            if !step.action.needs_token() {
-                continue;
-            }
-            if position < self.done {
-                boards.remove(&step.board);
-            } else {
-                boards.insert(step.board.clone());
-            }
-        }
-        boards
-    }
-
     /// Takes over what the predecessor has settled, except for what this rollout changes.
     pub(crate) fn inherit_settled(&mut self, before: Option<&Self>) {
         let history = Some(self.history);
@@ -56,7 +39,6 @@ impl Rollout {
         if let Some(before) = before {
             settled.subjects = before.settled_subjects(history);
             settled.attempts = before.settled.attempts.clone();
-            settled.without_token = before.boards_without_token();
             if before.settled.history == history {
                 settled.edits = before.settled.edits.clone();
             }

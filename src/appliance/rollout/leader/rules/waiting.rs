@@ -33,7 +33,6 @@ fn step_blocker(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Op
         || matches!(rollout.stage, StepStage::Draining | StepStage::Rebooting);
     let mut reasons = vec![
         barring::bar(rollout, step, view),
-        older_release(board, &step.action, view),
         job_in_progress(view, reboots),
         drains::earlier_failure(rollout, step, view),
         planned_wait(rollout, step, view),
@@ -85,24 +84,6 @@ fn other_servers<'v>(
     view.servers().filter(|server| server.name != board.name)
 }
 
-/// Returns the reason why the board's own release would not start the job.
-fn older_release(
-    board: &RolloutBoard,
-    action: &RolloutAction,
-    view: &RolloutView,
-) -> Option<String> {
-    let state = board.state.as_ref()?;
-    let applies_settings = *action == RolloutAction::ApplySettings;
-
-    if applies_settings && state.settings.is_none() {
-        return Some(format!("{} runs a release that cannot apply settings", board.name));
-    }
-    if applies_settings || board.is_worker || state.keeps_backlog {
-        return None;
-    }
-    view.unhealthy_reason(Some(&board.name))
-}
-
 /// Names a job of an earlier rollout that has to end first. A server's job may still restart its
 /// units or revert the cluster's flags. A worker's job matters only to the pods of a drain.
 fn job_in_progress(view: &RolloutView, drains: bool) -> Option<String> {
@@ -127,9 +108,7 @@ fn danger_to_quorum(board: &RolloutBoard, view: &RolloutView) -> Option<String> 
 
     for server in view.servers() {
         let Some(peer) = &server.unreachable_peer else { continue };
-        // An earlier release names one peer even if it has further broken links.
-        let is_counted =
-            view.keeps_backlog() && view.board(peer).is_some_and(|it| it.state.is_none());
+        let is_counted = view.board(peer).is_some_and(|it| it.state.is_none());
         if !is_counted {
             return Some(format!("{} has no working link to {peer}", server.name));
         }
