@@ -33,6 +33,13 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 pub trait ClusterRecord: Serialize + DeserializeOwned {
     /// The last component of the record's key. It must never change.
     const NAME: &'static str;
+
+    /// Returns a value that any release has stored in the form that this release writes. Every read
+    /// of the record calls it.
+    #[must_use]
+    fn converted(self) -> Self {
+        self
+    }
 }
 
 /// A record together with the revision at which it was last modified.
@@ -72,11 +79,15 @@ pub fn key<R: ClusterRecord>() -> Bytes {
     format!("{PREFIX}{}", R::NAME).into()
 }
 
+/// Decodes the stored value of a record.
+pub(crate) fn decode<R: ClusterRecord>(bytes: &[u8]) -> Result<R, RecordError> {
+    let value = serde_json::from_slice(bytes).map(R::converted);
+    value.map_err(|error| RecordError::Unreadable(R::NAME, error))
+}
+
 fn found<R: ClusterRecord>(stored: Option<KeyValue>) -> Result<RevisedRecord<R>, RecordError> {
     let Some(stored) = stored else { return Ok(RevisedRecord { value: None, revision: 0 }) };
-    let value = serde_json::from_slice(&stored.value);
-    let value = value.map_err(|error| RecordError::Unreadable(R::NAME, error))?;
-    Ok(RevisedRecord { value: Some(value), revision: stored.mod_revision })
+    Ok(RevisedRecord { value: Some(decode(&stored.value)?), revision: stored.mod_revision })
 }
 
 /// Returns the transaction of a [`swap`].

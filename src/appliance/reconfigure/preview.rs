@@ -122,6 +122,9 @@ impl ClusterSettings {
     pub fn file_in_force(&self) -> Option<&AppliedFile> {
         if self.is_last_reverted {
             self.last.previous_file.as_ref()
+        } else if self.last.is_file_derived {
+            // The next file would delete the imported settings that it lacks.
+            None
         } else {
             self.last.file.as_ref()
         }

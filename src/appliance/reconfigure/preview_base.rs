@@ -6,7 +6,7 @@
 use super::preview::ClusterSettings;
 use super::preview_request::ApplyRequest;
 use k3s_server_k3s::shared_settings::entries::{EntryId, FileOutline};
-use k3s_server_k3s::shared_settings::three_way::{AppliedFile, FileEdits};
+use k3s_server_k3s::shared_settings::three_way::FileEdits;
 use k3s_server_settings::config::{self, CLUSTER_SERVERS, keys};
 
 pub(super) fn previous_outline(cluster: &ClusterSettings, request: &ApplyRequest) -> FileOutline {
@@ -57,7 +57,10 @@ fn is_missing_on_a_board(cluster: &ClusterSettings, key: &str, id: &EntryId) -> 
 fn inferred_outline(cluster: &ClusterSettings, request: &ApplyRequest) -> FileOutline {
     let files = MainFiles::of(cluster);
     let wanted = request.file.outline();
-    let known_file = file_of_older_release(cluster).or_else(|| request.boot_file.clone());
+    let known_file = match &cluster.last.file {
+        Some(file) if cluster.last.is_file_derived => Some(file.outline()),
+        _ => request.boot_file.clone(),
+    };
     let mut previous = FileOutline::default();
 
     for (key, id) in files.of_servers.iter().flat_map(|file| file.entries()) {
@@ -74,17 +77,6 @@ fn inferred_outline(cluster: &ClusterSettings, request: &ApplyRequest) -> FileOu
     }
 
     previous
-}
-
-/// Returns the file that release 0.6.0 has applied, which stored an exact value for every key.
-fn file_of_older_release(cluster: &ClusterSettings) -> Option<FileOutline> {
-    let values = &cluster.last.values;
-    if !cluster.last.has_file_as_values() {
-        return None;
-    }
-
-    let order = values.keys().cloned().collect();
-    Some(AppliedFile { values: values.clone(), order, ..AppliedFile::default() }.outline())
 }
 
 /// The main files with which the responding boards were started.

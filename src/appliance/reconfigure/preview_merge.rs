@@ -32,12 +32,8 @@ impl ClusterSettings {
         }
 
         let mut file = request.file.clone();
-        let last = if self.is_last_reverted {
-            self.last.previous_file.clone()
-        } else {
-            self.last.whole_file()
-        };
-        file.retired = last.map(|last| last.retired).unwrap_or_default();
+        let last = if self.is_last_reverted { &self.last.previous_file } else { &self.last.file };
+        file.retired = last.as_ref().map(|last| last.retired.clone()).unwrap_or_default();
         file.retire(&edits.deleted);
         file.of_some_boards = entries_of_some_boards(self, &current, &edits);
         check_size(&(&file, &edits))?;

@@ -7,7 +7,8 @@ use std::time::UNIX_EPOCH;
 
 use super::*;
 use crate::boards::K3sState;
-use crate::rollout::record::settings::{BoardSettings, SettingsChange};
+use crate::rollout::record::settings::BoardSettings;
+use crate::rollout::released_tests::settings_of_0_6_0;
 use crate::rollout::{BoardState, RolloutBoard};
 use k3s_server_base::testkit::Random;
 use k3s_server_k3s::BoardRole;
@@ -323,12 +324,15 @@ fn neither_a_report_nor_a_workers_job_has_a_secret_of_the_servers() {
 }
 
 #[test]
-fn record_of_0_6_0_is_the_previous_version() {
-    let mut cluster = TestCluster::new(vec![main_file("v: 1\ndebug: true")]);
-    let record = r#"{"values": {"v": ["1"], "debug": []}, "appended": []}"#;
-    cluster.state.last = serde_json::from_str::<SettingsChange>(record).unwrap();
+fn file_after_one_of_0_6_0_deletes_its_lines_but_no_own_or_imported_ones() {
+    let board = files(["etcd-s3-bucket: b", "v: 2\ndebug: true", "", ""]);
+    let mut cluster = TestCluster::new(vec![board]);
+    cluster.state.last = settings_of_0_6_0();
+
     cluster.apply("");
-    assert!(cluster.boards[0] == main_file("debug: true\n"));
+
+    let values = ["v", "debug", "etcd-s3-bucket"].map(|key| value(&cluster.boards[0], key));
+    assert_eq!(values, ["", "true", "b"]);
 }
 
 /// The keys of the property test, each with a pattern in which `%` stands for a number.
@@ -480,10 +484,9 @@ fn editing_one_key_changes_no_other_value_and_a_second_apply_changes_nothing() {
 }
 
 #[test]
-fn card_catches_up_on_a_file_of_the_previous_release() {
+fn card_catches_up_on_a_file_of_0_6_0() {
     let mut cluster = TestCluster::new(vec![main_file("v: 2")]);
-    cluster.state.last.values.insert("v".into(), vec!["2".into()]);
-    cluster.state.last.replaced.insert("v".into(), vec![digest(&["1".into()])]);
+    cluster.state.last = settings_of_0_6_0();
 
     for _ in 0..2 {
         let card = cluster.state.last.catching_up().apply_to(&main_file("v: 1")).unwrap();

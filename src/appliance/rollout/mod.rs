@@ -35,7 +35,7 @@ pub mod command;
 pub(crate) mod coordinator;
 
 #[cfg(test)]
-mod released_tests;
+pub(crate) mod released_tests;
 #[cfg(test)]
 pub(crate) mod test_cluster;
 

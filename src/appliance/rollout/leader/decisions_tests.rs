@@ -9,7 +9,7 @@ use crate::rollout::leader::sequencing::OperatorRequest::{Cancel, Resume};
 use crate::rollout::record::settings::BoardSettings;
 use crate::rollout::test_cluster::{Fault, TestCluster, UPDATES, k3s};
 use crate::rollout::{
-    AUTO_UPGRADE, EncryptStep, JobOutcome, RolloutError, RolloutPass, RolloutState, WindowState,
+    AUTO_UPGRADE, EncryptStep, JobOutcome, RolloutError, RolloutPass, WindowState,
 };
 
 const DAY: u32 = 24 * 60;
@@ -292,37 +292,6 @@ fn automatic_upgrade_starts_no_step_after_its_window() {
     cluster.set_window(WindowState::Closed);
     assert_eq!(cluster.run_minutes(60), "");
     assert_eq!(cluster.view.backlog.missed.len(), 2);
-}
-
-#[test]
-fn stopped_rollout_of_0_6_0_keeps_its_bar_and_finishes() {
-    let record = r#"{"id":7,"name":"auto-upgrade","history":1,"state":{"stopped":"a: dpkg failed"},
-        "servers":["a","b"],"done":0,"stage":"waiting","job":null,"errand":null,"cordoned":null,
-        "last_job":8,"ignores_budgets":false,"steps":[{"board":"a","action":{"upgrade":"updates"}},
-        {"board":"b","action":{"upgrade":"updates"}}]}"#;
-    let mut cluster = in_window("ab");
-    cluster.store(serde_json::from_str(record).unwrap());
-    assert_updates_barred(&mut cluster);
-
-    cluster.set_window(WindowState::Closed);
-    cluster.request(Resume);
-    assert_eq!(cluster.run_minutes(5), "ab");
-}
-
-#[test]
-fn upgrade_that_a_budget_has_stopped_under_0_6_0_continues_in_the_next_window() {
-    let mut cluster = in_window("ab");
-    cluster.begin(AUTO_UPGRADE, UPDATES).unwrap();
-    let why = "the job \"b is draining a\" failed: the disruption budget db does not allow";
-    let mut record = cluster.record.clone().unwrap();
-    record.state = RolloutState::Stopped(why.to_owned());
-    record.backlog.is_maintained = false;
-    cluster.store(record);
-
-    cluster.set_window(WindowState::Closed);
-    assert_eq!(cluster.run_minutes(60), "");
-    cluster.set_window(WindowState::Open);
-    assert_eq!(cluster.run_minutes(5), "ba");
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! [`decisions`] adds the timers and the rollouts that need no operator.
 
 pub(super) mod card_records;
+mod conversion;
 pub mod decisions;
 pub mod rules;
 pub mod sequencing;

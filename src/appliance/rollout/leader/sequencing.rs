@@ -54,7 +54,7 @@ pub fn begin(
     };
 
     if let Some(before) = before {
-        let mut before = failures::migrated(before);
+        let mut before = before.clone();
         cancel_if_restored(&mut before, history);
         rollout = failures::take_over(&before, rollout);
         failures::drop_corrected(&mut rollout);
@@ -175,7 +175,7 @@ pub fn apply_request(
     let record = rollout.ok_or(RolloutError::Idle)?;
     let addressed = addressed_rollout(record, request).ok_or(RolloutError::Idle)?;
     let mut next = if addressed.id == record.id {
-        failures::migrated(record)
+        record.clone()
     } else {
         failures::take_over(record, addressed.clone())
     };
@@ -417,7 +417,7 @@ pub fn step(
     waited: &WaitTimes,
     timeouts: &Timeouts,
 ) -> Option<Rollout> {
-    let mut next = failures::migrated(rollout);
+    let mut next = rollout.clone();
     cancel_if_restored(&mut next, view.history?);
     barring::review(&mut next, view, &waited.proven);
     // These three reviews depend on their order. A catch-up's step is superseded once its missed

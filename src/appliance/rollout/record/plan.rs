@@ -138,6 +138,7 @@ pub enum StepStage {
 }
 
 /// The stored record of a rollout. It remains after the rollout ends, until the next one starts.
+/// `leader::conversion` implements its [`ClusterRecord`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
     /// A random id.
@@ -171,7 +172,7 @@ pub struct Rollout {
     /// The steps that were taken out of `steps`, because their boards were absent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<PlannedStep>,
-    /// The cause of the latest stop. Releases before 0.7.0 store none.
+    /// The cause of the latest stop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_cause: Option<StopCause>,
     /// The step that is being retried, until it has succeeded.
@@ -265,7 +266,7 @@ pub struct Retry {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Backlog {
-    /// False if a release that knows no backlog has written the record last.
+    /// The mark of today's form. A stored rollout without it is converted when it is read.
     pub is_maintained: bool,
     /// The unfinished rollouts that have yielded to others, oldest first. Their backlogs are empty.
     pub deferred: Vec<Rollout>,
@@ -356,10 +357,6 @@ impl PlannedStep {
     pub(crate) fn has_target_of(&self, other: &Self) -> bool {
         self.board == other.board && self.action.kind() == other.action.kind()
     }
-}
-
-impl ClusterRecord for Rollout {
-    const NAME: &'static str = "rollout";
 }
 
 impl Rollout {

@@ -42,10 +42,13 @@ pub struct Transition<T> {
 pub struct SettingsChange {
     /// The exact values to write. A key without values is removed, and an absent key is left alone.
     pub values: SharedValues,
-    /// The lists in `values` to write as `key+`, so that they extend a list in K3s' own file.
+    /// The lists in `values` to write as `key+`. Only a change of an earlier release has any.
     pub appended: Vec<String>,
     /// The latest version of the cluster's file. A change that applies none carries it along.
     pub file: Option<AppliedFile>,
+    /// Whether `file` was derived from exact values, which may also have come from drop-ins.
+    #[serde(skip)]
+    pub is_file_derived: bool,
     /// The version before this change, which stays in force until a board has completed its step.
     pub previous_file: Option<AppliedFile>,
     /// The operator's edits of `file`. A step merges that file only if this is set.
@@ -107,19 +110,16 @@ impl SettingsChange {
         values
     }
 
-    /// Returns whether release 0.6.0 has stored this change. It has an exact value for every key of
-    /// the cluster's file, instead of [`Self::file`].
-    pub fn has_file_as_values(&self) -> bool {
-        three_way::merged_keys(BoardRole::Server).any(|key| self.values.contains_key(key.name))
-    }
-
-    /// Returns the cluster's file after this change, whichever release has stored it.
-    pub fn whole_file(&self) -> Option<AppliedFile> {
-        if !self.has_file_as_values() {
-            return self.file.clone();
+    /// Supplies [`Self::file`] for a change that was made by or beside release 0.6.0, which has an
+    /// exact value for every key instead. Those values stay for the remaining steps of its rollout.
+    fn converted(mut self) -> Self {
+        let mut merged_keys = three_way::merged_keys(BoardRole::Server);
+        if !merged_keys.any(|key| self.values.contains_key(key.name)) {
+            return self;
         }
 
-        let mut file = AppliedFile::default();
+        self.is_file_derived = self.file.is_none();
+        let file = self.file.get_or_insert_default();
         for key in shared_values::keys(BoardRole::Server) {
             let mut values = self.values.get(key.name).cloned().unwrap_or_default();
             values.retain(|value| !shared_values::is_of_one_board(key, value));
@@ -133,13 +133,13 @@ impl SettingsChange {
             }
             file.set(key.name, values);
         }
-        Some(file)
+        self
     }
 
     /// Returns the change that takes a board from any earlier version of the file to this one.
     #[must_use]
     pub fn catching_up(&self) -> Self {
-        let file = self.whole_file();
+        let file = self.file.clone();
         let mut values = file.as_ref().map(|file| file.values.clone()).unwrap_or_default();
         values.retain(|name, _| name == CLUSTER_SERVERS);
 
@@ -155,7 +155,7 @@ impl SettingsChange {
 
     /// Returns the keys that [`Self::catching_up`] would change in a board's files.
     pub fn missed_keys(&self, board: &BoardSettings, is_worker: bool) -> Vec<&'static str> {
-        let Some(file) = &self.whole_file() else { return Vec::new() };
+        let Some(file) = &self.file else { return Vec::new() };
         let Some(entries) = &board.entries else { return Vec::new() };
         let no_edits = FileEdits::default();
         let mut missed = Vec::new();
@@ -184,7 +184,7 @@ pub struct SealedChange {
     pub version: ChangeVersion,
 }
 
-/// The position of a change among all that were stored. Release 0.7.0 stores none.
+/// The position of a change among all that were stored. Release 0.7.0 has stored none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeVersion {
     /// A number that grows with each change.
@@ -228,7 +228,7 @@ impl SealedChange {
     /// Decrypts the change. Returns `None` after a restore into a cluster with another CA.
     pub fn open(&self, key: &[u8]) -> Option<SettingsChange> {
         let plain = rotation::open_bytes(key, PURPOSE, &hex::decode(&self.sealed).ok()?)?;
-        serde_json::from_slice(&plain).ok()
+        serde_json::from_slice(&plain).map(SettingsChange::converted).ok()
     }
 }
 

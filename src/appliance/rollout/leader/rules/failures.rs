@@ -9,49 +9,14 @@ use std::time::Duration;
 
 use super::{barring, missed, waiting};
 use crate::rollout::record::action::{ActionKind, RolloutAction};
-use crate::rollout::record::error::{LEFT_THE_CLUSTER, REFUSED_BY_BUDGET};
 use crate::rollout::record::plan::{
-    Backlog, MissCause, Origin, Retry, Rollout, RolloutState, StepResult, StepStage, StopCause,
-    WatchedStep,
+    Backlog, MissCause, Origin, Retry, Rollout, RolloutState, StepResult, StepStage,
 };
 use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::record::view::RolloutView;
 
 /// The number of times that the delay before a retry doubles: from ten minutes to 21 hours.
 const DOUBLINGS_MAX: u32 = 7;
-
-/// Returns the record with what a release before 0.7.0 has not stored in it.
-pub fn migrated(record: &Rollout) -> Rollout {
-    let mut rollout = record.clone();
-    if rollout.backlog.is_maintained || rollout.has_ended() {
-        return rollout;
-    }
-    rollout.backlog.is_maintained = true;
-
-    for step in record.steps.iter().take(record.done).cloned() {
-        let watched = WatchedStep {
-            rollout: Some(record.id),
-            ..WatchedStep::new(step, StepResult::Succeeded)
-        };
-        rollout.backlog.watched.push(watched);
-    }
-    if record.stage != StepStage::Waiting {
-        barring::watch(&mut rollout, StepResult::Started);
-    }
-
-    // Those releases store only the text of a stop.
-    if let RolloutState::Stopped(why) = &record.state {
-        let cause = if why.contains(REFUSED_BY_BUDGET) {
-            StopCause::Obstacle
-        } else if why.ends_with(LEFT_THE_CLUSTER) {
-            StopCause::ServerLeft
-        } else {
-            StopCause::BoardFailed
-        };
-        rollout.stop(cause, why.clone());
-    }
-    rollout
-}
 
 /// Returns whether another rollout may take the place of this one now.
 pub fn yields(rollout: &Rollout, view: &RolloutView) -> bool {
@@ -70,7 +35,7 @@ pub fn yields(rollout: &Rollout, view: &RolloutView) -> bool {
 pub fn take_over(before: &Rollout, mut next: Rollout) -> Rollout {
     next.inherit_settled(Some(before));
 
-    let mut before = migrated(before);
+    let mut before = before.clone();
     next.backlog = Backlog { is_maintained: true, ..std::mem::take(&mut before.backlog) };
     next.backlog.deferred.retain(|deferred| deferred.id != next.id);
 

@@ -39,14 +39,14 @@ pub fn compare(
         return found;
     }
 
-    let Some((file, own)) = applied.whole_file().zip(board.settings()) else { return found };
+    let Some((file, own)) = applied.file.as_ref().zip(board.settings()) else { return found };
     for key in differing {
         let mut editors = view.servers().filter(|server| is_edited(server, key, record));
         let is_taken_back = editors.any(|server| differing_keys(applied, server).contains(&key));
 
-        if is_taken_back || (key == CLUSTER_SERVERS && has_newer_servers(applied, &file, own)) {
+        if is_taken_back || (key == CLUSTER_SERVERS && has_newer_servers(applied, file, own)) {
             found.edited.push(key);
-        } else if view.server_settings().any(|server| is_source(server, own, key, &file)) {
+        } else if view.server_settings().any(|server| is_source(server, own, key, file)) {
             found.missed.push(key);
         } else {
             found.without_source.push(key);
