@@ -27,6 +27,7 @@ mod k3s;
 mod kubeconfig;
 mod man;
 mod member;
+mod notice;
 mod notify;
 mod options;
 mod poweroff;

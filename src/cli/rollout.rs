@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 
 use super::call::CommandContext;
 use super::failure::CommandFailure;
+use super::notice;
 use super::options::{ConfigFlags, OutputFormat, TableOrJson, TargetFlags};
 use super::table;
 use k3s_server_appliance::reconfigure;
@@ -147,7 +148,9 @@ pub(super) fn begin_and_follow(
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
     Ok(block_on(async {
-        let rollout = command::begin(connection, &host::env(), plan).await?;
+        let env = host::env();
+        let beginning = command::begin(connection, &env, plan);
+        let rollout = notice::if_slow(notice::CLUSTER, out, beginning).await?;
         follow(connection, &rollout, waits, out).await
     })??)
 }

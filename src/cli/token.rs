@@ -8,6 +8,7 @@ use clap::{Args, Subcommand};
 
 use super::call::CommandContext;
 use super::failure::CommandFailure;
+use super::notice;
 use super::options::ConfigFlags;
 use super::rollout::{self, WaitFlag};
 use crate::cli::call::require_server;
@@ -25,6 +26,9 @@ use k3s_server_settings::config::Config;
 
 const KEPT_FILE_NOTICE: &str = "Backups from now on open only with the given token. Put it into \
     the file that you keep, and keep the old token for older backups.";
+
+/// The notice of the rotation itself, for which a K3s that does not respond gets some minutes.
+const ROTATION_NOTICE: &str = "Waiting for K3s and the datastore to take the new token.";
 
 /// Print the cluster token or the path of its file, or rotate the token
 #[derive(Args)]
@@ -105,18 +109,20 @@ fn rotate(
     let env = host::env();
     let connection = ClientTarget::of(config);
 
-    let by_rollout = client::block_on(reconfigure::is_by_rollout(&connection, paths))??;
+    let query = reconfigure::is_by_rollout(&connection, paths);
+    let by_rollout = client::block_on(notice::if_slow(notice::CLUSTER, out, query))??;
     choose_recipients(config, args, out)?;
     let Some(new) = wanted.filter(|_| !args.dry_run) else {
         return Ok(writeln!(out, "nothing was changed")?);
     };
 
     if by_rollout {
-        client::block_on(reconfigure::rotation::request_rollout(&connection))??;
+        let request = reconfigure::rotation::request_rollout(&connection);
+        client::block_on(notice::if_slow(notice::CLUSTER, out, request))??;
     }
 
-    let rotated = client::block_on(rotate::rotate(&env, config, paths, &new))?;
-    let has_changed_k3s = rotated?;
+    let rotation = rotate::rotate(&env, config, paths, &new);
+    let has_changed_k3s = client::block_on(notice::if_slow(ROTATION_NOTICE, out, rotation))??;
     writeln!(
         out,
         "the cluster has the given token; `k3s-server token --show` will print it in a few seconds"
@@ -171,7 +177,9 @@ fn choose_recipients(
 ) -> Result<(), CommandFailure> {
     let current = credentials::read(&config.db_dir).map_err(RotateError::from)?.password;
     let exclusion = Exclusion { names: &args.without, current: &current, is_dry_run: args.dry_run };
-    let recipients = client::block_on(exclusion.apply(&ClientTarget::of(config)))??;
+    let connection = ClientTarget::of(config);
+    let excluding = exclusion.apply(&connection);
+    let recipients = client::block_on(notice::if_slow(notice::CLUSTER, out, excluding))??;
 
     writeln!(out, "these boards get the new token:")?;
     for TokenRecipient { name, is_worker, is_responding } in recipients {
@@ -201,7 +209,9 @@ fn roll_out(
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
     let result = client::block_on(async {
-        let begun = reconfigure::rotation::begin_rollout(connection, &host::env()).await?;
+        let env = host::env();
+        let beginning = reconfigure::rotation::begin_rollout(connection, &env);
+        let begun = notice::if_slow(notice::CLUSTER, out, beginning).await?;
         rollout::follow(connection, &begun, waits, out).await
     })?;
 

@@ -1,6 +1,7 @@
 //! The `upgrade` command, which prepares an upgrade and starts its rollout.
 
 use std::fmt::Display;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -8,6 +9,7 @@ use clap::{Args, Subcommand};
 use super::call::CommandContext;
 use super::failure::CommandFailure;
 use super::failure::Exit;
+use super::notice;
 use super::options::ConfigFlags;
 use super::rollout::{self, BudgetsFlag, WaitFlag};
 use crate::cli::call::require_server;
@@ -26,6 +28,9 @@ use k3s_server_k3s::install::{self, InstallError};
 use k3s_server_k3s::release::{CHANNELS, Checksum, K3sVersion};
 use k3s_server_k3s::service::program;
 use k3s_server_settings::config::Config;
+
+/// The notice of the checks, which also wait for newer reports before they refuse an upgrade.
+const CHECK_NOTICE: &str = "Checking with a quorum of the servers that the upgrade can start.";
 
 /// The software that an upgrade installs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,13 +115,18 @@ fn newest_release(minor: K3sVersion, config: &Config) -> Result<K3sVersion, Comm
 }
 
 /// Determines from the arguments what to install.
-fn wanted(args: &UpgradeArgs, config: &Config) -> Result<WantedSoftware, CommandFailure> {
+fn wanted(
+    args: &UpgradeArgs,
+    config: &Config,
+    out: &mut dyn Write,
+) -> Result<WantedSoftware, CommandFailure> {
     let checksums = args.sha256.clone();
     let given = checksums.len();
     let wanted = match (&args.k3s, args.deb.clone()) {
         (Some(text), _) => match (text.parse(), K3sVersion::first_of(text)) {
             (Ok(version), _) => WantedSoftware::Release(version),
             (_, Some(minor)) if !Path::new(text).is_file() => {
+                writeln!(out, "Looking up the newest patch release.")?;
                 WantedSoftware::Release(newest_release(minor, config)?)
             }
             _ => WantedSoftware::Files(UpgradeFileKind::K3s, vec![text.into()], checksums),
@@ -136,7 +146,7 @@ fn wanted(args: &UpgradeArgs, config: &Config) -> Result<WantedSoftware, Command
 pub(super) fn run(args: &UpgradeArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let config = call.config()?;
     let env = host::env();
-    let wanted = wanted(args, &config)?;
+    let wanted = wanted(args, &config, call.out)?;
 
     let uses_keys = args.command.is_some() || matches!(wanted, WantedSoftware::Files(..));
     if uses_keys && !nix::unistd::geteuid().is_root() {
@@ -150,7 +160,7 @@ pub(super) fn run(args: &UpgradeArgs, call: &mut CommandContext<'_>) -> Result<(
     require_server(&config)?;
 
     let connection = ClientTarget::of(&config);
-    let (plan, backup) = block_on(prepare(&connection, &env, wanted))??;
+    let (plan, backup) = block_on(prepare(&connection, &env, wanted, call.out))??;
     writeln!(call.out, "Snapshot {backup} saved.")?;
 
     let plan = RolloutPlan { ignores_budgets: args.budgets.ignore_budgets, ..plan };
@@ -214,8 +224,12 @@ async fn prepare(
     connection: &ClientTarget,
     env: &Env,
     wanted: WantedSoftware,
+    out: &mut dyn Write,
 ) -> Result<(RolloutPlan, String), CommandFailure> {
-    let check = async |k3s| begin::check(connection, env, k3s, None).await.map_err(refused);
+    let mut check = async |k3s| {
+        let checking = begin::check(connection, env, k3s, None);
+        notice::if_slow(CHECK_NOTICE, out, checking).await.map_err(refused)
+    };
     let (boards, upgrade) = match wanted {
         WantedSoftware::Updates => (check(None).await?, Upgrade::Updates),
         WantedSoftware::Release(to) => {
@@ -224,9 +238,12 @@ async fn prepare(
         WantedSoftware::Files(kind, paths, checksums) => {
             // Check first that no rollout is running, because its steps would delete the copies.
             check(None).await?;
+            writeln!(out, "Copying and checking the files.")?;
             stage_files(connection, env, kind, &paths, &checksums).await?
         }
     };
+
+    writeln!(out, "Saving a snapshot of the datastore.")?;
     let name = format!("upgrade to {upgrade}");
     begin::prepare(connection, &boards, &name, vec![upgrade]).await.map_err(refused)
 }

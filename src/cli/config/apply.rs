@@ -14,7 +14,7 @@ use crate::cli::call::require_server;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::options::ConfigFlags;
 use crate::cli::rollout::{self, WaitFlag};
-use crate::cli::{address, prompt};
+use crate::cli::{address, notice, prompt};
 use k3s_server_appliance::reconfigure::{ApplySession, ClusterSettings, KeyChange};
 use k3s_server_appliance::rollout::command;
 use k3s_server_appliance::rollout::leader::sequencing::OperatorRequest;
@@ -236,6 +236,14 @@ fn check_values(keys: &[KeyChange]) -> Result<(), CommandFailure> {
     Ok(())
 }
 
+async fn open_session<'a>(
+    connection: &'a ClientTarget,
+    key: &'a [u8],
+) -> Result<ApplySession<'a>, CommandFailure> {
+    majority(&connection.open().await.map_err(AdminError::from)?).await?;
+    Ok(ApplySession::open(connection, key).await?)
+}
+
 async fn apply(
     args: &ApplyArgs,
     text: Option<&str>,
@@ -245,8 +253,7 @@ async fn apply(
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
     let connection = ClientTarget::of(own);
-    majority(&connection.open().await.map_err(AdminError::from)?).await?;
-    let mut session = ApplySession::open(&connection, key).await?;
+    let mut session = notice::if_slow(notice::CLUSTER, out, open_session(&connection, key)).await?;
     session.check_can_start()?;
     check_fixed_flags(wanted, own, &session.cluster)?;
 
@@ -256,6 +263,7 @@ async fn apply(
     check_values(&preview.keys)?;
     needs::check_input_files(&connection, &preview.input_files, out).await?;
     if let Some(new) = preview.change.address.as_ref().and_then(|it| it.to) {
+        writeln!(out, "Checking that no other device has the new cluster address.")?;
         address::refuse_if_taken(new).await?;
     }
 
@@ -290,7 +298,9 @@ async fn apply(
         return Err(AdminError::NotConfirmed.into());
     }
 
-    let begun = session.begin(&host::env(), plan, &preview.change).await?;
+    let env = host::env();
+    let beginning = session.begin(&env, plan, &preview.change);
+    let begun = notice::if_slow(notice::CLUSTER, out, beginning).await?;
     if args.file.is_none() {
         writeln!(out, "Make the same changes in the copy of the file that you keep.")?;
     }

@@ -6,6 +6,7 @@ mod flags;
 mod join;
 mod member;
 mod remedies;
+mod waits;
 
 use crate::support::machine::{Machine, program};
 use crate::support::process::CommandResult;

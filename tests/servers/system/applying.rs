@@ -219,7 +219,7 @@ fn first_board_whose_k3s_cannot_start_takes_everything_back() {
     assert!(lab.hosts.iter().all(|host| disabled(host).is_empty()));
     assert!(!host.shell("k3s-server address").contains("10.88.0.50"));
     // The corrected file replaces the stopped rollout.
-    applies(host, &good, "--yes");
+    assert_mentions(&applies(host, &good, "--yes"), &["other device"]);
     assert!(lab.hosts.iter().all(|host| disabled(host) == "[traefik]"));
     until("the address is held", || follow(host, &["address"]).1.contains("10.88.0.50"));
 
@@ -483,6 +483,7 @@ fn servers_finish_a_rotation_whose_command_has_failed_and_report_an_old_token() 
     until("the token is announced", || {
         host.ctl(&["get", "--keys-only", "/k3s-server/token.next"]).contains("next")
     });
+    until("the command says that it waits for K3s", || journal(host, "rotate").contains("K3s"));
     host.shell(&format!(
         "systemctl stop rotate; systemctl kill -s CONT {K3S}; k3s token rotate {NEW}"
     ));

@@ -153,7 +153,7 @@ fn file_reaches_only_boards_where_root_has_trusted_the_key() {
         assert!(code == 1 && output.contains(data), "{output}");
         output
     };
-    refused(&["/etc/hostname"], "/etc/hostname");
+    assert!(refused(&["/etc/hostname"], "/etc/hostname").contains("Copying"));
     // The untrusted key, which is checked later, is not the reason.
     assert!(!refused(&["/root/older.deb"], "version").contains("upgrade trust"));
     refused(&["/root/next.deb", "--sha256", &"0".repeat(64)], &checksum(&next));
