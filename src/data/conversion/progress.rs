@@ -18,6 +18,8 @@ pub enum ConversionProgress {
     Comparing(u8),
     /// The new file is being read back from the card.
     Checking,
+    /// The history is being compacted, because the new state would fill the quota.
+    Shrinking,
 }
 
 impl fmt::Display for ConversionProgress {
@@ -29,6 +31,7 @@ impl fmt::Display for ConversionProgress {
             Self::Converting(percent) => write!(f, "converting, {percent} %"),
             Self::Comparing(percent) => write!(f, "comparing with the old datastore, {percent} %"),
             Self::Checking => f.write_str("reading the result back from the card"),
+            Self::Shrinking => f.write_str("compacting old revisions to fit the quota"),
         }
     }
 }

@@ -3,8 +3,9 @@
 
 use std::io::{self, BufRead as _, Write};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use super::pace::ReportPace;
 use super::protocol::{self, ChildSettings, RootSide};
 use super::root_side::ImportCommandError;
 use super::unprivileged_side::{ChildResult, Importer};
@@ -15,9 +16,6 @@ use k3s_server_base::systemd::{Phases, StartupPhase};
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::token::Token;
 use k3s_server_store::mvcc::DrainOn;
-
-/// The interval between progress reports.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs the unprivileged part of an import into `dir`.
 pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
@@ -32,7 +30,8 @@ pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
     let tokens = tokens.iter().filter_map(|text| Token::parse(text).ok());
     let passwords: Vec<_> = tokens.map(|token| token.password).collect();
 
-    let mut reporter = ProgressReporter { phases: Phases::from_environment(), reported_at: None };
+    let mut reporter =
+        ProgressReporter { phases: Phases::from_environment(), pace: ReportPace::default() };
     let mut progress = |progress| reporter.report(progress, env.clock.now());
     let mut importer = Importer {
         env: &env,
@@ -60,15 +59,14 @@ pub fn take(dir: &Path) -> Result<(), ImportCommandError> {
 /// The sender of progress reports to systemd and to the parent.
 struct ProgressReporter {
     phases: Phases,
-    reported_at: Option<Instant>,
+    pace: ReportPace,
 }
 
 impl ProgressReporter {
     fn report(&mut self, progress: ConversionProgress, now: Instant) {
-        if self.reported_at.is_some_and(|time| now < time + PROGRESS_INTERVAL) {
+        if !self.pace.admits(progress, now) {
             return;
         }
-        self.reported_at = Some(now);
 
         let text = progress.to_string();
         self.phases.set(StartupPhase::Opening, format!("importing K3s' data: {text}"));

@@ -8,7 +8,9 @@ use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
 use super::last_datastore;
 use super::protocol::ReplyHeader;
 use super::report::{self, DryRun};
-use super::root_side::{ImportCommandError, import, refused, refused_for_now, run_child};
+use super::root_side::{
+    ImportCommandError, ProgressOutput, import, refused, refused_for_now, run_child,
+};
 use super::source_locks::{self, LockedSource, Locking};
 use super::unprivileged_side::ImportOutcome;
 use crate::conversion::description::{DatastoreKind, ImportRefusal};
@@ -29,20 +31,21 @@ pub(super) fn run_manually(
 ) -> Result<(), ImportCommandError> {
     let paths = ImportPaths::of(&config.data_dir);
     let word = if source.is_some() { ReplyHeader::Named } else { ReplyHeader::Import };
+    let output = ProgressOutput::Operator;
     let (taken, datastore) = match (wanted(config, source)?, import_blocker) {
         (ImportCandidates::Datastore(found), Some(refusal)) if !found.chosen => {
             return Err(ImportCommandError::Refused(refusal));
         }
         (found, _) => match found {
             ImportCandidates::Datastore(datastore) => {
-                (import(config, &paths, &datastore, word)?, Some(datastore))
+                (import(config, &paths, &datastore, word, output)?, Some(datastore))
             }
             ImportCandidates::Nothing => {
-                run_child(config, &ReplyHeader::Nothing, &mut [])?;
+                run_child(config, &ReplyHeader::Nothing, &mut [], output)?;
                 return Ok(report::nothing(&paths, out)?);
             }
             ImportCandidates::EtcdMoved(_) => {
-                (run_child(config, &ReplyHeader::EtcdMoved, &mut [])?, None)
+                (run_child(config, &ReplyHeader::EtcdMoved, &mut [], output)?, None)
             }
             ImportCandidates::Refused(refusal) => return Err(ImportCommandError::Refused(refusal)),
         },
@@ -124,7 +127,8 @@ fn measure(
         let LockedSource { offer, mut files, lock } =
             source_locks::hold(datastore, &config.node_name, locking)?;
         let begin = clock.now();
-        let taken = run_child(config, &ReplyHeader::DryRun(offer.clone()), &mut files);
+        let header = ReplyHeader::DryRun(offer.clone());
+        let taken = run_child(config, &header, &mut files, ProgressOutput::Operator);
         let took = clock.now() - begin;
         drop(lock);
         // SQLite writes to its main file only occasionally. If that file did not change, the copy

@@ -45,6 +45,7 @@ mod etcd_log;
 mod find;
 mod kine;
 pub mod last_datastore;
+mod pace;
 mod protocol;
 mod report;
 mod root_side;

@@ -19,8 +19,10 @@ use std::io::{self, BufRead, Read, Write};
 
 use serde::{Deserialize, Serialize};
 
+use super::pace::ReportPace;
 use crate::conversion::ConversionProgress;
 use crate::conversion::description::{ImportRefusal, SourceDescription, SourceFileInfo};
+use k3s_server_base::env::host;
 
 /// The prefix of a request for a file.
 const SEND: &str = "send ";
@@ -76,6 +78,8 @@ pub(super) fn serve_files(
         }
         ReplyHeader::Nothing | ReplyHeader::Refused(_) | ReplyHeader::EtcdMoved => &[],
     };
+    let clock = host::env().clock;
+    let mut pace = ReportPace::default();
     let mut line = String::new();
     loop {
         line.clear();
@@ -94,7 +98,11 @@ pub(super) fn serve_files(
                 format!("invalid file request {line:?}"),
             ));
         };
-        unless_gone(send(file, offered.bytes, to, report))?;
+        unless_gone(send(file, offered.bytes, to, &mut |progress| {
+            if pace.admits(progress, clock.now()) {
+                report(&progress.to_string());
+            }
+        }))?;
     }
 }
 
@@ -102,7 +110,7 @@ fn send(
     file: &mut impl Read,
     bytes: u64,
     to: &mut dyn Write,
-    report: &mut dyn FnMut(&str),
+    report: &mut dyn FnMut(ConversionProgress),
 ) -> io::Result<()> {
     let mut done = 0;
     while done < bytes {
@@ -111,7 +119,7 @@ fn send(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         done += part;
-        report(&ConversionProgress::Copying { done, all: bytes }.to_string());
+        report(ConversionProgress::Copying { done, all: bytes });
     }
     to.flush()
 }

@@ -6,7 +6,7 @@
 //! requests the bytes.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, ErrorKind, IsTerminal as _, Write};
+use std::io::{self, BufReader, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -35,11 +35,20 @@ pub const TAKE: &str = "import-take";
 /// The user that owns the data directory if the import has to create it.
 const USER: &str = "k3s-server";
 
-/// The interval between progress lines in the journal. A terminal gets every line.
+/// The interval between progress lines in the journal.
 const JOURNAL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The extension of the start timeout that is requested from systemd with each progress report.
 const MORE_TIME: Duration = Duration::from_secs(120);
+
+/// The destination of the progress lines on standard error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ProgressOutput {
+    /// The operator gets every line, with or without a terminal.
+    Operator,
+    /// The journal gets one line in each [`JOURNAL_INTERVAL`].
+    Journal,
+}
 
 /// The reason why an import command failed.
 #[derive(Debug, Error)]
@@ -88,6 +97,7 @@ pub(super) fn import(
     paths: &ImportPaths,
     datastore: &SourceDatastore,
     word: fn(SourceDescription) -> ReplyHeader,
+    output: ProgressOutput,
 ) -> Result<ImportOutcome, ImportCommandError> {
     let held = |datastore: &SourceDatastore| {
         source_locks::hold(datastore, &config.node_name, Locking::Locked).map_err(|error| {
@@ -113,7 +123,7 @@ pub(super) fn import(
     if paths.has_etcd()? {
         paths.note_join(&env)?;
     }
-    let taken = run_child(config, &word(offer), &mut files);
+    let taken = run_child(config, &word(offer), &mut files, output);
     if matches!(taken, Ok(ImportOutcome::Ready(_))) && paths.has_etcd()? {
         paths.rename_etcd_directory(&env)?;
     }
@@ -143,6 +153,7 @@ pub(super) fn run_child(
     config: &Config,
     word: &ReplyHeader,
     files: &mut [File],
+    output: ProgressOutput,
 ) -> Result<ImportOutcome, ImportCommandError> {
     let dir = &config.db_dir;
     make_directory(dir)?;
@@ -168,7 +179,7 @@ pub(super) fn run_child(
             files,
             &mut to,
             &mut BufReader::new(from),
-            &mut progress_reporter(),
+            &mut progress_reporter(output),
         )
     });
     drop(to);
@@ -190,8 +201,8 @@ fn known_tokens(config: &Config) -> Vec<String> {
     configured.iter().map(Password::text).chain(of_k3s).collect()
 }
 
-/// Returns a callback that shows progress in `systemctl status`, and in the journal or terminal.
-fn progress_reporter() -> impl FnMut(&str) {
+/// Returns a callback that shows progress in `systemctl status`, and on standard error.
+fn progress_reporter(output: ProgressOutput) -> impl FnMut(&str) {
     let notifier = Notifier::from_environment();
     let clock = host::env().clock;
     let mut written = None;
@@ -199,10 +210,10 @@ fn progress_reporter() -> impl FnMut(&str) {
         notifier.status(&format!("importing K3s' data: {text}"));
         notifier.extend_timeout(MORE_TIME);
         let now = clock.now();
-        let mut to = io::stderr();
-        if to.is_terminal() || written.is_none_or(|before| before + JOURNAL_INTERVAL <= now) {
+        let is_due = written.is_none_or(|before| now >= before + JOURNAL_INTERVAL);
+        if output == ProgressOutput::Operator || is_due {
             // Ignore errors, because there is nowhere else to report them.
-            drop(writeln!(to, "import: {text}"));
+            drop(writeln!(io::stderr(), "import: {text}"));
             written = Some(now);
         }
     }

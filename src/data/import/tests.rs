@@ -17,7 +17,7 @@ use super::unprivileged_side::{ImportOutcome, Importer};
 use super::*;
 use crate::conversion::description::{DatastoreKind, SourceDescription, SourceFileInfo};
 use crate::conversion::source::SourceReadError;
-use crate::conversion::{ConversionError, stage};
+use crate::conversion::{ConversionError, ConversionProgress, stage};
 use crate::etcd_file::bolt::WriteError;
 use crate::etcd_file::buckets::{EtcdFile, RevisionRow, RevisionSource};
 use crate::etcd_file::snapshot::tests::{with_sum, zipped};
@@ -57,7 +57,7 @@ fn import(
     kind: DatastoreKind,
     files: &Files,
 ) -> Result<ImportOutcome, ImportError> {
-    import_within(None, env, dir, kind, files)
+    import_within(None, env, dir, kind, files, &mut |_| {})
 }
 
 fn import_within(
@@ -66,6 +66,7 @@ fn import_within(
     dir: &Path,
     kind: DatastoreKind,
     files: &Files,
+    progress: &mut dyn FnMut(ConversionProgress),
 ) -> Result<ImportOutcome, ImportError> {
     let word = ReplyHeader::Import(offer(kind, files));
     let mut contents: Vec<_> = files.iter().map(|(_, bytes)| Cursor::new(bytes.clone())).collect();
@@ -83,14 +84,8 @@ fn import_within(
     });
     let mut words = BufReader::new(words);
     let taken = testkit::wait(async {
-        let mut importer = Importer {
-            env,
-            dir,
-            drain: DrainOn::Thread,
-            quota,
-            passwords: &[],
-            progress: &mut |_| {},
-        };
+        let mut importer =
+            Importer { env, dir, drain: DrainOn::Thread, quota, passwords: &[], progress };
         importer.take(&mut RootSide { words: &mut words, request_pipe: &mut request_pipe }).await
     });
     drop((words, request_pipe));

@@ -28,7 +28,7 @@ use super::find::{self, ImportCandidates, ImportPaths, SourceDatastore};
 use super::last_datastore;
 use super::protocol::ReplyHeader;
 use super::report;
-use super::root_side::{ImportCommandError, import, run_child};
+use super::root_side::{ImportCommandError, ProgressOutput, import, run_child};
 use super::source_locks;
 use crate::conversion::description::{DatastoreKind, ImportRefusal};
 use crate::conversion::stage::{self, ImportStage};
@@ -115,7 +115,8 @@ fn import_or_record_failure(
     source: &SourceDatastore,
     out: &mut dyn Write,
 ) -> Result<(), ImportCommandError> {
-    let refusal = match import(config, paths, source, ReplyHeader::Import) {
+    let refusal = match import(config, paths, source, ReplyHeader::Import, ProgressOutput::Journal)
+    {
         Ok(imported) => return Ok(report::taken(config, &imported, None, out)?),
         Err(ImportCommandError::Refused(refusal)) => refusal,
         Err(ImportCommandError::Io(error)) => ImportRefusal {
@@ -129,7 +130,7 @@ fn import_or_record_failure(
 
 /// Stores a finding in the data directory, through a child process with the daemon's user.
 fn record_for_server(config: &Config, finding: &ReplyHeader) -> Result<(), ImportCommandError> {
-    run_child(config, finding, &mut [])?;
+    run_child(config, finding, &mut [], ProgressOutput::Journal)?;
     Ok(())
 }
 

@@ -329,6 +329,8 @@ impl Importer<'_> {
     ) -> Result<(k3s_server_base::types::LogId, ConversionSummary), ImportError> {
         let env = self.env;
         let dir = self.dir;
+        // Opening the source can take long, because a snapshot is unpacked and verified first.
+        (self.progress)(ConversionProgress::Converting(0));
         stage::remove_new_state(env, dir)?;
         let mut source = self.open_source(offer)?;
         let to = stage::new_state(dir);
@@ -339,6 +341,7 @@ impl Importer<'_> {
         if let Some(quota) = self.quota
             && !convert::fits(summary.bytes, self.quota)
         {
+            (self.progress)(ConversionProgress::Shrinking);
             summary = convert::shrink(env, &to, self.drain, quota, summary).await?;
         }
         env.disk.sync_dir(dir).map_err(ConversionError::io(dir))?;

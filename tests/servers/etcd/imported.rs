@@ -15,7 +15,9 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use crate::support::etcd::{Etcd, Release};
+use crate::support::events::assert_mentions;
 use crate::support::machine::{Machine, program};
+use crate::support::process::CommandResult;
 use crate::support::require;
 use crate::support::{Endpoint, Options};
 
@@ -223,6 +225,24 @@ fn data_of_etcd_3_7_survives_a_round_trip() {
         samples_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/servers/etcd/samples"));
     assert_eq!(samples.len(), 2);
     round_trip(samples);
+}
+
+/// Standard error is a pipe here, as it is through ssh without a terminal.
+#[test]
+fn import_reports_its_stages_without_a_terminal() {
+    let samples =
+        samples_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/servers/etcd/samples"));
+    let dir = tempfile::tempdir().unwrap();
+    let k3s = dir.path().join("k3s");
+    let source = samples[0].unpack(&k3s);
+    let mut command = program();
+    command.args(["import", "--config=", "--data-dir"]).arg(&k3s);
+    command.arg("--db-dir").arg(dir.path().join("db")).args(source);
+
+    let ran = CommandResult::of(&mut command);
+
+    assert_eq!(ran.status, 0, "{}", ran.output());
+    assert_mentions(&ran.err, &["copying", "converting", "reading"]);
 }
 
 fn round_trip(samples: Vec<Sample>) {

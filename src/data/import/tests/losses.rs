@@ -150,13 +150,16 @@ fn history_above_the_quota_is_compacted_and_keys_above_it_are_refused() {
             model.put(&format!("/registry/things/{}", at % keys), &random.noise(100_000), 0);
         }
         let dir = tempfile::tempdir().unwrap();
+        let mut last_report = None;
         let taken = import_within(
             Some(QUOTA),
             &host::env(),
             dir.path(),
             DatastoreKind::Sqlite,
             &model.files(),
+            &mut |progress| last_report = Some(progress),
         );
+        assert_eq!(last_report, Some(ConversionProgress::Shrinking));
         (taken, dir, model.expected())
     };
 
