@@ -150,6 +150,11 @@ impl PoweroffRequest {
     /// Returns whether a board may stop its system pods and power off. It waits for the apps of all
     /// boards and for the boards before it in the order, as far as the deadline allows.
     pub fn may_power_off(&self, boot: &str, now: i64) -> bool {
+        self.awaited(boot, now).is_empty()
+    }
+
+    /// Returns the names of the boards because of which [`Self::may_power_off`] is false.
+    pub fn awaited(&self, boot: &str, now: i64) -> Vec<&str> {
         let rank = self.board(boot).map_or(0, PoweroffBoard::rank);
         let began = self.deadline.saturating_sub(self.timeout.into());
         let may_confirm =
@@ -160,7 +165,12 @@ impl PoweroffRequest {
             PoweroffStage::AppsStopped => other.rank() < rank,
             PoweroffStage::PoweringOff => false,
         };
-        self.time_until([60, 70, 75][rank], now).is_zero() || !self.boards.values().any(is_awaited)
+
+        if self.time_until([60, 70, 75][rank], now).is_zero() {
+            return Vec::new();
+        }
+        let awaited = self.boards.iter().filter(|(_, board)| is_awaited(board));
+        awaited.map(|(name, _)| name.as_str()).collect()
     }
 
     /// Returns the names of the boards that have not confirmed the request.

@@ -16,6 +16,9 @@ pub const UNIT: &str = "k3s-server-poweroff.service";
 
 const POLL: Duration = Duration::from_millis(100);
 
+/// The time without a line after which the command says what this board is waiting for.
+const QUIET_TIME: Duration = Duration::from_secs(2);
+
 /// Starts to power the cluster off. `own_name` names this board if the daemon has not listed it.
 /// Returns whether the daemon has listed any boards; if not, only this one powers off.
 pub fn begin(own_name: &str, timeout: Duration) -> io::Result<bool> {
@@ -46,6 +49,8 @@ pub fn follow(timeout: Duration, out: &mut dyn Write) -> io::Result<Option<Power
     let boot = boot();
     let began = std::time::Instant::now();
     let mut shown = BTreeMap::new();
+    let mut shown_wait = None;
+    let mut last_line_at = began;
     while began.elapsed() < timeout {
         std::thread::sleep(POLL);
         let Some(request) = read::<PoweroffRequest>(TURN, MERGED) else { continue };
@@ -58,7 +63,16 @@ pub fn follow(timeout: Duration, out: &mut dyn Write) -> io::Result<Option<Power
             };
             if shown.insert(name.clone(), board.stage) != Some(board.stage) {
                 writeln!(out, "{name} {activity}")?;
+                last_line_at = std::time::Instant::now();
             }
+        }
+
+        if last_line_at.elapsed() >= QUIET_TIME
+            && let Some(wait) = describe_wait(&request, &boot, now())
+            && shown_wait.as_ref() != Some(&wait)
+        {
+            writeln!(out, "{wait}")?;
+            shown_wait = Some(wait);
         }
         out.flush()?;
         if request.board(&boot).is_some_and(|own| own.stage == PoweroffStage::PoweringOff) {
@@ -66,4 +80,57 @@ pub fn follow(timeout: Duration, out: &mut dyn Write) -> io::Result<Option<Power
         }
     }
     Ok(None)
+}
+
+/// Returns what the board with this boot id is waiting for, once its apps have stopped.
+fn describe_wait(request: &PoweroffRequest, boot: &str, now: i64) -> Option<String> {
+    if request.board(boot)?.stage != PoweroffStage::AppsStopped {
+        return None;
+    }
+
+    let awaited = request.awaited(boot, now);
+    if awaited.is_empty() {
+        return Some("waiting for this board's system pods to stop".to_owned());
+    }
+
+    // The other boards wait for an unconfirmed one too, so their names would hide the cause.
+    let mut unconfirmed = request.unreached();
+    unconfirmed.retain(|name| awaited.contains(name));
+    if !unconfirmed.is_empty() {
+        return Some(format!("waiting for {} to confirm the request", unconfirmed.join(", ")));
+    }
+    Some(format!("waiting for {} before this board powers off", awaited.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PoweroffStage::{AppsStopped, PoweringOff, Requested, StoppingApps};
+    use super::*;
+    use crate::boards::poweroff_request::PoweroffBoard;
+
+    fn board(name: &str, stage: PoweroffStage) -> (String, PoweroffBoard) {
+        let boot = Some(name.to_owned());
+        (name.to_owned(), PoweroffBoard { boot, stage, ..PoweroffBoard::default() })
+    }
+
+    #[test]
+    fn wait_after_the_apps_names_the_other_board_and_then_the_system_pods() {
+        let for_confirmation = Some("waiting for pi-2 to confirm the request");
+        let for_board = Some("waiting for pi-2 before this board powers off");
+        let for_pods = Some("waiting for this board's system pods to stop");
+
+        for (own, other, seconds, expected) in [
+            (StoppingApps, Requested, 3, None),
+            (AppsStopped, Requested, 3, for_confirmation),
+            (AppsStopped, Requested, 20, for_pods),
+            (AppsStopped, StoppingApps, 20, for_board),
+            (AppsStopped, PoweringOff, 3, for_pods),
+            (PoweringOff, PoweringOff, 3, None),
+        ] {
+            let boards = [board("pi-1", own), board("pi-2", other)].into();
+            let request = PoweroffRequest { deadline: 120_000, timeout: 120_000, boards };
+            let wait = describe_wait(&request, "pi-1", seconds * 1_000);
+            assert_eq!(wait.as_deref(), expected, "{own:?} and {other:?} after {seconds} s");
+        }
+    }
 }

@@ -133,6 +133,8 @@ fn poweroff_on_a_worker_needs_no_quorum_and_names_the_missing_server() {
 
     assert_eq!(code, 1, "{output}");
     assert_mentions(&output, &["pi-1", "pi-2\n"]);
+    let (before_end, _) = output.rsplit_once("pi-2\n").unwrap();
+    assert_mentions(before_end, &["pi-2"]);
     lab.hosts[2].wait_for_poweroff();
     lab.hosts[0].wait_for_poweroff();
     lab.boot_all();
