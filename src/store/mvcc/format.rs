@@ -44,6 +44,17 @@ const REV_FIXED: usize = 1 + 8 + 4 + 8 + 8 + 8 + 4;
 const CUR_BYTES: usize = 1 + 8 + 4 + 8 + 8 + 8;
 const HEAD_BYTES: usize = 1 + 8 * 7;
 
+#[cfg(test)]
+thread_local! {
+    static RECORDS_READ: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
+/// Returns the number of records that this thread has verified, by which tests measure a read.
+#[cfg(test)]
+pub(crate) fn records_read() -> u64 {
+    RECORDS_READ.get()
+}
+
 /// The tables of the state file. Their numbers are part of every checksum and of the snapshot
 /// stream, and are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -458,6 +469,9 @@ struct Payload<'a, 'k> {
 
 impl<'a, 'k> Payload<'a, 'k> {
     fn open(table: Table, key: &'k [u8], bytes: &'a [u8]) -> Result<Self, StoreError> {
+        #[cfg(test)]
+        RECORDS_READ.set(RECORDS_READ.get() + 1);
+
         let Some((&[version, a, b, c, d], rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
             return Err(damaged(table, key, "the record is shorter than its header"));
         };

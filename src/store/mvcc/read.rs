@@ -148,14 +148,13 @@ impl ReadTxn {
     pub fn changes(
         &self,
         from: RevisionPosition,
-        visit: &mut dyn FnMut(&Change<'_>) -> Result<ControlFlow<()>, StoreError>,
+        visit: &mut ChangeVisitor<'_>,
     ) -> Result<(), StoreError> {
         self.checked(|| {
             for item in self.rev.range(&from.to_key()..)? {
                 let (key, bytes) = item?;
                 let at = RevisionPosition::from_key(key.value());
-                if visit(&Change { at, record: RevRecord::decode(at, bytes.value())? })?.is_break()
-                {
+                if visit(&Change::decode(at, bytes.value())?)?.is_break() {
                     break;
                 }
             }
@@ -295,6 +294,9 @@ impl StoreView for ReadTxn {
     }
 }
 
+/// A visitor that receives changes in order, and can stop the reading.
+pub type ChangeVisitor<'a> = dyn FnMut(&Change<'_>) -> Result<ControlFlow<()>, StoreError> + 'a;
+
 /// One change of one key, borrowed from its page.
 #[derive(Debug)]
 pub struct Change<'a> {
@@ -303,7 +305,11 @@ pub struct Change<'a> {
     record: RevRecord<'a>,
 }
 
-impl Change<'_> {
+impl<'a> Change<'a> {
+    pub(super) fn decode(at: RevisionPosition, bytes: &'a [u8]) -> Result<Self, StoreError> {
+        Ok(Self { at, record: RevRecord::decode(at, bytes)? })
+    }
+
     /// Returns the key that was changed.
     pub const fn key(&self) -> &[u8] {
         self.record.key

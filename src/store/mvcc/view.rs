@@ -164,16 +164,9 @@ where
         }
         let mut newer = self.link(key, newest.at)?.ok_or_else(|| missing(key, newest.at))?;
         loop {
-            let Some(previous) = newer.previous else {
+            let Some(previous) = newer.earlier(key)? else {
                 return Ok(None);
             };
-            if newer.entry.at <= previous {
-                return Err(damaged(
-                    key,
-                    newer.entry.at,
-                    "the record's link does not point to an earlier revision",
-                ));
-            }
             let Some(older) = self.link(key, previous)? else {
                 if newer.begins_generation && previous.main <= self.compacted {
                     return Ok(None);
@@ -193,17 +186,14 @@ where
         before: RevisionPosition,
         visit: &mut KeyVisitor<'_>,
     ) -> Result<(), StoreError> {
-        let bounds: (Bound<&[u8]>, Bound<&[u8]>) = match range {
-            KeyRange::One(key) => {
-                return match self.entry_before(key, before)? {
-                    Some(entry) => visit(key, &entry).map(|_| ()),
-                    None => Ok(()),
-                };
-            }
-            KeyRange::Span(start, end) if end <= start => return Ok(()),
-            KeyRange::Span(start, end) => (Bound::Included(start), Bound::Excluded(end)),
-            KeyRange::From(start) => (Bound::Included(start), Bound::Unbounded),
-        };
+        if let KeyRange::One(key) = range {
+            return match self.entry_before(key, before)? {
+                Some(entry) => visit(key, &entry).map(|_| ()),
+                None => Ok(()),
+            };
+        }
+
+        let Some(bounds) = key_bounds(range) else { return Ok(()) };
         for item in self.cur.range(bounds)? {
             let (key, bytes) = item?;
             let newest = CurRecord::decode(key.value(), bytes.value())?;
@@ -306,7 +296,11 @@ where
     }
 
     /// Reads the part of one record that is needed to walk back through a key's history.
-    fn link(&self, key: &[u8], at: RevisionPosition) -> Result<Option<Link>, StoreError> {
+    pub(super) fn link(
+        &self,
+        key: &[u8],
+        at: RevisionPosition,
+    ) -> Result<Option<Link>, StoreError> {
         let Some(bytes) = self.rev.get(&at.to_key())? else {
             return Ok(None);
         };
@@ -324,15 +318,42 @@ where
             tombstone: record.tombstone,
             previous: record.previous,
             begins_generation: record.begins_generation(at),
+            stored_bytes: record.encoded_len(),
         }))
     }
 }
 
-struct Link {
+/// A change without its key and value.
+pub(super) struct Link {
     entry: KeyEntry,
     tombstone: bool,
     previous: Option<RevisionPosition>,
     begins_generation: bool,
+    pub(super) stored_bytes: usize,
+}
+
+impl Link {
+    /// Returns the position of the previous change of `key`. A link that could form a loop is
+    /// damage.
+    pub(super) fn earlier(&self, key: &[u8]) -> Result<Option<RevisionPosition>, StoreError> {
+        if self.previous.is_some_and(|previous| previous >= self.entry.at) {
+            let what = "the record's link does not point to an earlier revision";
+            return Err(damaged(key, self.entry.at, what));
+        }
+        Ok(self.previous)
+    }
+}
+
+type KeyBounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+
+/// Returns the bounds of a range in the table `cur`, or `None` if the range is empty.
+pub(super) fn key_bounds(range: &KeyRange) -> Option<KeyBounds<'_>> {
+    match range {
+        KeyRange::One(key) => Some((Bound::Included(key), Bound::Included(key))),
+        KeyRange::Span(start, end) if end <= start => None,
+        KeyRange::Span(start, end) => Some((Bound::Included(start), Bound::Excluded(end))),
+        KeyRange::From(start) => Some((Bound::Included(start), Bound::Unbounded)),
+    }
 }
 
 /// Copies a record out of its page.
@@ -360,7 +381,7 @@ pub(super) fn lease(
     Ok(Some(LeaseRecord { id, ttl_secs: value.ttl_secs, remaining_secs: value.remaining_secs }))
 }
 
-fn missing(key: &[u8], at: RevisionPosition) -> StoreError {
+pub(super) fn missing(key: &[u8], at: RevisionPosition) -> StoreError {
     damaged(key, at, "the record is missing")
 }
 

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 
 use super::core::{Core, Replay, Replayed, Step, StreamKey};
 use super::{Create, Limits, WatchMessage, WatcherOptions};
-use crate::mvcc::{KeyRange, RevisionEvents, RevisionPosition, Store, StoreError, event_bytes};
+use crate::mvcc::{KeyRange, RevisionEvents, Store, StoreError, event_bytes};
 use k3s_server_base::env::io_priority;
 use k3s_server_base::limits::REVISION_EVENTS_BYTES_MAX;
 use k3s_server_base::types::Revision;
@@ -21,6 +21,11 @@ use k3s_server_base::types::Revision;
 /// The maximum number of concurrent history reads, each of which uses a thread and several
 /// megabytes.
 const REPLAYS_MAX: usize = 8;
+
+/// The number of bytes of other keys that a history read may skip for each byte that it may return.
+/// The limit gives other watchers their turn. It is large, because the next read cannot continue an
+/// unfinished search for the range's changes.
+const SKIPPED_BYTES_PER_BYTE: usize = 10;
 
 /// The source from which watchers read the revisions that they missed.
 pub trait History: Clone + Send + 'static {
@@ -57,20 +62,19 @@ impl History for Store {
 
         let mut total_bytes = 0;
         let mut revision_bytes = 0;
-        let mut has_more = false;
-        view.changes(RevisionPosition { main: from.get(), sub: 0 }, &mut |change| {
+        let skipped_bytes_max = bytes_max.saturating_mul(SKIPPED_BYTES_PER_BYTE);
+        let complete = view.changes_in(range, from, skipped_bytes_max, &mut |change| {
             // A watcher receives whole revisions, so the limit applies only between two of them.
             let revision = Revision::new(change.at.main);
             if revision > read.looked {
                 if total_bytes >= bytes_max as u64 {
-                    has_more = true;
                     return Ok(ControlFlow::Break(()));
                 }
                 read.looked = revision;
                 revision_bytes = 0;
             }
 
-            if !range.contains(change.key()) || !options.wants(change.kind()) {
+            if !options.wants(change.kind()) {
                 total_bytes += change.stored_bytes() as u64;
                 return Ok(ControlFlow::Continue(()));
             }
@@ -89,8 +93,8 @@ impl History for Store {
 
         if read.is_last_omitted {
             read.events.pop();
-        } else if !has_more {
-            read.looked = read.current;
+        } else {
+            read.looked = complete;
         }
         Ok(read)
     }

@@ -35,6 +35,9 @@ mod interest;
 mod response;
 mod ring;
 
+#[cfg(test)]
+mod replay_tests;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

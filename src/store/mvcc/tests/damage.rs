@@ -112,6 +112,22 @@ fn missing_records_are_damage_and_not_absence() {
 }
 
 #[test]
+fn search_for_the_changes_of_a_key_reports_a_missing_record() {
+    for missing in [2, 4] {
+        let Fixture { store, .. } = history();
+        let position = RevisionPosition::new(missing, 0).to_key();
+        store.write(|txn| Ok(txn.rev.remove(&position).map(drop)?)).unwrap();
+
+        let range = KeyRange::One(bytes("a"));
+        let read = store.read().unwrap().changes_in(&range, revision(2), usize::MAX, &mut |_| {
+            Ok(std::ops::ControlFlow::Continue(()))
+        });
+
+        assert_damaged(&read.unwrap_err());
+    }
+}
+
+#[test]
 fn a_key_index_that_disagrees_with_history_is_damage() {
     let Fixture { store, .. } = history();
     store
