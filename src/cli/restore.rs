@@ -14,11 +14,12 @@ use std::process::{Command, Stdio};
 use clap::{Args, ValueEnum};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
+use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client;
 use k3s_server_cluster::token::{self, Password};
 use k3s_server_data::restore::trial::TrialDropin;
 use k3s_server_data::restore::{
-    Restore, RestoreError, RestorePreview, RestoreRequest, RestoreScope, unit,
+    Restore, RestoreError, RestorePreview, RestoreProgress, RestoreRequest, RestoreScope, unit,
 };
 use k3s_server_k3s::worker;
 use k3s_server_settings::config::{self, Config, EnvVariables};
@@ -69,6 +70,9 @@ pub(super) struct RestoreArgs {
     /// The incarnation of a server that the prompt has named
     #[arg(long, hide = true, requires = "step")]
     confirmed: Vec<u64>,
+    /// The node id of a server that has not responded before the prompt
+    #[arg(long, hide = true, requires = "step")]
+    silent: Vec<u64>,
 }
 
 /// The part of a restore that a child process runs.
@@ -275,6 +279,7 @@ fn replace(
 ) -> Result<(), CommandFailure> {
     let mut flags = vec!["--step=replace".to_owned()];
     flags.extend(preview.named_servers.iter().map(|server| format!("--confirmed={server}")));
+    flags.extend(preview.silent_servers.iter().map(|server| format!("--silent={server}")));
 
     if let ChildMessage::Replaced(report) = child(environment, &flags, out)? {
         // The restore has succeeded even if the terminal is gone.
@@ -307,7 +312,9 @@ fn child(
     let mut result = None;
     for line in lines.map_while(Result::ok) {
         match serde_json::from_str(&line) {
-            Ok(ChildMessage::Progress(text)) => drop(writeln!(out, "{text}")),
+            Ok(ChildMessage::Progress(text)) => {
+                drop(writeln!(out, "{text}").and_then(|()| out.flush()))
+            }
             Ok(message) => result = Some(message),
             Err(_) => drop(writeln!(out, "{line}")),
         }
@@ -332,7 +339,7 @@ fn send(message: &ChildMessage, out: &mut dyn Write) {
 fn as_owner(
     config: &Config,
     token_in_file: Option<Password>,
-    RestoreArgs { backup, trial, replace_data, confirmed, allow_older, .. }: &RestoreArgs,
+    RestoreArgs { backup, trial, replace_data, confirmed, silent, allow_older, .. }: &RestoreArgs,
     step: Step,
     out: &mut dyn Write,
 ) -> Result<ChildMessage, CommandFailure> {
@@ -344,13 +351,16 @@ fn as_owner(
     };
     let mut request = client::block_on(RestoreRequest::open(config, env, backup))??;
     request.confirmed.clone_from(confirmed);
+    request.silent = silent.iter().copied().map(NodeId::new).collect();
     request.token_in_file = token_in_file;
     request.allows_older = *allow_older;
     become_owner(&config.db_dir).map_err(failed)?;
     let restore = Restore { config, env, request: &request, scope };
-    let progress = &mut |progress| send(&ChildMessage::Progress(format!("{progress}")), out);
+    let progress = &mut |progress: RestoreProgress<'_>| {
+        send(&ChildMessage::Progress(progress.to_string()), out)
+    };
     Ok(match step {
-        Step::Preview => ChildMessage::Preview(client::block_on(restore.preview())??),
+        Step::Preview => ChildMessage::Preview(client::block_on(restore.preview(progress))??),
         Step::Replace => ChildMessage::Replaced(client::block_on(restore.replace(progress))??),
     })
 }

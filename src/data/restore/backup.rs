@@ -11,6 +11,7 @@ use std::sync::Arc;
 use k3s_server_base::env::{DiskFile, Env, Open};
 use k3s_server_base::layout::FORMER;
 use k3s_server_base::proto::node::Credentials;
+use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::is_authority_pair;
 use k3s_server_cluster::token::{self, Password, Token, sealed};
 use k3s_server_settings::config::{Config, Secret, TokenSource};
@@ -45,6 +46,8 @@ pub struct RestoreRequest {
     of_k3s: Option<Secret>,
     /// The incarnations of the servers that the prompt has named. No other server gets an order.
     pub confirmed: Vec<u64>,
+    /// The servers that have not responded before the prompt. They are asked only once more.
+    pub silent: Vec<NodeId>,
     /// Whether quarantined data may be restored although a server has newer data of its kind.
     pub allows_older: bool,
 }
@@ -94,6 +97,7 @@ impl RestoreRequest {
             of_k3s,
             token_in_file: None,
             confirmed: Vec::new(),
+            silent: Vec::new(),
             allows_older: false,
         })
     }

@@ -19,7 +19,8 @@ use k3s_server_settings::config::Config;
 use super::backup::with_scratch_dir;
 use super::error::RestoreError;
 use super::local_data::LocalData;
-use super::peer_client::{PeerClient, PeerResponses};
+use super::peer_client::PeerClient;
+use super::probing::PeerResponses;
 use crate::recovery::diverged_writes::{self, Reference};
 use crate::recovery::{inventory, quarantined};
 

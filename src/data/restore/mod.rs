@@ -4,13 +4,13 @@
 //! # Modules
 //!
 //! `backup` finds and reads the backup and its token. `local_data` reads this server's data, and
-//! `peer_client` queries the other servers. [`replaced_history`] collects from all three what the
-//! restored data must record, and `cluster` chooses the cluster id and CA. `plan` runs these
-//! checks, and `report` describes the result. `run` carries the plan out, and [`replace_files`]
-//! replaces the files. [`unit`] stops and starts the service. `from_quarantine` turns quarantined
-//! data into a backup, `copies` compares it with that of the other servers, and [`resolve_split`]
-//! ends a split brain. `board_objects` compares node passwords and claims. [`trial`] writes the
-//! settings of a rehearsal.
+//! `peer_client` queries the other servers through `probing`. [`replaced_history`] collects from
+//! all three what the restored data must record, and `cluster` chooses the cluster id and CA.
+//! `plan` runs these checks, and `progress` and `report` describe the course and the result. `run`
+//! carries the plan out, and [`replace_files`] replaces the files. [`unit`] stops and starts the
+//! service. `from_quarantine` turns quarantined data into a backup, `copies` compares it with that
+//! of the other servers, and [`resolve_split`] ends a split brain. `board_objects` compares node
+//! passwords and claims. [`trial`] writes the settings of a rehearsal.
 //!
 //! # Invariants
 //!
@@ -31,6 +31,8 @@ mod from_quarantine;
 mod local_data;
 mod peer_client;
 mod plan;
+mod probing;
+mod progress;
 pub mod replace_files;
 pub mod replaced_history;
 mod report;
@@ -46,5 +48,6 @@ pub use backup::{OpenBackup, RestoreRequest, verify};
 pub use copies::{OtherCopy, other_copies};
 pub use error::RestoreError;
 pub use plan::{Restore, RestoreScope};
+pub use progress::{ProgressReporter, RestoreProgress};
 pub use report::UNDO;
 pub use run::{RestorePreview, as_reset};

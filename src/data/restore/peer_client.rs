@@ -20,14 +20,12 @@ use k3s_server_cluster::start_check::{CommandCredentials, OrderResult, ProbeClie
 use k3s_server_raft::{self as raft, Member};
 
 use super::error::RestoreError;
+use super::probing::{self, PeerResponses};
 use super::replaced_history::ReplacedHistory;
 
 /// The time for which an undo waits for a server that does not respond. A restart takes about 2 s.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 const RESTART_POLL: Duration = Duration::from_millis(500);
-
-/// The responses, by node.
-pub(super) type PeerResponses = BTreeMap<NodeId, HelloReply>;
 
 /// A server and its response.
 pub(super) type RespondingPeer = (Member, HelloReply);
@@ -104,6 +102,16 @@ impl PeerClient {
     /// Queries the members in `history` and those that their responses name, and adds the responses
     /// to `history`.
     pub(super) async fn query(&self, history: &mut ReplacedHistory) -> PeerResponses {
+        self.query_with_notice(history, &[], &mut |_| {}).await
+    }
+
+    /// Works like [`PeerClient::query`], with the arguments of [`probing::probe_all`].
+    pub(super) async fn query_with_notice(
+        &self,
+        history: &mut ReplacedHistory,
+        silent_before: &[NodeId],
+        on_wait: &mut dyn FnMut(&[Member]),
+    ) -> PeerResponses {
         let Self { finder, .. } = self;
         let mut queried = vec![finder.node];
         let mut responses = PeerResponses::new();
@@ -120,12 +128,12 @@ impl PeerClient {
                 return responses;
             }
             queried.extend(next.iter().map(|member| member.id));
-            for _ in 0..ProbeClient::ATTEMPTS {
-                for (who, reply) in finder.responses(&next).await {
-                    history.add_response(finder.node, who, &reply);
-                    responses.insert(who, reply);
-                }
-                next.retain(|member| !responses.contains_key(&member.id));
+
+            let mut replies = probing::probe_all(finder, &next, silent_before, on_wait).await;
+            for member in &next {
+                let Some(reply) = replies.remove(&member.id) else { continue };
+                history.add_response(finder.node, member.id, &reply);
+                responses.insert(member.id, reply);
             }
         }
     }
@@ -164,23 +172,31 @@ impl PeerClient {
 
     /// Repeats the queries until all servers besides `own` have described their data, or are down.
     /// A server closes its port for a moment at each step of a restore, and may have the newest
-    /// data.
+    /// data. `on_wait` is called once, with the servers that are missing at first.
     pub(super) async fn wait_for_restarts(
         &self,
         history: &mut ReplacedHistory,
         own: &Member,
         (responses, inventories): (&mut PeerResponses, &mut BTreeMap<NodeId, Inventory>),
         wanted: InventoryRequest,
+        on_wait: impl FnOnce(&[Member]),
     ) {
+        let mut on_wait = Some(on_wait);
         let deadline = Instant::now() + Timings::of_process().pause(RESTART_TIMEOUT);
         while Instant::now() < deadline {
             let is_described = |one: &Member| {
                 inventories.contains_key(&one.id)
                     || responses.get(&one.id).is_some_and(|reply| reply.yields)
             };
-            if history.left(own).iter().all(is_described) {
+            let mut missing = history.left(own);
+            missing.retain(|one| !is_described(one));
+            if missing.is_empty() {
                 return;
             }
+            if let Some(on_wait) = on_wait.take() {
+                on_wait(&missing);
+            }
+
             tokio::time::sleep(RESTART_POLL).await;
             responses.extend(self.query(history).await);
             inventories.extend(self.add_inventories(history, responses, wanted).await);

@@ -19,7 +19,9 @@ use super::cluster::{self, ClusterIdentitySource};
 use super::copies::Copies;
 use super::error::RestoreError;
 use super::local_data::LocalData;
-use super::peer_client::{PeerClient, PeerResponses, RespondingPeer, names};
+use super::peer_client::{PeerClient, RespondingPeer, names};
+use super::probing::PeerResponses;
+use super::progress::{ProgressReporter, RestoreProgress};
 use super::replaced_history::ReplacedHistory;
 use crate::conversion::ConversionError;
 use crate::recovery::{inventory, replayed, reset_flag};
@@ -76,6 +78,8 @@ pub(super) struct RestorePlan {
     pub(super) credentials: CommandCredentials,
     /// The servers that get an order. They are reserved for this restore.
     pub(super) recipients: Vec<RespondingPeer>,
+    /// The servers that have been asked, and have not responded.
+    pub(super) silent: Vec<NodeId>,
     /// The names of the servers that may have quarantined newer data than that to be restored.
     pub(super) not_asked: Vec<String>,
     /// Whether this server has no data of its own, so that it remembers no moves of volumes.
@@ -98,6 +102,7 @@ impl Restore<'_> {
         step: Step,
         here: &LocalData,
         scratch: &Path,
+        progress: &mut ProgressReporter<'_>,
     ) -> Result<RestorePlan, RestoreError> {
         let Self { config, env, request, scope } = *self;
         let backup = LoadedBackup::read(config, env, request, scratch).await?;
@@ -117,7 +122,8 @@ impl Restore<'_> {
         // The preview calls under a random id, because this server is running and is queried too.
         let caller = if step == Step::Preview { identity::random_node(env) } else { node };
         let others = PeerClient::new(env, scratch, caller, &authority).await?;
-        let mut responses = others.query(&mut history).await;
+        let on_wait = &mut |late: &[Member]| progress(RestoreProgress::Waiting(late));
+        let mut responses = others.query_with_notice(&mut history, &request.silent, on_wait).await;
         if scope == RestoreScope::Alone {
             self.refuse_if_others_have_quorum(here, scratch, node, &authority, &responses).await?;
         }
@@ -139,7 +145,8 @@ impl Restore<'_> {
             let data = inventory::describe(env, path, scratch).await;
             let data = data.map_err(|why| RestoreError::Quarantine { path: path.into(), why })?;
             let found = (&mut responses, &mut inventories);
-            others.wait_for_restarts(&mut history, &server, found, wanted).await;
+            let on_wait = |late: &[Member]| progress(RestoreProgress::WaitingForRestart(late));
+            others.wait_for_restarts(&mut history, &server, found, wanted, on_wait).await;
 
             let left = history.left(&server);
             let mut copies = Copies::collect(config, env, scratch, &left, inventories).await;
@@ -148,6 +155,7 @@ impl Restore<'_> {
             not_asked = copies.not_asked;
         }
 
+        let silent = silent_members(&history, &responses);
         let mut recipients = find_recipients(&history, &server, responses);
         recipients.retain(|(member, reply)| match step {
             // A server on another side may be the real cluster, and this one a spare board.
@@ -169,6 +177,7 @@ impl Restore<'_> {
             others,
             credentials,
             recipients,
+            silent,
             not_asked,
             is_new_card,
         })
@@ -234,6 +243,10 @@ fn find_recipients(
     let responders = left.into_iter().filter_map(|one| Some((one.clone(), all.remove(&one.id)?)));
     // A release that does not report `self_` takes no orders.
     responders.filter(|(_, reply)| reply.self_.is_some()).collect()
+}
+
+fn silent_members(history: &ReplacedHistory, responses: &PeerResponses) -> Vec<NodeId> {
+    history.members().map(|member| member.id).filter(|id| !responses.contains_key(id)).collect()
 }
 
 fn local_member(config: &Config, id: NodeId) -> Member {

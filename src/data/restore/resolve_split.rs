@@ -17,7 +17,8 @@ use k3s_server_settings::config::Config;
 use super::backup::with_scratch_dir;
 use super::error::RestoreError;
 use super::local_data::LocalData;
-use super::peer_client::{OrderTarget, PeerClient, PeerResponses, RespondingPeer, SideId, names};
+use super::peer_client::{OrderTarget, PeerClient, RespondingPeer, SideId, names};
+use super::probing::PeerResponses;
 use super::replaced_history::ReplacedHistory;
 
 /// The operator's choice of the data to keep.

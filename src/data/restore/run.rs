@@ -22,10 +22,11 @@ use super::error::RestoreError;
 use super::local_data::LocalData;
 use super::peer_client::{OrderTarget, SideId};
 use super::plan::{Restore, RestorePlan, RestoreScope, Step};
+use super::progress::{ProgressReporter, RestoreProgress};
 use super::{replace_files, report, trial};
+use crate::conversion::ConversionError;
 use crate::conversion::convert::{ConversionSummary, RestoreAdjustments, TargetNode};
 use crate::conversion::stage::RestoredCredentials;
-use crate::conversion::{ConversionError, ConversionProgress};
 use crate::data_dir::{DataDirError, LockedDataDir};
 use crate::recovery::leave_cluster::{self, ReplacementSource};
 use crate::recovery::reset_flag;
@@ -57,6 +58,8 @@ pub struct RestorePreview {
     pub warning: String,
     /// The value for [`RestoreRequest::confirmed`].
     pub named_servers: Vec<u64>,
+    /// The node ids for [`RestoreRequest::silent`].
+    pub silent_servers: Vec<u64>,
 }
 
 /// A restore whose new state is complete, but not yet in place.
@@ -81,13 +84,18 @@ struct Outcome {
 impl Restore<'_> {
     /// Describes what [`Restore::replace`] would do. It changes no data, and works while the server
     /// runs.
-    pub async fn preview(&self) -> Result<RestorePreview, RestoreError> {
+    pub async fn preview(
+        &self,
+        progress: &mut ProgressReporter<'_>,
+    ) -> Result<RestorePreview, RestoreError> {
         backup::with_scratch_dir(self.env, async |scratch| {
             let here = LocalData::from_small_files(self.env, &self.config.db_dir)?;
-            let plan = self.plan(Step::Preview, &here, scratch).await?;
+            let plan = self.plan(Step::Preview, &here, scratch, progress).await?;
             let named_servers = plan.recipients.iter().map(|(_, one)| one.incarnation).collect();
+            let silent_servers = plan.silent.iter().map(|node| node.get()).collect();
             let here = LocalData { objects: BoardObjects::of_server(self.config).await, ..here };
-            Ok(RestorePreview { warning: report::warning(&plan, &here, self.scope), named_servers })
+            let warning = report::warning(&plan, &here, self.scope);
+            Ok(RestorePreview { warning, named_servers, silent_servers })
         })
         .await
     }
@@ -95,16 +103,13 @@ impl Restore<'_> {
     /// Replaces this server's data and sends the orders. Returns the report.
     pub async fn replace(
         &self,
-        progress: &mut dyn FnMut(ConversionProgress),
+        progress: &mut ProgressReporter<'_>,
     ) -> Result<String, RestoreError> {
         let done = self.run(progress).await?;
         Ok(done.restored + &done.exceptions)
     }
 
-    async fn run(
-        &self,
-        progress: &mut dyn FnMut(ConversionProgress),
-    ) -> Result<Outcome, RestoreError> {
+    async fn run(&self, progress: &mut ProgressReporter<'_>) -> Result<Outcome, RestoreError> {
         let env = self.env;
         let dir = &self.config.db_dir;
         let dir_existed = dir.exists();
@@ -165,11 +170,12 @@ impl Restore<'_> {
     async fn prepare(
         &self,
         here: &LocalData,
-        progress: &mut dyn FnMut(ConversionProgress),
+        progress: &mut ProgressReporter<'_>,
     ) -> Result<Prepared, RestoreError> {
         let env = self.env;
         let dir = &self.config.db_dir;
-        let mut plan = self.plan(Step::Replace, here, &replace_files::scratch(env, dir)?).await?;
+        let scratch = replace_files::scratch(env, dir)?;
+        let mut plan = self.plan(Step::Replace, here, &scratch, progress).await?;
 
         let known_password =
             plan.backup.password().or(here.password.as_ref()).or(self.request.given.as_ref());
@@ -187,6 +193,7 @@ impl Restore<'_> {
         let node = TargetNode { identity, name: &plan.server.name, succession: Some(&adjustments) };
         let credentials = RestoredCredentials::new(&plan.authority, &password);
         let LoadedBackup { path, database, .. } = &mut plan.backup;
+        let progress = &mut |step| progress(RestoreProgress::Converting(step));
         let summary =
             replace_files::prepare(env, dir, path, database, &node, credentials, progress).await?;
 

@@ -173,7 +173,9 @@ fn restore_names_no_server_that_was_removed_after_the_backup() {
 
     for _ in 0..2 {
         let output = restore(&mut cluster);
-        assert!(output.contains("pi-2") && !output.contains("pi-3"), "{output}");
+        // The command asks pi-3 before it learns of the removal, and may report that wait.
+        let report: String = output.lines().filter(|line| !line.starts_with("Waiting")).collect();
+        assert!(report.contains("pi-2") && !report.contains("pi-3"), "{output}");
         cluster.settled(2);
         wait_for_condition(&cluster.machines[0], "restored", None);
         assert_eq!(listed(&cluster.machines[0], "server-away", Some("pi-3")), None);

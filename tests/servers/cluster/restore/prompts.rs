@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::thread;
@@ -22,8 +23,7 @@ struct Terminal {
 }
 
 impl Terminal {
-    /// Runs the command until it asks its question.
-    fn ask(machine: &Machine, arguments: &[&str]) -> Self {
+    fn start(machine: &Machine, arguments: &[&str]) -> Self {
         let command = machine.program(arguments);
         let words = [command.get_program()].into_iter().chain(command.get_args());
         let line: Vec<_> = words.map(|word| format!("'{}'", word.to_str().unwrap())).collect();
@@ -32,7 +32,12 @@ impl Terminal {
         script.env_clear().envs(command.get_envs().filter_map(|(key, value)| Some((key, value?))));
         script.args(["--quiet", "--return", "--command", &line.join(" "), "/dev/null"]);
         script.stdin(Stdio::piped()).stdout(File::create(&screen).unwrap());
-        let mut terminal = Self { script: script.spawn().unwrap(), screen };
+        Self { script: script.spawn().unwrap(), screen }
+    }
+
+    /// Runs the command until it asks its question.
+    fn ask(machine: &Machine, arguments: &[&str]) -> Self {
+        let mut terminal = Self::start(machine, arguments);
         until(&format!("{arguments:?} asks"), || {
             let has_ended = terminal.script.try_wait().unwrap().is_some();
             assert!(!has_ended, "{}", terminal.screen());
@@ -132,4 +137,33 @@ fn removal_restore_and_join_are_carried_out_after_a_slow_answer() {
     join.confirm();
     cluster.machines[2].up();
     wait_for_value(&cluster.machines[2], "kept", "then");
+}
+
+#[test]
+fn restore_names_a_silent_server_while_it_waits_and_asks_it_once_after_the_answer() {
+    let (mut cluster, backup) = three();
+    cluster.machines.iter_mut().for_each(Machine::stop);
+    let peer_url = cluster.machines[2].peer_url();
+    let silent = TcpListener::bind(peer_url.trim_start_matches("https://")).unwrap();
+    silent.set_nonblocking(true).unwrap();
+
+    // The first attempt lasts until its connection is accepted and closed.
+    let mut restore = Terminal::start(&cluster.machines[0], &["restore", &backup]);
+    until("the command names pi-3", || {
+        restore.screen().lines().any(|line| line.contains("Waiting") && line.contains("pi-3"))
+    });
+    let mut attempts = 0;
+    until("the command asks", || {
+        attempts += usize::from(silent.accept().is_ok());
+        restore.screen().contains("[y/N]")
+    });
+    assert_eq!(attempts, 3, "{}", restore.screen());
+
+    restore.type_yes();
+    until("the command ends", || {
+        attempts += usize::from(silent.accept().is_ok());
+        restore.script.try_wait().unwrap().is_some()
+    });
+    assert!(restore.has_succeeded(), "{}", restore.screen());
+    assert_eq!(attempts, 4, "{}", restore.screen());
 }
