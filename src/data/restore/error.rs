@@ -128,7 +128,7 @@ pub enum RestoreError {
         "{0} cannot join, because the other side has servers of the same names; nothing was changed"
     )]
     DuplicateNames(String),
-    /// These servers have restarted, have a full card, or run a release without orders.
+    /// These servers have restarted, or have a full card.
     #[error("{0} did not accept the order to resync")]
     OrderRefused(String),
     /// These servers did not respond to their orders.
@@ -244,7 +244,7 @@ impl RestoreError {
             Self::TrialOverData(_) => "use a spare board, or add `--replace-data`",
             Self::OrderRefused(_) => {
                 "run this command again; if it fails again, check that those servers have free \
-                 space and run the same release as this one"
+                 space"
             }
             Self::OrderUnconfirmed(_) => {
                 "run `k3s-server status` there; if `split-cluster` remains, run this command again"

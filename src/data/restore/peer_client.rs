@@ -30,19 +30,6 @@ const RESTART_POLL: Duration = Duration::from_millis(500);
 /// A server and its response.
 pub(super) type RespondingPeer = (Member, HelloReply);
 
-/// The id of a side, as `sides::id` returns it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SideId(pub(super) u64);
-
-/// The data that an order tells a server to take.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum OrderTarget {
-    /// Any data that has gone through the restore `id`, which begins the side `side`.
-    Restore { id: u64, side: SideId },
-    /// The data of this side.
-    Side(SideId),
-}
-
 /// Returns the names and addresses of servers, for the operator.
 pub(super) fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     let name = |one: &Member| format!("{} ({})", one.name, one.peer_urls.join(", "));
@@ -267,23 +254,20 @@ impl PeerClient {
         Err(RestoreError::UnknownToken(with_other_token.join(", ")))
     }
 
-    /// Orders each recipient to take the data `target` from `sources`.
+    /// Orders each recipient to take from `sources` the data `target`, which is the id of a restore
+    /// or of a side.
     pub(super) async fn order(
         &self,
         recipients: &[RespondingPeer],
-        target: OrderTarget,
+        target: u64,
         sources: &[Member],
         credentials: &CommandCredentials,
     ) -> FailedOrders {
-        let (target, SideId(side)) = match target {
-            OrderTarget::Restore { id, side } => (id, side),
-            OrderTarget::Side(side) => (side.0, side),
-        };
         let send = async |(server, reply): &RespondingPeer| {
             let servers = sources.iter().map(raft::wire_member).collect();
             let order =
                 Order { node: server.id.get(), nonce: reply.nonce, target, servers, epoch: 0 };
-            (server.clone(), self.finder.order(server, order, side, credentials).await)
+            (server.clone(), self.finder.order(server, order, 0, credentials).await)
         };
         let mut failed = FailedOrders::default();
         for (server, result) in join_all(recipients.iter().map(send)).await {

@@ -232,7 +232,7 @@ impl Restore<'_> {
     }
 }
 
-/// Returns the other servers that have responded and can take an order, sorted by id.
+/// Returns the other servers that have responded, sorted by id.
 fn find_recipients(
     history: &ReplacedHistory,
     server: &Member,
@@ -240,9 +240,7 @@ fn find_recipients(
 ) -> Vec<RespondingPeer> {
     let mut left = history.left(server);
     left.sort_by_key(|one| one.id);
-    let responders = left.into_iter().filter_map(|one| Some((one.clone(), all.remove(&one.id)?)));
-    // A release that does not report `self_` takes no orders.
-    responders.filter(|(_, reply)| reply.self_.is_some()).collect()
+    left.into_iter().filter_map(|one| Some((one.clone(), all.remove(&one.id)?))).collect()
 }
 
 fn silent_members(history: &ReplacedHistory, responses: &PeerResponses) -> Vec<NodeId> {

@@ -173,11 +173,6 @@ impl ReplacedHistory {
         self.same_side.contains(&node)
     }
 
-    /// Returns the id of the side that begins with the restore `id`.
-    pub fn side_after(&self, id: u64) -> u64 {
-        sides::id_of(&[&self.resets[..], &[Reset { id, ..Reset::default() }]].concat())
-    }
-
     /// Returns every member that has a known address and was not removed.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         let reason = |member: &Member| self.nodes.get(&member.id).and_then(Option::as_deref);

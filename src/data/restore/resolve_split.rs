@@ -17,7 +17,7 @@ use k3s_server_settings::config::Config;
 use super::backup::with_scratch_dir;
 use super::error::RestoreError;
 use super::local_data::LocalData;
-use super::peer_client::{OrderTarget, PeerClient, RespondingPeer, SideId, names};
+use super::peer_client::{PeerClient, RespondingPeer, names};
 use super::probing::PeerResponses;
 use super::replaced_history::ReplacedHistory;
 
@@ -150,7 +150,7 @@ async fn send_orders(
     if !still_serves(kept, &others.reserve_for_split(servers).await?) {
         return Err(RestoreError::KeptSideChanged(names(&members(kept))));
     }
-    let target = OrderTarget::Side(SideId(sides::id(&kept[0].1)));
+    let target = sides::id(&kept[0].1);
     let failed = others.order(replaced, target, &members(kept), credentials).await;
     if !failed.unknown.is_empty() {
         let all = failed.unknown.iter().chain(&failed.not_accepted);

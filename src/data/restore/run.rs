@@ -20,7 +20,6 @@ use super::backup::{self, LoadedBackup, RestoreRequest};
 use super::board_objects::BoardObjects;
 use super::error::RestoreError;
 use super::local_data::LocalData;
-use super::peer_client::{OrderTarget, SideId};
 use super::plan::{Restore, RestorePlan, RestoreScope, Step};
 use super::progress::{ProgressReporter, RestoreProgress};
 use super::{replace_files, report, trial};
@@ -68,7 +67,8 @@ struct Prepared {
     summary: ConversionSummary,
     /// The cluster's password after the restore.
     password: Password,
-    target: OrderTarget,
+    /// The id of the restore's record.
+    id: u64,
 }
 
 /// The result of a restore.
@@ -137,7 +137,7 @@ impl Restore<'_> {
                 drop(fs::remove_dir(dir));
             }
         }
-        let Prepared { plan, summary, password, target } = prepared?;
+        let Prepared { plan, summary, password, id } = prepared?;
 
         let RestoreRequest { given, token_in_file, .. } = self.request;
         for password in here.password.iter().chain(given).chain(token_in_file) {
@@ -155,7 +155,7 @@ impl Restore<'_> {
 
         // Last, so that a restore which fails or is interrupted leaves no order behind.
         let sources = std::slice::from_ref(&plan.server);
-        let failed = plan.others.order(&plan.recipients, target, sources, &plan.credentials).await;
+        let failed = plan.others.order(&plan.recipients, id, sources, &plan.credentials).await;
 
         Ok(Outcome {
             restored: report::restored(&plan.backup, &summary, quarantine_dir.as_deref())
@@ -197,8 +197,7 @@ impl Restore<'_> {
         let summary =
             replace_files::prepare(env, dir, path, database, &node, credentials, progress).await?;
 
-        let target = OrderTarget::Restore { id, side: SideId(plan.history.side_after(id)) };
-        Ok(Prepared { plan, summary, password, target })
+        Ok(Prepared { plan, summary, password, id })
     }
 
     /// Returns the changes that the restore makes on top of the backup's keys.
