@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use k3s_server_base::announce;
-use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::Reset;
 use k3s_server_base::run_dir;
@@ -82,8 +82,6 @@ async fn wait_for_k3s_to_stop(env: &Env, handover_dir: &Path) -> bool {
 /// Records the restores in the node's data for K3s. Called before the node reports that it is
 /// ready. Returns whether that is done.
 pub async fn note(env: &Env, dir: &Path, store: &Store) -> bool {
-    // After a downgrade, an earlier release would take this file as proof that it has not served.
-    drop(small_file::remove(&*env.disk, &dir.join("served")));
     // The store reports a read error, and stops the node.
     let Ok(resets) = store.read().and_then(|view| apply::resets(&view)) else { return false };
     notify_k3s(env, dir, &resets).await

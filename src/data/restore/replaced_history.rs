@@ -93,9 +93,7 @@ impl ReplacedHistory {
         }
         for one in resets {
             if self.resets.iter().all(|known| known.id != one.id) {
-                // An earlier release would take these fields as permission to replace its data.
-                let agreed = Vec::new();
-                self.resets.push(Reset { followed: false, calls: false, agreed, ..one });
+                self.resets.push(one);
             }
         }
     }
