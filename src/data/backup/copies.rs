@@ -36,7 +36,7 @@ pub(super) fn lone(all: &[ServerBackups]) -> impl Iterator<Item = (NodeId, &Back
         all.iter().filter(|one| one.files.iter().any(|file| file.name == name)).count()
     };
     let files = all.iter().flat_map(|one| one.files.iter().map(|file| (one.server, file)));
-    files.filter(move |(_, file)| file.ours != Some(false) && holders(&file.name) == 1)
+    files.filter(move |(_, file)| file.ours() && holders(&file.name) == 1)
 }
 
 /// Returns how many servers are ahead of `own` in the order for copying `file`, or `None` if `own`
@@ -47,9 +47,7 @@ fn position(
     file: &BackupFile,
     all: &[ServerBackups],
 ) -> Option<usize> {
-    let able = all.iter().filter(|one| {
-        one.available_bytes.is_none_or(|available_bytes| file.bytes <= available_bytes)
-    });
+    let able = all.iter().filter(|one| file.bytes <= one.available_bytes);
     let mut ring: Vec<NodeId> = able.map(|one| one.server).filter(|id| *id != holder).collect();
     ring.sort_by_key(|id| (*id < holder, *id));
     ring.iter().position(|id| *id == own)
@@ -126,7 +124,7 @@ mod tests {
         ServerBackups {
             server: NodeId::new(server),
             files,
-            available_bytes: Some(100),
+            available_bytes: 100,
             retention: [(super::super::places::CARDS.to_owned(), 5)].into(),
         }
     }
@@ -149,7 +147,7 @@ mod tests {
     fn server_without_space_is_skipped_immediately_and_an_idle_one_after_a_delay() {
         let mut all = [inventory(1, ""), inventory(2, "10"), inventory(3, "")];
         assert_eq!([0, 1].map(|missed| steps(1, &all, 100, missed)), ["", "+10"]);
-        all[2].available_bytes = Some(5);
+        all[2].available_bytes = 5;
         assert_eq!([1, 3].map(|own| steps(own, &all, 100, 0)), ["+10", ""]);
     }
 

@@ -29,14 +29,14 @@ pub(super) fn request(operation: Operation) -> BackupsRequest {
 /// Lists the backups of every other server that responds.
 pub(super) async fn inventories(service: &BackupService) -> Vec<ServerBackups> {
     let status = service.node().status();
-    let names: Vec<&str> = status.members.iter().map(|member| member.name.as_str()).collect();
     let query = async |member: &Member| {
         let channel = service.connection().to(&member.client_urls).open().await.ok()?;
         let reply = AdminClient::new(channel).backups(request(Operation::List(Nothing {}))).await;
         let BackupsReply { files, room, retention, .. } = reply.ok()?.into_inner();
-        let files = files.into_iter().filter_map(|file| validate(file, &names)).collect();
+        let files = files.into_iter().filter(has_plain_name).collect();
         let retention = retention.into_iter().collect();
-        Some(ServerBackups { server: member.id, files, available_bytes: room, retention })
+        let available_bytes = room.unwrap_or_default();
+        Some(ServerBackups { server: member.id, files, available_bytes, retention })
     };
     let others = status.members.iter().filter(|member| member.id != status.node);
     let responses = others.map(|member| tokio::time::timeout(PEER_TIMEOUT, query(member)));
@@ -48,19 +48,10 @@ pub(super) async fn inventories(service: &BackupService) -> Vec<ServerBackups> {
     all
 }
 
-/// Validates a file that a peer listed. An older release lists every file without metadata; those
-/// named after a member are treated as backups, which is enough to copy them but not to delete
-/// anything.
-fn validate(file: BackupFile, members: &[&str]) -> Option<BackupFile> {
-    if !name::is_plain(&file.name) {
-        return None;
-    }
-    if file.ours.is_some() {
-        return Some(file);
-    }
-    let series = name::series(&file.name, members)?.to_owned();
-    let original = name::series(&file.name, &[&file.server]) == Some(&series);
-    Some(BackupFile { series, original, serial: file.made.unsigned_abs(), ..file })
+/// Returns whether a file that a peer has listed can be stored under its name in the backup
+/// directory.
+fn has_plain_name(file: &BackupFile) -> bool {
+    name::is_plain(&file.name)
 }
 
 /// Returns the servers that can create a backup instead of this one, in the order in which to try
@@ -159,13 +150,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_an_older_release_are_backups_only_if_named_after_a_member() {
-        let listed = |name: &str| {
-            let file = BackupFile { name: name.into(), server: "b".into(), ..Default::default() };
-            validate(file, &["a", "b", "my-b"]).map(|file| (file.series, file.original, file.ours))
-        };
-        assert_eq!(listed("s-b-17"), Some(("s".into(), true, None)));
-        assert_eq!(listed("s-my-b-17"), Some(("s".into(), false, None)));
-        assert_eq!([listed("volumes.tar"), listed("../s-b-17")], [None, None]);
+    fn listed_name_cannot_leave_the_backup_directory() {
+        let names = ["s-b-17", "../s-b-17", "/s-b-17"];
+        let files = names.map(|name| BackupFile { name: name.into(), ..BackupFile::default() });
+        assert_eq!(files.each_ref().map(has_plain_name), [true, false, false]);
     }
 }

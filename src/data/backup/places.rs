@@ -39,10 +39,9 @@ pub(super) type PlaceRetention = BTreeMap<String, u64>;
 pub(super) struct ServerBackups {
     pub(super) server: NodeId,
     pub(super) files: Vec<BackupFile>,
-    /// The size of the largest copy that the server would accept now. Older releases do not report
-    /// it.
-    pub(super) available_bytes: Option<u64>,
-    /// The server's settings. Older releases do not report them.
+    /// The size of the largest copy that the server would accept now.
+    pub(super) available_bytes: u64,
+    /// The server's settings.
     pub(super) retention: PlaceRetention,
 }
 
@@ -128,7 +127,7 @@ mod tests {
         assert_eq!(larger.of(CARDS, 5), 0);
 
         let retention = own.clone();
-        let report = ServerBackups { server, files: Vec::new(), available_bytes: None, retention };
+        let report = ServerBackups { server, files: Vec::new(), available_bytes: 0, retention };
         larger.update(&own, &[report], &[server]);
         assert_eq!(larger.of(CARDS, 5), 5);
     }

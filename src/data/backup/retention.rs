@@ -19,9 +19,9 @@ pub(super) fn order(file: &BackupFile) -> (u64, i64, &str) {
     (file.serial, file.made, &file.name)
 }
 
-/// Returns the newest backup, ignoring files that are known to belong to another cluster.
+/// Returns the newest backup of this cluster.
 pub(super) fn newest<'a>(files: impl Iterator<Item = &'a BackupFile>) -> Option<&'a BackupFile> {
-    files.filter(|file| file.ours != Some(false)).max_by_key(|file| order(file))
+    files.filter(|file| file.ours()).max_by_key(|file| order(file))
 }
 
 /// Returns the creation time in a backup's name, unless that time is in the future.
@@ -138,8 +138,8 @@ fn surplus<'a>(
     names
 }
 
-/// Returns the serial number below which a backup of `series` is too old to copy. A server of an
-/// older release may still have such a backup, and a copy of it would be deleted immediately.
+/// Returns the serial number below which a backup of `series` is too old to copy. A server that
+/// was off may still have such a backup, and a copy of it would be deleted immediately.
 pub(super) fn oldest_kept<'a>(
     files: impl Iterator<Item = &'a BackupFile>,
     series: &str,
@@ -245,7 +245,7 @@ mod tests {
             file("s-pi-5", 5, Some(false)),
         ];
         assert_eq!(surplus(files.iter(), "s", 1), BTreeSet::new());
-        assert_eq!(newest(files.iter()), Some(&files[3]), "an older release may have made it");
+        assert_eq!(newest(files.iter()), Some(&files[2]));
     }
 
     #[test]

@@ -153,7 +153,7 @@ fn run(seed: u8, fault: Option<Fault>) -> Result<(), &'static str> {
         model.servers.push(ServerBackups {
             server: NodeId::new(id),
             files: Vec::new(),
-            available_bytes: None,
+            available_bytes: u64::MAX,
             retention,
         });
     }

@@ -196,7 +196,7 @@ impl Scheduler {
         let own = listed.unwrap_or_default();
         let mut all = peers::inventories(&service).await;
         let server = service.node().status().node;
-        let available_bytes = Some(service.space_for_a_copy());
+        let available_bytes = service.space_for_a_copy();
         all.push(ServerBackups {
             server,
             files: own,
