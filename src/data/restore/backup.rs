@@ -233,15 +233,6 @@ impl OpenBackup {
         let database = snapshot::open_in_place(&path, file, &passwords)?;
         Ok(Self { path, database, passwords })
     }
-
-    /// Calls [`EtcdDatabase::for_each_live`]. Each of its passes downloads a backup in S3 again.
-    pub fn for_each_live(
-        &mut self,
-        is_wanted: impl Fn(&[u8]) -> bool,
-        visit: impl FnMut(&[u8], &[u8]),
-    ) -> Result<(), RestoreError> {
-        Ok(self.database.for_each_live(is_wanted, visit)?)
-    }
 }
 
 /// The encrypted part of a backup, with the password that decrypts it if one was found.

@@ -176,7 +176,8 @@ fn backup_in_a_bucket_is_read_in_place() {
 
     let mut values = Vec::new();
     let is_secret = |key: &[u8]| key == SECRET.as_bytes();
-    opened.unwrap().for_each_live(is_secret, |_, value| values.push(value.to_vec())).unwrap();
+    let mut database = opened.unwrap().database;
+    database.for_each_live(is_secret, |_, value| values.push(value.to_vec())).unwrap();
     assert_eq!(values, [b"planted-in-a-secret"]);
 }
 
