@@ -7,7 +7,9 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use k3s_server_base::env::{BoxFuture, DiskFile};
+use k3s_server_base::env::DiskFile;
+
+use super::read_only::ReadOnlyContent;
 
 /// The number of blocks that stay in memory. A walk through a tree reads its leaves in one place,
 /// and their parents further ahead.
@@ -68,7 +70,7 @@ impl BlockFile {
         block_bytes: u64,
     ) -> Arc<dyn DiskFile> {
         let cache = Cache { source: Box::new(source), blocks: VecDeque::new() };
-        Arc::new(Self { length, block_bytes, cache: Mutex::new(cache) })
+        Self { length, block_bytes, cache: Mutex::new(cache) }.into_file()
     }
 }
 
@@ -78,7 +80,7 @@ impl fmt::Debug for BlockFile {
     }
 }
 
-impl DiskFile for BlockFile {
+impl ReadOnlyContent for BlockFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         if offset.saturating_add(buffer.len() as u64) > self.length {
             return Err(ErrorKind::UnexpectedEof.into());
@@ -99,19 +101,7 @@ impl DiskFile for BlockFile {
         Ok(())
     }
 
-    fn len(&self) -> io::Result<u64> {
-        Ok(self.length)
-    }
-
-    fn write_at(&self, _bytes: &[u8], _offset: u64) -> io::Result<()> {
-        Err(ErrorKind::Unsupported.into())
-    }
-
-    fn set_len(&self, _len: u64) -> io::Result<()> {
-        Err(ErrorKind::Unsupported.into())
-    }
-
-    fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(std::future::ready(Ok(())))
+    fn length(&self) -> u64 {
+        self.length
     }
 }

@@ -16,7 +16,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use flate2::read::DeflateDecoder;
-use k3s_server_base::env::{BoxFuture, DiskFile};
+use k3s_server_base::env::DiskFile;
 use k3s_server_base::types::ClusterId;
 
 use super::bolt::{self, BoltReader, WrittenBy};
@@ -24,6 +24,7 @@ use super::database::members;
 use super::encryption;
 use super::origin::{self, BackupOrigin};
 use super::range_reader::RangeReader;
+use super::read_only::ReadOnlyContent;
 use super::snapshot::{DAMAGE, ZIP};
 
 const SERIAL: &[u8] = b"serial";
@@ -192,7 +193,7 @@ struct HeadAndTail {
 
 impl HeadAndTail {
     fn label(self) -> Result<BackupLabel, bolt::BoltReadError> {
-        let file = BoltReader::open(Arc::new(self))?;
+        let file = BoltReader::open(self.into_file())?;
         let (Some(BackupOrigin { cluster, .. }), Some(rows)) =
             (BackupOrigin::read(&file)?, file.bucket(origin::BUCKET)?)
         else {
@@ -207,7 +208,7 @@ impl HeadAndTail {
     }
 }
 
-impl DiskFile for HeadAndTail {
+impl ReadOnlyContent for HeadAndTail {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let tail_at = self.bytes.saturating_sub(self.tail.len() as u64);
         let found = [(0, &self.head), (tail_at, &self.tail)].into_iter().find_map(|(at, part)| {
@@ -217,20 +218,8 @@ impl DiskFile for HeadAndTail {
         Ok(())
     }
 
-    fn len(&self) -> io::Result<u64> {
-        Ok(self.bytes)
-    }
-
-    fn write_at(&self, _bytes: &[u8], _offset: u64) -> io::Result<()> {
-        Err(ErrorKind::Unsupported.into())
-    }
-
-    fn set_len(&self, _len: u64) -> io::Result<()> {
-        Err(ErrorKind::Unsupported.into())
-    }
-
-    fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(std::future::ready(Ok(())))
+    fn length(&self) -> u64 {
+        self.bytes
     }
 }
 

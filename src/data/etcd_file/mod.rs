@@ -28,3 +28,4 @@ pub(crate) mod blocks;
 pub(crate) mod encryption;
 mod inflate;
 pub(crate) mod range_reader;
+mod read_only;
