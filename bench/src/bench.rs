@@ -16,7 +16,7 @@ use crate::measures::{Measures, between};
 use crate::plan::{Group, StalledCard, Work};
 use crate::rig::Medium;
 use crate::subject::{Kind, Subject};
-use crate::{cold_stall, large_data, power_cut, sys, upkeep};
+use crate::{cold_stall, large_data, power_cut, resume, sys, upkeep};
 
 type Failure = Box<dyn Error>;
 
@@ -487,6 +487,7 @@ async fn alone(
             Work::Memory => memory(&cluster).await,
             Work::NewMember => large_data::new_member(&mut cluster).await,
             Work::CatchUp => large_data::catch_up(&mut cluster).await,
+            Work::Resume { behind } => resume::measure(&cluster, behind).await,
             Work::Compaction => large_data::compaction(&mut cluster).await,
             Work::Backup => large_data::backup(&cluster).await,
             Work::Upkeep => upkeep::measure(&mut cluster).await,

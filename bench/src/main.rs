@@ -19,6 +19,7 @@ mod plot;
 mod pod;
 mod power_cut;
 mod report;
+mod resume;
 mod rig;
 mod s3_sink;
 mod share;

@@ -10,6 +10,13 @@ pub enum StalledCard {
     All,
 }
 
+/// The kind whose changes a resumed watch must get past.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MissedKind {
+    Pods,
+    Secrets,
+}
+
 /// A workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
@@ -27,6 +34,8 @@ pub enum Work {
     Churn,
     /// This many watchers of one prefix, and eight writers.
     Watch { watchers: usize },
+    /// 100 watches that resume behind the changes of another kind. Needs a new cluster.
+    Resume { behind: MissedKind },
     /// 50 writes a second through all servers while cards stall.
     Stall { who: StalledCard, seconds: u64 },
     /// 50 writes a second while the leader is killed.
@@ -69,6 +78,7 @@ impl Work {
                 | Self::Memory
                 | Self::NewMember
                 | Self::CatchUp
+                | Self::Resume { .. }
                 | Self::Compaction
                 | Self::Backup
                 | Self::Restart
@@ -90,6 +100,8 @@ impl fmt::Display for Work {
             Self::List => write!(f, "list"),
             Self::Churn => write!(f, "churn"),
             Self::Watch { watchers } => write!(f, "watch-{watchers}"),
+            Self::Resume { behind: MissedKind::Pods } => write!(f, "resume-pods"),
+            Self::Resume { behind: MissedKind::Secrets } => write!(f, "resume-secrets"),
             Self::Stall { who, seconds } => {
                 write!(f, "stall-{}-{seconds}s", format!("{who:?}").to_lowercase())
             }
@@ -170,13 +182,14 @@ pub fn everything() -> Vec<Group> {
     alone.extend(puts(256));
     alone.extend(updates);
     alone.extend([Work::Idle, Work::Backup, Work::Restart, Work::PowerCut]);
+    let resumes = [MissedKind::Pods, MissedKind::Secrets].map(|behind| Work::Resume { behind });
     vec![
         group("typical-a1", 3, main),
         group("typical-a1", 1, alone),
         small,
         group("good-a2", 3, puts(256).collect()),
         group("bad-old", 3, puts(256).chain([Work::Idle]).collect()),
-        group("none", 3, busy.clone()),
+        group("none", 3, [busy.clone(), resumes.to_vec()].concat()),
         group("none", 1, [busy, vec![Work::List, Work::Compaction, Work::Backup]].concat()),
     ]
 }

@@ -62,6 +62,8 @@ const MORE: &[&str] = &[
     "receiving_cpu_s",
     "both_cpu_s",
     "cpu_ms_per_list",
+    "resume_cpu_ms",
+    "resume_ms",
     "first_cpu_s",
     "next_cpu_s",
     "restarted_cpu_s",

@@ -65,6 +65,8 @@ const TARGETS: &[Target] = &[
     Target("typical-a1/3/watch-1000", "ours", "events_s", RatioAtLeast(1.0)),
     Target("typical-a1/3/restart", "ours", "clean_cpu_s", AtMost(1.0)),
     Target("typical-a1/3/restart", "ours", "killed_cpu_s", AtMost(1.0)),
+    Target("none/3/resume-pods", "ours", "resume_cpu_ms", RatioAtMost(1.0)),
+    Target("none/3/resume-secrets", "ours", "resume_cpu_ms", RatioAtMost(1.0)),
     Target("none/1/put-64", "ours", "writes_s", RatioAtLeast(1.0)),
     Target("none/1/put-256", "ours", "writes_s", RatioAtLeast(1.0)),
     Target("none/3/put-64", "ours", "writes_s", RatioAtLeast(1.0)),
