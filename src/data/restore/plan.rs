@@ -156,12 +156,7 @@ impl Restore<'_> {
         }
 
         let silent = silent_members(&history, &responses);
-        let mut recipients = find_recipients(&history, &server, responses);
-        recipients.retain(|(member, reply)| match step {
-            // A server on another side may be the real cluster, and this one a spare board.
-            Step::Preview => history.is_on_same_side(member.id),
-            Step::Replace => request.confirmed.contains(&reply.incarnation),
-        });
+        let recipients = self.recipients(step, &history, &server, responses);
 
         let given = request.given.iter().chain(&request.token_in_file).chain(backup.password());
         let credentials = here.command_credentials(env, &config.db_dir, given.cloned());
@@ -181,6 +176,23 @@ impl Restore<'_> {
             not_asked,
             is_new_card,
         })
+    }
+
+    /// Returns the servers that the prompt names, or has named.
+    fn recipients(
+        &self,
+        step: Step,
+        history: &ReplacedHistory,
+        server: &Member,
+        responses: PeerResponses,
+    ) -> Vec<RespondingPeer> {
+        let mut recipients = find_recipients(history, server, responses);
+        recipients.retain(|(member, reply)| match step {
+            // A server on another side may be the real cluster, and this one a spare board.
+            Step::Preview => history.is_on_same_side(member.id),
+            Step::Replace => self.request.confirmed.contains(&reply.incarnation),
+        });
+        recipients
     }
 
     /// Returns the quarantine directory to restore, if `step` must check that no server has newer
