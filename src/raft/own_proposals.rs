@@ -35,15 +35,6 @@ impl Leadership {
     }
 }
 
-/// The logs that a proposal may enter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Binding {
-    /// The leader appends the proposal only during this leadership.
-    To(Leadership),
-    /// The leader runs release 0.9.0 or earlier, and may append the proposal in any later term.
-    Unbound,
-}
-
 /// What this node's applied entries prove about a proposal.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Finding {
@@ -74,7 +65,8 @@ struct State {
 
 #[derive(Debug)]
 struct Proposer {
-    binding: Binding,
+    /// The only leadership during which the proposal may enter a log.
+    leadership: Leadership,
     notify: oneshot::Sender<Finding>,
 }
 
@@ -112,12 +104,6 @@ impl Drop for Registration<'_> {
     }
 }
 
-impl Binding {
-    fn is_over(self, applied: Leadership) -> bool {
-        matches!(self, Self::To(leadership) if leadership < applied)
-    }
-}
-
 impl OwnProposals {
     /// Creates an empty set. Ids count up from `random`, so they differ from those of other members
     /// and of this member's earlier processes.
@@ -135,14 +121,18 @@ impl OwnProposals {
 
     /// Registers a proposal that is about to be sent. Returns `None` if the leadership is already
     /// over, so that sending is pointless.
-    pub(crate) fn register(&self, id: ProposalId, binding: Binding) -> Option<Registration<'_>> {
+    pub(crate) fn register(
+        &self,
+        id: ProposalId,
+        leadership: Leadership,
+    ) -> Option<Registration<'_>> {
         let mut state = self.lock();
-        if binding.is_over(state.applied) {
+        if leadership < state.applied {
             return None;
         }
 
         let (notify, finding) = oneshot::channel();
-        state.waiting.insert(id, Proposer { binding, notify });
+        state.waiting.insert(id, Proposer { leadership, notify });
         Some(Registration { proposals: self, id, finding })
     }
 
@@ -167,7 +157,7 @@ impl OwnProposals {
             return;
         }
         state.applied = applied;
-        let over = state.waiting.extract_if(.., |_, proposer| proposer.binding.is_over(applied));
+        let over = state.waiting.extract_if(.., |_, proposer| proposer.leadership < applied);
         for (_, proposer) in over {
             proposer.notify.send(Finding::NeverApplied).ok();
         }
@@ -193,8 +183,8 @@ mod tests {
         LogId { term: Term::new(term), leader: NodeId::new(leader), index: LogIndex::new(7) }
     }
 
-    fn bound_to(term: u64, leader: u64) -> Binding {
-        Binding::To(Leadership::of(entry(term, leader)))
+    fn bound_to(term: u64, leader: u64) -> Leadership {
+        Leadership::of(entry(term, leader))
     }
 
     fn outcome() -> Outcome {
@@ -209,7 +199,6 @@ mod tests {
             (bound_to(2, 5), entry(2, 5), Err(TryRecvError::Empty)),
             (bound_to(2, 5), entry(2, 6), Ok(Finding::NeverApplied)),
             (bound_to(2, 5), entry(3, 5), Ok(Finding::NeverApplied)),
-            (Binding::Unbound, entry(9, 9), Err(TryRecvError::Empty)),
         ] {
             let proposals = OwnProposals::new(0);
             let mut registration = proposals.register(proposals.next_id(), binding).unwrap();

@@ -16,9 +16,7 @@
 //! - A follower never starts an election because of a failure that only it has observed.
 //! - Safety does not depend on this module. The result is an ordinary election in a new term, in
 //!   which the voters compare their logs.
-//! - If no leader is elected, the normal election timeout applies. This is also the case with
-//!   releases that lack this feature, which reject such a pre-vote while their leader's lease is
-//!   valid.
+//! - If no leader is elected, the normal election timeout applies.
 
 use std::collections::BTreeSet;
 use std::fmt;

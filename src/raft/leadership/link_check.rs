@@ -148,8 +148,8 @@ impl Node {
         self.note_links(&incoming.collect());
     }
 
-    /// Returns whether a member responds to a ping. A refusal counts as a response, because older
-    /// releases do not support pings.
+    /// Returns whether a member responds to a ping. A refusal counts as a response, because it
+    /// shows that the link works.
     async fn ping(&self, to: &Member) -> bool {
         let call = self.transport().call(to, Method::Ping, Bytes::new(), limits::PEER_TIMEOUT);
         let response = Box::pin(async move {

@@ -27,7 +27,7 @@ use tokio::sync::oneshot;
 
 use super::locator::{LeaderLocator, RETRY_DELAY, Target};
 use super::outcome;
-use crate::own_proposals::{Binding, Finding, Leadership};
+use crate::own_proposals::{Finding, Leadership};
 use crate::transport::{CallError, Refused};
 use crate::types::{self, Waiter, Written};
 use crate::{Node, ProposeError, fence};
@@ -327,17 +327,14 @@ impl Node {
             Attempt::NotEntered(named) => Ok(Resolved::NotApplied(named)),
             Attempt::Failed(error) => Err(error),
             Attempt::Unanswered => {
-                let Binding::To(leadership) = binding else {
-                    return Err(ProposeError::LeaderChanged);
-                };
                 // The rare case must not enlarge the future of every write.
-                let finding = Box::pin(self.wait_for_finding(registration, leadership)).await?;
+                let finding = Box::pin(self.wait_for_finding(registration, binding)).await?;
                 Ok(self.resolve(proposal, finding))
             }
         }
     }
 
-    async fn send_to(&self, leader: &Target, binding: Binding, encoded: &Encoded) -> Attempt {
+    async fn send_to(&self, leader: &Target, binding: Leadership, encoded: &Encoded) -> Attempt {
         if leader.id != self.id() {
             let command = encoded.bytes().clone();
             let attempt = classify(self.relay().send_command(leader, binding, command).await);

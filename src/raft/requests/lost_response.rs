@@ -16,7 +16,7 @@ use k3s_server_base::types::LogIndex;
 
 impl Node {
     /// Waits until this node's applied entries decide a proposal that was bound to `leadership`.
-    /// Returns `LeaderChanged` if a snapshot or the leader's release makes that impossible.
+    /// Returns `LeaderChanged` if a snapshot makes that impossible.
     pub(super) async fn wait_for_finding(
         &self,
         mut registration: Registration<'_>,
@@ -41,15 +41,11 @@ impl Node {
             match locator.target() {
                 Some(leader) if leader.id == leadership.leader && leader.id != self.id() => {
                     let request = Request::CloseEarlierStreams(leadership.term);
-                    match self.relay().send(&leader, request).await {
-                        Ok(wire::Proposed { result: Some(WireResult::LogEnd(end)), .. }) => {
-                            return self.wait_applied(LogIndex::new(end)).await;
-                        }
-                        // Release 0.9.0 names no term, and will never understand the request.
-                        Ok(wire::Proposed { term: 0, .. }) => {
-                            return Err(ProposeError::LeaderChanged);
-                        }
-                        Ok(_) | Err(_) => {}
+                    let response = self.relay().send(&leader, request).await;
+                    if let Ok(wire::Proposed { result: Some(WireResult::LogEnd(end)), .. }) =
+                        response
+                    {
+                        return self.wait_applied(LogIndex::new(end)).await;
                     }
                 }
                 Some(_) if is_planted(Mutant::ProposedAgainWithoutProof) => return Ok(()),

@@ -33,7 +33,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::locator::Target;
 use crate::Member;
-use crate::own_proposals::{Binding, Leadership};
+use crate::own_proposals::Leadership;
 use crate::transport::{BoxStream, CallError, StreamMethod, Transport};
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::proto::node::ProposeFailure;
@@ -55,7 +55,8 @@ const DEPOSED: Duration = Duration::from_millis(500);
 /// A request to the leader.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
-    Command(Bytes, Binding),
+    /// A command that the leader may append only in this term.
+    Command(Bytes, Term),
     /// The request that the leader of this term appends nothing more from earlier streams.
     CloseEarlierStreams(Term),
 }
@@ -63,12 +64,7 @@ pub(crate) enum Request {
 impl Request {
     fn to_wire(&self, number: u64) -> wire::Proposal {
         let (request, term) = match self {
-            Self::Command(command, Binding::Unbound) => {
-                (WireRequest::Command(command.clone()), Term::default())
-            }
-            Self::Command(command, Binding::To(leadership)) => {
-                (WireRequest::BoundCommand(command.clone()), leadership.term)
-            }
+            Self::Command(command, term) => (WireRequest::BoundCommand(command.clone()), *term),
             Self::CloseEarlierStreams(term) => {
                 (WireRequest::CloseEarlierStreams(wire::Nothing {}), *term)
             }
@@ -99,21 +95,18 @@ impl QueuedCommand {
 #[derive(Clone, Copy, Debug)]
 struct Correction {
     assumed: Leadership,
-    binding: Binding,
+    binding: Leadership,
 }
 
 /// Returns the binding to use after `response` to a command that was bound to `sent`, if that is
 /// another one. A member whose card is stalled may not know its leader's newest term.
-fn corrected_binding(sent: Leadership, response: &wire::Proposed) -> Option<Binding> {
+fn corrected_binding(sent: Leadership, response: &wire::Proposed) -> Option<Leadership> {
     if response.result != Some(WireResult::Failure(ProposeFailure::NotEntered.into())) {
         return None;
     }
-    if response.term == 0 {
-        return Some(Binding::Unbound);
-    }
 
     let named = Leadership { term: Term::new(response.term), leader: NodeId::new(response.leader) };
-    (named.leader == sent.leader && named.term > sent.term).then_some(Binding::To(named))
+    (named.leader == sent.leader && named.term > sent.term).then_some(named)
 }
 
 /// Forwards commands to the leader, with one lane for each target node.
@@ -133,11 +126,11 @@ impl Relay {
         Self { transport, leader, lanes: Mutex::default(), correction: Mutex::default() }
     }
 
-    /// Returns the binding for a command to the leader that this node's status names.
-    pub(crate) fn binding(&self, assumed: Leadership) -> Binding {
+    /// Returns the leadership to which a command is bound while this node's status names `assumed`.
+    pub(crate) fn binding(&self, assumed: Leadership) -> Leadership {
         match *self.correction.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(correction) if correction.assumed == assumed => correction.binding,
-            Some(_) | None => Binding::To(assumed),
+            Some(_) | None => assumed,
         }
     }
 
@@ -145,13 +138,11 @@ impl Relay {
     pub(crate) async fn send_command(
         &self,
         leader: &Target,
-        binding: Binding,
+        binding: Leadership,
         command: Bytes,
     ) -> Result<wire::Proposed, CallError> {
-        let response = self.send(leader, Request::Command(command, binding)).await?;
-        if let Binding::To(sent) = binding
-            && let Some(binding) = corrected_binding(sent, &response)
-        {
+        let response = self.send(leader, Request::Command(command, binding.term)).await?;
+        if let Some(binding) = corrected_binding(binding, &response) {
             let correction = Correction { assumed: leader.leadership(), binding };
             *self.correction.lock().unwrap_or_else(PoisonError::into_inner) = Some(correction);
         }

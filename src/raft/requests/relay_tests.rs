@@ -77,11 +77,11 @@ impl Fixture {
 }
 
 fn request(command: &'static str) -> Request {
-    Request::Command(Bytes::from_static(command.as_bytes()), Binding::Unbound)
+    Request::Command(Bytes::from_static(command.as_bytes()), Term::new(3))
 }
 
 fn command_of(proposal: wire::Proposal) -> Bytes {
-    let Some(WireRequest::Command(command)) = proposal.request else { panic!("no command") };
+    let Some(WireRequest::BoundCommand(command)) = proposal.request else { panic!("no command") };
     command
 }
 
@@ -240,34 +240,15 @@ async fn commands_do_not_wait_for_a_connection_to_a_former_leader() {
     assert!(sender.is_closed());
 }
 
-/// The message of release 0.9.0, which must find no command in a bound proposal.
-#[derive(Clone, PartialEq, Message)]
-struct EarlierProposal {
-    #[prost(uint64, tag = "1")]
-    number: u64,
-    #[prost(bytes = "bytes", tag = "2")]
-    command: Bytes,
-}
-
 #[test]
-fn earlier_release_sees_only_an_unbound_command() {
-    let leadership = Leadership { term: Term::new(3), leader: LEADER };
-    for (binding, expected) in [(Binding::Unbound, "put"), (Binding::To(leadership), "")] {
-        let message = Request::Command("put".into(), binding).to_wire(7).encode_to_vec();
-        let seen = EarlierProposal::decode(message.as_slice()).unwrap();
-        assert_eq!(seen, EarlierProposal { number: 7, command: expected.into() });
-    }
-}
-
-#[test]
-fn refusal_corrects_the_binding_for_an_earlier_release_or_a_later_term() {
+fn refusal_corrects_the_binding_only_for_a_later_term_of_the_same_leader() {
     let in_term = |term| Leadership { term: Term::new(term), leader: LEADER };
     for (failure, term, leader, expected) in [
-        (ProposeFailure::NotEntered, 0, LEADER, Some(Binding::Unbound)),
-        (ProposeFailure::NotEntered, 5, LEADER, Some(Binding::To(in_term(5)))),
+        (ProposeFailure::NotEntered, 0, LEADER, None),
+        (ProposeFailure::NotEntered, 5, LEADER, Some(in_term(5))),
         (ProposeFailure::NotEntered, 5, OTHER, None),
         (ProposeFailure::NotEntered, 3, LEADER, None),
-        (ProposeFailure::TooManyRequests, 0, LEADER, None),
+        (ProposeFailure::TooManyRequests, 5, LEADER, None),
     ] {
         let result = Some(WireResult::Failure(failure.into()));
         let response = wire::Proposed { result, term, leader: leader.get(), ..Default::default() };

@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - A stream is refused only before anything has been read from it.
-//! - A bound command enters the log only in its term, and none does from a stream that its sender
+//! - A command enters the log only in its term, and none does from a stream that its sender
 //!   has closed.
 //! - Every command gets a response, unless the stream ends.
 //! - There is no timeout, because the caller decides how long it waits. At most [`PENDING_MAX`]
@@ -113,7 +113,7 @@ impl Relayed {
         }
     }
 
-    /// Tells the follower this node's term, which also shows that this release binds commands.
+    /// Tells the follower this node's term, so that it can bind its next commands to that term.
     fn name_term_in_failures(&self, reply: &mut wire::ProposeReply) {
         for response in &mut reply.proposed {
             if matches!(response.result, Some(WireResult::Failure(_))) {
@@ -129,9 +129,8 @@ impl Relayed {
         for wire::Proposal { number, request, term } in proposals {
             let term = Term::new(term);
             let appended = match request {
-                Some(WireRequest::Command(command)) => self.append(number, command, None).await,
                 Some(WireRequest::BoundCommand(command)) => {
-                    self.append(number, command, Some(term)).await
+                    self.append(number, command, term).await
                 }
                 Some(WireRequest::CloseEarlierStreams(_)) => {
                     responses.push(Box::pin(self.close_earlier_streams(number, term)).await);
@@ -146,12 +145,12 @@ impl Relayed {
         responses
     }
 
-    /// Passes a command to openraft, which appends it only in `term` if one is given.
+    /// Passes a command to openraft, which appends it only in `term`.
     async fn append(
         &mut self,
         number: u64,
         command: Bytes,
-        term: Option<Term>,
+        term: Term,
     ) -> Result<(), ProposeError> {
         let encoded = Encoded::from_log(command);
         if !self.node.may_append(self.from, &encoded).await {
@@ -162,9 +161,7 @@ impl Relayed {
 
         let waiter = Waiter::numbered(number, self.result_sender.clone());
         let mut write = self.node.raft().write(encoded).responder(waiter);
-        if let Some(term) = term
-            && !is_planted(Mutant::BoundTermIgnored)
-        {
+        if !is_planted(Mutant::BoundTermIgnored) {
             write = write.with_leader(types::leadership(term, self.node.id()));
         }
         // If openraft has stopped, it drops the waiter, which reports the failure.

@@ -1,12 +1,10 @@
 //! Tests of writes whose leader does not respond, and of the metric that counts them.
 
 use futures_util::StreamExt as _;
-use prost::Message as _;
 use tokio::task::JoinHandle;
 
 use super::*;
 use crate::InterruptedProposals;
-use crate::requests::locator::RETRY_DELAY;
 use crate::transport::{BoxStream, CallError, Method, Refused, RequestHandler, StreamMethod};
 use k3s_server_store::apply::Outcome;
 
@@ -163,26 +161,6 @@ fn without_responses(node: &Node, from: NodeId, requests: Requests) -> Responses
     Box::pin(responses.filter(|_| std::future::ready(false)))
 }
 
-/// Neither reads nor writes the fields that release 0.9.0 lacks.
-fn as_earlier_release(node: &Node, from: NodeId, requests: Requests) -> Responses {
-    let requests = requests.map(|message| {
-        let mut request = wire::ProposeRequest::decode(message?).unwrap();
-        for proposal in &mut request.proposals {
-            if !matches!(proposal.request, Some(wire::proposal::Request::Command(_))) {
-                proposal.request = None;
-            }
-            proposal.term = 0;
-        }
-        Ok(request.encode_to_vec().into())
-    });
-
-    Box::pin(node.handle_stream(from, StreamMethod::Propose, Box::pin(requests)).map(|message| {
-        let mut reply = wire::ProposeReply::decode(message?).unwrap();
-        reply.proposed.iter_mut().for_each(|proposed| proposed.term = 0);
-        Ok(reply.encode_to_vec().into())
-    }))
-}
-
 #[tokio::test(start_paused = true)]
 async fn follower_does_not_run_ahead_of_a_leader_that_stays() {
     let cluster = cluster_with_leader(without_responses).await;
@@ -194,38 +172,4 @@ async fn follower_does_not_run_ahead_of_a_leader_that_stays() {
     cluster.isolate(id(1));
     write.await.unwrap().unwrap();
     assert_eq!(interrupted(cluster.node(2)), InterruptedProposals { applied: 1, ..NONE });
-}
-
-#[tokio::test(start_paused = true)]
-async fn first_write_to_an_earlier_release_fails_at_once_if_its_stream_breaks() {
-    let cluster = cluster_with_leader(|node, from, requests| {
-        // The stream ends instead of rejecting a command, but rejects any other request.
-        let is_close = |message: &Result<Bytes, CallError>| {
-            let request = wire::ProposeRequest::decode(message.clone().unwrap()).unwrap();
-            let request = &request.proposals[0].request;
-            let is_close = matches!(request, Some(wire::proposal::Request::CloseEarlierStreams(_)));
-            std::future::ready(is_close)
-        };
-        as_earlier_release(node, from, Box::pin(requests.take(1).take_while(is_close)))
-    })
-    .await;
-
-    let result = cluster.node(2).propose(put("a", "1"), deadline(secs(1))).await;
-    assert_eq!(result, Err(ProposeError::LeaderChanged));
-}
-
-#[tokio::test(start_paused = true)]
-async fn leader_of_an_earlier_release_takes_writes_but_none_is_proposed_again() {
-    let cluster = cluster_with_leader(as_earlier_release).await;
-    let began = now();
-    write(cluster.node(2), "a", "1").await;
-    assert!(now() - began < RETRY_DELAY, "the unbound attempt was delayed");
-    assert_eq!(versions(cluster.node(2), "a").await, 1);
-
-    cluster.isolate(id(1));
-    let lost = start_write(cluster.node(2), put("a", "2")).await;
-
-    assert_eq!(lost.await.unwrap(), Err(ProposeError::LeaderChanged));
-    assert_eq!(versions(cluster.node(2), "a").await, 1);
-    assert_eq!(interrupted(cluster.node(2)), InterruptedProposals { unknown: 1, ..NONE });
 }

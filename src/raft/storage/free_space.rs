@@ -8,8 +8,8 @@
 //!
 //! # Invariants
 //!
-//! - A leader's report is valid for [`FRESH`]. Without a leader, or with a leader of an older
-//!   release that sends no report, a full card stops writes as it does in etcd.
+//! - A leader's report is valid for [`FRESH`]. Without a leader, a full card stops writes as it
+//!   does in etcd.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
