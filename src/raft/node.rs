@@ -196,7 +196,9 @@ fn raft_config(
         // Pi.
         api_channel_size: Some(4096),
         notification_channel_size: Some(4096),
-        state_machine_channel_size: Some(1024),
+        // Each commit takes a place until it is applied, and a full channel stops openraft's main
+        // loop with the heartbeats. New writes must wait for the backlog before that happens.
+        state_machine_channel_size: Some(limits::APPLY_BACKLOG_MAX + 1024),
         ..openraft::Config::default()
     }
     .validate()
@@ -641,6 +643,16 @@ impl Node {
         });
         // This completes only if Raft has already stopped.
         drop(hung.await);
+    }
+
+    /// Keeps the state machine from applying further entries until `until`, as a read from a
+    /// stalled card does. A simulation has only one thread, which a read cannot block.
+    #[cfg(any(test, feature = "testkit"))]
+    pub async fn block_state_machine(&self, until: tokio::time::Instant) {
+        let blocked =
+            self.shared.raft.with_state_machine(move |_| Box::pin(tokio::time::sleep_until(until)));
+        // This fails only if Raft has stopped.
+        drop(blocked.await);
     }
 
     /// Rewrites the store's file without its free pages. No entries are applied meanwhile, but

@@ -14,8 +14,8 @@
 //! - Only the client's own future retries, so nothing is proposed after the client has gone.
 //! - A command is forwarded at most one hop. A peer that is not the leader responds with the
 //!   leader's id.
-//! - If too many committed entries are not yet applied, the leader rejects a forwarded command
-//!   immediately. A local client waits for this node's backlog until its deadline.
+//! - While too many committed entries are not yet applied, on this node or on the leader, a command
+//!   waits until its deadline.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::AtomicBool;
@@ -138,7 +138,8 @@ fn classify_reply(reply: wire::Proposed) -> Attempt {
             Ok(ProposeFailure::NotEntered) => {
                 Attempt::NotEntered((reply.leader != 0).then(|| NodeId::new(reply.leader)))
             }
-            Ok(ProposeFailure::TooManyRequests) => Attempt::Failed(ProposeError::TooManyRequests),
+            // The command may wait for the leader's store until its deadline.
+            Ok(ProposeFailure::TooManyRequests) => Attempt::NotEntered(None),
             // `Stopped` refers to the peer and not to this node. The outcome of the command is
             // unknown.
             Ok(
@@ -165,6 +166,9 @@ const LOCAL_STALL_POLL: Duration = Duration::from_millis(10);
 fn is_delayed_by_card(barrier: Option<Duration>, waited: Duration) -> bool {
     barrier.is_some_and(|barrier| LOCAL_STALL_MAX <= barrier.max(waited))
 }
+
+/// The time without any outcome from the leader after which its store counts as stalled.
+const LEADER_STALL_MAX: Duration = Duration::from_secs(1);
 
 /// The upper limit for the timeout that a peer can set in a request.
 const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -309,7 +313,7 @@ impl Node {
             biased;
             Some(finding) = registration.finding() => {
                 if finding != Finding::NeverApplied
-                    && let Some(Attempt::Done(accepted)) = self.while_leading(leader, sending).await
+                    && let Some(Attempt::Done(accepted)) = self.while_responding(leader, sending).await
                 {
                     return Ok(Resolved::Applied(accepted.outcome));
                 }
@@ -352,8 +356,9 @@ impl Node {
     }
 
     /// Waits for the response to a command that this node has already applied, unless the leader
-    /// changes first. Clients that did not wait for a leader with a slow store would overload it.
-    async fn while_leading(
+    /// changes or its store stalls. Clients that did not wait for a leader with a slow store would
+    /// overload it, so the wait lasts as long as the outcomes of other commands keep arriving.
+    async fn while_responding(
         &self,
         leader: &Target,
         response: impl Future<Output = Attempt>,
@@ -364,6 +369,7 @@ impl Node {
             biased;
             attempt = response => Some(attempt),
             _ = status.wait_for(|now| (now.term, now.leader) != (term, Some(leader))) => None,
+            () = self.relay().no_outcome_for(LEADER_STALL_MAX) => None,
         }
     }
 
@@ -466,10 +472,10 @@ impl Node {
         }
     }
 
-    /// Waits until this node has applied nearly all committed entries. A follower with a slow card
-    /// thereby slows down its own clients. Rejecting their requests, as etcd does, would make them
-    /// fail although the cluster is healthy.
-    async fn wait_backlog(&self) -> Result<(), ProposeError> {
+    /// Waits until this node has applied nearly all committed entries. A node with a slow card
+    /// thereby slows down the clients that write through it. Rejecting their requests, as etcd
+    /// does, would make them fail although the cluster is healthy.
+    pub(crate) async fn wait_backlog(&self) -> Result<(), ProposeError> {
         let mut applied = self.counters().applied.subscribe();
         while self.check_backlog().is_err() {
             applied.changed().await.map_err(|_closed| ProposeError::Stopped)?;
@@ -477,7 +483,7 @@ impl Node {
         Ok(())
     }
 
-    pub(crate) fn check_backlog(&self) -> Result<(), ProposeError> {
+    fn check_backlog(&self) -> Result<(), ProposeError> {
         if limits::APPLY_BACKLOG_MAX < self.backlog() {
             return Err(ProposeError::TooManyRequests);
         }
@@ -546,6 +552,7 @@ mod tests {
             (refused(Refused::NotReady(text())), None),
             (refused(Refused::Busy), None),
             (refused(Refused::NotAMember), None),
+            (reply(Some(WireResult::Failure(ProposeFailure::TooManyRequests.into()))), None),
             (not_entered(0), None),
             (not_entered(9), other),
         ] {
@@ -560,8 +567,6 @@ mod tests {
         ] {
             assert_eq!(classify(response.clone()), Attempt::Unanswered, "{response:?}");
         }
-        let overloaded = reply(Some(WireResult::Failure(ProposeFailure::TooManyRequests.into())));
-        assert_eq!(classify(overloaded), Attempt::Failed(ProposeError::TooManyRequests));
     }
 
     #[test]

@@ -29,6 +29,7 @@ use futures_util::StreamExt;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::locator::Target;
@@ -109,6 +110,16 @@ fn corrected_binding(sent: Leadership, response: &wire::Proposed) -> Option<Lead
     (named.leader == sent.leader && named.term > sent.term).then_some(named)
 }
 
+/// The time at which a leader last sent the outcome of a command. Clones share their state.
+#[derive(Clone, Debug, Default)]
+struct LastOutcome(Arc<Mutex<Option<Instant>>>);
+
+impl LastOutcome {
+    fn lock(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// Forwards commands to the leader, with one lane for each target node.
 pub(crate) struct Relay {
     transport: Arc<dyn Transport>,
@@ -116,6 +127,7 @@ pub(crate) struct Relay {
     leader: watch::Receiver<Option<NodeId>>,
     lanes: Mutex<BTreeMap<NodeId, mpsc::Sender<QueuedCommand>>>,
     correction: Mutex<Option<Correction>>,
+    last_outcome: LastOutcome,
 }
 
 impl Relay {
@@ -123,7 +135,13 @@ impl Relay {
         transport: Arc<dyn Transport>,
         leader: watch::Receiver<Option<NodeId>>,
     ) -> Self {
-        Self { transport, leader, lanes: Mutex::default(), correction: Mutex::default() }
+        Self {
+            transport,
+            leader,
+            lanes: Mutex::default(),
+            correction: Mutex::default(),
+            last_outcome: LastOutcome::default(),
+        }
     }
 
     /// Returns the leadership to which a command is bound while this node's status names `assumed`.
@@ -172,6 +190,18 @@ impl Relay {
         tokio::time::sleep(DEPOSED).await;
     }
 
+    /// Completes when no outcome has arrived for `duration`, counted from this call or later.
+    pub(crate) async fn no_outcome_for(&self, duration: Duration) {
+        let mut since = Instant::now();
+        loop {
+            tokio::time::sleep_until(since + duration).await;
+            match *self.last_outcome.lock() {
+                Some(arrived) if arrived > since => since = arrived,
+                Some(_) | None => return,
+            }
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, mpsc::Sender<QueuedCommand>>> {
         self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -190,7 +220,7 @@ impl Relay {
             queued_commands,
             loading: Vec::new(),
             queue,
-            sent: Sent::default(),
+            sent: Sent { last_outcome: self.last_outcome.clone(), ..Sent::default() },
         };
         let requests = Box::pin(ReceiverStream::new(requests));
         let opening = self.transport.stream(to, StreamMethod::Propose, requests);
@@ -331,6 +361,7 @@ fn no_response(over: &CallError) -> CallError {
 struct Sent {
     last: u64,
     waiting: BTreeMap<u64, oneshot::Sender<Result<wire::Proposed, CallError>>>,
+    last_outcome: LastOutcome,
 }
 
 impl Sent {
@@ -360,6 +391,10 @@ impl Sent {
         let reply = wire::ProposeReply::decode(reply).map_err(|error| {
             interrupted(format!("cannot decode the leader's response: {error}"))
         })?;
+        if reply.proposed.iter().any(|it| matches!(it.result, Some(WireResult::Outcome(_)))) {
+            *self.last_outcome.lock() = Some(Instant::now());
+        }
+
         for proposed in reply.proposed {
             if let Some(respond) = self.waiting.remove(&proposed.number) {
                 // The caller may have given up.

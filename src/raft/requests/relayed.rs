@@ -153,6 +153,7 @@ impl Relayed {
         term: Term,
     ) -> Result<(), ProposeError> {
         let encoded = Encoded::from_log(command);
+        self.node.wait_backlog().await?;
         if !self.node.may_append(self.from, &encoded).await {
             return Err(ProposeError::NoLeader);
         }
@@ -191,7 +192,6 @@ impl Relayed {
     /// Checks that a forwarded command may enter the log. One that this release cannot decode would
     /// stop every member, so it is rejected and the sender may try another leader.
     fn admit(&self, encoded: &Encoded) -> Result<OwnedRwLockReadGuard<()>, ProposeError> {
-        self.node.check_backlog()?;
         let guard = Arc::clone(self.node.proposal_lock()).try_read_owned();
         let guard = guard.map_err(|_closed| ProposeError::NoLeader)?;
         let fits = encoded.bytes().len() as u64 <= limits::WAL_RECORD_BYTES_MAX;
@@ -243,9 +243,8 @@ fn proposed(number: u64, attempt: Attempt) -> wire::Proposed {
             ..Default::default()
         },
         Attempt::NotEntered(leader) => failed(ProposeFailure::NotEntered, leader),
-        Attempt::Failed(ProposeError::NoLeader) => failed(ProposeFailure::NotEntered, None),
-        Attempt::Failed(ProposeError::TooManyRequests) => {
-            failed(ProposeFailure::TooManyRequests, None)
+        Attempt::Failed(ProposeError::NoLeader | ProposeError::TooManyRequests) => {
+            failed(ProposeFailure::NotEntered, None)
         }
         Attempt::Failed(ProposeError::Stopped) => failed(ProposeFailure::Stopped, None),
         // This wait has no deadline, so it cannot time out.
@@ -278,10 +277,7 @@ mod tests {
             (Attempt::NotEntered(other), Attempt::NotEntered(other)),
             (Attempt::NotEntered(None), Attempt::NotEntered(None)),
             (Attempt::Failed(ProposeError::NoLeader), Attempt::NotEntered(None)),
-            (
-                Attempt::Failed(ProposeError::TooManyRequests),
-                Attempt::Failed(ProposeError::TooManyRequests),
-            ),
+            (Attempt::Failed(ProposeError::TooManyRequests), Attempt::NotEntered(None)),
             (Attempt::Unanswered, Attempt::Unanswered),
             // `Stopped` refers to the leader and not to the caller.
             (Attempt::Failed(ProposeError::Stopped), Attempt::Unanswered),

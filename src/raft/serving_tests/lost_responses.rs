@@ -1,6 +1,7 @@
 //! Tests of writes whose leader does not respond, and of the metric that counts them.
 
 use futures_util::StreamExt as _;
+use prost::Message as _;
 use tokio::task::JoinHandle;
 
 use super::*;
@@ -155,21 +156,45 @@ async fn cluster_with_leader(handler: fn(&Node, NodeId, Requests) -> Responses) 
     cluster
 }
 
-/// Appends the commands, but sends no response, like a leader whose store is busy.
+/// Appends the commands, but sends no response, like a leader whose store is stalled.
 fn without_responses(node: &Node, from: NodeId, requests: Requests) -> Responses {
     let responses = node.handle_stream(from, StreamMethod::Propose, requests);
     Box::pin(responses.filter(|_| std::future::ready(false)))
 }
 
-#[tokio::test(start_paused = true)]
-async fn follower_does_not_run_ahead_of_a_leader_that_stays() {
-    let cluster = cluster_with_leader(without_responses).await;
-    let write = start_write(cluster.node(2), put("a", "1")).await;
-    assert_eq!(versions(cluster.node(2), "a").await, 1);
-    tokio::time::sleep(secs(5)).await;
-    assert!(!write.is_finished());
+/// The time that [`with_slow_responses`] takes for each outcome.
+const TIME_PER_OUTCOME: Duration = Duration::from_millis(700);
 
-    cluster.isolate(id(1));
-    write.await.unwrap().unwrap();
+/// Sends the outcomes one by one, like a leader whose store is slow.
+fn with_slow_responses(node: &Node, from: NodeId, requests: Requests) -> Responses {
+    let responses = node.handle_stream(from, StreamMethod::Propose, requests);
+    let outcomes = responses.flat_map(|message| {
+        futures_util::stream::iter(wire::ProposeReply::decode(message.unwrap()).unwrap().proposed)
+    });
+    Box::pin(outcomes.then(|outcome| async move {
+        tokio::time::sleep(TIME_PER_OUTCOME).await;
+        Ok(wire::ProposeReply { proposed: vec![outcome] }.encode_to_vec().into())
+    }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_answers_from_its_own_log_if_the_leader_sends_no_outcome() {
+    let cluster = cluster_with_leader(without_responses).await;
+    let began = now();
+    write(cluster.node(2), "a", "1").await;
+
+    assert!((secs(1)..secs(2)).contains(&(now() - began)), "{:?}", now() - began);
+    assert_eq!(versions(cluster.node(2), "a").await, 1);
     assert_eq!(interrupted(cluster.node(2)), InterruptedProposals { applied: 1, ..NONE });
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_does_not_run_ahead_of_a_slow_leader() {
+    const WRITES: u32 = 10;
+    let cluster = cluster_with_leader(with_slow_responses).await;
+    let began = now();
+    futures_util::future::join_all((0..WRITES).map(|_| write(cluster.node(2), "a", "1"))).await;
+
+    assert!(now() - began >= WRITES * TIME_PER_OUTCOME, "{:?}", now() - began);
+    assert_eq!(interrupted(cluster.node(2)), NONE);
 }

@@ -155,3 +155,63 @@ async fn burst_during_a_stall_of_the_leaders_card_is_bounded_and_moves_to_anothe
         assert_eq!(stored(cluster.node(leader.get()), "large").unwrap().1, count);
     }
 }
+
+/// Blocks a node's state machine for `duration`, as a read from its stalled card does.
+fn block_state_machine(node: &Node, duration: Duration) {
+    let node = node.clone();
+    tokio::spawn(async move { node.block_state_machine(deadline(duration).into()).await });
+}
+
+/// Each write is committed on its own, so the commits that wait for the state machine are many.
+#[tokio::test(start_paused = true)]
+async fn stalled_store_of_the_leader_delays_no_write_through_a_follower_for_long() {
+    const WRITES: u64 = 1_500;
+    let cluster = Cluster::of(3, 5).await;
+    let term = cluster.node(1).status().term;
+    block_state_machine(cluster.node(1), secs(16));
+
+    let mut writes = JoinSet::new();
+    for number in 0..WRITES {
+        let node = cluster.node(2 + number % 2).clone();
+        writes.spawn(async move {
+            let began = now();
+            write(&node, "a", "1").await;
+            now() - began
+        });
+        tokio::time::sleep(Duration::from_millis(8)).await;
+    }
+    let longest = writes.join_all().await.into_iter().max().unwrap();
+
+    assert!(longest < secs(2), "{longest:?}");
+    assert_eq!(stored(cluster.node(1), "a"), None, "the leader has applied nothing");
+    assert_eq!(read(cluster.node(1), "a").await.unwrap().unwrap(), "1", "its reads wait");
+    assert_eq!(stored(cluster.node(1), "a").unwrap().1, i64::try_from(WRITES).unwrap());
+    assert_eq!(cluster.node(2).status().term, term, "no election");
+}
+
+#[tokio::test(start_paused = true)]
+async fn fast_clients_wait_for_a_leader_whose_backlog_is_full() {
+    const CLIENTS: u64 = 1_200;
+    const WRITES_PER_CLIENT: u64 = 7;
+    let cluster = Cluster::of(3, 5).await;
+    block_state_machine(cluster.node(1), secs(12));
+
+    let mut clients = JoinSet::new();
+    for number in 0..CLIENTS {
+        let node = cluster.node(2 + number % 2).clone();
+        clients.spawn(async move {
+            for _ in 0..WRITES_PER_CLIENT {
+                write(&node, "a", "1").await;
+            }
+        });
+    }
+    tokio::time::sleep(secs(11)).await;
+    let backlog = cluster.node(1).backlog();
+    let full = limits::APPLY_BACKLOG_MAX..=limits::APPLY_BACKLOG_MAX + CLIENTS;
+    assert!(full.contains(&backlog), "{backlog}");
+
+    clients.join_all().await;
+    read(cluster.node(1), "a").await.unwrap();
+    let versions = stored(cluster.node(1), "a").unwrap().1;
+    assert_eq!(versions, i64::try_from(CLIENTS * WRITES_PER_CLIENT).unwrap());
+}
