@@ -60,7 +60,7 @@ pub struct Api {
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) deadline: Instant,
-    /// The deadline of a write that is only waiting for a quorum's cards or for a change of leader.
+    /// The deadline of a write while a quorum responds, so that it can wait for a stalled card.
     pub(super) latest: Instant,
     pub(super) account: Account,
 }
@@ -311,7 +311,7 @@ impl Api {
         applied(self.parts.node.propose(command, deadline).await)
     }
 
-    /// Replicates a client's write. If the cards of a quorum are stalled, the write waits beyond
+    /// Replicates a client's write. While a quorum responds, the write waits beyond
     /// the normal timeout, up to the client's own deadline.
     pub(super) async fn write(&self, command: Command, call: &Call) -> Result<Applied, Status> {
         let class = command.class();

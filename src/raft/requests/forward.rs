@@ -60,8 +60,8 @@ pub(crate) enum Attempt {
     Failed(ProposeError),
 }
 
-/// A client's command while it is being proposed. Relaxed ordering is sufficient for the flags,
-/// because only one task accesses them.
+/// A client's command while it is being proposed. Relaxed ordering is sufficient for the flag,
+/// because only one task accesses it.
 struct Proposal {
     id: ProposalId,
     encoded: Encoded,
@@ -69,8 +69,6 @@ struct Proposal {
     latest: Instant,
     /// Whether the command may be in a log.
     entered: AtomicBool,
-    /// Whether a leader has lost the command.
-    was_lost: AtomicBool,
 }
 
 /// The result of an attempt, once it is known whether the command was applied.
@@ -200,8 +198,8 @@ impl Node {
         self.propose_until(command, class, deadline, deadline).await
     }
 
-    /// Proposes a command, and extends the deadline to `latest` if a quorum responds, and the
-    /// command is only waiting for its cards or for a change of leader.
+    /// Proposes a command, and extends the deadline to `latest` unless the quorum is lost by
+    /// then. The command may be waiting for a card, including this node's, or for a new leader.
     pub async fn propose_until(
         &self,
         command: Command,
@@ -216,13 +214,7 @@ impl Node {
         drop(command);
 
         let latest = latest.max(deadline);
-        let proposal = Proposal {
-            id,
-            encoded,
-            latest,
-            entered: AtomicBool::default(),
-            was_lost: AtomicBool::default(),
-        };
+        let proposal = Proposal { id, encoded, latest, entered: AtomicBool::default() };
         let result = self.propose_by(&proposal, deadline).await;
         self.counters().proposed(&result);
         result
@@ -241,19 +233,17 @@ impl Node {
         proposal: &Proposal,
         deadline: Instant,
     ) -> Result<Outcome, ProposeError> {
-        let Proposal { entered, was_lost, latest, .. } = proposal;
-        let backlog_cleared = tokio::time::timeout_at(deadline.into(), self.wait_backlog()).await;
-        backlog_cleared.unwrap_or(Err(ProposeError::TooManyRequests))?;
+        let Proposal { entered, latest, .. } = proposal;
         let mut attempts = std::pin::pin!(self.propose_until_applied(proposal));
         let mut ended = tokio::time::timeout_at(deadline.into(), &mut attempts).await;
-        let is_under_way = entered.load(Relaxed) || was_lost.load(Relaxed);
         let has_quorum = || self.watch_quorum_loss().borrow().is_none();
-        if ended.is_err() && deadline < *latest && is_under_way && has_quorum() {
+        if ended.is_err() && deadline < *latest && has_quorum() {
             ended = tokio::time::timeout_at((*latest).into(), attempts).await;
         }
         match ended {
             Ok(result) => result,
             Err(_elapsed) if entered.load(Relaxed) => Err(ProposeError::TimedOut),
+            Err(_elapsed) if self.check_backlog().is_err() => Err(ProposeError::TooManyRequests),
             Err(_elapsed) => Err(ProposeError::NoLeader),
         }
     }
@@ -272,6 +262,8 @@ impl Node {
 
     /// Retries a proposal until it is applied or fails.
     async fn propose_until_applied(&self, proposal: &Proposal) -> Result<Outcome, ProposeError> {
+        self.wait_backlog().await?;
+
         let mut locator = LeaderLocator::new(self.watch_status());
         loop {
             let resolved = match locator.target() {
@@ -317,7 +309,7 @@ impl Node {
                 {
                     return Ok(Resolved::Applied(accepted.outcome));
                 }
-                return Ok(self.resolve(proposal, finding));
+                return Ok(self.resolve(finding));
             }
             attempt = &mut sending => attempt,
         };
@@ -333,7 +325,7 @@ impl Node {
             Attempt::Unanswered => {
                 // The rare case must not enlarge the future of every write.
                 let finding = Box::pin(self.wait_for_finding(registration, binding)).await?;
-                Ok(self.resolve(proposal, finding))
+                Ok(self.resolve(finding))
             }
         }
     }
@@ -374,14 +366,11 @@ impl Node {
     }
 
     /// Counts and accepts the finding for a proposal that has lost its leader or its response.
-    fn resolve(&self, proposal: &Proposal, finding: Finding) -> Resolved {
+    fn resolve(&self, finding: Finding) -> Resolved {
         self.counters().interrupted(&finding);
         match finding {
             Finding::Applied(outcome) => Resolved::Applied(outcome),
-            Finding::NeverApplied => {
-                proposal.was_lost.store(true, Relaxed);
-                Resolved::NotApplied(None)
-            }
+            Finding::NeverApplied => Resolved::NotApplied(None),
         }
     }
 

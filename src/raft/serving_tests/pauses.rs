@@ -215,3 +215,63 @@ async fn fast_clients_wait_for_a_leader_whose_backlog_is_full() {
     let versions = stored(cluster.node(1), "a").unwrap().1;
     assert_eq!(versions, i64::try_from(CLIENTS * WRITES_PER_CLIENT).unwrap());
 }
+
+/// Writes with the deadlines of a client that allows as much time as Kubernetes does.
+async fn write_patiently(node: &Node, command: Command) -> Result<(), ProposeError> {
+    let (first, latest) = (deadline(secs(15)), deadline(limits::WRITE_WAIT_MAX));
+    node.propose_until(command, Class::Urgent, first, latest).await.map(drop)
+}
+
+/// The follower cannot store its new vote, so its status keeps naming the former leader.
+#[tokio::test(start_paused = true)]
+async fn write_waits_for_its_own_card_during_a_change_of_leader() {
+    const WRITES: i64 = 40;
+    let cluster = Cluster::of(3, 5).await;
+    cluster.hang(id(2), true);
+    let stall_ends = deadline(limits::CARD_PAUSE_MAX);
+    tokio::time::sleep(secs(1)).await;
+    cluster.node(1).transfer_leader(id(3), deadline(secs(10))).await.unwrap();
+
+    let mut writes = JoinSet::new();
+    for _ in 0..WRITES {
+        let node = cluster.node(2).clone();
+        writes.spawn(async move { write_patiently(&node, put("a", "1")).await });
+        tokio::time::sleep(Duration::from_millis(130)).await;
+    }
+    tokio::time::sleep_until(stall_ends.into()).await;
+    cluster.hang(id(2), false);
+
+    for result in writes.join_all().await {
+        assert_eq!(result, Ok(()));
+    }
+    read(cluster.node(3), "a").await.unwrap();
+    assert_eq!(stored(cluster.node(3), "a").unwrap().1, WRITES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_waits_for_the_backlog_of_a_stalled_store_beyond_its_first_deadline() {
+    let cluster = Cluster::of(3, 5).await;
+    block_state_machine(cluster.node(2), limits::CARD_PAUSE_MAX);
+    let mut writes = JoinSet::new();
+    for _ in 0..=limits::APPLY_BACKLOG_MAX {
+        let node = cluster.node(1).clone();
+        writes.spawn(async move { write(&node, "other", "").await });
+    }
+    writes.join_all().await;
+    tokio::time::sleep(secs(1)).await;
+    assert!(cluster.node(2).backlog() > limits::APPLY_BACKLOG_MAX);
+
+    assert_eq!(write_patiently(cluster.node(2), put("a", "1")).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_that_enters_no_log_fails_at_its_first_deadline_without_a_quorum() {
+    let cluster = Cluster::of(3, 5).await;
+    cluster.network.leave(id(1));
+    cluster.network.leave(id(3));
+    cluster.isolate(id(2));
+
+    let began = now();
+    let result = write_patiently(cluster.node(2), put("a", "1")).await;
+    assert_eq!((result, (now() - began).as_secs()), (Err(ProposeError::NoLeader), 15));
+}
