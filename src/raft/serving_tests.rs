@@ -2,6 +2,7 @@
 //! an in-memory network. This file contains the test cluster, and each submodule tests one subject.
 
 mod fences;
+mod leader_calls;
 mod leaders;
 mod lost_responses;
 mod members;

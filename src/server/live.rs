@@ -80,7 +80,6 @@ impl LiveNode {
     ) -> etcd::ApiParts {
         let node = &self.node;
         let boards = self.boards.clone();
-        let transport = Arc::clone(&checked.transport);
         let config = config.clone();
         etcd::ApiParts {
             node: node.clone(),
@@ -88,7 +87,7 @@ impl LiveNode {
             leases: Arc::clone(&self.leases),
             env: env.clone(),
             membership: Arc::new(NodeMembership(node.clone())),
-            leader_leases: Some(Arc::new(LeasesOfLeader { node: node.clone(), transport })),
+            leader_leases: Some(Arc::new(LeasesOfLeader { node: node.clone() })),
             backup: self.backups.source().for_clients(),
             backups: Arc::new(self.backups.clone()),
             boards: Arc::new(move || boards::reply(&boards)),

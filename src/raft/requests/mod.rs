@@ -4,10 +4,11 @@
 //! the stream that carries commands, `relayed` is the leader's end, and `outcome` encodes the
 //! results. `lost_response` finds the result without the leader's response, for which the leader
 //! keeps a `stream_order`. `backpressure` delays commands for the leader's card. `read` confirms
-//! the index at which a read is linearizable.
+//! the index at which a read is linearizable. `leader_call` sends any other request to the leader.
 
 mod backpressure;
 pub(crate) mod forward;
+mod leader_call;
 pub(crate) mod locator;
 mod lost_response;
 pub(crate) mod outcome;

@@ -1,7 +1,6 @@
 //! Forwards lease requests from the member that a client is connected to, to the leader. Only the
 //! leader knows the remaining time of a lease.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -18,12 +17,11 @@ use k3s_server_base::proto::node::lease_request::Request;
 use k3s_server_base::proto::node::{LeaseReply, LeaseRequest, RpcError};
 use k3s_server_base::types::{LeaseId, NodeId};
 use k3s_server_raft::Node;
-use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
+use k3s_server_raft::transport::{CallError, Method, Refused};
 
 /// Sends lease requests to the leader.
 pub(crate) struct LeasesOfLeader {
     pub(crate) node: Node,
-    pub(crate) transport: Arc<dyn Transport>,
 }
 
 impl LeasesOfLeader {
@@ -40,9 +38,10 @@ impl LeasesOfLeader {
         let request = LeaseRequest { request: Some(request) }.encode_to_vec();
         let left = deadline.saturating_duration_since(self.node.env().clock.now());
         let response = self
-            .transport
-            .call(leader, Method::Lease, request.into(), left.min(PEER_TIMEOUT))
+            .node
+            .call_leader(leader, Method::Lease, request.into(), left.min(PEER_TIMEOUT))
             .await
+            .ok_or(EtcdError::LeaderChanged)?
             .map_err(|error| status_of(&error))?;
         match LeaseReply::decode(response).ok().and_then(|response| response.reply) {
             Some(Reply::Error(error)) => {
