@@ -40,6 +40,7 @@ mod requests;
 pub mod runtime;
 mod stats;
 mod types;
+mod write_slots;
 
 #[cfg(any(test, feature = "testkit"))]
 pub mod test_network;
@@ -65,6 +66,7 @@ pub use quorum::{QuorumNumbers, majority};
 pub use stats::{InterruptedProposals, NodeStats, SnapshotProgress};
 pub use storage::reconcile::reconcile;
 pub use types::{member_from_wire, wire_member};
+pub use write_slots::{SMALL_WRITES_MAX, WriteSlot};
 
 /// The reason why a proposal has no outcome. Only `NoLeader` and `TooManyRequests` guarantee that
 /// the command was not applied, and never will be.

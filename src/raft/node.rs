@@ -40,6 +40,7 @@ use super::storage::state_machine::{Raft, StateMachine};
 use super::storage::stored;
 use super::transport::{BoxStream, Refused, Transport};
 use super::types::{self, StoredMembership, TypeConfig};
+use super::write_slots::{WriteSlot, WriteSlots};
 use super::{Member, Role, Status, StoreObserver};
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::limits;
@@ -125,6 +126,7 @@ pub(crate) struct Shared {
     /// Forwards the writes of this node's clients to the leader.
     relay: Relay,
     own_proposals: OwnProposals,
+    write_slots: WriteSlots,
     stream_order: StreamOrder,
     follower_activity: FollowerActivity,
     deliveries: Deliveries,
@@ -328,6 +330,7 @@ impl Node {
             mark,
             relay: Relay::new(Arc::clone(&transport), channels.leader),
             own_proposals,
+            write_slots: WriteSlots::new(),
             stream_order: StreamOrder::default(),
             follower_activity,
             deliveries,
@@ -497,6 +500,12 @@ impl Node {
 
     pub(crate) fn own_proposals(&self) -> &OwnProposals {
         &self.shared.own_proposals
+    }
+
+    /// Admits a client's write with a request of this size. Returns `None` if it is small, and
+    /// too many small writes are waiting already.
+    pub fn admit_write(&self, request_bytes: usize) -> Option<WriteSlot> {
+        self.shared.write_slots.take(request_bytes)
     }
 
     pub(crate) fn stream_order(&self) -> &StreamOrder {

@@ -8,6 +8,7 @@ mod lost_responses;
 mod members;
 mod pauses;
 mod reads;
+mod waiting_writes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -286,4 +287,10 @@ async fn longest_gap(cluster: &Cluster, through: NodeId, during: Duration) -> Du
 fn of_kubernetes() -> Command {
     let compare = vec![pb::Compare { key: "/registry/a".into(), ..Default::default() }];
     Command::Txn(pb::TxnRequest { compare, ..Default::default() })
+}
+
+/// Blocks a node's state machine for `duration`, as a read from its stalled card does.
+fn block_state_machine(node: &Node, duration: Duration) {
+    let node = node.clone();
+    tokio::spawn(async move { node.block_state_machine(deadline(duration).into()).await });
 }

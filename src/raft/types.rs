@@ -15,6 +15,7 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Member;
+use super::write_slots::WriteSlot;
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::types::{LogId, LogIndex, NodeId, Term, Vote};
 use k3s_server_store::apply::Outcome;
@@ -66,8 +67,8 @@ pub(crate) type NumberedResult<T> = (u64, Option<T>);
 /// caller has been cancelled.
 #[derive(Debug)]
 pub enum Waiter<T> {
-    /// A channel for one proposal.
-    Alone(oneshot::Sender<T>),
+    /// A channel for one proposal, and the slot that stays taken until openraft is done with it.
+    Alone(oneshot::Sender<T>, WriteSlot),
     /// A channel shared by many proposals, which are identified by number.
     Numbered(Numbered<T>),
 }
@@ -105,7 +106,7 @@ impl<T> Drop for Numbered<T> {
 impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for Waiter<T> {
     fn on_complete(self, outcome: T) {
         match self {
-            Self::Alone(waiter) => drop(waiter.send(outcome)),
+            Self::Alone(waiter, _slot) => drop(waiter.send(outcome)),
             Self::Numbered(mut waiter) => waiter.notify(Some(outcome)),
         }
     }

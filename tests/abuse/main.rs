@@ -29,3 +29,4 @@ mod load;
 mod memory;
 mod requests;
 mod stopping;
+mod waiting_writes;

@@ -21,7 +21,7 @@ use k3s_server_base::limits;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::Revision;
 use k3s_server_raft as raft;
-use k3s_server_raft::ReadBarrier;
+use k3s_server_raft::{ReadBarrier, WriteSlot};
 use k3s_server_store::apply::{Outcome, QueryError, Refusal, Reply};
 use k3s_server_store::command::{Class, Command};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
@@ -311,12 +311,27 @@ impl Api {
         applied(self.parts.node.propose(command, deadline).await)
     }
 
+    /// Admits a client's write, or refuses it at once if too many small writes are waiting. This
+    /// must precede every wait of the call.
+    pub(super) fn admit_write(
+        &self,
+        request: &impl prost::Message,
+    ) -> Result<WriteSlot, EtcdError> {
+        self.parts.node.admit_write(request.encoded_len()).ok_or(EtcdError::TooManyRequests)
+    }
+
     /// Replicates a client's write. While a quorum responds, the write waits beyond
     /// the normal timeout, up to the client's own deadline.
-    pub(super) async fn write(&self, command: Command, call: &Call) -> Result<Applied, Status> {
+    pub(super) async fn write(
+        &self,
+        command: Command,
+        slot: WriteSlot,
+        call: &Call,
+    ) -> Result<Applied, Status> {
         let class = command.class();
         note_batching(class);
-        applied(self.parts.node.propose_until(command, class, call.deadline, call.latest).await)
+        let node = &self.parts.node;
+        applied(node.propose_until(command, class, slot, call.deadline, call.latest).await)
     }
 
     /// Confirms with a quorum that a local read will see every acknowledged write.

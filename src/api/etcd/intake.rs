@@ -5,7 +5,8 @@
 //! reserved for its whole length, which its first five bytes specify.
 //!
 //! `budget` limits the memory of responses. `raft` limits the entries that are committed but not
-//! applied, by delaying proposals above [`limits::APPLY_BACKLOG_MAX`].
+//! applied, by delaying proposals above [`limits::APPLY_BACKLOG_MAX`]. It also limits the number of
+//! small writes, which reserve nothing here, to [`k3s_server_raft::SMALL_WRITES_MAX`].
 //!
 //! # Structure
 //!

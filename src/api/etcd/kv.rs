@@ -163,11 +163,12 @@ impl Api {
         request: pb::PutRequest,
         call: &Call,
     ) -> Result<MeteredResponse<pb::PutResponse>, Status> {
+        let slot = self.admit_write(&request)?;
         self.check_quota(&request).await?;
         validate::put(&request)?;
         validate::size(&request, self.settings().request_bytes_max)?;
         let permit = self.reserve_for_response(Previous::of_put(&request), call).await?.permit;
-        match self.write(Command::Put(request), call).await? {
+        match self.write(Command::Put(request), slot, call).await? {
             (Reply::Put(mut response), revision) => {
                 response.header = self.header_at(revision);
                 Ok(MeteredResponse { payload: response, permit })
@@ -190,12 +191,13 @@ impl Api {
         mut request: pb::DeleteRangeRequest,
         call: &Call,
     ) -> Result<AnySize<pb::DeleteRangeResponse>, Status> {
+        let slot = self.admit_write(&request)?;
         validate::delete_range(&request)?;
         validate::size(&request, self.settings().request_bytes_max)?;
         let reserved = self.reserve_for_response(Previous::of_delete(&request), call).await?;
         let large = reserved.is_too_large.then(|| request.clone());
         request.prev_kv &= large.is_none();
-        let (reply, revision) = self.write(Command::DeleteRange(request), call).await?;
+        let (reply, revision) = self.write(Command::DeleteRange(request), slot, call).await?;
         let Reply::DeleteRange(mut payload) = reply else { return Err(wrong_reply(&reply)) };
         payload.header = self.header_at(revision);
         let Some(request) = large else {
@@ -219,11 +221,13 @@ impl Api {
         request: pb::TxnRequest,
         call: &Call,
     ) -> Result<AnySize<pb::TxnResponse>, Status> {
-        self.check_quota(&request).await?;
-        validate::txn(&request, self.settings().txn_ops_max)?;
         if apply::is_read_only(&request) {
             return self.read_txn(request, call).await;
         }
+
+        let slot = self.admit_write(&request)?;
+        self.check_quota(&request).await?;
+        validate::txn(&request, self.settings().txn_ops_max)?;
         validate::size(&request, self.settings().request_bytes_max)?;
         let reserved = self.reserve_for_response(Previous::of_txn(&request), call).await?;
         let (proposed, large) = if reserved.is_too_large {
@@ -231,7 +235,7 @@ impl Api {
         } else {
             (request, None)
         };
-        let (reply, revision) = self.write(Command::Txn(proposed), call).await?;
+        let (reply, revision) = self.write(Command::Txn(proposed), slot, call).await?;
         let Reply::Txn(mut payload) = reply else { return Err(wrong_reply(&reply)) };
         payload.header = self.header_at(revision);
         let Some(request) = large else {
@@ -247,6 +251,7 @@ impl Api {
         request: pb::TxnRequest,
         call: &Call,
     ) -> Result<AnySize<pb::TxnResponse>, Status> {
+        validate::txn(&request, self.settings().txn_ops_max)?;
         let serializable = validate::is_serializable(&request);
         let freshness = self.freshness(serializable, call.deadline).await?;
         let request = Arc::new(request);

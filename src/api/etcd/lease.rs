@@ -48,12 +48,13 @@ impl Api {
         mut request: pb::LeaseGrantRequest,
         call: &Call,
     ) -> Result<pb::LeaseGrantResponse, Status> {
+        let slot = self.admit_write(&request)?;
         self.check_quota(&request).await?;
         if request.id == 0 {
             request.id = lease_id_from(self.parts().env.entropy.next_u64()).get();
         }
         request.ttl = validate::ttl(request.ttl)?;
-        match self.write(Command::LeaseGrant(request), call).await? {
+        match self.write(Command::LeaseGrant(request), slot, call).await? {
             (Reply::LeaseGrant(mut response), revision) => {
                 response.header = self.header_at(revision);
                 Ok(response)
@@ -67,7 +68,8 @@ impl Api {
         request: pb::LeaseRevokeRequest,
         call: &Call,
     ) -> Result<pb::LeaseRevokeResponse, Status> {
-        match self.write(Command::LeaseRevoke(request), call).await? {
+        let slot = self.admit_write(&request)?;
+        match self.write(Command::LeaseRevoke(request), slot, call).await? {
             (Reply::LeaseRevoke(mut response), revision) => {
                 response.header = self.header_at(revision);
                 Ok(response)

@@ -30,6 +30,7 @@ use super::outcome;
 use crate::own_proposals::{Finding, Leadership};
 use crate::transport::{CallError, Refused};
 use crate::types::{self, Waiter, Written};
+use crate::write_slots::WriteSlot;
 use crate::{Node, ProposeError, fence};
 use k3s_server_base::limits;
 use k3s_server_base::mutants::{Mutant, is_planted};
@@ -65,6 +66,7 @@ pub(crate) enum Attempt {
 struct Proposal {
     id: ProposalId,
     encoded: Encoded,
+    slot: WriteSlot,
     /// The time after which the command is not sent again.
     latest: Instant,
     /// Whether the command may be in a log.
@@ -195,7 +197,7 @@ impl Node {
         class: Class,
         deadline: Instant,
     ) -> Result<Outcome, ProposeError> {
-        self.propose_until(command, class, deadline, deadline).await
+        self.propose_until(command, class, WriteSlot::UNCOUNTED, deadline, deadline).await
     }
 
     /// Proposes a command, and extends the deadline to `latest` unless the quorum is lost by
@@ -204,6 +206,7 @@ impl Node {
         &self,
         command: Command,
         class: Class,
+        slot: WriteSlot,
         deadline: Instant,
         latest: Instant,
     ) -> Result<Outcome, ProposeError> {
@@ -214,8 +217,11 @@ impl Node {
         drop(command);
 
         let latest = latest.max(deadline);
-        let proposal = Proposal { id, encoded, latest, entered: AtomicBool::default() };
+        let proposal = Proposal { id, encoded, slot, latest, entered: AtomicBool::default() };
         let result = self.propose_by(&proposal, deadline).await;
+        if result.is_ok() {
+            proposal.slot.release();
+        }
         self.counters().proposed(&result);
         result
     }
@@ -300,7 +306,7 @@ impl Node {
         };
 
         proposal.entered.store(true, Relaxed);
-        let mut sending = std::pin::pin!(self.send_to(leader, binding, &proposal.encoded));
+        let mut sending = std::pin::pin!(self.send_to(leader, binding, proposal));
         let attempt = tokio::select! {
             biased;
             Some(finding) = registration.finding() => {
@@ -330,10 +336,12 @@ impl Node {
         }
     }
 
-    async fn send_to(&self, leader: &Target, binding: Leadership, encoded: &Encoded) -> Attempt {
+    async fn send_to(&self, leader: &Target, binding: Leadership, proposal: &Proposal) -> Attempt {
+        let Proposal { encoded, slot, .. } = proposal;
         if leader.id != self.id() {
             let command = encoded.bytes().clone();
-            let attempt = classify(self.relay().send_command(leader, binding, command).await);
+            let attempt =
+                classify(self.relay().send_command(leader, binding, command, slot.clone()).await);
             let has_new_binding = || self.relay().binding(leader.leadership()) != binding;
             if attempt == Attempt::NotEntered(None) && has_new_binding() {
                 // Naming the leader makes the next attempt start at once.
@@ -344,7 +352,7 @@ impl Node {
         if !self.may_append(self.id(), encoded).await {
             return Attempt::NotEntered(None);
         }
-        self.append_locally(encoded, Some(leader.leadership().term)).await
+        self.append_locally(encoded, Some(leader.leadership().term), slot.clone()).await
     }
 
     /// Waits for the response to a command that this node has already applied, unless the leader
@@ -408,7 +416,7 @@ impl Node {
     ) -> Result<Accepted, ProposeError> {
         loop {
             *entered = true;
-            let attempt = self.append_locally(encoded, term).await;
+            let attempt = self.append_locally(encoded, term, WriteSlot::UNCOUNTED).await;
             match attempt {
                 Attempt::Done(accepted) => return Ok(accepted),
                 Attempt::Unanswered => return Err(ProposeError::LeaderChanged),
@@ -440,10 +448,15 @@ impl Node {
     }
 
     /// Makes one attempt to append a command to this node's own log.
-    async fn append_locally(&self, encoded: &Encoded, term: Option<Term>) -> Attempt {
+    async fn append_locally(
+        &self,
+        encoded: &Encoded,
+        term: Option<Term>,
+        slot: WriteSlot,
+    ) -> Attempt {
         let Ok(_inside) = self.proposal_lock().try_read() else { return Attempt::NotEntered(None) };
         let (waiter, response) = oneshot::channel();
-        let mut write = self.raft().write(encoded.clone()).responder(Waiter::Alone(waiter));
+        let mut write = self.raft().write(encoded.clone()).responder(Waiter::Alone(waiter, slot));
         if let Some(term) = term {
             write = write.with_leader(types::leadership(term, self.id()));
         }

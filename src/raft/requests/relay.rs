@@ -36,6 +36,7 @@ use super::locator::Target;
 use crate::Member;
 use crate::own_proposals::Leadership;
 use crate::transport::{BoxStream, CallError, StreamMethod, Transport};
+use crate::write_slots::WriteSlot;
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::proto::node::ProposeFailure;
 use k3s_server_base::proto::node::proposal::Request as WireRequest;
@@ -57,15 +58,22 @@ const DEPOSED: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
     /// A command that the leader may append only in this term.
-    Command(Bytes, Term),
+    Command(Bytes, Term, WriteSlot),
     /// The request that the leader of this term appends nothing more from earlier streams.
     CloseEarlierStreams(Term),
 }
 
 impl Request {
+    fn slot(&self) -> WriteSlot {
+        match self {
+            Self::Command(.., slot) => slot.clone(),
+            Self::CloseEarlierStreams(_) => WriteSlot::UNCOUNTED,
+        }
+    }
+
     fn to_wire(&self, number: u64) -> wire::Proposal {
         let (request, term) = match self {
-            Self::Command(command, term) => (WireRequest::BoundCommand(command.clone()), *term),
+            Self::Command(command, term, _) => (WireRequest::BoundCommand(command.clone()), *term),
             Self::CloseEarlierStreams(term) => {
                 (WireRequest::CloseEarlierStreams(wire::Nothing {}), *term)
             }
@@ -85,7 +93,7 @@ struct QueuedCommand {
 impl QueuedCommand {
     fn bytes(&self) -> usize {
         match self.command.upgrade().as_deref() {
-            Some(Request::Command(command, _)) => command.len(),
+            Some(Request::Command(command, ..)) => command.len(),
             Some(Request::CloseEarlierStreams(_)) | None => 0,
         }
     }
@@ -158,8 +166,9 @@ impl Relay {
         leader: &Target,
         binding: Leadership,
         command: Bytes,
+        slot: WriteSlot,
     ) -> Result<wire::Proposed, CallError> {
-        let response = self.send(leader, Request::Command(command, binding.term)).await?;
+        let response = self.send(leader, Request::Command(command, binding.term, slot)).await?;
         if let Some(binding) = corrected_binding(binding, &response) {
             let correction = Correction { assumed: leader.leadership(), binding };
             *self.correction.lock().unwrap_or_else(PoisonError::into_inner) = Some(correction);
@@ -356,11 +365,17 @@ fn no_response(over: &CallError) -> CallError {
     }
 }
 
+/// A command that the leader has not responded to. Its caller may have given up.
+struct SentCommand {
+    respond: oneshot::Sender<Result<wire::Proposed, CallError>>,
+    _slot: WriteSlot,
+}
+
 /// The callers that are waiting for the outcomes of sent commands, by command number.
 #[derive(Default)]
 struct Sent {
     last: u64,
-    waiting: BTreeMap<u64, oneshot::Sender<Result<wire::Proposed, CallError>>>,
+    waiting: BTreeMap<u64, SentCommand>,
     last_outcome: LastOutcome,
 }
 
@@ -376,7 +391,7 @@ impl Sent {
             // A command whose caller has given up by now need not be sent.
             let command = command.upgrade()?;
             self.last += 1;
-            self.waiting.insert(self.last, respond);
+            self.waiting.insert(self.last, SentCommand { respond, _slot: command.slot() });
             Some(command.to_wire(self.last))
         });
         let request = wire::ProposeRequest { proposals: proposals.collect() };
@@ -396,7 +411,7 @@ impl Sent {
         }
 
         for proposed in reply.proposed {
-            if let Some(respond) = self.waiting.remove(&proposed.number) {
+            if let Some(SentCommand { respond, .. }) = self.waiting.remove(&proposed.number) {
                 // The caller may have given up.
                 respond.send(Ok(proposed)).ok();
             }
@@ -407,7 +422,7 @@ impl Sent {
     /// Fails all waiting callers after the stream has ended.
     fn lose(&mut self, over: &CallError) {
         let why = no_response(over);
-        for (_, respond) in std::mem::take(&mut self.waiting) {
+        for SentCommand { respond, .. } in std::mem::take(&mut self.waiting).into_values() {
             respond.send(Err(why.clone())).ok();
         }
     }

@@ -77,7 +77,7 @@ impl Fixture {
 }
 
 fn request(command: &'static str) -> Request {
-    Request::Command(Bytes::from_static(command.as_bytes()), Term::new(3))
+    Request::Command(Bytes::from_static(command.as_bytes()), Term::new(3), WriteSlot::UNCOUNTED)
 }
 
 fn command_of(proposal: wire::Proposal) -> Bytes {

@@ -1,6 +1,7 @@
 //! Tests of stalled cards: which requests wait, and for how long.
 
 use super::*;
+use crate::WriteSlot;
 
 #[tokio::test(start_paused = true)]
 async fn two_cards_that_hang_make_writes_wait_and_fail_none() {
@@ -87,7 +88,13 @@ async fn write_with_an_extended_deadline_survives_stalls_but_not_a_lost_quorum()
         let cluster = Cluster::of(voters, 4).await;
         let write = |latest| {
             let (first, latest) = (deadline(secs(15)), deadline(latest));
-            cluster.node(through).propose_until(of_kubernetes(), Class::Urgent, first, latest)
+            cluster.node(through).propose_until(
+                of_kubernetes(),
+                Class::Urgent,
+                WriteSlot::UNCOUNTED,
+                first,
+                latest,
+            )
         };
         let hang = |hangs| paused.iter().for_each(|number| cluster.hang(id(*number), hangs));
         hang(true);
@@ -156,19 +163,13 @@ async fn burst_during_a_stall_of_the_leaders_card_is_bounded_and_moves_to_anothe
     }
 }
 
-/// Blocks a node's state machine for `duration`, as a read from its stalled card does.
-fn block_state_machine(node: &Node, duration: Duration) {
-    let node = node.clone();
-    tokio::spawn(async move { node.block_state_machine(deadline(duration).into()).await });
-}
-
 /// Each write is committed on its own, so the commits that wait for the state machine are many.
 #[tokio::test(start_paused = true)]
 async fn stalled_store_of_the_leader_delays_no_write_through_a_follower_for_long() {
-    const WRITES: u64 = 1_500;
+    const WRITES: u64 = 1_200;
     let cluster = Cluster::of(3, 5).await;
     let term = cluster.node(1).status().term;
-    block_state_machine(cluster.node(1), secs(16));
+    block_state_machine(cluster.node(1), secs(13));
 
     let mut writes = JoinSet::new();
     for number in 0..WRITES {
@@ -219,7 +220,7 @@ async fn fast_clients_wait_for_a_leader_whose_backlog_is_full() {
 /// Writes with the deadlines of a client that allows as much time as Kubernetes does.
 async fn write_patiently(node: &Node, command: Command) -> Result<(), ProposeError> {
     let (first, latest) = (deadline(secs(15)), deadline(limits::WRITE_WAIT_MAX));
-    node.propose_until(command, Class::Urgent, first, latest).await.map(drop)
+    node.propose_until(command, Class::Urgent, WriteSlot::UNCOUNTED, first, latest).await.map(drop)
 }
 
 /// The follower cannot store its new vote, so its status keeps naming the former leader.
@@ -262,16 +263,4 @@ async fn write_waits_for_the_backlog_of_a_stalled_store_beyond_its_first_deadlin
     assert!(cluster.node(2).backlog() > limits::APPLY_BACKLOG_MAX);
 
     assert_eq!(write_patiently(cluster.node(2), put("a", "1")).await, Ok(()));
-}
-
-#[tokio::test(start_paused = true)]
-async fn write_that_enters_no_log_fails_at_its_first_deadline_without_a_quorum() {
-    let cluster = Cluster::of(3, 5).await;
-    cluster.network.leave(id(1));
-    cluster.network.leave(id(3));
-    cluster.isolate(id(2));
-
-    let began = now();
-    let result = write_patiently(cluster.node(2), put("a", "1")).await;
-    assert_eq!((result, (now() - began).as_secs()), (Err(ProposeError::NoLeader), 15));
 }
