@@ -24,6 +24,7 @@ use k3s_server::wal::format::{BLOCK, SlotHeader, decode_frame};
 use k3s_server::wal::{LogRecord, inspect};
 
 use crate::log_model::{EntrySummary, LogModel, rank};
+use crate::page_cache::{CachedFile, PageCache};
 
 /// A callback that receives the records of each frame that has become durable, and the resulting
 /// log. The card is locked during the call, so the callback must not access the card.
@@ -35,6 +36,7 @@ pub(crate) struct Card {
     disk: FaultDisk,
     log: Arc<Mutex<Log>>,
     speed: Arc<Mutex<Speed>>,
+    pub(crate) page_cache: PageCache,
     on_durable: OnDurable,
     /// The number of restarts of the disk. A restart invalidates all earlier mounts.
     generation: Arc<Mutex<u64>>,
@@ -85,6 +87,7 @@ impl Card {
                 typical,
                 stalled_until: tokio::time::Instant::now(),
             })),
+            page_cache: PageCache::default(),
             on_durable,
             generation: Arc::default(),
         };
@@ -112,7 +115,7 @@ impl Card {
         lock(&self.speed).typical = typical;
     }
 
-    /// Blocks all fsyncs for `duration`.
+    /// Blocks all fsyncs, and the reads of the state that miss the page cache, for `duration`.
     pub(crate) fn stall(&self, duration: Duration) {
         let until = tokio::time::Instant::now() + duration;
         let mut speed = lock(&self.speed);
@@ -367,6 +370,12 @@ impl Mounted {
 impl Disk for Mounted {
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn DiskFile>> {
         let file = self.disk()?.open(path, how)?;
+        if path.ends_with("state.redb") {
+            let speed = Arc::clone(&self.card.speed);
+            let stalled_until = Box::new(move || lock(&speed).stalled_until);
+            let cache = self.card.page_cache.clone();
+            return Ok(Arc::new(CachedFile { file, cache, stalled_until }));
+        }
         if path.extension().is_none_or(|extension| extension != "wal") {
             return Ok(file);
         }

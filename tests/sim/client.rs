@@ -154,7 +154,8 @@ pub(crate) async fn renew_once(
     write_one(live, history, key(1), tag).await
 }
 
-async fn write_one(
+/// Writes the unique value `tag` to `key`, records the call and returns its result.
+pub(crate) async fn write_one(
     live: &NodeHandle,
     history: &History,
     key: Bytes,

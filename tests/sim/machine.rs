@@ -499,6 +499,7 @@ impl Machine {
         }
         let mut failure = node.failure();
         let checked_node = node.clone();
+        let _blocking = self.card.page_cache.block_on_misses(node.clone());
         let settle = tokio::spawn(self.clone().announce_start(who, env, identity, node));
         let outdated = async {
             match running_check {

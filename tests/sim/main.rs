@@ -34,6 +34,7 @@ mod nemesis;
 mod network;
 mod operator;
 mod oracle;
+mod page_cache;
 mod panics;
 mod partition;
 mod run;

@@ -5,6 +5,7 @@
 
 mod address;
 mod card;
+mod cold_state;
 mod failed_writes;
 mod first_start;
 mod leader;
@@ -82,6 +83,7 @@ pub(crate) const NAMES: &[&str] = &[
     "a_leader_of_3_that_is_switched_off_is_replaced_soon",
     "a_leader_of_5_that_is_switched_off_is_replaced_soon",
     "an_idle_leader_spares_its_card_and_keeps_no_renewal_waiting",
+    "a_leader_that_reads_from_its_stalled_card_delays_no_follower",
     "a_log_forgets_only_what_the_state_has",
     "a_bit_that_flips_in_a_log_is_noticed",
     "openraft_1796_a_later_term_with_a_shorter_log_does_not_stop_elections",
@@ -179,6 +181,7 @@ async fn scenario(name: String, world: World) {
         "a_leader_of_3_that_is_switched_off_is_replaced_soon" => scene.leader_switched_off(3).await,
         "a_leader_of_5_that_is_switched_off_is_replaced_soon" => scene.leader_switched_off(5).await,
         "an_idle_leader_spares_its_card_and_keeps_no_renewal_waiting" => scene.renewals().await,
+        "a_leader_that_reads_from_its_stalled_card_delays_no_follower" => scene.cold_state().await,
         "a_log_forgets_only_what_the_state_has" => scene.purge().await,
         "a_bit_that_flips_in_a_log_is_noticed" => scene.flip_bit().await,
         "openraft_1796_a_later_term_with_a_shorter_log_does_not_stop_elections" => {
