@@ -493,6 +493,7 @@ async fn alone(
             Work::Upkeep => upkeep::measure(&mut cluster).await,
             Work::PowerCut => power_cut::measure(&mut cluster).await,
             Work::ColdStall => cold_stall::measure(&mut cluster).await,
+            Work::ColdStallWrites => cold_stall::measure_writes(&mut cluster).await,
             _ => restart(&mut cluster).await,
         };
         let measures = measures.map_err(|e| format!("{} {}: {e}", case.name, subject.name))?;

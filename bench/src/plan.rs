@@ -66,6 +66,9 @@ pub enum Work {
     PowerCut,
     /// 500 uncached reads while the leader's card stalls. Needs a new cluster.
     ColdStall,
+    /// Writes through the followers while the leader reads from its stalled card. Needs a new
+    /// cluster.
+    ColdStallWrites,
 }
 
 impl Work {
@@ -85,6 +88,7 @@ impl Work {
                 | Self::Upkeep
                 | Self::PowerCut
                 | Self::ColdStall
+                | Self::ColdStallWrites
         )
     }
 }
@@ -117,6 +121,7 @@ impl fmt::Display for Work {
             Self::Restart => write!(f, "restart"),
             Self::PowerCut => write!(f, "power-cut"),
             Self::ColdStall => write!(f, "cold-stall"),
+            Self::ColdStallWrites => write!(f, "cold-stall-writes"),
             Self::Upkeep => write!(f, "upkeep"),
         }
     }
@@ -167,6 +172,7 @@ pub fn everything() -> Vec<Group> {
         Work::Restart,
         Work::PowerCut,
         Work::ColdStall,
+        Work::ColdStallWrites,
     ]);
     let busy = CLIENTS[2..].iter().map(|clients| Work::Put { clients: *clients, size: 256 });
     let busy: Vec<Work> = busy.collect();

@@ -45,6 +45,8 @@ const TARGETS: &[Target] = &[
     Target("typical-a1/1/power-cut", "ours", "lost", AtMost(0.0)),
     Target("typical-a1/3/power-cut", "ours", "lost", AtMost(0.0)),
     Target("typical-a1/3/cold-stall", "ours", "elections", AtMost(0.0)),
+    Target("typical-a1/3/cold-stall-writes", "ours", "failed", AtMost(0.0)),
+    Target("typical-a1/3/cold-stall-writes", "ours", "max_ms", AtMost(2_000.0)),
     Target("typical-a1/3/leader-kill", "ours", "gap_ms", AtMost(500.0)),
     Target("typical-a1/3/roll", "ours", "others_gap_ms", AtMost(200.0)),
     Target("typical-a1/3/roll", "ours", "own_gap_ms", AtMost(2_000.0)),
