@@ -294,6 +294,11 @@ impl Counters {
         Proposal(self)
     }
 
+    /// Returns the number of this node's proposals that are waiting for their results.
+    pub(crate) fn pending_proposals(&self) -> u64 {
+        self.proposals_pending.load(Relaxed)
+    }
+
     /// Records what became of a proposal that lost its leader or its response.
     pub(crate) fn interrupted(&self, finding: &Finding) {
         let counter = match finding {

@@ -284,7 +284,7 @@ impl Node {
             };
 
             proposal.entered.store(false, Relaxed);
-            if !locator.missed(named).await {
+            if !locator.missed_among(self.counters().pending_proposals(), named).await {
                 return Err(ProposeError::Stopped);
             }
             // After a freeze of this process, a timeout polls its future once more.

@@ -14,6 +14,10 @@ use k3s_server_base::types::{NodeId, Term};
 /// sooner.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The number of waiting requests for which the delay grows by another [`RETRY_DELAY`]. Thousands
+/// of them would otherwise use the whole processor for their retries while there is no quorum.
+const REQUESTS_PER_DELAY: u64 = 1_000;
+
 /// A reference to a member in a shared list. It avoids cloning the member for every write.
 #[derive(Debug)]
 pub(crate) struct Target {
@@ -66,12 +70,19 @@ impl LeaderLocator {
     /// Handles a node that did not take the request and may have named a leader. Waits until a
     /// retry makes sense, and returns false if this node is stopping.
     pub(crate) async fn missed(&mut self, named: Option<NodeId>) -> bool {
+        self.missed_among(1, named).await
+    }
+
+    /// Works like [`Self::missed`], for one of `waiting` requests that may all be retrying.
+    pub(crate) async fn missed_among(&mut self, waiting: u64, named: Option<NodeId>) -> bool {
         let must_wait = self.named.is_some() || named.is_none();
         self.named = if must_wait { None } else { named };
         if !must_wait {
             return true;
         }
-        let changed = tokio::time::timeout(RETRY_DELAY, self.status.changed()).await;
+
+        let factor = u32::try_from(1 + waiting / REQUESTS_PER_DELAY).unwrap_or(u32::MAX);
+        let changed = tokio::time::timeout(RETRY_DELAY * factor, self.status.changed()).await;
         !matches!(changed, Ok(Err(_closed)))
     }
 }
@@ -93,6 +104,22 @@ mod tests {
         assert_eq!(tried(Some(2)), Some(NodeId::new(2)));
         assert_eq!(tried(Some(77)), Some(NodeId::new(1)), "not a member");
         assert!(target(&Status::default(), None).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn thousands_of_requests_retry_less_often_unless_the_status_changes() {
+        let (status, watched) = watch::channel(Status::default());
+        let mut locator = LeaderLocator::new(watched);
+        for (waiting, delay) in [(600, RETRY_DELAY), (5_000, 6 * RETRY_DELAY)] {
+            let start = tokio::time::Instant::now();
+            assert!(locator.missed_among(waiting, None).await);
+            assert_eq!(start.elapsed(), delay);
+        }
+
+        let start = tokio::time::Instant::now();
+        status.send_replace(Status::default());
+        assert!(locator.missed_among(5_000, None).await);
+        assert_eq!(start.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
