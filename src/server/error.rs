@@ -229,11 +229,7 @@ impl RunError {
             )),
             Self::Restore(error) => error.fix(),
             Self::ResetRefused(refused) => refused.fix().map(str::to_owned),
-            Self::Incompatible(_) => Some(
-                "install a release on this server that is compatible with the other \
-                     servers; upgrade one server at a time"
-                    .to_owned(),
-            ),
+            Self::Incompatible(_) => EventId::Incompatible.remedy().map(str::to_owned),
             Self::Start(_)
             | Self::Store(_)
             | Self::Names(_)

@@ -21,6 +21,7 @@ use k3s_server_base::backoff::Backoff;
 use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::systemd::{StartupPhase, StopReason, extend_while_moving};
+use k3s_server_base::versions::INCOMPATIBLE_FIX;
 use k3s_server_cluster::listen::ListenError;
 use k3s_server_data::data_dir::replaced::DirectoryWatch;
 use k3s_server_data::recovery::instance_end::AfterInstance;
@@ -269,7 +270,7 @@ fn refusal_of(error: &RunError) -> Option<Refusal> {
     }
 
     let RunError::Incompatible(detail) = error else { return None };
-    let fix = "install the cluster's release of k3s-server on that board".to_owned();
+    let fix = INCOMPATIBLE_FIX.to_owned();
     Some(Refusal { reason: detail.clone(), fix, ..Refusal::default() })
 }
 

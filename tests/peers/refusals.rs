@@ -10,6 +10,7 @@ use k3s_server::peers::{CallMetadata, PeerStatus};
 use k3s_server::pki::validity::{LEAF_LIFE, RELEASED};
 use k3s_server::raft::transport::{CallError, Method, Refused, StreamMethod, Transport};
 use k3s_server::testkit::ManualClock;
+use k3s_server::versions::OLDEST_PEER;
 
 use crate::node::{CALL_TIMEOUT, CLUSTER, Cluster, Node, id};
 
@@ -84,6 +85,42 @@ async fn incompatible_release_is_refused_before_any_call() {
         assert!(to.echo.calls.lock().unwrap().is_empty());
         assert!(to.echo.callers.lock().unwrap().is_empty());
     }
+}
+
+#[tokio::test]
+async fn release_below_the_oldest_peer_is_refused_whichever_node_calls() {
+    let cluster = Cluster::new();
+    let current = cluster.node(1).await;
+    let old = node_of_release(&cluster, 2, "0.9.0").await;
+
+    for (from, to) in [(&current, &old), (&old, &current)] {
+        let error = from.peers.call(&to.member(), Method::Hello, Bytes::new(), CALL_TIMEOUT).await;
+        let Err(CallError::Refused(Refused::Incompatible(reason))) = error else {
+            panic!("{error:?}")
+        };
+        assert!(reason.contains("0.9.0") && reason.contains(env!("CARGO_PKG_VERSION")), "{reason}");
+        assert!(to.echo.calls.lock().unwrap().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn oldest_peer_is_accepted_whichever_node_calls() {
+    let cluster = Cluster::new();
+    let current = cluster.node(1).await;
+    let oldest = node_of_release(&cluster, 2, &OLDEST_PEER.to_string()).await;
+
+    for (from, to) in [(&current, &oldest), (&oldest, &current)] {
+        from.peers.call(&to.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await.unwrap();
+    }
+}
+
+async fn node_of_release(cluster: &Cluster, number: u64, release: &str) -> Node {
+    let call_metadata = CallMetadata {
+        release: release.to_owned(),
+        ..CallMetadata::new(CLUSTER, 1, &*cluster.env.entropy)
+    };
+    let pki = cluster.pki(number).await;
+    Node::start_as(pki, &cluster.env, LOOPBACK.parse().unwrap(), call_metadata).await
 }
 
 #[tokio::test]

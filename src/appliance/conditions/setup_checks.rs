@@ -9,6 +9,7 @@ use crate::node_failure::NodesSeen;
 use crate::rollout::RolloutBoard;
 use crate::workers::{RefusedWorkers, name_taken_fix};
 use k3s_server_base::timings::Timings;
+use k3s_server_base::versions::OLDEST_PEER;
 use k3s_server_k3s::existing_config::conflicts;
 use k3s_server_k3s::worker::token_kind::WITH_AGENT_TOKEN;
 
@@ -90,7 +91,8 @@ fn not_reporting(node: &str) -> Finding {
     let sentence =
         format!("The worker {name} runs pods but is not registered, so upgrades skip it");
     let fix = format!(
-        "`k3s-server status` on that board shows the cause and its fix\nor, if you have left the board \
+        "`k3s-server status` on that board shows the cause and its fix\nor, if that board has a \
+         release before {OLDEST_PEER}, install the servers' package on it\nor, if you have left the board \
          out of a token rotation, switch it off, and run `kubectl delete node {name}`"
     );
     let grace_period = Timings::of_process().pause(FIRST_REPORT_TIMEOUT);

@@ -27,6 +27,7 @@ use crate::rollout::record::job::BoardState;
 use k3s_server_base::env::{Env, kept_file, small_file};
 use k3s_server_base::limits::{HOST_TIMEOUT, ROUND_TRIP_MAX};
 use k3s_server_base::timings::Timings;
+use k3s_server_base::versions::INCOMPATIBLE_FIX;
 use k3s_server_cluster::join::worker_session::{WorkerRequestError, WorkerSession};
 use k3s_server_cluster::peers::names;
 use k3s_server_cluster::token::Token;
@@ -111,6 +112,8 @@ struct Worker<'a> {
     token_problem: Option<LinkProblem>,
     /// Whether the last report has failed because no server's name could be resolved.
     is_unresolved: bool,
+    /// Whether the last report has met a server whose release is incompatible with this one.
+    is_incompatible: bool,
     has_agent_token: bool,
     volumes_after: Instant,
 }
@@ -280,6 +283,7 @@ impl<'a> Worker<'a> {
             name_problem: None,
             token_problem: None,
             is_unresolved: false,
+            is_incompatible: false,
             has_agent_token: token_kind::has_agent_token(config),
             volumes_after: env.clock.now(),
         }
@@ -287,6 +291,12 @@ impl<'a> Worker<'a> {
 
     /// Returns the problem to show for a report that has failed.
     fn problem(&self, why: &str) -> LinkProblem {
+        if self.is_incompatible {
+            return LinkProblem {
+                fix: INCOMPATIBLE_FIX.to_owned(),
+                ..LinkProblem::unreachable(why)
+            };
+        }
         if self.is_unresolved
             && let Some(url) = self.config.named_servers().first()
         {
@@ -367,6 +377,7 @@ impl<'a> Worker<'a> {
             if self.known.servers.is_empty() { FIRST_LOOKUP_TIMEOUT } else { HOST_TIMEOUT };
 
         self.is_unresolved = false;
+        self.is_incompatible = false;
         let mut failures = Vec::new();
         for (host, port) in self.server_endpoints() {
             let found = names::addresses(&host, port);
@@ -410,7 +421,9 @@ impl<'a> Worker<'a> {
         // A frozen server still accepts the connection, and TLS takes one or two round trips.
         let limit = HOST_TIMEOUT + 2 * ROUND_TRIP_MAX;
         let opened = tokio::time::timeout(limit, WorkerSession::open(self.env, address));
-        let session = opened.await.map_err(|_| "the connection timed out")?.map_err(text)?;
+        let opened = opened.await.map_err(|_| "the connection timed out")?;
+        self.is_incompatible |= opened.as_ref().is_err_and(WorkerRequestError::is_incompatible);
+        let session = opened.map_err(text)?;
         if self.has_agent_token {
             self.return_key(&session).await?;
             return Ok(WorkerResponse::default());

@@ -42,7 +42,7 @@ async fn send(config: &Config, env: &Env, message: &[u8]) -> Option<()> {
     for url in urls {
         let attempt = async {
             for address in names::addresses(url.host(), url.join_port()).await.ok()? {
-                if let Ok(session) = WorkerSession::open(env, address).await {
+                if let Ok(session) = WorkerSession::open_to_any_release(env, address).await {
                     return session.prove(env, &token.password, message.to_vec().into()).await.ok();
                 }
             }

@@ -19,13 +19,15 @@ use std::fmt;
 
 use tracing::Level;
 
+use crate::versions::INCOMPATIBLE_FIX;
+
 /// The fix for a card that is failing. Its backups and volumes may exist nowhere else.
 pub const FAILING_CARD_REMEDY: &str = "save the backups and the volumes from that card, and replace it; \
     see \"Replace a failing card\" in /usr/share/doc/k3s-server/docs/troubleshooting.md";
 
 /// Declares the events, each with a name, an id, a level and an optional suggested fix.
 macro_rules! events {
-    ($($(#[$doc:meta])* $name:ident = $id:literal, $level:ident $(, $remedy:literal)?;)+) => {
+    ($($(#[$doc:meta])* $name:ident = $id:literal, $level:ident $(, $remedy:expr)?;)+) => {
         /// The stable name of a log event.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum EventId {
@@ -59,7 +61,7 @@ macro_rules! events {
         }
     };
     (@remedy) => { None };
-    (@remedy $remedy:literal) => { Some($remedy) };
+    (@remedy $remedy:expr) => { Some($remedy) };
 }
 
 events! {
@@ -284,8 +286,7 @@ events! {
     AutoUpgradeSkipped = 0x9263d5679a8994cf22f85a21e0ba794f, WARN,
         "fix the problem that the message names; the upgrade is retried in the next window, or run `k3s-server upgrade` to upgrade now";
     /// The other members run a release that is incompatible with this one.
-    Incompatible = 0x2fd8b947ad137a10b6aeb8acfaa38676, ERROR,
-        "upgrade the server with the older release; to upgrade a cluster, upgrade one server at a time";
+    Incompatible = 0x2fd8b947ad137a10b6aeb8acfaa38676, ERROR, INCOMPATIBLE_FIX;
 }
 
 impl fmt::Display for EventId {

@@ -202,12 +202,46 @@ impl LogLimiter {
     }
 }
 
+/// The addresses that have caused a log message within the last [`Self::INTERVAL`].
+#[derive(Debug, Default)]
+pub struct RecentCallers(BTreeMap<IpAddr, Instant>);
+
+impl RecentCallers {
+    const INTERVAL: Duration = Duration::from_secs(600);
+    const ADDRESSES_MAX: usize = 64;
+
+    /// Returns whether `address` is among the recent callers, and adds it otherwise.
+    pub fn is_repeated(&mut self, now: Instant, address: IpAddr) -> bool {
+        self.0.retain(|_, added| now.saturating_duration_since(*added) < Self::INTERVAL);
+        if self.0.contains_key(&address) {
+            return true;
+        }
+
+        if self.0.len() < Self::ADDRESSES_MAX {
+            self.0.insert(address, now);
+        }
+        false
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn address(last: u8) -> IpAddr {
         IpAddr::from([192, 168, 1, last])
+    }
+
+    #[test]
+    fn caller_is_logged_again_after_ten_minutes() {
+        let start = Instant::now();
+        let mut callers = RecentCallers::default();
+        for (seconds, caller, is_repeated) in
+            [(0, 1, false), (5, 1, true), (5, 2, false), (599, 1, true), (600, 1, false)]
+        {
+            let now = start + Duration::from_secs(seconds);
+            assert_eq!(callers.is_repeated(now, address(caller)), is_repeated, "{seconds} s");
+        }
     }
 
     #[test]

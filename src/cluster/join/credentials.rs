@@ -43,6 +43,12 @@ impl JoinGrant for OwnCredentials {
         })
     }
 
+    fn has_cluster(&self) -> bool {
+        let flags = self.store.read().ok().and_then(|view| apply::flags(&view).ok());
+        // A store that cannot be read does not count as empty.
+        flags.is_none_or(|flags| flags.is_some())
+    }
+
     fn record_discovery(&self, former: PreviousMember) {
         if former.discovery.cluster != self.cluster {
             self.peer_records.note_former(former);

@@ -205,7 +205,7 @@ pub enum JoinError {
         /// The configured `server` URL.
         server: String,
     },
-    /// The two releases share no protocol version or data format.
+    /// One release is too old for the other, or they share no protocol version or data format.
     #[error("{server} runs a release that is incompatible with this one ({}): {found}", versions::own().name)]
     Incompatible {
         /// The configured `server` URL.
@@ -266,7 +266,8 @@ impl JoinError {
             Self::WrongPassword { .. } | Self::NotConfirmed { .. } => {
                 "copy the whole line from the file `token` in the data directory of a server of the cluster"
             }
-            Self::Incompatible { .. } | Self::InvalidResponse { .. } => {
+            Self::Incompatible { .. } => versions::INCOMPATIBLE_FIX,
+            Self::InvalidResponse { .. } => {
                 "install the release that the cluster runs, join, and then upgrade all servers \
                  one at a time"
             }
@@ -539,23 +540,37 @@ impl Enrolment {
             return Err(impostor(found));
         }
 
-        let theirs = reply.wire_version_min..=reply.wire_version_max;
-        let ours = &versions::own().wire;
-        if versions::common(ours, &theirs).is_none() {
-            let theirs = versions::format_range(&theirs);
-            let ours = versions::format_range(ours);
-            let found = format!(
-                "release {} supports {theirs}, but this release supports {ours}",
-                quoted(&reply.release)
-            );
-            return Err(JoinError::Incompatible { server: self.server(), found });
-        }
-
+        self.check_versions(&reply)?;
         Ok(ServerIntroduction {
             hash,
             cluster: identity.cluster,
             authority_pem: reply.authority_pem,
         })
+    }
+
+    /// Checks that this release works with the server's.
+    fn check_versions(&self, reply: &IntroduceReply) -> Result<(), JoinError> {
+        let incompatible = |found: String| JoinError::Incompatible { server: self.server(), found };
+
+        // A new card of any release must hear a discovery request, or it would bootstrap a second
+        // cluster. Its join is refused afterwards.
+        if self.discovery.is_none()
+            && let Err(too_old) = versions::own().check_peer(&reply.release)
+        {
+            return Err(incompatible(too_old.to_string()));
+        }
+
+        let theirs = reply.wire_version_min..=reply.wire_version_max;
+        let ours = &versions::own().wire;
+        if versions::common(ours, &theirs).is_none() {
+            let theirs = versions::format_range(&theirs);
+            let ours = versions::format_range(ours);
+            return Err(incompatible(format!(
+                "release {} supports {theirs}, but this release supports {ours}",
+                quoted(&reply.release)
+            )));
+        }
+        Ok(())
     }
 
     /// Runs the key exchange, in which both sides prove that they know the password, and decrypts

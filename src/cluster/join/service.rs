@@ -19,7 +19,7 @@ use prost::Message;
 use thiserror::Error;
 use tonic::{Code, Request, Response, Status};
 
-use super::attempts::{Attempts, LogLimiter, RateLimited, SessionId};
+use super::attempts::{Attempts, LogLimiter, RateLimited, RecentCallers, SessionId};
 use super::pake::{self, Confirmed, ExchangeContext, MESSAGE_BYTES, PakeError, Session};
 use crate::pki::{Caller, ChannelBinding, NO_CLUSTER};
 use crate::start_check::discovery_request::{DiscoveryRequest, PreviousMember};
@@ -48,6 +48,11 @@ pub trait JoinGrant: Send + Sync + 'static {
     /// Returns the state that a server without a cluster sends instead of credentials.
     fn waiting(&self) -> Option<WaitingServer> {
         None
+    }
+
+    /// Returns whether this server has finished bootstrapping or joining a cluster.
+    fn has_cluster(&self) -> bool {
+        self.waiting().is_none()
     }
 
     /// Records a discovery request from a cluster member that has proved that it knows the token.
@@ -89,7 +94,7 @@ pub enum JoinRefused {
     /// The joiner's password differs from the cluster's.
     #[error("the token's password does not match this cluster's")]
     WrongPassword,
-    /// The two releases share no protocol version or data format.
+    /// The caller's release is too old, or shares no protocol version or data format with this one.
     #[error("incompatible: {0}")]
     Incompatible(String),
     /// This server cannot provide the credentials yet.
@@ -130,13 +135,17 @@ struct Exchange {
 struct State {
     attempts: Attempts<Exchange>,
     log_limiter: LogLimiter,
+    incompatible: RecentCallers,
 }
 
 impl JoinService {
     /// Creates the service. It receives requests once [`Self::service`] is served.
     pub fn new(env: &Env, cluster_info: JoinServiceState, grant: Arc<dyn JoinGrant>) -> Self {
-        let state =
-            State { attempts: Attempts::new(env.clock.now()), log_limiter: LogLimiter::default() };
+        let state = State {
+            attempts: Attempts::new(env.clock.now()),
+            log_limiter: LogLimiter::default(),
+            incompatible: RecentCallers::default(),
+        };
         let authority = AuthorityHash::of(&cluster_info.authority_pem);
         Self { env: env.clone(), cluster_info, authority, grant, state: Mutex::new(state) }
     }
@@ -160,6 +169,14 @@ impl JoinService {
 
     fn introduction(&self, request: &IntroduceRequest) -> Result<IntroduceReply, JoinRefused> {
         let own = versions::own();
+        // A new card must hear the discovery request of any release, or it would bootstrap a second
+        // cluster. It has no credentials to give away.
+        if let Err(too_old) = own.check_peer(&request.release)
+            && self.grant.has_cluster()
+        {
+            return Err(JoinRefused::Incompatible(too_old.to_string()));
+        }
+
         let theirs = request.wire_version_min..=request.wire_version_max;
         // The release name comes from an unauthenticated caller and is logged, so sanitize it.
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || ".-".contains(*c);
@@ -278,6 +295,16 @@ impl JoinService {
         self.log_rejection_of("an attempt to join", caller, refused)
     }
 
+    /// Logs an incompatible release. A refused worker calls every few seconds until it is upgraded,
+    /// which must not fill the journal.
+    fn log_incompatible(&self, caller: &JoinCaller, refused: &JoinRefused) {
+        let is_repeated =
+            self.state().incompatible.is_repeated(self.env.clock.now(), caller.address);
+        if !is_repeated {
+            self.log_rejection_of("a request", caller, refused.clone());
+        }
+    }
+
     fn log_rejection_of(
         &self,
         what: &str,
@@ -342,7 +369,7 @@ impl Join for JoinService {
         }
         let introduced = self.introduction(request.get_ref());
         if let (Err(refused), Ok(join_caller)) = (&introduced, join_caller(&request)) {
-            self.log_rejection(&join_caller, refused.clone());
+            self.log_incompatible(&join_caller, refused);
         }
         Ok(Response::new(introduced?))
     }

@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use thiserror::Error;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::pake::{ExchangeContext, Joiner, PakeError};
 use super::service::{JoinService, join_caller};
@@ -26,7 +26,7 @@ use k3s_server_base::proto::node::join_client::JoinClient;
 use k3s_server_base::proto::node::visits_client::VisitsClient;
 use k3s_server_base::proto::node::visits_server::{Visits, VisitsServer};
 use k3s_server_base::proto::node::{BeginRequest, IntroduceRequest, VisitReply, VisitRequest};
-use k3s_server_base::versions;
+use k3s_server_base::versions::{self, PeerTooOld};
 
 /// The maximum size of a request. A legitimate one has a few hundred bytes, and during
 /// `poweroff` another 130 for each board.
@@ -102,6 +102,21 @@ pub enum WorkerRequestError {
     /// The key exchange failed, for example because the server has a different password.
     #[error(transparent)]
     Exchange(#[from] PakeError),
+    /// The server's release is too old for this worker's.
+    #[error(transparent)]
+    ServerTooOld(#[from] PeerTooOld),
+}
+
+impl WorkerRequestError {
+    /// Returns whether [`WorkerSession::open`] has failed because either side refuses the other's
+    /// release.
+    pub fn is_incompatible(&self) -> bool {
+        match self {
+            Self::ServerTooOld(_) => true,
+            Self::Refused(status) => status.code() == Code::FailedPrecondition,
+            Self::Connect(_) | Self::Impostor(_) | Self::Exchange(_) => false,
+        }
+    }
 }
 
 /// A worker's connection to a server whose certificate was issued by the CA [`Self::authority`].
@@ -109,12 +124,25 @@ pub enum WorkerRequestError {
 pub struct WorkerSession {
     channel: Channel,
     context: ExchangeContext,
+    /// The name of the server's release.
+    release: String,
 }
 
 impl WorkerSession {
     /// Connects to a server, and verifies that its certificate was issued by the CA that it
-    /// presents.
+    /// presents, and that its release is not too old.
     pub async fn open(env: &Env, address: SocketAddr) -> Result<Self, WorkerRequestError> {
+        let session = Self::open_to_any_release(env, address).await?;
+        versions::own().check_peer(&session.release)?;
+        Ok(session)
+    }
+
+    /// Connects like [`Self::open`], but also to a server that is too old, so that a server which
+    /// exits for that reason can tell its cluster.
+    pub async fn open_to_any_release(
+        env: &Env,
+        address: SocketAddr,
+    ) -> Result<Self, WorkerRequestError> {
         let connection = peers::join::connect(address).await?;
         let own = versions::own();
         let request = IntroduceRequest {
@@ -134,7 +162,7 @@ impl WorkerSession {
             cluster: identity.cluster,
             exporter: *connection.binding.bytes(),
         };
-        Ok(Self { channel: connection.channel, context })
+        Ok(Self { channel: connection.channel, context, release: reply.release })
     }
 
     /// Returns the hash of the server's CA. Compare it with the known hash before passing a secret

@@ -57,13 +57,17 @@ impl CallMetadata {
         }
     }
 
-    /// Checks that the peer with the metadata `theirs` is in the same cluster, and returns the
-    /// newest protocol version that both support.
+    /// Checks that the peer with the metadata `theirs` is in the same cluster and is not too old,
+    /// and returns the newest protocol version that both support.
     pub fn check(&self, theirs: &Self) -> Result<u32, Refused> {
         if self.cluster != theirs.cluster {
             let text = format!("found {}, expected {}", theirs.cluster, self.cluster);
             return Err(Refused::WrongCluster(text));
         }
+        if let Err(too_old) = versions::own().check_peer(&theirs.release) {
+            return Err(Refused::Incompatible(too_old.to_string()));
+        }
+
         versions::common(&self.wire, &theirs.wire).ok_or_else(|| {
             Refused::Incompatible(format!(
                 "release {} supports {}, but release {} supports {}",
@@ -168,8 +172,8 @@ mod tests {
     #[test]
     fn metadata_round_trips_through_headers() {
         let mut headers = MetadataMap::new();
-        call_metadata(1..=2, "0.1.0").write(&mut headers);
-        assert_eq!(CallMetadata::read(&headers), Ok(call_metadata(1..=2, "0.1.0")));
+        call_metadata(1..=2, "1.0.0").write(&mut headers);
+        assert_eq!(CallMetadata::read(&headers), Ok(call_metadata(1..=2, "1.0.0")));
     }
 
     #[test]
@@ -182,7 +186,7 @@ mod tests {
             (EPOCH, "18446744073709551616"),
         ] {
             let mut headers = MetadataMap::new();
-            call_metadata(1..=1, "0.1.0").write(&mut headers);
+            call_metadata(1..=1, "1.0.0").write(&mut headers);
             let expected =
                 Err(Refused::Malformed(format!("the header `{name}` is missing or invalid")));
             headers.insert(name, bent.parse().unwrap());
@@ -218,15 +222,15 @@ mod tests {
     #[test]
     fn a_refusal_names_both_releases_and_their_versions() {
         let error =
-            call_metadata(1..=1, "0.1.0").check(&call_metadata(2..=3, "0.9.0")).unwrap_err();
+            call_metadata(1..=1, "1.0.0").check(&call_metadata(2..=3, "9.0.0")).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "incompatible versions: release 0.9.0 supports versions 2 to 3, but release 0.1.0 \
+            "incompatible versions: release 9.0.0 supports versions 2 to 3, but release 1.0.0 \
              supports version 1"
         );
         let foreign =
-            CallMetadata { cluster: ClusterId::new(0xc2), ..call_metadata(1..=1, "0.1.0") };
-        let error = call_metadata(1..=1, "0.1.0").check(&foreign).unwrap_err();
+            CallMetadata { cluster: ClusterId::new(0xc2), ..call_metadata(1..=1, "1.0.0") };
+        let error = call_metadata(1..=1, "1.0.0").check(&foreign).unwrap_err();
         assert_eq!(error.to_string(), "another cluster: found c2, expected c1");
     }
 }

@@ -104,9 +104,8 @@ mod tests {
         Token::parse(text).unwrap().password
     }
 
-    fn node(id: u64, release: &str, reason: &str) -> (NodeId, NodeRecord) {
+    fn node(id: u64, reason: &str) -> (NodeId, NodeRecord) {
         let record = NodeRecord {
-            release: release.to_owned(),
             retired: !reason.is_empty(),
             retired_reason: reason.to_owned(),
             ..NodeRecord::default()
@@ -116,12 +115,12 @@ mod tests {
 
     fn identify(caller: NodeId, proof: Option<&CommandProof>) -> Requester {
         let callers = KnownCallers::of(&[
-            node(2, "0.10.0", ""),
-            node(3, "0.6.0", ""),
-            node(4, "0.6.0", RetirementReason::Removed.as_str()),
-            node(5, "0.7.0", "replaced by pi-5 (a)"),
-            node(6, "0.6.0", "the cluster was reset to pi-1 (1) alone"),
-            node(7, "0.7.0", RetirementReason::Resyncing.as_str()),
+            node(2, ""),
+            node(3, ""),
+            node(4, RetirementReason::Removed.as_str()),
+            node(5, "replaced by pi-5 (a)"),
+            node(6, "the cluster was reset to pi-1 (1) alone"),
+            node(7, RetirementReason::Resyncing.as_str()),
         ]);
         callers.identify(caller, proof, SERVER, &password(CURRENT))
     }
@@ -148,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn command_without_a_proof_is_no_operator_whatever_its_release() {
+    fn command_without_a_proof_is_no_operator() {
         for (caller, expected) in [
             (2, CertificateHolder),
             (3, CertificateHolder),

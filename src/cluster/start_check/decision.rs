@@ -90,11 +90,12 @@ pub struct PeerResponse {
     pub last: Option<LogId>,
     /// The difference between this node's critical flags and those that the peer has recorded.
     pub flags_differ: Option<String>,
-    /// The message versions that the peer reads, or `None` if it refused this node's versions.
+    /// The message versions that the peer reads, or `None` if either node refused the other's
+    /// release.
     pub wire_versions: Option<RangeInclusive<u32>>,
     /// The cluster's data format, as far as the peer knows.
     pub format: u32,
-    /// The name of the peer's release.
+    /// The name of the peer's release or, without `wire_versions`, the reason for the refusal.
     pub release: String,
     /// The leader that the peer follows and has recently had contact with, unless that is the peer
     /// itself.
@@ -520,7 +521,7 @@ fn describe_versions(own: &LocalState, response: &PeerResponse) -> String {
             versions::format_range(theirs),
             versions::format_range(&own.wire_versions)
         ),
-        None => format!("the peer rejected this release: {}", response.release),
+        None => response.release.clone(),
     }
 }
 

@@ -47,7 +47,7 @@ fn response() -> PeerResponse {
         last: Some(id(3, 2, 100)),
         wire_versions: Some(1..=1),
         format: 1,
-        release: "0.2.0".to_owned(),
+        release: "1.0.0".to_owned(),
         ..PeerResponse::default()
     }
 }

@@ -32,6 +32,7 @@ mod lost_files;
 mod membership;
 mod messages;
 mod moved_directory;
+mod old_boards;
 mod one_file;
 mod outages;
 mod outside;

@@ -55,7 +55,7 @@ fn rolling_upgrade_can_be_undone_until_the_last_server() {
     old.release = None;
     let output = old.refused();
     assert_logged(&output, Code("data-format-too-new"));
-    assert_mentions(&output, &["0.2.0-pretended"]);
+    assert_mentions(&output, &["98.0.0-pretended"]);
     old.release = Some("next");
     old.up();
     load.wait_for_writes(50);
@@ -122,7 +122,7 @@ fn release_without_a_common_wire_version_is_refused() {
     far.stop();
     far.release = Some("far");
     let output = far.refused();
-    let both = ["0.9.0-pretended", RELEASE];
+    let both = ["99.0.0-pretended", RELEASE];
     let names_both = |log: &str| entries(log).iter().any(|entry| contains_all(entry, &both));
     assert_logged(&output, Code("incompatible-release"));
     assert!(names_both(&output), "{output}");

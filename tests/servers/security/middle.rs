@@ -201,7 +201,7 @@ impl Join for Impostor {
             cluster: self.pki.identity(pki::CertificateRole::Peer).cluster.get(),
             wire_version_min: 1,
             wire_version_max: 1,
-            release: "0.1.0".to_owned(),
+            release: env!("CARGO_PKG_VERSION").to_owned(),
         }))
     }
 

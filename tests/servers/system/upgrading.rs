@@ -1,6 +1,7 @@
 //! Tests of rolling upgrades, by hand and with `upgrade`.
 
 mod k3s;
+mod old_boards;
 mod packages;
 pub mod repository;
 

@@ -16,11 +16,11 @@ use crate::system::rollouts::{
 use crate::system::scenario::CONFIG;
 
 /// Returns the version and state of the package `app`.
-fn installed(host: &Host) -> String {
+pub(super) fn installed(host: &Host) -> String {
     host.command(&["dpkg-query", "-Wf", "${Version} ${db:Status-Status}", "app"]).1
 }
 
-fn install_first(hosts: &[Host]) {
+pub(super) fn install_first(hosts: &[Host]) {
     for host in hosts {
         host.write("/root/first.deb", package("app", 1, &[]));
         host.run(&["dpkg", "--install", "/root/first.deb"]);
