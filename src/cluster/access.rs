@@ -149,7 +149,6 @@ impl Request {
             probe: _,
             format: _,
             ask_back: _,
-            yield_to: _,
         } = hello;
 
         let changes_reservation = !restores.is_empty() || *reserves || *releases;

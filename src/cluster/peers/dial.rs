@@ -50,8 +50,8 @@ pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 
-/// The header by which the response to a greeting offers raw streams. Earlier releases do not send
-/// it.
+/// The header by which the response to a greeting offers raw streams. This release does not read
+/// it, but 0.10.0 opens no raw stream without it. Remove it when `OLDEST_PEER` passes 0.10.0.
 pub(super) const RAW_STREAM_OFFER: &str = "k3s-duct";
 
 /// Opens a TCP connection and completes the TLS handshake. The caller must apply a timeout.
@@ -217,7 +217,6 @@ pub(super) struct Link {
     pub(super) version: u32,
     /// The incarnation of the process at the other end.
     pub(super) incarnation: u64,
-    pub(super) offers_raw_streams: bool,
     _connected: Connected,
 }
 
@@ -260,7 +259,6 @@ struct Greeted {
     version: u32,
     /// The incarnation of the process at the other end.
     incarnation: u64,
-    offers_raw_streams: bool,
 }
 
 /// Exchanges call metadata with the peer, checks its compatibility, and measures the round-trip
@@ -279,8 +277,7 @@ async fn greet(client: &PeersClient<Channel>, own: &LocalInfo) -> Result<Greeted
     }
     let theirs = CallMetadata::read(&headers).map_err(DialError::Refused)?;
     let version = own.call_metadata.check(&theirs).map_err(DialError::Refused)?;
-    let offers_raw_streams = headers.contains_key(RAW_STREAM_OFFER);
-    Ok(Greeted { took, version, incarnation: theirs.incarnation, offers_raw_streams })
+    Ok(Greeted { took, version, incarnation: theirs.incarnation })
 }
 
 /// Builds a request that carries this node's metadata headers.
@@ -302,12 +299,11 @@ pub(super) async fn connect(
         let client = PeersClient::new(channel)
             .max_decoding_message_size(ENVELOPE_BYTES_MAX)
             .max_encoding_message_size(ENVELOPE_BYTES_MAX);
-        let Greeted { took, version, incarnation, offers_raw_streams } =
-            greet(&client, own).await?;
+        let Greeted { took, version, incarnation } = greet(&client, own).await?;
         traffic.round_trip(took);
         let guard = Mutex::new(Some(guard));
         let _connected = traffic.connected();
-        Ok(Link { client, guard, address, version, incarnation, offers_raw_streams, _connected })
+        Ok(Link { client, guard, address, version, incarnation, _connected })
     };
     let late = || Err(DialError::Failed("timed out".to_owned()));
     tokio::time::timeout(PEER_TIMEOUT, connecting).await.unwrap_or_else(|_| late())

@@ -409,23 +409,21 @@ async fn lasting_stream(
     requests: BoxStream<Bytes>,
 ) -> Result<BoxStream<Result<Bytes, CallError>>, CallError> {
     let link = peer.link(LanePurpose::Calls).await?;
-    if link.offers_raw_streams {
-        let opened = timeout(PEER_TIMEOUT, raw_stream::caller::open(peer, &link, method)).await;
-        match opened.unwrap_or_else(|late| Err(late.into())) {
-            Ok((raw_stream, first)) => {
-                envelope::parse_response(first)?;
-                return Ok(raw_stream.carry(requests, link, Arc::clone(&peer.traffic)));
-            }
-            Err(error) => {
-                tracing::debug!(
-                    node = %peer.node,
-                    %error,
-                    "cannot open a raw stream; falling back to gRPC"
-                );
-            }
+    let opened = timeout(PEER_TIMEOUT, raw_stream::caller::open(peer, &link, method)).await;
+    match opened.unwrap_or_else(|late| Err(late.into())) {
+        Ok((raw_stream, first)) => {
+            envelope::parse_response(first)?;
+            Ok(raw_stream.carry(requests, link, Arc::clone(&peer.traffic)))
+        }
+        Err(error) => {
+            tracing::debug!(
+                node = %peer.node,
+                %error,
+                "cannot open a raw stream; falling back to gRPC"
+            );
+            stream(peer, method, requests).await
         }
     }
-    stream(peer, method, requests).await
 }
 
 /// Opens a gRPC stream. The requests are only sent once the peer has accepted it.

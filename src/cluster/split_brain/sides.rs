@@ -70,10 +70,9 @@ pub fn id_of(resets: &[Reset]) -> u64 {
     resets.iter().fold(0, |sum: u64, one| sum.wrapping_add(one.id)) | 1 << 63
 }
 
-/// Returns whether a peer serves and is not about to replace its own data. Release 0.1.0 reports
-/// neither this nor its resets.
-pub fn serves(reply: &HelloReply) -> bool {
-    (reply.serves || reply.resets.is_none()) && !reply.yields
+/// Returns whether a peer serves and is not about to replace its own data.
+pub const fn serves(reply: &HelloReply) -> bool {
+    reply.serves && !reply.yields
 }
 
 /// Returns whether a peer serves the data that an order's `target` names: a side, or a restore.
@@ -118,7 +117,7 @@ pub(crate) fn compare(own: OwnSide<'_>, peer: NodeId, reply: &HelloReply) -> Sid
     if only_here.is_empty() && RetirementReason::was_reset(reason) {
         return Side::Retired(reason.clone());
     }
-    let lacks_records = reply.resets.is_some() && !only_here.is_empty();
+    let lacks_records = !only_here.is_empty();
     let is_left_behind = if is_member {
         lacks_records && !may_lag(peer, &only_here)
     } else {

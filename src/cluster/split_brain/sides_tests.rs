@@ -135,12 +135,11 @@ fn empty_server_has_a_side_only_if_it_reports_another_one() {
 }
 
 #[test]
-fn retirements_decide_for_a_release_without_records_of_resets() {
-    let mut own = local((1, &[1, 5, 6], &[4]));
+fn retirements_decide_after_a_reset_that_has_no_record() {
+    let mut own = local((1, &[1, 5, 6], &[]));
     own.reset_history.left_behind = ids(&[2]);
-    let unrecorded = |members| HelloReply { resets: None, ..reply((7, members, &[])) };
-    assert_eq!(side(&own, &unrecorded(&[1, 5, 7])), "same", "joined while this node was off");
-    assert_eq!(side(&own, &unrecorded(&[1, 2, 7])), "other");
+    assert_eq!(side(&own, &reply((7, &[1, 5, 7], &[]))), "same", "joined while this node was off");
+    assert_eq!(side(&own, &reply((7, &[1, 2, 7], &[]))), "other");
 
     let retired_reason = "the cluster was reset to pi-1 (1) alone".to_owned();
     let peer = HelloReply { retired: true, retired_reason, ..reply((1, &[1], &[])) };

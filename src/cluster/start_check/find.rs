@@ -11,7 +11,7 @@ use std::time::Duration;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::command_proof::{CommandCredentials, is_removal};
+use super::command_proof::CommandCredentials;
 use super::wire;
 use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::proto::node::{
@@ -115,30 +115,24 @@ impl ProbeClient {
         let proof = Some(credentials.proof(self.node, to.id));
         let request = HelloRequest { proof, ..self.request() };
         match self.call_with_retries(to, &request, PEER_TIMEOUT).await {
-            // A release before 0.7.0 would take the order, but does report the removal.
-            Ok(reply) if is_removal(&reply.retired_reason) => OrderDenial::Removed,
             Ok(reply) => reply.order_denial(),
             Err(NoResponse { .. }) => OrderDenial::None,
         }
     }
 
-    /// Sends an order to replace a server's data. A server whose release predates orders instead
-    /// joins the side with the id `side`, if it finds that side within a minute.
+    /// Sends an order to replace a server's data.
     pub async fn order(
         &self,
         to: &Member,
         order: Order,
-        side: u64,
         credentials: &CommandCredentials,
     ) -> OrderResult {
         let target = order.target;
         let proof = Some(credentials.proof(self.node, to.id));
-        let request = HelloRequest { order: Some(order), yield_to: side, proof, ..self.request() };
+        let request = HelloRequest { order: Some(order), proof, ..self.request() };
         // A repeated order changes nothing, and its response shows the result of the first one.
         match self.call_with_retries(to, &request, ORDER_TIMEOUT).await {
-            Ok(reply) if reply.ordered_to == target || reply.nonce == 0 && reply.yields => {
-                OrderResult::Accepted
-            }
+            Ok(reply) if reply.ordered_to == target => OrderResult::Accepted,
             Ok(_) | Err(NoResponse { may_have_arrived: false }) => OrderResult::NotAccepted,
             Err(NoResponse { may_have_arrived: true }) => OrderResult::Unknown,
         }

@@ -71,8 +71,7 @@ async fn order_counts_as_not_accepted_only_if_it_never_arrived_or_the_server_say
         let (cluster, node) = (ClusterId::new(1), NodeId::new(1));
         let client = ProbeClient { cluster, node, incarnation: 1, transport };
         let order = Order { target: TARGET, ..Order::default() };
-        let result =
-            client.order(&Member::default(), order, 0, &CommandCredentials::default()).await;
+        let result = client.order(&Member::default(), order, &CommandCredentials::default()).await;
         assert_eq!(result, expected, "{calls:?}");
     }
 }

@@ -32,7 +32,7 @@ use k3s_server_base::proto::node::{
     self, FollowingRequest, HelloReply, HelloRequest, Inventory, InventoryRequest, OrderDenial,
     Reset, Resets, StoredMembership,
 };
-use k3s_server_base::types::{ClusterId, NodeId, Vote, unix_millis};
+use k3s_server_base::types::{ClusterId, NodeId, Vote};
 use k3s_server_base::versions;
 use k3s_server_raft::storage::stored;
 use k3s_server_raft::transport::{Method, Refused, Transport};
@@ -343,7 +343,6 @@ impl CheckResponder {
             serves: self.peer_records.serves(),
             revision: view.revision().get(),
             self_: Some(self.peer_records.own().map(raft::wire_member).unwrap_or_default()),
-            wall_millis: unix_millis(self.env.clock.wall()),
             free_bytes: self.env.disk.free_bytes(self.store.path()).unwrap_or(u64::MAX),
             state_bytes: self.store.size().map_or(0, |size| size.total),
             ..HelloReply::default()

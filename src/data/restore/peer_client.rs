@@ -267,7 +267,7 @@ impl PeerClient {
             let servers = sources.iter().map(raft::wire_member).collect();
             let order =
                 Order { node: server.id.get(), nonce: reply.nonce, target, servers, epoch: 0 };
-            (server.clone(), self.finder.order(server, order, 0, credentials).await)
+            (server.clone(), self.finder.order(server, order, credentials).await)
         };
         let mut failed = FailedOrders::default();
         for (server, result) in join_all(recipients.iter().map(send)).await {

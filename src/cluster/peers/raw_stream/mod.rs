@@ -15,7 +15,7 @@
 //!
 //! # Invariants
 //!
-//! - A raw stream connects to the address of a `Link` whose greeting offered raw streams, and
+//! - A raw stream connects to the address of a `Link` whose greeting has succeeded, and
 //!   closes with that link. It has no pings of its own.
 //! - Unread data is bounded by the socket buffer plus one message.
 
