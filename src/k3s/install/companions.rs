@@ -24,7 +24,7 @@ pub(super) fn scripts(role: BoardRole) -> [(PathBuf, String); 2] {
         .map(|(name, program)| (Path::new(SCRIPT_DIRECTORY).join(name), script_that_runs(program)))
 }
 
-/// Returns the text of a script. The package's `preinst` writes the same text.
+/// Returns the text of a script, by which the package's `postrm` recognizes it.
 fn script_that_runs(program: &str) -> String {
     format!("#!/bin/sh\nexec {program} \"$@\"\n")
 }

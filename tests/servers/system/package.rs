@@ -1,7 +1,7 @@
 //! Tests of installing, upgrading, removing and purging the packages.
 //!
 //! The maintainer scripts and the file list are the real ones, with the binary that was built for
-//! the tests. k3s-server-board is installed on an SD card image from before that package existed.
+//! the tests.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -117,21 +117,19 @@ fn package_follows_the_debian_life_cycle() {
     assert_eq!(left.trim(), "");
 }
 
-/// A script that recreates an SD card from before the board package. No package owns these files.
-const OLDER_CARD: &str = "
-    mkdir -p /boot/firmware /etc/systemd/system/sysinit.target.wants
+/// A script that sets up a board whose file is already adopted, and whose own network file matches
+/// every pod's veth.
+const RUNNING_BOARD: &str = "
+    mkdir -p /boot/firmware
     echo 'root=LABEL=ROOT rw cgroup_enable=memory panic=10' >/boot/firmware/cmdline.txt
     printf 'cluster-init: true\\nnode-name: pi-1\\n' >/boot/firmware/k3s-server.yaml
     sha256sum </boot/firmware/k3s-server.yaml >/etc/k3s/.adopted
-    echo 'enable k3s-server.service' >/usr/lib/systemd/system-preset/10-k3s-server-image.preset
     printf '[Match]\\nType=ether\\n[Network]\\nDHCP=yes\\n' >/etc/systemd/network/20-wired.network
     printf '[Match]\\nName=eth0\\n[Link]\\nUnmanaged=yes\\n' >/etc/systemd/network/10-lab.network
-    echo old >/usr/libexec/k3s-server-adopt
-    ln -s /usr/lib/systemd/system/k3s-server-adopt.service /etc/systemd/system/sysinit.target.wants/
     systemctl enable --now --quiet systemd-networkd k3s-server";
-/// A script that lists the host's settings, except the link that the old card created.
-const SETTINGS: &str = "find /etc /boot ! -name k3s-server-adopt.service ! -name hosts | sort; \
-                        cat /etc/fstab /boot/firmware/cmdline.txt";
+/// A script that lists the host's settings.
+const SETTINGS: &str =
+    "find /etc /boot ! -name hosts | sort; cat /etc/fstab /boot/firmware/cmdline.txt";
 
 /// Adds a veth to a bridge as flannel does, and returns whether networkd manages it.
 fn is_claimed(host: &Host, veth: &str) -> bool {
@@ -148,7 +146,7 @@ fn is_claimed(host: &Host, veth: &str) -> bool {
 }
 
 #[test]
-fn board_package_upgrades_an_old_card_reversibly() {
+fn board_package_changes_a_running_board_reversibly() {
     let mut lab = Lab::boot(1);
     let host = &mut lab.hosts[0];
     let out = tempfile::tempdir().unwrap();
@@ -158,9 +156,9 @@ fn board_package_upgrades_an_old_card_reversibly() {
     host.write("/root/board.deb", fs::read(package).unwrap());
     // The file was edited on the board after it was adopted.
     host.write(CONFIG, b"cluster-init: true\nnode-name: pi-1\n# mine\n");
-    host.shell(OLDER_CARD);
+    host.shell(RUNNING_BOARD);
     host.put("kept", "1");
-    assert!(is_claimed(host, "veth1"), "the fault of the older card");
+    assert!(is_claimed(host, "veth1"), "the board's network file matches it");
     let before = host.shell(SETTINGS);
 
     // The lab installs k3s-server without dpkg.
@@ -168,7 +166,7 @@ fn board_package_upgrades_an_old_card_reversibly() {
     host.shell(install);
     host.shell("grep -qx k3s-server-board /run/reboot-required.pkgs");
     host.shell(install);
-    assert!(!is_claimed(host, "veth2") && !is_claimed(host, "other3"));
+    assert!(!is_claimed(host, "veth2"));
     host.shell("ip link show veth2 | grep -q 'master cni0'");
     host.reboot();
     host.run(&["systemctl", "is-active", "--quiet", UNIT]);
@@ -190,7 +188,6 @@ fn board_package_upgrades_an_old_card_reversibly() {
     host.shell(&format!("set -e; {noted}; dpkg --remove k3s-server-board; {is_taken_back}"));
     assert_eq!(host.shell(realtime), "");
     assert_eq!(host.shell(SETTINGS), before);
-    host.shell("test ! -L /etc/systemd/system/sysinit.target.wants/k3s-server-adopt.service");
     assert_eq!(host.value("kept"), "1");
 }
 

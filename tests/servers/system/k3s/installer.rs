@@ -160,11 +160,7 @@ fn package_repairs_a_board_on_which_the_installer_has_run() {
     fake::install(host, fake::script());
     install_server(host);
 
-    // Earlier releases have links, and leave K3s waiting for the datastore after a boot.
-    host.shell(&format!(
-        "ln -sf /usr/libexec/k3s-server-killall {KILLALL}
-         ln -sf /usr/libexec/k3s-server-uninstall /usr/local/bin/k3s-uninstall.sh"
-    ));
+    // K3s waits for a datastore that nothing starts.
     run_installer(host);
     handed_over(host);
     fake::set_start(host, Start::Hang);
@@ -177,7 +173,6 @@ fn package_repairs_a_board_on_which_the_installer_has_run() {
     host.shell("dpkg -i /root/package.deb");
 
     until("the datastore runs", || host.is_active());
-    assert_eq!(host.shell("find /usr/local/bin -name '*.sh' -type l"), "");
     host.shell("test -x /usr/local/bin/k3s-uninstall.sh; dpkg --remove k3s-server");
     assert_eq!(host.shell("cat /usr/local/bin/*.sh"), SCRIPT_OF_K3S);
 }
