@@ -1,9 +1,9 @@
 //! Writes and reads fixes that have several steps.
 //!
-//! Such a fix is ordinary text with one step on each line, so JSON, D-Bus, notifications and
-//! earlier releases carry it as they carry any other. Numbers mark a sequence. A step that begins
-//! with "or" is an alternative to the one before it, and has no number. The choice that keeps the
-//! most data comes first.
+//! Such a fix is ordinary text with one step on each line, so JSON, D-Bus and notifications carry
+//! it as they carry any other. Numbers mark a sequence. A step that begins with "or" is an
+//! alternative to the one before it, and has no number. The choice that keeps the most data comes
+//! first.
 
 use std::path::Path;
 
@@ -105,6 +105,6 @@ mod tests {
             assert_eq!(steps(&numbered(given)), given);
             assert_eq!(wrapped("fix: ", &numbered(given)), expected);
         }
-        assert_eq!(sequence("1. a\n2. or b"), [["a", "or b"]], "a fix from release 0.5.0");
+        assert_eq!(sequence("1. a\n2. or b"), [["a", "or b"]], "a numbered alternative");
     }
 }

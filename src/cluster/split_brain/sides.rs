@@ -113,7 +113,7 @@ pub(crate) fn compare(own: OwnSide<'_>, peer: NodeId, reply: &HelloReply) -> Sid
             _ => Side::Other(describe(Some(newest))),
         };
     }
-    // Release 0.1.0 records a reset only by retiring the other nodes.
+    // In data from release 0.1.0, the only record of a reset is the other nodes' retirement.
     if only_here.is_empty() && RetirementReason::was_reset(reason) {
         return Side::Retired(reason.clone());
     }

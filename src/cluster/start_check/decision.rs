@@ -100,9 +100,9 @@ pub struct PeerResponse {
     /// The leader that the peer follows and has recently had contact with, unless that is the peer
     /// itself.
     pub leader: Option<NodeId>,
-    /// Whether the peer knows this node as a member. False for releases that do not report it.
+    /// Whether the peer knows this node as a member.
     pub has_met: bool,
-    /// The peer's own epoch, if its release reports it.
+    /// The peer's own epoch, which a refusal does not include.
     pub own_epoch: Option<u64>,
     /// Whether the response is from an earlier round. Its records still count, but the peer does
     /// not count towards a quorum, and its leader is ignored.

@@ -102,7 +102,7 @@ impl ProbeClient {
         self.call(to, HelloRequest { releases: true, ..self.request() }, PEER_TIMEOUT).await;
     }
 
-    /// Returns the server's inventory, or `None` if it does not respond or its release has none.
+    /// Returns the server's inventory, or `None` if it does not respond or refuses.
     pub async fn inventory(&self, to: &Member, wanted: InventoryRequest) -> Option<Inventory> {
         let timeout = if wanted.quarantined { INVENTORY_TIMEOUT } else { PEER_TIMEOUT };
         let request = HelloRequest { inventory: Some(wanted), ..self.request() };

@@ -42,7 +42,7 @@ use k3s_server_store::mvcc::Store;
 use k3s_server_store::wal::Wal;
 
 /// The time that an earlier incarnation has to prove that it is running, which takes three round
-/// trips. A caller of release 0.8.0 waits 4 s for the result.
+/// trips. It must be shorter than `PEER_TIMEOUT`, for which the caller waits.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(3_500);
 
 /// The handler of `Hello` requests.

@@ -59,9 +59,7 @@ pub struct LeasePolicy {
     pub node: String,
     /// The leases that the datastore may release when the board is down.
     pub leases: BTreeSet<String>,
-    /// Whether the Node of a board that is down may be set to NotReady. Release 0.2.0 knows this
-    /// field by another name, and therefore stops marking Nodes once any server is upgraded. That
-    /// is intended, because it could mark a board that responds.
+    /// Whether the Node of a board that is down may be set to NotReady.
     pub marks_boards: bool,
 }
 

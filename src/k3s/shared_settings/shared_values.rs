@@ -225,7 +225,7 @@ fn leftovers(dropin: &[u8], k3s: &EffectiveConfig) -> Leftovers {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct K3sStart {
-    /// The leftovers that differ from those of the defaults. Release 0.6.0 records none.
+    /// The leftovers that differ from those of the defaults. `None` means that they are unknown.
     pub leftovers: Option<Leftovers>,
     /// The settings that K3s got, which include the cluster's critical flags.
     pub given: SettingDigests,
@@ -287,6 +287,6 @@ pub(super) fn publish_start(directory: &Path, config: &Config) -> io::Result<()>
 /// a start follows, because systemd does not repeat it for a restart that is requested meanwhile.
 fn publish_next(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     small_file::publish(&path.with_extension("next"), bytes, mode)?;
-    // A K3s that an earlier release has started has no record.
+    // A K3s that was started without that link would otherwise have no record.
     if path.exists() { Ok(()) } else { small_file::publish(path, bytes, mode) }
 }

@@ -22,9 +22,6 @@
 //! ```text
 //! former  = until u64 (seconds since 1970), count u8 (not 0), value*
 //! ```
-//!
-//! Release 0.1.0 does not know these numbers, and preserves the entries like any other unknown
-//! ones.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -391,9 +388,8 @@ mod tests {
         );
     }
 
-    /// Release 0.1.0 can read this record, and writes it back unchanged.
     #[test]
-    fn former_values_are_an_entry_that_older_releases_keep() {
+    fn former_values_are_an_entry_of_their_own() {
         let at = UNIX_EPOCH + Duration::from_secs(0x0102_0304);
         let mut flags = ClusterFlags::default();
         flags.change(Flag::SecretsEncryption, FlagValue::Switch(true), at, "a");

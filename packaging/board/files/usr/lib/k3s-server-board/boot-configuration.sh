@@ -123,7 +123,7 @@ take_configuration() {
     find_source
     [ -n "$SOURCE" ] || return 0
     if is_adopted; then
-        # Earlier releases kept only the checksum.
+        # The next merge needs this copy, which a card may lack although it has the checksum.
         clean "$BOOT/$SOURCE" >"$WORK/edited" && replace "$WORK/edited" "$ADOPTED_COPY" 600
     else
         adopt >"$WORK/details"
