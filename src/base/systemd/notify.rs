@@ -107,14 +107,8 @@ impl Notifier {
 
 /// Removes control characters and truncates the text. A newline would start another assignment.
 fn one_line(text: &str) -> String {
-    let mut line = String::with_capacity(text.len().min(STATUS_BYTES_MAX));
-    for character in text.chars() {
-        let character = if character.is_control() { ' ' } else { character };
-        if line.len() + character.len_utf8() > STATUS_BYTES_MAX {
-            break;
-        }
-        line.push(character);
-    }
+    let mut line = text.replace(char::is_control, " ");
+    line.truncate(line.floor_char_boundary(STATUS_BYTES_MAX));
     line
 }
 

@@ -15,6 +15,8 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use http::Uri;
+
 use k3s_server_raft::Member;
 use k3s_server_settings::config::PEER_PORT;
 
@@ -44,24 +46,18 @@ impl Location {
     /// Parses `https://host[:port]`. Returns `None` for anything else, and for addresses that
     /// identify no host, such as `0.0.0.0`.
     pub fn of_url(url: &str) -> Option<Self> {
-        let authority = url.strip_prefix("https://")?;
-        let authority = authority.strip_suffix('/').unwrap_or(authority);
-        let (host, port) = match authority.strip_prefix('[') {
-            Some(rest) => {
-                let (host, tail) = rest.split_once(']')?;
-                (host, if tail.is_empty() { None } else { Some(tail.strip_prefix(':')?) })
-            }
-            None => match authority.split_once(':') {
-                Some((host, port)) => (host, Some(port)),
-                None => (authority, None),
-            },
-        };
-        let port = match port {
-            Some(text) if text.bytes().all(|byte| byte.is_ascii_digit()) => text.parse().ok()?,
-            Some(_) => return None,
-            None => PEER_PORT,
-        };
-        Self::new(host, port)
+        let url: Uri = url.parse().ok()?;
+        let host = url.host()?;
+        let port = url.port_u16().unwrap_or(PEER_PORT);
+
+        // `Uri` also accepts a user name, and ignores an invalid port.
+        let authority = url.authority()?.as_str();
+        let is_host_and_port = authority == host || authority == format!("{host}:{port}");
+        if url.scheme_str() != Some("https") || url.path_and_query()? != "/" || !is_host_and_port {
+            return None;
+        }
+
+        Self::new(host.trim_matches(['[', ']']), port)
     }
 
     /// Creates a location from a host name or an IP address without brackets. Returns `None` if it
@@ -270,6 +266,7 @@ mod tests {
             ("https://[fd00::1]", "[fd00::1]:2380"),
             ("https://Pi-1.LAN:2380", "pi-1.lan:2380"),
             ("https://[fe80::1%25eth0]:2380", "fe80::1%eth0:2380"),
+            ("https://[fe80::1%eth0]:2380", "fe80::1%eth0:2380"),
         ] {
             assert_eq!(Location::of_url(url).unwrap().to_string(), location, "{url}");
         }

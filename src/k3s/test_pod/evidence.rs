@@ -117,7 +117,7 @@ pub(super) fn refusal(log: &str, name: &str) -> Option<String> {
 }
 
 fn shortened(reason: &str) -> String {
-    reason.chars().take(REASON_CHARACTERS_MAX).collect()
+    format!("{reason:.REASON_CHARACTERS_MAX$}")
 }
 
 fn reported_error(pod: &Json) -> Option<&str> {

@@ -28,11 +28,15 @@ const SAVE: &str = "save the file as UTF-8";
 /// Decodes a file and normalizes its line endings.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
     const MARK: char = '\u{feff}';
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => Cow::Owned(utf16(rest, u16::from_le_bytes)?),
-        [0xfe, 0xff, rest @ ..] => Cow::Owned(utf16(rest, u16::from_be_bytes)?),
-        _ => Cow::Borrowed(utf8(bytes)?),
-    };
+    // A byte order mark selects UTF-16 instead.
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    if is_malformed {
+        let at = text.find(char::REPLACEMENT_CHARACTER).unwrap_or_default();
+        let (line, column) = line_and_column(&text, at);
+        let found = format!("bytes that are not valid {}", encoding.name());
+        return Err(NoText { line, column, found, fix: SAVE });
+    }
+
     if let Some(at) = text.find('\0') {
         return Err(zero_byte(&text, at));
     }
@@ -42,28 +46,6 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NoText> {
             let text = text.trim_start_matches(MARK);
             Cow::Owned(text.replace("\r\n", "\n").replace('\r', "\n"))
         }
-    })
-}
-
-fn utf8(bytes: &[u8]) -> Result<&str, NoText> {
-    std::str::from_utf8(bytes).map_err(|error| {
-        let good = std::str::from_utf8(&bytes[..error.valid_up_to()]).unwrap_or_default();
-        let (line, column) = line_and_column(good, good.len());
-        let byte = bytes.get(error.valid_up_to()).copied().unwrap_or(0);
-        NoText { line, column, found: format!("byte 0x{byte:02x}"), fix: SAVE }
-    })
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NoText> {
-    let pairs = bytes.chunks_exact(2);
-    let is_whole = pairs.remainder().is_empty();
-    let units = pairs.map(|pair| unit([pair[0], pair[1]]));
-    let text: Result<String, _> = char::decode_utf16(units).collect();
-    text.ok().filter(|_| is_whole).ok_or_else(|| NoText {
-        line: 1,
-        column: 1,
-        found: "damaged UTF-16".to_owned(),
-        fix: SAVE,
     })
 }
 
@@ -118,8 +100,9 @@ mod tests {
             (wrong.line, wrong.column, wrong.found)
         };
         for (bytes, line, column, found) in [
-            (&b"a: 1\n# f\xfcr"[..], 2, 4, "byte 0xfc"),
-            (b"\xff\xfea", 1, 1, "damaged UTF-16"),
+            (&b"a: 1\n# f\xfcr"[..], 2, 4, "bytes that are not valid UTF-8"),
+            (b"\xff\xfea\0\n\0b\0c", 2, 2, "bytes that are not valid UTF-16LE"),
+            (b"\xfe\xff\0a\xd8\0\0b", 1, 2, "bytes that are not valid UTF-16BE"),
             (b"\0\0\0\0", 1, 1, "only zero bytes, which can result from a power cut"),
             (b"a\0:\0 \x001\0", 1, 2, "UTF-16 without a byte order mark"),
             (b"a: 1\nb: \0", 2, 4, "a zero byte"),

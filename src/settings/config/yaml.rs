@@ -666,10 +666,9 @@ mod tests {
             text(b"\n# x\n  word\n")
                 .starts_with("f:3:3: the file is not a mapping: found a single value")
         );
-        assert!(
-            text(b"a: 1\nb: \xff\n")
-                .starts_with("f:2:4: the file is not readable as text: found byte 0xff")
-        );
+        assert!(text(b"a: 1\nb: \xff\n").starts_with(
+            "f:2:4: the file is not readable as text: found bytes that are not valid"
+        ));
         assert!(text(b"a: *x\n").starts_with("f:1:4: "));
         assert!(text(&vec![b'#'; FILE_BYTES_MAX + 1]).contains("too large"));
     }

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::time::SystemTime;
 
-use time::OffsetDateTime;
+use jiff::Timestamp;
 
 use crate::config::{ValueOrigin, upstream_reading};
 use k3s_server_base::wrap::hanging;
@@ -96,14 +96,19 @@ fn quoted(text: &str) -> String {
 
 /// Formats a time in UTC, to the minute.
 pub fn date(time: SystemTime) -> String {
-    let utc = OffsetDateTime::from(time);
-    format!("{} {:02}:{:02} UTC", day(time), utc.hour(), utc.minute())
+    format_utc(time, "%Y-%m-%d %H:%M UTC")
 }
 
 /// Formats only the date of a time, in UTC.
 pub fn day(time: SystemTime) -> String {
-    let time = OffsetDateTime::from(time);
-    format!("{:04}-{:02}-{:02}", time.year(), u8::from(time.month()), time.day())
+    format_utc(time, "%Y-%m-%d")
+}
+
+fn format_utc(time: SystemTime, format: &str) -> String {
+    match Timestamp::try_from(time) {
+        Ok(timestamp) => timestamp.strftime(format).to_string(),
+        Err(_) => "an invalid date".to_owned(),
+    }
 }
 
 impl fmt::Display for Mismatches {
