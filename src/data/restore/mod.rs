@@ -42,6 +42,8 @@ pub mod trial;
 pub mod unit;
 
 #[cfg(test)]
+mod released_tests;
+#[cfg(test)]
 mod tests;
 
 pub use backup::{OpenBackup, RestoreRequest, verify};
