@@ -25,4 +25,6 @@ pub mod status_page;
 pub mod upgrade;
 
 #[cfg(test)]
+mod released_tests;
+#[cfg(test)]
 mod simulation_tests;

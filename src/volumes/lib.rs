@@ -85,6 +85,8 @@ pub mod store;
 pub mod monitor;
 
 #[cfg(test)]
+mod released_tests;
+#[cfg(test)]
 mod simulation_tests;
 #[cfg(test)]
 mod state_tests;

@@ -46,7 +46,7 @@ const OBSTACLE_LOG_DELAY: Duration = Duration::from_secs(10);
 /// The part of the rollout report section that this task reads.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct RolloutSection {
+pub(super) struct RolloutSection {
     is_leaving: bool,
 }
 

@@ -28,6 +28,9 @@ pub mod session;
 pub mod setting;
 pub mod unit;
 
+#[cfg(test)]
+mod released_tests;
+
 pub use controller::{AddressController, AddressHandle, hand_over};
 pub use election::AddressReport;
 pub use interface::INTERFACE;

@@ -69,6 +69,9 @@ mod worker_checks;
 #[cfg(test)]
 pub(crate) mod examples;
 
+#[cfg(test)]
+mod released_tests;
+
 pub use cluster_feature_checks::ClusterOverview;
 pub(crate) use condition::OF_A_LOST_BOARD;
 pub use condition::{Condition, Kind, Severity};

@@ -28,6 +28,9 @@ mod probe;
 mod readability;
 mod writes;
 
+#[cfg(test)]
+mod released_tests;
+
 pub use controller::{NodeFailureController, NodeSeen, NodesSeen};
 pub(crate) use pods::ObjectLookup;
 pub use readability::UnreadableObjects;

@@ -24,6 +24,9 @@ mod receiver_address;
 mod service;
 pub mod test_message;
 
+#[cfg(test)]
+mod released_tests;
+
 pub use service::{
     ConditionView, NotifyService, PublishedView, SenderSection, SharedConditionView,
     without_receiver,

@@ -130,7 +130,7 @@ impl ReportSection for SenderSection {
 
 /// The report section of a server that has a `heartbeat-url`.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
-struct HeartbeatSection {
+pub(super) struct HeartbeatSection {
     /// The number of failures since the server's last successful heartbeat.
     failures: u32,
 }

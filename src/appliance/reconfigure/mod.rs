@@ -37,6 +37,9 @@ mod step;
 mod token;
 mod watcher;
 
+#[cfg(test)]
+mod released_tests;
+
 pub use apply::ApplySession;
 pub use encryption_state::EncryptionState;
 pub use method::is_by_rollout;

@@ -22,7 +22,7 @@ use k3s_server_store::mvcc::StoreError;
 
 /// The record that asks for a rollout as soon as the cluster's token is newer than the record.
 #[derive(Serialize, Deserialize)]
-struct RolloutRequest {}
+pub(super) struct RolloutRequest {}
 
 impl ClusterRecord for RolloutRequest {
     const NAME: &'static str = "token-rollout";

@@ -27,7 +27,7 @@ use k3s_server_raft::Node;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct DrainedApps {
+pub(crate) struct DrainedApps {
     apps: Vec<DrainedApp>,
 }
 

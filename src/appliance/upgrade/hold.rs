@@ -20,7 +20,7 @@ use k3s_server_base::task_health;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize, Deserialize)]
-struct FormatHold {}
+pub(super) struct FormatHold {}
 
 impl ClusterRecord for FormatHold {
     const NAME: &'static str = "format-hold";

@@ -29,6 +29,9 @@ mod schedule;
 mod space;
 pub mod window;
 
+#[cfg(test)]
+mod released_tests;
+
 pub use self::installed::InstalledSoftware;
 
 pub use hold::release_format;

@@ -39,7 +39,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The record of the last window that was attempted.
 #[derive(Debug, Serialize, Deserialize)]
-struct Claim {
+pub(super) struct Claim {
     /// The time at which that window opened, in Unix seconds.
     opened: u64,
 }

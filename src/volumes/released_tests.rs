@@ -1,0 +1,48 @@
+//! Reads and writes the records and the report section of release 0.10.0 on volumes.
+
+#[path = "../../tests/released/samples.rs"]
+mod samples;
+
+use crate::failure::VolumeFailureKind;
+use crate::records::{
+    BackupPolicy, BackupTarget, BoardSurvey, CrowdedTargets, DirectoryState, HoldScope,
+    RestoreStage, SurveyRequest, VolumeAction, VolumeRecord,
+};
+use crate::secrets::{ClusterKey, SealedKeyring, StoreFacts};
+use k3s_server_appliance::boards::ReportSection;
+use k3s_server_appliance::boards::record::ClusterRecord;
+use k3s_server_cluster::token::Token;
+use samples::{CA_KEY, assert_has_sample, assert_kept, assert_record_kept, assert_section_kept};
+
+#[test]
+fn records_and_report_section_keep_their_values() {
+    assert_record_kept::<BackupPolicy>();
+    assert_record_kept::<CrowdedTargets>();
+    assert_record_kept::<SealedKeyring>();
+    assert_record_kept::<SurveyRequest>();
+    assert_kept::<BoardSurvey>("records", "volume-surveys/pi-2");
+    assert_kept::<VolumeRecord>("records", "volumes/pvc-1");
+
+    assert_section_kept::<StoreFacts>();
+}
+
+#[test]
+fn every_variant_in_a_record_keeps_its_name() {
+    assert_kept::<Vec<BackupTarget>>("variants", "BackupTarget");
+    assert_kept::<Vec<DirectoryState>>("variants", "DirectoryState");
+    assert_kept::<Vec<HoldScope>>("variants", "HoldScope");
+    assert_kept::<Vec<RestoreStage>>("variants", "RestoreStage");
+    assert_kept::<Vec<VolumeAction>>("variants", "VolumeAction");
+    assert_kept::<Vec<VolumeFailureKind>>("variants", "VolumeFailureKind");
+}
+
+#[test]
+fn ca_key_and_token_each_decrypt_all_passwords() {
+    let sealed: SealedKeyring = samples::read("records", SealedKeyring::NAME);
+    let key = ClusterKey::of(CA_KEY);
+    let token = Token::parse("the-token-of-the-sample").unwrap().password;
+
+    assert_has_sample(&key.open(&sealed).unwrap(), "decrypted", SealedKeyring::NAME);
+    assert_has_sample(&sealed.open_with_token(&token).unwrap(), "decrypted", SealedKeyring::NAME);
+    assert_eq!(sealed.token_id, key.id_of(&token));
+}
