@@ -73,9 +73,10 @@ pub fn assert_kept<T: Serialize + DeserializeOwned>(group: &str, name: &str) {
     assert_has_sample(&read::<T>(group, name), group, name);
 }
 
-/// Asserts that a record has kept its name and its values.
+/// Asserts that a record has kept its name and its values, which no conversion may change.
 pub fn assert_record_kept<R: ClusterRecord>() {
-    assert_kept::<R>("records", R::NAME);
+    let record = read::<R>("records", R::NAME).converted();
+    assert_has_sample(&record, "records", R::NAME);
 }
 
 /// Asserts that a section of the report has kept its name and its values.
