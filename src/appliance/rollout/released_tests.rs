@@ -14,6 +14,7 @@ use super::record::settings::{SealedChange, SettingsChange};
 use super::test_cluster::{TestCluster, UPDATES};
 use super::{AUTO_UPGRADE, PodCheckState, Rollout, RolloutError, StepResult, WindowState};
 use crate::boards::record::{self, ClusterRecord};
+use crate::released_tests::samples::lost_values;
 
 const RELEASES: [(&str, &str); 2] = [
     ("0.7.0", include_str!("../../../tests/released/0.7.0-rollout-records.json")),
@@ -34,29 +35,6 @@ const RETIRED: [&str; 3] = [
 
 fn read_and_write<T: Serialize + DeserializeOwned>(stored: &Value) -> Value {
     serde_json::to_value(T::deserialize(stored).unwrap()).unwrap()
-}
-
-/// Returns the paths of the values in `stored` that `written` lacks or has changed.
-fn lost_values(path: &str, stored: &Value, written: &Value) -> Vec<String> {
-    let mut lost = Vec::new();
-    match stored {
-        Value::Object(fields) => {
-            for (name, value) in fields {
-                lost.extend(lost_values(&format!("{path}/{name}"), value, &written[name]));
-            }
-        }
-        Value::Array(items) => {
-            for (index, value) in items.iter().enumerate() {
-                lost.extend(lost_values(&format!("{path}/{index}"), value, &written[index]));
-            }
-        }
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
-            if stored != written {
-                lost.push(path.to_owned());
-            }
-        }
-    }
-    lost
 }
 
 #[test]
