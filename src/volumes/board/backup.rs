@@ -8,7 +8,7 @@ use super::client::JobLink;
 use super::copy::{self, Copied, VolumeCopy};
 use super::directories::Measurement;
 use super::lineage::{self, Lineage};
-use super::restic::SandboxAccess;
+use super::restic::{Restic, SandboxAccess};
 use super::{directories, survey};
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::generations::{self, StoredGeneration};
@@ -105,13 +105,16 @@ fn open_checked<'a>(
 /// the job's earlier volumes are about to take on the target, and grows by that of this one.
 fn prepare(copy: &mut VolumeCopy<'_>, added_space: &mut u64) -> Result<Planned> {
     let planned = plan(copy)?;
-    if let Some(usable) = copy.restic.facts().card_space
-        && !copy.task.exceptions.ignores_size
-    {
-        let checked = check_size(copy, planned.bytes, usable.saturating_sub(*added_space));
-        // The owner may have lowered the retention in order to make space.
-        if checked.is_err() && copy.has_obsolete_snapshots() {
+    if !copy.task.exceptions.ignores_size {
+        let mut checked = check_size(copy, planned.bytes, *added_space);
+        // The data of an interrupted attempt may take the space, or the owner may have lowered the
+        // retention in order to make some.
+        if checked.is_err() && copy.restic.facts().is_initialized {
             copy.clean_up(Some(VolumeFailureKind::TooLarge))?;
+            // The store measures its card when a session begins.
+            let request = SessionRequest::writing(&copy.link.job.volume, &copy.task.target);
+            copy.restic = Restic::open(copy.link, &request)?;
+            checked = check_size(copy, planned.bytes, *added_space);
         }
         *added_space += checked?;
     }
@@ -122,9 +125,12 @@ fn prepare(copy: &mut VolumeCopy<'_>, added_space: &mut u64) -> Result<Planned> 
     Ok(planned)
 }
 
-/// Returns the space that a volume with files of so many bytes adds to its repository, or fails if
-/// a card with this usable space should not get it.
-fn check_size(copy: &VolumeCopy<'_>, bytes: u64, usable: u64) -> Result<u64> {
+/// Returns the space that a volume with files of so many bytes adds to a card, or fails if that
+/// card should not get it after the `added_space` of other volumes.
+fn check_size(copy: &VolumeCopy<'_>, bytes: u64, added_space: u64) -> Result<u64> {
+    let Some(card_space) = copy.restic.facts().card_space else { return Ok(0) };
+    let usable = card_space.saturating_sub(added_space);
+
     let copied = copy.copied_space();
     let mut growth = bytes.saturating_sub(copied);
     if !card_space::fits(growth, usable) {

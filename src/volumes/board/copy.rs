@@ -348,20 +348,14 @@ impl<'a> VolumeCopy<'a> {
         Ok(summary)
     }
 
-    fn obsolete_snapshots(&self) -> DeletableSnapshots {
-        DeletableSnapshots::after_backup(&self.snapshots, &self.task.retention)
-    }
-
-    pub(super) fn has_obsolete_snapshots(&self) -> bool {
-        !self.obsolete_snapshots().ids().is_empty()
-    }
-
     /// Checks the repository with its new generation, and only then deletes obsolete snapshots and
     /// frees their space.
     pub(super) fn clean_up(&mut self, failure: Option<VolumeFailureKind>) -> Result<()> {
         let checked = self.restic.check()?;
-        let obsolete = self.obsolete_snapshots();
-        if obsolete.ids().is_empty() && failure != Some(VolumeFailureKind::Full) {
+        let obsolete = DeletableSnapshots::after_backup(&self.snapshots, &self.task.retention);
+        let lacks_space =
+            matches!(failure, Some(VolumeFailureKind::Full | VolumeFailureKind::TooLarge));
+        if obsolete.ids().is_empty() && !lacks_space {
             return Ok(());
         }
 

@@ -139,6 +139,21 @@ fn card_without_space_for_a_backup_still_frees_what_a_lower_retention_drops() {
 }
 
 #[test]
+fn data_of_an_interrupted_backup_does_not_make_the_volume_too_large() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    shell(&lab.card(RECEIVER), "fallocate -l 60M other");
+
+    // Like an interrupted backup, this leaves data in the repository that no snapshot needs.
+    let upload = "head -c 60M /dev/urandom | restic backup --stdin --host other";
+    lab.with_restic(RECEIVER, &format!("{upload}; restic forget --host other latest"));
+
+    shell(&lab.volume(OWNER), "head -c 25M /dev/urandom >film");
+    lab.succeeds(&["backup"]);
+    assert_eq!(lab.generations(), [1, 2]);
+}
+
+#[test]
 fn board_without_restic_gets_one_warning_with_its_fix() {
     let mut lab = Lab::without_volume(2, "");
     // This mount ends with the test's thread.
