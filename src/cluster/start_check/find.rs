@@ -19,7 +19,7 @@ use k3s_server_base::proto::node::{
 };
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_raft::Member;
-use k3s_server_raft::transport::{CallError, Method, Transport};
+use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
 
 /// The timeout for an order, which the server writes to an SD card that may stall.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,6 +40,17 @@ pub enum OrderResult {
     NotAccepted,
     /// The server may have received the order, but has not responded.
     Unknown,
+}
+
+/// What one probe shows about a server.
+#[derive(Debug)]
+pub enum Presence {
+    /// The server has responded under its own identity.
+    Responds(Box<HelloReply>),
+    /// The server runs, but its release cannot work with this one.
+    OtherRelease,
+    /// The server has not responded.
+    Silent,
 }
 
 /// The failure of every attempt to send a request.
@@ -75,6 +86,29 @@ impl ProbeClient {
     /// Returns the ids of the members that respond under their own identity.
     pub async fn responding(&self, members: &[Member]) -> BTreeSet<NodeId> {
         self.responses(members).await.into_iter().map(|(id, _)| id).collect()
+    }
+
+    /// Returns the ids of the members that run, whatever their release.
+    pub async fn running(&self, members: &[Member]) -> BTreeSet<NodeId> {
+        let others = members.iter().filter(|member| member.id != self.node);
+        let probes = others.map(|member| async {
+            match self.presence(member).await {
+                Presence::Responds(_) | Presence::OtherRelease => Some(member.id),
+                Presence::Silent => None,
+            }
+        });
+        futures_util::future::join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// Probes the server `to` once.
+    pub async fn presence(&self, to: &Member) -> Presence {
+        let request = self.request().encode_to_vec().into();
+        let result = self.transport.call(to, Method::Hello, request, PEER_TIMEOUT).await;
+        match result.map(HelloReply::decode) {
+            Ok(Ok(reply)) => Presence::Responds(Box::new(reply)),
+            Err(CallError::Refused(Refused::Incompatible(_))) => Presence::OtherRelease,
+            Ok(Err(_)) | Err(_) => Presence::Silent,
+        }
     }
 
     /// Returns the responses of the members that respond under their own identity.

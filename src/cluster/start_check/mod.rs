@@ -41,7 +41,7 @@ mod tests;
 
 pub use command_proof::CommandCredentials;
 pub use decision::{LocalState, LostState, Restored, StartupDecision};
-pub use find::{OrderResult, ProbeClient};
+pub use find::{OrderResult, Presence, ProbeClient};
 pub use history::Voters;
 pub use peer_records::{LackOfSpace, PeerRecords};
 pub use recorder::RecordingTransport;

@@ -23,6 +23,9 @@ const NO_SPARE_FIX: &str = "run it on a spare board whose configuration has the 
     joined, first run `k3s-server member remove NAME` with its name on another server, and write \
     its card again";
 
+const OTHER_RELEASE_FIX: &str = "install the same release on all servers, or run \
+    `systemctl stop k3s-server` on those, and repeat the command";
+
 /// The reason why a backup was not restored or a split brain not resolved.
 #[derive(Debug, Error)]
 pub enum RestoreError {
@@ -64,6 +67,12 @@ pub enum RestoreError {
     /// A restore on the named server is in progress. A second one would cause a split brain.
     #[error("a restore was started on {0} within the last minute; nothing was changed here")]
     Another(String),
+    /// The named servers have a quorum, and a release that cannot take this command's orders.
+    #[error(
+        "the release on {0} cannot work with this board's, and those servers would continue as a \
+         second cluster; nothing was changed"
+    )]
+    OtherRelease(String),
     /// The named server knows this card as that of a removed or replaced member.
     #[error(
         "{0} refuses the command, because this card was removed from the cluster or replaced; \
@@ -229,6 +238,7 @@ impl RestoreError {
             Self::Another(_) => {
                 "let that restore finish; if it was cancelled, run this one again in a minute"
             }
+            Self::OtherRelease(_) => OTHER_RELEASE_FIX,
             Self::Removed(server) => {
                 return Some(format!(
                     "to change the cluster's data, run the command on {server}; to try a backup on \
@@ -298,6 +308,7 @@ impl RestoreError {
             Self::Refused(refused) => !matches!(refused, ResetRefused::Io { .. }),
             Self::S3(_)
             | Self::Another(_)
+            | Self::OtherRelease(_)
             | Self::AnotherResolution(_)
             | Self::KeptSideChanged(_)
             | Self::NewerData { .. }

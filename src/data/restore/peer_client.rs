@@ -20,7 +20,7 @@ use k3s_server_cluster::start_check::{CommandCredentials, OrderResult, ProbeClie
 use k3s_server_raft::{self as raft, Member};
 
 use super::error::RestoreError;
-use super::probing::{self, PeerResponses};
+use super::probing::{self, PeerResponses, ProbedServers};
 use super::replaced_history::ReplacedHistory;
 
 /// The time for which an undo waits for a server that does not respond. A restart takes about 2 s.
@@ -89,7 +89,7 @@ impl PeerClient {
     /// Queries the members in `history` and those that their responses name, and adds the responses
     /// to `history`.
     pub(super) async fn query(&self, history: &mut ReplacedHistory) -> PeerResponses {
-        self.query_with_notice(history, &[], &mut |_| {}).await
+        self.query_with_notice(history, &[], &mut |_| {}).await.responses
     }
 
     /// Works like [`PeerClient::query`], with the arguments of [`probing::probe_all`].
@@ -98,10 +98,10 @@ impl PeerClient {
         history: &mut ReplacedHistory,
         silent_before: &[NodeId],
         on_wait: &mut dyn FnMut(&[Member]),
-    ) -> PeerResponses {
+    ) -> ProbedServers {
         let Self { finder, .. } = self;
         let mut queried = vec![finder.node];
-        let mut responses = PeerResponses::new();
+        let mut probed = ProbedServers::default();
         loop {
             let mut next: Vec<Member> = history.members().cloned().collect();
             // A board whose card was replaced responds at the old address under a new id.
@@ -112,15 +112,16 @@ impl PeerClient {
             next.extend(strangers);
             next.retain(|member| !queried.contains(&member.id));
             if next.is_empty() {
-                return responses;
+                return probed;
             }
             queried.extend(next.iter().map(|member| member.id));
 
-            let mut replies = probing::probe_all(finder, &next, silent_before, on_wait).await;
+            let mut found = probing::probe_all(finder, &next, silent_before, on_wait).await;
+            probed.of_other_release.append(&mut found.of_other_release);
             for member in &next {
-                let Some(reply) = replies.remove(&member.id) else { continue };
+                let Some(reply) = found.responses.remove(&member.id) else { continue };
                 history.add_response(finder.node, member.id, &reply);
-                responses.insert(member.id, reply);
+                probed.responses.insert(member.id, reply);
             }
         }
     }

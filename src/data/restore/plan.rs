@@ -20,7 +20,7 @@ use super::copies::Copies;
 use super::error::RestoreError;
 use super::local_data::LocalData;
 use super::peer_client::{PeerClient, RespondingPeer, names};
-use super::probing::PeerResponses;
+use super::probing::{PeerResponses, ProbedServers};
 use super::progress::{ProgressReporter, RestoreProgress};
 use super::replaced_history::ReplacedHistory;
 use crate::conversion::ConversionError;
@@ -123,10 +123,10 @@ impl Restore<'_> {
         let caller = if step == Step::Preview { identity::random_node(env) } else { node };
         let others = PeerClient::new(env, scratch, caller, &authority).await?;
         let on_wait = &mut |late: &[Member]| progress(RestoreProgress::Waiting(late));
-        let mut responses = others.query_with_notice(&mut history, &request.silent, on_wait).await;
-        if scope == RestoreScope::Alone {
-            self.refuse_if_others_have_quorum(here, scratch, node, &authority, &responses).await?;
-        }
+        let probed = others.query_with_notice(&mut history, &request.silent, on_wait).await;
+        refuse_quorum_of_other_release(node, &history, &probed)?;
+        self.refuse_if_alone_beside_quorum(here, scratch, node, &authority, &probed).await?;
+        let mut responses = probed.responses;
 
         // Always a new id: a copy of this card from before the restore has the old one.
         let server = local_member(config, identity::random_node(env));
@@ -215,33 +215,53 @@ impl Restore<'_> {
 
     /// Refuses a restore with K3s' flags while the other servers have a quorum, because they would
     /// continue as a second cluster.
-    async fn refuse_if_others_have_quorum(
+    async fn refuse_if_alone_beside_quorum(
         &self,
         here: &LocalData,
         scratch: &Path,
         node: NodeId,
         authority: &Credentials,
-        responses: &PeerResponses,
+        probed: &ProbedServers,
     ) -> Result<(), RestoreError> {
-        let check = |members: &[Member], responses: &PeerResponses| {
-            reset_flag::check_others(node, members, &responses.keys().copied().collect())
+        if self.scope != RestoreScope::Alone {
+            return Ok(());
+        }
+
+        let check = |members: &[Member], probed: &ProbedServers| {
+            reset_flag::check_others(node, members, &probed.running())
         };
         let own = here.identity.map(|identity| identity.cluster.get());
         if own == Some(authority.cluster) && !here.members.is_empty() {
-            return Ok(check(&here.members, responses)?);
+            return Ok(check(&here.members, probed)?);
         }
-        for membership in responses.values().filter_map(|response| response.membership.as_ref()) {
-            check(&start_check::members(membership), responses)?;
+        for membership in probed.responses.values().filter_map(|it| it.membership.as_ref()) {
+            check(&start_check::members(membership), probed)?;
         }
         // Also check the cluster that this server leaves for the backup's.
         if let Some(own) = here.authority.as_ref().filter(|own| own.cluster != authority.cluster) {
             let mut history = here.history.clone();
-            let responses =
-                PeerClient::new(self.env, scratch, node, own).await?.query(&mut history).await;
-            check(&here.members, &responses)?;
+            let client = PeerClient::new(self.env, scratch, node, own).await?;
+            let probed = client.query_with_notice(&mut history, &[], &mut |_| {}).await;
+            check(&here.members, &probed)?;
         }
         Ok(())
     }
+}
+
+/// Refuses a restore while servers of another release have a quorum. They can get no order, and
+/// would continue as a second cluster.
+fn refuse_quorum_of_other_release(
+    node: NodeId,
+    history: &ReplacedHistory,
+    probed: &ProbedServers,
+) -> Result<(), RestoreError> {
+    let members: Vec<_> = history.members().cloned().collect();
+    if reset_flag::check_others(node, &members, &probed.of_other_release).is_ok() {
+        return Ok(());
+    }
+
+    let running = members.iter().filter(|member| probed.of_other_release.contains(&member.id));
+    Err(RestoreError::OtherRelease(names(running)))
 }
 
 /// Returns the other servers that have responded, sorted by id.

@@ -1,6 +1,6 @@
 //! Asks several servers at once for their state, and reports those that make the command wait.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use k3s_server_base::proto::node::HelloReply;
 use k3s_server_base::types::NodeId;
-use k3s_server_cluster::start_check::ProbeClient;
+use k3s_server_cluster::start_check::{Presence, ProbeClient};
 use k3s_server_raft::Member;
 
 /// The time after which the operator is told which servers have not responded. A server that is on
@@ -18,6 +18,21 @@ const NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// The responses, by node.
 pub(super) type PeerResponses = BTreeMap<NodeId, HelloReply>;
 
+/// The result of probing several servers.
+#[derive(Default)]
+pub(super) struct ProbedServers {
+    pub(super) responses: PeerResponses,
+    /// The servers that run, but whose release cannot work with this one.
+    pub(super) of_other_release: BTreeSet<NodeId>,
+}
+
+impl ProbedServers {
+    /// Returns the servers that run, whatever their release.
+    pub(super) fn running(&self) -> BTreeSet<NodeId> {
+        self.responses.keys().chain(&self.of_other_release).copied().collect()
+    }
+}
+
 /// Returns the responses of `members`, and calls `on_wait` at most once with those that are late.
 ///
 /// The servers in `silent_before` have already missed all their attempts, and get only one more.
@@ -26,7 +41,7 @@ pub(super) async fn probe_all(
     members: &[Member],
     silent_before: &[NodeId],
     on_wait: &mut dyn FnMut(&[Member]),
-) -> PeerResponses {
+) -> ProbedServers {
     let mut probes = FuturesUnordered::new();
     for member in members {
         let attempts = if silent_before.contains(&member.id) { 1 } else { ProbeClient::ATTEMPTS };
@@ -36,27 +51,36 @@ pub(super) async fn probe_all(
     // A node without a name was found at the address of another one, so it is on.
     let mut awaited: Vec<_> = members.iter().filter(|one| !one.name.is_empty()).cloned().collect();
     let mut notice = pin!(tokio::time::sleep(NOTICE_DELAY).fuse());
-    let mut responses = PeerResponses::new();
+    let mut probed = ProbedServers::default();
     loop {
         tokio::select! {
             biased;
             finished = probes.next() => {
-                let Some((node, response)) = finished else { return responses };
+                let Some((node, presence)) = finished else { return probed };
                 awaited.retain(|member| member.id != node);
-                responses.extend(response.map(|response| (node, response)));
+                match presence {
+                    Presence::Responds(response) => {
+                        probed.responses.insert(node, *response);
+                    }
+                    Presence::OtherRelease => {
+                        probed.of_other_release.insert(node);
+                    }
+                    Presence::Silent => {}
+                }
             }
             () = &mut notice, if !awaited.is_empty() => on_wait(&awaited),
         }
     }
 }
 
-async fn probe(client: &ProbeClient, member: &Member, attempts: usize) -> Option<HelloReply> {
+async fn probe(client: &ProbeClient, member: &Member, attempts: usize) -> Presence {
     for _ in 0..attempts {
-        if let Some((_, response)) = client.responses(std::slice::from_ref(member)).await.pop() {
-            return Some(response);
+        let presence = client.presence(member).await;
+        if !matches!(presence, Presence::Silent) {
+            return presence;
         }
     }
-    None
+    Presence::Silent
 }
 
 #[cfg(test)]
@@ -132,7 +156,7 @@ mod tests {
         let on_wait = &mut |late: &[Member]| {
             notices.push((began.elapsed(), late.iter().map(|one| one.id.get()).collect()));
         };
-        let responses = probe_all(&client, &members, &silent_before, on_wait).await;
+        let responses = probe_all(&client, &members, &silent_before, on_wait).await.responses;
 
         let responding = responses.keys().map(|node| node.get()).collect();
         Observed { responding, notices, duration: began.elapsed() }

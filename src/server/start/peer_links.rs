@@ -175,7 +175,7 @@ impl PeerLinks {
         let mut there = BTreeSet::new();
         for _ in 0..ProbeClient::ATTEMPTS {
             let silent = members.iter().filter(|member| !there.contains(&member.id));
-            there.extend(finder.responding(&silent.cloned().collect::<Vec<_>>()).await);
+            there.extend(finder.running(&silent.cloned().collect::<Vec<_>>()).await);
         }
         Ok(k3s_server_data::recovery::reset_flag::check_others(
             dir.identity.node,

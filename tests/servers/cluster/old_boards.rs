@@ -8,6 +8,7 @@ use k3s_server::client::block_on;
 use k3s_server::env::host;
 use k3s_server::join::worker_session::WorkerSession;
 
+use crate::cluster::backups::save;
 use crate::cluster::joining::assert_untouched;
 use crate::support::cluster::Cluster;
 use crate::support::events::{Code, EventId, assert_logged, assert_mentions};
@@ -156,6 +157,21 @@ fn worker_refuses_an_old_server() {
     let error = opened.err().expect("a refusal");
     assert!(error.is_incompatible(), "{error}");
     assert_mentions(&error.to_string(), &REFUSAL);
+}
+
+#[test]
+fn upgraded_server_is_neither_reset_nor_restored_beside_an_old_quorum() {
+    let mut cluster = Cluster::with(3, "", |machine| machine.release = OLD);
+    let first = &mut cluster.machines[0];
+    let backup = save(first, &[]);
+    first.stop();
+    first.release = CURRENT;
+
+    let restore = first.cli(&["restore", "--yes", &backup]).output();
+    assert_mentions(&restore, &["pi-2", "pi-3", "second cluster"]);
+
+    let reset = first.try_start(&["--cluster-reset"]).output();
+    assert_logged(&reset, Code("reset-refused-by-majority"));
 }
 
 #[test]
