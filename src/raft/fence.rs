@@ -95,6 +95,10 @@ impl Fences {
         self.fenced().contains(&member)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.fenced().is_empty()
+    }
+
     fn fenced(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
         self.fenced.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -369,7 +369,8 @@ impl Node {
             biased;
             attempt = response => Some(attempt),
             _ = status.wait_for(|now| (now.term, now.leader) != (term, Some(leader))) => None,
-            () = self.relay().no_outcome_for(LEADER_STALL_MAX) => None,
+            // Only the leader's response proves that it enforces a fence that precedes this write.
+            () = self.relay().no_outcome_for(LEADER_STALL_MAX), if self.fences().is_empty() => None,
         }
     }
 

@@ -32,6 +32,18 @@ async fn a_new_leader_enforces_a_fence_that_it_has_not_applied_yet() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn write_after_a_fence_ends_only_when_a_stalled_leader_enforces_the_fence() {
+    let cluster = Cluster::of(3, 5).await;
+    block_state_machine(cluster.node(1), secs(4));
+    tokio::time::sleep(Duration::from_millis(10)).await;
+
+    write(cluster.node(2), &fence_key(3), "").await;
+    write(cluster.node(2), "lease", "of the successor").await;
+
+    assert!(cluster.node(1).is_fenced(id(3)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn fence_blocks_only_kubernetes_writes_even_on_an_unaware_member() {
     let cluster = Cluster::of(3, 6).await;
     let (leader, fenced) = (cluster.node(1), cluster.node(2));
