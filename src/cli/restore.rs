@@ -360,7 +360,9 @@ fn as_owner(
         send(&ChildMessage::Progress(progress.to_string()), out)
     };
     Ok(match step {
-        Step::Preview => ChildMessage::Preview(client::block_on(restore.preview(progress))??),
+        Step::Preview => {
+            ChildMessage::Preview(client::block_on_read_only(restore.preview(progress))??)
+        }
         Step::Replace => ChildMessage::Replaced(client::block_on(restore.replace(progress))??),
     })
 }

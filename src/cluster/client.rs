@@ -17,6 +17,7 @@ use rustls::pki_types::ServerName;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::runtime::Runtime;
 use tokio_rustls::TlsConnector;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint};
@@ -234,18 +235,34 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 
 /// Runs a future to completion on a new single-threaded runtime.
 pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
-    let future = pin!(future);
-    let mut output = None;
-    run_to_completion(pin!(async { output = Some(future.await) }))?;
-    Ok(output.unwrap_or_else(|| unreachable!("the future has completed")))
+    Ok(run_on(&new_runtime()?, future))
 }
 
-/// Runs the future of [`block_on`]. This function is not generic, so that tokio's scheduler is
+/// Works like [`block_on`], but does not wait for blocking work that the future has left behind. A
+/// name lookup cannot be cancelled, and takes seconds if the DNS server is down. The future must
+/// write nothing that has to last.
+pub fn block_on_read_only<T>(future: impl Future<Output = T>) -> io::Result<T> {
+    let runtime = new_runtime()?;
+    let output = run_on(&runtime, future);
+    runtime.shutdown_background();
+    Ok(output)
+}
+
+fn new_runtime() -> io::Result<Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
+}
+
+fn run_on<T>(runtime: &Runtime, future: impl Future<Output = T>) -> T {
+    let future = pin!(future);
+    let mut output = None;
+    run_to_completion(runtime, pin!(async { output = Some(future.await) }));
+    output.unwrap_or_else(|| unreachable!("the future has completed"))
+}
+
+/// Runs the future of [`run_on`]. This function is not generic, so that tokio's scheduler is
 /// compiled once, and not for each caller.
-fn run_to_completion(future: Pin<&mut dyn Future<Output = ()>>) -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+fn run_to_completion(runtime: &Runtime, future: Pin<&mut dyn Future<Output = ()>>) {
     runtime.block_on(future);
-    Ok(())
 }
 
 /// A byte stream to a server, with or without TLS.
