@@ -198,12 +198,16 @@ impl<'a> VolumeCopy<'a> {
         Ok(Self { link, task, restic, snapshots, had_data: false, notes: Vec::new(), parent })
     }
 
-    /// Returns the space that the files of the newest generation took in the volume.
+    /// Returns the space that the files of the largest generation took in the volume. The newest
+    /// one may lack files that a restore has brought back, and that the repository still has.
     pub(super) fn copied_space(&self) -> u64 {
-        let Some(newest) = generations::complete(&self.snapshots).pop() else { return 0 };
-        let changes = self.snapshots.iter().find(|snapshot| snapshot.id == newest.changes);
-        let space = changes.and_then(|changes| changes.value("space")?.parse().ok());
-        space.unwrap_or(newest.generation.bytes)
+        let mut largest = 0;
+        for stored in generations::complete(&self.snapshots) {
+            let changes = self.snapshots.iter().find(|snapshot| snapshot.id == stored.changes);
+            let space: Option<u64> = changes.and_then(|it| it.value("space")?.parse().ok());
+            largest = space.unwrap_or(stored.generation.bytes).max(largest);
+        }
+        largest
     }
 
     fn stage_directory(&self) -> PathBuf {

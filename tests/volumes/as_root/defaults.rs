@@ -154,6 +154,21 @@ fn data_of_an_interrupted_backup_does_not_make_the_volume_too_large() {
 }
 
 #[test]
+fn files_that_a_restore_brings_back_do_not_make_the_volume_too_large() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    shell(&lab.volume(OWNER), "head -c 30M /dev/urandom >film");
+    lab.succeeds(&["backup"]);
+    shell(&lab.volume(OWNER), "rm film");
+    lab.succeeds(&["backup"]);
+    shell(&lab.card(RECEIVER), "fallocate -l 90M other");
+
+    lab.succeeds(&["restore", CLAIM, "--at=2"]);
+
+    assert_eq!(lab.generations(), [1, 2, 3, 4]);
+}
+
+#[test]
 fn board_without_restic_gets_one_warning_with_its_fix() {
     let mut lab = Lab::without_volume(2, "");
     // This mount ends with the test's thread.
