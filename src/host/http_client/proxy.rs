@@ -1,5 +1,5 @@
 //! Chooses the proxy for a URL. `NO_PROXY` is interpreted as K3s does: it may contain networks, and
-//! a domain matches all of its subdomains.
+//! a domain matches all of its subdomains. An entry may also begin or end with `*`.
 
 use std::io;
 use std::net::IpAddr;
@@ -69,7 +69,7 @@ fn name_proxy(proxy: &Proxy, error: Error) -> Error {
 }
 
 fn is_exempt(url: &http::Uri, list: &str) -> bool {
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_lowercase();
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']', '.']).to_lowercase();
     let port = url.port_u16().unwrap_or(if url.scheme_str() == Some("https") { 443 } else { 80 });
     let address = host.parse::<IpAddr>().ok();
     let covers = |entry: &str| {
@@ -79,8 +79,11 @@ fn is_exempt(url: &http::Uri, list: &str) -> bool {
             return network().zip(address).is_some_and(|(network, it)| network.contains(it));
         }
         let name = entry.strip_suffix(&format!(":{port}")).unwrap_or(&entry);
-        let name = name.trim_start_matches(['*', '.']).trim_matches(['[', ']']);
-        entry == "*" || host == name || (!name.is_empty() && host.ends_with(&format!(".{name}")))
+        let name = name.trim_start_matches("*.").trim_matches(['[', ']', '.']);
+        host == name
+            || (!name.is_empty() && host.ends_with(&format!(".{name}")))
+            || name.strip_prefix('*').is_some_and(|end| host.ends_with(end))
+            || name.strip_suffix('*').is_some_and(|start| host.starts_with(start))
     };
     host == "localhost" || address.is_some_and(|it| it.is_loopback()) || list.split(',').any(covers)
 }
@@ -140,6 +143,22 @@ mod tests {
             ("https://ntfy.sh./", false),
         ] {
             assert_eq!(is_exempt(&url.parse().unwrap(), list), expected, "{url}");
+        }
+    }
+
+    #[test]
+    fn entry_may_have_a_wildcard_or_a_final_dot() {
+        for (entry, url, expected) in [
+            ("*", "https://ntfy.sh/", true),
+            ("192.168.*", "http://192.168.1.5:8080/", true),
+            ("192.168.*", "http://192.169.1.5/", false),
+            ("*nas.lan", "http://mynas.lan/", true),
+            ("*.lan", "http://nas.lan/", true),
+            ("*.lan", "http://wlan/", false),
+            ("nas.lan.", "http://nas.lan/", true),
+            ("nas.lan", "http://nas.lan./", true),
+        ] {
+            assert_eq!(is_exempt(&url.parse().unwrap(), entry), expected, "{entry} {url}");
         }
     }
 }
