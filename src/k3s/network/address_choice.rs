@@ -268,8 +268,13 @@ impl HostNetwork {
     /// leads to no interface yet, or because the address is on Wi-Fi and a plugged cable has none.
     pub fn awaits_cable(&self, ip: IpAddr) -> bool {
         let working = self.working(IpFamily::of(ip));
-        let lacks_recorded = |record| interface_choice::by_record(&working, &record).is_none();
-        let is_on_wifi = self.record_of(ip).is_some_and(|own| is_wireless(&own.interface));
+        let own = self.record_of(ip).map(|own| own.interface);
+        // The interface of `flannel-iface` may never get a default route.
+        let lacks_recorded = |record: Record| {
+            own.as_ref() != Some(&record.interface)
+                && interface_choice::by_record(&working, &record).is_none()
+        };
+        let is_on_wifi = own.as_deref().is_some_and(is_wireless);
 
         self.record(Some(ip)).is_some_and(lacks_recorded)
             || (is_on_wifi && self.has_cable_without_address())
@@ -440,6 +445,16 @@ mod tests {
         };
         assert!(awaits(&[WIFI], true));
         assert!(!awaits(&[WIFI], false) && !awaits(&[WIFI, CABLE], true));
+    }
+
+    #[test]
+    fn recorded_interface_is_not_awaited_while_it_has_the_chosen_address() {
+        let (routed, unrouted) = ([10, 0, 0, 5].into(), [10, 9, 0, 5].into());
+        let mut network = network(&["eth0"], &[CABLE, "eth1 10.9.0.5/24"]);
+        network.stored = StoredRecord::Found(network.record_of(unrouted).unwrap());
+
+        assert!(!network.awaits_cable(unrouted));
+        assert!(network.awaits_cable(routed));
     }
 
     #[test]
