@@ -23,8 +23,7 @@ const NO_SPARE_FIX: &str = "run it on a spare board whose configuration has the 
     joined, first run `k3s-server member remove NAME` with its name on another server, and write \
     its card again";
 
-const OTHER_RELEASE_FIX: &str = "install the same release on all servers, or run \
-    `systemctl stop k3s-server` on those, and repeat the command";
+const OTHER_RELEASE_FIX: &str = "install the newer release on all servers, and repeat the command";
 
 /// The reason why a backup was not restored or a split brain not resolved.
 #[derive(Debug, Error)]
@@ -67,9 +66,9 @@ pub enum RestoreError {
     /// A restore on the named server is in progress. A second one would cause a split brain.
     #[error("a restore was started on {0} within the last minute; nothing was changed here")]
     Another(String),
-    /// The named servers have a quorum, and a release that cannot take this command's orders.
+    /// The named servers run a release that cannot take this command's orders.
     #[error(
-        "the release on {0} cannot work with this board's, and those servers would continue as a \
+        "the release on {0} cannot work with this board's, so the data there could continue as a \
          second cluster; nothing was changed"
     )]
     OtherRelease(String),

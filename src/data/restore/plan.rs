@@ -124,7 +124,7 @@ impl Restore<'_> {
         let others = PeerClient::new(env, scratch, caller, &authority).await?;
         let on_wait = &mut |late: &[Member]| progress(RestoreProgress::Waiting(late));
         let probed = others.query_with_notice(&mut history, &request.silent, on_wait).await;
-        refuse_quorum_of_other_release(node, &history, &probed)?;
+        refuse_beside_other_release(&history, &probed)?;
         self.refuse_if_alone_beside_quorum(here, scratch, node, &authority, &probed).await?;
         let mut responses = probed.responses;
 
@@ -248,20 +248,20 @@ impl Restore<'_> {
     }
 }
 
-/// Refuses a restore while servers of another release have a quorum. They can get no order, and
-/// would continue as a second cluster.
-fn refuse_quorum_of_other_release(
-    node: NodeId,
+/// Refuses a restore while a server of another release runs. It can get no order, and neither side
+/// would report the split brain. No quorum is counted, because `history` also has former members.
+fn refuse_beside_other_release(
     history: &ReplacedHistory,
     probed: &ProbedServers,
 ) -> Result<(), RestoreError> {
-    let members: Vec<_> = history.members().cloned().collect();
-    if reset_flag::check_others(node, &members, &probed.of_other_release).is_ok() {
+    if probed.of_other_release.is_empty() {
         return Ok(());
     }
 
-    let running = members.iter().filter(|member| probed.of_other_release.contains(&member.id));
-    Err(RestoreError::OtherRelease(names(running)))
+    let known = names(history.members().filter(|one| probed.of_other_release.contains(&one.id)));
+    // A server that responds under an id which is unknown here has no name.
+    let servers = if known.is_empty() { "another server".to_owned() } else { known };
+    Err(RestoreError::OtherRelease(servers))
 }
 
 /// Returns the other servers that have responded, sorted by id.

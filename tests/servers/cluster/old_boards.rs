@@ -175,6 +175,19 @@ fn upgraded_server_is_neither_reset_nor_restored_beside_an_old_quorum() {
 }
 
 #[test]
+fn restore_is_refused_beside_an_old_server_without_a_quorum() {
+    let mut cluster = Cluster::with(3, "", |machine| machine.release = OLD);
+    let backup = save(&cluster.machines[0], &[]);
+    cluster.machines[2].stop();
+    let first = &mut cluster.machines[0];
+    first.stop();
+    first.release = CURRENT;
+
+    let restore = first.cli(&["restore", "--yes", &backup]).output();
+    assert_mentions(&restore, &["pi-2", "second cluster"]);
+}
+
+#[test]
 fn old_cluster_outlasts_its_first_upgraded_server_and_serves_again_with_the_second() {
     let mut cluster = Cluster::with(3, "", |machine| machine.release = OLD);
     cluster.machines[0].put("before", "yes");
