@@ -45,7 +45,7 @@ pub(super) async fn probe_all(
     let mut probes = FuturesUnordered::new();
     for member in members {
         let attempts = if silent_before.contains(&member.id) { 1 } else { ProbeClient::ATTEMPTS };
-        probes.push(async move { (member.id, probe(client, member, attempts).await) });
+        probes.push(async move { (member, probe(client, member, attempts).await) });
     }
 
     // A node without a name was found at the address of another one, so it is on.
@@ -56,21 +56,28 @@ pub(super) async fn probe_all(
         tokio::select! {
             biased;
             finished = probes.next() => {
-                let Some((node, presence)) = finished else { return probed };
-                awaited.retain(|member| member.id != node);
+                let Some((member, presence)) = finished else { return probed };
+                awaited.retain(|one| one.id != member.id);
                 match presence {
                     Presence::Responds(response) => {
-                        probed.responses.insert(node, *response);
+                        probed.responses.insert(member.id, *response);
                     }
                     Presence::OtherRelease => {
-                        probed.of_other_release.insert(node);
+                        probed.of_other_release.insert(member.id);
                     }
-                    Presence::Silent => {}
+                    Presence::Silent => continue,
                 }
+                // `members` also has the ids that this server had before an earlier restore.
+                awaited.retain(|one| one.name != member.name);
             }
-            () = &mut notice, if !awaited.is_empty() => on_wait(&awaited),
+            () = &mut notice, if !awaited.is_empty() => on_wait(&one_for_each_name(&awaited)),
         }
     }
+}
+
+fn one_for_each_name(members: &[Member]) -> Vec<Member> {
+    let mut names = BTreeSet::new();
+    members.iter().filter(|&member| names.insert(&member.name)).cloned().collect()
 }
 
 async fn probe(client: &ProbeClient, member: &Member, attempts: usize) -> Presence {
@@ -137,11 +144,12 @@ mod tests {
         duration: Duration,
     }
 
-    /// Probes the servers 1, 2 and so on, each of which misses so many calls.
+    /// Probes the servers 1, 2 and so on, each of which misses so many calls. From 5 on, the ids
+    /// are former ones of the first four servers.
     async fn observe(misses: &[usize], silent_before: &[u64]) -> Observed {
         let misses: BTreeMap<_, _> = (1..).map(NodeId::new).zip(misses.iter().copied()).collect();
-        let member =
-            |id: &NodeId| Member { id: *id, name: format!("pi-{id}"), ..Member::default() };
+        let name = |id: &NodeId| format!("pi-{}", (id.get() - 1) % 4 + 1);
+        let member = |id: &NodeId| Member { id: *id, name: name(id), ..Member::default() };
         let members: Vec<_> = misses.keys().map(member).collect();
         let client = ProbeClient {
             cluster: ClusterId::new(1),
@@ -181,6 +189,13 @@ mod tests {
 
         assert_eq!(observed.responding, [1, 2]);
         assert_eq!((observed.notices, observed.duration), (Vec::new(), Duration::ZERO));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn former_ids_name_no_running_server_and_no_server_twice() {
+        let observed = observe(&[0, OFF, 0, 0, OFF, OFF], &[]).await;
+
+        assert_eq!(observed.notices, [(Duration::from_secs(1), vec![2])]);
     }
 
     #[tokio::test(start_paused = true)]
