@@ -102,12 +102,10 @@ impl ProbeClient {
 
     /// Probes the server `to` once.
     pub async fn presence(&self, to: &Member) -> Presence {
-        let request = self.request().encode_to_vec().into();
-        let result = self.transport.call(to, Method::Hello, request, PEER_TIMEOUT).await;
-        match result.map(HelloReply::decode) {
-            Ok(Ok(reply)) => Presence::Responds(Box::new(reply)),
+        match self.send(to, &self.request(), PEER_TIMEOUT).await {
+            Ok(Some(reply)) => Presence::Responds(Box::new(reply)),
             Err(CallError::Refused(Refused::Incompatible(_))) => Presence::OtherRelease,
-            Ok(Err(_)) | Err(_) => Presence::Silent,
+            Ok(None) | Err(_) => Presence::Silent,
         }
     }
 
@@ -190,17 +188,11 @@ impl ProbeClient {
             if left.is_zero() {
                 break;
             }
-            let request = request.encode_to_vec().into();
-            match self
-                .transport
-                .call(to, Method::Hello, request, left)
-                .await
-                .map(HelloReply::decode)
-            {
-                Ok(Ok(reply)) => return Ok(reply),
+            match self.send(to, request, left).await {
+                Ok(Some(reply)) => return Ok(reply),
                 Err(CallError::Unreachable(_)) => {}
                 // A server that cannot read its state refuses after it has stored an order.
-                Ok(Err(_)) | Err(CallError::Interrupted(_) | CallError::Refused(_)) => {
+                Ok(None) | Err(CallError::Interrupted(_) | CallError::Refused(_)) => {
                     may_have_arrived = true;
                 }
             }
@@ -222,9 +214,19 @@ impl ProbeClient {
         request: HelloRequest,
         timeout: Duration,
     ) -> Option<HelloReply> {
+        self.send(to, &request, timeout).await.ok()?
+    }
+
+    /// Sends a request once. Returns `None` for a response that cannot be decoded.
+    async fn send(
+        &self,
+        to: &Member,
+        request: &HelloRequest,
+        timeout: Duration,
+    ) -> Result<Option<HelloReply>, CallError> {
         let request = request.encode_to_vec().into();
-        let result = self.transport.call(to, Method::Hello, request, timeout).await;
-        HelloReply::decode(result.ok()?).ok()
+        let response = self.transport.call(to, Method::Hello, request, timeout).await?;
+        Ok(HelloReply::decode(response).ok())
     }
 }
 
