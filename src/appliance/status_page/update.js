@@ -59,7 +59,8 @@ async function fetchPage() {
   const timer = setTimeout(() => request.abort(), TIMEOUT);
   try {
     const options = { cache: "no-store", redirect: "error", signal: request.signal };
-    const response = await fetch(location.pathname, options);
+    // A relative URL would inherit the password of a proxy's login, and fetch refuses such a URL.
+    const response = await fetch(location.origin + location.pathname + location.search, options);
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     return response.ok && page.querySelector("header.answer") ? page : null;
   } catch (error) {

@@ -250,6 +250,17 @@ fn as_root_hidden_tab_sends_one_request_in_ten_seconds_and_a_frozen_one_is_marke
 }
 
 #[test]
+fn as_root_page_updates_at_an_address_with_the_password_for_a_proxy() {
+    let lan = Lan::new(1);
+    let cluster = Cluster::of_places(&lan, 1);
+    let server = &cluster.machines[0];
+    let browser = &mut open(server, &format!("http://owner:secret@{}/", server.at(2381)));
+
+    browser.value("clock.nextUpdate()");
+    assert!(!is_marked_as_old(browser));
+}
+
+#[test]
 fn as_root_page_reloads_itself_without_scripts() {
     let lan = Lan::new(1);
     let cluster = Cluster::of_places(&lan, 1);
