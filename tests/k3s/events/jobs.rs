@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::thread;
 
+use k3s_server::limits::WAL_SLOTS_MIN;
 use serde_json::json;
 
 use super::periodic_writes;
@@ -52,8 +53,27 @@ fn memory(host: &Host) -> u64 {
     host.shell(line).trim().parse::<u64>().unwrap() * 1024 / 1_000_000
 }
 
+/// Returns the number of slots in a server's log that are in use or ready for use.
+fn prepared_log_slots(server: &Host) -> usize {
+    let page = server.run(&["curl", "-fsS", "http://127.0.0.1:2381/metrics"]);
+    let gauge = |name: &str| -> usize {
+        let value = page.lines().find_map(|line| line.strip_prefix(name));
+        value.unwrap().trim().parse().unwrap()
+    };
+    gauge("k3s_server_wal_segments_live") + gauge("k3s_server_wal_segments_spare")
+}
+
 /// Measures an idle cluster. This is the only event that pauses the writing client.
 pub fn idle(scene: &mut Scene<'_>) {
+    // A new server preallocates its log once, which must not be extrapolated to a day.
+    if !scene.setup.is_stock {
+        for at in SERVERS {
+            until("the log has its full size", || {
+                prepared_log_slots(scene.host(at)) >= WAL_SLOTS_MIN
+            });
+        }
+    }
+
     scene.clients.writes.pause(true);
     let mut key_writes = None;
     let cards = thread::scope(|scope| {
