@@ -73,9 +73,7 @@ async fn row(path: &Path, writers: u64, writes: u64) {
 
 /// One client: appends, waits until it is durable, appends again.
 async fn write(wal: Wal, left: Arc<AtomicU64>, next: Arc<Mutex<u64>>) {
-    while left
-        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
-        .is_ok()
+    while left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     {
         let (sender, receiver) = oneshot::channel();
         {

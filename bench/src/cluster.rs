@@ -408,10 +408,8 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for index in 0..self.processes.len() {
-            if let Some(process) = &self.processes[index] {
-                sys::signal(process.id(), sys::SIGTERM);
-            }
+        for process in self.processes.iter().flatten() {
+            sys::signal(process.id(), sys::SIGTERM);
         }
         for index in 0..self.processes.len() {
             self.end(index, sys::SIGTERM);

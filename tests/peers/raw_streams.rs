@@ -108,7 +108,8 @@ async fn stream_falls_back_to_grpc_without_a_raw_stream() {
         let pair = Pair::new().await;
         let connections = async {
             let calls = pair.forward_next_connection().await;
-            (calls, Some(pair.next_connection().await).filter(|_| !is_refused))
+            let connection = pair.next_connection().await;
+            (calls, (!is_refused).then_some(connection))
         };
         let (replies, (calls, _ignored)) = tokio::join!(pair.open(), connections);
         calls.abort();

@@ -85,9 +85,7 @@ impl Wear {
             // page of the image counts as valid from the start (no TRIM on a used card).
             f.map = (0..npages as u32).collect();
             f.rmap = vec![u32::MAX; units * ppu as usize];
-            for l in 0..npages as usize {
-                f.rmap[l] = l as u32;
-            }
+            f.rmap[..f.map.len()].copy_from_slice(&f.map);
             f.valid = vec![0; units];
             f.closed = vec![false; units];
             for u in 0..units {

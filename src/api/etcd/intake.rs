@@ -122,7 +122,7 @@ struct WaitingSlot(Arc<AtomicUsize>);
 
 impl WaitingSlot {
     fn take(count: &Arc<AtomicUsize>, most: usize) -> Option<Self> {
-        let taken = count.fetch_update(Relaxed, Relaxed, |now| (now < most).then_some(now + 1));
+        let taken = count.try_update(Relaxed, Relaxed, |now| (now < most).then_some(now + 1));
         taken.ok().map(|_| Self(Arc::clone(count)))
     }
 }

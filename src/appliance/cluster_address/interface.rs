@@ -9,9 +9,12 @@ use std::io::{self, Read as _};
 use std::net::Ipv4Addr;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    Emitable as _, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
+    NetlinkPayload,
 };
-use netlink_packet_route::address::{AddressAttribute, AddressMessage, AddressScope, CacheInfo};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressCacheInfo, AddressMessage, AddressScope,
+};
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage, Prop};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::libc;
@@ -54,7 +57,7 @@ pub(super) fn delete() -> io::Result<()> {
 /// start.
 pub(super) fn renew(address: Ipv4Addr) -> io::Result<()> {
     let mut message = on_interface(address, create()?);
-    let mut life = CacheInfo::default();
+    let mut life = AddressCacheInfo::default();
     life.ifa_valid = u32::try_from(LIFETIME.as_secs()).map_err(io::Error::other)?;
     message.attributes.push(AddressAttribute::CacheInfo(life));
     request(RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE | NLM_F_REPLACE)
@@ -96,9 +99,8 @@ fn unless_gone(done: io::Result<()>) -> io::Result<()> {
 fn request(message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
     let mut message = NetlinkMessage::from(message);
     message.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
+    let mut bytes = Vec::new();
+    message.emit(&mut bytes).map_err(io::Error::other)?;
 
     let mut socket =
         Socket::new(libc::AF_NETLINK.into(), Type::RAW, Some(libc::NETLINK_ROUTE.into()))?;
@@ -110,5 +112,5 @@ fn request(message: RouteNetlinkMessage, flags: u16) -> io::Result<()> {
     let NetlinkPayload::Error(response) = response.map_err(io::Error::other)?.payload else {
         return Err(io::Error::other("the kernel's netlink response is not an acknowledgement"));
     };
-    response.code.map_or(Ok(()), |_| Err(response.to_io()))
+    if response.is_ack() { Ok(()) } else { Err(response.to_io()) }
 }

@@ -37,7 +37,7 @@ impl WatchedDisk {
         let left = AtomicU64::new(steps);
         Self::new(disk, move |operation, _| {
             let step = |left: u64| left.checked_sub(counts(operation).into());
-            let taken = left.fetch_update(Relaxed, Relaxed, step);
+            let taken = left.try_update(Relaxed, Relaxed, step);
             taken.map(drop).map_err(|_| io::Error::other("the power is gone"))
         })
     }

@@ -95,8 +95,9 @@ fn parse_ip(hex: &str) -> Option<IpAddr> {
         8 => Some(Ipv4Addr::from(word(0)?).into()),
         32 => {
             let mut bytes = [0; 16];
-            for (at, chunk) in bytes.chunks_exact_mut(4).enumerate() {
-                chunk.copy_from_slice(&word(at)?);
+            let (words, _) = bytes.as_chunks_mut();
+            for (at, chunk) in words.iter_mut().enumerate() {
+                *chunk = word(at)?;
             }
             Some(Ipv6Addr::from(bytes).into())
         }

@@ -53,7 +53,7 @@ pub(crate) async fn contact_lost_members(
     dir: PathBuf,
 ) {
     let dial: Arc<dyn Dial> = Arc::new(NetworkDialer);
-    for round in 0_usize.. {
+    for round in 0..=usize::MAX {
         task_health::rest(
             &*node.env().clock,
             Timings::of_process().pause(former_cluster::CALL_EVERY),

@@ -208,7 +208,8 @@ impl Slot {
                 Ok(()) => any = true,
                 Err(error) => unreadable = Some(error),
             }
-            for (bytes, at) in window.chunks_exact(BLOCK).zip(block..) {
+            let (window_blocks, _) = window.as_chunks::<BLOCK>();
+            for (bytes, at) in window_blocks.iter().zip(block..) {
                 if let Ok(header) = FrameHeader::decode(bytes)
                     && wanted(&header, at)
                 {
@@ -239,7 +240,8 @@ impl Slot {
             return Ok(());
         }
         let mut result = Err(io::ErrorKind::UnexpectedEof.into());
-        for (block, bytes) in (first..).zip(window.chunks_exact_mut(BLOCK)) {
+        let (window_blocks, _) = window.as_chunks_mut::<BLOCK>();
+        for (block, bytes) in (first..).zip(window_blocks) {
             let read = self
                 .read_at(Source::Cache, bytes, block)
                 .or_else(|_| self.read_at(Source::Card, bytes, block));

@@ -126,7 +126,7 @@ impl World {
         let mut world = Self { random: seed, fault, state: tests::cluster(), ..Self::default() };
         world.has_host_paths = world.below(3) == 0;
         let disk = BackupTarget::Disk { server: "pi-3".into(), path: "/mnt".into() };
-        let disk = Some(disk).filter(|_| world.below(2) == 0);
+        let disk = (world.below(2) == 0).then_some(disk);
         let is_keep_explicit = world.below(3) != 0;
         world.state.boards.truncate(3);
         (1..).zip(&mut world.state.boards).for_each(|(id, board)| board.member = 1 << id);

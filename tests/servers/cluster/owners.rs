@@ -308,8 +308,8 @@ fn erased_first_server_with_an_old_token_does_not_bootstrap() {
     let old = cluster.machines[0].token();
     let old = old.rsplit(':').next().unwrap().to_owned();
     cluster.machines[0].run(&["token", "rotate", "--new-token-file", file.to_str().unwrap()]);
-    for at in 0..3 {
-        until("it has the new token", || !cluster.machines[at].token().ends_with(&old));
+    for machine in &cluster.machines {
+        until("it has the new token", || !machine.token().ends_with(&old));
     }
     cluster.machines[0].kill();
     fs::remove_dir_all(cluster.machines[0].db_dir()).unwrap();

@@ -135,9 +135,8 @@ fn servers_that_all_moved_reconnect_by_the_logged_fix() {
     let mut cluster = Cluster::of(3, "");
     let subnet = cluster.subnet();
     power_cut(&mut cluster);
-    for at in 0..3 {
-        let machine = &mut cluster.machines[at];
-        machine.move_to(subnet.address(21 + u8::try_from(at).unwrap()));
+    for (machine, host) in cluster.machines.iter_mut().zip(21..) {
+        machine.move_to(subnet.address(host));
         machine.configure("server: https://127.0.0.1:6443\n");
         machine.start();
     }

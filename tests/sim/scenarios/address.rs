@@ -373,7 +373,8 @@ pub(super) fn random_faults(world: &World) -> Result<(), String> {
         for _ in 0..30 {
             lan.loss = if random.percent(30) { 10 } else { 0 };
             for _ in 0..=random.below(3) {
-                let fault = Some(FAULTS[random.index(FAULTS.len())]).filter(|_| random.percent(45));
+                let fault = FAULTS[random.index(FAULTS.len())];
+                let fault = random.percent(45).then_some(fault);
                 lan.set(random.index(count), fault);
                 lan.pass(Duration::from_millis(random.below(4_000)));
             }

@@ -21,7 +21,6 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use jiff::Timestamp;
 use k3s_server_settings::config::{S3, S3Error};
 use md5::{Digest as _, Md5};
 use rustls::CertificateError;
@@ -417,8 +416,7 @@ impl BucketClient {
                     .key
                     .strip_prefix(&prefix)
                     .filter(|name| !name.is_empty() && !name.contains('/'))?;
-                let changed = object.last_modified.and_then(|time| time.parse::<Timestamp>().ok());
-                let changed = changed.and_then(|time| SystemTime::try_from(time).ok());
+                let changed = object.last_modified.and_then(|time| SystemTime::try_from(time).ok());
                 Some(ListedFile {
                     name: name.to_owned(),
                     bytes: object.size.unwrap_or(0),
@@ -503,7 +501,7 @@ impl BucketClient {
             upload,
             tags,
         );
-        let body = action.clone().body();
+        let body = action.clone().body().map_err(|_error| self.invalid_response())?;
         let mut response = self.send(action, Payload::Body(body.as_bytes()))?;
 
         // The body may contain an error despite the success status.

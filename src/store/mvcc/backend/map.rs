@@ -84,7 +84,8 @@ impl Root {
     /// Decodes a root from one block. Returns `None` if the block is not a valid root.
     pub fn decode(block: &[u8]) -> Option<Self> {
         let part = Part::decode(block, ROOT_MAGIC, 4 * COPIES)?;
-        let zones: Vec<u32> = part.items.chunks_exact(4).map(|item| u32_at(item, 0)).collect();
+        let (items, _) = part.items.as_chunks();
+        let zones: Vec<u32> = items.iter().copied().map(u32::from_le_bytes).collect();
         let (first, second) = zones.split_at(zones.len() / COPIES);
         Some(Self { id: part.id, number: part.number, zones: [first.to_vec(), second.to_vec()] })
     }
@@ -173,8 +174,9 @@ impl MapRecord {
     fn decode(bytes: &[u8], id: u64) -> Option<(Self, usize)> {
         let part = Part::decode(bytes, RECORD_MAGIC, CHANGE_BYTES)?;
         let [floor, len] = part.lens;
-        let change = |item: &[u8]| (u32_at(item, 0), decode_location(&item[4..]));
-        let changes: Vec<_> = part.items.chunks_exact(CHANGE_BYTES).map(change).collect();
+        let (items, _) = part.items.as_chunks();
+        let change = |item: &[u8; CHANGE_BYTES]| (u32_at(item, 0), decode_location(&item[4..]));
+        let changes: Vec<_> = items.iter().map(change).collect();
         let sound = part.id == id
             && changes.iter().all(|(block, _)| *block < len)
             && changes.is_sorted_by(|a, b| a.0 < b.0);
@@ -189,9 +191,10 @@ impl Map {
         let part = Part::decode(bytes, SNAPSHOT_MAGIC, LOCATION_BYTES)
             .filter(|part| part.id == id)
             .ok_or(Unreadable)?;
+        let (locations, _) = part.items.as_chunks::<LOCATION_BYTES>();
         let mut map = Self {
             epoch: Epoch::new(part.number),
-            places: part.items.chunks_exact(LOCATION_BYTES).map(decode_location).collect(),
+            places: locations.iter().map(|item| decode_location(item)).collect(),
             before: Vec::new(),
         };
         let mut at = part.padded;

@@ -603,8 +603,9 @@ impl Backend {
     fn hold(&self, first: u32, data: &[u8]) -> io::Result<()> {
         let mut state = self.wait_for_buffer(data.len())?;
         state.is_flushed = false;
-        for (block, bytes) in (first..).zip(data.chunks_exact(BLOCK_BYTES)) {
-            state.overlay.write(block, bytes.into());
+        let (blocks, _) = data.as_chunks::<BLOCK_BYTES>();
+        for (block, bytes) in (first..).zip(blocks) {
+            state.overlay.write(block, bytes.as_slice().into());
         }
         let held = state.overlay.held_bytes();
         state.stats.held_bytes_peak = state.stats.held_bytes_peak.max(held);

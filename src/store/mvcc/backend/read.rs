@@ -120,7 +120,7 @@ pub fn fill(
             BlockSource::Zero => block.fill(0),
             BlockSource::File(_) => {
                 let run = run_of(&plan[index..]);
-                let blocks = out[index * BLOCK_BYTES..].chunks_exact_mut(BLOCK_BYTES);
+                let (blocks, _) = out[index * BLOCK_BYTES..].as_chunks_mut();
                 fill_run(file, from, &run, blocks).map_err(|(nth, failure)| BlockReadError {
                     index: index + nth,
                     place: run[nth],
@@ -136,11 +136,11 @@ pub fn fill(
 }
 
 /// Reads blocks that are adjacent in the file. An error includes the index of the bad block.
-fn fill_run<'a>(
+fn fill_run(
     file: &dyn DiskFile,
     from: From,
     run: &[BlockLocation],
-    blocks: impl Iterator<Item = &'a mut [u8]>,
+    blocks: &mut [[u8; BLOCK_BYTES]],
 ) -> Result<(), (usize, BackendFailure)> {
     let (Some(first), Some(last)) = (run.first(), run.last()) else { return Ok(()) };
     let together = match run.len() {
