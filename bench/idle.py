@@ -332,7 +332,7 @@ def main():
     parser.add_argument("size", choices=SIZES)
     parser.add_argument("--etcd", help="the binary of etcd; by default the newest that .ci/setup has unpacked")
     parser.add_argument("--seconds", type=int, default=120, help="the duration of the measurement")
-    parser.add_argument("--no-backups", action="store_true", help="leave volume backups off")
+    parser.add_argument("--no-backups", action="store_true", help="turn volume backups off")
     options = parser.parse_args()
     isolate()
 
@@ -341,6 +341,9 @@ def main():
     etcd = Etcd(size, network=89)
     for cluster, program in ((ours, options.program), (etcd, options.etcd or newest_etcd())):
         cluster.start(shutil.copy(program, Path(os.environ[WORK_VARIABLE], cluster.name)))
+        if cluster is ours and options.no_backups:
+            # Backups are on by default, and would begin with the first volume.
+            ours.servers[0].run("k3s-server", "volume", "disable").check_returncode()
         cluster.fill()
     if not options.no_backups and not ours.back_up():
         sys.exit(1)
@@ -351,6 +354,8 @@ def main():
     print(ours.servers[0].run("k3s-server", "status").stdout, end="")
     if ours.count("workers", "answers") != size.workers:
         sys.exit("The figures are invalid, because a worker has stopped reporting.")
+    if options.no_backups and ours.count("volume_backups", "has_copy"):
+        sys.exit("The figures are invalid, because a volume has been backed up.")
 
 
 if __name__ == "__main__":
