@@ -181,6 +181,7 @@ pub fn record(reset: Reset) -> Command {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::path::Path;
     use std::sync::Arc;
     use std::time::{Duration, Instant};
@@ -284,10 +285,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (wal, store) = open_as(dir.path(), NodeId::new(1)).await;
         let refused = only_member(&wal, &store, &member(1), SystemTime::UNIX_EPOCH).await;
-        assert!(matches!(refused, Err(ResetError::Empty)), "{refused:?}");
+        assert_matches!(refused, Err(ResetError::Empty));
         follower(&wal, &[2, 3]);
         let refused = only_member(&wal, &store, &member(1), SystemTime::UNIX_EPOCH).await;
-        assert!(matches!(refused, Err(ResetError::NotAVoter { .. })), "{refused:?}");
+        assert_matches!(refused, Err(ResetError::NotAVoter { .. }));
         assert_eq!(wal.hard_state().vote.unwrap().term, Term::new(4), "something was written");
     }
 }

@@ -376,6 +376,8 @@ impl Pipe {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::transport::Refused;
 
@@ -469,6 +471,6 @@ mod tests {
         assert_eq!(responses.next().await.unwrap().unwrap(), [0].as_slice());
         network.break_connections(|from, _| from == TWO);
         let last = responses.by_ref().collect::<Vec<_>>().await.pop().unwrap();
-        assert!(matches!(last, Err(CallError::Interrupted(_))), "{last:?}");
+        assert_matches!(last, Err(CallError::Interrupted(_)));
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of unary calls: delivery, errors, and nodes that stop and restart.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -74,7 +75,7 @@ async fn a_node_that_does_not_run_is_unreachable() {
     let member = two.member();
     two.kill().await;
     let reply = one.peers.call(&member, Method::Vote, Bytes::new(), CALL_TIMEOUT).await;
-    assert!(matches!(reply, Err(CallError::Unreachable(_))), "{reply:?}");
+    assert_matches!(reply, Err(CallError::Unreachable(_)));
     assert!(!one.peers.is_connected(id(2)));
 }
 
@@ -83,9 +84,9 @@ async fn node_without_an_address_is_unreachable() {
     let cluster = Cluster::new();
     let one = cluster.node(1).await;
     let reply = one.peers.call(&member(id(2), &[]), Method::Vote, Bytes::new(), CALL_TIMEOUT).await;
-    assert!(matches!(&reply, Err(CallError::Unreachable(why)) if why.contains('2')), "{reply:?}");
+    assert_matches!(&reply, Err(CallError::Unreachable(why)) if why.contains('2'));
     let own = one.peers.call(&one.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await;
-    assert!(matches!(&own, Err(CallError::Unreachable(why)) if why.contains('1')), "{own:?}");
+    assert_matches!(&own, Err(CallError::Unreachable(why)) if why.contains('1'));
     assert!(one.echo.calls.lock().unwrap().is_empty());
 }
 
@@ -97,7 +98,7 @@ async fn call_without_a_response_is_interrupted_at_its_deadline() {
     one.peers.call(&two.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await.unwrap();
     let wait = Duration::from_millis(300);
     let reply = one.peers.call(&two.member(), HANG, Bytes::new(), wait).await;
-    assert!(matches!(reply, Err(CallError::Interrupted(_))), "{reply:?}");
+    assert_matches!(reply, Err(CallError::Interrupted(_)));
     // The timeout has not closed the connection.
     let reply = one.peers.call(&two.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await;
     assert_eq!(reply, Ok(Bytes::new()));
@@ -113,7 +114,7 @@ async fn call_in_flight_when_the_node_dies_is_interrupted_not_unreachable() {
     two.echo.waiting.notified().await;
     two.kill().await;
     let reply = call.await.unwrap();
-    assert!(matches!(reply, Err(CallError::Interrupted(_))), "{reply:?}");
+    assert_matches!(reply, Err(CallError::Interrupted(_)));
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Tests of the connection that a long-lived stream uses, and of what ends it. `streams` covers the
 //! behaviour of all streams.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -64,9 +65,9 @@ impl Pair {
     /// Asserts that both ends see the stream as interrupted.
     async fn assert_interrupted(&self, mut replies: BoxStream<Result<Bytes, CallError>>) {
         let reply = timeout(CALL_TIMEOUT, replies.next()).await.unwrap();
-        assert!(matches!(reply, Some(Err(CallError::Interrupted(_)))), "{reply:?}");
+        assert_matches!(reply, Some(Err(CallError::Interrupted(_))));
         let (_, end) = self.two.echo.ended().await;
-        assert!(matches!(end, Err(CallError::Interrupted(_))), "{end:?}");
+        assert_matches!(end, Err(CallError::Interrupted(_)));
     }
 }
 
@@ -99,7 +100,7 @@ async fn raw_stream_of_a_removed_node_is_closed() {
     // No task polls the replies, so the callee has to end the stream.
     pair.two.peers.forget(pair.one.id);
     let (_, end) = pair.two.echo.ended().await;
-    assert!(matches!(end, Err(CallError::Interrupted(_))), "{end:?}");
+    assert_matches!(end, Err(CallError::Interrupted(_)));
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Tests of refused peers: foreign or expired certificates, incompatible releases, and removed
 //! nodes.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -137,7 +138,7 @@ async fn removed_node_may_only_run_the_startup_check() {
     two.peers.forget(id(1));
     // Open streams are closed.
     let (_, end) = two.echo.ended().await;
-    assert!(matches!(end, Err(CallError::Interrupted(_))), "{end:?}");
+    assert_matches!(end, Err(CallError::Interrupted(_)));
     drop(replies);
     while one.peers.is_connected(id(2)) {
         tokio::task::yield_now().await;
@@ -149,7 +150,7 @@ async fn removed_node_may_only_run_the_startup_check() {
     assert_eq!(reply, Ok("who am I".into()));
     // Other nodes no longer call the removed node.
     let reply = two.peers.call(&one.member(), Method::Vote, Bytes::new(), CALL_TIMEOUT).await;
-    assert!(matches!(reply, Err(CallError::Unreachable(_))), "{reply:?}");
+    assert_matches!(reply, Err(CallError::Unreachable(_)));
     assert!(one.echo.calls.lock().unwrap().is_empty());
 }
 

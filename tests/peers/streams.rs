@@ -1,5 +1,6 @@
 //! Tests of streams: ordering, normal and abnormal ends, and bounded memory.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -87,7 +88,7 @@ async fn dropping_the_replies_interrupts_the_stream(open: Open) {
     drop(replies);
     let (bytes, end) = two.echo.ended().await;
     assert_eq!(bytes, 5);
-    assert!(matches!(end, Err(CallError::Interrupted(_))), "{end:?}");
+    assert_matches!(end, Err(CallError::Interrupted(_)));
     sender.closed().await;
 }
 
@@ -99,7 +100,7 @@ async fn a_callee_that_dies_ends_the_replies_with_an_error(open: Open) {
         open(&one.peers, &two.member(), StreamMethod::Append, requests).await.unwrap();
     two.kill().await;
     let reply = tokio::time::timeout(CALL_TIMEOUT, replies.next()).await.unwrap();
-    assert!(matches!(reply, Some(Err(CallError::Interrupted(_)))), "{reply:?}");
+    assert_matches!(reply, Some(Err(CallError::Interrupted(_))));
     assert_eq!(replies.next().await, None);
 }
 

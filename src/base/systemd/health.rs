@@ -103,6 +103,8 @@ pub async fn watch(directory: &Path, clock: &dyn Clock, timeout: Duration) -> Re
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::Phases;
     use super::*;
     use crate::env::host::HostClock;
@@ -149,7 +151,7 @@ mod tests {
     async fn waiting_for_peers_is_healthy_and_no_report_is_broken() {
         let dir = tempfile::tempdir().unwrap();
         let silent = watch(dir.path(), &HostClock, Duration::from_secs(20)).await;
-        assert!(matches!(silent, ReleaseHealth::Broken(_)), "{silent:?}");
+        assert_matches!(silent, ReleaseHealth::Broken(_));
         Phases::new(Some(dir.path().to_owned())).set(StartupPhase::Meeting, "contacting pi-2");
         let waits = watch(dir.path(), &HostClock, DEFAULT_TIMEOUT).await;
         let ReleaseHealth::Healthy(why) = waits else { panic!("{waits:?}") };

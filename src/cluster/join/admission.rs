@@ -280,6 +280,8 @@ pub fn request(member: &Member, flags: Vec<u8>, replaces: Option<NodeId>) -> Adm
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn member(id: u64, name: &str) -> Member {
@@ -307,28 +309,22 @@ mod tests {
     fn name_of_a_live_member_is_refused_and_a_dead_member_is_replaced() {
         let candidate = || member(9, "pi-2");
         let taken = decide(&three(), |_| true, candidate(), None);
-        assert!(matches!(&taken, Decision::NameTaken(text) if text.contains("pi-2")), "{taken:?}");
+        assert_matches!(&taken, Decision::NameTaken(text) if text.contains("pi-2"));
         let dead = decide(&three(), |id| id != NodeId::new(2), candidate(), None);
-        assert!(
-            matches!(&dead, Decision::Add(one) if one.replaces == Some(NodeId::new(2))),
-            "{dead:?}"
-        );
+        assert_matches!(&dead, Decision::Add(one) if one.replaces == Some(NodeId::new(2)));
     }
 
     #[test]
     fn resyncing_server_replaces_its_old_id_even_if_that_seems_alive() {
         let back = decide(&three(), |_| true, member(9, "pi-2"), Some(NodeId::new(2)));
-        assert!(
-            matches!(&back, Decision::Add(one) if one.replaces == Some(NodeId::new(2))),
-            "{back:?}"
-        );
+        assert_matches!(&back, Decision::Add(one) if one.replaces == Some(NodeId::new(2)));
     }
 
     #[test]
     fn server_that_resyncs_after_a_restore_records_its_previous_id() {
         let former = Some(NodeId::new(2));
         let added = decide(&three()[..1], |_| true, member(9, "pi-2"), former);
-        assert!(matches!(&added, Decision::Add(one) if one.replaces == former), "{added:?}");
+        assert_matches!(&added, Decision::Add(one) if one.replaces == former);
     }
 
     #[test]

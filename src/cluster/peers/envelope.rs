@@ -87,6 +87,8 @@ fn refused(refusal: Refusal) -> CallError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -113,7 +115,7 @@ mod tests {
     fn unknown_reason_code_is_still_a_refusal() {
         let refusal = Refusal { reason: 99, detail: "new".to_owned(), leader: 0 };
         let error = parse_response(Envelope { refusal: Some(refusal), ..Envelope::default() });
-        assert!(matches!(error, Err(CallError::Refused(Refused::NotReady(_)))), "{error:?}");
+        assert_matches!(error, Err(CallError::Refused(Refused::NotReady(_))));
     }
 
     #[test]

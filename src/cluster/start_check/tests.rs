@@ -1,6 +1,7 @@
 //! Tests of nodes that check each other over an in-memory transport, each with its own log and
 //! state.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -350,10 +351,7 @@ async fn leader_is_awaited_only_while_it_contacts_its_followers() {
     assert!(!waiting.is_finished(), "accepted without a response from the leader");
     c.answer(&network, &url(3), 0x103).note_acknowledged(NodeId::new(1), log_id(1, 3, 40), None);
     let decision = waiting.await.unwrap();
-    assert!(
-        matches!(decision, StartupDecision::DataLost { what: LostState::Entry { .. }, .. }),
-        "{decision:?}"
-    );
+    assert_matches!(decision, StartupDecision::DataLost { what: LostState::Entry { .. }, .. });
 
     network.0.lock().unwrap().remove(&url(3));
     let waiting = tokio::spawn(a.hello(&network, &url(1), 6, 0x105).run());
@@ -381,7 +379,7 @@ async fn response_from_an_earlier_round_does_not_count_towards_the_quorum() {
     assert!(!waiting.is_finished(), "accepted without a response from the leader");
     c.answer(&network, &url(3), 0x103).note_acknowledged(NodeId::new(1), log_id(1, 3, 40), None);
     let decision = waiting.await.unwrap();
-    assert!(matches!(decision, StartupDecision::DataLost { .. }), "{decision:?}");
+    assert_matches!(decision, StartupDecision::DataLost { .. });
 }
 
 /// Simulated seed 80: while this node was away, every member it knew was replaced.
@@ -416,10 +414,7 @@ async fn old_image_is_detected_by_its_epoch() {
     }
     let decision = a.hello(&network, &url(1), 3, 0x101).run().await;
     let what = LostState::Epoch { here: 3, known: 4 };
-    assert!(
-        matches!(decision, StartupDecision::DataLost { what: found, .. } if found == what),
-        "{decision:?}"
-    );
+    assert_matches!(decision, StartupDecision::DataLost { what: found, .. } if found == what);
 }
 
 /// The record of a start may be in the log only: the state's last checkpoint is minutes old.
@@ -433,10 +428,7 @@ async fn epoch_that_is_only_in_the_log_is_reported() {
     b.answer(&network, &url(2), 0x102);
     let decision = a.hello(&network, &url(1), 7, 0x101).run().await;
     let what = LostState::Epoch { here: 7, known: 9 };
-    assert!(
-        matches!(decision, StartupDecision::DataLost { what: found, .. } if found == what),
-        "{decision:?}"
-    );
+    assert_matches!(decision, StartupDecision::DataLost { what: found, .. } if found == what);
 }
 
 #[tokio::test(start_paused = true)]
@@ -453,7 +445,7 @@ async fn peers_detect_lost_votes_and_acknowledgements() {
             peer_records.note_vote(NodeId::new(1), granted);
         }
         let decision = a.hello(&network, &url(1), 5, 0x101).run().await;
-        assert!(matches!(decision, StartupDecision::DataLost { .. }), "{decision:?}");
+        assert_matches!(decision, StartupDecision::DataLost { .. });
     }
 }
 
@@ -464,10 +456,7 @@ async fn lost_vote_of_a_leader_is_detected_by_its_followers() {
     b.append(vec![LogRecord::Vote(Vote { committed: true, ..vote(6, 1) })]);
     b.answer(&network, &url(2), 0x102);
     let decision = a.hello(&network, &url(1), 5, 0x101).run().await;
-    assert!(
-        matches!(decision, StartupDecision::DataLost { what: LostState::Vote { .. }, .. }),
-        "{decision:?}"
-    );
+    assert_matches!(decision, StartupDecision::DataLost { what: LostState::Vote { .. }, .. });
 }
 
 /// The original responds at its address while its copy starts at another one.
@@ -528,7 +517,7 @@ async fn differing_flags_are_reported() {
     b.change(Change::RecordFlags(wire::RecordFlags { flags: Bytes::from_static(b"theirs") }));
     b.answer(&network, &url(2), 0x102);
     let decision = a.hello(&network, &url(1), 5, 0x101).run().await;
-    assert!(matches!(decision, StartupDecision::FlagsDiffer { .. }), "{decision:?}");
+    assert_matches!(decision, StartupDecision::FlagsDiffer { .. });
 }
 
 /// A joining node has no state, and finds the members through the contacts that it was given.
@@ -559,11 +548,11 @@ async fn another_clusters_and_malformed_hellos_are_refused() {
     let transport = a.transport(&network);
     let call = |request: Bytes| transport.call(&to, Method::Hello, request, Duration::from_secs(1));
     let foreign = call(hello(0xbad, 1).encode_to_vec().into()).await;
-    assert!(matches!(foreign, Err(CallError::Refused(Refused::WrongCluster(_)))), "{foreign:?}");
+    assert_matches!(foreign, Err(CallError::Refused(Refused::WrongCluster(_))));
     let other = call(hello(0xc1, 3).encode_to_vec().into()).await;
-    assert!(matches!(other, Err(CallError::Refused(Refused::Malformed(_)))), "{other:?}");
+    assert_matches!(other, Err(CallError::Refused(Refused::Malformed(_))));
     let noise = call(Bytes::from_static(&[0xff; 9])).await;
-    assert!(matches!(noise, Err(CallError::Refused(Refused::Malformed(_)))), "{noise:?}");
+    assert_matches!(noise, Err(CallError::Refused(Refused::Malformed(_))));
     assert!(call(hello(0xc1, 1).encode_to_vec().into()).await.is_ok());
 }
 

@@ -1,6 +1,7 @@
 //! Tests of replication between three nodes in simulated time, with real logs and stores, injected
 //! disk faults and network partitions.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -570,7 +571,7 @@ async fn follower_confirms_only_its_own_leader_and_does_so_from_memory() {
             .encode_to_vec()
             .into();
     let spoofed = cluster.node(follower).handle_call(id(99), Method::Following, request).await;
-    assert!(matches!(spoofed, Err(Refused::Malformed(_))), "{spoofed:?}");
+    assert_matches!(spoofed, Err(Refused::Malformed(_)));
 }
 
 /// A handler that refuses every request, like a node that is still in its startup check.

@@ -1,6 +1,7 @@
 //! Tests the whole log in one process, with a simulated clock and disk. Crash tests are in
 //! `src/store/tests/crash`.
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -323,7 +324,7 @@ async fn rejected_append_changes_nothing_and_runs_no_callback() {
     let gap = bench.wal.append(vec![entry(2, 1), entry(4, 1)], Urgency::Urgent, count(&called));
     assert_eq!(gap, Err(AppendRefused::Gap { found: id(4), last: id(2) }));
     let large = bench.wal.append(vec![entry(2, 70_000)], Urgency::Urgent, count(&called));
-    assert!(matches!(large, Err(AppendRefused::TooLarge { found: 70_029, .. })), "{large:?}");
+    assert_matches!(large, Err(AppendRefused::TooLarge { found: 70_029, .. }));
     assert_eq!(bench.wal.hard_state(), before);
     assert!(bench.wal.flush().await.is_ok());
     assert_eq!(*called.lock().unwrap(), 1);

@@ -1,6 +1,7 @@
 //! Tests the writer and the reader against each other, and the reader against corrupt files.
 //! `tests/servers/etcd/backup.rs` checks our files with bbolt itself.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -89,14 +90,14 @@ fn keys_out_of_order_are_refused() {
             bucket.put(b"a", b"")
         })
     });
-    assert!(matches!(found, Err(WriteError::Order { .. })), "{found:?}");
+    assert_matches!(found, Err(WriteError::Order { .. }));
     let twice = PageLayout::measure(|file| {
         file.bucket("key", |_| Ok(()))?;
         file.bucket("key", |_| Ok(()))
     });
-    assert!(matches!(twice, Err(WriteError::BucketTwice(_))), "{twice:?}");
+    assert_matches!(twice, Err(WriteError::BucketTwice(_)));
     let empty = PageLayout::measure(|file| file.bucket("key", |bucket| bucket.put(b"", b"")));
-    assert!(matches!(empty, Err(WriteError::Size { .. })), "{empty:?}");
+    assert_matches!(empty, Err(WriteError::Size { .. }));
 }
 
 #[test]
@@ -105,7 +106,7 @@ fn content_that_changed_after_measuring_is_noticed() {
     let after = Content::from([("key".into(), numbered(1_500, |_| 10))]);
     let plan = PageLayout::measure(|file| fill(&before, file)).unwrap();
     let found = plan.write(&mut io::sink(), |file| fill(&after, file));
-    assert!(matches!(found, Err(WriteError::Changed { .. })), "{found:?}");
+    assert_matches!(found, Err(WriteError::Changed { .. }));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests that an import never loses data silently, whether to a damaged log or to the quota.
 
+use std::assert_matches;
+
 use super::*;
 use crate::conversion::convert::ConversionSummary;
 use crate::conversion::description::SQLITE_INDEX;
@@ -171,9 +173,9 @@ fn history_above_the_quota_is_compacted_and_keys_above_it_are_refused() {
     assert_eq!(see(&host::env(), &dir.path().join("state.redb")), Seen { compacted, ..expected });
 
     let (taken, dir, _) = filled(100);
-    assert!(
-        matches!(taken, Err(ImportError::Conversion(ConversionError::Quota { quota: QUOTA, .. }))),
-        "{taken:?}"
+    assert_matches!(
+        taken,
+        Err(ImportError::Conversion(ConversionError::Quota { quota: QUOTA, .. }))
     );
     assert!(install(&host::env(), dir.path()).unwrap().is_none());
 }
