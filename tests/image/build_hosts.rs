@@ -10,7 +10,6 @@ use crate::support::events::assert_mentions;
 use crate::support::require;
 
 const MAIN: (&str, &str) = ("debian", "trixie");
-const SECURITY: (&str, &str) = ("debian-security", "trixie-security");
 
 /// A copy of the packaging scripts, with its own `/etc/os-release` and apt sources.
 struct BuildHost {
@@ -68,23 +67,26 @@ fn as_root_cross_build_on_ubuntu_names_the_container_command() {
 }
 
 #[test]
-fn as_root_cross_build_without_the_security_archive_names_the_fix() {
+fn as_root_cross_build_without_rustup_names_the_fix() {
     let host = BuildHost::new("debian", &[MAIN]);
-    let (succeeded, output) = host.run("make deb ARCH=arm64");
+    let only_cargo = r#"export CARGO_HOME=$PWD/.cargo PATH=/usr/sbin:/usr/bin
+        printf '#!/bin/sh\necho cargo 99.0.0' | install -D /dev/stdin .cargo/bin/cargo
+        [ ! -e /usr/bin/rustup ] || mount --bind /dev/null /usr/bin/rustup"#;
+    let (succeeded, output) = host.run(&format!("{only_cargo}; make deb ARCH=arm64"));
     assert!(!succeeded && !host.has_started_a_build(), "{output}");
-    assert_mentions(&output, &[env!("CARGO_PKG_RUST_VERSION"), "sources.list"]);
+    assert_mentions(&output, &["cargo without rustup", "install Rust with rustup"]);
 }
 
 #[test]
-fn as_root_check_accepts_debian_with_the_security_archive() {
-    let host = BuildHost::new("debian", &[MAIN, SECURITY]);
+fn as_root_check_accepts_debian_with_only_its_main_archive() {
+    let host = BuildHost::new("debian", &[MAIN]);
     let (succeeded, output) = host.run("packaging/cross-tree --check");
     assert!(succeeded && !host.has_started_a_build(), "{output}");
 }
 
 #[test]
 fn as_root_sudo_runs_the_users_cargo_as_that_user_or_stops_before_any_download() {
-    let host = BuildHost::new("debian", &[MAIN, SECURITY]);
+    let host = BuildHost::new("debian", &[MAIN]);
     let sudo = r#"chown 4321 .; echo "ann:x:4321:4321::$PWD:/bin/sh" | cat /etc/passwd - >passwd
         mount --bind passwd /etc/passwd; unset CARGO_HOME; export SUDO_USER=ann PATH=/usr/bin"#;
     let rustup = r#"printf '#!/bin/sh\necho cargo 1.63.0 of $(id -un)' | install -D /dev/stdin .cargo/bin/cargo"#;
