@@ -59,7 +59,7 @@
 #k3s-mirror:
 
 # Back up the apps' volumes to another server (true), and also to the etcd-s3 bucket (s3) or to a disk (SERVER:PATH).
-# Default: on with two or more servers, until `k3s-server volume disable`.
+# Default: on once a volume has another server, until `k3s-server volume disable`.
 #volume-backups:
 
 # Disk space in MiB that this server uses for copies of the other servers' backups; 0 disables copies.

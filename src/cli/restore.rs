@@ -265,7 +265,8 @@ impl ParentProcess<'_> {
 
         // The drop-in stays after a failure, because the next start may still finish the restore.
         let note = "turns off pods, notifications and backups on this board. To run the apps, remove \
-                    `disable-agent` there, and restart k3s-server.";
+                    `disable-agent` there, and restart k3s-server. `k3s-server volume restore` reads \
+                    the volumes from their disk or bucket, and writes nothing there.";
         drop(writeln!(out, "{path} {note}"));
         replace(preview, self.environment, out)
     }

@@ -14,6 +14,10 @@ pub const PAUSE: &str = "k3s-server.io/backup-pause";
 /// The paths that are left out, separated by commas or line breaks.
 pub const EXCLUDE: &str = "k3s-server.io/backup-exclude";
 
+/// With `true`, allows copies of an encrypted volume on cards. [`BACKUP`] does not, because a volume
+/// that was made by hand needs that for any copy.
+pub const PLAIN_CARDS: &str = "k3s-server.io/backup-allow-plain-cards";
+
 /// The size limit of [`EXCLUDE`]. Jobs carry the patterns, and restic gets them as arguments.
 const EXCLUDE_BYTES_MAX: usize = 16 << 10;
 
@@ -35,6 +39,8 @@ pub struct BackupAnnotations {
     pub is_included: Option<bool>,
     /// Whether the pods must not be paused.
     pub is_pause_forbidden: bool,
+    /// The value of [`PLAIN_CARDS`].
+    pub are_plain_cards_allowed: bool,
     /// The valid patterns, relative to the volume's directory.
     pub excludes: Vec<String>,
     /// The annotations that are wrong.
@@ -68,6 +74,10 @@ impl BackupAnnotations {
                 self.is_pause_forbidden = true;
                 self.is_pause_forbidden = !boolean(value)?;
             }
+            PLAIN_CARDS => {
+                self.are_plain_cards_allowed = false;
+                self.are_plain_cards_allowed = boolean(value)?;
+            }
             EXCLUDE if value.len() > EXCLUDE_BYTES_MAX => {
                 return Err(format!("found {} bytes, expected at most 16 KiB", value.len()));
             }
@@ -77,7 +87,11 @@ impl BackupAnnotations {
                 self.excludes = patterns.iter().flatten().cloned().collect();
                 patterns.into_iter().try_for_each(|pattern| pattern.map(drop))?;
             }
-            _ => return Err(format!("the known names are {BACKUP}, {PAUSE} and {EXCLUDE}")),
+            _ => {
+                return Err(format!(
+                    "the known names are {BACKUP}, {PAUSE}, {EXCLUDE} and {PLAIN_CARDS}"
+                ));
+            }
         }
         Ok(())
     }

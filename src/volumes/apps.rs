@@ -110,6 +110,7 @@ pub fn copy_options(state: &VolumeClusterState, volume: &Volume) -> CopyOptions 
             || state.bound_volumes().any(|it| it.claim == *claim && it.options.is_pause_forbidden)
     };
     CopyOptions {
+        are_plain_cards_allowed: volume.options.are_plain_cards_allowed,
         pod_uids: pods().map(|user| user.pod.metadata.uid.clone()).collect(),
         is_pause_forbidden: volume.options.is_pause_forbidden
             || pods().flat_map(|user| &user.claims).any(forbids),

@@ -1,69 +1,135 @@
-//! The free space that copies of volumes leave on a card which the kubelet also uses.
+//! The space that copies of volumes may take on a card which the kubelet also uses.
 //!
-//! Unused images fill a card until [`IMAGE_COLLECTION_PERCENT`] are left. The reserves are smaller,
-//! so a copy makes the kubelet delete those images. They are larger than the share up to which
-//! the kubelet evicts pods, which `kubelet_defaults` lowers to 7 %.
+//! All copies on a card share one limit, and leave a reserve free. Unused images fill a card until
+//! [`IMAGE_COLLECTION_PERCENT`] are left. The reserve is smaller, so a copy makes the kubelet
+//! delete those images. It is larger than the share up to which the kubelet evicts pods, which
+//! `kubelet_defaults` lowers to 7 %.
 
-use std::time::Duration;
-
-/// The share of free space below which the kubelet deletes unused images.
+/// The share of free space below which the kubelet deletes unused images. This follows from
+/// `ImageGCHighThresholdPercent` in Kubernetes' `pkg/kubelet/apis/config/v1beta1/defaults.go`.
 const IMAGE_COLLECTION_PERCENT: u64 = 16;
 
-/// The time in which the kubelet notices that, with a margin. It checks every five minutes.
-const IMAGE_COLLECTION_SECONDS: u64 = 6 * 60;
+/// The share of free space below which the kubelet evicts pods; see `EvictionHard` in K3s'
+/// `pkg/daemons/agent/agent.go`.
+const EVICTION_PERCENT: u64 = 5;
 
 /// The share that staged files and the data of repositories leave free.
 pub const RESERVE_PERCENT: u64 = 12;
 
-/// The share that a repository's other files leave free. Pruning has to write an index before it
-/// can free space.
-pub const INDEX_RESERVE_PERCENT: u64 = 10;
+/// The share of a card that all copies on it may take is one of this many parts.
+const LIMIT_DIVISOR: u64 = 3;
 
-/// The lowest rate to which [`delay_for_image_collection`] slows a copy, in bytes per second.
-const RATE_MIN: u64 = 2 << 20;
+/// The least that one pruning may rewrite. restic rewrites only whole packs of about 4 MiB.
+pub(crate) const REPACK_MIN: u64 = 16 << 20;
 
 /// The command that deletes unused images at once.
 pub const PRUNE_IMAGES: &str = "k3s crictl rmi --prune";
 
-/// Returns whether a backup may add `growth` bytes to a card with `usable` bytes above its reserve.
-///
-/// An attempt that does not fit writes all that space, and deletes it again. Half of it stays for
-/// the changes of later backups, and for the volumes of other boards.
-pub const fn fits(growth: u64, usable: u64) -> bool {
-    growth <= usable / 2
+/// The space of the file system that holds a server's repositories, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CardSpace {
+    pub capacity: u64,
+    /// What is free for users other than root, as the kubelet counts it.
+    pub free: u64,
+    /// What all repositories take.
+    pub copies: u64,
 }
 
-/// Returns the time to wait before `bytes` are written to a card with `free` of `capacity` bytes.
-///
-/// A copy that hit the reserve before the kubelet's next check would fail and be pruned, and the
-/// kubelet would never see a reason to delete images.
-pub fn delay_for_image_collection(bytes: u64, free: u64, capacity: u64) -> Duration {
-    if free >= capacity / 100 * IMAGE_COLLECTION_PERCENT {
-        return Duration::ZERO;
+impl CardSpace {
+    const fn percent(self, percent: u64) -> u64 {
+        self.capacity / 100 * percent
     }
 
-    let above_reserve = capacity / 100 * (IMAGE_COLLECTION_PERCENT - RESERVE_PERCENT);
-    let rate = (above_reserve / IMAGE_COLLECTION_SECONDS).max(RATE_MIN);
-    Duration::from_millis(bytes * 1000 / rate)
+    /// Returns the most that all copies may take.
+    pub const fn limit(self) -> u64 {
+        self.capacity / LIMIT_DIVISOR
+    }
+
+    /// Returns the part of the limit that is left to indexes, and to the packs that a pruning
+    /// writes before it deletes the old ones.
+    const fn working_space(self) -> u64 {
+        self.percent(1)
+    }
+
+    /// Returns the size below which a volume's old generations are not worth deleting.
+    pub const fn negligible(self) -> u64 {
+        self.percent(1)
+    }
+
+    /// Returns the bytes of data that backups may add now.
+    pub fn usable(self) -> u64 {
+        let within_limit = self.limit().saturating_sub(self.copies + self.working_space());
+        within_limit.min(self.free.saturating_sub(self.percent(RESERVE_PERCENT)))
+    }
+
+    /// Returns the bytes that copies have to free before `added` ones fit within the limit.
+    pub const fn lacking_in_limit(self, added: u64) -> u64 {
+        (self.copies + self.working_space()).saturating_add(added).saturating_sub(self.limit())
+    }
+
+    /// Returns the bytes that have to be freed before `added` ones leave the reserve free.
+    pub const fn lacking_on_card(self, added: u64) -> u64 {
+        self.percent(RESERVE_PERCENT).saturating_add(added).saturating_sub(self.free)
+    }
+
+    /// Returns whether the kubelet deletes unused images at this level.
+    pub const fn is_low(self) -> bool {
+        self.free < self.percent(IMAGE_COLLECTION_PERCENT)
+    }
+
+    /// Returns the bytes that have to be taken to make the kubelet delete unused images.
+    pub const fn until_image_collection(self) -> u64 {
+        self.free
+            .saturating_sub(self.percent(u64::midpoint(IMAGE_COLLECTION_PERCENT, RESERVE_PERCENT)))
+    }
+
+    /// Returns the bytes that one pruning may rewrite. It may do so at any level, because it then
+    /// frees more than that. It writes only a few packs where it could start the eviction of pods.
+    pub fn repack_allowance(self) -> u64 {
+        let above_eviction = self.free.checked_sub(self.percent(EVICTION_PERCENT));
+        let wanted = (self.usable() + self.working_space()).max(REPACK_MIN);
+        let harmless = above_eviction.unwrap_or(self.free) / 2;
+        wanted.min(harmless).max(REPACK_MIN).min(self.free / 2)
+    }
+
+    /// Returns whether a pruning may be unable to rewrite a single pack.
+    pub fn is_too_full_to_repack(self) -> bool {
+        self.repack_allowance() < REPACK_MIN
+    }
+}
+
+/// Returns the space with which a backup that is expected to add `bytes` should begin. Its files
+/// may change again before it has read them.
+pub const fn with_margin(bytes: u64) -> u64 {
+    bytes.saturating_add(bytes / 4)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn large_copy_reaches_the_reserve_only_after_the_kubelets_next_check() {
-        const PACK: u64 = 4 << 20;
-        for capacity in [15 << 30, 30 << 30, 500 << 30] {
-            let mut free = capacity / 100 * 17;
-            assert_eq!(delay_for_image_collection(PACK, free, capacity), Duration::ZERO);
+    const GB: u64 = 1_000_000_000;
 
-            let mut waited = Duration::ZERO;
-            while free - PACK >= capacity / 100 * RESERVE_PERCENT {
-                waited += delay_for_image_collection(PACK, free, capacity);
-                free -= PACK;
-            }
-            assert!((300..=360).contains(&waited.as_secs()), "{capacity}: {waited:?}");
-        }
+    const fn card(free: u64, copies: u64) -> CardSpace {
+        CardSpace { capacity: 300 * GB, free: free * GB, copies: copies * GB }
+    }
+
+    #[test]
+    fn backups_stay_within_a_third_and_leave_the_reserve() {
+        assert_eq!(card(250, 0).usable(), 97 * GB);
+        assert_eq!(card(160, 90).usable(), 7 * GB);
+        assert_eq!(card(100, 150).usable(), 0);
+        assert_eq!(card(40, 10).usable(), 4 * GB);
+        assert_eq!(card(24, 10).usable(), 0);
+    }
+
+    #[test]
+    fn pruning_may_write_at_any_level_but_starts_no_eviction() {
+        assert_eq!(card(100, 150).repack_allowance(), 3 * GB);
+        assert_eq!(card(24, 90).repack_allowance(), 3 * GB);
+        assert_eq!(card(17, 90).repack_allowance(), GB);
+        assert_eq!(card(15, 90).repack_allowance(), REPACK_MIN);
+        assert_eq!(card(2, 90).repack_allowance(), GB);
+        assert_eq!(card(0, 90).repack_allowance(), 0);
     }
 }

@@ -40,8 +40,14 @@ pub enum VolumeFailureKind {
     Unmounted,
     /// The target has no free space for backups.
     Full,
-    /// A volume's new data would take too much of a card's free space, so nothing was written.
+    /// A card cannot free the space for a volume's new data, so nothing was written.
     TooLarge,
+    /// The volume is on a kind of file system from which no consistent copy can be made.
+    UnsupportedFileSystem,
+    /// The volume is on an encrypted device, and its owner has not allowed its files on a card.
+    Encrypted,
+    /// The board was about to run out of memory.
+    LowMemory,
     /// The repository lacks a file, or has one with the wrong content.
     Damaged,
     /// The bucket has refused a request for a reason that lasts.
@@ -103,7 +109,16 @@ impl VolumeFailureKind {
             Self::Refused => "remove that cause in the bucket or at its provider, and try again",
             Self::InUse => "repeat the command with --restart, or stop the app first",
             Self::Outdated => "repeat the command",
-            Self::TooLarge | Self::NotInstalled | Self::Unmounted | Self::Other => return None,
+            Self::LowMemory => {
+                "stop an app on that board, or move one to another board, and try again; a copy \
+                 needs about 200 MiB, and 1 MiB more for each 1,000 files"
+            }
+            Self::TooLarge
+            | Self::UnsupportedFileSystem
+            | Self::Encrypted
+            | Self::NotInstalled
+            | Self::Unmounted
+            | Self::Other => return None,
         };
         Some(fix.to_owned())
     }

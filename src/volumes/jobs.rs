@@ -5,14 +5,16 @@
 //! has done its part and the premises of their plan still hold.
 
 use crate::changes::VolumeChanges;
-use crate::failure::{Result, SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
-use crate::protocol::{BackupTask, JobResult, VolumeJob, VolumeTask};
+use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
+use crate::protocol::{BackupTask, JobResult, PruningStep, PruningTask, VolumeJob, VolumeTask};
 use crate::records::{
-    DirectoryState, Repository, RestoreStage, RestoredChoice, VolumeAction, VolumeRecord,
+    DirectoryState, Repository, RestoreStage, RestoredChoice, SpaceRequest, SpaceStage,
+    VolumeAction, VolumeRecord,
 };
 use crate::schedule::{self, PendingRestore};
 use crate::state::{Volume, VolumeClusterState};
 use crate::{apps, history};
+use k3s_server_appliance::conditions::formatting::size;
 use k3s_server_base::fix_steps;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 
@@ -64,6 +66,10 @@ pub fn requested(state: &VolumeClusterState, id: u64) -> impl Iterator<Item = &S
 
 /// Returns the transaction that records the result of a node's job.
 pub fn finish(state: &VolumeClusterState, node: &str, result: &JobResult) -> Result<TxnRequest> {
+    if let VolumeTask::FreeSpace(task) = &result.job.task {
+        return Ok(finish_pruning(state, task, result));
+    }
+
     let mut changes = VolumeChanges::to(state);
     let Some(volume) = state.volumes.get(&result.job.volume) else {
         return Ok(TxnRequest::default());
@@ -79,7 +85,7 @@ pub fn finish(state: &VolumeClusterState, node: &str, result: &JobResult) -> Res
             advance_restore(state, &mut changes, node, result)?
         }
         VolumeTask::Quarantine => drop(record.former_nodes.remove(node)),
-        VolumeTask::Backup(_) | VolumeTask::List => {}
+        VolumeTask::Backup(_) | VolumeTask::FreeSpace(_) | VolumeTask::List => {}
     }
     Ok(changes.into_transaction())
 }
@@ -97,20 +103,59 @@ pub fn note_directory_change(
     }
 }
 
-/// Adds the fix of a volume that is too large for a card, which only a store can word.
-fn with_fix_for(volume: &Volume, failure: VolumeFailure) -> VolumeFailure {
-    if failure.kind != VolumeFailureKind::TooLarge {
-        return failure;
+/// Returns the transaction that records what a step for space has found in a repository, unless a
+/// backup has begun since, which knows better.
+fn finish_pruning(
+    state: &VolumeClusterState,
+    task: &PruningTask,
+    result: &JobResult,
+) -> TxnRequest {
+    let name = &result.job.volume;
+    let Some(recorded) = state.record(name).repository(&task.target) else {
+        return TxnRequest::default();
+    };
+    if recorded.listing != task.listing || recorded.attempted_at != task.attempted_at {
+        return TxnRequest::default();
     }
 
-    let mut steps = SECOND_TARGET_STEPS.map(str::to_owned).to_vec();
-    steps.extend([
-        format!("or try all the same: `k3s-server volume backup {}`", volume.label()),
-        "or free space on that card with `k3s-server volume forget --all`, or with a lower --keep \
-         of `volume enable`"
-            .to_owned(),
-        format!("or do without a copy of it: `{}`", volume.exclusion_command()),
-    ]);
+    let mut repository = recorded.clone();
+    if let Some(generations) = &result.generations {
+        repository.generations.clone_from(generations);
+        repository.listing.clone_from(&result.listing);
+    }
+    if let Err(failure) = &result.outcome
+        && failure.kind == VolumeFailureKind::Damaged
+    {
+        repository.failure = Some(failure.clone());
+        repository.space_request = None;
+    }
+    if task.step == PruningStep::RemoveUnusedData {
+        repository.measured = None;
+    }
+
+    let mut changes = VolumeChanges::to(state);
+    if repository != *recorded {
+        *changes.record(name).repository_mut(&task.target) = repository;
+    }
+    changes.into_transaction()
+}
+
+/// Adds the fix of a failure that depends on the volume's claim, which only a store can word.
+fn with_fix_for(volume: &Volume, failure: VolumeFailure) -> VolumeFailure {
+    let exclude = volume.exclusion_command();
+    let steps = if failure.kind == VolumeFailureKind::UnsupportedFileSystem {
+        vec![
+            format!("back it up otherwise, and exclude it with `{exclude}`"),
+            "or stop the copies of all volumes with `k3s-server volume disable`".to_owned(),
+        ]
+    } else if failure.kind == VolumeFailureKind::Encrypted {
+        vec![
+            format!("allow its files on the cards with `{}`", volume.plain_cards_command()),
+            format!("or do without a copy of it: `{exclude}`"),
+        ]
+    } else {
+        return failure;
+    };
     failure.with_fix(fix_steps::numbered(steps))
 }
 
@@ -131,6 +176,21 @@ fn finish_backup(
 
     repository.is_running = false;
     repository.attempted_at = job.time;
+    repository.space_request =
+        result.measured_bytes.map(|bytes| SpaceRequest { bytes, stage: SpaceStage::Waiting });
+    // The attempt has written nothing, and is neither a success nor a failure yet.
+    if let Some(bytes) = result.measured_bytes {
+        if let Some(request) = record.request.as_mut().filter(|it| Some(it.id) == job.request) {
+            request.starts = 1;
+            request.progress = format!(
+                "waiting until {} has freed {}; on a nearly full card, that takes ten minutes",
+                task.target,
+                size(bytes)
+            );
+        }
+        return;
+    }
+
     repository.failure = outcome.clone().err();
     // An unverified generation is a failure, but must not suspend the retention for ever.
     if outcome.is_ok() || repository.generations.iter().any(|it| it.time == job.time) {

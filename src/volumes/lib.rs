@@ -21,6 +21,7 @@
 //! | [`schedule`], [`survey`], [`jobs`] | what a board does next, and what its result changes |
 //! | [`activity`] | why a command waits for a board |
 //! | [`retention`] | what may be deleted |
+//! | [`card_space`], [`budget`] | how much the copies on a card take, and which give up space |
 //! | [`old_copies`] | what is kept only until the operator deletes it |
 //! | [`report`] | the conditions and their fixes |
 //!
@@ -28,6 +29,7 @@
 //!
 //! - A generation is deleted only after restic has found its repository whole, with a newer one in
 //!   it. A damaged repository gets no generation, and loses none.
+//! - All copies on a card share one limit. No generation that nothing continues is deleted for it.
 //! - A generation is the state of all files at one instant, unless it is marked as unverified. An
 //!   unverified one is restored only by its number, and displaces no consistent one.
 //! - Repositories and directories describe themselves. Surveys rebuild the records from them.
@@ -43,7 +45,9 @@ pub mod card_space;
 pub mod failure;
 pub mod repository_names;
 
+pub mod memory;
 pub mod records;
+pub mod store_location;
 
 pub mod annotations;
 pub mod generations;
@@ -72,7 +76,9 @@ pub mod carry_over;
 pub mod old_copies;
 pub mod schedule;
 
+pub mod budget;
 pub mod jobs;
+pub mod trial;
 
 pub mod restore;
 pub mod survey;
@@ -94,3 +100,5 @@ mod state_tests;
 mod stored_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod year_tests;

@@ -20,9 +20,10 @@ use crate::protocol::store_address;
 use crate::records::{BackupPolicy, BoardSurvey};
 use crate::routine_writes::{self, WriteEffect};
 use crate::sealing::Sealer;
+use crate::secrets::StoreFacts;
 use crate::state::{self, PREFIXES, VolumeClusterState, VolumeHost};
 use crate::store::StoreSettings;
-use crate::{policy, report, schedule, secrets, survey};
+use crate::{policy, report, schedule, secrets, survey, trial};
 use k3s_server_appliance::boards::volume_jobs::{AgentRequest, VolumeJobs};
 use k3s_server_appliance::boards::{ReportRegistry, ReportedBoard, record};
 use k3s_server_appliance::conditions::formatting::unix;
@@ -192,11 +193,12 @@ impl Monitor {
         cache.refresh(node, &reports)?;
         let state = &cache.state;
         let with_jobs = schedule::nodes_with_jobs(state);
-        let busy = state
-            .boards
-            .iter()
-            .filter(|it| survey::is_due(state, it) || with_jobs.contains(&&*it.node))
-            .map(|board| board.name.clone());
+        let has_work = |board: &&VolumeHost| {
+            survey::is_due(state, board)
+                || with_jobs.contains(&&*board.node)
+                || (board.is_up && state.has_space_job(&board.name))
+        };
+        let busy = state.boards.iter().filter(has_work).map(|board| board.name.clone());
         // Without `makes_surveys`, 0.10.0 neither starts nor awaits a survey of this server. Remove
         // it when `OLDEST_PEER` passes 0.10.0.
         let jobs = VolumeJobs { boards: busy.collect(), has_s3, bucket, makes_surveys: true };
@@ -213,9 +215,10 @@ impl Monitor {
         let Some(local) = reports.iter().find(|report| report.is_own) else { return Ok(()) };
         let name = &local.member.name;
         let datastore = ClientTarget::of(config);
-        if policy.is_enabled || !jobs.boards.is_empty() || store_has_upkeep(state, name) {
+        let is_used = policy.is_enabled || state.trial_server().is_some();
+        if is_used || !jobs.boards.is_empty() || store_has_upkeep(state, name) {
             let s3 = if has_s3 { Some(&s3) } else { None };
-            keep_store_running(Some(&store_settings(local, &datastore, s3)))?;
+            keep_store_running(Some(&store_settings(local, config, s3)))?;
         } else {
             keep_store_running(None)?;
         }
@@ -237,6 +240,7 @@ fn is_maintainer(state: &VolumeClusterState, boards: &ReportRegistry) -> bool {
 
 /// Makes the writes that only one server has to make.
 async fn maintain(datastore: &ClientTarget, state: &VolumeClusterState) -> Result<()> {
+    trial::take_over(datastore, state).await?;
     if policy::due(state).is_some() {
         match policy::apply_due(datastore).await? {
             Some(DueChange::Configured(_)) => {
@@ -383,18 +387,16 @@ fn s3_settings(node: &Node, config: &Config) -> Result<S3Texts> {
     }
 }
 
-/// Returns whether a server's store may have to delete copies or to change their password.
+/// Returns whether a server's store may have to delete copies, to free space for a requested
+/// backup, or to change the password.
 fn store_has_upkeep(state: &VolumeClusterState, server: &str) -> bool {
     let mut repositories = state.records.values().flat_map(|(record, _)| &record.repositories);
-    repositories.any(|repository| repository.forgotten.is_some())
+    repositories.any(|it| it.forgotten.is_some() || it.is_waiting_for_space())
         || state.pending_password_changes().iter().any(|it| state.is_served_by(&it.target, server))
 }
 
-fn store_settings(
-    local: &ReportedBoard,
-    datastore: &ClientTarget,
-    s3: Option<&S3Texts>,
-) -> StoreSettings {
+fn store_settings(local: &ReportedBoard, config: &Config, s3: Option<&S3Texts>) -> StoreSettings {
+    let datastore = ClientTarget::of(config);
     let s3_pairs = s3.into_iter().flat_map(S3Texts::pairs);
     StoreSettings {
         name: local.member.name.clone(),
@@ -402,6 +404,8 @@ fn store_settings(
         endpoints: datastore.endpoints.clone(),
         tls: datastore.files.authority.parent().map(Path::to_owned).unwrap_or_default(),
         s3: s3_pairs.map(|(key, text)| (key.into(), text.into())).collect(),
+        data_dir: Some(config.data_dir.clone()),
+        is_trial: StoreFacts::of(config).is_trial,
     }
 }
 

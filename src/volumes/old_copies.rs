@@ -1,7 +1,8 @@
 //! Finds the data that is kept only until the operator deletes it. Every function is pure.
 //!
-//! *Old copies* are the repositories of deleted and excluded volumes, the generations from before a
-//! sharp shrink, and the directories that a restore or a move has renamed.
+//! *Old copies* are the repositories of deleted and excluded volumes, those on cards that a volume
+//! no longer uses, the generations from before a sharp shrink, and the directories that a restore or
+//! a move has renamed.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -167,7 +168,7 @@ pub fn of_volume(state: &VolumeClusterState, name: &str) -> Vec<OldCopy> {
     let mut copies = Vec::new();
 
     for repository in &record.repositories {
-        if !state.gets_new_copies(name) {
+        if !state.gets_new_copies(name) || retention::is_abandoned(state, name, repository) {
             copies.push(OldCopy::in_repository(state, name, repository, |_| true));
         } else if state.has_target(&repository.target) {
             let rule = retention::for_repository(state, &state.volumes[name], &repository.target);
@@ -305,7 +306,7 @@ fn has_files_on_a_board(state: &VolumeClusterState, record: &VolumeRecord) -> bo
 #[derive(Clone, Copy, Debug)]
 pub struct TargetSpace {
     pub capacity: u64,
-    /// What backups may still write before they reach the reserve.
+    /// What backups may still write before they reach the reserve, or a card's limit.
     pub usable: u64,
 }
 

@@ -126,20 +126,20 @@ pub fn due(state: &VolumeClusterState) -> Option<DueChange> {
     changes.find(|change| change.contradicted_by(state).is_none()).map(DueChange::Configured)
 }
 
-/// Returns whether backups begin now without any setting. They wait for the first volume, so that a
-/// cluster without one runs no store and no survey.
+/// Returns whether backups begin now without any setting. They wait for the first volume that a
+/// server can receive, so that a cluster without one runs no store and no survey.
 fn is_default_due(state: &VolumeClusterState) -> bool {
-    let running = state.boards.iter().filter(|board| board.is_up && board.facts.is_some());
-    let releases: Vec<_> = running.map(|board| &board.release).collect();
+    let servers: Vec<_> =
+        state.boards.iter().filter(|board| board.is_up && board.facts.is_some()).collect();
     // A board that waits for its upgrade or for new settings may lack the owner's choice.
     let is_changing = state.has_rollout
         || state.is_format_held
-        || releases.iter().any(|release| *release != releases[0]);
+        || servers.iter().any(|server| server.release != servers[0].release);
 
+    let has_receiver = |volume: &Volume| servers.iter().any(|server| server.node != volume.node);
     state.policy.is_none()
-        && releases.len() > 1
         && !is_changing
-        && state.volumes.values().any(Volume::needs_copy)
+        && state.volumes.values().any(|volume| volume.needs_copy() && has_receiver(volume))
 }
 
 /// Makes the change that is due, if it still is in the quorum's state. Returns that change.

@@ -34,6 +34,10 @@ const PORT_OFFSET: u16 = 2;
 /// The path below a session's repository that has the last failure of its storage.
 pub const LAST_FAILURE: &str = "last-failure";
 
+/// The share of unused data that a repository keeps when it frees space. Less would have much data
+/// rewritten for each byte that is freed.
+pub const UNUSED_PERCENT_MAX: u64 = 10;
+
 /// Returns the address of the store on the server with this peer URL.
 pub fn store_address(peer_url: &str) -> Option<SocketAddr> {
     let peer: SocketAddr = peer_url.strip_prefix("https://")?.parse().ok()?;
@@ -55,12 +59,56 @@ pub struct BackupTask {
     pub exceptions: BackupExceptions,
     /// The number of earlier successes, which selects the part of the repository to check.
     pub successes: u32,
+    /// When the backup asks a card for space.
+    #[serde(default)]
+    pub space_check: SpaceCheck,
     /// How the volume is read.
     #[serde(default)]
     pub options: CopyOptions,
     /// The backups of the other volumes of the same pods, which are copied at the same instant.
     #[serde(default)]
     pub companions: Vec<VolumeJob>,
+}
+
+/// The rule by which a backup to a card asks for space before it writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SpaceCheck {
+    /// It asks unless its new data fits with a margin.
+    #[default]
+    WithMargin,
+    /// The card has freed what it could, so the backup asks only if its new data does not fit.
+    Granted,
+    /// The last attempt has run out of space, although it had seemed to fit.
+    AlwaysAsk,
+}
+
+/// One step with which a server frees space on its own card.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PruningTask {
+    /// The card.
+    pub target: BackupTarget,
+    pub step: PruningStep,
+    /// The digest of the snapshots on which the step was decided.
+    pub listing: String,
+    /// The start of the last backup before that decision.
+    pub attempted_at: i64,
+    /// The space that the repository took then.
+    pub repository_bytes: u64,
+    /// The most bytes that restic may rewrite.
+    pub repack_bytes: u64,
+}
+
+/// What a [`PruningTask`] does to a repository.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PruningStep {
+    /// Measures the data that the generations with these ids need.
+    Measure(BTreeSet<String>),
+    /// Removes data that no generation needs.
+    RemoveUnusedData,
+    /// Deletes the generation with this id.
+    Delete(String),
 }
 
 /// The input of the rule that keeps generations (`retention`), apart from the repository's own.
@@ -83,6 +131,8 @@ pub struct Retention {
 pub struct CopyOptions {
     /// The UIDs of the pods that use the claim on the volume's node.
     pub pod_uids: Vec<String>,
+    /// Whether an annotation allows copies on cards although the volume is encrypted.
+    pub are_plain_cards_allowed: bool,
     /// Whether those pods must never be paused.
     pub is_pause_forbidden: bool,
     /// The patterns of the paths that are left out, relative to the volume's directory.
@@ -103,6 +153,8 @@ pub enum VolumeTask {
     Verify,
     /// Renames the directory of a volume that was moved to another node.
     Quarantine,
+    /// Frees space on the card of the server that does the job. Only its own store hands it out.
+    FreeSpace(PruningTask),
     /// Lists a repository. It is a part of a survey, and no store hands it out.
     #[default]
     List,
@@ -250,13 +302,23 @@ pub struct JobResult {
     /// The volume's directories on the board after the job; `None` if they are unknown.
     #[serde(default)]
     pub directories: Option<Vec<VolumeDirectory>>,
+    /// The space that a backup asks for instead of writing, or the result of a measuring step.
+    #[serde(default)]
+    pub measured_bytes: Option<u64>,
 }
 
 impl JobResult {
     /// Returns a result that only has an outcome.
     pub fn new(job: VolumeJob, outcome: Result<String>) -> Self {
-        let listing = String::new();
-        Self { job, generations: None, is_skipped: false, outcome, listing, directories: None }
+        Self {
+            job,
+            generations: None,
+            is_skipped: false,
+            outcome,
+            listing: String::new(),
+            directories: None,
+            measured_bytes: None,
+        }
     }
 }
 
@@ -272,6 +334,9 @@ pub struct SessionRequest {
     /// Whether the session is for a new repository beside the present one, which is damaged.
     #[serde(default)]
     pub starts_successor: bool,
+    /// Whether the session is for a [`PruningTask`], which may rewrite packs on a card at any level.
+    #[serde(default)]
+    pub frees_space: bool,
 }
 
 impl SessionRequest {
@@ -282,6 +347,7 @@ impl SessionRequest {
             target: target.clone(),
             writes: false,
             starts_successor: false,
+            frees_space: false,
         }
     }
 
@@ -309,9 +375,18 @@ pub struct RepositorySession {
 pub struct RepositoryFacts {
     /// Whether `restic init` has completed.
     pub is_initialized: bool,
-    /// The bytes that a session which writes to a card can use above the card's reserve.
-    pub card_space: Option<u64>,
+    /// The space for a session that writes to a card.
+    pub card: Option<CardFacts>,
     /// The sizes of the index files and the snapshots by their ids, for a session that writes to a
     /// bucket. restic reads these from its cache, and would not notice that one was cut off.
     pub metadata_sizes: BTreeMap<String, u64>,
+}
+
+/// The space for backups on a card, in bytes.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct CardFacts {
+    /// What a backup may add now.
+    pub usable: u64,
+    /// The most that all copies may take.
+    pub limit: u64,
 }

@@ -20,6 +20,9 @@ pub const RECORD_PREFIX: &str = "/k3s-server/volumes/";
 /// The prefix of the keys of [`BoardSurvey`]s. The name of the node follows it.
 pub const SURVEY_PREFIX: &str = "/k3s-server/volume-surveys/";
 
+/// The prefix of the keys of [`CardUsage`]s. The name of the server follows it.
+pub const CARD_PREFIX: &str = "/k3s-server/volume-cards/";
+
 /// The prefix of the keys with the time at which a command last renewed its hold on a volume.
 pub const HOLD_PREFIX: &str = "/k3s-server/volume-holds/";
 
@@ -203,6 +206,9 @@ pub struct VolumeDirectory {
     /// The latest modification time in it that is earlier than the directory itself. Such a time
     /// shows that files were copied into it.
     pub inherited_at: Option<i64>,
+    /// Whether it is on an encrypted device.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_encrypted: bool,
 }
 
 impl VolumeDirectory {
@@ -326,6 +332,47 @@ impl BoardSurvey {
     }
 }
 
+/// What a server's store has last found on its card.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CardUsage {
+    /// The space that all repositories take.
+    pub bytes: u64,
+    /// The most that they may take.
+    pub limit: u64,
+    /// Whether the store has a job for its own agent, which frees space.
+    pub has_job: bool,
+}
+
+impl CardUsage {
+    /// Returns whether the difference to a stored value is worth a write.
+    pub const fn differs_from(&self, stored: &Self) -> bool {
+        self.has_job != stored.has_job
+            || self.bytes.abs_diff(stored.bytes) > stored.bytes / 100
+            || self.limit.abs_diff(stored.limit) > stored.limit / 100
+    }
+}
+
+/// The space that a backup has asked a card for, because it may not have fitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpaceRequest {
+    /// The size of the new data.
+    pub bytes: u64,
+    pub stage: SpaceStage,
+}
+
+/// The answer of the card's store to a [`SpaceRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SpaceStage {
+    /// The store has not decided yet, or is freeing the space.
+    Waiting,
+    /// The space is free, and the backup is due.
+    Granted,
+    /// The space cannot be freed.
+    Refused,
+}
+
 /// The state of a volume's repository on one target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repository {
@@ -356,12 +403,31 @@ pub struct Repository {
     /// the datastore brings back therefore covers no later generation.
     #[serde(default)]
     pub forgotten: Option<BTreeSet<String>>,
-    /// The `listing` at which the repository of an unused volume was measured, and its bytes.
+    /// The `listing` at which a repository without new copies was measured, and its bytes.
     #[serde(default)]
     pub measured: Option<(String, u64)>,
+    /// The request for space with which the last attempt has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub space_request: Option<SpaceRequest>,
 }
 
 impl Repository {
+    /// Returns the stage of the last attempt's request for space, if it has made one.
+    pub fn space_stage(&self) -> Option<SpaceStage> {
+        self.space_request.map(|request| request.stage)
+    }
+
+    /// Returns whether a backup waits until its card has freed space.
+    pub fn is_waiting_for_space(&self) -> bool {
+        self.space_stage() == Some(SpaceStage::Waiting)
+    }
+
+    /// Returns whether the card could not free the space for the last attempt, and has none since.
+    pub fn is_refused(&self) -> bool {
+        self.has_failed_with(VolumeFailureKind::TooLarge)
+            && self.space_stage().is_none_or(|stage| stage == SpaceStage::Refused)
+    }
+
     /// Returns whether this cluster is known to have made a generation in it.
     pub fn is_written(&self) -> bool {
         self.successes > 0 || self.generations.iter().any(|it| it.time == self.attempted_at)
@@ -466,8 +532,6 @@ pub struct RestoreBasis {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupExceptions {
-    /// Whether it is attempted although the volume seems too large for the receiver's card.
-    pub ignores_size: bool,
     /// Whether it starts a new repository if it finds the present one damaged.
     pub replaces_damaged: bool,
 }
@@ -627,6 +691,7 @@ impl VolumeRecord {
                 is_outdated: false,
                 forgotten: None,
                 measured: None,
+                space_request: None,
             });
             self.repositories.len() - 1
         });

@@ -3,7 +3,8 @@
 //! A copy is deleted unasked only if the same place holds a newer copy that continues it
 //! ([`continuity`]). A volume's generations on the cards of all servers are one series, and those
 //! on the second target are another. That newer copy must have been seen to be whole, and a
-//! repository that was found damaged loses nothing.
+//! repository that was found damaged loses nothing. `budget` follows the same rule when a card needs
+//! space, and only keeps fewer generations.
 //!
 //! The functions that delete take [`DeletableSnapshots`], [`DeletableRepository`] or
 //! [`ForgottenDirectory`]. Only this module creates those, by that rule or for `volume forget`.
@@ -12,8 +13,9 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use crate::failure::{VolumeFailure, VolumeFailureKind};
 use crate::generations::{self, ResticSnapshot, complete};
-use crate::protocol::{Retention, SurveyedTarget, VolumeJob};
+use crate::protocol::{PruningStep, PruningTask, Retention, SurveyedTarget, VolumeJob};
 use crate::records::{
     BackupPolicy, BackupTarget, Generation, Repository, VolumeAction, VolumeDirectory,
 };
@@ -253,7 +255,7 @@ fn may_be_thinned(state: &VolumeClusterState, name: &str, repository: &Repositor
 }
 
 /// Returns the ids of the last generation's ancestors, except for those of the `kept_instants`.
-fn continued_generations(
+pub(crate) fn continued_generations(
     generations: &[Generation],
     kept_instants: &BTreeSet<(&String, i64)>,
 ) -> BTreeSet<String> {
@@ -268,9 +270,81 @@ fn continued_generations(
         .collect()
 }
 
+/// Returns the ids of the generations in a used volume's repository on a card that a newer whole
+/// one on the cards continues. Those from before a sharp shrink are not among them.
+pub(crate) fn continued_on_cards(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    repository: &Repository,
+) -> BTreeSet<String> {
+    let record = state.record(&volume.name);
+    let rule = for_repository(state, volume, &repository.target);
+    let rule = Retention { keep: 1, is_keep_explicit: true, ..rule };
+    let mut protected = kept(&repository.generations, &rule);
+    // Until the next backup, only this generation has the data that the operator went back to.
+    protected.extend(record.choice.as_ref().map(|choice| choice.id.clone()));
+
+    // restic checks this repository before it deletes, but another card must be known to be whole.
+    let mut descendants = Vec::from_iter(repository.newest());
+    if !has_recent_request(state, volume) {
+        let others = in_same_place(state, volume, &repository.target).filter(|other| {
+            let was_checked =
+                !other.is_running && other.failure.as_ref().is_none_or(is_for_lack_of_space);
+            other.target != repository.target && other.successes > 0 && was_checked
+        });
+        descendants.extend(others.filter_map(|other| newest_readable_copy(state, other)));
+    }
+
+    let known = record.generations();
+    let mut continued = BTreeSet::new();
+    for descendant in descendants {
+        let ancestors = history::ancestors(descendant, &known);
+        continued.extend(ancestors.into_iter().filter(|id| *id != descendant.id));
+    }
+    // A volume that never holds still has only unverified generations after its last consistent one.
+    if let Some(last) = repository.generations.last() {
+        let ancestors = history::ancestors(last, &known);
+        let unverified = repository.generations.iter().filter(|it| it.is_unverified);
+        let earlier = unverified.filter(|it| it.id != last.id && ancestors.contains(&it.id));
+        continued.extend(earlier.map(|generation| generation.id.clone()));
+    }
+    &continued - &protected
+}
+
+/// Returns whether a backup has failed for space, which it does only after it has checked its
+/// repository.
+const fn is_for_lack_of_space(failure: &VolumeFailure) -> bool {
+    matches!(failure.kind, VolumeFailureKind::TooLarge | VolumeFailureKind::Full)
+}
+
+/// Returns whether a used volume's repository on a card gets no more generations, because the
+/// volume is on an encrypted device, or has outgrown the cards and has a newer copy elsewhere.
+pub fn is_abandoned(state: &VolumeClusterState, name: &str, repository: &Repository) -> bool {
+    let Some(volume) = state.volumes.get(name) else { return false };
+    if !repository.target.is_card() || repository.generations.is_empty() {
+        return false;
+    }
+    state.is_kept_off_cards(volume) || has_outgrown_cards(state, volume, &repository.target)
+}
+
+fn has_outgrown_cards(state: &VolumeClusterState, volume: &Volume, card: &BackupTarget) -> bool {
+    let newest_number = |it: &Repository| it.generations.last().map(|last| last.number);
+    let on_cards = in_same_place(state, volume, card).max_by_key(|it| newest_number(it));
+    let Some(on_cards) = on_cards.filter(|newest| newest.is_refused()) else { return false };
+
+    let record = state.record(&volume.name);
+    let Some(second) = state.second_target().and_then(|it| record.repository(&it)) else {
+        return false;
+    };
+    let is_whole = second.successes > 0 && second.unreadable.is_none() && !second.is_damaged();
+    is_whole
+        && state.obstacle(&second.target).is_none()
+        && second.newest().map(|newest| newest.number) > newest_number(on_cards)
+}
+
 /// Returns the node and the time of each generation of an unused volume that nothing continues, in
 /// its repository or in its place. The other claims of its app keep that instant too.
-fn last_instants(state: &VolumeClusterState) -> BTreeSet<(&String, i64)> {
+pub(crate) fn last_instants(state: &VolumeClusterState) -> BTreeSet<(&String, i64)> {
     let mut instants = BTreeSet::new();
     for (name, (record, _)) in &state.records {
         if state.gets_new_copies(name) {
@@ -322,6 +396,20 @@ impl DeletableSnapshots {
         Some(Self::except(snapshots, |id| !surplus.contains(id)))
     }
 
+    /// Returns what a step for space deletes, unless the repository has changed since `budget`
+    /// decided on it.
+    pub fn for_space(snapshots: &[ResticSnapshot], task: &PruningTask) -> Option<Self> {
+        if generations::listing(snapshots.iter().map(|it| &*it.id)) != task.listing {
+            return None;
+        }
+        Some(match &task.step {
+            PruningStep::Delete(deleted) => Self::except(snapshots, |id| id != deleted),
+            PruningStep::Measure(_) | PruningStep::RemoveUnusedData => {
+                Self::except(snapshots, |_| true)
+            }
+        })
+    }
+
     fn except(snapshots: &[ResticSnapshot], is_kept: impl Fn(&str) -> bool) -> Self {
         let stored = complete(snapshots);
         let kept = stored.iter().filter(|one| is_kept(&one.generation.id));
@@ -365,16 +453,17 @@ impl DeletableRepository {
         receiver: Option<&BackupTarget>,
     ) -> Option<Self> {
         let Repository { generations, listing, .. } = repository;
-        let is_deletable = if state.gets_new_copies(name) {
+        let is_deletable = if is_wholly_forgotten(state, name, repository) {
+            true
+        } else if state.gets_new_copies(name) {
             is_superseded(state, &state.volumes[name], repository, receiver?)
         } else {
             // The first backup has failed, and may have left data without a snapshot.
-            let is_leftover = generations.is_empty()
+            generations.is_empty()
                 && listing.is_empty()
                 && repository.attempted_at != 0
                 && repository.successes == 0
-                && !repository.is_damaged();
-            is_leftover || is_wholly_forgotten(state, name, repository)
+                && !repository.is_damaged()
         };
 
         if !is_deletable || state.is_foreign(name, repository) {
@@ -389,14 +478,14 @@ impl DeletableRepository {
     }
 }
 
-/// Returns whether the operator has ordered all of an unused volume's repository deleted.
+/// Returns whether the operator has ordered all of a repository deleted that gets no new copies.
 pub fn is_wholly_forgotten(
     state: &VolumeClusterState,
     name: &str,
     repository: &Repository,
 ) -> bool {
     let Some(forgotten) = &repository.forgotten else { return false };
-    !state.gets_new_copies(name)
+    (!state.gets_new_copies(name) || is_abandoned(state, name, repository))
         && repository.generations.iter().all(|it| forgotten.contains(&it.id))
 }
 
@@ -414,11 +503,21 @@ pub(crate) fn is_superseded(
     if !is_previous_receiver || !is_intact || has_recent_request(state, volume) {
         return false;
     }
+    // The volume may follow another claim of its app to that card, and the record has the answer.
+    let has_just_asked =
+        repository.space_request.is_some() && state.now - repository.attempted_at < DAY;
+    if generations.is_empty() && has_just_asked {
+        return false;
+    }
     // Without its successor, a damaged repository would have the volume's name again.
     if state.earlier_repositories(&volume.name).any(|(_, it)| it.repository(target).is_some()) {
         return false;
     }
-    let Some(newest) = newest_confirmed_copy(state, volume, receiver) else { return false };
+    let on_receiver = state.record(&volume.name).repository(receiver);
+    let confirmed = on_receiver.filter(|repository| repository.was_found_whole());
+    let Some(newest) = confirmed.and_then(|it| newest_readable_copy(state, it)) else {
+        return false;
+    };
 
     let ancestors = history::ancestors(newest, &state.record(&volume.name).generations());
     let kept = kept(generations, &for_repository(state, volume, target));
@@ -439,23 +538,20 @@ fn has_recent_request(state: &VolumeClusterState, volume: &Volume) -> bool {
     })
 }
 
-/// Returns a volume's newest generation on the receiver, if the last backup has found that whole,
-/// and it is known to be readable now and to survive a reboot.
-fn newest_confirmed_copy<'a>(
-    state: &'a VolumeClusterState,
-    volume: &Volume,
-    receiver: &BackupTarget,
+/// Returns the newest generation of a repository on a card, if that is known to be readable now and
+/// to survive a reboot.
+fn newest_readable_copy<'a>(
+    state: &VolumeClusterState,
+    repository: &'a Repository,
 ) -> Option<&'a Generation> {
-    let server = state.surveyor_of(receiver)?;
-    // The receiver's card may have been replaced since its record was written.
+    let server = state.surveyor_of(&repository.target)?;
+    // The card may have been replaced since the record was written.
     let has_surveyed_since_start = state.survey_of(&server.node)?.time != 0;
     if !has_surveyed_since_start || server.is_store_volatile() {
         return None;
     }
 
-    let repository = state.record(&volume.name).repository(receiver)?;
-    let is_readable = repository.unreadable.is_none() && state.obstacle(receiver).is_none();
-    if !is_readable || !repository.was_found_whole() {
+    if repository.unreadable.is_some() || state.obstacle(&repository.target).is_some() {
         return None;
     }
     repository.newest()

@@ -8,10 +8,10 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 
 use crate::failure::VolumeFailureKind;
-use crate::protocol::{BackupTask, SessionRequest, VolumeJob, VolumeTask};
+use crate::protocol::{BackupTask, SessionRequest, SpaceCheck, VolumeJob, VolumeTask};
 use crate::records::{
     BackupExceptions, BackupPolicy, BackupTarget, DirectoryState, Repository, RestoreOrder,
-    RestoreStage, VolumeAction, VolumeRequest,
+    RestoreStage, SpaceStage, VolumeAction, VolumeRequest,
 };
 use crate::state::{Volume, VolumeClusterState, VolumeHost};
 use crate::{apps, history, retention};
@@ -20,8 +20,8 @@ use crate::{apps, history, retention};
 /// interval, because a failed attempt also writes to the receiver's card.
 const RETRY_DELAY: u32 = 15 * 60;
 
-/// The longest delay after attempts that found the target full, in seconds. Each of them writes all
-/// the free space of the receiver's card, and then deletes it again.
+/// The longest delay after attempts that found no space, in seconds. Each of them reads gigabytes,
+/// or writes all the free space of a disk and deletes it again.
 const RETRY_DELAY_WHEN_FULL: u32 = 7 * 86_400;
 
 /// The time for which a receiver may be unreachable before another one gets a full copy.
@@ -29,18 +29,33 @@ const RECEIVER_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Returns the targets of a volume's scheduled backups: another server, and the second target.
 pub fn targets(state: &VolumeClusterState, volume: &Volume) -> Vec<BackupTarget> {
-    receiver(state, volume).into_iter().chain(state.second_target()).collect()
+    with_second_target(state, receiver(state, volume))
+}
+
+fn with_second_target(
+    state: &VolumeClusterState,
+    receiver: Option<BackupTarget>,
+) -> Vec<BackupTarget> {
+    if state.trial_server().is_some() {
+        return Vec::new();
+    }
+    receiver.into_iter().chain(state.second_target()).collect()
 }
 
 /// Returns the targets of a requested backup, which does not wait for a receiver that is away.
 pub fn targets_now(state: &VolumeClusterState, volume: &Volume) -> Vec<BackupTarget> {
-    let receiver = best_receiver(state, volume, |board| !board.is_up);
-    receiver.into_iter().chain(state.second_target()).collect()
+    with_second_target(state, best_receiver(state, volume, |board| !board.is_up))
 }
 
 /// Returns the server that gets a volume's scheduled backups.
 pub fn receiver(state: &VolumeClusterState, volume: &Volume) -> Option<BackupTarget> {
     best_receiver(state, volume, |board| board.silent_for > RECEIVER_TIMEOUT)
+}
+
+/// Returns whether every card that could receive a volume has refused it, or failed otherwise.
+pub fn has_no_usable_card(state: &VolumeClusterState, volume: &Volume) -> bool {
+    let record = state.record(&volume.name);
+    receiver(state, volume).is_some_and(|card| record.repository(&card).is_some_and(is_unusable))
 }
 
 /// The criteria for a receiver, from the most important one on. The lowest rank wins.
@@ -61,6 +76,10 @@ fn best_receiver(
     volume: &Volume,
     is_gone: fn(&VolumeHost) -> bool,
 ) -> Option<BackupTarget> {
+    if state.is_kept_off_cards(volume) {
+        return None;
+    }
+
     let mut receivers = BTreeMap::new();
     for board in state.boards.iter().filter(|board| board.node != volume.node) {
         let target = BackupTarget::Server(board.name.clone());
@@ -89,26 +108,44 @@ fn best_receiver(
 
 /// Returns whether the last attempt has failed for a reason that another receiver may not have.
 fn is_unusable(repository: &Repository) -> bool {
-    use VolumeFailureKind::{Damaged, Full, TooLarge};
-    [Full, TooLarge, Damaged].into_iter().any(|kind| repository.has_failed_with(kind))
+    // After one attempt that has run out of space, the card first tries to free more.
+    let is_full_again = repository.has_failed_with(VolumeFailureKind::Full)
+        && repository.failures > 1
+        && repository.space_request.is_none();
+    repository.is_refused() || repository.is_damaged() || is_full_again
 }
 
 fn is_due(policy: &BackupPolicy, repository: Option<&Repository>, now: i64) -> bool {
     let Some(repository) = repository else { return true };
-    let (since, delay) = match repository.generations.last() {
-        _ if repository.is_running || repository.failure.is_some() => {
-            let doublings = repository.failures.saturating_sub(1).min(16);
-            let longest = match repository.failure.as_ref().map(|failure| failure.kind) {
-                Some(VolumeFailureKind::Full) => RETRY_DELAY_WHEN_FULL.max(policy.interval_seconds),
-                _ => policy.interval_seconds,
-            };
-            (repository.attempted_at, (RETRY_DELAY << doublings).min(longest))
-        }
-        Some(newest) if !repository.is_outdated => (newest.time, policy.interval_seconds),
-        Some(_) | None => return true,
-    };
     // The distance counts in both directions, so a clock that was ahead does not stop backups.
-    u64::from(delay) <= now.abs_diff(since)
+    let has_passed = |since: i64, delay: u32| u64::from(delay) <= now.abs_diff(since);
+
+    if repository.is_running {
+        return has_passed(repository.attempted_at, retry_delay(policy, repository));
+    }
+    match repository.space_stage() {
+        Some(SpaceStage::Waiting | SpaceStage::Granted) => return true,
+        Some(SpaceStage::Refused) | None => {}
+    }
+
+    if repository.failure.is_some() {
+        return has_passed(repository.attempted_at, retry_delay(policy, repository));
+    }
+    match repository.generations.last() {
+        Some(newest) if !repository.is_outdated => has_passed(newest.time, policy.interval_seconds),
+        Some(_) | None => true,
+    }
+}
+
+/// Returns the seconds between a failed attempt and the next one.
+fn retry_delay(policy: &BackupPolicy, repository: &Repository) -> u32 {
+    use VolumeFailureKind::{Full, TooLarge};
+    let doublings = repository.failures.saturating_sub(1).min(16);
+    let longest = match repository.failure.as_ref().map(|failure| failure.kind) {
+        Some(Full | TooLarge) => RETRY_DELAY_WHEN_FULL.max(policy.interval_seconds),
+        _ => policy.interval_seconds,
+    };
+    (RETRY_DELAY << doublings).min(longest)
 }
 
 /// Returns the next job of a node. The operator's requests come first, and the second target comes
@@ -154,7 +191,7 @@ fn scheduled_backup(state: &VolumeClusterState, node: &str) -> Option<VolumeJob>
     // The retries of a volume that no card has space for must not repeat its companions' backups.
     let repository = state.record(&volume.name).repository(&target);
     let mut task = backup_task_with_companions(state, volume, &target);
-    if repository.is_some_and(|it| it.has_failed_with(VolumeFailureKind::TooLarge)) {
+    if repository.is_some_and(Repository::is_refused) {
         task.companions.clear();
     }
     Some(job_of(state, volume, node, VolumeTask::Backup(task)))
@@ -166,6 +203,7 @@ fn requested_job(state: &VolumeClusterState, volume: &Volume, node: &str) -> Opt
     let job = match &request.action {
         VolumeAction::Backup { .. } if volume.node != node => return None,
         VolumeAction::Backup { .. } if is_reserved_for_others(state, volume) => return None,
+        VolumeAction::Backup { target, .. } if awaits_space(state, volume, target) => return None,
         VolumeAction::Backup { target, force, exceptions, .. } => {
             let task = backup_task_with_companions(state, volume, target);
             let task = BackupTask { force: *force, exceptions: *exceptions, ..task };
@@ -174,6 +212,25 @@ fn requested_job(state: &VolumeClusterState, volume: &Volume, node: &str) -> Opt
         VolumeAction::Restore(_) => restore_job(state, request.id, node)?,
     };
     Some(VolumeJob { request: Some(request.id), ..job })
+}
+
+/// Returns whether a volume's backup waits until a running server has freed space for it, or for
+/// the other volumes of its board that may be copied with it.
+pub fn awaits_space(state: &VolumeClusterState, volume: &Volume, card: &BackupTarget) -> bool {
+    let repository_of = |volume: &Volume| state.record(&volume.name).repository(card);
+    let stage = repository_of(volume).and_then(Repository::space_stage);
+    if !matches!(stage, Some(SpaceStage::Waiting | SpaceStage::Granted)) {
+        return false;
+    }
+
+    // The store normally answers within minutes, but it may have been downgraded.
+    let interval = state.policy.as_ref().map_or(0, |policy| policy.interval_seconds);
+    let is_waiting = |repository: &Repository| {
+        repository.is_waiting_for_space()
+            && state.now.abs_diff(repository.attempted_at) < u64::from(interval)
+    };
+    let on_same_board = state.volumes.values().filter(|other| other.node == volume.node);
+    state.store_of(card).is_ok() && on_same_board.filter_map(repository_of).any(is_waiting)
 }
 
 /// Returns whether a command that is about other volumes has reserved a volume's node.
@@ -268,9 +325,17 @@ fn due_target(state: &VolumeClusterState, volume: &Volume) -> Option<BackupTarge
         let is_away = target.is_card() && state.store_of(target).is_err();
         let repository = record.repository(target);
         let is_wanted = is_due(policy, repository, state.now)
-            || repository.is_some_and(|it| lacks_first_files(state, volume, it));
-        !is_away && is_wanted
+            || repository.is_some_and(|it| lacks_first_files(state, volume, it))
+            || repository.is_some_and(|it| is_allowed_since_failure(volume, it));
+        !is_away && is_wanted && !awaits_space(state, volume, target)
     })
+}
+
+/// Returns whether an annotation has allowed the copy of an encrypted volume since that has failed.
+fn is_allowed_since_failure(volume: &Volume, repository: &Repository) -> bool {
+    volume.options.are_plain_cards_allowed
+        && !repository.is_running
+        && repository.has_failed_with(VolumeFailureKind::Encrypted)
 }
 
 /// Returns whether a volume has got its first files since a repository got an empty copy of it. The
@@ -314,12 +379,31 @@ fn backup_task_with_companions(
         .any(awaits_restored_data);
 
     let mut companions = Vec::new();
-    for other in group.into_iter().skip(1).filter(|it| !is_being_restored(state, &it.name)) {
+    for other in group.into_iter().skip(1).filter(|it| may_accompany(state, it, target)) {
         let task = backup_task(state, other, target, follows_restore);
         companions.push(job_of(state, other, &other.node, VolumeTask::Backup(task)));
     }
 
     BackupTask { companions, ..backup_task(state, volume, target, follows_restore) }
+}
+
+/// Returns whether a volume is copied together with another one. One that a card has refused has
+/// its own retries, and would otherwise be measured again for each backup of its app.
+fn may_accompany(state: &VolumeClusterState, volume: &Volume, target: &BackupTarget) -> bool {
+    let is_refused =
+        state.record(&volume.name).repository(target).is_some_and(Repository::is_refused);
+    let is_kept_off = target.is_card() && state.is_kept_off_cards(volume);
+    !is_refused && !is_kept_off && !is_being_restored(state, &volume.name)
+}
+
+fn space_check(repository: &Repository) -> SpaceCheck {
+    if repository.space_stage() == Some(SpaceStage::Granted) {
+        SpaceCheck::Granted
+    } else if repository.has_failed_with(VolumeFailureKind::Full) {
+        SpaceCheck::AlwaysAsk
+    } else {
+        SpaceCheck::WithMargin
+    }
 }
 
 /// Returns whether a repository lacks the data of a restore, and no lasting failure is the cause.
@@ -348,6 +432,7 @@ fn backup_task(
         force: false,
         exceptions: BackupExceptions::default(),
         successes: repository.map_or(0, |repository| repository.successes),
+        space_check: repository.map(space_check).unwrap_or_default(),
         options: apps::copy_options(state, volume),
         companions: Vec::new(),
     }
@@ -374,6 +459,7 @@ pub fn job_of(
     let target = match &task {
         VolumeTask::Backup(backup) => Some(&backup.target),
         VolumeTask::Restore(order) => Some(&order.target),
+        VolumeTask::FreeSpace(task) => Some(&task.target),
         VolumeTask::Verify | VolumeTask::Quarantine | VolumeTask::List => None,
     };
     let record = state.record(&volume.name);

@@ -12,6 +12,7 @@ use crate::failure::{Context as _, Result};
 use crate::records::{BackupPolicy, RECORD_PREFIX};
 use crate::secrets::{self, ClusterKey, Keyring, STORE_DIRECTORY, SealedKeyring, StoreFacts};
 use crate::state::{self, VolumeClusterState};
+use crate::store_location;
 use k3s_server_appliance::boards::{ReportRegistry, record};
 use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::Env;
@@ -76,7 +77,7 @@ impl Sealer {
             }
             Err(failure) => Err(failure),
         };
-        let is_volatile = blocking(|| self.is_store_volatile());
+        let is_volatile = blocking(|| self.is_default_volatile() && !has_lasting_directory(config));
         let is_password_unreadable = self.unreadable.is_some();
         boards.publish(&StoreFacts {
             is_volatile,
@@ -98,7 +99,7 @@ impl Sealer {
     }
 
     /// Reads the mount table only for a new device, because every pod makes that table longer.
-    fn is_store_volatile(&mut self) -> bool {
+    fn is_default_volatile(&mut self) -> bool {
         let directory = Path::new(STORE_DIRECTORY);
         let device = directory.ancestors().find_map(|path| Some(path.metadata().ok()?.dev()));
         if let Some((known, is_volatile)) = self.store_device
@@ -169,6 +170,12 @@ impl Sealer {
         let transaction = state.replacing_secrets(&record, new_policy.as_ref());
         Ok(Some(SecretsChange { transaction, encrypts_password }))
     }
+}
+
+/// Returns whether the repositories follow a `data-dir` whose files survive a reboot.
+fn has_lasting_directory(config: &Config) -> bool {
+    let on_disk = store_location::in_data_dir(&config.data_dir);
+    on_disk.exists() && !hardware::is_volatile(&on_disk)
 }
 
 fn without_password(policy: BackupPolicy) -> BackupPolicy {

@@ -25,6 +25,7 @@ use k3s_server_appliance::boards::record::ClusterRecord;
 use k3s_server_base::env::{Env, host};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::{Password, sealed};
+use k3s_server_data::restore::trial;
 use k3s_server_settings::config::Config;
 
 /// The directory of the repositories on a server's card.
@@ -155,7 +156,7 @@ impl SealedKeyring {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreFacts {
-    /// Whether [`STORE_DIRECTORY`] is in memory.
+    /// Whether the directory of the repositories is in memory.
     pub is_volatile: bool,
     /// Whether neither the CA's key nor a token decrypts the keyring. Only the leader tries.
     pub is_password_unreadable: bool,
@@ -163,6 +164,8 @@ pub struct StoreFacts {
     pub setting: Option<String>,
     /// The directory in which the server's configuration has K3s create volumes.
     pub storage_path: Option<PathBuf>,
+    /// Whether the server runs a trial restore, which only reads the real cluster's copies.
+    pub is_trial: bool,
 }
 
 impl StoreFacts {
@@ -173,6 +176,7 @@ impl StoreFacts {
         Self {
             setting: value("volume-backups").map(str::to_owned),
             storage_path: storage.or_else(|| Some(config.data_dir.join("storage"))),
+            is_trial: trial::dropin_in_force(config).is_some(),
             ..Self::default()
         }
     }

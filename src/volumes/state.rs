@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::annotations::{BACKUP, BackupAnnotations, InvalidAnnotation};
+use crate::annotations::{BACKUP, BackupAnnotations, InvalidAnnotation, PLAIN_CARDS};
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::pods::ClaimUser;
 use crate::protocol::{CopyOptions, store_address};
 use crate::records::{
-    BackupPolicy, BackupTarget, BoardSurvey, CrowdedTargets, HOLD_PREFIX, RECORD_PREFIX,
-    Repository, SURVEY_PREFIX, SurveyRequest, VolumeDirectory, VolumeRecord,
+    BackupPolicy, BackupTarget, BoardSurvey, CARD_PREFIX, CardUsage, CrowdedTargets, HOLD_PREFIX,
+    RECORD_PREFIX, Repository, SURVEY_PREFIX, SurveyRequest, VolumeDirectory, VolumeRecord,
 };
 use crate::repository_names;
 use crate::secrets::{ClusterKey, Keyring, PendingChange, SealedKeyring, StoreFacts};
@@ -124,6 +124,17 @@ impl Volume {
         format!("kubectl annotate --overwrite {} {BACKUP}=false", one_line(&self.annotated_object))
     }
 
+    /// Returns the command with which its owner asks for copies that it does not get by default.
+    pub fn inclusion_command(&self) -> String {
+        format!("kubectl annotate --overwrite {} {BACKUP}=true", one_line(&self.annotated_object))
+    }
+
+    /// Returns the command with which its owner allows copies on cards although it is encrypted.
+    pub fn plain_cards_command(&self) -> String {
+        let object = one_line(&self.annotated_object);
+        format!("kubectl annotate --overwrite {object} {PLAIN_CARDS}=true")
+    }
+
     /// Returns the namespace of its claim.
     pub fn namespace(&self) -> &str {
         self.claim.split('/').next().unwrap_or_default()
@@ -204,6 +215,8 @@ pub struct VolumeClusterState {
     pub records: BTreeMap<String, (VolumeRecord, i64)>,
     /// The last survey of each node.
     pub surveys: BTreeMap<String, BoardSurvey>,
+    /// What the copies take on the card of each server, by its name.
+    pub cards: BTreeMap<String, CardUsage>,
     /// The operator's last request for surveys.
     pub survey_request: SurveyRequest,
     /// The revision of `survey_request`.
@@ -261,6 +274,8 @@ impl VolumeClusterState {
             self.records.insert(name.to_owned(), (record, stored.mod_revision));
         } else if let Some(node) = key.strip_prefix(SURVEY_PREFIX) {
             self.surveys.insert(node.to_owned(), serde_json::from_slice(value).unwrap_or_default());
+        } else if let Some(name) = key.strip_prefix(CARD_PREFIX) {
+            self.cards.insert(name.to_owned(), serde_json::from_slice(value).unwrap_or_default());
         } else if let Some(name) = key.strip_prefix(HOLD_PREFIX) {
             self.holds.insert(name.to_owned(), serde_json::from_slice(value).unwrap_or_default());
         } else if key.starts_with(NodeObject::PREFIX) {
@@ -347,7 +362,13 @@ impl VolumeClusterState {
             Some(claim) => annotations.apply(&annotated_object, &claim.annotations),
             None => annotations.apply_remembered(&self.record(&name).claim_annotations),
         }
-        let BackupAnnotations { is_included, is_pause_forbidden, excludes, invalid } = annotations;
+        let BackupAnnotations {
+            is_included,
+            is_pause_forbidden,
+            are_plain_cards_allowed,
+            excludes,
+            invalid,
+        } = annotations;
 
         let (exclusion, omission) = self.reasons_without_backup(object, bound, is_included);
         Some(Volume {
@@ -361,7 +382,12 @@ impl VolumeClusterState {
             is_released: object.is_released(),
             annotated_object,
             invalid_annotations: invalid,
-            options: CopyOptions { is_pause_forbidden, excludes, ..CopyOptions::default() },
+            options: CopyOptions {
+                is_pause_forbidden,
+                are_plain_cards_allowed,
+                excludes,
+                ..CopyOptions::default()
+            },
             is_included: is_included == Some(true),
             is_host_path: object.spec.source.host_path.is_some(),
             is_pinned: object.spec.affinity.required.is_some(),
@@ -580,6 +606,23 @@ impl VolumeClusterState {
     /// Returns the directory that a volume's pods get, as its board has last reported it.
     pub fn live_directory(&self, volume: &Volume) -> Option<&VolumeDirectory> {
         self.record(&volume.name).directory(&volume.node, &volume.path)
+    }
+
+    /// Returns whether a volume gets no copy on a card, because it is on an encrypted device and no
+    /// annotation allows one. A card holds the password beside the copies.
+    pub fn is_kept_off_cards(&self, volume: &Volume) -> bool {
+        !volume.options.are_plain_cards_allowed
+            && self.live_directory(volume).is_some_and(|it| it.is_encrypted)
+    }
+
+    /// Returns the server of a trial restore, if this cluster is one.
+    pub fn trial_server(&self) -> Option<&VolumeHost> {
+        self.boards.iter().find(|board| board.facts.as_ref().is_some_and(|facts| facts.is_trial))
+    }
+
+    /// Returns whether a server's store has a job that frees space on its card.
+    pub fn has_space_job(&self, server: &str) -> bool {
+        self.cards.get(server).is_some_and(|usage| usage.has_job)
     }
 
     /// Returns the repositories without a volume that this cluster has never been able to read.

@@ -374,12 +374,18 @@ fn stored_plain_password_is_encrypted_as_soon_as_no_agent_runs() {
 }
 
 #[test]
-fn backups_begin_by_default_with_a_volume_and_two_servers_unless_the_owner_has_chosen() {
+fn backups_begin_by_default_with_a_volume_and_a_server_for_its_copy_unless_the_owner_has_chosen() {
+    fn on_worker_of_one_server(state: &mut VolumeClusterState) {
+        state.boards.drain(1..3);
+        state.volumes.get_mut("a").unwrap().node = "pi-4".to_owned();
+    }
+
     type Change = fn(&mut VolumeClusterState);
-    let cases: [(&str, Change, bool); 10] = [
+    let cases: [(&str, Change, bool); 11] = [
         ("three servers", |_| (), true),
         ("one has not reported", |it| it.boards[2].facts = None, true),
-        ("one server", |it| it.boards.truncate(1), false),
+        ("only its own server", |it| it.boards.truncate(1), false),
+        ("one server, and the volume on a worker", on_worker_of_one_server, true),
         ("no volume", |it| it.volumes.clear(), false),
         ("excluded", |it| it.volumes.get_mut("a").unwrap().exclusion = Some("excluded"), false),
         ("turned off", |it| it.policy = Some(BackupPolicy::default()), false),

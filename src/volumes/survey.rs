@@ -51,7 +51,7 @@ fn due_targets(state: &VolumeClusterState, board: &VolumeHost) -> Option<Vec<Bac
         return Some(targets);
     }
 
-    if !state.is_enabled() || !board.is_up {
+    if !(state.is_enabled() || state.trial_server().is_some()) || !board.is_up {
         return None;
     }
     if !is_current(state, &board.node) {

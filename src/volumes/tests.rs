@@ -9,8 +9,8 @@ use crate::pods::ClaimUser;
 use crate::protocol::{JobResult, Retention, SessionRequest, SurveyFinding, VolumeTask};
 use crate::records::{
     BackupExceptions, BackupPolicy, BackupTarget, BoardSurvey, DirectoryState, Generation,
-    Repository, RestoreBasis, RestoreOrder, VolumeAction, VolumeDirectory, VolumeRecord,
-    VolumeRequest,
+    Repository, RestoreBasis, RestoreOrder, SpaceRequest, SpaceStage, VolumeAction,
+    VolumeDirectory, VolumeRecord, VolumeRequest,
 };
 use crate::restore::advice::VolumeRestore;
 use crate::restore::command::{self, GenerationChoice, RestoreCommand};
@@ -141,7 +141,11 @@ fn failures_back_off_and_become_conditions_until_a_backup_succeeds() {
 
 #[test]
 fn attempts_on_a_full_target_back_off_to_a_week_and_others_to_the_interval() {
-    for (kind, hours) in [(VolumeFailureKind::Full, 7 * 24), (VolumeFailureKind::Other, 6)] {
+    for (kind, hours) in [
+        (VolumeFailureKind::Full, 7 * 24),
+        (VolumeFailureKind::TooLarge, 7 * 24),
+        (VolumeFailureKind::Other, 6),
+    ] {
         let mut state = cluster();
         state.boards.truncate(2);
         for _ in 0..12 {
@@ -174,8 +178,8 @@ fn first_files_of_an_empty_volume_are_copied_without_waiting_for_the_interval() 
 
 #[test]
 fn lasting_failure_is_one_warning_however_late_the_copy_gets() {
-    use VolumeFailureKind::{Damaged, NotInstalled, Refused, TooLarge};
-    for kind in [Damaged, NotInstalled, Refused, TooLarge] {
+    use VolumeFailureKind::{Damaged, NotInstalled, Refused, TooLarge, UnsupportedFileSystem};
+    for kind in [Damaged, NotInstalled, Refused, TooLarge, UnsupportedFileSystem] {
         let mut state = cluster();
         state.boards.truncate(2);
         attempt(&mut state, Some(kind));
@@ -294,7 +298,10 @@ fn the_receiver_stays_through_a_reboot_and_changes_when_it_is_gone_or_full() {
     assert_eq!(receiver(&state), server("pi-2"));
     state.boards[2] = cluster().boards.remove(2);
     let full = Some(VolumeFailureKind::Full.because(""));
-    record(&mut state).repository_mut(&server("pi-3")).failure = full;
+    repository(&mut state, "pi-3").failure = full;
+    repository(&mut state, "pi-3").failures = 1;
+    assert_eq!(receiver(&state), server("pi-3"), "that card first frees more space");
+    repository(&mut state, "pi-3").failures = 2;
     assert_eq!(receiver(&state), server("pi-2"));
 }
 
@@ -361,7 +368,13 @@ fn a_previous_receiver_keeps_its_repository_while_anything_about_the_new_one_is_
     repository(&mut state, "pi-2").successes = 2;
     assert!(is_superseded(&state));
 
-    let doubts: [Case; 11] = [
+    let doubts: [Case; 12] = [
+        ("it has just asked for space there", |it| {
+            let previous = repository(it, "pi-3");
+            previous.generations.clear();
+            previous.attempted_at = NOW;
+            previous.space_request = Some(SpaceRequest { bytes: 1, stage: SpaceStage::Waiting });
+        }),
         ("new copy was only listed", |it| repository(it, "pi-2").successes = 0),
         ("new copy is being checked", |it| repository(it, "pi-2").is_running = true),
         ("new copy is damaged", |it| {

@@ -15,6 +15,7 @@ mod s3;
 mod as_root {
     mod apps;
     mod backups;
+    mod budget;
     mod copies;
     mod damage;
     mod defaults;
@@ -22,6 +23,7 @@ mod as_root {
     mod history;
     mod lab;
     mod many_files;
+    mod obstacles;
     mod port;
     mod power;
     mod released;
@@ -29,5 +31,6 @@ mod as_root {
     mod round_trip;
     mod secrets;
     mod targets;
+    mod trial;
     mod waiting;
 }

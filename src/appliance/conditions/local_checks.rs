@@ -53,6 +53,7 @@ const CONFIGURATION_REMEDY: &str = "fix the errors that `k3s-server check` repor
 /// The fix for a full SD card.
 pub(super) const FREE_SPACE_REMEDY: &str = "free space on that card: `k3s-server quarantine list` there shows old data that \
      `k3s-server quarantine delete NAME` removes, `k3s crictl rmi --prune` deletes unused images, \
+     `k3s-server volume forget --all` deletes old copies of volumes, \
      and `du -xh -d 3 /var` shows what else uses space; if `db-dir` is on another disk, free \
      space there instead";
 

@@ -90,7 +90,7 @@ pub use servers::BoardOverview;
 pub use task::run;
 pub use task_checks::publish_task_conditions;
 pub use tracker::Finding;
-pub use volumes::{VolumeCopy, VolumeOverview, VolumeReport};
+pub use volumes::{CardCopies, VolumeCopy, VolumeOverview, VolumeReport};
 
 use crate::boards::ReportedBoard;
 

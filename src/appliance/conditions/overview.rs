@@ -12,7 +12,7 @@ use super::sections::{BackupSummary, ConditionsSection};
 use super::servers::{self, BoardOverview};
 use super::task_checks::TaskConditions;
 use super::tracker::Finding;
-use super::volumes::{VolumeOverview, VolumeReport};
+use super::volumes::{CardCopies, VolumeOverview, VolumeReport};
 use crate::boards::{K3sState, ReportedBoard};
 use k3s_server_base::timings::Timings;
 use k3s_server_raft::majority;
@@ -52,6 +52,8 @@ pub struct HealthOverview {
     pub left_behind: Vec<MissingServers>,
     /// The volumes and their copies; empty until volume backups have begun.
     pub volumes: Vec<VolumeOverview>,
+    /// See [`VolumeReport::cards`].
+    pub card_copies: Vec<CardCopies>,
     /// See [`VolumeReport::old_copies_bytes`].
     pub old_copies_bytes: Option<u64>,
     /// See [`VolumeReport::is_unchecked`].
@@ -100,6 +102,7 @@ impl HealthOverview {
             shared,
             left_behind: local.left_behind,
             volumes: volumes.volumes,
+            card_copies: volumes.cards,
             old_copies_bytes: volumes.old_copies_bytes,
             has_unchecked_volumes: volumes.is_unchecked,
             has_uncopied_volumes: volumes.lacks_copies,

@@ -16,6 +16,8 @@ pub struct VolumeCopy {
     pub time: i64,
     /// The total size of the files.
     pub bytes: u64,
+    /// The time of the oldest consistent generation on this target, in seconds since 1970.
+    pub oldest_time: Option<i64>,
     /// The number of generations on this target.
     pub generations: usize,
     /// Whether this generation is unverified, because the target has no consistent one.
@@ -30,15 +32,45 @@ impl VolumeCopy {
         span(u64::try_from(now.saturating_sub(self.time)).unwrap_or(0))
     }
 
+    /// Returns how far back the generations reach, as text.
+    pub fn reach(&self, now: i64) -> String {
+        let oldest = self.oldest_time.unwrap_or(self.time);
+        span(u64::try_from(now.saturating_sub(oldest)).unwrap_or(0))
+    }
+
     /// Returns the target, marked if it cannot be read now.
     pub fn place(&self) -> String {
         format!("{}{}", self.target, if self.is_unreachable { " (unreachable)" } else { "" })
     }
 
-    /// Returns the target, the age and the size in one line.
+    /// Returns the target, the age, the size and the reach in one line.
     pub fn summary(&self, now: i64) -> String {
         let mark = if self.is_unverified { ", unverified" } else { "" };
-        format!("{}, {} old, {}{mark}", self.place(), self.age(now), size(self.bytes))
+        let newest = format!("{}, {} old, {}{mark}", self.place(), self.age(now), size(self.bytes));
+        if self.oldest_time.is_some_and(|oldest| oldest < self.time) {
+            return format!("{newest}; older ones reach back {}", self.reach(now));
+        }
+        newest
+    }
+}
+
+/// What the copies on one server's card take of their limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CardCopies {
+    pub server: String,
+    pub bytes: u64,
+    pub limit_bytes: u64,
+}
+
+impl CardCopies {
+    /// Returns the sentence that describes these cards, or `None` if they have no copies.
+    pub fn summary(cards: &[Self]) -> Option<String> {
+        let used = cards.iter().filter(|card| card.bytes > 0).map(|card| {
+            format!("{} of {} on {}", size(card.bytes), size(card.limit_bytes), card.server)
+        });
+        let list = used.reduce(|all, next| format!("{all}, {next}"))?;
+        Some(format!("copies take {list}"))
     }
 }
 
@@ -57,6 +89,9 @@ pub struct VolumeOverview {
     /// Whether the condition `volume-directory-missing` covers this volume.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_directory: bool,
+    /// Whether no card gets a copy, because the volume is on an encrypted device.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_kept_off_cards: bool,
     /// The copies.
     pub copies: Vec<VolumeCopy>,
     /// The reason why it is not backed up, or the job that is running; otherwise empty.
@@ -72,6 +107,8 @@ pub struct VolumeOverview {
 pub struct VolumeReport {
     /// The volumes, ordered by claim.
     pub volumes: Vec<VolumeOverview>,
+    /// The servers' cards, ordered by name.
+    pub cards: Vec<CardCopies>,
     /// The backups that are overdue or have failed.
     pub conditions: Vec<Condition>,
     /// The space that `volume forget` can free, if there are old copies.

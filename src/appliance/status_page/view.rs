@@ -101,7 +101,7 @@ fn cluster(content: &PageContent<'_>, overview: &HealthOverview) -> Markup {
                     section id="workers" { h2 { "Workers" } div.panel { (workers(&overview.shared)) } }
                 }
                 (backups::section(name, overview, own_backups.as_ref(), snapshot.wall))
-                (volumes::section(&overview.volumes, snapshot.wall))
+                (volumes::section(&overview.volumes, &overview.card_copies, snapshot.wall))
             }
             (events(snapshot))
         }

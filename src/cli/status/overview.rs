@@ -1,16 +1,18 @@
 //! The cluster-wide part of `status`: all boards and the active conditions.
 
+use std::cmp::Reverse;
 use std::io::{self, Write};
 
 use serde_json::{Value as Json, json};
 
 use crate::cli::member::{self, ClusterMembers};
 use crate::cli::table;
-use k3s_server_appliance::conditions::formatting::{one_line, size, to_the_minute};
+use k3s_server_appliance::conditions::formatting::{one_line, size, to_the_minute, unix};
 use k3s_server_appliance::conditions::{
-    BoardOverview, ClusterOverview, Condition, ConditionGroup, HealthOverview,
+    BoardOverview, CardCopies, ClusterOverview, Condition, ConditionGroup, HealthOverview,
 };
 use k3s_server_appliance::rollout::board::certificates::day;
+use k3s_server_base::env::host;
 use k3s_server_base::fix_steps;
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
@@ -83,12 +85,57 @@ fn print_volumes(
         }
     }
 
+    for line in copy_details(overview) {
+        writeln!(out, "{}", hanging("volumes: ", &line))?;
+    }
+
     if let Some(space) = overview.old_copies_bytes.map(size) {
         crate::cli::undelete::print_offer(&overview.volumes, out)?;
         let command = "k3s-server volume forget --all";
         writeln!(out, "volumes: old copies take about {space}; `{command}` deletes them")?;
     }
     Ok(())
+}
+
+/// Returns the lines on the limit of the cards, on the reach of the copies, and on the volumes that
+/// no card may receive.
+fn copy_details(overview: &HealthOverview) -> Vec<String> {
+    let now = unix(host::env().clock.wall());
+    let existing = overview.volumes.iter().filter(|volume| !volume.node.is_empty());
+    let mut lines = Vec::from_iter(CardCopies::summary(&overview.card_copies));
+
+    let mut reaches = Vec::new();
+    for volume in existing.clone() {
+        let furthest =
+            volume.copies.iter().min_by_key(|copy| copy.oldest_time.unwrap_or(copy.time));
+        if let Some(copy) = furthest {
+            reaches
+                .push((Reverse(copy.oldest_time), format!("{} {}", volume.claim, copy.reach(now))));
+        }
+    }
+    // The shortest ones matter most, and the list may be cut.
+    reaches.sort();
+    let reaches: Vec<_> = reaches.into_iter().map(|(_, text)| text).collect();
+    lines.extend(named(&reaches).map(|list| format!("the copies reach back: {list}")));
+
+    let encrypted = existing.filter(|volume| volume.is_kept_off_cards);
+    let encrypted: Vec<_> = encrypted.map(|volume| volume.claim.clone()).collect();
+    lines.extend(
+        named(&encrypted)
+            .map(|list| format!("on an encrypted device, so not copied to a card: {list}")),
+    );
+    lines
+}
+
+/// Returns a list with the first of these texts, or `None` if there are none.
+fn named(texts: &[String]) -> Option<String> {
+    match texts.split_at_checked(NAMED_VOLUMES_MAX) {
+        Some((first, rest)) if !rest.is_empty() => {
+            Some(format!("{}, and {} more", first.join(", "), rest.len()))
+        }
+        Some(_) | None if texts.is_empty() => None,
+        Some(_) | None => Some(texts.join(", ")),
+    }
 }
 
 fn has_copy(volume: &LocalVolume, overview: &HealthOverview) -> bool {
@@ -216,6 +263,7 @@ pub(super) fn as_json(overview: &HealthOverview, volumes: &[LocalVolume]) -> Jso
         "volumes": volumes,
         "old_volume_copies_bytes": overview.old_copies_bytes,
         "volume_backups": overview.volumes,
+        "volume_cards": overview.card_copies,
     })
 }
 

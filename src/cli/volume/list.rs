@@ -9,7 +9,7 @@ use crate::cli::failure::CommandFailure;
 use crate::cli::options::OutputFormat;
 use crate::cli::table;
 use k3s_server_appliance::conditions::formatting::{one_line, size, span, to_the_minute};
-use k3s_server_appliance::conditions::{VolumeCopy, VolumeOverview};
+use k3s_server_appliance::conditions::{CardCopies, VolumeCopy, VolumeOverview};
 use k3s_server_base::fix_steps;
 use k3s_server_volumes::choice::{self, Choice, LiveDirectory};
 use k3s_server_volumes::records::{Generation, Repository};
@@ -19,19 +19,25 @@ use k3s_server_volumes::state::VolumeClusterState;
 use k3s_server_volumes::{old_copies, policy, report};
 
 pub(super) fn describe_policy(state: &VolumeClusterState) -> String {
+    if state.trial_server().is_some() {
+        return "This cluster is a trial, which only reads the copies. `k3s-server volume restore` \
+                brings all volumes to this board."
+            .to_owned();
+    }
     if !policy::are_copies_wanted(state) {
         return "Volume backups are off. To turn them on, run `k3s-server volume enable`."
             .to_owned();
     }
     let Some(policy) = &state.policy else {
-        return "Volume backups begin by themselves once the cluster has a volume and two running \
-                servers, and no rollout is unfinished."
+        return "Volume backups begin by themselves once a volume has a running server other than \
+                its own board, and no rollout is unfinished."
             .to_owned();
     };
     let second =
         policy.second_target.as_ref().map(|it| format!(" and {}", one_line(&it.to_string())));
     format!(
-        "Volumes are copied to another server{} every {}; {} generations{} are kept.",
+        "Volumes are copied to another server{} every {}; {} generations{} are kept, as far as \
+         they fit into a third of a card.",
         second.unwrap_or_default(),
         span(policy.interval_seconds.into()),
         policy.keep,
@@ -53,6 +59,7 @@ pub(super) fn volumes(
             "keep": policy.map(|policy| policy.keep),
             "second_target": policy.and_then(|it| Some(it.second_target.as_ref()?.to_string())),
             "volumes": report.volumes,
+            "cards": report.cards,
             "conditions": report.conditions,
             "old_copies_bytes": report.old_copies_bytes,
         });
@@ -74,7 +81,11 @@ pub(super) fn volumes(
             rows.push(row(state, volume, old_bytes.get(&label).copied(), label));
         }
     }
-    table::draw(["CLAIM", "NODE", "COPY ON", "AGE", "SIZE", "KEPT", "OLD COPIES"], &rows, out)?;
+    let heading = ["CLAIM", "NODE", "COPY ON", "AGE", "SIZE", "KEPT", "OLD COPIES", "OLDEST"];
+    table::draw(heading, &rows, out)?;
+    if let Some(usage) = CardCopies::summary(&report.cards) {
+        writeln!(out, "The {usage}.")?;
+    }
 
     for volume in &report.volumes {
         let has_note = !volume.node.is_empty() && !volume.note.is_empty();
@@ -123,7 +134,7 @@ fn row(
     volume: &VolumeOverview,
     old: Option<u64>,
     label: String,
-) -> [String; 7] {
+) -> [String; 8] {
     let each = |none: &str, text: &dyn Fn(&VolumeCopy) -> String| {
         volume
             .copies
@@ -142,6 +153,7 @@ fn row(
         newest.map_or("-".to_owned(), |copy| size(copy.bytes)),
         each("0", &|copy| copy.generations.to_string()),
         old.map_or("-".to_owned(), size),
+        each("-", &|copy| copy.reach(state.now)),
     ]
 }
 

@@ -25,7 +25,7 @@ use k3s_server_volumes::policy::{self, KeptGenerations, PolicyChange};
 use k3s_server_volumes::records::BackupTarget;
 use k3s_server_volumes::restore::command::{GenerationChoice, RestoreCommand};
 use k3s_server_volumes::state::VolumeClusterState;
-use k3s_server_volumes::{board, password, retention, store};
+use k3s_server_volumes::{board, password, retention, store, store_location, trial};
 
 /// Back up and restore the apps' local-path volumes
 #[derive(Subcommand)]
@@ -42,9 +42,9 @@ pub(super) enum VolumeSubcommand {
     },
     /// Change the settings of the scheduled backups, or turn them on again
     ///
-    /// A cluster with two or more servers copies every local-path volume to another server by
-    /// default. The annotation `k3s-server.io/backup=false` on a claim excludes it. A setting that
-    /// is not given keeps its value.
+    /// By default, every local-path volume is copied to another server, where all copies take at
+    /// most a third of the card. The annotation `k3s-server.io/backup=false` on a claim excludes
+    /// it. A setting that is not given keeps its value.
     Enable(EnableArgs),
     /// Turn off scheduled backups; the existing copies are kept
     Disable {
@@ -95,9 +95,10 @@ pub(super) enum VolumeSubcommand {
     },
     /// Delete old copies, which are otherwise kept for ever
     ///
-    /// Old copies are the repositories of deleted and excluded volumes, the generations from before
-    /// a volume lost most of its data, and the directories that a restore or a move has renamed.
-    /// The command lists them and asks first; without a terminal, it needs --yes.
+    /// Old copies are the repositories of deleted and excluded volumes, those on cards that a
+    /// volume no longer uses, the generations from before a volume lost most of its data, and the
+    /// directories that a restore or a move has renamed. The command lists them and asks first;
+    /// without a terminal, it needs --yes.
     Forget(ForgetArgs),
     /// Print the password of the restic repositories, or change it
     Password {
@@ -110,6 +111,9 @@ pub(super) enum VolumeSubcommand {
     /// Serve repositories and jobs (run by k3s-server-volume-store.service)
     #[command(hide = true)]
     Store { settings: PathBuf, directory: PathBuf },
+    /// Create the store's directory on the disk of data-dir (run by k3s-server-volume-store.service)
+    #[command(hide = true)]
+    PrepareStore { directory: PathBuf },
     /// Do this board's jobs (run by k3s-server-volume-agent.service)
     #[command(hide = true)]
     Agent { daemon_directory: PathBuf, scratch: PathBuf },
@@ -326,6 +330,9 @@ pub(super) fn run(
             let _logs = start_logging()?;
             Ok(store::run(&settings, &directory)?)
         }
+        VolumeSubcommand::PrepareStore { directory } => {
+            Ok(store_location::prepare(&directory, &call.config_of_k3s()?.data_dir)?)
+        }
         VolumeSubcommand::Agent { daemon_directory, scratch } => {
             let _logs = start_logging()?;
             run_agent(call, &daemon_directory, &scratch)
@@ -386,6 +393,7 @@ async fn print_password(
     if !change {
         return Ok(writeln!(out, "{}", password::current(&state, datastore)?)?);
     }
+    trial::refuse_changes(&state)?;
     writeln!(out, "{}", password::change(datastore).await?)?;
     writeln!(out, "This is the new password. Keep it outside of the cluster.")?;
     out.flush()?;
@@ -426,6 +434,10 @@ async fn adopt(
         return Err(failed(one_line(&format!("cannot list {target}: {cause}"))));
     }
     list::volumes(&state, OutputFormat::Text, out)?;
+    if state.trial_server().is_some() {
+        return Ok(());
+    }
+
     let second = state.policy()?.second_target.as_ref();
     let all = state.records.iter().filter(|(name, _)| !state.volumes.contains_key(*name));
     let all = all.flat_map(|(_, (record, _))| &record.repositories);
@@ -466,6 +478,11 @@ async fn enable(
     let adopted = args.password_file.as_deref().map(read_password).transpose()?;
     let second_target = args.second_target();
     let before = VolumeClusterState::read(datastore).await?;
+    if before.trial_server().is_some() {
+        // A backup from before a change of the password needs the new one.
+        let Some(adopted) = adopted else { return Err(trial::refusal().into()) };
+        return adopt(datastore, &adopted, out).await;
+    }
     if let Some(Some(BackupTarget::Disk { server, .. })) = &second_target
         && !before.has_target(&BackupTarget::Server(server.clone()))
     {

@@ -153,6 +153,14 @@ async fn with_s3(
     task: S3Operation,
     requested: &S3Texts,
 ) -> OperationResult {
+    let has_bucket = service.options().s3.under(requested).is_on();
+    if service.is_trial() && has_bucket && !matches!(task, S3Operation::List) {
+        let refusal = "S3: this cluster is a trial, which only reads the bucket; \
+                       run the command on a server of the real cluster";
+        done.errors.push(refusal.to_owned());
+        return done;
+    }
+
     match bucket::carry_out(service, task, requested).await {
         Ok(there) => {
             done.files.extend(there.files);

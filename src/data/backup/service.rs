@@ -40,6 +40,8 @@ struct Inner {
     catalog: Arc<BackupCatalog>,
     directory: BackupDirectory,
     options: config::BackupSettings,
+    /// Whether this server is a trial, whose bucket is that of the real cluster.
+    is_trial: bool,
     /// The connection settings for calling the other servers.
     connection: ClientTarget,
     /// A lock that allows only one backup at a time.
@@ -101,6 +103,7 @@ impl BackupService {
             source,
             catalog,
             options: config.backups.clone(),
+            is_trial: crate::restore::trial::dropin_in_force(config).is_some(),
             connection: ClientTarget::of(config),
             busy: Arc::default(),
             errors: Mutex::default(),
@@ -122,6 +125,10 @@ impl BackupService {
     /// Returns this server's name.
     pub(super) fn server(&self) -> &str {
         &self.0.server
+    }
+
+    pub(super) fn is_trial(&self) -> bool {
+        self.0.is_trial
     }
 
     pub(super) fn options(&self) -> &config::BackupSettings {

@@ -214,7 +214,7 @@ impl Restore<'_> {
             commands.push(join::flags::record_command(&flags));
         }
         if matches!(self.scope, RestoreScope::Trial { .. }) {
-            commands.push(delete_shared_records());
+            commands.extend(delete_shared_records());
         }
         // On a new card, the handover deletes that card's previous password.
         if here.identity.is_some() {
@@ -245,12 +245,19 @@ fn restore_record(env: &Env, authority: &Credentials, password: &Password) -> Re
     }
 }
 
-/// Returns the command that deletes the shared records of the backup's cluster, such as its
-/// address.
-fn delete_shared_records() -> Command {
-    let key = "/k3s-server/".into();
-    let range_end = "/k3s-server0".into();
-    Command::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
+/// Returns the commands that delete the shared records of the backup's cluster, such as its
+/// address, except for [`trial::KEPT_RECORDS`].
+fn delete_shared_records() -> Vec<Command> {
+    let after_kept = trial::KEPT_RECORDS.map(|key| format!("{key}\0"));
+    let starts = ["/k3s-server/".to_owned()].into_iter().chain(after_kept);
+    let ends = trial::KEPT_RECORDS.into_iter().chain(["/k3s-server0"]);
+
+    let ranges = starts.zip(ends).map(|(start, end)| DeleteRangeRequest {
+        key: start.into(),
+        range_end: end.into(),
+        prev_kv: false,
+    });
+    ranges.map(Command::DeleteRange).collect()
 }
 
 /// Returns the commands that delete the token as another cluster's CA has encrypted it. The

@@ -31,8 +31,12 @@ const SETTINGS: [(&str, &str); 5] = [
     ("volume-backups", "false"),
 ];
 
+/// The shared records that a trial keeps, in the order of their keys: the target of the volumes'
+/// copies, and their encrypted password. With the drop-in, the volume store only reads that target.
+pub const KEPT_RECORDS: [&str; 2] = ["/k3s-server/volume-backups", "/k3s-server/volume-secrets"];
+
 /// Returns the drop-in of a trial, if the configuration was read from one.
-pub(super) fn dropin_in_force(config: &Config) -> Option<&Path> {
+pub fn dropin_in_force(config: &Config) -> Option<&Path> {
     config.files().iter().map(Path::new).find(|path| path.ends_with(NAME))
 }
 

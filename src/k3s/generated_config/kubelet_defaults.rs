@@ -1,7 +1,7 @@
 //! Changes one default of K3s' kubelet: how much space an eviction has to free.
 //!
 //! K3s begins to evict pods at 5 % of free space, and goes on until 15 % are free. Copies of
-//! volumes may fill a card until 10 % are left, and the kubelet cannot delete them. One pod that
+//! volumes may fill a card until 12 % are left, and the newest ones are never deleted. One pod that
 //! filled the rest would therefore have all apps evicted for good.
 
 use std::fs::DirBuilder;

@@ -105,12 +105,15 @@ pub fn purge(
         config.data_dir.display(),
         config.db_dir.display()
     ));
-    if fs::read_dir(state_dir::VOLUMES).is_ok_and(|mut entries| entries.next().is_some()) {
-        report(format!(
-            "kept {}, which has copies of other boards' volumes and their password; \
-             delete it before you give this board away",
-            state_dir::VOLUMES
-        ));
+    for copies in [state_dir::VOLUMES.into(), config.data_dir.join(disks::VOLUME_COPIES_DIRECTORY)]
+    {
+        if fs::read_dir(&copies).is_ok_and(|mut entries| entries.next().is_some()) {
+            report(format!(
+                "kept {}, which has copies of other boards' volumes and their password; \
+                 delete it before you give this board away",
+                copies.display()
+            ));
+        }
     }
 
     // Each of these fails, and keeps the directory, if the operator has other files there.

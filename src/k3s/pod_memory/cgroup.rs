@@ -42,6 +42,9 @@ static CONTROLLERS: [Controller; 2] = [
 /// The cgroup of all pods, as the kubelet's drivers `systemd` and `cgroupfs` name it.
 const PODS: [&str; 2] = ["kubepods.slice", "kubepods"];
 
+/// The cgroup of the agent that copies volumes.
+const VOLUME_AGENT: &str = "system.slice/k3s-server-volume-agent.service";
+
 /// A cgroup with the memory controller.
 pub(super) struct MemoryCgroup {
     directory: PathBuf,
@@ -49,6 +52,7 @@ pub(super) struct MemoryCgroup {
 }
 
 /// The bytes that are charged to a cgroup.
+#[derive(Default)]
 struct Charges {
     /// The bytes that the kernel cannot reclaim without swap.
     pinned: u64,
@@ -121,14 +125,13 @@ impl MemoryCgroup {
     pub(super) fn usage(&self, root: &Path) -> io::Result<MemoryUsage> {
         let Charges { pinned, needed, anonymous } = self.charges()?;
         let meminfo = fs::read_to_string(root.join("proc/meminfo"))?;
-        let kib = counter(&meminfo, "MemAvailable:")
-            .ok_or_else(|| io::Error::other("/proc/meminfo has no MemAvailable"))?;
-        let mut available = (kib << 10) + zfs_cache(root).unwrap_or(0);
-        // In a container, /proc/meminfo describes the machine, and the top cgroup has a limit.
-        let top = Self { directory: root.join(self.controller.mount), ..*self };
-        if let Ok(limit) = top.limit() {
-            available = available.min(limit.saturating_sub(top.charges()?.pinned));
-        }
+        // The agent stops when the pods need its memory, so a copy must not lower their limit.
+        let agent =
+            Self { directory: root.join(self.controller.mount).join(VOLUME_AGENT), ..*self };
+        let agent = agent.charges().unwrap_or_default();
+        let available = available(root, &meminfo)? + agent.pinned;
+        let anonymous = anonymous + agent.anonymous;
+
         let bytes = |name| counter(&meminfo, name).unwrap_or(0) << 10;
         let swapped = bytes("SwapTotal:").saturating_sub(bytes("SwapFree:") + bytes("SwapCached:"));
         // Pods use swap only if the operator allows it, and their limit does not count it.
@@ -141,6 +144,26 @@ impl MemoryCgroup {
                 .min(bytes("SwapTotal:")),
         })
     }
+}
+
+/// Returns the memory that the board can give to a process without swapping.
+pub fn available_bytes(root: &Path) -> io::Result<u64> {
+    available(root, &fs::read_to_string(root.join("proc/meminfo"))?)
+}
+
+fn available(root: &Path, meminfo: &str) -> io::Result<u64> {
+    let kib = counter(meminfo, "MemAvailable:")
+        .ok_or_else(|| io::Error::other("/proc/meminfo has no MemAvailable"))?;
+    let mut available = (kib << 10) + zfs_cache(root).unwrap_or(0);
+
+    // In a container, /proc/meminfo describes the machine, and the top cgroup has a limit.
+    for controller in &CONTROLLERS {
+        let top = MemoryCgroup { directory: root.join(controller.mount), controller };
+        if let Ok(limit) = top.limit() {
+            available = available.min(limit.saturating_sub(top.charges()?.pinned));
+        }
+    }
+    Ok(available)
 }
 
 /// Returns the memory that holds the compressed pages of all swap devices in zram.

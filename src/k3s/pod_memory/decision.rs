@@ -58,7 +58,7 @@ pub(super) struct LimitHistory {
 impl LimitHistory {
     /// Returns the limit that leaves `reserve` to the rest of the board.
     ///
-    /// If the rest of the board grows, as in a backup, the reserve shrinks before the pods lose
+    /// If the rest of the board grows, as in an upgrade, the reserve shrinks before the pods lose
     /// anything. Their own growth never raises the limit.
     pub(super) fn next(&mut self, usage: MemoryUsage, reserve: u64) -> u64 {
         self.peak = usage.needed.max(self.peak.saturating_sub(PEAK_DECAY));
@@ -91,10 +91,10 @@ mod tests {
         for (what, needed, obtainable, expected) in [
             ("an empty board", 0, 1400, 1200),
             ("K3s grows", 800, 1200, 1000),
-            ("a backup takes the reserve", 800, 900, 864),
+            ("an upgrade takes the reserve", 800, 900, 864),
             ("a pod restarts meanwhile", 100, 900, 864),
             ("a pod leaks meanwhile", 864, 900, 864),
-            ("the backup ends", 864, 1200, 864),
+            ("the upgrade ends", 864, 1200, 864),
         ]
         .into_iter()
         .chain([("the memory stays free", 864, 1200, 864); RISE_AFTER - 2])

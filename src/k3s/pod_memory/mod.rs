@@ -26,3 +26,5 @@ pub mod keeper;
 mod kills;
 pub mod report;
 pub mod settings;
+
+pub use cgroup::available_bytes;

@@ -34,6 +34,9 @@ pub const DATASTORE_RECORD: &str = "/etc/k3s/.datastore";
 /// The name of the datastore's directory inside a `data-dir` that is on a separate disk.
 pub const DATASTORE_DIRECTORY: &str = "datastore";
 
+/// The name of the directory with the copies of volumes inside such a `data-dir`.
+pub const VOLUME_COPIES_DIRECTORY: &str = "volume-copies";
+
 /// The time for which one start attempt waits. The units retry, and the boot can finish meanwhile.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

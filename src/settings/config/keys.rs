@@ -94,7 +94,7 @@ pub static KEYS: &[ConfigKey] = &[
     ConfigKey::new("volume-backups", K::VolumeBackups, G::Store, Shared, Restart,
         "Back up the apps' volumes to another server (true), and also to the etcd-s3 bucket (s3) \
          or to a disk (SERVER:PATH)")
-        .default_note("on with two or more servers, until `k3s-server volume disable`")
+        .default_note("on once a volume has another server, until `k3s-server volume disable`")
         .ours()
         .non_fatal(),
     ConfigKey::new("backup-copies", K::Int(0, 1_000_000), G::Store, Shared, Restart,

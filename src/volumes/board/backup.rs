@@ -8,14 +8,13 @@ use super::client::JobLink;
 use super::copy::{self, Copied, VolumeCopy};
 use super::directories::Measurement;
 use super::lineage::{self, Lineage};
-use super::restic::{Restic, SandboxAccess};
-use super::{directories, survey};
+use super::restic::SandboxAccess;
+use super::{directories, needed_space, survey};
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::generations::{self, StoredGeneration};
-use crate::instant::{Excludes, TreeScan};
 use crate::protocol::{BackupTask, JobResult, SessionRequest};
 use crate::records::Generation;
-use crate::{card_space, history, instant};
+use crate::{history, instant, memory};
 use k3s_server_appliance::conditions::formatting::size;
 
 /// Every so many backups, one of [`CHECK_PARTS`] parts of the repository is read and verified: all
@@ -28,8 +27,8 @@ struct Planned {
     generation: Generation,
     /// The fingerprint of the directory before the copy. A later change must not count as copied.
     fingerprint: String,
-    /// The total size of its files.
-    bytes: u64,
+    /// The most that it can add to its repository.
+    changed_bytes: u64,
 }
 
 /// Backs up volumes at one instant, and returns the result of each. A volume that cannot be backed
@@ -38,7 +37,6 @@ pub(super) fn run(volumes: &[(JobLink<'_>, &BackupTask)]) -> Vec<JobResult> {
     let mut results = Vec::new();
     let mut copies = Vec::new();
     let mut plans = Vec::new();
-    let mut added_space = 0;
     for (link, task) in volumes {
         let mut copy = match open_checked(link, task) {
             Ok(copy) => copy,
@@ -47,7 +45,7 @@ pub(super) fn run(volumes: &[(JobLink<'_>, &BackupTask)]) -> Vec<JobResult> {
                 continue;
             }
         };
-        match prepare(&mut copy, &mut added_space) {
+        match prepare(&mut copy) {
             Ok(planned) => {
                 copies.push(copy);
                 plans.push(planned);
@@ -58,6 +56,11 @@ pub(super) fn run(volumes: &[(JobLink<'_>, &BackupTask)]) -> Vec<JobResult> {
     if copies.is_empty() {
         return results;
     }
+    if let Some(postponed) = postponed_for_space(&mut copies, &plans) {
+        results.extend(postponed);
+        return results;
+    }
+
     let links: Vec<_> = copies.iter().map(|copy| copy.link).collect();
     let describe =
         &mut |index: usize, copied: &Copied| describe(links[index], &mut plans[index], copied);
@@ -101,53 +104,39 @@ fn open_checked<'a>(
     Ok(copy)
 }
 
-/// Plans a generation, and creates its repository if there is none. `added_space` is the space that
-/// the job's earlier volumes are about to take on the target, and grows by that of this one.
-fn prepare(copy: &mut VolumeCopy<'_>, added_space: &mut u64) -> Result<Planned> {
+/// Plans a generation, and creates its repository if there is none.
+fn prepare(copy: &mut VolumeCopy<'_>) -> Result<Planned> {
+    memory::check(0)?;
     let planned = plan(copy)?;
-    if !copy.task.exceptions.ignores_size {
-        let mut checked = check_size(copy, planned.bytes, *added_space);
-        // The data of an interrupted attempt may take the space, or the owner may have lowered the
-        // retention in order to make some.
-        if checked.is_err() && copy.restic.facts().is_initialized {
-            copy.clean_up(Some(VolumeFailureKind::TooLarge))?;
-            // The store measures its card when a session begins.
-            let request = SessionRequest::writing(&copy.link.job.volume, &copy.task.target);
-            copy.restic = Restic::open(copy.link, &request)?;
-            checked = check_size(copy, planned.bytes, *added_space);
-        }
-        *added_space += checked?;
-    }
-
     if !copy.restic.facts().is_initialized {
         copy.restic.run(SandboxAccess::Nothing, &["init"])?;
     }
     Ok(planned)
 }
 
-/// Returns the space that a volume with files of so many bytes adds to a card, or fails if that
-/// card should not get it after the `added_space` of other volumes.
-fn check_size(copy: &VolumeCopy<'_>, bytes: u64, added_space: u64) -> Result<u64> {
-    let Some(card_space) = copy.restic.facts().card_space else { return Ok(0) };
-    let usable = card_space.saturating_sub(added_space);
+/// Returns the results of a job that has to ask its card for space, or `None` if it can go on. All
+/// its volumes wait, because they are copied at one instant.
+fn postponed_for_space(copies: &mut [VolumeCopy<'_>], plans: &[Planned]) -> Option<Vec<JobResult>> {
+    let changes = plans.iter().map(|planned| planned.changed_bytes);
+    let sizes = match needed_space::shortage(&Vec::from_iter(copies.iter().zip(changes))) {
+        Ok(shortage) => shortage?,
+        Err(failure) => {
+            return Some(copies.iter().map(|copy| result(copy, Err(failure.clone()))).collect());
+        }
+    };
 
-    let copied = copy.copied_space();
-    let mut growth = bytes.saturating_sub(copied);
-    if !card_space::fits(growth, usable) {
-        // That estimate counts excluded paths, holes and every hard link, but needs no second scan.
-        let excludes = Excludes::new(&copy.task.options.excludes);
-        growth = TreeScan::take(&copy.link.job.path, excludes)?.space().saturating_sub(copied);
+    let mut results = Vec::new();
+    for (copy, bytes) in copies.iter_mut().zip(sizes) {
+        // The owner may have lowered the retention in order to make space.
+        if let Err(failure) = copy.apply_retention() {
+            results.push(result(copy, Err(failure)));
+            continue;
+        }
+        let waiting = format!("asking {} for {} of space", copy.task.target, size(bytes));
+        let waiting = result(copy, Err(VolumeFailureKind::Full.because(waiting)));
+        results.push(JobResult { measured_bytes: Some(bytes), ..waiting });
     }
-    if card_space::fits(growth, usable) {
-        return Ok(growth);
-    }
-
-    Err(VolumeFailureKind::TooLarge.because(format!(
-        "it has {} of new data, which is more than half of the {} that the card of {} can spare",
-        size(growth),
-        size(usable),
-        copy.task.target
-    )))
+    Some(results)
 }
 
 fn result(copy: &VolumeCopy<'_>, outcome: Result<String>) -> JobResult {
@@ -168,12 +157,15 @@ fn plan(copy: &mut VolumeCopy<'_>) -> Result<Planned> {
     let lineage = Lineage::read(job, &job.path);
     check_directory(&job.path, &lineage)?;
 
-    let listed = generations::complete(&copy.snapshots).into_iter().map(|it| it.generation);
+    let stored = generations::complete(&copy.snapshots);
+    let copied_at = stored.last().map_or(i64::MIN, |newest| newest.generation.time);
+    let listed = stored.into_iter().map(|it| it.generation);
     let known: Vec<_> = job.known.iter().cloned().chain(listed).collect();
     let past = Some(history::before_backup(job, &lineage.ancestors, &known, force)?);
     let newest = known.iter().max_by_key(|generation| generation.number);
 
-    let Measurement { fingerprint, bytes, .. } = directories::measure(&job.path);
+    let Measurement { fingerprint, changed_bytes, .. } =
+        directories::measure_since(&job.path, copied_at);
     // A directory that is as it was restored may be empty, because the operator chose that.
     let is_unchanged = lineage.fingerprint.as_ref() == Some(&fingerprint);
     copy.had_data = newest.is_some_and(|newest| newest.bytes > 0) && !force && !is_unchanged;
@@ -187,7 +179,7 @@ fn plan(copy: &mut VolumeCopy<'_>) -> Result<Planned> {
         app: copy.task.options.app.clone(),
         ..Generation::default()
     };
-    Ok(Planned { generation, fingerprint, bytes })
+    Ok(Planned { generation, fingerprint, changed_bytes })
 }
 
 /// Fails unless a volume's directory is complete, and on a supported file system.

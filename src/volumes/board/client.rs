@@ -190,9 +190,12 @@ impl StoreClient {
         any_store(stores, |store| self.call(store, path, body))
     }
 
-    /// Reports the end of a job.
+    /// Reports the end of a job. The store of its repository comes first, because it has to act on
+    /// a request for space, and on the result of a step that frees some.
     pub(super) fn report(&self, result: &JobResult) -> Result<()> {
-        any_store(&self.stores, |store| self.call(store, "result", result))?
+        let mut stores = self.stores.clone();
+        stores.sort_by_key(|store| Some(*store) != result.job.store);
+        any_store(&stores, |store| self.call(store, "result", result))?
     }
 }
 

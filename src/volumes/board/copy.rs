@@ -26,7 +26,7 @@ const PASSES: u32 = 3;
 const FULL_READ_EVERY: i64 = 14 * 86_400;
 
 /// The host name of all snapshots. A constant keeps them in one group when a volume moves.
-const HOST: &str = "--host=k3s-server";
+pub(super) const HOST: &str = "--host=k3s-server";
 
 /// One line of the output of `restic backup --json`.
 #[derive(Default, Deserialize)]
@@ -198,18 +198,6 @@ impl<'a> VolumeCopy<'a> {
         Ok(Self { link, task, restic, snapshots, had_data: false, notes: Vec::new(), parent })
     }
 
-    /// Returns the space that the files of the largest generation took in the volume. The newest
-    /// one may lack files that a restore has brought back, and that the repository still has.
-    pub(super) fn copied_space(&self) -> u64 {
-        let mut largest = 0;
-        for stored in generations::complete(&self.snapshots) {
-            let changes = self.snapshots.iter().find(|snapshot| snapshot.id == stored.changes);
-            let space: Option<u64> = changes.and_then(|it| it.value("space")?.parse().ok());
-            largest = space.unwrap_or(stored.generation.bytes).max(largest);
-        }
-        largest
-    }
-
     fn stage_directory(&self) -> PathBuf {
         instant::stage_directory(&lineage::state_directory(self.link.job), &self.link.job.volume)
     }
@@ -352,14 +340,21 @@ impl<'a> VolumeCopy<'a> {
         Ok(summary)
     }
 
+    /// Deletes the snapshots that the retention no longer keeps, if there are any.
+    pub(super) fn apply_retention(&mut self) -> Result<()> {
+        if DeletableSnapshots::after_backup(&self.snapshots, &self.task.retention).ids().is_empty()
+        {
+            return Ok(());
+        }
+        self.clean_up(Some(VolumeFailureKind::Full))
+    }
+
     /// Checks the repository with its new generation, and only then deletes obsolete snapshots and
     /// frees their space.
     pub(super) fn clean_up(&mut self, failure: Option<VolumeFailureKind>) -> Result<()> {
         let checked = self.restic.check()?;
         let obsolete = DeletableSnapshots::after_backup(&self.snapshots, &self.task.retention);
-        let lacks_space =
-            matches!(failure, Some(VolumeFailureKind::Full | VolumeFailureKind::TooLarge));
-        if obsolete.ids().is_empty() && !lacks_space {
+        if obsolete.ids().is_empty() && failure != Some(VolumeFailureKind::Full) {
             return Ok(());
         }
 
@@ -367,7 +362,7 @@ impl<'a> VolumeCopy<'a> {
         // Repacking wears the card, so much unused data is tolerated. A full target cannot repack.
         let limit = if failure.is_some() { "--max-repack-size=0" } else { "--max-unused=40%" };
         self.snapshots.retain(|snapshot| !obsolete.ids().contains(&snapshot.id));
-        let deleted = self.restic.delete(checked, &obsolete, limit);
+        let deleted = self.restic.delete(checked, &obsolete, &[limit]);
 
         // A bucket that refuses deletions still has those generations.
         if deleted.is_err()

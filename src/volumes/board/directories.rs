@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use sha2::{Digest as _, Sha256};
 
 use super::lineage::{self, Lineage, OWN_PREFIX};
-use super::location;
+use super::{encryption, location};
 use crate::failure::{Result, VolumeFailure};
 use crate::history;
 use crate::protocol::VolumeJob;
@@ -28,7 +28,12 @@ pub(super) struct Measurement {
     /// The latest modification time that is earlier than the directory itself.
     inherited_at: Option<i64>,
     pub(super) bytes: u64,
+    /// The most that the entries which have changed since a time can add to a repository.
+    pub(super) changed_bytes: u64,
 }
+
+/// The most that restic stores about one entry, apart from its content.
+const ENTRY_BYTES: u64 = 512;
 
 /// Returns whether an entry at the top of a volume is the app's.
 pub(super) fn is_data(name: &OsStr) -> bool {
@@ -47,6 +52,11 @@ fn has_data(directory: &Path) -> io::Result<bool> {
 
 /// Reads the metadata of all files below a directory. It follows no symbolic link.
 pub(super) fn measure(top: &Path) -> Measurement {
+    measure_since(top, i64::MIN)
+}
+
+/// Works like [`measure`], and counts as changed what has changed from a time on.
+pub(super) fn measure_since(top: &Path, since: i64) -> Measurement {
     let top_metadata = fs::metadata(top).ok();
     let born = top_metadata.as_ref().and_then(|metadata| metadata.created().ok());
 
@@ -55,6 +65,7 @@ pub(super) fn measure(top: &Path) -> Measurement {
     let mut changed_at = 0;
     let mut inherited_at = top_metadata.and_then(|metadata| mtime_before(&metadata, born));
     let mut bytes = 0;
+    let mut changed_bytes = 0;
 
     let mut unread = vec![top.to_owned()];
     while let Some(directory) = unread.pop() {
@@ -69,6 +80,8 @@ pub(super) fn measure(top: &Path) -> Measurement {
             changed_at = changed_at.max(metadata.ctime());
             inherited_at = inherited_at.max(mtime_before(&metadata, born));
             bytes += length;
+            // restic stores a whole directory again if one of its entries has changed.
+            changed_bytes += ENTRY_BYTES + if metadata.ctime() >= since { length } else { 0 };
 
             if metadata.is_dir() {
                 unread.push(path);
@@ -76,7 +89,8 @@ pub(super) fn measure(top: &Path) -> Measurement {
         }
     }
 
-    Measurement { fingerprint: format!("{digest_sum:016x}"), changed_at, inherited_at, bytes }
+    let fingerprint = format!("{digest_sum:016x}");
+    Measurement { fingerprint, changed_at, inherited_at, bytes, changed_bytes }
 }
 
 /// Returns an entry's modification time if that is earlier than `limit`.
@@ -162,6 +176,7 @@ pub(super) fn describe(job: &VolumeJob, path: &Path, inspection: Inspection) -> 
         bytes: measured.map(|measured| measured.bytes),
         is_rejected: lineage.is_rejected && path != job.path,
         past: lineage.ancestors,
+        is_encrypted: encryption::is_encrypted(path),
     }
 }
 
@@ -215,7 +230,7 @@ fn describe_cheaply(job: &VolumeJob, path: &Path) -> VolumeDirectory {
             return unexamined;
         }
     } else if let Some(earlier) = recorded(job).find(|it| is_examination_of(it, &unexamined)) {
-        return earlier.clone();
+        return VolumeDirectory { is_encrypted: unexamined.is_encrypted, ..earlier.clone() };
     }
 
     describe(job, path, Inspection::Files)

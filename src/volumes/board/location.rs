@@ -44,8 +44,8 @@ const PROTECTED: [&str; 21] = [
 /// The directories that hold those of other users or disks. A volume may only be below one.
 const PARENTS: [&str; 5] = ["/home", "/media", "/mnt", "/opt", "/tmp"];
 
-/// The directories in K3s' `data-dir` that hold its keys and its programs.
-const OF_K3S: [&str; 3] = ["agent", "data", "server"];
+/// The directories in K3s' `data-dir` that hold its keys, its programs, and the copies.
+const OF_K3S: [&str; 4] = ["agent", "data", "server", disks::VOLUME_COPIES_DIRECTORY];
 
 /// This board's directories, which stay the same for as long as the agent runs.
 static CONFIGURED: OnceLock<DataDirectories> = OnceLock::new();

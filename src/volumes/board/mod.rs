@@ -1,6 +1,7 @@
 //! The agent: root's part on a server or a worker. It asks a store for jobs until there are none.
 //!
-//! `backup`, `restore` and `survey` implement the jobs. `restic` runs restic in a sandbox, with a
+//! `backup`, `restore`, `free_space` and `survey` implement the jobs. Before a backup, `encryption`
+//! and `needed_space` check its target. `restic` runs restic in a sandbox, with a
 //! `cache`. `lineage` stores the history of each directory, `directories` describes them, `replace`
 //! renames them, `omissions` tells what a restore may leave out, and `client` calls the stores.
 
@@ -9,9 +10,12 @@ mod cache;
 mod client;
 mod copy;
 mod directories;
+mod encryption;
 mod fetch;
+mod free_space;
 mod lineage;
 mod location;
+mod needed_space;
 mod omissions;
 mod replace;
 mod restic;
@@ -20,6 +24,8 @@ mod sandbox;
 mod survey;
 
 pub use location::protect_data_directories;
+#[cfg(test)]
+pub(crate) use needed_space::required_space;
 
 use std::fs::File;
 use std::path::Path;
@@ -49,7 +55,7 @@ pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
             let is_examined = job.task == VolumeTask::Verify;
             result.outcome = result.outcome.map_err(|failure| with_fix_for(&job, failure));
             if !is_examined {
-                log(&result.job, &result.outcome);
+                log(&result);
             }
             let is_volume = location::check(&result.job.path).is_ok();
             let inspection = if is_examined { Inspection::Files } else { Inspection::Records };
@@ -67,12 +73,10 @@ fn work(link: &JobLink<'_>) -> Vec<JobResult> {
             let mut results = Vec::new();
             let mut volumes = Vec::new();
             for job in [job].into_iter().chain(&task.companions) {
-                match (directories::check(job), &job.task) {
-                    (Ok(()), VolumeTask::Backup(task)) => {
-                        volumes.push((JobLink { job, ..*link }, task))
-                    }
-                    (Ok(()), _) => {}
-                    (Err(failure), _) => results.push(JobResult::new(job.clone(), Err(failure))),
+                let VolumeTask::Backup(task) = &job.task else { continue };
+                match directories::check(job).and_then(|()| encryption::check(job, task)) {
+                    Ok(()) => volumes.push((JobLink { job, ..*link }, task)),
+                    Err(failure) => results.push(JobResult::new(job.clone(), Err(failure))),
                 }
             }
             results.extend(backup::run(&volumes));
@@ -81,6 +85,7 @@ fn work(link: &JobLink<'_>) -> Vec<JobResult> {
             return results;
         }
         VolumeTask::Restore(_) => return restore::run(link),
+        VolumeTask::FreeSpace(task) => return vec![free_space::run(link, task)],
         VolumeTask::Quarantine => directories::check(job).and_then(|()| restore::quarantine(job)),
         // Every result describes the directories.
         VolumeTask::Verify | VolumeTask::List => Ok(String::new()),
@@ -103,9 +108,14 @@ fn with_fix_for(job: &VolumeJob, failure: VolumeFailure) -> VolumeFailure {
     failure
 }
 
-fn log(job: &VolumeJob, outcome: &Result<String>) {
+fn log(JobResult { job, outcome, measured_bytes, .. }: &JobResult) {
     let claim = &job.claim;
     match (&job.task, outcome) {
+        // The step has logged what it has deleted.
+        (VolumeTask::FreeSpace(_), Ok(_)) => {}
+        (VolumeTask::Backup(_), Err(waiting)) if measured_bytes.is_some() => {
+            tracing::info!("{claim}: {waiting}");
+        }
         (VolumeTask::Backup(_), Ok(done)) => announce!(EventId::VolumeBackedUp, "{claim}: {done}"),
         (_, Ok(done)) => {
             announce!(EventId::VolumeDirectoryChanged, "{claim}: {done}");

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use serde::Deserialize;
 
 use super::cache::MetadataCache;
 use super::client::{JobLink, StoreSession};
@@ -15,6 +17,7 @@ use super::sandbox::{self, find_program};
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind, is_report_of_damage};
 use crate::generations::ResticSnapshot;
 use crate::instant::{ListedNode, RESTORED_ATTRIBUTES, SparseFile};
+use crate::memory;
 use crate::protocol::{RepositoryFacts, SessionRequest};
 use crate::retention::DeletableSnapshots;
 
@@ -40,7 +43,7 @@ const TUNING: [(&str, &str); 5] = [
 /// restic's path in the sandbox, and the options of every command.
 const RESTIC: [&str; 3] = ["/restic", "--cacert=/ca.crt", "--option=rest.connections=2"];
 
-/// The longest time between two checks of a running restore.
+/// The longest time between two checks of the board's memory, and of a running restore.
 const WATCH_EVERY: Duration = Duration::from_millis(100);
 
 /// The most snapshots on one command line. Each failed backup may have left some.
@@ -113,19 +116,19 @@ impl Restic {
         Ok(WholeRepository(()))
     }
 
-    /// Deletes snapshots, and frees as much space as `limit`, an option of `restic prune`, allows.
+    /// Deletes snapshots, and frees as much space as `limits`, options of `restic prune`, allow.
     /// restic itself would delete the snapshots first, and notice damage only afterwards.
     pub(super) fn delete(
         &self,
         _checked: WholeRepository,
         snapshots: &DeletableSnapshots,
-        limit: &str,
+        limits: &[&str],
     ) -> Result<()> {
         let ids: Vec<_> = snapshots.ids().iter().map(String::as_str).collect();
         let mut batches = ids.chunks(FORGOTTEN_AT_ONCE);
         let arguments = match batches.next_back() {
-            Some(last) => [&["forget", "--prune", limit], last].concat(),
-            None => vec!["prune", limit],
+            Some(last) => [&["forget", "--prune"], limits, last].concat(),
+            None => [&["prune"], limits].concat(),
         };
         for batch in batches {
             self.run(SandboxAccess::Nothing, &[&["forget"], batch].concat())?;
@@ -137,6 +140,26 @@ impl Restic {
             }
             pruned => pruned,
         }
+    }
+
+    /// Returns the space that the data of these snapshots takes in the repository.
+    pub(super) fn stored_bytes(&self, snapshots: &[String]) -> Result<u64> {
+        #[derive(Deserialize)]
+        struct Statistics {
+            total_size: u64,
+        }
+
+        let mut arguments = vec!["stats", "--no-lock", "--json", "--mode=raw-data"];
+        arguments.extend(snapshots.iter().map(String::as_str));
+        let mut statistics: Option<Statistics> = None;
+        self.stream(SandboxAccess::Nothing, &arguments, &mut |line| {
+            statistics = serde_json::from_str(line).ok().or(statistics.take());
+            Ok(())
+        })?;
+        Ok(statistics
+            .ok_or("restic has printed no size")
+            .cannot("measure a repository")?
+            .total_size)
     }
 
     /// Removes the cache after a failure, which it may have caused.
@@ -234,7 +257,13 @@ impl Restic {
         let mut messages = Vec::new();
         let mut last_denied = None;
         let mut retries = 0;
+        let mut checked_at = Instant::now();
         loop {
+            if checked_at.elapsed() >= WATCH_EVERY {
+                memory::check(0)?;
+                checked_at = Instant::now();
+            }
+
             let line = match lines.recv_timeout(WATCH_EVERY) {
                 Ok(line) => Some(line),
                 Err(RecvTimeoutError::Timeout) => None,
@@ -406,7 +435,7 @@ fn cause_of(of_restic: VolumeFailure, of_store: Result<Option<VolumeFailure>>) -
 /// Returns the failure for a line of restic's error output after which waiting is pointless.
 fn fatal_message(text: &str, retries: usize) -> Option<VolumeFailure> {
     if text.contains("507 Insufficient Storage") {
-        let message = "the target has reached the free space that backups must leave";
+        let message = "the target has no more space for backups";
         return Some(VolumeFailureKind::Full.because(message));
     }
 

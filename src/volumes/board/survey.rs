@@ -8,7 +8,7 @@ use super::client::{JobLink, StoreClient};
 use super::directories::Inspection;
 use super::restic::Restic;
 use super::{directories, lineage, location, replace};
-use crate::failure::Result;
+use crate::failure::{Result, VolumeFailureKind};
 use crate::generations::{self, ResticSnapshot};
 use crate::history;
 use crate::protocol::{
@@ -104,7 +104,7 @@ fn prune_repository(link: &JobLink<'_>, surveyed: &SurveyedTarget, volume: &str)
         return Ok(());
     };
 
-    restic.delete(restic.check()?, &deletable, "--max-unused=5%")?;
+    restic.delete(restic.check()?, &deletable, &["--max-unused=5%"])?;
     announce!(
         EventId::VolumeCopiesDeleted,
         "{volume}: deleted {} of its generations on {target}",
@@ -133,6 +133,13 @@ fn list(client: &StoreClient, scratch: &Path, surveyed: &SurveyedTarget) -> Resu
             let session = SessionRequest::reading(volume, target);
             Restic::open(&link, &session).and_then(|restic| restic.snapshots())
         };
+        // A lack of memory on this board does not make the repository unreadable.
+        if let Err(failure) = &snapshots
+            && failure.kind == VolumeFailureKind::LowMemory
+        {
+            return Err(failure.clone());
+        }
+
         let finding = SurveyFinding::Repository {
             volume: volume.clone(),
             target: target.clone(),

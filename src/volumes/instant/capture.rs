@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
@@ -141,10 +142,10 @@ impl Capture {
     pub fn new(mut scan: TreeScan, stage: &Path) -> Result<Self> {
         let names = scan.resolve_names();
         let TreeScan { root, unmatched: mut tree, matched: cold, outdated, .. } = scan;
-        tree.extend(cold.clone());
-        let inspect = |path: &PathBuf| {
+        tree.append(&mut cold.clone());
+        let inspect = |path: &Arc<Path>| {
             let entry = Entry::read(&root.path.join(path), root.metadata(path).ok()??).ok()?;
-            Some((path.clone(), entry.peculiarities(path)?))
+            Some((path.to_path_buf(), entry.peculiarities(path)?))
         };
         let peculiar = cold.keys().filter_map(inspect).collect();
         let stage = Stage::open(stage).cannot(format!("create {}", stage.display()))?;
@@ -177,18 +178,18 @@ impl Capture {
         let changed = tree.iter().filter(|(path, stamp)| cold.get(*path) != Some(stamp));
         let files = changed.filter(|(_, stamp)| stamp.kind == EntryKind::File);
         let ids: BTreeSet<_> = files.map(|(_, stamp)| stamp.id).collect();
-        let is_hot = |path: &PathBuf, stamp: &mut Stamp| {
+        let is_hot = |path: &Arc<Path>, stamp: &mut Stamp| {
             tree.get(path) != Some(stamp) || ids.contains(&stamp.id)
         };
-        outdated.extend(cold.extract_if(.., is_hot).map(|(path, _)| path));
+        outdated.extend(cold.extract_if(.., is_hot).map(|(path, _)| path.to_path_buf()));
 
         let touched = tree.keys().filter(|path| !cold.contains_key(*path));
-        let touched = touched.chain(outdated.iter());
-        let sparse = peculiar.iter().filter(|(_, it)| it.sparse.is_some()).map(|(path, _)| path);
+        let touched = touched.map(|path| &**path).chain(outdated.iter().map(PathBuf::as_path));
+        let sparse = peculiar.iter().filter(|(_, it)| it.sparse.is_some()).map(|(path, _)| &**path);
         let parents = touched.chain(sparse).flat_map(|path| path.ancestors().skip(1));
         let parents: BTreeSet<_> = parents.chain([Path::new("")]).collect();
         let heated = parents.into_iter().filter_map(|parent| cold.remove_entry(parent));
-        let heated: Vec<_> = heated.map(|(path, _)| path).collect();
+        let heated: Vec<_> = heated.map(|(path, _)| path.to_path_buf()).collect();
         outdated.extend(heated);
     }
 
@@ -219,7 +220,7 @@ impl Capture {
     }
 
     fn stamps(&mut self, how: Reading) -> Result<Stamps> {
-        self.root.scan(how, |path, stamp| self.idle.names(&self.root, path, stamp))
+        self.root.scan(how, &self.tree, |path, stamp| self.idle.names(&self.root, path, stamp))
     }
 
     /// Scans the volume again.
@@ -228,12 +229,12 @@ impl Capture {
         self.is_settled = false;
         self.update_cold();
         self.hot.retain(|path, entry| {
-            self.tree.get(path).is_some_and(|stamp| stamp.kind == entry.stamp().kind)
+            self.tree.get(&**path).is_some_and(|stamp| stamp.kind == entry.stamp().kind)
         });
         Ok(())
     }
 
-    fn hot_stamps(&self) -> impl Iterator<Item = (&PathBuf, &Stamp)> + Clone {
+    fn hot_stamps(&self) -> impl Iterator<Item = (&Arc<Path>, &Stamp)> + Clone {
         self.tree.iter().filter(|(path, _)| !self.cold.contains_key(*path))
     }
 
@@ -246,7 +247,7 @@ impl Capture {
         };
         let mut all: Vec<_> = self.hot_stamps().filter(|it| !is_proven(it.0, it.1)).collect();
         all.sort_by_key(|(_, stamp)| stamp.ctime);
-        all.into_iter().map(|(path, _)| path.clone()).collect()
+        all.into_iter().map(|(path, _)| path.to_path_buf()).collect()
     }
 
     /// Returns an entry that the last scan has found changed since it was read.
@@ -340,8 +341,8 @@ impl Capture {
         let changed = now.iter().filter(|(path, stamp)| self.tree.get(*path) != Some(stamp));
         let changed = changed.map(|(path, _)| path).filter(|path| !is_compared(path));
         let removed = self.tree.keys().filter(|path| !now.contains_key(*path));
-        let unread = self.hot_stamps().map(|it| it.0).filter(|it| !self.hot.contains_key(*it));
-        Ok(changed.chain(removed).chain(unread).next().cloned())
+        let unread = self.hot_stamps().map(|it| it.0).filter(|it| !self.hot.contains_key(&***it));
+        Ok(changed.chain(removed).chain(unread).next().map(|path| path.to_path_buf()))
     }
 
     /// Writes what is still in memory, after a check that the whole tree has space on the card.
@@ -375,10 +376,10 @@ impl Capture {
         let directory = self.stage.directory().join("tree");
         let action = format!("write {}", directory.display());
         let mut peculiar = std::mem::take(&mut self.peculiar);
-        peculiar.retain(|path, _| self.cold.contains_key(path));
+        peculiar.retain(|path, _| self.cold.contains_key(path.as_path()));
         for (path, entry) in &self.hot {
             peculiar.extend(entry.peculiarities(path).map(|it| (path.clone(), it)));
-            self.tree.insert(path.clone(), entry.stamp());
+            self.tree.insert(path.as_path().into(), entry.stamp());
         }
         let block = FreeSpace::of(&self.root.path).cannot(&action)?.block;
         let inventory = Inventory::of(&self.tree, peculiar, &|it| self.hot.contains_key(it), block);
@@ -404,7 +405,7 @@ impl Capture {
         let mut removed = Vec::new();
         for path in &self.outdated {
             // A directory stays if it contains cold entries.
-            let next = self.cold.range(path.clone()..).next();
+            let next = self.cold.range(Arc::from(path.as_path())..).next();
             if next.is_none_or(|(cold, _)| !cold.starts_with(path)) && path != Path::new("") {
                 removed.extend(Path::new(VOLUME).join(path).as_os_str().as_bytes());
                 removed.push(0);

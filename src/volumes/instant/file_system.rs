@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use sha2::{Digest as _, Sha256};
 
-use crate::failure::{Context as _, Result, VolumeFailure};
+use crate::failure::{Context as _, Result, VolumeFailureKind};
+use k3s_server_base::hardware::{self, Mount};
 
 /// The magic numbers of ext4, XFS, Btrfs, F2FS, ZFS and overlayfs.
 const FILE_SYSTEMS: [u32; 6] =
@@ -22,13 +23,20 @@ pub fn check_file_system(path: &Path) -> Result<()> {
     if FILE_SYSTEMS.iter().any(|known| i128::from(*known) == magic) {
         return Ok(());
     }
-    Err(VolumeFailure::other(format!(
-        "{} is on a file system of type {magic:#x}; expected ext4, XFS, Btrfs, F2FS or ZFS",
+    let kind = mount_of(path).map_or(format!("{magic:#x}"), |mount| mount.kind);
+    Err(VolumeFailureKind::UnsupportedFileSystem.because(format!(
+        "{} is on a file system of type {kind}; expected ext4, XFS, Btrfs, F2FS or ZFS",
         path.display()
     )))
 }
 
-fn in_sysfs(device: u64) -> PathBuf {
+/// Returns the mount that holds a path.
+pub fn mount_of(path: &Path) -> Option<Mount> {
+    hardware::inspect(Path::new("/"), path).mount
+}
+
+/// Returns the directory of a block device in sysfs.
+pub fn in_sysfs(device: u64) -> PathBuf {
     format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device)).into()
 }
 

@@ -46,7 +46,7 @@ impl IdleEntries {
         is_proven: impl Fn(&Path, &Stamp) -> bool,
     ) -> Self {
         let watched = last_changed(cold, count);
-        let stamps: Stamps = cold.extract_if(.., |path, _| !watched.contains(path)).collect();
+        let stamps: Stamps = cold.extract_if(.., |path, _| !watched.contains(&**path)).collect();
         tree.retain(|path, _| !stamps.contains_key(path));
 
         let mut parents = HashMap::new();
@@ -99,7 +99,7 @@ impl IdleEntries {
         for (path, stamp) in &self.stamps {
             let found = root.metadata(path).map_err(|error| root.failure(path, &error))?;
             if found.as_ref().map(Stamp::of) != Some(*stamp) {
-                return Ok(Some(path.clone()));
+                return Ok(Some(path.to_path_buf()));
             }
         }
         Ok(None)

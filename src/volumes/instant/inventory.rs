@@ -145,7 +145,7 @@ impl Inventory {
         let mut links_by_hole_size = BTreeMap::<_, Vec<_>>::new();
 
         for (path, stamp) in tree {
-            let allocated = inventory.peculiar.get(path).and_then(|it| it.allocated);
+            let allocated = inventory.peculiar.get(&**path).and_then(|it| it.allocated);
             inventory.bytes += stamp.size;
 
             let is_first_link = inodes.insert(stamp.id);
@@ -158,7 +158,7 @@ impl Inventory {
                 && let Some(allocated) = allocated
             {
                 let hole_size = stamp.size.saturating_sub(allocated);
-                links_by_hole_size.entry((hole_size, stamp.id)).or_default().push(path);
+                links_by_hole_size.entry((hole_size, stamp.id)).or_default().push(&**path);
             }
         }
 
@@ -171,7 +171,7 @@ impl Inventory {
     }
 
     /// Adds the sparse file with these hard links to `sparse` if possible, or else to `unlisted`.
-    fn add_sparse(&mut self, links: &[&PathBuf], is_changed: bool, budget: &mut PathBudget) {
+    fn add_sparse(&mut self, links: &[&Path], is_changed: bool, budget: &mut PathBudget) {
         let descriptions: Option<Vec<_>> =
             links.iter().map(|link| self.peculiar.get(*link)?.sparse.as_ref()).collect();
 
@@ -184,7 +184,7 @@ impl Inventory {
                 return;
             }
         }
-        self.unlisted.push(links[0].clone());
+        self.unlisted.push(links[0].to_owned());
     }
 
     /// Returns one sentence for each kind of thing that a restore with restic 0.`minor` will lack.

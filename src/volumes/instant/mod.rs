@@ -26,7 +26,9 @@ mod stage;
 
 pub use capture::{Capture, StagedChanges};
 pub use excludes::{Excludes, exclude_pattern};
-pub use file_system::{FreeSpace, check_file_system, mount_identity, remove_tree};
+pub use file_system::{
+    FreeSpace, check_file_system, in_sysfs, mount_identity, mount_of, remove_tree,
+};
 pub use inventory::{Inventory, RESTORED_ATTRIBUTES, SparseFile};
 pub use pause::Pods;
 pub use scan::{BaseReuse, ListedNode, TreeScan};

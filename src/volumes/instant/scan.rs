@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use super::excludes::{Excludes, PathBudget, exclude_pattern};
 use super::file_system::wait_for_writes;
 use super::stage::{FileId, Reading, copy_path};
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::memory;
 use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::host;
 
@@ -42,6 +44,12 @@ const SUSPECT_BYTES_MAX: u64 = 64 << 20;
 
 /// A file that changed within so many seconds is expected to change during the pass.
 const BUSY_SECONDS: i64 = 600;
+
+/// The number of entries after which a scan checks the board's memory.
+const MEMORY_CHECK_EVERY: usize = 4_096;
+
+/// The bytes for each entry that are taken at once when a scan is sorted or copied.
+const SORTING_BYTES: u64 = 128;
 
 /// The type of a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -91,8 +99,8 @@ impl Stamp {
     }
 }
 
-/// The entries of a tree.
-pub(super) type Stamps = BTreeMap<PathBuf, Stamp>;
+/// The entries of a tree. A search holds three of these, so they share their paths.
+pub(super) type Stamps = BTreeMap<Arc<Path>, Stamp>;
 
 /// A volume's directory. Paths are relative to it, and the empty path is the directory itself.
 #[derive(Debug)]
@@ -156,10 +164,12 @@ impl VolumeRoot {
         VolumeFailure::other(format!("cannot copy {}: {error}", self.path.join(path).display()))
     }
 
-    /// Returns the stamps of all entries that are not excluded. `names` lists a directory.
+    /// Returns the stamps of all entries that are not excluded, with the paths of an `earlier` scan.
+    /// `names` lists a directory.
     pub(super) fn scan(
         &self,
         how: Reading,
+        earlier: &Stamps,
         mut names: impl FnMut(&Path, Stamp) -> io::Result<Vec<OsString>>,
     ) -> Result<Stamps> {
         let mut found = Vec::new();
@@ -173,7 +183,12 @@ impl VolumeRoot {
                 let children = names.into_iter().flatten().map(|name| path.join(name));
                 queue.extend(children.filter(|child| !self.excludes.matches(child)));
             }
-            found.push((path, Stamp::of(&metadata)));
+
+            let shared = earlier.get_key_value(&*path).map(|(shared, _)| Arc::clone(shared));
+            found.push((shared.unwrap_or_else(|| path.into()), Stamp::of(&metadata)));
+            if found.len() % MEMORY_CHECK_EVERY == 0 {
+                memory::check(found.len() as u64 * SORTING_BYTES)?;
+            }
         }
         let opened = self.directory.metadata().map_err(|it| self.failure(Path::new(""), &it))?;
         if found.first().is_none_or(|(_, top)| top.id != Stamp::of(&opened).id) {
@@ -187,7 +202,7 @@ impl VolumeRoot {
     /// change gets another ctime.
     pub(super) fn settle<'a>(
         &self,
-        stamps: impl Iterator<Item = (&'a PathBuf, &'a Stamp)> + Clone,
+        stamps: impl Iterator<Item = (&'a Arc<Path>, &'a Stamp)> + Clone,
     ) -> Result<()> {
         let has_whole_seconds = stamps.clone().all(|(_, stamp)| stamp.ctime % NANOS == 0);
         thread::sleep(TICK + Duration::from_secs(has_whole_seconds.into()));
@@ -274,30 +289,17 @@ impl TreeScan {
         let directory = File::open(path).cannot(format!("open {}", path.display()))?;
         let device = directory.metadata().cannot(format!("inspect {}", path.display()))?.dev();
         let root = VolumeRoot { path: path.to_owned(), directory, device, excludes };
-        let unmatched = root.scan(Reading::Live, |path, _| root.names(path, &HashSet::new()))?;
+        let names = |path: &Path, _| root.names(path, &HashSet::new());
+        let unmatched = root.scan(Reading::Live, &Stamps::new(), names)?;
         let mut lossy = BTreeMap::<_, Vec<_>>::new();
         for path in unmatched.keys() {
             let text = as_restic_prints(path);
             if text.contains(char::REPLACEMENT_CHARACTER) {
-                lossy.entry(PathBuf::from(text)).or_default().push(path.clone());
+                lossy.entry(PathBuf::from(text)).or_default().push(path.to_path_buf());
             }
         }
         let (matched, outdated, lossy_outdated) = Default::default();
         Ok(Self { root, unmatched, matched, outdated, unverified: None, lossy, lossy_outdated })
-    }
-
-    /// Returns the space that the regular files take, without holes, and with each hard link
-    /// counted once.
-    pub fn space(&self) -> u64 {
-        let mut inodes = HashSet::new();
-        let mut space = 0;
-        for (path, stamp) in self.unmatched.iter().chain(&self.matched) {
-            if stamp.size > 0 && inodes.insert(stamp.id) {
-                let allocated = self.root.metadata(path).ok().flatten().map(|it| it.blocks() * 512);
-                space += allocated.map_or(stamp.size, |allocated| allocated.min(stamp.size));
-            }
-        }
-        space
     }
 
     /// Returns the total size of the regular files.
@@ -384,7 +386,8 @@ impl TreeScan {
     pub(super) fn resolve_names(&mut self) -> Result<()> {
         for (printed, count) in std::mem::take(&mut self.lossy_outdated) {
             let aliases = self.lossy.get(&printed).into_iter().flatten();
-            let real: Vec<_> = aliases.filter(|it| self.unmatched.contains_key(*it)).collect();
+            let real: Vec<_> =
+                aliases.filter(|it| self.unmatched.contains_key(it.as_path())).collect();
             if real.len() < count {
                 let message = format!("./{} is new, and its name is not UTF-8", printed.display());
                 return Err(VolumeFailureKind::Inconsistent.because(message));

@@ -8,7 +8,7 @@ use crate::failure::{Result, SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKi
 use crate::records::{BackupExceptions, BackupTarget, Repository, VolumeAction};
 use crate::restore::{advice, command};
 use crate::state::{Volume, VolumeClusterState};
-use crate::{apps, schedule};
+use crate::{apps, schedule, trial};
 use k3s_server_appliance::conditions::formatting::size;
 use k3s_server_base::fix_steps;
 
@@ -17,8 +17,6 @@ use k3s_server_base::fix_steps;
 pub(super) enum BackupPurpose {
     /// A new generation is wanted.
     Copy,
-    /// The operator has named the claim, so a copy is attempted whatever its size.
-    NamedCopy,
     /// The directory has to supersede all other data.
     Force,
     /// The targets have to show a restore.
@@ -27,12 +25,11 @@ pub(super) enum BackupPurpose {
 
 impl BackupPurpose {
     fn action(self, target: &BackupTarget) -> VolumeAction {
-        let ignores_size = matches!(self, Self::NamedCopy | Self::Force);
         VolumeAction::Backup {
             target: target.clone(),
             force: self == Self::Force,
             follows_restore: self == Self::AfterRestore,
-            exceptions: BackupExceptions { ignores_size, ..BackupExceptions::default() },
+            exceptions: BackupExceptions::default(),
         }
     }
 }
@@ -44,8 +41,10 @@ struct Attempt {
 }
 
 impl Attempt {
-    fn was_too_large(&self) -> bool {
-        self.result.as_ref().is_err_and(|failure| failure.kind == VolumeFailureKind::TooLarge)
+    fn was_not_for_cards(&self) -> bool {
+        use VolumeFailureKind::{Encrypted, TooLarge};
+        self.target.is_card()
+            && self.result.as_ref().is_err_and(|it| matches!(it.kind, TooLarge | Encrypted))
     }
 
     /// Returns whether no attempt on `target` has to follow. One copy on a card is enough.
@@ -67,6 +66,7 @@ impl<A: ClusterAccess> Operator<A> {
 
     async fn back_up_claims(&mut self, claim: Option<&str>, force: bool) -> Result<()> {
         let state = self.read().await?;
+        trial::refuse_changes(&state)?;
         let volumes = selected(&state, claim)?;
         let names: Vec<_> = volumes.iter().map(|volume| volume.name.clone()).collect();
         if names.is_empty() {
@@ -78,11 +78,7 @@ impl<A: ClusterAccess> Operator<A> {
             self.refresh(&Vec::from_iter(others.chain(names.clone()))).await?;
         }
 
-        let purpose = match claim {
-            Some(_) if force => BackupPurpose::Force,
-            Some(_) => BackupPurpose::NamedCopy,
-            None => BackupPurpose::Copy,
-        };
+        let purpose = if force { BackupPurpose::Force } else { BackupPurpose::Copy };
         self.copy_to_all(&names, purpose).await
     }
 
@@ -130,12 +126,11 @@ impl<A: ClusterAccess> Operator<A> {
         targets(state, volume)?;
         self.reserve(&NeededBoards::of(state, [&volume.name]), ReservedFor::Backup).await?;
 
-        // The volume has fitted this target before, and no other command could repair it.
         let action = VolumeAction::Backup {
             target: target.clone(),
             force: false,
             follows_restore: false,
-            exceptions: BackupExceptions { replaces_damaged: true, ignores_size: true },
+            exceptions: BackupExceptions { replaces_damaged: true },
         };
         self.request(&[(volume.name.clone(), action)]).await
     }
@@ -228,9 +223,9 @@ impl<A: ClusterAccess> Operator<A> {
             if made.iter().any(|attempt| attempt.target.is_card() && attempt.result.is_ok()) {
                 made.retain(|attempt| attempt.result.is_ok() || !attempt.target.is_card());
             }
-            // The second target is the fix for a volume that is too large for the cards.
+            // The second target is the fix for a volume that no card can or may receive.
             if made.iter().any(|attempt| attempt.result.is_ok()) {
-                made.retain(|attempt| !attempt.was_too_large());
+                made.retain(|attempt| !attempt.was_not_for_cards());
             }
             if let Err(failure) = targets(&state, volume).and_then(|_| judge(made)) {
                 failures.push(failure.of(volume.label()));
@@ -275,6 +270,9 @@ fn targets(state: &VolumeClusterState, volume: &Volume) -> Result<Vec<BackupTarg
             Err(advice::unregistered_worker(volume))
         }
         None if !state.is_up(&volume.node) => Err(advice::unreachable(&volume.node)),
+        None if targets.is_empty() && state.is_kept_off_cards(volume) => {
+            Err(advice::kept_off_cards(volume))
+        }
         None if targets.is_empty() => {
             Err(VolumeFailure::other("no other server, disk or S3 bucket can receive a copy")
                 .with_fix(fix_steps::numbered(
@@ -303,5 +301,6 @@ fn companions<'a>(
         .skip(1)
         .filter_map(|other| Some((other, state.record(&other.name).repository(target)?)))
         .filter(|(_, repository)| Some(repository.attempted_at) == attempted_at)
+        .filter(|(_, repository)| repository.space_request.is_none() || repository.is_refused())
         .collect()
 }

@@ -9,7 +9,7 @@ use crate::failure::{Result, VolumeFailure};
 use crate::old_copies::{self, OldCopy};
 use crate::restore::command;
 use crate::state::VolumeClusterState;
-use crate::{choice, survey};
+use crate::{choice, survey, trial};
 use k3s_server_appliance::conditions::formatting::size;
 
 /// The arguments of `volume forget`.
@@ -59,6 +59,7 @@ impl ForgetCommand {
 impl<A: ClusterAccess> Operator<A> {
     /// Prints and returns what a command would delete.
     pub async fn plan_forget(&mut self, command: &ForgetCommand) -> Result<Vec<OldCopy>> {
+        trial::refuse_changes(&self.read().await?)?;
         self.refresh(&[]).await?;
         let state = self.read().await?;
         let mut all = command.select(&state)?;

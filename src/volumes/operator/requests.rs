@@ -424,6 +424,10 @@ fn progress(
     let volume = command::existing(state, name)?;
     let node = match &request.action {
         VolumeAction::Restore(order) => &order.node,
+        // That server frees the space only after its present job.
+        VolumeAction::Backup { target, .. } if schedule::awaits_space(state, volume, target) => {
+            state.surveyor_of(target).map_or(&volume.node, |receiver| &receiver.node)
+        }
         VolumeAction::Backup { .. } => &volume.node,
     };
     // Once the destination has the data, the board that the volume leaves verifies its directory.

@@ -294,7 +294,8 @@ impl<A: ClusterAccess> Operator<A> {
                     order.node
                 ));
             }
-            if order.basis.needs_backup && volume.exclusion.is_none() {
+            let gets_copies = volume.exclusion.is_none() && state.trial_server().is_none();
+            if order.basis.needs_backup && gets_copies {
                 summary.needs_backup.insert(name);
             }
         }

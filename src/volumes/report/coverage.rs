@@ -5,10 +5,11 @@
 use std::collections::BTreeSet;
 
 use super::problem::Problem;
-use crate::annotations::{BACKUP, InvalidAnnotation};
+use crate::annotations::InvalidAnnotation;
 use crate::old_copies::OldCopy;
 use crate::policy::{self, PolicyChange};
 use crate::records::BackupTarget;
+use crate::restore::advice;
 use crate::state::{Omission, Volume, VolumeClusterState, VolumeHost};
 use k3s_server_appliance::conditions::formatting::{one_line, size};
 use k3s_server_appliance::conditions::{Kind, Severity};
@@ -130,18 +131,49 @@ fn of_volume(state: &VolumeClusterState, volume: &Volume) -> Vec<Problem> {
         problems.push(Problem::of(state, volume, Kind::VolumeAnnotationInvalid, &cause, fix));
     }
 
-    problems.extend(not_copied(state, volume));
+    problems.extend(not_copied(state, volume).or_else(|| encrypted(state, volume)));
     problems
+}
+
+/// Returns the problem of a volume on an encrypted device that has no copy, or still has one on a
+/// card.
+fn encrypted(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
+    if !volume.needs_copy() || !state.is_kept_off_cards(volume) {
+        return None;
+    }
+
+    let mut repositories = state.record(&volume.name).repositories.iter();
+    let on_card = repositories.find(|repository| {
+        let target = &repository.target;
+        target.is_card() && state.has_target(target) && !repository.generations.is_empty()
+    });
+    if let Some(repository) = on_card {
+        let cause = format!(
+            "is on an encrypted device, and gets no new copies on cards; {} still holds earlier \
+             ones beside their password",
+            repository.target
+        );
+        let fix = fix_steps::numbered([
+            format!("allow copies on cards with `{}`", volume.plain_cards_command()),
+            format!("or delete those with `k3s-server volume forget {}`", volume.label()),
+        ]);
+        return Some(Problem::of(state, volume, Kind::VolumeNotCopied, &cause, fix));
+    }
+    if state.second_target().is_some() {
+        return None;
+    }
+
+    let failure = advice::kept_off_cards(volume);
+    let cause = format!("is not backed up, because {failure}");
+    Some(Problem::of(state, volume, Kind::VolumeNotCopied, &cause, failure.fix?))
 }
 
 fn not_copied(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
     let omission = volume.omission?;
-    let annotate =
-        format!("kubectl annotate --overwrite {} {BACKUP}", one_line(&volume.annotated_object));
     let (cause, alternative) = match omission {
         Omission::NotProvisioned => (
             "the local-path provisioner did not make it",
-            format!("include it with `{annotate}=true`, or"),
+            format!("include it with `{}`, or", volume.inclusion_command()),
         ),
         Omission::NoNode => (
             "it is not tied to one node",

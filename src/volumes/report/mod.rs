@@ -16,7 +16,9 @@ use crate::restore::advice;
 use crate::state::{Volume, VolumeClusterState};
 use crate::{choice, policy, schedule};
 use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
-use k3s_server_appliance::conditions::{Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport};
+use k3s_server_appliance::conditions::{
+    CardCopies, Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport,
+};
 use k3s_server_base::fix_steps;
 
 /// The longest time that a backup may be late, in seconds. It covers a reboot and two retries.
@@ -72,11 +74,24 @@ pub fn report(state: &VolumeClusterState) -> VolumeReport {
     let old_sizes = old.iter().filter(|copy| !copy.is_adopted).map(|copy| copy.bytes);
     VolumeReport {
         volumes,
+        cards: cards(state),
         conditions: problem::conditions(state, &problems),
         old_copies_bytes: old_sizes.reduce(u64::saturating_add),
         lacks_copies: state.volumes.values().any(|it| awaits_first_copy(state, it, &problems)),
         is_unchecked: state.is_enabled() && state.bound_volumes().any(|it| is_unchecked(state, it)),
     }
+}
+
+/// Returns what the copies take on the card of each server that has measured it.
+fn cards(state: &VolumeClusterState) -> Vec<CardCopies> {
+    let mut cards = Vec::new();
+    for (server, usage) in &state.cards {
+        if state.has_target(&BackupTarget::Server(server.clone())) {
+            let server = one_line(server);
+            cards.push(CardCopies { server, bytes: usage.bytes, limit_bytes: usage.limit });
+        }
+    }
+    cards
 }
 
 /// Returns whether a volume that is no longer new has no copy, and no warning says so. The owner
@@ -99,13 +114,16 @@ fn awaits_first_copy(state: &VolumeClusterState, volume: &Volume, problems: &[Pr
 }
 
 fn existing_volume(state: &VolumeClusterState, volume: &Volume) -> VolumeOverview {
+    let is_kept_off_cards = volume.exclusion.is_none() && state.is_kept_off_cards(volume);
     let note = match volume.exclusion {
         None if !policy::are_copies_wanted(state) => Some("volume backups are off"),
+        None if is_kept_off_cards => Some("on an encrypted device, so no card gets a copy"),
         exclusion => exclusion,
     };
     let mut overview = VolumeOverview {
         claim: one_line(&volume.claim),
         node: one_line(&volume.node),
+        is_kept_off_cards,
         ..overview(state, &volume.name, note)
     };
 
@@ -158,10 +176,11 @@ fn problems(state: &VolumeClusterState, old: &[OldCopy]) -> Vec<Problem> {
         return problems;
     }
     let Some(policy) = &state.policy else {
-        // With several servers, backups are about to begin.
-        if state.boards.iter().filter(|board| board.is_server).count() == 1 {
-            let scheduled = state.volumes.values().filter(|it| schedule::is_scheduled(state, it));
-            problems.extend(scheduled.filter_map(|it| without_target(state, it, it.created_at)));
+        for volume in state.volumes.values().filter(|it| schedule::is_scheduled(state, it)) {
+            // With another server, backups are about to begin.
+            if state.boards.iter().all(|board| !board.is_server || board.node == volume.node) {
+                problems.extend(without_target(state, volume, volume.created_at));
+            }
         }
         return problems;
     };
@@ -204,6 +223,9 @@ fn overview(state: &VolumeClusterState, name: &str, note: Option<&str>) -> Volum
         }
         (Some(note), _) => note.to_owned(),
         (None, _) if repositories.iter().any(|it| it.is_running) => "backup started".to_owned(),
+        (None, _) if repositories.iter().any(|it| it.is_waiting_for_space()) => {
+            "waiting until its receiver has freed space".to_owned()
+        }
         (None, _) => String::new(),
     };
 
@@ -220,7 +242,9 @@ fn overview(state: &VolumeClusterState, name: &str, note: Option<&str>) -> Volum
 /// Describes a repository by its newest consistent generation, or else by its newest one.
 fn newest_copy(state: &VolumeClusterState, repository: &Repository) -> Option<VolumeCopy> {
     let newest = repository.newest().or(repository.generations.last())?;
+    let oldest = repository.generations.iter().find(|generation| !generation.is_unverified);
     Some(VolumeCopy {
+        oldest_time: oldest.map(|generation| generation.time),
         target: one_line(&repository.target.to_string()),
         time: newest.time,
         bytes: newest.bytes,
@@ -251,7 +275,7 @@ fn fix_of(failure: &VolumeFailure, volume: &Volume) -> String {
 }
 
 fn failed(state: &VolumeClusterState, volume: &Volume, repository: &Repository) -> Option<Problem> {
-    use VolumeFailureKind::{Diverged, Inconsistent, Missing, Other, Unmounted};
+    use VolumeFailureKind::{Diverged, Full, Inconsistent, LowMemory, Missing, Other, Unmounted};
     let failure = repository.failure.as_ref()?;
     // The conditions on the directory report these causes.
     let is_of_directory = matches!(failure.kind, Missing | Unmounted)
@@ -274,7 +298,10 @@ fn failed(state: &VolumeClusterState, volume: &Volume, repository: &Repository) 
     };
     let cause = format!("has a failed backup to {}: {reason}", repository.target);
     let fix = fix_of(failure, volume);
-    let may_pass = matches!(failure.kind, Inconsistent | Other) && repository.failures == 1;
+    // A card frees more space for the next attempt.
+    let is_temporary = matches!(failure.kind, Inconsistent | LowMemory | Other)
+        || (failure.kind == Full && repository.target.is_card());
+    let may_pass = is_temporary && repository.failures == 1;
     let problem = Problem::of(state, volume, kind, &cause, fix).since(repository.attempted_at);
     Some(problem.with(if may_pass { Severity::Notice } else { Severity::Warning }))
 }
@@ -286,6 +313,10 @@ fn backup_problems(
     volume: &Volume,
 ) -> Vec<Problem> {
     let targets = schedule::targets(state, volume);
+    if targets.is_empty() && state.is_kept_off_cards(volume) {
+        // `coverage` reports this.
+        return Vec::new();
+    }
     if targets.is_empty() {
         let since = policy.enabled_at.max(volume.created_at);
         return Vec::from_iter(without_target(state, volume, since));
@@ -316,8 +347,10 @@ fn backup_problems(
 
 /// Returns whether the warning about such a failure makes one about the late copy needless.
 const fn explains_lateness(kind: VolumeFailureKind) -> bool {
-    use VolumeFailureKind::{Damaged, NotInstalled, Refused, TooLarge};
-    matches!(kind, Damaged | NotInstalled | Refused | TooLarge)
+    use VolumeFailureKind::{
+        Damaged, Encrypted, NotInstalled, Refused, TooLarge, UnsupportedFileSystem,
+    };
+    matches!(kind, Damaged | Encrypted | NotInstalled | Refused | TooLarge | UnsupportedFileSystem)
 }
 
 /// Returns the problem of a volume that has had no target since a time.
@@ -346,7 +379,9 @@ fn late_copy(
             format!("was last copied to {target} at {}", to_the_minute(newest.time)),
         ),
         None => {
-            let started_at = repository.filter(|it| it.failure.is_none()).map(|it| it.attempted_at);
+            let started =
+                repository.filter(|it| it.failure.is_none() && it.space_request.is_none());
+            let started_at = started.map(|it| it.attempted_at);
             (last_copied_at.max(started_at), format!("has no copy on {target}"))
         }
     };
@@ -365,6 +400,15 @@ fn late_copy(
     {
         let cause = format!("{cause}, because {} {job}", volume.node);
         return overdue_after(state, volume, deadline, &cause, &fix_behind(job, volume));
+    }
+
+    if repository.is_some_and(Repository::is_waiting_for_space) {
+        let cause = format!("{cause}, because {target} has not freed the space for it yet");
+        let fix = format!(
+            "wait until {target} has ended its present job, which `journalctl -u \
+             k3s-server-volume-agent` shows there"
+        );
+        return overdue_after(state, volume, deadline, &cause, &fix);
     }
 
     // An agent that reaches no store cannot report that.

@@ -3,7 +3,7 @@
 use super::command::RestoreCommand;
 use crate::apps;
 use crate::choice::{self, Candidate, Choice, Source};
-use crate::failure::{VolumeFailure, VolumeFailureKind};
+use crate::failure::{SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
 use crate::records::{BackupTarget, HoldScope, VolumeDirectory};
 use crate::state::{Volume, VolumeClusterState};
 use k3s_server_base::fix_steps::{self, quoted};
@@ -213,4 +213,18 @@ impl VolumeRestore<'_> {
         };
         format!("run `k3s-server volume enable {option}`")
     }
+}
+
+/// Returns the reason why a volume on an encrypted device has no target, as a clause that can follow
+/// "because".
+pub fn kept_off_cards(volume: &Volume) -> VolumeFailure {
+    let [to_disk, to_bucket] = SECOND_TARGET_STEPS;
+    let message =
+        "it is on an encrypted device, and a card would hold its copy beside the password";
+    VolumeFailureKind::Encrypted.because(message).with_fix(fix_steps::numbered([
+        &format!("allow that with `{}`", volume.plain_cards_command()),
+        &format!("or {to_disk}"),
+        to_bucket,
+        &format!("or do without a copy of it: `{}`", volume.exclusion_command()),
+    ]))
 }

@@ -48,6 +48,7 @@ fn name_of(task: &VolumeTask) -> String {
         VolumeTask::Backup(task) => format!("backup to {}", task.target),
         VolumeTask::Restore(_) => "restore".to_owned(),
         VolumeTask::Quarantine => "quarantine".to_owned(),
+        VolumeTask::FreeSpace(_) => "free space".to_owned(),
         VolumeTask::Verify | VolumeTask::List => "no change".to_owned(),
     }
 }
@@ -443,7 +444,10 @@ impl World {
                 self.rename_live_directory(board, job);
                 Ok(())
             }
-            VolumeTask::Restore(_) | VolumeTask::Verify | VolumeTask::List => Ok(()),
+            VolumeTask::Restore(_)
+            | VolumeTask::Verify
+            | VolumeTask::FreeSpace(_)
+            | VolumeTask::List => Ok(()),
         }
     }
 

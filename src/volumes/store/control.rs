@@ -4,6 +4,7 @@
 //! was decided on. So any store can serve any board.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -13,17 +14,18 @@ use serde::de::DeserializeOwned;
 use super::service::{
     BoardKey, HandlerResult, LastFailure, OpenSession, Rejection, StoreService, blocking, json,
 };
-use super::storage::{RepositoryFileKind, RepositoryStorage, TargetStorage};
+use super::space_jobs;
+use super::storage::{Place, RepositoryFileKind, RepositoryStorage, TargetStorage};
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::{
-    JobResult, RepositoryFacts, RepositorySession, RequestProgress, SessionRequest, SurveyFinding,
-    VolumeTask,
+    CardFacts, JobResult, RepositoryFacts, RepositorySession, RequestProgress, SessionRequest,
+    SurveyFinding, VolumeJob, VolumeTask,
 };
 use crate::records::{BackupTarget, BoardSurvey};
 
 use crate::secrets::{self, ClusterKey, digest};
 use crate::state::{self, VolumeClusterState};
-use crate::{apps, jobs, schedule, survey};
+use crate::{apps, budget, jobs, schedule, survey};
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::env::host;
 use k3s_server_base::fix_steps;
@@ -145,7 +147,28 @@ impl Call<'_> {
         Ok(json(&()))
     }
 
+    /// Returns whether the request is from the agent of this store's own server.
+    fn is_local(&self) -> bool {
+        self.owner.name == self.service.name
+    }
+
+    /// Returns the next job that frees space on this server's card, for its own agent.
+    async fn space_job(&self) -> Option<VolumeJob> {
+        if !self.is_local() || !self.state.has_space_job(&self.service.name) {
+            return None;
+        }
+        // The upkeep logs a failure, which must not keep the board from its other jobs.
+        let job = space_jobs::update(self.service, &Arc::new(self.state.clone())).await.ok()??;
+        self.service.keeper.lock().await.notes.start(&job);
+        Some(job)
+    }
+
     async fn next_job(mut self) -> HandlerResult {
+        // Other boards wait for this job, and it is short.
+        if let Some(job) = self.space_job().await {
+            return Ok(json(&job));
+        }
+
         if schedule::next_job(&self.state, &self.node).is_some() {
             self.state.read_pods(&self.service.datastore).await?;
         }
@@ -194,16 +217,39 @@ impl Call<'_> {
                 .as_deref()
                 .map(|fix| fix_steps::numbered(fix_steps::steps(fix).into_iter().map(one_line)));
         }
+
+        if let VolumeTask::FreeSpace(task) = &result.job.task {
+            if !self.is_local() || task.target != self.service.own_card() {
+                return Err(VolumeFailure::other("another store has handed out this job").into());
+            }
+            self.service.keeper.lock().await.notes.finish(&self.state, &result);
+        }
         self.commit(jobs::finish(&self.state, &self.node, &result)?).await?;
+
+        if matches!(&result.job.task, VolumeTask::Backup(it) if it.target == self.service.own_card())
+        {
+            self.service.upkeep.notify_one();
+        }
         Ok(json(&()))
+    }
+
+    /// Returns whether a session may change a repository, or restore from it.
+    fn may_open_exclusively(&self, request: &SessionRequest) -> bool {
+        let Self { state, node, .. } = self;
+        if request.frees_space {
+            return self.is_local()
+                && request.target == self.service.own_card()
+                && state.has_space_job(&self.service.name)
+                && !budget::is_in_use(state, &request.volume, &request.target);
+        }
+        schedule::may_open(state, node, request) || survey::may_prune(state, node, request)
     }
 
     /// Opens a session on a repository, and ends the one that it replaces.
     async fn session(&self, request: SessionRequest) -> HandlerResult {
         let service = self.service;
         let node = self.node.clone();
-        let is_exclusive = schedule::may_open(&self.state, &node, &request)
-            || survey::may_prune(&self.state, &node, &request);
+        let is_exclusive = self.may_open_exclusively(&request);
         let is_allowed = is_exclusive
             || (!request.writes && survey::may_list(&self.state, &node, &request.target));
         if !is_allowed {
@@ -265,10 +311,14 @@ fn examine(storage: &RepositoryStorage, request: &SessionRequest) -> Result<Repo
         return Ok(facts);
     }
 
-    match request.target {
-        BackupTarget::Server(_) => facts.card_space = storage.target.space()?.map(|it| it.usable),
-        BackupTarget::Disk { .. } => {}
-        BackupTarget::S3 => facts.metadata_sizes = metadata_sizes(storage)?,
+    match &storage.target.place {
+        Place::Card(card) => {
+            storage.forget_size();
+            let space = card.space()?;
+            facts.card = Some(CardFacts { usable: space.usable(), limit: space.limit() });
+        }
+        Place::Disk(_) => {}
+        Place::S3(_) => facts.metadata_sizes = metadata_sizes(storage)?,
     }
     Ok(facts)
 }

@@ -3,15 +3,20 @@
 //! It is separate from the daemon so that a backup shares neither its memory nor its processor and
 //! I/O priority, and cannot stop it. `control` serves the agents, `rest` serves restic, `storage`
 //! reads and writes the files, `passwords` and `keys` change the repositories' password, and
-//! `upkeep` deletes whole repositories.
+//! `upkeep` deletes whole repositories. `card` measures the server's own card, `keeper` and
+//! `space_jobs` keep that within its budget, and `index_space` lets a full one be pruned.
 
+mod card;
 mod control;
 mod http;
+mod index_space;
+mod keeper;
 mod keyring_backup;
 mod keys;
 mod passwords;
 mod rest;
 mod service;
+mod space_jobs;
 mod storage;
 mod upkeep;
 
@@ -27,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::service::StoreService;
+use self::service::{ClusterRole, StoreDirectories, StoreService};
 use crate::failure::{Context as _, Result};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::ClientTarget;
@@ -51,9 +56,13 @@ pub struct StoreSettings {
     pub tls: PathBuf,
     /// The `etcd-s3` settings; empty if S3 is not usable.
     pub s3: BTreeMap<String, String>,
+    /// K3s' `data-dir`, which the repositories may follow to another disk.
+    pub data_dir: Option<PathBuf>,
+    /// Whether this cluster is a trial restore, which only reads the disk or the bucket.
+    pub is_trial: bool,
 }
 
-/// Serves the repositories below `directory` until the file of settings is removed, or SIGTERM.
+/// Serves the repositories, by default below `directory`, until the file of settings is removed, or SIGTERM.
 ///
 /// A thread that hangs on a NAS may keep the process from ending. So the store takes new settings
 /// without a restart, and closes its ports itself.
@@ -73,14 +82,15 @@ async fn serve(settings_file: &Path, directory: &Path) -> Result<ControlFlow<()>
     let mut terminate = signal(SignalKind::terminate()).cannot("handle SIGTERM")?;
     let action = format!("read {}", settings_file.display());
     let bytes = fs::read(settings_file).cannot(&action)?;
-    let StoreSettings { name, addresses, endpoints, tls, s3 } =
+    let StoreSettings { name, addresses, endpoints, tls, s3, data_dir, is_trial } =
         serde_json::from_slice(&bytes).cannot(action)?;
     let [authority, certificate, key] =
         ["ca.crt", "client.crt", "client.key"].map(|it| tls.join(it));
     let datastore = ClientTarget { endpoints, files: ClientPaths { authority, certificate, key } };
-    let directory = directory.to_owned();
+    let directories = StoreDirectories { default: directory.to_owned(), data_dir };
     let s3 = S3Texts::new(s3).read().ok();
-    let service = Arc::new(StoreService::new(name, directory, datastore, s3));
+    let role = if is_trial { ClusterRole::Trial } else { ClusterRole::Real };
+    let service = Arc::new(StoreService::new(name, directories, datastore, s3, role));
 
     for address in addresses {
         let listener = TcpListener::bind(address).await.cannot(format!("listen on {address}"))?;

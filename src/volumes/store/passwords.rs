@@ -3,6 +3,7 @@
 //! The files let restic read the repositories without a datastore. They also outlive a restore of
 //! the datastore, whose keyring may be older than the repositories, or absent.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -53,7 +54,9 @@ pub(super) async fn run(service: Arc<StoreService>) {
 
             let delay = match &result {
                 Ok(delay) => *delay,
-                Err(_) if service.directory.join(PASSWORD_FILE).exists() => Some(RETRY_INTERVAL),
+                Err(_) if service.directories.default.join(PASSWORD_FILE).exists() => {
+                    Some(RETRY_INTERVAL)
+                }
                 // The first update must not wait long for a quorum, because it writes the files.
                 Err(_) => Some(INTERVAL),
             };
@@ -77,6 +80,16 @@ async fn keyring_revision(service: &StoreService, kept: &mut Option<Channel>) ->
     Some(record.revision)
 }
 
+/// Returns the directories with the files of the passwords: the default one, and that of the
+/// repositories if they are on another disk, which may outlive the card.
+async fn password_directories(service: &StoreService) -> Vec<PathBuf> {
+    let default = service.directories.default.clone();
+    match service.card_directory().await {
+        Ok(card) if card.path != default => vec![default, card.path.clone()],
+        Ok(_) | Err(_) => vec![default],
+    }
+}
+
 /// Merges the keyrings of the files and the datastore, and then converts the repositories.
 /// Returns the time until another is due even if the keyring is unchanged.
 async fn update_passwords(
@@ -88,19 +101,29 @@ async fn update_passwords(
     let policy = state.policy()?;
 
     let env = host::env();
-    let in_files = password_files::read(&env, &service.directory)?;
+    let directories = password_directories(service).await;
+    let mut in_files = Keyring::default();
+    for directory in &directories {
+        in_files = in_files.merged(&password_files::read(&env, directory)?);
+    }
     let in_datastore = match state.keyring(&key) {
         Err(_) if state.sealed.is_none() && !in_files.current.is_empty() => Keyring::default(),
         stored => stored?,
     };
     let keyring = in_datastore.merged(&in_files);
-    password_files::write(&env, &service.directory, &keyring).await?;
+    for directory in &directories {
+        password_files::write(&env, directory, &keyring).await?;
+    }
 
     // The files' passwords must not be served to agents whose keys follow from an old backup.
     if policy.has_plain_secrets() {
         return Ok(Some(RETRY_INTERVAL));
     }
     if keyring == in_datastore {
+        // A conversion would also write a backup of the datastore to the real cluster's target.
+        if service.is_trial {
+            return Ok(None);
+        }
         return convert_repositories(service, &state, &keyring, backup).await;
     }
 

@@ -203,6 +203,9 @@ impl Call<'_> {
                 return Err(Rejection::new(StatusCode::FORBIDDEN, message));
             }
         }
+        if self.session.request.frees_space {
+            return self.write(lock, move |storage| storage.write_at_any_level(file, bytes)).await;
+        }
         self.write(lock, move |storage| storage.write(file, bytes)).await
     }
 }

@@ -6,15 +6,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use axum::body::Body;
 use http::{Response, StatusCode};
 use serde::Serialize;
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{OnceCell, OwnedMutexGuard};
 
+use super::card::CardDirectory;
+use super::keeper::CardKeeper;
 use super::keys::KnownKeys;
-use super::storage::{RepositoryStorage, TargetStorage};
+use super::storage::{Place, RepositoryStorage, TargetStorage};
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::SessionRequest;
 use crate::records::{BackupPolicy, BackupTarget};
 use crate::secrets::{self, ClusterKey};
 use crate::state::VolumeClusterState;
+use crate::store_location;
 use k3s_server_appliance::boards::record;
 use k3s_server_appliance::rollout::RegisteredWorkers;
 use k3s_server_cluster::access::{Request, Requester};
@@ -27,8 +30,12 @@ use k3s_server_settings::config::S3;
 pub(super) struct StoreService {
     /// The name of this server.
     pub(super) name: String,
-    /// The directory of the repositories on this server's card.
-    pub(super) directory: PathBuf,
+    pub(super) directories: StoreDirectories,
+    /// The directory of this server's repositories, once its disk has been found.
+    card_directory: OnceCell<Arc<CardDirectory>>,
+    pub(super) keeper: Arc<tokio::sync::Mutex<CardKeeper>>,
+    /// Whether the disk or the bucket is only read, because this cluster is a trial.
+    pub(super) is_trial: bool,
     pub(super) datastore: ClientTarget,
     s3: Option<S3>,
     sessions: Mutex<Vec<OpenSession>>,
@@ -40,6 +47,22 @@ pub(super) struct StoreService {
     second_target: TargetQueue,
     /// Starts a round of the upkeep before its time, so that `volume forget` need not wait.
     pub(super) upkeep: tokio::sync::Notify,
+}
+
+/// The places in which a store may keep its own repositories.
+#[derive(Clone)]
+pub(super) struct StoreDirectories {
+    /// The directory on the system's card, which has the passwords in any case.
+    pub(super) default: PathBuf,
+    /// K3s' `data-dir`.
+    pub(super) data_dir: Option<PathBuf>,
+}
+
+/// Whose copies a disk or a bucket holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClusterRole {
+    Real,
+    Trial,
 }
 
 /// The limits on the writes to one target. Each target has its own, so that it delays no other.
@@ -177,15 +200,19 @@ pub(super) async fn blocking_write(
 impl StoreService {
     pub(super) fn new(
         name: String,
-        directory: PathBuf,
+        directories: StoreDirectories,
         datastore: ClientTarget,
         s3: Option<S3>,
+        role: ClusterRole,
     ) -> Self {
         let queue =
             || TargetQueue { uploads: tokio::sync::Semaphore::new(2), writing: Default::default() };
         Self {
             name,
-            directory,
+            directories,
+            card_directory: OnceCell::new(),
+            keeper: Arc::new(CardKeeper::new().into()),
+            is_trial: role == ClusterRole::Trial,
             datastore,
             s3,
             sessions: Mutex::default(),
@@ -270,23 +297,41 @@ impl StoreService {
         self.sessions().retain(|it| it.request.volume != volume || it.request.target != *target);
     }
 
+    /// Returns this server's card as a target.
+    pub(super) fn own_card(&self) -> BackupTarget {
+        BackupTarget::Server(self.name.clone())
+    }
+
+    /// Returns the directory of this server's repositories, which stays the same once it is found.
+    pub(super) async fn card_directory(&self) -> Result<Arc<CardDirectory>> {
+        let server = self.name.clone();
+        let StoreDirectories { default, data_dir } = self.directories.clone();
+        let find = move || {
+            let path = store_location::find(&server, &default, data_dir.as_deref())?;
+            tracing::info!("the copies on this server are in {}", path.display());
+            Ok(Arc::new(CardDirectory::new(path)))
+        };
+        self.card_directory.get_or_try_init(|| blocking(find)).await.cloned()
+    }
+
     /// Returns a target that this store serves, after a check that it is mounted and responds.
     pub(super) async fn open(
         &self,
         state: &VolumeClusterState,
         target: &BackupTarget,
     ) -> Result<TargetStorage> {
-        let storage = match target {
-            _ if !state.has_target(target) || target.server().is_some_and(|it| it != self.name) => {
-                None
-            }
-            BackupTarget::Server(_) => Some(TargetStorage::Card(self.directory.clone())),
-            BackupTarget::Disk { path, .. } => Some(TargetStorage::Disk(path.clone())),
-            BackupTarget::S3 => self.s3.clone().map(|s3| TargetStorage::S3(s3.into())),
-        };
         let not_served = || VolumeFailure::other(format!("{} does not serve {target}", self.name));
-        let storage = storage.ok_or_else(not_served)?;
-        let on_card = self.directory.clone();
+        if !state.has_target(target) || target.server().is_some_and(|it| it != self.name) {
+            return Err(not_served());
+        }
+
+        let place = match target {
+            BackupTarget::Server(_) => Place::Card(self.card_directory().await?),
+            BackupTarget::Disk { path, .. } => Place::Disk(path.clone()),
+            BackupTarget::S3 => Place::S3(self.s3.clone().ok_or_else(not_served)?.into()),
+        };
+        let storage = TargetStorage { place, is_read_only: self.is_trial && !target.is_card() };
+        let on_card = self.directories.default.clone();
         blocking(move || storage.check(on_card).map(|()| storage)).await
     }
 }

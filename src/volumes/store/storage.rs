@@ -4,7 +4,8 @@
 //!
 //! - A file is durable and complete under its name when a write returns, or absent. restic orders
 //!   its writes so that this keeps a repository usable after any power cut.
-//! - A write never takes the free space below the reserve.
+//! - No data takes the free space of a disk below its reserve. `card` does that for a card.
+//! - Nothing is written to a read-only target, and nothing is deleted there.
 //! - No access to the second target blocks for longer than its timeout.
 
 use std::collections::BTreeMap;
@@ -20,12 +21,14 @@ use bytes::Bytes;
 use http::StatusCode;
 use sha2::{Digest as _, Sha256};
 
-use crate::card_space;
+use super::card::CardDirectory;
+use super::index_space;
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::generations;
+use crate::instant::FreeSpace;
 use crate::old_copies::TargetSpace;
-use crate::repository_names;
 use crate::retention::DeletableRepository;
+use crate::{repository_names, store_location, trial};
 use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
 use k3s_server_base::env::{host, small_file};
 use k3s_server_base::fix_steps::quoted_path;
@@ -38,19 +41,9 @@ use k3s_server_settings::config::{S3, is_file_name};
 /// The size of the largest file. restic is told to make packs of 4 MiB.
 pub(super) const FILE_BYTES_MAX: usize = 64 << 20;
 
-/// The shares of a file system that stay free.
-#[derive(Clone, Copy)]
-struct Reserve {
-    data_percent: u64,
-    /// The smaller share for other files. Pruning has to write an index before it can free space.
-    index_percent: u64,
-}
-
-const CARD_RESERVE: Reserve = Reserve {
-    data_percent: card_space::RESERVE_PERCENT,
-    index_percent: card_space::INDEX_RESERVE_PERCENT,
-};
-const DISK_RESERVE: Reserve = Reserve { data_percent: 5, index_percent: 2 };
+/// The share of a disk that data leaves free. Other files may use it, because a pruning has to write
+/// an index before it can free space.
+const DISK_RESERVE_PERCENT: u64 = 5;
 
 /// The time that the second target gets for one file or listing.
 const TRANSFER_TIMEOUT: Duration = Duration::from_mins(2);
@@ -139,8 +132,15 @@ impl RepositoryFile {
 
 /// The place of a target's repositories. All methods block.
 #[derive(Clone)]
-pub(super) enum TargetStorage {
-    Card(PathBuf),
+pub(super) struct TargetStorage {
+    pub(super) place: Place,
+    /// Whether the repositories belong to the real cluster, of which this one is a trial.
+    pub(super) is_read_only: bool,
+}
+
+#[derive(Clone)]
+pub(super) enum Place {
+    Card(Arc<CardDirectory>),
     Disk(PathBuf),
     S3(Arc<S3>),
 }
@@ -149,12 +149,14 @@ pub(super) enum TargetStorage {
 #[derive(Clone)]
 pub(super) struct RepositoryStorage {
     pub(super) target: TargetStorage,
+    /// The name of its directory.
+    directory: String,
     files: Files,
 }
 
 #[derive(Clone)]
 enum Files {
-    Directory { path: PathBuf, reserve: Reserve },
+    Directory(PathBuf),
     S3(Arc<ObjectFolder>),
 }
 
@@ -196,10 +198,10 @@ impl TargetStorage {
         timeout: Duration,
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let name = match self {
-            Self::Card(_) => return work(),
-            Self::Disk(path) => path,
-            Self::S3(_) => Path::new("S3"),
+        let name = match &self.place {
+            Place::Card(_) => return work(),
+            Place::Disk(path) => path,
+            Place::S3(_) => Path::new("S3"),
         };
         let timed_out = |_| VolumeFailure::other(format!("{} is not responding", name.display()));
         backup_target::call(name, timeout, || Ok(work())).map_err(timed_out)?
@@ -210,7 +212,7 @@ impl TargetStorage {
     pub(super) fn check(&self, on_card: PathBuf) -> Result<()> {
         let target = self.clone();
         self.access(backup_target::TIMEOUT, move || {
-            let Self::Disk(directory) = &target else {
+            let Place::Disk(directory) = &target.place else {
                 return target.in_directory("any")?.files.size(&CONFIG).map(drop);
             };
             let action = format!("use {}", directory.display());
@@ -224,9 +226,14 @@ impl TargetStorage {
         })
     }
 
-    /// Fails if the target is a disk that this user cannot write to. It can still serve a restore.
+    fn check_changeable(&self) -> Result<()> {
+        if self.is_read_only { Err(trial::refusal()) } else { Ok(()) }
+    }
+
+    /// Fails if this user or this cluster cannot write to the target. It can still serve a restore.
     pub(super) fn check_writable(&self) -> Result<()> {
-        let Self::Disk(directory) = self.clone() else { return Ok(()) };
+        self.check_changeable()?;
+        let Place::Disk(directory) = self.place.clone() else { return Ok(()) };
         self.access(backup_target::TIMEOUT, move || {
             let writable = rustix::fs::access(&directory, rustix::fs::Access::WRITE_OK);
             let action = format!("write to {} as the user k3s-server", directory.display());
@@ -246,12 +253,16 @@ impl TargetStorage {
 
     /// Returns the space of a card or a disk; `None` for a bucket.
     pub(super) fn space(&self) -> Result<Option<TargetSpace>> {
-        let (directory, percent) = match self.clone() {
-            Self::Card(directory) => (directory, CARD_RESERVE.data_percent),
-            Self::Disk(directory) => (directory, DISK_RESERVE.data_percent),
-            Self::S3(_) => return Ok(None),
-        };
-        self.access(backup_target::TIMEOUT, move || space(&directory, percent).map(Some))
+        match self.place.clone() {
+            Place::Card(card) => {
+                let space = card.space()?;
+                Ok(Some(TargetSpace { capacity: space.capacity, usable: space.usable() }))
+            }
+            Place::Disk(top) => {
+                self.access(backup_target::TIMEOUT, move || disk_space(&top).map(Some))
+            }
+            Place::S3(_) => Ok(None),
+        }
     }
 
     /// Returns the place of the repository with this name.
@@ -270,21 +281,17 @@ impl TargetStorage {
         let prefix = repository_names::prefix_of_successors(checked(volume)?);
         let target = self.clone();
         self.access(TRANSFER_TIMEOUT, move || {
-            let mut directories = Vec::new();
-            match &target {
-                Self::Card(top) | Self::Disk(top) => {
-                    for entry in fs::read_dir(top).cannot(format!("list {}", top.display()))? {
-                        let name = entry.cannot(format!("list {}", top.display()))?.file_name();
-                        directories.push(name.to_string_lossy().into_owned());
-                    }
-                }
-                Self::S3(s3) => {
+            let mut directories = match &target.place {
+                Place::Card(card) => directories_in(&card.path)?,
+                Place::Disk(top) => directories_in(top)?,
+                Place::S3(s3) => {
                     let keys = ObjectFolder::open(s3, "volumes").and_then(|it| it.list(&prefix));
-                    for (key, _) in keys.map_err(of_bucket("list"))? {
-                        directories.extend(key.split_once('/').map(|(name, _)| name.to_owned()));
-                    }
+                    let keys = keys.map_err(of_bucket("list"))?;
+                    keys.iter()
+                        .filter_map(|(key, _)| Some(key.split_once('/')?.0.to_owned()))
+                        .collect()
                 }
-            }
+            };
             directories.retain(|name| name.starts_with(&prefix));
             Ok(directories)
         })
@@ -293,14 +300,14 @@ impl TargetStorage {
     /// Returns the place of the repository in a directory, without an access.
     fn in_directory(&self, name: &str) -> Result<RepositoryStorage> {
         let name = checked(name)?;
-        let files = match self {
-            Self::Card(top) => Files::Directory { path: top.join(name), reserve: CARD_RESERVE },
-            Self::Disk(top) => Files::Directory { path: top.join(name), reserve: DISK_RESERVE },
-            Self::S3(s3) => Files::S3(
+        let files = match &self.place {
+            Place::Card(card) => Files::Directory(card.path.join(name)),
+            Place::Disk(top) => Files::Directory(top.join(name)),
+            Place::S3(s3) => Files::S3(
                 ObjectFolder::open(s3, &format!("volumes/{name}")).cannot("use S3")?.into(),
             ),
         };
-        Ok(RepositoryStorage { target: self.clone(), files })
+        Ok(RepositoryStorage { target: self.clone(), directory: name.to_owned(), files })
     }
 
     /// Returns the digest of the snapshots of everything that may be a repository, by its name.
@@ -318,39 +325,53 @@ impl TargetStorage {
         Ok(listings)
     }
 
+    /// Returns the ids of the snapshots in each directory.
     fn snapshots(&self) -> Result<BTreeMap<String, Vec<String>>> {
-        let mut snapshots = BTreeMap::<String, Vec<String>>::new();
-        match self {
-            Self::Card(top) | Self::Disk(top) => {
-                for entry in fs::read_dir(top).cannot(format!("list {}", top.display()))? {
-                    let path = entry.cannot(format!("list {}", top.display()))?.path();
-                    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                    if path.is_dir() && name != "lost+found" {
-                        let files = Files::Directory { path, reserve: DISK_RESERVE };
-                        let files = files.list(RepositoryFileKind::Snapshots);
-                        // A name that is no hash stands for the unreadable content.
-                        let files = files.unwrap_or_else(|_| vec![("unknown".to_owned(), 0)]);
-                        snapshots.insert(name, files.into_iter().map(|(id, _)| id).collect());
-                    }
-                }
-            }
-            Self::S3(s3) => {
-                let keys = ObjectFolder::open(s3, "volumes")
-                    .and_then(|it| it.list(""))
-                    .map_err(of_bucket("list"))?;
-                for (name, file) in keys.iter().filter_map(|(key, _)| key.split_once('/')) {
-                    let id = file.strip_prefix("snapshots/").filter(|id| is_hash(id));
-                    snapshots.entry(name.to_owned()).or_default().extend(id.map(str::to_owned));
-                }
-            }
+        match &self.place {
+            Place::Card(card) => snapshots_below(&card.path),
+            Place::Disk(top) => snapshots_below(top),
+            Place::S3(s3) => snapshots_in_bucket(s3),
         }
-        Ok(snapshots)
     }
+}
+
+fn directories_in(top: &Path) -> Result<Vec<String>> {
+    store_location::directories_in(top).cannot(format!("list {}", top.display()))
+}
+
+fn snapshots_below(top: &Path) -> Result<BTreeMap<String, Vec<String>>> {
+    let mut snapshots = BTreeMap::new();
+    for name in directories_in(top)? {
+        let files = Files::Directory(top.join(&name)).list(RepositoryFileKind::Snapshots);
+        // A name that is no hash stands for the unreadable content.
+        let files = files.unwrap_or_else(|_| vec![("unknown".to_owned(), 0)]);
+        snapshots.insert(name, files.into_iter().map(|(id, _)| id).collect());
+    }
+    Ok(snapshots)
+}
+
+fn snapshots_in_bucket(s3: &S3) -> Result<BTreeMap<String, Vec<String>>> {
+    let keys = ObjectFolder::open(s3, "volumes").and_then(|it| it.list(""));
+    let keys = keys.map_err(of_bucket("list"))?;
+
+    let mut snapshots = BTreeMap::<String, Vec<String>>::new();
+    for (name, file) in keys.iter().filter_map(|(key, _)| key.split_once('/')) {
+        let id = file.strip_prefix("snapshots/").filter(|id| is_hash(id));
+        snapshots.entry(name.to_owned()).or_default().extend(id.map(str::to_owned));
+    }
+    Ok(snapshots)
 }
 
 impl RepositoryStorage {
     pub(super) const fn is_on_card(&self) -> bool {
-        matches!(self.target, TargetStorage::Card(_))
+        matches!(self.target.place, Place::Card(_))
+    }
+
+    /// Has a card measure this repository again.
+    pub(super) fn forget_size(&self) {
+        if let Place::Card(card) = &self.target.place {
+            card.forget_size(&self.directory);
+        }
     }
 
     fn access<T: Send + 'static>(
@@ -380,15 +401,47 @@ impl RepositoryStorage {
         self.access(move |files| files.read(&file, from, length))
     }
 
+    /// Writes a file. Data has to fit within the limit of a card, or above the reserve of a disk.
     pub(super) fn write(&self, file: RepositoryFile, bytes: Bytes) -> Result<()> {
-        if let TargetStorage::Card(directory) = &self.target {
-            wait_for_image_collection(directory, bytes.len() as u64)?;
+        if file.kind != RepositoryFileKind::Data {
+            return self.write_at_any_level(file, bytes);
         }
-        self.access(move |files| files.write(&file, &bytes))
+
+        self.target.check_changeable()?;
+        let Self { target, directory, .. } = self.clone();
+        let written = self.access(move |files| {
+            match &target.place {
+                Place::Card(card) => card.admit(&directory, bytes.len() as u64)?,
+                Place::Disk(top) => check_disk_space(top, bytes.len() as u64)?,
+                Place::S3(_) => {}
+            }
+            files.write(&file, &bytes)
+        });
+        written.inspect_err(|_| self.forget_size())
+    }
+
+    /// Writes a file whatever the free space, as a pruning has to.
+    pub(super) fn write_at_any_level(&self, file: RepositoryFile, bytes: Bytes) -> Result<()> {
+        self.target.check_changeable()?;
+        let written = self.access(move |files| files.write(&file, &bytes));
+        self.forget_size();
+        written
     }
 
     pub(super) fn remove(&self, file: RepositoryFile) -> Result<()> {
-        self.access(move |files| files.remove(&file))
+        self.target.check_changeable()?;
+        let place = self.target.place.clone();
+        let removed = self.access(move |files| {
+            if let (Place::Card(card), Files::Directory(path)) = (&place, &files)
+                && file.kind == RepositoryFileKind::Data
+            {
+                if_found(index_space::replace_with(&card.path, &path.join(file.path())))
+                    .cannot("keep space for an index")?;
+            }
+            files.remove(&file)
+        });
+        self.forget_size();
+        removed
     }
 
     pub(super) fn is_initialized(&self) -> Result<bool> {
@@ -452,13 +505,14 @@ impl RepositoryStorage {
 
     /// Deletes the whole repository.
     pub(super) fn destroy(&self, decision: &DeletableRepository) -> Result<()> {
+        self.target.check_changeable()?;
         let snapshots = self.list(RepositoryFileKind::Snapshots)?;
         if !decision.covers(&generations::listing(snapshots.iter().map(|it| &*it.0))) {
             return Err("it has changed since it was last read").cannot("delete a repository");
         }
         RepositoryFileKind::ALL.into_iter().try_for_each(|kind| self.remove_kind(kind))?;
         self.access(|files| {
-            let Files::Directory { path, .. } = files else { return Ok(()) };
+            let Files::Directory(path) = files else { return Ok(()) };
             if_found(fs::remove_dir_all(&path))
                 .map(drop)
                 .cannot(format!("remove {}", path.display()))
@@ -469,7 +523,7 @@ impl RepositoryStorage {
 impl Files {
     fn list(&self, kind: RepositoryFileKind) -> Result<Vec<(String, u64)>> {
         let mut files = match self {
-            Self::Directory { path, .. } => list_directory(&path.join(kind.name()))
+            Self::Directory(path) => list_directory(&path.join(kind.name()))
                 .cannot(format!("list {}", path.display()))?,
             Self::S3(folder) => {
                 folder.list(&format!("{}/", kind.name())).map_err(of_bucket("list"))?
@@ -485,7 +539,7 @@ impl Files {
     fn size(&self, file: &RepositoryFile) -> Result<Option<u64>> {
         let name = file.path();
         match self {
-            Self::Directory { path, .. } => {
+            Self::Directory(path) => {
                 let found = if_found(fs::metadata(path.join(&name)));
                 Ok(found.cannot(format!("inspect {}/{name}", path.display()))?.map(|it| it.len()))
             }
@@ -499,7 +553,7 @@ impl Files {
     fn read(&self, file: &RepositoryFile, from: u64, length: u64) -> Result<Option<Vec<u8>>> {
         let length = length.min(FILE_BYTES_MAX as u64);
         match self {
-            Self::Directory { path, .. } => {
+            Self::Directory(path) => {
                 let path = path.join(file.path());
                 let read = File::open(&path).and_then(|mut file| {
                     let mut bytes = Vec::new();
@@ -516,20 +570,14 @@ impl Files {
 
     fn write(&self, file: &RepositoryFile, bytes: &[u8]) -> Result<()> {
         match self {
-            Self::Directory { path, reserve } => {
-                let is_data = file.kind == RepositoryFileKind::Data;
-                let percent = if is_data { reserve.data_percent } else { reserve.index_percent };
-                check_space(path.parent().unwrap_or(path), bytes.len() as u64, percent)?;
-                let written = block_on(write_paced(path, &file.path(), bytes)).flatten();
-                written.cannot(format!("write to {}", path.display()))
-            }
+            Self::Directory(path) => write_file(path, file, bytes),
             Self::S3(folder) => folder.write(&file.path(), bytes).map_err(of_bucket("write to")),
         }
     }
 
     fn remove(&self, file: &RepositoryFile) -> Result<()> {
         match self {
-            Self::Directory { path, .. } => {
+            Self::Directory(path) => {
                 let path = path.join(file.path());
                 // restic relies on the order of deletions: an index must be gone before its data.
                 let sync = |_| host::env().disk.sync_dir(path.parent().unwrap_or(&path));
@@ -553,32 +601,34 @@ fn list_directory(directory: &Path) -> io::Result<Vec<(String, u64)>> {
     Ok(files)
 }
 
-fn space(directory: &Path, reserve_percent: u64) -> Result<TargetSpace> {
-    let found = rustix::fs::statvfs(directory).cannot("read the free space")?;
-    let capacity = found.f_blocks * found.f_frsize;
-    let usable = (found.f_bavail * found.f_frsize).saturating_sub(capacity / 100 * reserve_percent);
-    Ok(TargetSpace { capacity, usable })
+fn disk_space(top: &Path) -> Result<TargetSpace> {
+    let space = FreeSpace::of(top).cannot("read the free space")?;
+    Ok(TargetSpace { capacity: space.capacity, usable: space.bytes_above(DISK_RESERVE_PERCENT) })
 }
 
-/// Slows the writes to a card from which the kubelet is about to delete unused images.
-fn wait_for_image_collection(directory: &Path, bytes: u64) -> Result<()> {
-    let found = rustix::fs::statvfs(directory).cannot("read the free space")?;
-    let capacity = found.f_blocks * found.f_frsize;
-    let free = found.f_bavail * found.f_frsize;
-
-    // A write that the reserve refuses fails at once.
-    if free >= bytes + capacity / 100 * CARD_RESERVE.data_percent {
-        thread::sleep(card_space::delay_for_image_collection(bytes, free, capacity));
-    }
-    Ok(())
-}
-
-fn check_space(directory: &Path, bytes: u64, reserve_percent: u64) -> Result<()> {
-    if bytes <= space(directory, reserve_percent)?.usable {
+fn check_disk_space(top: &Path, bytes: u64) -> Result<()> {
+    if bytes <= disk_space(top)?.usable {
         return Ok(());
     }
-    let message = format!("{} must keep {reserve_percent} % free", directory.display());
+    let message = format!("{} must keep {DISK_RESERVE_PERCENT} % free", top.display());
     Err(VolumeFailureKind::Full.because(message))
+}
+
+fn write_file(repository: &Path, file: &RepositoryFile, bytes: &[u8]) -> Result<()> {
+    let written = block_on(write_paced(repository, &file.path(), bytes)).flatten();
+    let action = format!("write to {}", repository.display());
+    if !written.as_ref().is_err_and(|error| error.kind() == ErrorKind::StorageFull) {
+        return written.cannot(action);
+    }
+
+    small_file::withdraw(&repository.join(INCOMING)).cannot(&action)?;
+    let top = repository.parent().unwrap_or(repository);
+    if file.kind == RepositoryFileKind::Index
+        && block_on(index_space::write(top, &repository.join(file.path()), bytes)).flatten().is_ok()
+    {
+        return Ok(());
+    }
+    Err(VolumeFailureKind::Full.because(format!("{} has no free space", top.display())))
 }
 
 /// Writes a file in pieces, and leaves the card idle after each for as long as it took.

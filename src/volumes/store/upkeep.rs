@@ -1,5 +1,5 @@
 //! Keeps the records true to this store's repositories, deletes those that `retention` allows, and
-//! watches the space that old copies take.
+//! watches the space that the copies take.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 
 use super::service::{StoreService, blocking};
+use super::space_jobs;
 use super::storage::{RepositoryFileKind, RepositoryStorage, TargetStorage};
 use crate::failure::Result;
 use crate::records::{BackupTarget, Repository};
@@ -37,13 +38,21 @@ pub(super) async fn run(service: Arc<StoreService>) {
 }
 
 async fn round(service: &StoreService) -> Result<()> {
-    let state = VolumeClusterState::read(&service.datastore).await?;
+    let state = match VolumeClusterState::read(&service.datastore).await {
+        Ok(state) => Arc::new(state),
+        Err(failure) => {
+            service.keeper.lock().await.pause();
+            return Err(failure);
+        }
+    };
     service.end_sessions_of_former_boards(&state);
     state.policy()?;
+
+    // The card comes first, because the second target may hang.
+    let mut result = space_jobs::update(service, &state).await.map(drop);
     let round =
         Round { service, state: &state, card: OnceCell::new(), second_target: OnceCell::new() };
     let being_read = retention::being_read(&state);
-    let mut result = Ok(());
     for name in state.records.keys().filter(|name| !being_read.contains(name)) {
         result = result.and(round.update(name).await);
     }
@@ -117,9 +126,14 @@ impl Round<'_> {
                 "{}: deleted the copies of {name} on {target}",
                 state.record(name).claim
             );
+            // The next round shows the free space, and may find that a refused backup fits now.
+            service.upkeep.notify_one();
             return Ok(false);
         }
-        if !state.gets_new_copies(name) && repository.stored_bytes().is_none() {
+
+        let is_old =
+            !state.gets_new_copies(name) || retention::is_abandoned(state, name, repository);
+        if is_old && repository.stored_bytes().is_none() {
             let storage = self.repository(target, name).await?;
             repository.measured =
                 Some((repository.listing.clone(), blocking(move || storage.bytes()).await?));
@@ -145,7 +159,7 @@ impl Round<'_> {
         let mut crowded = state.crowded.clone();
 
         let disk = state.second_target().filter(|it| *it != BackupTarget::S3 && self.serves(it));
-        for target in disk.into_iter().chain([BackupTarget::Server(service.name.clone())]) {
+        for target in disk.into_iter().chain([service.own_card()]) {
             let on_target = old.iter().filter(|copy| copy.is_on(state, &target));
             let old_bytes: u64 = on_target.map(|copy| copy.bytes).sum();
 

@@ -12,7 +12,8 @@ const COPY: &str = "/root/card";
 const K3S_SERVER: &str = "var/lib/rancher/k3s/server";
 const K3S_AGENT: &str = "var/lib/rancher/k3s/agent";
 const DATASTORE_TLS: &str = "var/lib/k3s-server/tls";
-const VOLUME_STORE: &str = "/var/lib/k3s-server-volumes";
+/// The lab's `data-dir` is on another file system than its root, so the copies follow it.
+const VOLUME_STORE: &str = "/var/lib/rancher/k3s/volume-copies";
 
 /// The client certificates for the Kubernetes API, in K3s' directories of a server and of its agent.
 const SERVER_CLIENTS: [&str; 6] =

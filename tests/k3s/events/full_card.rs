@@ -10,7 +10,7 @@ use crate::scene::Scene;
 use crate::system::host::Host;
 
 /// A file that the kubelet cannot delete, as it cannot delete copies or images that are in use.
-const FILLER: &str = "/var/lib/rancher/filler";
+pub(super) const FILLER: &str = "/var/lib/rancher/filler";
 
 const GUILTY: &str = "greedy";
 
@@ -61,14 +61,14 @@ fn move_kubelet_off_the_overlay(host: &Host) {
 }
 
 /// Returns the free bytes of a card beyond this many thousandths of its size.
-fn bytes_above(host: &Host, free_per_mille: u64) -> u64 {
+pub(super) fn bytes_above(host: &Host, free_per_mille: u64) -> u64 {
     let output = host.run(&["stat", "--file-system", "--format=%a %b %S", "/var/lib/rancher"]);
     let numbers: Vec<u64> = output.split_whitespace().map(|it| it.parse().unwrap()).collect();
     let [free, total, block_bytes] = numbers[..] else { panic!("{output}") };
-    (free - total * free_per_mille / 1000) * block_bytes
+    free.saturating_sub(total * free_per_mille / 1000) * block_bytes
 }
 
-fn fill(host: &Host, free_per_mille: u64) {
+pub(super) fn fill(host: &Host, free_per_mille: u64) {
     host.run(&["rm", "-f", FILLER]);
     host.run(&["fallocate", "-l", &bytes_above(host, free_per_mille).to_string(), FILLER]);
 }
@@ -88,7 +88,7 @@ fn start_guilty_pod(scene: &Scene<'_>, at: usize, bytes: u64) {
     scene.api.apply(PODS, &apps::object("v1", "Pod", GUILTY, &spec));
 }
 
-fn has_disk_pressure(scene: &Scene<'_>, at: usize) -> bool {
+pub(super) fn has_disk_pressure(scene: &Scene<'_>, at: usize) -> bool {
     let node = scene.api.get(&format!("/api/v1/nodes/{}", BOARDS[at]));
     let mut conditions = items(&node["status"]["conditions"]).iter();
     conditions.any(|it| it["type"] == "DiskPressure" && it["status"] == "True")
@@ -102,7 +102,7 @@ fn is_measured(scene: &Scene<'_>, at: usize) -> bool {
 }
 
 /// Returns whether the kubelet has ended or refused a pod. One that exits with 0 gets no reason.
-fn is_evicted(pod: &Json) -> bool {
+pub(super) fn is_evicted(pod: &Json) -> bool {
     let mut conditions = items(&pod["status"]["conditions"]).iter();
     pod["status"]["reason"] == "Evicted"
         || conditions.any(|it| it["reason"] == "TerminationByKubelet")

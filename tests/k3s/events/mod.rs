@@ -31,6 +31,7 @@ mod stopping;
 mod undelete;
 mod volume_annotations;
 mod volume_apps;
+mod volume_budget;
 mod volume_pauses;
 mod volumes;
 mod windows;
@@ -185,6 +186,11 @@ pub const EVENTS: &[Event] = &[
         "volume-annotations",
         "a hand-made volume is included; `volume password --change`",
         volume_annotations::include_and_change_password,
+    ),
+    ours(
+        "volume-budget",
+        "a camera fills its limit; its card fills up",
+        volume_budget::share_the_limit,
     ),
     ours("volume-go-back", "`volume restore --at`; the card dies", volumes::go_back),
     ours(

@@ -10,6 +10,21 @@ use crate::system::scenario::CONFIG;
 
 const STOP_AND_WIPE: &str = "systemctl stop k3s-server; rm -r /var/lib/k3s-server/*";
 
+const STORE: &str = "k3s-server-volume-store";
+const COPIES: &str = "/var/lib/k3s-server-volumes";
+const COPIES_IN_DATA_DIR: &str = "/var/lib/rancher/k3s/volume-copies";
+
+fn store_log(host: &Host) -> String {
+    host.run(&["journalctl", "--output=cat", "--unit", STORE])
+}
+
+/// Returns the directory of repositories that the volume store has chosen last.
+fn store_directory(host: &Host) -> String {
+    const CHOICE: &str = "the copies on this server are in ";
+    until("the store has chosen", || store_log(host).contains(CHOICE));
+    store_log(host).rsplit(CHOICE).next().unwrap().lines().next().unwrap().to_owned()
+}
+
 fn start(host: &Host, lines: &str) {
     host.write(CONFIG, format!("cluster-init: true\n{TOKEN}{lines}"));
     host.run(&["systemctl", "start", UNIT]);
@@ -50,6 +65,10 @@ fn manual_moves_a_server_by_cloning_and_by_moving_its_directories() {
     ready(host, K3S);
     assert_eq!(host.value("kept"), "yes");
 
+    host.run(&["k3s-server", "volume", "enable"]);
+    assert_eq!(store_directory(host), COPIES);
+    host.shell(&format!("install -d -o k3s-server {COPIES}/pvc-1"));
+
     host.shell(stop);
     host.shell("mkdir /mnt/ssd && mount -t tmpfs -o mode=755 ssd /mnt/ssd");
     host.shell(move_directories);
@@ -58,6 +77,32 @@ fn manual_moves_a_server_by_cloning_and_by_moving_its_directories() {
         "rm -r /var/lib/rancher.old /var/lib/k3s-server/*; systemctl restart k3s-server k3s",
     );
     assert_eq!(etcdctl(host, "/mnt/ssd/k3s/k3s-server", "get kept"), "kept\nyes\n");
+    until("the store uses the SSD", || store_directory(host) == COPIES_IN_DATA_DIR);
+    host.shell("test -d /mnt/ssd/k3s/rancher/k3s/volume-copies/pvc-1");
+}
+
+#[test]
+fn new_copies_follow_a_data_dir_on_another_disk_and_wait_for_that_disk() {
+    let lab = boot(1);
+    let host = &lab.hosts[0];
+    host.shell("mkdir /mnt/ssd /srv/disk && mount -t tmpfs -o mode=755 ssd /srv/disk");
+    host.shell(
+        "mount --bind /srv/disk /mnt/ssd && echo '/srv/disk /mnt/ssd none bind' >>/etc/fstab",
+    );
+    start(host, "data-dir: /mnt/ssd/k3s\ndb-dir: /var/lib/k3s-server\n");
+    ready(host, K3S);
+
+    host.run(&["k3s-server", "volume", "enable"]);
+
+    assert_eq!(store_directory(host), "/mnt/ssd/k3s/volume-copies");
+    until("both directories have the password", || {
+        let compare = format!("cmp {COPIES}/PASSWORD /mnt/ssd/k3s/volume-copies/PASSWORD");
+        host.command(&["sh", "-c", &compare]).0 == 0
+    });
+
+    host.shell(&format!("umount -l /mnt/ssd; systemctl restart {STORE}"));
+    until("the store names the disk", || store_log(host).contains("is not mounted at /mnt/ssd"));
+    assert!(!store_log(host).contains(&format!("are in {COPIES}")));
 }
 
 #[test]

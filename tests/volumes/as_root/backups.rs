@@ -8,6 +8,7 @@ use k3s_server::volumes::secrets;
 use prost::Message as _;
 use serde_json::{Value, json};
 
+use super::budget::fill;
 use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, envelope, fingerprint, shell};
 use super::port::post;
 use crate::s3::Storage;
@@ -34,7 +35,7 @@ fn files_that_change_during_a_backup_are_restored_as_of_one_instant_also_by_plai
           chown -R 1234:567 . ; chmod 4750 cold/suid; chmod 2770 warm; chmod 777 .",
     );
     lab.enable(&["--keep=2"]);
-    until("status omits it", || !lab.cluster.any().run(&["status"]).contains(CLAIM));
+    until("status has its copy", || !lab.cluster.any().run(&["status"]).contains("without a copy"));
     until("the page shows the copy", || {
         let page = lab.cluster.any().get("/");
         let entry = page.rsplit_once(CLAIM).and_then(|(_, rest)| rest.split("</div>").next());
@@ -99,15 +100,12 @@ fn a_receiver_keeps_its_reserve_and_changed_bytes_are_found() {
         let found = nix::sys::statvfs::statvfs(&card).unwrap();
         found.blocks_available() * 100 / found.blocks()
     };
-    shell(
-        &card,
-        "fallocate -l $(df --output=size,avail -B1 . | awk 'NR == 2 {print int($2 - $1 * 0.17)}') other",
-    );
+    fill(&card, "other", 17);
     shell(&lab.volume(OWNER), "head -c 20M /dev/urandom >large");
-    assert!(lab.fails(&["backup", CLAIM]).contains("--keep"));
+    assert!(lab.fails(&["backup", CLAIM]).contains("must keep 12 %"));
     lab.condition("volume-backup-failed");
     assert_eq!(lab.generations(), [1]);
-    assert!(free_percent() >= 16, "the partial upload is pruned");
+    assert!(free_percent() >= 16, "nothing was written");
 
     // The kubelet leaves unused images on a card that is this full.
     shell(&lab.volume(OWNER), "rm large; head -c 100K /dev/urandom >small");
@@ -230,10 +228,7 @@ fn old_copies_on_a_filling_card_are_a_warning_whose_command_frees_only_them() {
     assert_eq!((lab.generations(), lab.replaced(OWNER).len()), (vec![1, 2], 1));
 
     let card = lab.card(RECEIVER);
-    shell(
-        &card,
-        "fallocate -l $(df --output=size,avail -B1 . | awk 'NR == 2 {print int($2 - $1 * 0.19)}') other",
-    );
+    fill(&card, "other", 19);
     lab.apply_fix("volume-old-copies", 0);
 
     assert_eq!((lab.generations(), lab.replaced(OWNER).len()), (vec![2], 0));

@@ -4,14 +4,15 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use k3s_server::client::{ClientTarget, block_on};
 use k3s_server::k3s::objects::schema::{self, PersistentVolume};
-use k3s_server::k3s::objects::{Object as _, stored};
+use k3s_server::k3s::objects::{self, Object as _, stored};
 use k3s_server::pki::ClientPaths;
 use k3s_server::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server::proto::etcdserverpb::{PutRequest, RangeRequest};
-use k3s_server::timings::SMALL;
+use k3s_server::timings::{SMALL, Timings};
 use k3s_server::volumes::state::VolumeClusterState;
 use k3s_server::volumes::survey;
 use nix::sched::{CloneFlags, unshare};
@@ -54,6 +55,8 @@ exit $status
 
 pub struct Lab {
     stores: Vec<Option<Process>>,
+    /// The time for which a store waits until the kubelet has deleted unused images.
+    image_collection: Duration,
     pub cluster: Cluster,
 }
 
@@ -116,7 +119,8 @@ impl Lab {
                 .extend((machine.name == "pi-1").then_some(("K3S_TOKEN", "a-long-secret-text")));
             shell(&machine.dir, "mkdir run scratch card");
         });
-        let mut lab = Self { stores: (0..servers).map(|_| None).collect(), cluster };
+        let stores = (0..servers).map(|_| None).collect();
+        let mut lab = Self { stores, image_collection: Duration::ZERO, cluster };
         shell(lab.cluster.dir(), "mkdir mounted bin; echo 0 >bin/pause-after");
         let shim = lab.cluster.dir().join("bin/bwrap");
         fs::write(shim.with_file_name("cheap_init.py"), include_str!("cheap_init.py")).unwrap();
@@ -131,6 +135,27 @@ impl Lab {
     pub fn with_real_keys(self) -> Self {
         shell(self.cluster.dir(), "rm bin/cheap_init.py");
         self
+    }
+
+    /// Lets the stores wait for the kubelet as long as on a board. Otherwise they do not wait.
+    pub const fn with_slow_kubelet(mut self) -> Self {
+        self.image_collection = Timings::usual().image_collection;
+        self
+    }
+
+    /// Replaces the annotations of the claim with this one.
+    pub fn annotate(&self, key: &str, value: &str) {
+        let mut claim = schema::AnyObject::default();
+        claim.metadata.annotations.insert(key.to_owned(), value.to_owned());
+        let key = format!("/registry/persistentvolumeclaims/default/{CLAIM}");
+        self.put(&key, &envelope(&claim.encode_to_vec()));
+    }
+
+    /// Returns the ids of the conditions that `volume list` prints.
+    pub fn condition_ids(&self) -> Vec<String> {
+        let list = self.cluster.any().cli(&["volume", "list", "-o", "json"]).json();
+        let conditions = list["conditions"].as_array().unwrap();
+        conditions.iter().map(|condition| condition["id"].as_str().unwrap().to_owned()).collect()
     }
 
     pub fn add_volume(&self, name: &str) {
@@ -148,7 +173,13 @@ impl Lab {
 
     /// Stores the PersistentVolume of a claim on `pi-2`.
     pub fn store_volume(&self, name: &str, claim: &str) {
-        let mut volume = PersistentVolume::read(stored::VOLUME).unwrap();
+        self.store_volume_on("pi-2", name, claim);
+    }
+
+    pub fn store_volume_on(&self, node: &str, name: &str, claim: &str) {
+        let moved = objects::volume::moved(stored::VOLUME, node, &[]).unwrap();
+        let mut volume =
+            PersistentVolume::read(moved.as_deref().unwrap_or(stored::VOLUME)).unwrap();
         claim.clone_into(&mut volume.spec.claim.as_mut().unwrap().name);
         name.clone_into(&mut volume.metadata.name);
         let provisioner =
@@ -257,6 +288,8 @@ impl Lab {
         until("the store's settings", || settings.exists());
         let mut command = program();
         command.args(["volume", "store"]).arg(settings).arg(self.card(board).join("store"));
+        command
+            .env("K3S_SERVER_TEST_IMAGE_COLLECTION", self.image_collection.as_secs().to_string());
         let mut store = Process::start(command.env(SMALL, "1"), &self.dir(board).join("store.log"));
         store.wait_for_port(&self.cluster.machines[board].at(2382));
         self.stores[board] = Some(store);

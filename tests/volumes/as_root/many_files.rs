@@ -1,8 +1,10 @@
-//! Volumes with more unusual files than fit on a command line.
+//! Volumes with many files, and with more unusual ones than fit on a command line.
 //!
 //! `VOLUME_FILES=100000` runs these tests with that many.
 
 use std::path::Path;
+use std::thread;
+use std::time::Duration;
 
 use super::lab::{CLAIM, Lab, OWNER, VOLUME, shell};
 
@@ -95,4 +97,43 @@ fn sparse_file_with_many_hard_links_is_restored() {
     lab.succeeds(&["restore", CLAIM]);
 
     assert_eq!(shell(&volume, DESCRIBE), expected);
+}
+
+/// Paths of about 100 characters, as a photo library has them.
+const PHOTOS: &str = r#"
+for number in range(count):
+    album = "library/admin/thumbnails/%04d-a-long-name-of-an-album" % (number // 500)
+    os.makedirs(album, exist_ok=True)
+    open("%s/%032x-preview.jpeg" % (album, number), "w").close()
+"#;
+
+/// Prints the peak memory of a process in KiB, and that of the largest restic below it.
+const PEAKS: &str = r#"
+peak() { awk '/^VmHWM/ { print $2 }' /proc/$1/status 2>/dev/null || true; }
+below() { for child in $(cat /proc/$1/task/*/children 2>/dev/null); do peak $child; below $child; done; }
+echo "0$(peak $AGENT)" "0$(below $AGENT | sort -n | tail -n 1)""#;
+
+#[test]
+fn agent_needs_less_memory_than_the_manual_says() {
+    let (lab, _) = backed_up(PHOTOS);
+    // A file that changes after the pass makes the agent scan again, and so hold the most.
+    lab.pause_after(Lab::RUNS_TO_BASE);
+    let command = lab.start(&["backup"]);
+    let mut agent = lab.paused_agent(OWNER);
+    shell(&lab.volume(OWNER), "echo changed >data");
+    lab.pause_after(0);
+
+    let mut peaks = [0, 0];
+    while !agent.has_ended() {
+        let printed = shell(Path::new("/"), &format!("AGENT={}{PEAKS}", agent.pid()));
+        for (peak, kib) in peaks.iter_mut().zip(printed.split_whitespace()) {
+            *peak = kib.parse::<u64>().unwrap().max(*peak);
+        }
+        thread::sleep(Duration::from_millis(200));
+    }
+    assert!(lab.finish(command).0);
+
+    let [agent, restic] = peaks.map(|kib| kib >> 10);
+    println!("{} files: the agent took {agent} MiB, and restic {restic} MiB", file_count());
+    assert!(agent > 0 && agent + restic < 200 + file_count() / 1_000);
 }

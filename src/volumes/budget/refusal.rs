@@ -1,0 +1,107 @@
+//! Words the failure of a backup for which a card has no space, and its fix.
+
+use crate::annotations::EXCLUDE;
+use crate::card_space::{CardSpace, RESERVE_PERCENT};
+use crate::failure::{SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
+use crate::old_copies::{self, OldData};
+use crate::records::BackupTarget;
+use crate::state::{Volume, VolumeClusterState};
+use k3s_server_appliance::conditions::formatting::{one_line, size};
+use k3s_server_base::fix_steps;
+
+/// The rule that a backup would break.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Bound {
+    Limit,
+    Reserve,
+}
+
+/// A backup that does not fit, even without the generations that could be deleted for it.
+pub(super) struct Refusal<'a> {
+    pub(super) volume: &'a Volume,
+    pub(super) card: &'a BackupTarget,
+    pub(super) space: CardSpace,
+    pub(super) bound: Bound,
+    /// The bytes that the backup would add.
+    pub(super) needed: u64,
+    /// The bytes that would still be lacking.
+    pub(super) lacking: u64,
+    /// The reason why old generations could not be deleted, if that has failed.
+    pub(super) pruning_failure: Option<&'a str>,
+}
+
+impl Refusal<'_> {
+    pub(super) fn failure(&self, state: &VolumeClusterState) -> VolumeFailure {
+        let failure = VolumeFailureKind::TooLarge.because(self.message());
+        failure.with_fix(fix_steps::numbered(self.steps(state)))
+    }
+
+    fn message(&self) -> String {
+        let Self { card, space, .. } = self;
+        let limit = size(space.limit());
+        let needed = size(self.needed);
+
+        let cause = match self.bound {
+            // The board stops measuring at the limit.
+            Bound::Limit if self.needed > space.limit() => {
+                format!("its new data exceeds the {limit} that all copies on {card} may take")
+            }
+            Bound::Limit => format!(
+                "its {needed} of new data do not fit into the {limit} that all copies on {card} \
+                 may take, beside the copies that must stay"
+            ),
+            Bound::Reserve => format!(
+                "its {needed} of new data do not fit on the card of {card}, which has {} free and \
+                 must keep {RESERVE_PERCENT} %",
+                size(space.free)
+            ),
+        };
+        match self.pruning_failure {
+            Some(failure) => format!("{cause}; {card} cannot delete old generations: {failure}"),
+            None => cause,
+        }
+    }
+
+    fn steps(&self, state: &VolumeClusterState) -> Vec<String> {
+        let Self { volume, card, .. } = self;
+        let repeat = format!("`k3s-server volume backup {}`", volume.label());
+        let [to_disk, to_bucket] = SECOND_TARGET_STEPS;
+
+        let mut steps = Vec::new();
+        if self.old_bytes(state) >= self.lacking {
+            steps.push(format!(
+                "delete old copies with `k3s-server volume forget --all`, and run {repeat}"
+            ));
+            steps.push(format!("or {to_disk}"));
+        } else {
+            steps.push(to_disk.to_owned());
+        }
+        steps.push(to_bucket.to_owned());
+
+        if self.bound == Bound::Reserve {
+            let lacking = size(self.lacking);
+            steps.push(format!("or free {lacking} on the card of {card}, and run {repeat}"));
+        }
+        steps.push(format!(
+            "or leave out large directories with `kubectl annotate --overwrite {} \
+             {EXCLUDE}=PATHS`, and run {repeat}",
+            one_line(&volume.annotated_object)
+        ));
+        steps.push(format!("or do without a copy of it: `{}`", volume.exclusion_command()));
+        steps
+    }
+
+    /// Returns the bytes that `volume forget --all` would free for this backup.
+    fn old_bytes(&self, state: &VolumeClusterState) -> u64 {
+        let mut bytes = 0;
+        for copy in old_copies::freeable(state) {
+            // A renamed directory takes space on the card, but none of the limit.
+            let counts =
+                self.bound == Bound::Reserve || matches!(copy.data, OldData::Generations(..));
+            if counts && copy.is_on(state, self.card) {
+                bytes += copy.bytes;
+            }
+        }
+        bytes
+    }
+}

@@ -1,0 +1,71 @@
+//! Finds the generations on a card that may be deleted for space.
+
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+
+use crate::activity::RunningJob;
+use crate::records::{BackupTarget, Repository};
+use crate::state::{Volume, VolumeClusterState};
+use crate::{repository_names, retention};
+
+/// An intact repository of this cluster on a card.
+pub(super) struct CardRepository<'a> {
+    /// The name of its volume.
+    pub(super) name: &'a str,
+    pub(super) record: &'a Repository,
+    /// The space that it takes.
+    pub(super) bytes: u64,
+    /// The ids of the generations that may be deleted, oldest first.
+    pub(super) spare: Vec<String>,
+    /// The ids of the other generations.
+    pub(super) protected: BTreeSet<String>,
+}
+
+/// Returns those of the named repositories that may be pruned, the largest first.
+pub(super) fn repositories<'a>(
+    state: &'a VolumeClusterState,
+    card: &BackupTarget,
+    sizes: impl Iterator<Item = (&'a str, u64)>,
+) -> Vec<CardRepository<'a>> {
+    // This is expensive, and most cards have no large repository of a deleted volume.
+    let kept_instants = LazyCell::new(|| retention::last_instants(state));
+
+    let mut repositories = Vec::new();
+    for (name, bytes) in sizes {
+        let Some(record) = state.record(name).repository(card) else { continue };
+        let has_successor = repository_names::volume_of_earlier(name).is_some();
+        if record.unreadable.is_some() || record.is_damaged() || has_successor {
+            continue;
+        }
+
+        let deletable = if state.gets_new_copies(name) {
+            retention::continued_on_cards(state, &state.volumes[name], record)
+        } else if record.is_written() {
+            retention::continued_generations(&record.generations, &kept_instants)
+        } else {
+            // It was adopted, so another cluster may have made it.
+            continue;
+        };
+        let ids = record.generations.iter().map(|generation| generation.id.clone());
+        let (spare, protected): (Vec<_>, Vec<_>) = ids.partition(|id| deletable.contains(id));
+        let protected = protected.into_iter().collect();
+        repositories.push(CardRepository { name, record, bytes, spare, protected });
+    }
+
+    repositories.sort_by_key(|repository| std::cmp::Reverse(repository.bytes));
+    repositories
+}
+
+/// Returns whether a backup or a restore may have a session on a volume's repository, which a
+/// pruning would end.
+pub fn is_in_use(state: &VolumeClusterState, name: &str, card: &BackupTarget) -> bool {
+    let is_written = state.volumes.get(name).is_some_and(|it| may_be_copied_now(state, it, card));
+    is_written || retention::being_read(state).iter().any(|read| *read == name)
+}
+
+/// Returns whether a running backup may be copying a volume to a card. The records do not show which
+/// other volumes of its node a backup includes.
+pub fn may_be_copied_now(state: &VolumeClusterState, volume: &Volume, card: &BackupTarget) -> bool {
+    let job = RunningJob::on(state, &volume.node);
+    matches!(job, Some(RunningJob::Backup { target, .. }) if target == card)
+}

@@ -1,0 +1,129 @@
+//! A camera that keeps replacing its recordings and a small app share the limit of their cards, in
+//! a cluster whose owner has set nothing.
+
+use std::thread;
+use std::time::Duration;
+
+use serde_json::Value as Json;
+
+use super::full_card::{FILLER, bytes_above, fill, has_disk_pressure, is_evicted};
+use super::notes::Notes;
+use crate::api::items;
+use crate::home::{BOARDS, SERVERS, until};
+use crate::scene::Scene;
+use crate::system::host::Host;
+use k3s_server::timings::Timings;
+
+/// The board of both apps.
+const OWN: usize = 2;
+
+/// The recordings that the camera keeps, and their size. The limit of a card is about 2.6 GB.
+const KEPT_RECORDINGS: u32 = 3;
+const RECORDING: &str = "300M";
+const ALL_RECORDINGS: u32 = 10;
+
+const UNUSED_IMAGE: &str = "lab.invalid/unused:1";
+
+pub fn share_the_limit(scene: &mut Scene<'_>) {
+    let camera = Notes::start(scene, "camera", OWN);
+    let notes = Notes::start(scene, "memo", OWN);
+    let receiver = receiver_of(scene, &camera);
+
+    for number in 1..=ALL_RECORDINGS {
+        record(scene.host(OWN), &camera, number);
+        if number >= KEPT_RECORDINGS {
+            notes.write(scene, OWN, &format!("note-{number}"));
+            print!("{}", scene.run(&["volume", "backup"]));
+            assert_within_limit(scene.host(receiver));
+        }
+    }
+    assert_eq!(receiver_of(scene, &camera), receiver, "the camera stays on its card");
+    assert!(oldest_generation(scene, &camera) > 1);
+    assert_eq!(oldest_generation(scene, &notes), 1);
+    print!("{}{}", scene.run(&["volume", "list"]), scene.run(&["status"]));
+
+    unused_image_costs_no_generation(scene, &camera, receiver);
+    own_data_gets_the_space(scene, &camera, receiver);
+
+    for (app, note) in [(&camera, "first".to_owned()), (&notes, format!("note-{ALL_RECORDINGS}"))] {
+        let checksums =
+            format!("cd {}; find . -type f ! -name seen | sort | xargs cksum", app.path);
+        let expected = scene.host(OWN).shell(&checksums);
+        app.write(scene, OWN, "lost");
+        app.restore(scene, &[app.app, "--restart"], OWN, &note);
+        assert_eq!(scene.host(OWN).shell(&checksums), expected);
+    }
+
+    assert!(!scene.api.list("/api/v1/pods").iter().any(is_evicted));
+    assert!(!SERVERS.iter().any(|at| has_disk_pressure(scene, *at)));
+    scene.host(receiver).run(&["rm", FILLER]);
+    camera.remove(scene);
+    notes.remove(scene);
+    scene.run(&["volume", "forget", "--all", "--yes"]);
+}
+
+/// Adds a recording, and deletes the oldest one.
+fn record(host: &Host, camera: &Notes, number: u32) {
+    let oldest = number.saturating_sub(KEPT_RECORDINGS);
+    host.shell(&format!(
+        "cd {}; head -c {RECORDING} /dev/urandom >recording-{number}; rm -f recording-{oldest}",
+        camera.path
+    ));
+}
+
+fn receiver_of(scene: &Scene<'_>, app: &Notes) -> usize {
+    let listed = app.listed(scene);
+    let [copy] = items(&listed["copies"]) else { panic!("{listed}") };
+    BOARDS.iter().position(|board| copy["target"] == *board).unwrap()
+}
+
+fn oldest_generation(scene: &Scene<'_>, app: &Notes) -> u64 {
+    let history = scene.run(&["volume", "list", app.app, "-o", "json"]);
+    let history: Json = serde_json::from_str(&history).unwrap();
+    history["generations"][0]["number"].as_u64().unwrap()
+}
+
+fn assert_within_limit(host: &Host) {
+    let numbers = host.shell(
+        "du -sB1 /var/lib/k3s-server-volumes /var/lib/rancher/k3s/volume-copies 2>/dev/null | \
+         awk '{ sum += $1 } END { printf \"%.0f\\n\", sum }'; df -B1 --output=size /var/lib/rancher | tail -n 1",
+    );
+    let numbers: Vec<u64> = numbers.split_whitespace().map(|it| it.parse().unwrap()).collect();
+    assert!(numbers[0] > 0 && numbers[0] <= numbers[1] / 3, "{numbers:?}");
+}
+
+/// Fills the card with an image that no pod uses, until the kubelet deletes it.
+fn unused_image_costs_no_generation(scene: &Scene<'_>, camera: &Notes, at: usize) {
+    let host = scene.host(at);
+    let oldest = oldest_generation(scene, camera);
+    // The recipe takes the content of the image's only program from a file.
+    host.shell("truncate -s 250M /run/program");
+    host.run(&[
+        "sh",
+        "-c",
+        include_str!("../image"),
+        "image",
+        UNUSED_IMAGE,
+        "/run/program",
+        "/var/lib/rancher/unused",
+    ]);
+    host.shell("k3s ctr images import /var/lib/rancher/unused/images/*.tar; rm -r /var/lib/rancher/unused /run/program");
+    fill(host, 130);
+
+    until("the kubelet has deleted the image", || {
+        !host.shell("k3s ctr images ls -q").contains(UNUSED_IMAGE)
+    });
+    // The store must not count the time before that deletion.
+    thread::sleep(Timings::usual().image_collection / 2 + Duration::from_mins(1));
+    assert_eq!(oldest_generation(scene, camera), oldest);
+}
+
+/// Fills the card with data that the kubelet cannot delete.
+fn own_data_gets_the_space(scene: &mut Scene<'_>, camera: &Notes, at: usize) {
+    let oldest = oldest_generation(scene, camera);
+    fill(scene.host(at), 105);
+
+    until("the copies have given space back", || bytes_above(scene.host(at), 160) > 0);
+    until("the record shows it", || oldest_generation(scene, camera) > oldest);
+    scene.note(format!("the camera's oldest generation is {}", oldest_generation(scene, camera)));
+}
