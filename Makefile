@@ -52,7 +52,7 @@ test-system: setup
 #   make test-k3s RESUME=1                 continues an interrupted or failed run; repeat its other variables
 #   make test-k3s IMAGES=DIRECTORY         image archives, such as K3s' air-gap images: adds CoreDNS and local-path
 #   make test-k3s K3S_INSTALLER=FILE       K3s' install.sh, which is downloaded only together with K3s
-#   make test-k3s HELM=FILE                the Helm for the event `undelete`, if none is in PATH
+#   make test-k3s HELM=FILE                the Helm for the events of `undelete`, if none is in PATH
 #   make test-k3s STOCK=1                  on K3s' embedded etcd, for comparison
 test-k3s: setup
 	tests/k3s/run

@@ -80,7 +80,10 @@ class Postgres(Server):
         os.chown(place.volume, 65534, 65534)
         self.run(*NOBODY, f"{self.BIN}/initdb", "--no-sync", "-D", place.volume)
         self.serve(place.volume, 0)
-        self.run(*NOBODY, f"{self.BIN}/pgbench", "-iq", "-IdtGvp", f"-s{self.rows // 100_000}", "-h127.0.0.1", "postgres")
+        self.run(*NOBODY, f"{self.BIN}/pgbench", "-iq", "-Idt", "-h127.0.0.1", "postgres")
+        # pgbench would fill its rows with blanks, which compress far better than an app's data.
+        self.run(*self.psql(0, f"insert into pgbench_accounts select id, 1, 0, md5(id::text) from generate_series(1, {self.rows}) id",
+                            "alter table pgbench_accounts add primary key (aid)", "vacuum"))
         self.run(*self.psql(0, "create extension amcheck; create table history(id serial primary key)", "checkpoint"))
         self.client = self.session(*self.psql(0))
 

@@ -16,7 +16,8 @@ pub use k3s_server_settings::*;
 pub use k3s_server_store::*;
 pub use k3s_server_volumes as volumes;
 
-pub mod server;
 pub mod undelete;
+
+pub mod server;
 
 pub mod cli;

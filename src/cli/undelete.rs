@@ -1,17 +1,14 @@
-//! `k3s-server undelete`: brings the deleted objects of a namespace back from a backup.
+//! `k3s-server undelete`: brings a deleted app back as it was.
 
-use std::collections::BTreeSet;
-use std::io::{self, Write};
+use std::io::Write;
 
 use clap::Args;
-use k3s_server_appliance::conditions::VolumeOverview;
 use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::host;
-use k3s_server_base::fix_steps::quoted;
-use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_k3s::objects::selector::LabelSelector;
 use k3s_server_k3s::service::api_client::ApiClient;
+use k3s_server_settings::config::Config;
 
 use super::admin::AdminError;
 use super::call::{CommandContext, require_server};
@@ -19,44 +16,66 @@ use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags};
 use super::prompt::confirm;
 use super::snapshot::requests::list_all;
-use crate::undelete::backups::Backups;
-use crate::undelete::search::{OtherBackups, Search, SearchResult};
-use crate::undelete::{self, Cluster, Scope, UndeleteError, preview};
-
-/// The number of namespaces for which `status` prints the command.
-const OFFERS_MAX: usize = 5;
+use crate::undelete::backups::{Backups, LazyBackups};
+use crate::undelete::forget::Erasure;
+use crate::undelete::{
+    self, Cluster, EncryptionKeys, Request, Scope, SourceChoice, UndeleteError, listing, preview,
+    search,
+};
 
 /// The longest name of a namespace.
 const NAME_BYTES_MAX: usize = 63;
 
-/// Bring a deleted app back from a backup, with its Secrets and data
+/// Bring a deleted app back as it was, with its Secrets and data
 ///
-/// Run this as root on any server. The command creates the objects that a backup has in the
-/// namespace and the cluster lacks. It changes no existing object. Each claim gets its retained
-/// volume or its newest copy before any pod starts. The command shows a preview, and asks for
-/// confirmation. After an interruption, run it again.
+/// Run this as root on any server. The cluster keeps every deleted object for 30 days, and for as
+/// long as its app has data. The command takes the latest deletion of an app in the namespace, and
+/// creates the objects that the cluster lacks. Each claim gets its retained volume or its newest
+/// copy before any pod starts. The command shows a preview, and asks for confirmation. It exits
+/// with 0 only if the app is as it was. After an interruption, run it again.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct UndeleteArgs {
     #[command(flatten)]
     keys: ConfigFlags,
-    /// The app's namespace, which need not exist
+    /// The app's namespace, which need not exist [default: list what can be brought back]
     #[arg(value_parser = parse_namespace)]
-    namespace: String,
-    /// A name from `etcd-snapshot ls`, or a file [default: the newest backup that has something to
-    /// bring back]
-    #[arg(long, value_name = "BACKUP")]
+    namespace: Option<String>,
+    /// A deletion that the preview lists, instead of the latest one of an app
+    #[arg(long, value_name = "NUMBER", requires = "namespace", conflicts_with = "from")]
+    deletion: Option<i64>,
+    /// Take the objects from a backup: a name from `etcd-snapshot ls`, or a file
+    #[arg(long, value_name = "BACKUP", requires = "namespace")]
     from: Option<String>,
-    /// Only the objects with these labels, with their claims, the Secrets that they own, and their
-    /// Helm releases
-    #[arg(long, short = 'l')]
-    selector: Option<LabelSelector>,
+    /// Only the objects with these labels, with what they refer to, the Secrets and claims that
+    /// they own, and their Helm releases
+    #[arg(long, short = 'l', requires = "namespace", value_parser = parse_selector)]
+    selector: Option<TypedSelector>,
+    /// Give the Secrets and claims of a new installation their earlier content, keep the present
+    /// one, and restart their pods
+    #[arg(long, requires = "namespace")]
+    replace: bool,
+    /// Erase the records of all deletions in the namespace, including its Secrets
+    #[arg(long, requires = "namespace", conflicts_with_all = ["deletion", "from", "selector", "replace"])]
+    forget: bool,
     /// Show the preview, and change nothing
     #[arg(long)]
     dry_run: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
+}
+
+/// A label selector with its text, which a printed command repeats.
+#[derive(Clone)]
+struct TypedSelector {
+    text: String,
+    selector: LabelSelector,
+}
+
+fn parse_selector(text: &str) -> Result<TypedSelector, String> {
+    let selector = text.parse::<LabelSelector>().map_err(|error| error.to_string())?;
+    Ok(TypedSelector { text: text.to_owned(), selector })
 }
 
 fn parse_namespace(text: &str) -> Result<String, &'static str> {
@@ -76,75 +95,104 @@ impl From<UndeleteError> for CommandFailure {
 pub(super) fn run(args: UndeleteArgs, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let config = call.config_of_k3s()?;
     require_server(&config)?;
-    let scope = Scope { namespace: args.namespace, selector: args.selector.unwrap_or_default() };
-    let datastore = ClientTarget::of(&config);
-    let api = ApiClient::of(&config.data_dir).map_err(UndeleteError::from)?;
-    let mut cluster = Cluster::new(api, datastore.clone(), &scope.namespace);
-
-    let (files, unlisted) = block_on(list_all(&datastore, config.backups.s3.clone()))??;
-    let mut backups = block_on(Backups::new(&config, datastore, files, &unlisted))??;
-    let found = Search::new(&mut backups, &mut cluster, &scope).plan(args.from.as_deref())?;
-
-    let namespace = &scope.namespace;
     let now = unix(host::env().clock.wall());
-    let undeletion = match found {
-        SearchResult::Missing(undeletion) => undeletion,
-        SearchResult::AlreadyBack(backup, others) => {
-            let text = preview::already_back(&backup, &others, namespace, now);
-            return print_with_state(&text, &mut cluster, namespace, call.out);
-        }
-        SearchResult::NothingMissing => {
-            let text =
-                preview::already_back("the backups", &OtherBackups::default(), namespace, now);
-            return print_with_state(&text, &mut cluster, namespace, call.out);
-        }
-    };
 
-    // A closed pipe would otherwise end the command with the status of a success.
-    let preview = preview::text(&undeletion, namespace, now);
-    writeln!(call.out, "{preview}\n").and_then(|()| call.out.flush()).map_err(failed)?;
-    if args.dry_run {
-        return Ok(writeln!(call.out, "This was a dry run, and nothing was changed.")?);
+    match &args.namespace {
+        None => {
+            let text = block_on(listing::text(&ClientTarget::of(&config), now))??;
+            Ok(writeln!(call.out, "{text}")?)
+        }
+        Some(namespace) if args.forget => forget(&args, namespace, &config, now, call.out),
+        Some(namespace) => bring_back(&args, namespace, &config, now, call.out),
     }
-    if !args.yes && !confirm("Bring these objects back?") {
-        return Err(AdminError::NotConfirmed.into());
-    }
-    Ok(undelete::run::run(&undeletion, &backups, &mut cluster, call.out)?)
 }
 
-/// Prints why nothing comes back, the claims that lack their data all the same, and the pods.
-fn print_with_state(
-    text: &str,
-    cluster: &mut Cluster,
+impl UndeleteArgs {
+    fn request(&self, namespace: &str) -> Request {
+        let selector = self.selector.as_ref().map(|typed| typed.selector.clone());
+        let source = match (self.deletion, &self.from) {
+            (Some(id), _) => SourceChoice::Deletion(id),
+            (None, Some(backup)) => SourceChoice::Backup(backup.clone()),
+            (None, None) => SourceChoice::Latest,
+        };
+        Request {
+            scope: Scope {
+                namespace: namespace.to_owned(),
+                selector: selector.unwrap_or_default(),
+            },
+            selector_text: self.selector.as_ref().map(|typed| typed.text.clone()),
+            source,
+            may_replace: self.replace,
+        }
+    }
+
+    fn confirm(&self, question: &str) -> Result<(), CommandFailure> {
+        if self.yes || confirm(question) { Ok(()) } else { Err(AdminError::NotConfirmed.into()) }
+    }
+}
+
+const DRY_RUN: &str = "This was a dry run, and nothing was changed.";
+
+/// Prints a preview. A closed pipe would otherwise end the command with the status of a success.
+fn show(preview: &str, out: &mut dyn Write) -> Result<(), CommandFailure> {
+    writeln!(out, "{preview}\n").and_then(|()| out.flush()).map_err(failed)
+}
+
+fn bring_back(
+    args: &UndeleteArgs,
     namespace: &str,
+    config: &Config,
+    now: i64,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
-    writeln!(out, "{text}")?;
-    for line in preview::recreated(&cluster.recreated_claims()?, namespace) {
-        writeln!(out, "{line}")?;
+    let datastore = ClientTarget::of(config);
+    let api = ApiClient::of(&config.data_dir).map_err(UndeleteError::from)?;
+    let keys = EncryptionKeys::read(config);
+    let mut cluster = Cluster::new(api, datastore.clone(), keys.clone(), namespace);
+
+    let list_backups = || {
+        let listed = block_on(list_all(&datastore, config.backups.s3.clone()))?;
+        let (files, unlisted) = listed.map_err(UndeleteError::new)?;
+        block_on(Backups::new(
+            config,
+            datastore.clone(),
+            files,
+            &unlisted,
+            keys.secret_keys.clone(),
+        ))?
+    };
+    let mut backups = LazyBackups::new(&list_backups);
+    let undeletion = search::plan(&args.request(namespace), &mut backups, &mut cluster)?;
+
+    show(&preview::text(&undeletion, now), out)?;
+    if args.dry_run {
+        return Ok(writeln!(out, "{DRY_RUN}")?);
     }
-    Ok(writeln!(out, "\n{}", undelete::describe_pods(cluster)?)?)
+    if undeletion.has_changes() {
+        args.confirm("Bring these objects back?")?;
+    }
+    Ok(undelete::run::run(&undeletion, &backups, &mut cluster, out)?)
 }
 
-/// Prints the lines of `status` that name this command for the claims that have left only copies.
-pub(super) fn print_offer(volumes: &[VolumeOverview], out: &mut dyn Write) -> io::Result<()> {
-    let (deleted, existing): (Vec<_>, Vec<_>) = volumes.iter().partition(|it| it.node.is_empty());
-    let namespaces: BTreeSet<_> = deleted
-        .iter()
-        .filter(|volume| existing.iter().all(|other| other.claim != volume.claim))
-        .filter_map(|volume| Some(volume.claim.split_once('/')?.0))
-        .collect();
+fn forget(
+    args: &UndeleteArgs,
+    namespace: &str,
+    config: &Config,
+    now: i64,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
+    let datastore = ClientTarget::of(config);
+    let keys = EncryptionKeys::read(config);
+    let erasure = block_on(Erasure::plan(&datastore, &keys, namespace))??;
 
-    for namespace in namespaces.iter().take(OFFERS_MAX) {
-        let text = format!(
-            "a claim in {namespace} was deleted; `k3s-server undelete {}` brings its app back",
-            quoted(namespace)
-        );
-        writeln!(out, "{}", hanging("volumes: ", &text))?;
+    show(&erasure.preview(now), out)?;
+    if args.dry_run {
+        return Ok(writeln!(out, "{DRY_RUN}")?);
     }
-    if namespaces.len() > OFFERS_MAX {
-        let more = namespaces.len() - OFFERS_MAX;
-        writeln!(out, "volumes: {more} more such namespaces; see `k3s-server volume list`")?;
-    }
-    Ok(())
+    args.confirm("Erase these records?")?;
+    block_on(erasure.carry_out(&datastore))??;
+    Ok(writeln!(
+        out,
+        "The records are erased. The backups made since the deletions still have them."
+    )?)
 }

@@ -12,6 +12,7 @@ use super::start::before_raft::CheckedNode;
 use super::tasks::Tasks;
 use super::upkeep::{certificates, contacts, failures, lost_peers, space};
 use super::wiring::defragment;
+use crate::undelete::records::recorder;
 use k3s_server_api::etcd::{self, Api, ApiSettings, Retention};
 use k3s_server_appliance::boards::{self, K3sWatch};
 use k3s_server_appliance::cluster_address::AddressController;
@@ -223,6 +224,9 @@ impl TaskInputs<'_> {
             "monitor volume backups",
             k3s_server_volumes::monitor::run(self.node(), boards.clone(), self.config.clone()),
         );
+
+        tasks
+            .spawn("record deleted objects", recorder::run(self.node(), self.settings.quota_bytes));
 
         tasks.spawn(
             "monitor free space",

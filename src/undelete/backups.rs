@@ -18,14 +18,14 @@ use k3s_server_data::backup::{on_server, open_in_bucket};
 use k3s_server_data::etcd_file::database::{DatabaseReadError, EtcdDatabase};
 use k3s_server_data::etcd_file::snapshot;
 use k3s_server_data::restore::{RestoreError, RestoreRequest};
-use k3s_server_k3s::objects::encryption::{CONFIG_FILE, SecretKeys};
+use k3s_server_k3s::objects;
+use k3s_server_k3s::objects::encryption::SecretKeys;
 use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::secret::{self, SecretError};
 use k3s_server_k3s::token::bootstrap;
-use k3s_server_k3s::{objects, server_file};
 use k3s_server_settings::config::{Config, S3, S3Texts, nearest};
 
-use super::contents::{BackupContents, ObjectId, Position, Scope};
+use super::contents::{Contents, ObjectId, Position, Scope};
 use super::error::{Result, UndeleteError};
 
 /// The place of one copy of a backup.
@@ -57,8 +57,58 @@ pub struct Backups {
     servers: BTreeMap<String, Vec<String>>,
     s3: S3Texts,
     passwords: Vec<Password>,
-    secret_keys: SecretKeys,
+    /// The keys of K3s, and those in the backups that were read.
+    pub(super) secret_keys: SecretKeys,
 }
+
+/// The backups, which are listed only if they are needed, because that asks every server and the
+/// bucket.
+pub struct LazyBackups<'a> {
+    list: &'a dyn Fn() -> Result<Backups>,
+    listed: Option<Backups>,
+}
+
+impl<'a> LazyBackups<'a> {
+    pub const fn new(list: &'a dyn Fn() -> Result<Backups>) -> Self {
+        Self { list, listed: None }
+    }
+
+    pub(super) fn get(&mut self) -> Result<&mut Backups> {
+        let backups = match self.listed.take() {
+            Some(backups) => backups,
+            None => (self.list)()?,
+        };
+        Ok(self.listed.insert(backups))
+    }
+
+    /// Calls `visit` with the content of each of these objects. It reads `backup` again for those
+    /// that are not in memory.
+    pub(super) fn each_manifest(
+        &self,
+        backup: Option<&Backup>,
+        contents: &Contents,
+        ids: &[&ObjectId],
+        visit: &mut ManifestVisitor<'_>,
+    ) -> Result<()> {
+        let mut remaining = BTreeMap::new();
+        for &id in ids {
+            let object = &contents.objects[id];
+            match &object.manifest {
+                Some(manifest) => visit(id, (**manifest).clone())?,
+                None => drop(remaining.insert(object.position, id)),
+            }
+        }
+
+        match (&self.listed, backup) {
+            _ if remaining.is_empty() => Ok(()),
+            (Some(backups), Some(backup)) => backups.read_again(backup, remaining, visit),
+            _ => unreachable!("only an object of a backup lacks its content"),
+        }
+    }
+}
+
+/// A function that gets an object with its content.
+type ManifestVisitor<'a> = dyn FnMut(&ObjectId, Manifest) -> Result<()> + 'a;
 
 impl Backups {
     /// Prepares to read the `files` that the servers have listed. Each line of `errors` is a place
@@ -68,16 +118,12 @@ impl Backups {
         datastore: ClientTarget,
         files: Vec<BackupFile>,
         errors: &str,
+        secret_keys: SecretKeys,
     ) -> Result<Self> {
         let channel = datastore.open().await.map_err(UndeleteError::new)?;
         let members = ClusterClient::new(channel).member_list(MemberListRequest::default()).await;
         let members = members.map_err(|status| UndeleteError::new(status.message()))?.into_inner();
         let passwords = RestoreRequest::known_passwords(config, &host::env()).await;
-
-        // Without `secrets-encryption`, the file does not exist.
-        let mut secret_keys = SecretKeys::default();
-        secret_keys
-            .add_config(&fs::read(server_file(&config.data_dir, CONFIG_FILE)).unwrap_or_default());
 
         Ok(Self {
             datastore,
@@ -120,7 +166,7 @@ impl Backups {
     }
 
     /// Reads what a backup has in a namespace.
-    pub(super) fn scan(&mut self, backup: &Backup, scope: &Scope) -> Result<BackupContents> {
+    pub(super) fn scan(&mut self, backup: &Backup, scope: &Scope) -> Result<Contents> {
         let mut database = self.open(backup)?;
         let keys_before = self.secret_keys.clone();
         let mut contents = self.scan_once(&mut database, scope)?;
@@ -132,20 +178,12 @@ impl Backups {
             contents = self.scan_once(&mut database, scope)?;
         }
 
-        if let Some(key) = contents.unreadable.first() {
-            let text = format!(
-                "{}: cannot read {key}: it is encrypted with a key that neither this backup nor \
-                 K3s has, or is neither protobuf nor JSON",
-                backup.name
-            );
-            return Err(UndeleteError::new(text).fix("name another backup with --from"));
-        }
         Ok(contents)
     }
 
-    fn scan_once(&mut self, database: &mut EtcdDatabase, scope: &Scope) -> Result<BackupContents> {
+    fn scan_once(&mut self, database: &mut EtcdDatabase, scope: &Scope) -> Result<Contents> {
         let passwords: Vec<_> = self.passwords.iter().map(Password::text).collect();
-        let mut contents = BackupContents::default();
+        let mut contents = Contents::default();
         each_change(database, &mut |position, key, value| {
             if key.starts_with(bootstrap::PREFIX.as_bytes()) {
                 self.secret_keys.add_bootstrap(value.unwrap_or_default(), &passwords);
@@ -153,36 +191,22 @@ impl Backups {
             contents.apply(scope, &self.secret_keys, position, key, value);
             Ok(())
         })?;
-        contents.end();
+        contents.end_backup();
         Ok(contents)
     }
 
-    /// Calls `visit` with the content of each of these objects. It reads the backup again for those
-    /// that are not in memory.
-    pub(super) fn each_manifest(
+    fn read_again(
         &self,
         backup: &Backup,
-        contents: &BackupContents,
-        ids: &[&ObjectId],
-        visit: &mut dyn FnMut(&ObjectId, Manifest) -> Result<()>,
+        mut remaining: BTreeMap<Position, &ObjectId>,
+        visit: &mut ManifestVisitor<'_>,
     ) -> Result<()> {
-        let mut remaining = BTreeMap::new();
-        for &id in ids {
-            let object = &contents.objects[id];
-            match &object.manifest {
-                Some(manifest) => visit(id, (**manifest).clone())?,
-                None => drop(remaining.insert(object.position, id)),
-            }
-        }
-        if remaining.is_empty() {
-            return Ok(());
-        }
-
         let changed =
             || UndeleteError::new(format!("{} has changed since the preview", backup.name));
-        each_change(&mut self.open(backup)?, &mut |position, _key, value| {
+        each_change(&mut self.open(backup)?, &mut |position, key, value| {
             let Some(id) = remaining.remove(&position) else { return Ok(()) };
-            visit(id, value.and_then(|value| self.secret_keys.read(value)).ok_or_else(changed)?)
+            let key = String::from_utf8_lossy(key);
+            visit(id, value.and_then(|it| self.secret_keys.read(&key, it)).ok_or_else(changed)?)
         })?;
         if remaining.is_empty() { Ok(()) } else { Err(changed()) }
     }
@@ -238,12 +262,12 @@ impl Backups {
 
 impl Backup {
     fn of_copies(copies: &[&BackupFile]) -> Option<Self> {
-        let place = |file: &&BackupFile| {
-            let file = (*file).clone();
-            if is_in_bucket(&file) { Place::Bucket(file) } else { Place::Server(file) }
-        };
-        let mut places: Vec<_> = copies.iter().map(place).collect();
-        places.sort_by_key(|place| matches!(place, Place::Bucket(_)));
+        let mut places =
+            Vec::from_iter(copies.iter().filter_map(|file| own_path(file)).map(Place::File));
+        let (in_bucket, on_servers): (Vec<_>, Vec<_>) =
+            copies.iter().map(|file| (*file).clone()).partition(is_in_bucket);
+        places.extend(on_servers.into_iter().map(Place::Server));
+        places.extend(in_bucket.into_iter().map(Place::Bucket));
 
         let made = copies.iter().map(|file| file.made).min()?;
         Some(Self { name: copies[0].name.clone(), made, places })
@@ -261,6 +285,17 @@ fn unlisted(files: &[BackupFile], errors: &str) -> Vec<String> {
         }
     }
     lines
+}
+
+/// Returns the path of a backup on this server. Reading the file takes a fifth of the time that
+/// fetching it from the daemon does.
+fn own_path(file: &BackupFile) -> Option<PathBuf> {
+    // The location of another server's backup has that server's name before the path.
+    let path = Path::new(file.location.strip_prefix("file://")?);
+    // The daemon's user owns the directory, so root follows no link in it.
+    let is_plain_file =
+        path.is_absolute() && fs::symlink_metadata(path).is_ok_and(|it| it.is_file());
+    if is_plain_file { Some(path.to_owned()) } else { None }
 }
 
 fn is_in_bucket(file: &BackupFile) -> bool {

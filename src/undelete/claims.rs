@@ -46,10 +46,17 @@ impl LiveVolume {
     }
 }
 
+/// Returns whether the files of a stored PersistentVolume are deleted with its claim.
+pub(super) fn is_disposable(volume: &Manifest) -> bool {
+    let object: PersistentVolume = volume.decode().unwrap_or_default();
+    object.spec.reclaim_policy == "Delete"
+        && volume.metadata.annotations.contains_key(PROVISIONED_BY)
+}
+
 /// What has to happen to a PersistentVolume before its claim can get it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum VolumeStep {
-    /// The object was deleted, and is created from the backup.
+    /// The object was deleted, and is created as it was stored.
     Create(Box<Manifest>),
     /// The volume was retained, and has to be reserved for the new claim.
     Reserve { resource_version: String },
@@ -77,27 +84,32 @@ pub(super) enum ClaimPlan {
         /// Whether the claim has had data that does not qualify, such as an unverified copy.
         has_other_data: bool,
     },
+    /// The claim never had a volume, so it loses nothing.
+    Unbound,
 }
 
-/// A missing claim, with the volume that it had in the backup.
+/// A missing claim, with the volume that it had.
 pub(super) struct MissingClaim<'a> {
     /// The claim as `NAMESPACE/NAME`.
     pub(super) claim: String,
     /// The name of the volume; empty if the claim had none.
     pub(super) volume: String,
-    pub(super) in_backup: Option<&'a Manifest>,
+    pub(super) stored: Option<&'a Manifest>,
     pub(super) in_cluster: Option<LiveVolume>,
 }
 
 impl MissingClaim<'_> {
     pub(super) fn plan(&self, state: &VolumeClusterState) -> Result<ClaimPlan> {
-        let plan = match (&self.in_cluster, self.in_backup) {
+        let plan = match (&self.in_cluster, self.stored) {
             (Some(live), _) if live.claim.as_ref().is_some_and(|it| *it != self.claim) => None,
             (Some(live), _) => Some(self.with_existing_volume(state, live)?),
             (None, Some(stored)) => self.with_deleted_volume(state, stored)?,
             (None, None) => None,
         };
         let has_other_data = deleted::has_any_data(state, &self.claim);
+        if self.volume.is_empty() && !has_other_data {
+            return Ok(ClaimPlan::Unbound);
+        }
         Ok(plan.unwrap_or(ClaimPlan::Empty { has_other_data }))
     }
 
@@ -118,8 +130,7 @@ impl MissingClaim<'_> {
         }
 
         let is_reserved = live.claim.is_some() && !live.was_bound;
-        let is_recreated =
-            is_reserved && self.in_backup.is_some_and(|it| it.metadata.uid != live.uid);
+        let is_recreated = is_reserved && self.stored.is_some_and(|it| it.metadata.uid != live.uid);
         let local = state.volumes.get(&self.volume);
         let mut copy = None;
         if is_recreated || local.is_some_and(|volume| jobs::is_unmountable(state, volume)) {
@@ -145,9 +156,7 @@ impl MissingClaim<'_> {
             moved.and_then(|it| Manifest::read(&it)).unwrap_or_else(|| stored.clone());
         manifest.reserve_for_claim();
 
-        let object: PersistentVolume = manifest.decode().unwrap_or_default();
-        let is_disposable = object.spec.reclaim_policy == "Delete"
-            && object.metadata.annotations.contains_key(PROVISIONED_BY);
+        let is_disposable = is_disposable(stored);
         let state = deleted::with_volume(state, &self.volume, manifest.body())?;
         let copy = self.copy(&state, is_disposable)?;
         if is_disposable && copy.is_none() {

@@ -5,40 +5,57 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_k3s::objects::json::text;
+use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::service::api_client::{ApiClient, Collection, Detail};
-use k3s_server_volumes::choice;
 use k3s_server_volumes::state::VolumeClusterState;
 use serde_json::Value as Json;
 
 use super::claims::LiveVolume;
-use super::contents::{BackupContents, ObjectId};
+use super::contents::{Contents, ObjectId};
 use super::error::{Result, UndeleteError};
+use super::keys::EncryptionKeys;
 use super::plan::{LiveObject, LiveObjects};
+use super::records::client::Records;
 
 /// Returns the type of a PersistentVolume.
 pub(super) fn volume_type() -> ObjectType {
     ObjectType::new("v1", "PersistentVolume")
 }
 
-/// One namespace of the running cluster.
+/// Returns the type of a Secret.
+pub(super) fn secret_type() -> ObjectType {
+    ObjectType::new("v1", "Secret")
+}
+
+/// A type of objects, with their namespace if that is not the app's.
+type Place = (ObjectType, Option<String>);
+
+/// The running cluster, as seen from one namespace.
 pub struct Cluster {
     pub(super) api: ApiClient,
     pub(super) datastore: ClientTarget,
+    pub(super) keys: EncryptionKeys,
     pub(super) namespace: String,
-    /// The objects of the types in `listed`, as they were when their type was listed.
+    /// The objects of the places in `listed`, as they were when their place was listed.
     pub(super) live: LiveObjects,
-    listed: BTreeSet<ObjectType>,
+    listed: BTreeSet<Place>,
     /// The results of the API's discovery.
-    collections: BTreeMap<ObjectType, Option<Collection>>,
+    collections: BTreeMap<Place, Option<Collection>>,
 }
 
 impl Cluster {
     /// Prepares the access to a namespace, without sending a request.
-    pub fn new(api: ApiClient, datastore: ClientTarget, namespace: &str) -> Self {
+    pub fn new(
+        api: ApiClient,
+        datastore: ClientTarget,
+        keys: EncryptionKeys,
+        namespace: &str,
+    ) -> Self {
         Self {
             api,
             datastore,
+            keys,
             namespace: namespace.to_owned(),
             live: LiveObjects::new(),
             listed: BTreeSet::new(),
@@ -46,50 +63,94 @@ impl Cluster {
         }
     }
 
-    /// Returns the objects of a type, or `None` if the cluster does not define it.
-    pub(super) fn discover(&mut self, object_type: &ObjectType) -> Result<Option<Collection>> {
-        if let Some(known) = self.collections.get(object_type) {
+    /// Runs requests on a new connection to the datastore, which would close an idle one.
+    pub(super) fn with_records<T>(
+        &self,
+        work: impl AsyncFnOnce(&mut Records) -> Result<T>,
+    ) -> Result<T> {
+        block_on(async { work(&mut Records::open(&self.datastore).await?).await })?
+    }
+
+    /// Returns the objects of a type in a namespace, or in the app's for `None`. Returns `None` if
+    /// the cluster does not define the type.
+    pub(super) fn discover(
+        &mut self,
+        object_type: &ObjectType,
+        other_namespace: Option<&str>,
+    ) -> Result<Option<Collection>> {
+        let place = (object_type.clone(), other_namespace.map(str::to_owned));
+        if let Some(known) = self.collections.get(&place) {
             return Ok(known.clone());
         }
         let ObjectType { api_version, kind } = object_type;
-        let found = self.api.discover(api_version, kind, &self.namespace)?;
-        self.collections.insert(object_type.clone(), found.clone());
+        let namespace = other_namespace.unwrap_or(&self.namespace);
+        let found = self.api.discover(api_version, kind, namespace)?;
+        self.collections.insert(place, found.clone());
         Ok(found)
     }
 
-    /// Returns the objects of a type that the cluster has to define.
+    /// Returns the objects among which one belongs, if the cluster defines its type.
+    pub(super) fn discover_for(
+        &mut self,
+        object_type: &ObjectType,
+        id: &ObjectId,
+    ) -> Result<Option<Collection>> {
+        self.discover(object_type, id.other_namespace.as_deref())
+    }
+
+    /// Returns the objects of a built-in type in the app's namespace.
     pub(super) fn collection(&mut self, object_type: &ObjectType) -> Result<Collection> {
         let ObjectType { api_version, kind } = object_type;
-        self.discover(object_type)?.ok_or_else(|| {
+        self.discover(object_type, None)?.ok_or_else(|| {
             UndeleteError::new(format!("the API server does not serve {kind} of {api_version}"))
         })
+    }
+
+    /// Drops the knowledge that types are not defined.
+    pub(super) fn forget_undefined_types(&mut self) {
+        self.collections.retain(|_, collection| collection.is_some());
     }
 
     /// Returns an object, if it and its type exist.
     pub(super) fn get(
         &mut self,
         object_type: &ObjectType,
-        name: &str,
+        id: &ObjectId,
         detail: Detail,
     ) -> Result<Option<Json>> {
-        let Some(collection) = self.discover(object_type)? else { return Ok(None) };
-        Ok(self.api.get(&collection, name, detail)?)
+        let Some(collection) = self.discover_for(object_type, id)? else { return Ok(None) };
+        Ok(self.api.get(&collection, &id.name, detail)?)
+    }
+
+    /// Returns the object that has the name of a stored one now, in the same encoding.
+    pub(super) fn get_like(
+        &mut self,
+        id: &ObjectId,
+        stored: &Manifest,
+    ) -> Result<Option<Manifest>> {
+        let Some(collection) = self.discover_for(&stored.object_type, id)? else { return Ok(None) };
+        let Some(body) = self.api.get_encoded(&collection, &id.name, stored.media_type())? else {
+            return Ok(None);
+        };
+        let unreadable = || UndeleteError::new(format!("cannot decode the API server's {id}"));
+        Manifest::read(&body).map(Some).ok_or_else(unreadable)
     }
 
     /// Returns the present state of an object, if it exists.
     pub(super) fn find(
         &mut self,
         object_type: &ObjectType,
-        name: &str,
+        id: &ObjectId,
     ) -> Result<Option<LiveObject>> {
-        let object = self.get(object_type, name, Detail::Metadata)?;
+        let object = self.get(object_type, id, Detail::Metadata)?;
         Ok(object.as_ref().map(LiveObject::of))
     }
 
     /// Fails if the namespace is being deleted, because it then refuses new objects.
     pub(super) fn check_namespace(&mut self) -> Result<()> {
         let namespace = self.namespace.clone();
-        let found = self.find(&ObjectType::new("v1", "Namespace"), &namespace)?;
+        let id = ObjectId::core("Namespace", &namespace);
+        let found = self.find(&ObjectType::new("v1", "Namespace"), &id)?;
         if !found.is_some_and(|found| found.is_being_deleted) {
             return Ok(());
         }
@@ -99,32 +160,41 @@ impl Cluster {
         )))
     }
 
-    /// Adds the objects of all types that a backup has to `live`. Events never come back, so they
+    /// Adds the objects of all types among the contents to `live`. Events never come back, so they
     /// are not listed.
-    pub(super) fn list_types_of(&mut self, contents: &BackupContents) -> Result<()> {
+    pub(super) fn list_types_of(&mut self, contents: &Contents) -> Result<()> {
         for (id, object) in &contents.objects {
             if id.group_and_kind() != ("", "Event") {
-                self.list(&object.object_type)?;
+                self.list(&object.object_type, id.other_namespace.as_deref())?;
             }
         }
         if !contents.volumes.is_empty() {
-            self.list(&volume_type())?;
+            self.list(&volume_type(), None)?;
+        }
+        if contents.objects.values().any(|object| object.release.is_some()) {
+            self.list(&secret_type(), None)?;
         }
         Ok(())
     }
 
-    /// Adds the objects of a type to `live`, unless they were listed before.
-    pub(super) fn list(&mut self, object_type: &ObjectType) -> Result<()> {
-        if self.listed.contains(object_type) {
+    /// Adds the objects of a type in a namespace to `live`, unless they were listed before.
+    pub(super) fn list(
+        &mut self,
+        object_type: &ObjectType,
+        other_namespace: Option<&str>,
+    ) -> Result<()> {
+        let place = (object_type.clone(), other_namespace.map(str::to_owned));
+        if self.listed.contains(&place) {
             return Ok(());
         }
-        if let Some(collection) = self.discover(object_type)? {
+        if let Some(collection) = self.discover(object_type, other_namespace)? {
             self.api.each(&collection, Detail::Metadata, &mut |object| {
-                let name = object["metadata"]["name"].as_str().unwrap_or_default();
-                self.live.insert(ObjectId::new(object_type, name), LiveObject::of(object));
+                let mut id = ObjectId::new(object_type, &text(&object["metadata"]["name"]));
+                id.other_namespace.clone_from(&place.1);
+                self.live.insert(id, LiveObject::of(object));
             })?;
         }
-        self.listed.insert(object_type.clone());
+        self.listed.insert(place);
         Ok(())
     }
 
@@ -147,21 +217,6 @@ impl Cluster {
             }
         })?;
         Ok(by_time.into_values().next_back())
-    }
-
-    /// Returns the existing claims that were created again without their earlier data.
-    pub fn recreated_claims(&self) -> Result<BTreeSet<String>> {
-        let state = self.volumes()?;
-        let prefix = format!("{}/", self.namespace);
-        let mut recreated = BTreeSet::new();
-        for volume in state.bound_volumes().filter(|it| state.claims.contains_key(&it.claim)) {
-            if let Some(name) = volume.claim.strip_prefix(&prefix)
-                && !choice::predecessors(&state, volume).is_empty()
-            {
-                recreated.insert(name.to_owned());
-            }
-        }
-        Ok(recreated)
     }
 
     pub(super) fn volumes(&self) -> Result<VolumeClusterState> {

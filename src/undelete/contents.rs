@@ -1,15 +1,18 @@
-//! Collects what a backup has in one namespace, from the backup's changes in their order.
+//! Collects the objects of one namespace's apps, from a backup's changes or from records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use bytes::Bytes;
-use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::encryption::SecretKeys;
+use k3s_server_k3s::objects::helm;
 use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::metadata::{ObjectType, Owner};
-use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim, Pod, Workload};
+use k3s_server_k3s::objects::registry::{self, RegistryKey};
+use k3s_server_k3s::objects::schema::PersistentVolume;
 use k3s_server_k3s::objects::selector::LabelSelector;
+
+use super::kinds::{self, Omission};
+use super::records::format::ObjectRecord;
 
 /// The size of the objects that stay in memory. The others are read from the backup again.
 pub(super) const KEPT_BYTES_MAX: usize = 4 << 20;
@@ -21,11 +24,8 @@ const METADATA_BYTES: usize = 1 << 10;
 /// PersistentVolume until it has its data.
 pub(super) const MANAGER: &str = "k3s-server-undelete";
 
-const REGISTRY: &str = "/registry/";
-const NAMESPACES: &str = "/registry/namespaces/";
-
-/// The annotation with which Helm marks the objects of a release.
-const RELEASE_NAME: &str = "meta.helm.sh/release-name";
+/// The field manager that a Secret has from its replacement until its pods were restarted.
+pub(super) const REPLACING_MANAGER: &str = "k3s-server-undelete-replace";
 
 /// The objects that the operator has asked for.
 #[derive(Clone, Debug, Default)]
@@ -34,27 +34,49 @@ pub struct Scope {
     pub selector: LabelSelector,
 }
 
-/// The identity of an object in the namespace, or of the Namespace itself.
+/// The identity of an object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ObjectId {
     pub(super) kind: String,
     /// The API group, which is empty for the core group.
     pub(super) group: String,
+    /// The object's namespace, if it has one that is not the app's.
+    pub(super) other_namespace: Option<String>,
     pub(super) name: String,
 }
 
 impl ObjectId {
     pub(super) fn new(object_type: &ObjectType, name: &str) -> Self {
         let (group, kind) = object_type.group_and_kind();
-        Self { kind: kind.to_owned(), group: group.to_owned(), name: name.to_owned() }
+        Self { group: group.to_owned(), ..Self::core(kind, name) }
     }
 
     pub(super) fn core(kind: &str, name: &str) -> Self {
-        Self { kind: kind.to_owned(), group: String::new(), name: name.to_owned() }
+        let (kind, name) = (kind.to_owned(), name.to_owned());
+        Self { kind, group: String::new(), other_namespace: None, name }
     }
 
-    pub(super) fn of_owner(owner: &Owner) -> Self {
-        Self::new(&owner.object_type, &owner.name)
+    fn of(manifest: &Manifest, scope: &Scope) -> Self {
+        let mut id = Self::new(&manifest.object_type, &manifest.metadata.name);
+        let namespace = &manifest.metadata.namespace;
+        if !namespace.is_empty() && *namespace != scope.namespace {
+            id.other_namespace = Some(namespace.clone());
+        }
+        id
+    }
+
+    /// Returns the identity of one of this object's owners, which is in the same namespace.
+    pub(super) fn owner(&self, owner: &Owner) -> Self {
+        let other_namespace = self.other_namespace.clone();
+        Self { other_namespace, ..Self::new(&owner.object_type, &owner.name) }
+    }
+
+    /// Returns the name, after the namespace if that is not the app's.
+    pub(super) fn path(&self) -> String {
+        match &self.other_namespace {
+            Some(namespace) => format!("{namespace}/{}", self.name),
+            None => self.name.clone(),
+        }
     }
 
     pub(super) fn group_and_kind(&self) -> (&str, &str) {
@@ -72,11 +94,24 @@ impl ObjectId {
     pub(super) fn is_namespace(&self) -> bool {
         self.group_and_kind() == ("", "Namespace")
     }
+
+    pub(super) fn is_default_account(&self) -> bool {
+        self.group_and_kind() == ("", "ServiceAccount") && self.name == "default"
+    }
+
+    /// Returns whether the object keeps pods running, whose readiness it reports.
+    pub(super) fn runs_pods(&self) -> bool {
+        matches!(
+            self.group_and_kind(),
+            ("apps", "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicaSet")
+                | ("", "Pod" | "ReplicationController")
+        )
+    }
 }
 
 impl fmt::Display for ObjectId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.kind, self.name)
+        write!(f, "{} {}", self.kind, self.path())
     }
 }
 
@@ -87,92 +122,100 @@ pub(super) struct Position {
     pub(super) sub: u32,
 }
 
-/// The facts about an object of a particular kind that the plan depends on.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) enum KindFacts {
-    #[default]
-    None,
-    ServiceWithSelector,
-    EndedPod,
-    /// The `imagePullSecrets` of a ServiceAccount.
-    PullSecrets(Vec<String>),
-    /// A Deployment or a StatefulSet that a selector has chosen, which needs its claims.
-    SelectedWorkload(Box<Workload>),
+/// The reason why an object is among those of an app.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Relation {
+    /// It is in the namespace, or was installed or deleted with the app.
+    Part,
+    /// The app refers to it, but other apps may too, as with a StorageClass. It matters only if it
+    /// is missing.
+    Shared,
 }
 
-/// One object in a backup.
+/// One object in a backup or in a record.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct BackupObject {
+pub(super) struct StoredObject {
+    /// Its key in the datastore.
+    pub(super) key: String,
     pub(super) object_type: ObjectType,
     pub(super) uid: String,
+    /// The change that wrote this value.
     pub(super) position: Position,
     pub(super) owners: Vec<Owner>,
+    pub(super) relation: Relation,
     pub(super) is_selected: bool,
-    pub(super) is_being_deleted: bool,
-    /// Whether the backup was made while an `undelete` had not finished this object.
+    /// Whether it was stored while an `undelete` had not finished it.
     pub(super) is_unfinished: bool,
-    /// The Helm release that it belongs to.
+    /// Whether it is a Service with a selector, whose Endpoints Kubernetes makes.
+    pub(super) has_selector: bool,
+    /// The Helm release that it belongs to, or that it holds.
     pub(super) release: Option<String>,
-    pub(super) facts: KindFacts,
-    /// The content, if memory allows. That of a claim is always kept.
+    /// The reason why it does not come back, as far as the object alone shows that.
+    pub(super) omission: Option<Omission>,
+    /// The keys of the objects that it needs.
+    pub(super) needs: Vec<String>,
+    /// The content, if memory allows. That of a claim or a record is always kept.
     pub(super) manifest: Option<Box<Manifest>>,
 }
 
-impl BackupObject {
-    fn of(manifest: &Manifest, position: Position, scope: &Scope) -> Self {
+impl StoredObject {
+    fn of(key: &str, manifest: &Manifest, position: Position, scope: &Scope) -> Option<Self> {
+        let parts = RegistryKey::parse(key)?;
         let metadata = &manifest.metadata;
-        let is_selected = scope.selector.matches(&metadata.labels);
-        let facts = match manifest.object_type.group_and_kind() {
-            ("", "Service") if manifest.has_selector() => KindFacts::ServiceWithSelector,
-            ("", "Pod") if manifest.decode().as_ref().is_some_and(Pod::has_ended) => {
-                KindFacts::EndedPod
-            }
-            ("", "ServiceAccount") => KindFacts::PullSecrets(manifest.image_pull_secrets()),
-            ("apps", "Deployment" | "StatefulSet")
-                if is_selected && !scope.selector.selects_all() =>
-            {
-                KindFacts::SelectedWorkload(Box::new(manifest.decode().unwrap_or_default()))
-            }
-            _ => KindFacts::None,
-        };
+        let omission = kinds::omission(&parts, manifest);
+        let needs =
+            if omission.is_none() { kinds::needs(&parts, manifest) } else { BTreeSet::new() };
 
-        Self {
+        Some(Self {
+            key: key.to_owned(),
             object_type: manifest.object_type.clone(),
             uid: metadata.uid.clone(),
             position,
             owners: metadata.owners.clone(),
-            is_selected,
-            is_being_deleted: metadata.is_being_deleted,
+            relation: Relation::Part,
+            is_selected: scope.selector.matches(&metadata.labels),
             is_unfinished: metadata.managers.iter().any(|manager| manager == MANAGER),
-            release: metadata.annotations.get(RELEASE_NAME).cloned(),
-            facts,
+            has_selector: manifest.object_type.kind == "Service" && manifest.has_selector(),
+            release: kinds::release(&parts, Some(manifest)),
+            omission,
+            needs: needs.into_iter().collect(),
             manifest: None,
-        }
+        })
     }
 
     fn kept_bytes(&self) -> usize {
         self.manifest.as_ref().map_or(0, |manifest| manifest.body().len() + METADATA_BYTES)
     }
+
+    /// Returns the name of its CustomResourceDefinition, if it is a custom resource.
+    pub(super) fn definition(&self) -> Option<String> {
+        RegistryKey::parse(&self.key)?.definition()
+    }
 }
 
-/// What a backup has in one namespace.
-#[derive(Debug, Default)]
-pub(super) struct BackupContents {
+/// The objects of the apps in one namespace.
+#[derive(Default)]
+pub(super) struct Contents {
     /// The objects, including the Namespace. They are boxed, because a map has many empty slots.
-    pub(super) objects: BTreeMap<ObjectId, Box<BackupObject>>,
+    pub(super) objects: BTreeMap<ObjectId, Box<StoredObject>>,
     /// The PersistentVolumes of the namespace's claims, by name.
     pub(super) volumes: BTreeMap<String, Manifest>,
-    /// The names of all namespaces.
+    /// The names of all namespaces in a backup.
     pub(super) namespaces: BTreeSet<String>,
-    /// The keys of the objects that could not be decrypted or decoded.
-    pub(super) unreadable: BTreeSet<String>,
+    /// The objects that could not be decrypted or decoded, or whose records have no value, by key.
+    pub(super) unreadable: BTreeMap<String, ObjectRecord>,
+    /// Whether a backup was made while the namespace was being deleted, so that it may lack
+    /// objects.
+    pub(super) is_terminating: bool,
     /// The object under each key, because a deletion has only the key.
-    ids: BTreeMap<Bytes, ObjectId>,
+    ids: BTreeMap<String, ObjectId>,
+    /// The objects of a backup outside the namespace that its apps may need, by key.
+    outside: BTreeMap<String, (ObjectId, Box<StoredObject>)>,
     kept_bytes: usize,
 }
 
-impl BackupContents {
-    /// Applies a write, or a deletion if `value` is `None`. Other namespaces are ignored.
+impl Contents {
+    /// Applies a write in a backup, or a deletion if `value` is `None`.
     pub(super) fn apply(
         &mut self,
         scope: &Scope,
@@ -182,83 +225,170 @@ impl BackupContents {
         value: Option<&[u8]>,
     ) {
         let Ok(key) = str::from_utf8(key) else { return };
-        if let Some(name) = key.strip_prefix(NAMESPACES) {
+        let Some(parts) = RegistryKey::parse(key) else { return };
+        if parts.resource == registry::NAMESPACES {
             match value {
-                Some(_) => self.namespaces.insert(name.to_owned()),
-                None => self.namespaces.remove(name),
+                Some(_) => self.namespaces.insert(parts.name.to_owned()),
+                None => self.namespaces.remove(parts.name),
             };
         }
 
-        if let Some(name) = key.strip_prefix(PersistentVolume::PREFIX) {
-            self.volumes.remove(name);
-            let volume = value.and_then(|value| keys.read(value));
-            if let Some(volume) = volume.filter(|volume| is_volume_in(volume, &scope.namespace)) {
-                self.volumes.insert(name.to_owned(), volume);
+        let is_inside = kinds::home_namespace(&parts) == scope.namespace;
+        if kinds::is_of_the_cluster(&parts) || !(is_inside || may_serve_other_namespace(&parts)) {
+            return;
+        }
+
+        self.remove(key, &parts);
+        match value.map(|value| keys.read(key, value)) {
+            None => {}
+            Some(Some(volume)) if parts.resource == registry::VOLUMES => {
+                self.add_volume(scope, volume);
             }
-        } else if may_be_in(key, &scope.namespace) {
-            self.remove(key);
-            match value.map(|value| keys.read(value)) {
-                Some(Some(manifest)) => self.insert(scope, position, key, manifest),
-                Some(None) => drop(self.unreadable.insert(key.to_owned())),
-                None => {}
+            Some(Some(manifest)) => self.add_from_backup(scope, position, key, manifest, is_inside),
+            Some(None) if is_inside && may_come_back(&parts) => {
+                self.unreadable.insert(key.to_owned(), ObjectRecord::default());
             }
+            Some(None) => {}
         }
     }
 
-    fn remove(&mut self, key: &str) {
+    fn remove(&mut self, key: &str, parts: &RegistryKey<'_>) {
+        if parts.resource == registry::VOLUMES {
+            self.volumes.remove(parts.name);
+        }
         self.unreadable.remove(key);
-        if let Some(id) = self.ids.remove(key.as_bytes())
+        self.outside.remove(key);
+        if let Some(id) = self.ids.remove(key)
             && let Some(object) = self.objects.remove(&id)
         {
             self.kept_bytes -= object.kept_bytes();
         }
     }
 
-    fn insert(&mut self, scope: &Scope, position: Position, key: &str, manifest: Manifest) {
-        let id = ObjectId::new(&manifest.object_type, &manifest.metadata.name);
-        if manifest.metadata.namespace != scope.namespace && !id.is_namespace() {
+    fn add_volume(&mut self, scope: &Scope, volume: Manifest) {
+        let claim = volume.decode::<PersistentVolume>().and_then(|volume| volume.spec.claim);
+        if claim.is_some_and(|claim| claim.namespace == scope.namespace) {
+            self.volumes.insert(volume.metadata.name.clone(), volume);
+        }
+    }
+
+    fn add_from_backup(
+        &mut self,
+        scope: &Scope,
+        position: Position,
+        key: &str,
+        manifest: Manifest,
+        is_inside: bool,
+    ) {
+        let id = ObjectId::of(&manifest, scope);
+        let Some(mut object) = StoredObject::of(key, &manifest, position, scope) else { return };
+        if id.is_namespace() {
+            self.is_terminating = manifest.metadata.is_being_deleted;
+        } else if manifest.metadata.is_being_deleted {
+            object.omission.get_or_insert(Omission::WasBeingDeleted);
+        }
+
+        if !is_inside && !kinds::served_namespaces(&manifest).contains(&scope.namespace) {
+            object.relation = Relation::Shared;
+            self.outside.insert(key.to_owned(), (id, Box::new(object)));
             return;
         }
 
-        let mut object = BackupObject::of(&manifest, position, scope);
         let fits = self.kept_bytes + manifest.body().len() + METADATA_BYTES <= KEPT_BYTES_MAX;
-        if id.is_claim() || (fits && id.kind != "Event") {
+        let is_planned_with = id.is_claim() || helm::is_uninstalled(&manifest.metadata);
+        if is_planned_with || (fits && object.omission.is_none()) {
             object.manifest = Some(Box::new(manifest));
         }
+        self.insert(id, Box::new(object));
+    }
+
+    pub(super) fn insert(&mut self, id: ObjectId, object: Box<StoredObject>) {
         self.kept_bytes += object.kept_bytes();
-        self.ids.insert(Bytes::copy_from_slice(key.as_bytes()), id.clone());
-        self.objects.insert(id, Box::new(object));
+        self.unreadable.remove(&object.key);
+        self.ids.insert(object.key.clone(), id.clone());
+        self.objects.insert(id, object);
     }
 
-    /// Frees what only further changes would need.
-    pub(super) fn end(&mut self) {
-        self.ids.clear();
+    /// Adds the objects outside the namespace that those of a backup need, and frees the rest.
+    pub(super) fn end_backup(&mut self) {
+        let mut outside = std::mem::take(&mut self.outside);
+        let mut needs = self.needs();
+        while let Some(need) = needs.pop_first() {
+            if let Some((id, object)) = outside.remove(&need) {
+                needs.extend(object.needs.iter().cloned());
+                self.insert(id, object);
+            }
+        }
     }
 
-    /// Returns the `volumeName` of a claim, which is empty if it had no volume. Returns `None` if
-    /// the claim is not protobuf.
-    pub(super) fn volume_of(&self, claim: &ObjectId) -> Option<String> {
-        let manifest = self.objects.get(claim)?.manifest.as_ref()?;
-        Some(manifest.decode::<PersistentVolumeClaim>()?.spec.volume_name)
+    /// Adds a recorded object, unless an object with its key is known.
+    pub(super) fn add_record(
+        &mut self,
+        scope: &Scope,
+        keys: &SecretKeys,
+        key: &str,
+        record: ObjectRecord,
+        relation: Relation,
+    ) {
+        if self.has(key) {
+            return;
+        }
+        let position = Position { revision: record.modified, sub: 0 };
+        match keys.read(key, &record.value) {
+            Some(volume) if volume.object_type.kind == "PersistentVolume" => {
+                self.add_volume(scope, volume);
+            }
+            Some(manifest) => self.add_manifest(scope, key, manifest, position, relation),
+            None => drop(self.unreadable.insert(key.to_owned(), record)),
+        }
     }
 
-    /// Returns whether the namespace was being deleted, so that some of its objects were gone.
-    pub(super) fn is_terminating(&self) -> bool {
-        self.objects.iter().any(|(id, object)| id.is_namespace() && object.is_being_deleted)
+    /// Adds or replaces an object whose content stays in memory.
+    pub(super) fn add_manifest(
+        &mut self,
+        scope: &Scope,
+        key: &str,
+        manifest: Manifest,
+        position: Position,
+        relation: Relation,
+    ) {
+        let Some(object) = StoredObject::of(key, &manifest, position, scope) else { return };
+        let id = ObjectId::of(&manifest, scope);
+        let manifest = Some(Box::new(manifest));
+        self.insert(id, Box::new(StoredObject { relation, manifest, ..object }));
+    }
+
+    /// Returns whether the object with this key is known, even if it cannot be read.
+    pub(super) fn has(&self, key: &str) -> bool {
+        self.ids.contains_key(key) || self.unreadable.contains_key(key)
+    }
+
+    /// Removes and returns the object with this key.
+    pub(super) fn take(&mut self, key: &str) -> Option<(ObjectId, Box<StoredObject>)> {
+        self.objects.remove_entry(self.ids.get(key)?)
+    }
+
+    /// Returns the keys of all objects that the known ones need.
+    pub(super) fn needs(&self) -> BTreeSet<String> {
+        self.objects.values().flat_map(|object| object.needs.iter().cloned()).collect()
+    }
+
+    /// Returns the name of a claim's volume, which is empty if it had none.
+    pub(super) fn volume_of(&self, claim: &ObjectId) -> String {
+        let manifest = self.objects.get(claim).and_then(|claim| claim.manifest.as_ref());
+        manifest.map(|claim| claim.volume_name()).unwrap_or_default()
     }
 }
 
-/// Returns whether a key is that of the Namespace, or has its name where a namespace belongs. The
-/// parts before that vary, so only the object's metadata can confirm it.
-fn may_be_in(key: &str, namespace: &str) -> bool {
-    if key.strip_prefix(NAMESPACES) == Some(namespace) {
-        return true;
-    }
-    let mut parts = key.strip_prefix(REGISTRY).unwrap_or_default().rsplit('/').skip(1);
-    parts.next() == Some(namespace) && parts.next().is_some()
+/// Returns whether an object of a backup is worth decoding for an app in another namespace. Charts
+/// put objects into few namespaces other than their own, and decoding all takes seconds.
+fn may_serve_other_namespace(key: &RegistryKey<'_>) -> bool {
+    let is_usual_place = key.namespace.is_empty()
+        || key.namespace == "kube-system"
+        || key.resource.starts_with("helm.cattle.io/");
+    is_usual_place && key.resource != registry::NAMESPACES && may_come_back(key)
 }
 
-fn is_volume_in(volume: &Manifest, namespace: &str) -> bool {
-    let claim = volume.decode::<PersistentVolume>().and_then(|volume| volume.spec.claim);
-    claim.is_some_and(|claim| claim.namespace == namespace)
+fn may_come_back(key: &RegistryKey<'_>) -> bool {
+    kinds::omission_by_key(key).is_none() && !kinds::is_usually_regenerated(key)
 }

@@ -1,4 +1,4 @@
-//! Decides how an object from a backup is changed before and after its creation. Every function is
+//! Decides how a stored object is changed before and after its creation. Every function is
 //! pure.
 
 use std::collections::BTreeSet;
@@ -9,14 +9,14 @@ use k3s_server_k3s::service::api_client::ApiError;
 use serde_json::{Value as Json, json};
 
 use super::claims::ClaimPlan;
-use super::contents::MANAGER;
+use super::contents::{MANAGER, REPLACING_MANAGER};
 
 /// Removes what would tie a new object to others that are gone. A claim needs its plan.
 pub(super) fn prepare(manifest: &mut Manifest, claim: Option<&ClaimPlan>) {
     manifest.remove_owners();
     match claim {
         Some(ClaimPlan::Volume { name, .. }) => manifest.request_volume(Some(name)),
-        Some(ClaimPlan::Empty { .. }) => manifest.request_volume(None),
+        Some(ClaimPlan::Empty { .. } | ClaimPlan::Unbound) => manifest.request_volume(None),
         None => {}
     }
     match manifest.object_type.group_and_kind() {
@@ -51,7 +51,8 @@ pub(super) fn taken_allocations(
 /// Flux or `kubectl` would fail with a conflict.
 pub(super) fn finishing_patch(manifest: &Manifest, uid: &str, owners: Vec<Json>) -> Json {
     let mut managed_fields = manifest.managed_fields();
-    managed_fields.retain(|entry| entry["manager"] != MANAGER);
+    managed_fields
+        .retain(|entry| entry["manager"] != MANAGER && entry["manager"] != REPLACING_MANAGER);
     if managed_fields.is_empty() {
         // The API server ignores an empty list, and clears the managers for one empty entry.
         managed_fields.push(json!({}));

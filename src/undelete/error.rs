@@ -17,7 +17,8 @@ pub struct UndeleteError {
 pub(super) type Result<T> = std::result::Result<T, UndeleteError>;
 
 impl UndeleteError {
-    pub(super) fn new(text: impl ToString) -> Self {
+    /// Returns an error without a fix.
+    pub fn new(text: impl ToString) -> Self {
         Self { text: text.to_string(), fix: None }
     }
 

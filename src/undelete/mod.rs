@@ -1,42 +1,65 @@
-//! Brings the deleted objects of one namespace back from a backup, with the data of their claims.
+//! Brings a deleted app back as it was, with the data of its claims. The objects come from the
+//! [`records`] of deletions, or else from a backup.
 //!
 //! # Structure
 //!
 //! | job | decisions | I/O |
 //! |---|---|---|
-//! | what a backup has | `contents` | [`backups`] |
-//! | which objects come back, and in which order | `plan` | `cluster`, [`search`] |
+//! | keeping what is deleted | `kinds` | [`records`] |
+//! | what the records or a backup have | `contents` | `deletions`, [`backups`], `keys` |
+//! | which deletion or backup is taken | | `sources`, `choice` |
+//! | which objects come back, and in which order | `plan` | `cluster`, `releases`, [`search`] |
 //! | which data each claim gets | `claims` | `cluster`, [`search`] |
-//! | the preview | [`preview`] | |
-//! | creating the objects, and the result | `edits` | [`run`], `outcome` |
+//! | which existing objects differ | | `differences` |
+//! | the preview | `undeletion`, [`preview`] | |
+//! | creating and replacing the objects | `edits`, `failures` | [`run`], `custom`, `replace` |
+//! | the result | | `outcome`, `pods` |
+//! | the command without a namespace, and `--forget` | | [`listing`], [`forget`] |
 //!
 //! # Invariants
 //!
-//! - Every object is created through the API server. The only existing objects that are changed are
-//!   those that this command has created, and a retained volume of a missing claim.
+//! - The API server validates and admits every object. Without `--replace`, the only existing
+//!   objects that are changed are those that did not exist at the preview, and a retained volume of
+//!   a missing claim.
 //! - A claim is created only after its volume has its data, and a workload only after all claims.
 //!   So no pod can start early, even if its controller was never deleted.
 //! - No progress is stored, because the cluster shows it. The field manager `contents::MANAGER`
 //!   marks an object that lacks its owners, and a volume that lacks its data.
 //! - Memory holds the names of the namespace's objects, but only a bounded part of their content.
-//!   That content goes nowhere except to the API server.
+//!   That content goes nowhere except to the API server and the datastore.
 
 pub mod backups;
+mod choice;
 mod claims;
 mod cluster;
 mod contents;
+mod custom;
+mod deletions;
+mod differences;
 mod edits;
 mod error;
+mod failures;
+pub mod forget;
+mod keys;
+mod kinds;
+pub mod listing;
 mod outcome;
 mod plan;
+mod pods;
 pub mod preview;
+pub mod records;
+mod releases;
+mod replace;
 pub mod run;
 pub mod search;
+mod sources;
+mod undeletion;
 
 pub use cluster::Cluster;
 pub use contents::Scope;
 pub use error::UndeleteError;
-pub use outcome::describe_pods;
+pub use keys::EncryptionKeys;
+pub use undeletion::{Request, SourceChoice, Undeletion};
 
 #[cfg(test)]
 mod tests;

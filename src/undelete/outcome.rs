@@ -1,70 +1,22 @@
 //! Checks what an `undelete` has brought back, waits for the pods, and reports both.
 
-use std::collections::BTreeMap;
-use std::fmt;
 use std::io::Write;
-use std::thread;
-use std::time::{Duration, Instant};
 
 use k3s_server_appliance::conditions::formatting::one_line;
-use k3s_server_base::wrap::hanging;
-use k3s_server_k3s::objects::app::AppPod;
-use k3s_server_k3s::objects::json;
-use k3s_server_k3s::objects::metadata::ObjectType;
-use k3s_server_k3s::service::api_client::Detail;
-use serde_json::Value as Json;
+use k3s_server_base::fix_steps;
 
+use super::claims::ClaimPlan;
 use super::cluster::Cluster;
-use super::contents::{BackupContents, ObjectId};
+use super::contents::ObjectId;
+use super::differences::Difference;
 use super::error::{Result, UndeleteError};
-use super::plan::Stage;
-use super::preview::count;
-use super::search::ComparedBackup;
+use super::failures::{Failure, Failures, NAMED_MAX};
+use super::pods::{self, READY_TIMEOUT};
+use super::preview::{self, count};
+use super::undeletion::Undeletion;
 
-/// The time for which the command waits until a claim is bound, and until the pods are ready.
-const BIND_TIMEOUT: Duration = Duration::from_mins(1);
-const READY_TIMEOUT: Duration = Duration::from_mins(2);
-
-const POLL: Duration = Duration::from_millis(500);
-
-/// The number of failed objects, and of pods that are not ready, that are named.
-const NAMED_MAX: usize = 50;
-
-/// The reason why an object is not as the preview has promised.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Failure {
-    /// The API server has refused it, for this reason.
-    Refused(String),
-    /// It exists, but the API server has refused its owners or field managers for this reason.
-    Unfinished(String),
-    /// It was not created, because this object has failed.
-    WaitsFor(ObjectId),
-    /// Another client has created an object of that name since the preview.
-    Appeared,
-    /// The claim exists, but has not got its volume.
-    Unbound,
-    /// It was created, and has been deleted again.
-    Deleted,
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Refused(reason) => write!(f, "was refused: {}", one_line(reason)),
-            Self::Unfinished(reason) => {
-                write!(f, "lacks its owners and field managers: {}", one_line(reason))
-            }
-            Self::WaitsFor(needed) => write!(f, "was not created, because it needs {needed}"),
-            Self::Appeared => {
-                f.write_str("was created by another client meanwhile, and stays as it is")
-            }
-            Self::Unbound => f.write_str("is not bound to its volume; see `kubectl describe pvc`"),
-            Self::Deleted => f.write_str("was created, but another client has deleted it again"),
-        }
-    }
-}
-
-pub(super) type Failures = BTreeMap<ObjectId, Failure>;
+/// The number of commands for single objects in one fix.
+const COMMANDS_MAX: usize = 10;
 
 /// Shows a line to the operator. A closed output must not leave the job half done.
 pub(super) fn print(out: &mut dyn Write, line: &str) {
@@ -72,163 +24,146 @@ pub(super) fn print(out: &mut dyn Write, line: &str) {
     drop(writeln!(out, "{text}").and_then(|()| out.flush()));
 }
 
-/// Returns the failed object that keeps another one from being created. Without its claim an app
-/// would start empty, and without its Secret an operator would generate a new password.
-pub(super) fn awaited<'a>(
-    contents: &BackupContents,
-    failures: &'a Failures,
-    id: &ObjectId,
-) -> Option<&'a ObjectId> {
-    let is_workload = Stage::of(id) == Stage::Workloads;
-    for (failed, failure) in failures {
-        // A claim that another client has created may have a new and empty volume.
-        let may_be_empty = failed.is_claim() && *failure == Failure::Appeared;
-        if !may_be_empty && !matches!(failure, Failure::Refused(_) | Failure::Unbound) {
-            continue;
-        }
-        let mut owners = contents.objects[failed].owners.iter().map(ObjectId::of_owner);
-        if failed.is_namespace()
-            || (failed.is_claim() && is_workload)
-            || (failed.is_secret() && owners.any(|owner| owner == *id))
-        {
-            return Some(failed);
-        }
-    }
-    None
+/// Something that keeps an app from being as it was.
+struct Shortfall {
+    text: String,
+    /// The step that comes before the command is repeated, if it needs one.
+    fix: Option<String>,
 }
 
-/// Repeats a check until it holds or the time is over, and returns its last result.
-fn poll(timeout: Duration, mut holds: impl FnMut() -> Result<bool>) -> Result<bool> {
-    let began = Instant::now();
-    while !holds()? {
-        if began.elapsed() > timeout {
-            return Ok(false);
-        }
-        thread::sleep(POLL);
-    }
-    Ok(true)
-}
-
-/// Waits until a claim is bound, and returns whether it is.
-pub(super) fn becomes_bound(cluster: &mut Cluster, claim: &ObjectId) -> Result<bool> {
-    let claims = ObjectType::new("v1", &claim.kind);
-    poll(BIND_TIMEOUT, || {
-        let found = cluster.get(&claims, &claim.name, Detail::Whole)?;
-        Ok(found.is_some_and(|claim| claim["status"]["phase"] == "Bound"))
-    })
-}
-
-/// Waits for the pods, and prints the result. Fails unless every promised object is there.
+/// Waits for the pods, and prints the result. Fails unless the app is as it was. `deleted` are the
+/// objects of the app that were missing or recreated before the command began.
 pub(super) fn report(
-    chosen: &ComparedBackup,
+    undeletion: &Undeletion,
+    deleted: &[ObjectId],
     cluster: &mut Cluster,
     mut failures: Failures,
     out: &mut dyn Write,
 ) -> Result<()> {
-    let promised: Vec<_> = chosen.plan.work().collect();
-    // An interrupted command may have created the workloads.
-    let mut workloads =
-        chosen.plan.back_already(&chosen.contents, &cluster.live, chosen.backup.made);
-    workloads.extend(&promised);
-    workloads.retain(|id| has_pods(id) && !failures.contains_key(id));
-    if !workloads.is_empty() && failures.is_empty() {
+    let contents = &undeletion.contents;
+    let workloads: Vec<_> = deleted.iter().filter(|id| id.runs_pods()).collect();
+    let mut unready = Failures::new();
+    // Other failures are likely causes of pods that never become ready.
+    let is_worth_waiting = failures.is_empty()
+        && contents.unreadable.is_empty()
+        && !undeletion.kept_differences().any(|(_, it)| it.is_replaceable());
+    if !workloads.is_empty() && is_worth_waiting {
         print(out, &format!("Waiting up to {} s for the pods", READY_TIMEOUT.as_secs()));
-        poll(READY_TIMEOUT, || Ok(unready_workloads(chosen, cluster, &workloads)?.is_empty()))?;
+        unready = pods::wait_for_workloads(cluster, contents, &workloads)?;
     }
 
     cluster.forget_objects();
+    let mut promised: Vec<_> = undeletion.plan.work().collect();
+    promised.extend(undeletion.replaced().map(|(id, _)| id));
     for &id in &promised {
-        cluster.list(&chosen.contents.objects[id].object_type)?;
+        cluster.list(&contents.objects[id].object_type, id.other_namespace.as_deref())?;
         if cluster.live.get(id).is_none_or(|found| found.is_being_deleted) {
             failures.entry(id.clone()).or_insert(Failure::Deleted);
         }
     }
 
-    let namespace = cluster.namespace.clone();
-    let back = promised.len() - failures.len();
-    print(out, &format!("\nBack in {namespace}: {back} of {}.", count(promised.len())));
-    print(out, &describe_pods(cluster)?);
-    for id in unready_workloads(chosen, cluster, &workloads)?.iter().take(NAMED_MAX) {
-        print(out, &format!("  {id} is not ready"));
+    if !promised.is_empty() {
+        let back = promised.iter().filter(|id| !failures.contains_key(id)).count();
+        let namespace = &cluster.namespace;
+        print(out, &format!("\nBack in {namespace}: {back} of {}.", count(promised.len())));
     }
-    check(&failures)
+    print(out, &pods::describe_pods(cluster)?);
+
+    failures.append(&mut unready);
+    let mut shortfalls = of_failures(&failures);
+    shortfalls.extend(of_differences(undeletion, deleted));
+    shortfalls.extend(of_losses(undeletion));
+    check(&shortfalls, undeletion)
 }
 
-fn check(failures: &Failures) -> Result<()> {
-    if failures.is_empty() {
-        return Ok(());
-    }
+fn of_failures(failures: &Failures) -> Vec<Shortfall> {
     // The causes come before their consequences.
     let mut failures = Vec::from_iter(failures);
-    failures.sort_by_key(|(_, failure)| matches!(failure, Failure::WaitsFor(_)));
+    failures.sort_by_key(|(_, failure)| failure.is_consequence());
 
-    let line =
-        |(id, failure): &(&ObjectId, &Failure)| format!("{} {failure}", one_line(&id.to_string()));
-    let mut lines: Vec<_> = failures.iter().take(NAMED_MAX).map(line).collect();
-    if failures.len() > NAMED_MAX {
-        lines.push(format!("and {} more", failures.len() - NAMED_MAX));
-    }
-    Err(UndeleteError::new(lines.join("\n"))
-        .fix("remove these causes; the command then creates only what is still missing"))
+    let shortfall = |(id, failure): (&ObjectId, &Failure)| Shortfall {
+        text: format!("{} {failure}", one_line(&id.to_string())),
+        fix: failure.fix().map(str::to_owned),
+    };
+    failures.into_iter().map(shortfall).collect()
 }
 
-fn has_pods(id: &ObjectId) -> bool {
-    matches!(
-        id.group_and_kind(),
-        ("apps", "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicaSet")
-            | ("", "Pod" | "ReplicationController")
-    )
-}
-
-fn unready_workloads<'a>(
-    chosen: &ComparedBackup,
-    cluster: &mut Cluster,
-    workloads: &[&'a ObjectId],
-) -> Result<Vec<&'a ObjectId>> {
-    let mut unready = Vec::new();
-    for &id in workloads {
-        let object_type = &chosen.contents.objects[id].object_type;
-        let found = cluster.get(object_type, &id.name, Detail::Whole)?;
-        if found.is_some_and(|object| !is_ready(&id.kind, &object)) {
-            unready.push(id);
-        }
-    }
-    Ok(unready)
-}
-
-/// Returns whether a workload has all its pods ready.
-pub(super) fn is_ready(kind: &str, object: &Json) -> bool {
-    let status = &object["status"];
-    let number = |value: &Json| value.as_u64().unwrap_or(0);
-    match kind {
-        "Pod" => json::app_pod(object).is_none_or(|pod| pod.is_ready),
-        "DaemonSet" => {
-            status["observedGeneration"].is_number()
-                && number(&status["numberReady"]) >= number(&status["desiredNumberScheduled"])
-        }
-        _ => number(&status["readyReplicas"]) >= number(&object["spec"]["replicas"]),
-    }
-}
-
-/// Says how many pods of the namespace are ready, and why the others are not.
-pub fn describe_pods(cluster: &mut Cluster) -> Result<String> {
-    let collection = cluster.collection(&ObjectType::new("v1", "Pod"))?;
-    let mut pods = Vec::new();
-    cluster.api.each(&collection, Detail::Whole, &mut |pod| pods.extend(json::app_pod(pod)))?;
-
-    let namespace = &cluster.namespace;
-    if pods.is_empty() {
-        return Ok(format!("No pod runs in {namespace}."));
-    }
-    let unready: Vec<_> = pods.iter().filter(|pod| !pod.is_ready).collect();
-    let ready = pods.len() - unready.len();
-
-    let mut lines = vec![format!("Ready pods in {namespace}: {ready} of {}.", pods.len())];
-    for AppPod { name, trouble, .. } in unready.into_iter().take(NAMED_MAX) {
-        let trouble = trouble.map_or_else(|| "is not ready".to_owned(), |it| it.to_string());
+fn of_differences(undeletion: &Undeletion, deleted: &[ObjectId]) -> Vec<Shortfall> {
+    let mut shortfalls = Vec::new();
+    for (id, difference) in undeletion.kept_differences() {
+        let fix = match difference {
+            // Another app of the namespace may have been upgraded since the backup.
+            Difference::Edited { .. } if !deleted.is_empty() => continue,
+            Difference::Recreated { command } if id.is_claim() => {
+                Some(format!("delete the new installation, and its claim: `{command}`"))
+            }
+            Difference::Edited { command } | Difference::Recreated { command } => {
+                Some(format!("if you want the earlier {}: `{command}`", one_line(&id.to_string())))
+            }
+            Difference::Claim(_) if !difference.is_replaceable() => Some(OWN_BACKUP.to_owned()),
+            Difference::Secret | Difference::SecretOfNewData | Difference::Claim(_) => None,
+        };
         let text =
-            format!("{name} {trouble}; see `kubectl describe pod {name} --namespace {namespace}`");
-        lines.push(hanging("  ", &text));
+            format!("{} {}", one_line(&id.to_string()), preview::describe_difference(difference));
+        shortfalls.push(Shortfall { text, fix });
     }
-    Ok(lines.join("\n"))
+    shortfalls
+}
+
+const OWN_BACKUP: &str = "restore the files of the claims without a copy from a backup of your own";
+
+/// Returns what neither the records nor the copies have.
+fn of_losses(undeletion: &Undeletion) -> Vec<Shortfall> {
+    let namespace = &undeletion.request.scope.namespace;
+    let from_backup = format!(
+        "take the missing objects from one of the backups in `k3s-server etcd-snapshot ls`, by \
+         adding its name to `k3s-server undelete {namespace} --from`, or create them yourself"
+    );
+
+    let mut shortfalls = Vec::new();
+    for (name, plan) in &undeletion.claims {
+        let ClaimPlan::Empty { has_other_data } = *plan else { continue };
+        let other_data =
+            format!("`k3s-server volume list {namespace}/{name}` shows its other data");
+        shortfalls.push(Shortfall {
+            text: format!("PersistentVolumeClaim {name} lacks its data"),
+            fix: Some(if has_other_data { other_data } else { OWN_BACKUP.to_owned() }),
+        });
+    }
+    for group in &undeletion.dependent_deletions {
+        let fix = format!(
+            "bring back those of {}: `{}`",
+            one_line(group.namespace()),
+            preview::selecting_command(group)
+        );
+        shortfalls.push(Shortfall { text: preview::describe_dependent(group), fix: Some(fix) });
+    }
+    for text in preview::losses(undeletion) {
+        shortfalls.push(Shortfall { text, fix: Some(from_backup.clone()) });
+    }
+    shortfalls
+}
+
+fn check(shortfalls: &[Shortfall], undeletion: &Undeletion) -> Result<()> {
+    if shortfalls.is_empty() {
+        return Ok(());
+    }
+
+    let namespace = &undeletion.request.scope.namespace;
+    let mut lines = vec![format!("{namespace} is not as it was:")];
+    lines.extend(shortfalls.iter().take(NAMED_MAX).map(|shortfall| shortfall.text.clone()));
+    if shortfalls.len() > NAMED_MAX {
+        lines.push(format!("and {} more", shortfalls.len() - NAMED_MAX));
+    }
+
+    let mut steps = Vec::new();
+    for fix in shortfalls.iter().filter_map(|shortfall| shortfall.fix.clone()) {
+        if steps.len() < COMMANDS_MAX && !steps.contains(&fix) {
+            steps.push(fix);
+        }
+    }
+    if shortfalls.iter().any(|shortfall| shortfall.fix.as_deref() != Some(OWN_BACKUP)) {
+        steps.push(format!("bring back what is still missing: `{}`", undeletion.command()));
+    }
+    Err(UndeleteError::new(lines.join("\n")).fix(fix_steps::numbered(steps)))
 }

@@ -1,20 +1,17 @@
-//! Decides which objects of a backup come back, and in which order. Every function is pure.
+//! Decides which objects come back, and in which order. Every function is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jiff::Timestamp;
-use k3s_server_k3s::objects::json::items;
+use k3s_server_k3s::objects::helm::{self, ReleaseRevision};
+use k3s_server_k3s::objects::json::text;
 use k3s_server_k3s::objects::metadata::Metadata;
-use k3s_server_volumes::pods::ClaimUser;
+use k3s_server_k3s::objects::references::refers_to;
 use serde_json::Value as Json;
 
-use super::contents::{BackupContents, BackupObject, KindFacts, MANAGER, ObjectId, Scope};
-
-/// The start of the name of a Secret that holds one revision of a Helm release.
-const RELEASE_PREFIX: &str = "sh.helm.release.v1.";
-
-/// The end of the name of a Secret with which K3s recognizes a board.
-const NODE_PASSWORD: &str = ".node-password.k3s";
+use super::contents::{
+    Contents, MANAGER, ObjectId, REPLACING_MANAGER, Relation, Scope, StoredObject,
+};
+use super::kinds::Omission;
 
 /// The state of an object that exists in the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,20 +21,41 @@ pub(super) struct LiveObject {
     pub(super) has_owners: bool,
     /// Whether an interrupted `undelete` has created it.
     pub(super) is_unfinished: bool,
-    /// The earliest time of its field managers, in seconds since 1970.
-    pub(super) managed_since: Option<i64>,
+    /// Whether an interrupted `undelete --replace` has changed it.
+    pub(super) is_half_replaced: bool,
+    /// The revision of its last change.
+    pub(super) revision: i64,
+    /// The status of the Helm release, if it is the Secret of one.
+    pub(super) release_status: ReleaseStatus,
+}
+
+/// The state of one revision of a Helm release.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum ReleaseStatus {
+    #[default]
+    InUse,
+    Superseded,
+    Uninstalled,
 }
 
 impl LiveObject {
     pub(super) fn of(object: &Json) -> Self {
         let metadata = Metadata::of_json(&object["metadata"]);
-        let entries = items(&object["metadata"]["managedFields"]).iter();
-        let times = entries.filter_map(|entry| entry["time"].as_str()?.parse::<Timestamp>().ok());
+        let release_status = if helm::is_uninstalled(&metadata) {
+            ReleaseStatus::Uninstalled
+        } else if metadata.labels.get("status").is_some_and(|status| status == "superseded") {
+            ReleaseStatus::Superseded
+        } else {
+            ReleaseStatus::InUse
+        };
+
         Self {
-            managed_since: times.min().map(Timestamp::as_second),
             is_being_deleted: metadata.is_being_deleted,
             has_owners: !metadata.owners.is_empty(),
             is_unfinished: metadata.managers.iter().any(|manager| manager == MANAGER),
+            is_half_replaced: metadata.managers.iter().any(|it| it == REPLACING_MANAGER),
+            revision: text(&object["metadata"]["resourceVersion"]).parse().unwrap_or(0),
+            release_status,
             uid: metadata.uid,
         }
     }
@@ -50,6 +68,7 @@ pub(super) type LiveObjects = BTreeMap<ObjectId, LiveObject>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stage {
     Namespace,
+    Definitions,
     /// ServiceAccounts, because Kubernetes deletes a token whose account does not exist.
     Accounts,
     /// Secrets, and all other built-in objects that start no pod.
@@ -57,23 +76,31 @@ pub(super) enum Stage {
     Claims,
     /// Everything that may start a pod, which includes every custom resource.
     Workloads,
+    /// Webhooks and APIServices, which fail requests until their pods run, and HelmCharts, whose
+    /// controller upgrades the release at once.
+    Extensions,
     /// ResourceQuotas, because a new one refuses objects until it has counted the others.
     Quotas,
 }
 
 impl Stage {
-    pub(super) const ALL: [Self; 6] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::Namespace,
+        Self::Definitions,
         Self::Accounts,
         Self::Settings,
         Self::Claims,
         Self::Workloads,
+        Self::Extensions,
         Self::Quotas,
     ];
 
     pub(super) fn of(id: &ObjectId) -> Self {
         match id.group_and_kind() {
             ("", "Namespace") => Self::Namespace,
+            ("apiextensions.k8s.io", _) => Self::Definitions,
+            ("admissionregistration.k8s.io" | "apiregistration.k8s.io", _)
+            | ("helm.cattle.io", "HelmChart") => Self::Extensions,
             ("", "ServiceAccount") => Self::Accounts,
             ("", "PersistentVolumeClaim") => Self::Claims,
             ("", "ResourceQuota") => Self::Quotas,
@@ -84,20 +111,7 @@ impl Stage {
     }
 }
 
-/// The reason why an object that the cluster lacks does not come back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Omission {
-    Regenerated,
-    Event,
-    RunsOnce,
-    WasBeingDeleted,
-    IsBeingDeleted,
-    /// Helm has dropped this revision from the history of a release that still exists.
-    PrunedRevision,
-    NodePassword,
-}
-
-/// What happens to the selected objects of one backup.
+/// What happens to the selected objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ObjectPlan {
     /// The objects to create.
@@ -113,7 +127,7 @@ pub(super) struct ObjectPlan {
 }
 
 impl ObjectPlan {
-    pub(super) fn new(contents: &BackupContents, scope: &Scope, live: &LiveObjects) -> Self {
+    pub(super) fn new(contents: &Contents, scope: &Scope, live: &LiveObjects) -> Self {
         let selected = selected(contents, scope);
         let mut plan = Self::default();
         for &id in &selected {
@@ -131,6 +145,7 @@ impl ObjectPlan {
                     plan.unfilled.insert(id.clone());
                     continue;
                 }
+                Some(_) if object.relation == Relation::Shared => continue,
                 Some(_) => {
                     plan.existing.push(id.clone());
                     continue;
@@ -149,37 +164,26 @@ impl ObjectPlan {
         self.missing.iter().chain(&self.unfinished).chain(&self.unfilled)
     }
 
-    /// Returns whether the backup has anything to bring back.
+    /// Returns whether there is anything to bring back.
     pub(super) fn has_work(&self) -> bool {
         self.work().next().is_some()
     }
 
-    /// Returns whether the backup has more to bring back than an empty namespace.
-    pub(super) fn has_app(&self) -> bool {
-        self.work().any(|id| !id.is_namespace())
-    }
-
-    /// Returns the existing objects that `undelete` has brought back from a backup that was made at
-    /// `made`. Only they were created after the backup, and have field managers from before it.
-    pub(super) fn back_already(
-        &self,
-        contents: &BackupContents,
-        live: &LiveObjects,
-        made: i64,
-    ) -> Vec<&ObjectId> {
-        let was_undeleted = |id: &&ObjectId| {
-            live[id].uid != contents.objects[id].uid
-                && live[id].managed_since.is_some_and(|time| time <= made)
+    /// Returns the objects that were deleted after they were stored, whether or not others have
+    /// their names now.
+    pub(super) fn deleted<'a>(
+        &'a self,
+        contents: &'a Contents,
+        live: &'a LiveObjects,
+    ) -> impl Iterator<Item = &'a ObjectId> {
+        let was_recreated = |id: &&ObjectId| {
+            let object = &contents.objects[*id];
+            object.omission.is_none() && live.get(id).is_some_and(|found| found.uid != object.uid)
         };
-        self.existing.iter().filter(was_undeleted).collect()
+        self.work().chain(self.existing.iter().filter(was_recreated))
     }
 
-    /// Returns whether `undelete` has brought all of a backup back.
-    pub(super) fn is_back(&self, contents: &BackupContents, live: &LiveObjects, made: i64) -> bool {
-        !self.has_work() && !self.back_already(contents, live, made).is_empty()
-    }
-
-    /// Returns whether the backup has no object that the operator has asked for.
+    /// Returns whether there is no object that the operator has asked for.
     pub(super) fn selects_nothing(&self) -> bool {
         *self == Self::default()
     }
@@ -191,13 +195,12 @@ impl ObjectPlan {
     }
 }
 
-/// Returns whether `undelete` has created the volume of a claim after the backup, and has not
-/// restored its data.
-fn has_unfinished_volume(contents: &BackupContents, live: &LiveObjects, id: &ObjectId) -> bool {
+/// Returns whether `undelete` has created the volume of a claim, and has not restored its data.
+fn has_unfinished_volume(contents: &Contents, live: &LiveObjects, id: &ObjectId) -> bool {
     if !id.is_claim() {
         return false;
     }
-    let Some(name) = contents.volume_of(id) else { return false };
+    let name = contents.volume_of(id);
     let Some(stored) = contents.volumes.get(&name) else { return false };
 
     let found = live.get(&ObjectId::core("PersistentVolume", &name));
@@ -206,27 +209,36 @@ fn has_unfinished_volume(contents: &BackupContents, live: &LiveObjects, id: &Obj
 }
 
 /// Returns the objects that the selector matches, and those without which they would start empty or
-/// with a new password: their claims, the Secrets that they own, and their Helm releases.
-fn selected<'a>(contents: &'a BackupContents, scope: &Scope) -> Vec<&'a ObjectId> {
+/// with a new password: what they refer to, the Secrets and claims that they own, and the Secrets
+/// and the outside objects of their Helm releases.
+fn selected<'a>(contents: &'a Contents, scope: &Scope) -> Vec<&'a ObjectId> {
     if scope.selector.selects_all() {
         return contents.objects.keys().collect();
     }
-    let matching = || contents.objects.iter().filter(|(_, object)| object.is_selected);
+    let matching = || contents.objects.values().filter(|object| object.is_selected);
     if matching().next().is_none() {
         return Vec::new();
     }
 
-    let releases: BTreeSet<_> = matching().filter_map(|(_, it)| it.release.as_deref()).collect();
-    let used_claims = used_claims(contents, &scope.namespace);
+    let releases: BTreeSet<_> = matching().filter_map(|it| it.release.as_deref()).collect();
+    let needs: BTreeSet<_> = matching().flat_map(|object| &object.needs).collect();
+    let in_namespace = format!("/{}/", scope.namespace);
+
     let mut selected = Vec::new();
     for (id, object) in &contents.objects {
-        let mut owners = object.owners.iter().map(ObjectId::of_owner);
+        let mut owners = object.owners.iter().map(|owner| id.owner(owner));
         let is_owned = owners.any(|id| contents.objects.get(&id).is_some_and(|it| it.is_selected));
+        let is_needed = needs.contains(&object.key)
+            || (id.is_claim() && needs.iter().any(|need| refers_to(need, &object.key)));
+        let follows_release = release_revision(id).is_some() || !object.key.contains(&in_namespace);
+        let has_selected_release =
+            object.release.as_deref().is_some_and(|it| releases.contains(it));
+
         if object.is_selected
             || id.is_namespace()
-            || (is_owned && has_state(id))
-            || (id.is_claim() && used_claims.contains(&format!("{}/{}", scope.namespace, id.name)))
-            || release_revision(id).is_some_and(|(release, _)| releases.contains(release))
+            || is_needed
+            || (is_owned && (id.is_secret() || id.is_claim()))
+            || (follows_release && has_selected_release)
         {
             selected.push(id);
         }
@@ -234,83 +246,55 @@ fn selected<'a>(contents: &'a BackupContents, scope: &Scope) -> Vec<&'a ObjectId
     selected
 }
 
-/// Returns the claims of the selected workloads, as `NAMESPACE/NAME`.
-fn used_claims(contents: &BackupContents, namespace: &str) -> BTreeSet<String> {
-    let claims = contents.objects.keys().filter(|id| id.is_claim());
-    let claims: Vec<_> = claims.map(|id| format!("{namespace}/{}", id.name)).collect();
-
-    let mut used = BTreeSet::new();
-    for object in contents.objects.values() {
-        if let KindFacts::SelectedWorkload(workload) = &object.facts {
-            let users = ClaimUser::of_workload((**workload).clone(), &Vec::from_iter(&claims));
-            used.extend(users.into_iter().flat_map(|user| user.claims));
-        }
-    }
-    used
-}
-
-/// Returns whether an object holds something that its owner cannot make again.
-fn has_state(id: &ObjectId) -> bool {
-    id.is_secret() || id.is_claim()
-}
-
-/// Returns the name and the revision of the Helm release that a Secret holds.
-fn release_revision(id: &ObjectId) -> Option<(&str, u32)> {
-    if !id.is_secret() {
+/// Returns the revision of a Helm release that a Secret of the namespace holds.
+pub(super) fn release_revision(id: &ObjectId) -> Option<ReleaseRevision<'_>> {
+    if !id.is_secret() || id.other_namespace.is_some() {
         return None;
     }
-    let (release, revision) = id.name.strip_prefix(RELEASE_PREFIX)?.rsplit_once(".v")?;
-    Some((release, revision.parse().ok()?))
+    ReleaseRevision::of_secret(&id.name)
+}
+
+/// Returns the latest revision of a release among these objects, with its number.
+pub(super) fn latest_revision<'a, T>(
+    objects: &'a BTreeMap<ObjectId, T>,
+    release: &str,
+) -> Option<(u32, &'a ObjectId)> {
+    let first = ObjectId::core("Secret", &helm::secret_prefix(release));
+    let ids = objects.range(&first..).map(|(id, _)| id);
+    let revisions = ids.take_while(|id| id.name.starts_with(&first.name)).filter_map(|id| {
+        let revision = release_revision(id).filter(|it| it.release == release)?;
+        Some((revision.number, id))
+    });
+    revisions.max()
 }
 
 fn omission(
-    contents: &BackupContents,
+    contents: &Contents,
     live: &LiveObjects,
     id: &ObjectId,
-    object: &BackupObject,
+    object: &StoredObject,
 ) -> Option<Omission> {
-    if id.group_and_kind() == ("", "Event") {
-        Some(Omission::Event)
-    } else if id.group_and_kind() == ("batch", "Job") || object.facts == KindFacts::EndedPod {
-        Some(Omission::RunsOnce)
-    } else if is_regenerated(contents, id, object) {
+    if object.omission.is_some() {
+        object.omission
+    } else if is_of_service_with_selector(contents, id) {
         Some(Omission::Regenerated)
-    } else if object.is_being_deleted && !id.is_namespace() {
-        Some(Omission::WasBeingDeleted)
-    } else if is_pruned_revision(contents, live, id) {
-        Some(Omission::PrunedRevision)
-    } else if id.is_secret() && id.name.ends_with(NODE_PASSWORD) {
-        Some(Omission::NodePassword)
+    } else if has_other_revision(contents, live, id) {
+        Some(Omission::OtherRevision)
     } else {
         None
     }
 }
 
-/// Returns whether a controller makes an object again.
-fn is_regenerated(contents: &BackupContents, id: &ObjectId, object: &BackupObject) -> bool {
-    let controller = object.owners.iter().find(|owner| owner.is_controller);
-    match id.group_and_kind() {
-        ("", "Secret") => false,
-        // The claim of an ephemeral volume ends with its pod.
-        ("", "PersistentVolumeClaim") => controller.is_some_and(|it| it.object_type.kind == "Pod"),
-        ("", "ConfigMap") if id.name == "kube-root-ca.crt" => true,
-        ("", "ServiceAccount") if id.name == "default" => true,
-        ("coordination.k8s.io", "Lease") => true,
-        ("", "Endpoints") if controller.is_none() => {
-            let service = contents.objects.get(&ObjectId::core("Service", &id.name));
-            service.is_some_and(|service| service.facts == KindFacts::ServiceWithSelector)
-        }
-        _ => controller.is_some(),
-    }
+/// Returns whether an object is the Endpoints that Kubernetes makes. They have no label before
+/// 1.33.
+fn is_of_service_with_selector(contents: &Contents, id: &ObjectId) -> bool {
+    let service = contents.objects.get(&ObjectId::core("Service", &id.name));
+    id.group_and_kind() == ("", "Endpoints") && service.is_some_and(|it| it.has_selector)
 }
 
-/// Returns whether a Secret is a revision of a Helm release that was upgraded after the backup.
-fn is_pruned_revision(contents: &BackupContents, live: &LiveObjects, id: &ObjectId) -> bool {
-    let Some((release, revision)) = release_revision(id) else { return false };
-    let first = ObjectId::core("Secret", &format!("{RELEASE_PREFIX}{release}.v"));
-    let mut revisions = live.range(&first..).take_while(|(it, _)| it.name.starts_with(&first.name));
-    revisions.any(|(other, _)| {
-        let is_later = release_revision(other).is_some_and(|it| it.0 == release && it.1 > revision);
-        is_later && !contents.objects.contains_key(other)
-    })
+/// Returns whether a Secret is a revision of a Helm release that was upgraded or installed since.
+fn has_other_revision(contents: &Contents, live: &LiveObjects, id: &ObjectId) -> bool {
+    let Some(revision) = release_revision(id) else { return false };
+    let Some((_, latest)) = latest_revision(live, revision.release) else { return false };
+    live[latest].release_status == ReleaseStatus::InUse && !contents.objects.contains_key(latest)
 }

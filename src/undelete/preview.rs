@@ -1,52 +1,70 @@
 //! Words what `undelete` is about to do. Every function is pure.
 
-use std::collections::BTreeSet;
-
 use k3s_server_appliance::conditions::formatting::{one_line, span, to_the_minute};
 use k3s_server_base::fix_steps::quoted;
 use k3s_server_base::wrap::hanging;
-use k3s_server_volumes::restore::deleted::MissingData;
-use serde_json::json;
+use k3s_server_k3s::objects::registry::RegistryKey;
+use k3s_server_volumes::choice::Candidate;
+use k3s_server_volumes::restore::deleted::{EarlierData, MissingData};
 
-use super::backups::Backup;
 use super::claims::{ClaimPlan, CopyPlan, VolumeStep};
-use super::contents::{KindFacts, ObjectId};
-use super::plan::Omission;
-use super::search::{Alternative, OtherBackups, Undeletion};
+use super::contents::ObjectId;
+use super::differences::{Difference, RecreatedClaim};
+use super::kinds::Omission;
+use super::records::groups::DeletionGroup;
+use super::undeletion::{Source, Undeletion};
 
 /// The number of names of one kind that are listed for the objects that come back, and for others.
 const NAMES_MAX: usize = 50;
 const OTHER_NAMES_MAX: usize = 5;
 
+/// The number of other deletions that are listed: of apps, and of other objects.
+const OTHER_APPS_MAX: usize = 30;
+const OTHER_DELETIONS_MAX: usize = 10;
+
 /// Returns the preview. `now` is in seconds since 1970.
-pub fn text(undeletion: &Undeletion, namespace: &str, now: i64) -> String {
-    let plan = &undeletion.chosen.plan;
-    let mut lines = vec![hanging("Backup: ", &describe(&undeletion.chosen.backup, now))];
-    if undeletion.chosen.contents.is_terminating() {
-        lines.push(format!(
-            "It was made while {namespace} was being deleted, and may lack objects."
-        ));
-    }
+pub fn text(undeletion: &Undeletion, now: i64) -> String {
+    let Undeletion { plan, request, .. } = undeletion;
+    let namespace = &request.scope.namespace;
+    let mut lines = source(&undeletion.source, now);
 
     if !plan.missing.is_empty() {
-        lines.push(format!("\nTo create in {namespace}: {}", count(plan.missing.len())));
+        lines.push(format!("\nTo create for {namespace}: {}", count(plan.missing.len())));
         lines.extend(by_kind("  ", &plan.missing, NAMES_MAX));
     }
     if !plan.unfinished.is_empty() {
         lines.push(format!("\nTo finish after an interruption: {}", count(plan.unfinished.len())));
         lines.extend(by_kind("  ", &plan.unfinished, NAMES_MAX));
     }
+    if !undeletion.has_changes() {
+        lines.push(format!("\nThere is nothing to create for {namespace}."));
+    }
 
-    lines.extend(claims(undeletion, namespace, now));
-    lines.extend(left_out(undeletion, namespace));
-    lines.extend(other_backups(&undeletion.others, now));
+    lines.extend(section("Data of the claims:", claims(undeletion, now)));
+    lines.extend(section("To replace, after which their pods restart:", replaced(undeletion, now)));
+    lines.extend(section("Different from what they were, and not changed:", different(undeletion)));
+    lines.extend(section("Not coming back:", not_coming_back(undeletion)));
+    lines.extend(section(
+        "Addresses that a load balancer may not give again:",
+        addresses(undeletion),
+    ));
+    lines.extend(section("Left out", left_out(undeletion)));
+    lines.extend(section(
+        &format!("Other deletions in {namespace}:"),
+        other_deletions(undeletion, now),
+    ));
+
+    let unreadable = undeletion.unreadable_backups.iter().map(|it| hanging("  ", &one_line(it)));
+    let title = "Backups that cannot be read, and may have more or newer objects:";
+    lines.extend(section(title, unreadable.collect()));
     lines.join("\n")
 }
 
-/// Returns the text for a backup of which the cluster lacks nothing.
-pub fn already_back(backup: &str, others: &OtherBackups, namespace: &str, now: i64) -> String {
-    let text = format!("There is nothing to bring back to {namespace} from {}.", one_line(backup));
-    [vec![hanging("", &text)], other_backups(others, now)].concat().join("\n")
+fn section(title: &str, mut lines: Vec<String>) -> Vec<String> {
+    if !lines.is_empty() {
+        lines.insert(0, format!("\n{title}"));
+    }
+    lines
 }
 
 /// Returns a number of objects with its noun.
@@ -58,9 +76,57 @@ fn age(time: i64, now: i64) -> String {
     span(now.saturating_sub(time).try_into().unwrap_or(0))
 }
 
-fn describe(backup: &Backup, now: i64) -> String {
-    let Backup { name, made, .. } = backup;
-    format!("{}, {} old ({})", one_line(name), age(*made, now), to_the_minute(*made))
+/// Returns a time with its distance from now.
+pub(super) fn when(time: i64, now: i64) -> String {
+    format!("{} ago ({})", age(time, now), to_the_minute(time))
+}
+
+fn source(source: &Source, now: i64) -> Vec<String> {
+    match source {
+        Source::Records { group, .. } => {
+            vec![format!("Deletion {}: {}", group.id(), when(group.first().began_at, now))]
+        }
+        Source::Backup(backup) => vec![
+            hanging(
+                "Backup: ",
+                &format!("{}, made {}", one_line(&backup.name), when(backup.made, now)),
+            ),
+            hanging(
+                "",
+                "Its objects may be older than the data of the claims. A password or an image that \
+                 has changed since comes back as it was then.",
+            ),
+        ],
+    }
+}
+
+/// Names an object by its key, as `kubectl` would.
+fn describe_key(key: &str) -> String {
+    let Some(RegistryKey { resource, name, .. }) = RegistryKey::parse(key) else {
+        return one_line(key);
+    };
+    let plural = match resource {
+        "services/specs" => "services",
+        _ => resource.rsplit('/').next().unwrap_or(resource),
+    };
+    one_line(&format!("{plural}/{name}"))
+}
+
+/// Returns the number of a group's objects, with its workloads and claims or else its first
+/// objects.
+pub(super) fn describe_group(group: &DeletionGroup) -> String {
+    let parts = group.parts();
+    let mut keys: Vec<_> =
+        parts.iter().flat_map(|part| part.workloads.iter().chain(part.claims.keys())).collect();
+    if keys.is_empty() {
+        keys.extend(parts.iter().flat_map(|part| &part.examples));
+    }
+
+    let objects =
+        parts.iter().map(|part| part.objects).sum::<u64>().try_into().unwrap_or(usize::MAX);
+    let names: Vec<_> = keys.iter().take(OTHER_NAMES_MAX).map(|key| describe_key(key)).collect();
+    let among = if names.len() < objects { ", among them" } else { ":" };
+    format!("{}{among} {}", count(objects), names.join(", "))
 }
 
 /// Returns one line for each kind of these sorted objects, with at most `names_max` names.
@@ -72,7 +138,8 @@ fn by_kind<'a>(
     let ids = Vec::from_iter(ids);
     let mut lines = Vec::new();
     for same_kind in ids.chunk_by(|one, other| one.kind == other.kind) {
-        let names: Vec<_> = same_kind.iter().take(names_max).map(|id| one_line(&id.name)).collect();
+        let names: Vec<_> =
+            same_kind.iter().take(names_max).map(|id| one_line(&id.path())).collect();
         let mut text = names.join(", ");
         if same_kind.len() > names_max {
             text += &format!(" and {} more", same_kind.len() - names_max);
@@ -82,7 +149,7 @@ fn by_kind<'a>(
     lines
 }
 
-fn claims(undeletion: &Undeletion, namespace: &str, now: i64) -> Vec<String> {
+fn claims(undeletion: &Undeletion, now: i64) -> Vec<String> {
     let mut lines = Vec::new();
     for (name, plan) in &undeletion.claims {
         let text = match plan {
@@ -91,44 +158,27 @@ fn claims(undeletion: &Undeletion, namespace: &str, now: i64) -> Vec<String> {
                 format!("the files of its volume {name}, which Kubernetes has not deleted")
             }
             ClaimPlan::Volume { name, .. } => format!("its retained volume {name}"),
+            ClaimPlan::Unbound => "none, because it had no volume".to_owned(),
             ClaimPlan::Empty { has_other_data: false } => {
                 "EMPTY, because it has neither a retained volume nor a copy".to_owned()
             }
-            ClaimPlan::Empty { has_other_data: true } => format!(
-                "EMPTY, because this backup names no volume of it that has left files or a \
-                 consistent copy; `k3s-server volume list {namespace}/{name}` shows its other \
-                 data, which `k3s-server volume restore --namespace {namespace} --restart` can \
-                 restore afterwards"
-            ),
+            ClaimPlan::Empty { has_other_data: true } => {
+                "EMPTY, because its volume has left neither files nor a consistent copy".to_owned()
+            }
         };
         lines.push(hanging("  ", &format!("{name}: {text}")));
-    }
-    lines.extend(recreated(&undeletion.recreated_claims, namespace));
-
-    if !lines.is_empty() {
-        lines.insert(0, "\nData of the claims:".to_owned());
     }
     lines
 }
 
-/// Returns a line for each existing claim that was created again without its earlier data.
-pub fn recreated(claims: &BTreeSet<String>, namespace: &str) -> Vec<String> {
-    let line = |name: &String| {
-        let text = format!(
-            "The claim {name} stays as it is, although it was created again without its earlier \
-             data; `k3s-server volume restore --namespace {namespace} --restart` restores that."
-        );
-        hanging("  ", &text)
-    };
-    claims.iter().map(line).collect()
+fn describe_data(data: &Candidate, now: i64) -> String {
+    let time = data.generation().map_or(data.time, |generation| generation.time);
+    format!("{data}, {} old", age(time, now))
 }
 
 fn describe_copy(volume: &str, copy: &CopyPlan, now: i64) -> String {
     let mut text = match &copy.data {
-        MissingData::Newest(data) => {
-            let time = data.generation().map_or(data.time, |generation| generation.time);
-            format!("{data}, {} old", age(time, now))
-        }
+        MissingData::Newest(data) => describe_data(data, now),
         MissingData::Undecided(cause) | MissingData::Unreachable(cause) => {
             format!("a copy that you will be asked to choose, because {}", one_line(cause))
         }
@@ -143,6 +193,117 @@ fn describe_copy(volume: &str, copy: &CopyPlan, now: i64) -> String {
     text
 }
 
+fn replaced(undeletion: &Undeletion, now: i64) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (id, difference) in undeletion.replaced() {
+        let text = if let Difference::Claim(RecreatedClaim {
+            data: EarlierData::Available(data),
+            ..
+        }) = difference
+        {
+            format!("gets {}; its present directory is renamed and kept", describe_data(data, now))
+        } else {
+            "gets its earlier content; a new Secret keeps the present one".to_owned()
+        };
+        lines.push(hanging("  ", &format!("{} {text}", one_line(&id.to_string()))));
+    }
+    lines
+}
+
+/// Returns the end of a sentence about an object that stays different.
+pub(super) fn describe_difference(difference: &Difference) -> &'static str {
+    match difference {
+        Difference::Secret => "was created again with other content, and needs --replace",
+        Difference::SecretOfNewData => {
+            "was created again with other content, which the new data of its claims needs"
+        }
+        Difference::Claim(_) if difference.is_replaceable() => {
+            "was created again without its earlier data, and needs --replace"
+        }
+        Difference::Claim(_) => "was created again, and its earlier data has no copy",
+        Difference::Recreated { .. } => "was created again with other content",
+        Difference::Edited { .. } => "has changed since the backup",
+    }
+}
+
+fn different(undeletion: &Undeletion) -> Vec<String> {
+    let line = |(id, difference): (&ObjectId, &Difference)| {
+        hanging("  ", &format!("{} {}", one_line(&id.to_string()), describe_difference(difference)))
+    };
+    first_lines(undeletion.kept_differences().map(line).collect(), NAMES_MAX)
+}
+
+fn first_lines(mut lines: Vec<String>, lines_max: usize) -> Vec<String> {
+    if lines.len() > lines_max {
+        let more = lines.split_off(lines_max).len();
+        lines.push(format!("  and {more} more"));
+    }
+    lines
+}
+
+/// Returns a sentence for each object whose content is not available.
+pub(super) fn losses(undeletion: &Undeletion) -> Vec<String> {
+    let mut sentences = Vec::new();
+    for (key, record) in &undeletion.contents.unreadable {
+        let is_record = matches!(undeletion.source, Source::Records { .. });
+        let cause = if is_record && record.value.is_empty() {
+            "the records had no room for it, and no backup has it as it was"
+        } else {
+            "it is encrypted with a key that neither the API server's files nor the backups have"
+        };
+        sentences.push(format!("{} cannot come back, because {cause}", describe_key(key)));
+    }
+
+    if undeletion.is_incomplete() {
+        let cause = match undeletion.source {
+            Source::Records { .. } => "not all deleted objects could be recorded",
+            Source::Backup(_) => "the backup was made while the namespace was being deleted",
+        };
+        sentences.push(format!("more objects may be missing, because {cause}"));
+    }
+    sentences
+}
+
+/// Returns the sentence about custom resources in another namespace that went with their
+/// definition.
+pub(super) fn describe_dependent(group: &DeletionGroup) -> String {
+    let namespace = one_line(group.namespace());
+    format!(
+        "{namespace} has lost custom resources with their definitions: {}",
+        describe_group(group)
+    )
+}
+
+/// Returns the command that brings a group back.
+pub(super) fn selecting_command(group: &DeletionGroup) -> String {
+    let namespace = quoted(&one_line(group.namespace()));
+    format!("k3s-server undelete {namespace} --deletion {}", group.id())
+}
+
+fn not_coming_back(undeletion: &Undeletion) -> Vec<String> {
+    let mut sentences = losses(undeletion);
+    sentences.extend(undeletion.dependent_deletions.iter().map(describe_dependent));
+    for id in &undeletion.undefined {
+        let ObjectId { kind, group, .. } = id;
+        sentences.push(one_line(&format!(
+            "{id}: no CustomResourceDefinition defines {kind} of {group}"
+        )));
+    }
+    first_lines(sentences.iter().map(|sentence| hanging("  ", sentence)).collect(), NAMES_MAX)
+}
+
+fn addresses(undeletion: &Undeletion) -> Vec<String> {
+    let mut lines = Vec::new();
+    for id in undeletion.plan.missing.iter().filter(|id| id.group_and_kind() == ("", "Service")) {
+        let manifest = undeletion.contents.objects[id].manifest.as_ref();
+        let addresses = manifest.map(|it| it.load_balancer_addresses()).unwrap_or_default();
+        if !addresses.is_empty() {
+            lines.push(hanging("  ", &one_line(&format!("{id} had {}", addresses.join(", ")))));
+        }
+    }
+    lines
+}
+
 const fn reason(omission: Omission) -> &'static str {
     match omission {
         Omission::Regenerated => "because Kubernetes or their controllers make them again",
@@ -150,13 +311,13 @@ const fn reason(omission: Omission) -> &'static str {
         Omission::RunsOnce => "because they should not run twice",
         Omission::WasBeingDeleted => "because they were being deleted when the backup was made",
         Omission::IsBeingDeleted => "because they still exist, although they are being deleted",
-        Omission::PrunedRevision => "because Helm has later revisions of these releases",
+        Omission::OtherRevision => "because Helm uses other revisions of these releases",
         Omission::NodePassword => "because they would keep a new card from joining",
     }
 }
 
-fn left_out(undeletion: &Undeletion, namespace: &str) -> Vec<String> {
-    let plan = &undeletion.chosen.plan;
+fn left_out(undeletion: &Undeletion) -> Vec<String> {
+    let plan = &undeletion.plan;
     let mut lines = Vec::new();
     for (&omission, ids) in &plan.left_out {
         lines.push(format!("  {}:", reason(omission)));
@@ -166,48 +327,25 @@ fn left_out(undeletion: &Undeletion, namespace: &str) -> Vec<String> {
             lines.extend(by_kind("    ", ids, OTHER_NAMES_MAX));
         }
     }
-    if !plan.existing.is_empty() {
-        lines.push("  because they exist, and stay as they are:".to_owned());
-        lines.extend(by_kind("    ", &plan.existing, OTHER_NAMES_MAX));
-    }
-    if !lines.is_empty() {
-        lines.insert(0, "\nLeft out".to_owned());
-    }
 
-    let account = ObjectId::core("ServiceAccount", "default");
-    let regenerated = plan.left_out.get(&Omission::Regenerated);
-    if regenerated.is_some_and(|ids| ids.contains(&account))
-        && let KindFacts::PullSecrets(names) = &undeletion.chosen.contents.objects[&account].facts
-        && !names.is_empty()
-    {
-        let references: Vec<_> = names.iter().map(|name| json!({ "name": name })).collect();
-        let patch = quoted(&json!({ "imagePullSecrets": references }).to_string());
-        let text = format!(
-            "The new ServiceAccount default lacks its imagePullSecrets. Add them afterwards with \
-             `kubectl patch serviceaccount default --namespace {namespace} -p {patch}`, and delete \
-             the pods that cannot pull their images."
-        );
-        lines.push(format!("\n{}", hanging("", &text)));
+    let unchanged: Vec<_> =
+        plan.existing.iter().filter(|id| !undeletion.differences.contains_key(id)).collect();
+    if !unchanged.is_empty() {
+        lines.push("  because they exist, and stay as they are:".to_owned());
+        lines.extend(by_kind("    ", unchanged, OTHER_NAMES_MAX));
     }
     lines
 }
 
-fn other_backups(others: &OtherBackups, now: i64) -> Vec<String> {
-    let mut lines = Vec::new();
-    if !others.alternatives.is_empty() {
-        lines.push("\nOlder backups that have more, for --from:".to_owned());
-    }
-    for Alternative { backup, additional } in &others.alternatives {
-        lines.push(hanging("  ", &describe(backup, now)));
-        lines.extend(by_kind("    ", additional, OTHER_NAMES_MAX));
-    }
-    if others.uncompared > 0 {
-        lines.push(format!("\nStill older backups, which were not read: {}", others.uncompared));
-    }
+fn other_deletions(undeletion: &Undeletion, now: i64) -> Vec<String> {
+    let line = |group: &DeletionGroup| {
+        let text = format!("{}, {}", when(group.first().began_at, now), describe_group(group));
+        hanging(&format!("  --deletion {}: ", group.id()), &text)
+    };
+    let (apps, others): (Vec<_>, Vec<_>) =
+        undeletion.other_deletions.iter().partition(|it| it.is_app());
 
-    if !others.unreadable.is_empty() {
-        lines.push("\nBackups that cannot be read, and may have more or newer objects:".to_owned());
-    }
-    lines.extend(others.unreadable.iter().map(|cause| hanging("  ", &one_line(cause))));
+    let mut lines = first_lines(apps.into_iter().map(line).collect(), OTHER_APPS_MAX);
+    lines.extend(first_lines(others.into_iter().map(line).collect(), OTHER_DELETIONS_MAX));
     lines
 }

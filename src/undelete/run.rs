@@ -3,82 +3,176 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
+use std::time::Duration;
 
 use http::StatusCode;
 use k3s_server_base::fix_steps;
 use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
-use k3s_server_k3s::service::api_client::ApiError;
+use k3s_server_k3s::objects::metadata::ObjectType;
+use k3s_server_k3s::service::api_client::{ApiError, Collection, Detail};
 use k3s_server_volumes::operator::{Operator, ServerAccess};
 use k3s_server_volumes::records::DirectoryState;
 use k3s_server_volumes::restore::command::RestoreCommand;
 
-use super::backups::Backups;
+use super::backups::LazyBackups;
 use super::claims::{ClaimPlan, VolumeStep};
 use super::cluster::{Cluster, volume_type};
 use super::contents::{MANAGER, ObjectId};
+use super::custom::{Creation, CustomResources};
 use super::edits;
 use super::error::{Result, UndeleteError};
-use super::outcome::{self, Failure, Failures, print};
+use super::failures::{self, Failure, Failures, Refusal};
+use super::outcome::{self, print};
 use super::plan::{LiveObject, Stage};
+use super::pods::{self, poll};
 use super::preview::count;
-use super::search::Undeletion;
+use super::replace::Replacement;
+use super::undeletion::{Source, Undeletion};
 
-/// Does what the preview has promised, and reports the result. Fails unless all of it is there.
+/// The time for which the command waits until a claim is bound, until a new definition is served,
+/// and until a webhook responds whose pod is ready.
+const BIND_TIMEOUT: Duration = Duration::from_mins(1);
+const DEFINITION_TIMEOUT: Duration = Duration::from_mins(1);
+const WEBHOOK_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// Does what the preview has promised, and reports the result. Fails unless the app is as it was.
 pub fn run(
     undeletion: &Undeletion,
-    backups: &Backups,
+    backups: &LazyBackups<'_>,
     cluster: &mut Cluster,
     out: &mut dyn Write,
 ) -> Result<()> {
-    let mut run = Run { undeletion, backups, cluster, out, failures: Failures::new() };
-    if let Err(UndeleteError { text, fix }) = run.create_all() {
+    let deleted =
+        Vec::from_iter(undeletion.plan.deleted(&undeletion.contents, &cluster.live).cloned());
+    let mut run = Run {
+        undeletion,
+        backups,
+        cluster,
+        out,
+        to_create: undeletion.plan.missing.iter().collect(),
+        to_finish: undeletion.plan.unfinished.iter().cloned().collect(),
+        custom_resources: CustomResources::default(),
+        failures: Failures::new(),
+    };
+
+    if let Err(UndeleteError { text, fix }) = run.bring_back(&deleted) {
         let cause = fix.unwrap_or_else(|| "remove the cause above".to_owned());
-        let finish = "the command then continues where it has stopped, when you run it again";
-        let steps = fix_steps::steps(&cause).into_iter().chain([finish]);
+        let finish = format!("continue where the command has stopped: `{}`", undeletion.command());
+        let steps = fix_steps::steps(&cause).into_iter().chain([&*finish]);
         return Err(UndeleteError::new(text).fix(fix_steps::numbered(steps)));
     }
-    outcome::report(&undeletion.chosen, run.cluster, run.failures, run.out)
+    outcome::report(undeletion, &deleted, run.cluster, run.failures, run.out)
 }
 
-struct Run<'a> {
+struct Run<'a, 'b> {
     undeletion: &'a Undeletion,
-    backups: &'a Backups,
+    backups: &'a LazyBackups<'b>,
     cluster: &'a mut Cluster,
     out: &'a mut dyn Write,
+    /// The objects that do not exist yet.
+    to_create: BTreeSet<&'a ObjectId>,
+    /// The objects that exist, but lack their owners or field managers.
+    to_finish: BTreeSet<ObjectId>,
+    custom_resources: CustomResources,
     failures: Failures,
 }
 
-impl Run<'_> {
-    fn create_all(&mut self) -> Result<()> {
-        let chosen = &self.undeletion.chosen;
-        for stage in Stage::ALL {
-            let mut ids: Vec<_> =
-                chosen.plan.missing.iter().filter(|id| Stage::of(id) == stage).collect();
-            ids.retain(|id| self.may_create(id));
-            if stage == Stage::Claims {
-                self.prepare_volumes()?;
-                ids.retain(|id| !self.failures.contains_key(id));
-            }
-            if ids.is_empty() {
-                continue;
-            }
-
-            print(self.out, &format!("Creating {}: {}", stage_name(stage), count(ids.len())));
-            self.each_manifest(&ids, Self::create)?;
-            if stage == Stage::Claims {
-                self.wait_for_claims(&ids)?;
-            }
+impl Run<'_, '_> {
+    fn bring_back(&mut self, deleted: &[ObjectId]) -> Result<()> {
+        let Self { undeletion, backups, .. } = *self;
+        if !undeletion.has_changes() {
+            return Ok(());
+        }
+        if let Source::Records { group, .. } = &undeletion.source {
+            self.cluster.with_records(async |records| records.mark_undeleted(group).await)?;
         }
 
-        // Only now do all owners exist.
-        let created = chosen.plan.missing.iter().filter(|id| !self.failures.contains_key(id));
-        let owned = created.filter(|id| !chosen.contents.objects[id].owners.is_empty());
-        let ids: Vec<_> = owned.chain(&chosen.plan.unfinished).collect();
+        // No pod of an earlier claim may start before it has its earlier Secrets.
+        let mut replacement = Replacement::new(undeletion, backups);
+        replacement.replace_secrets(self.cluster, self.out)?;
+
+        for stage in Stage::ALL {
+            if stage == Stage::Claims {
+                replacement.replace_data(self.cluster, self.out)?;
+                self.prepare_volumes()?;
+            }
+            self.create_stage(stage)?;
+        }
+
+        self.failures.append(&mut replacement.restart_pods(self.cluster, self.out)?);
+        self.to_finish.extend(replacement.secrets().into_iter().cloned());
+        self.finish_all()?;
+        self.retry_after_webhooks(deleted)?;
+        self.failures.append(&mut replacement.verify(self.cluster)?);
+        Ok(())
+    }
+
+    fn create_stage(&mut self, stage: Stage) -> Result<()> {
+        let mut ids: Vec<_> =
+            self.to_create.iter().copied().filter(|id| Stage::of(id) == stage).collect();
+        ids.retain(|id| !self.failures.contains_key(id) && self.may_create(id));
+        if ids.is_empty() {
+            return Ok(());
+        }
+
+        print(self.out, &format!("Creating {}: {}", stage_name(stage), count(ids.len())));
+        self.each_manifest(&ids, Self::create)?;
+        if stage == Stage::Claims {
+            self.wait_for_claims(&ids)?;
+        } else if stage == Stage::Definitions && self.failures.is_empty() {
+            self.wait_for_definitions()?;
+        }
+        Ok(())
+    }
+
+    /// Gives the objects their owners, now that those exist.
+    fn finish_all(&mut self) -> Result<()> {
+        let to_finish = self.to_finish.clone();
+        let ids: Vec<_> = to_finish.iter().filter(|id| !self.failures.contains_key(id)).collect();
         if !ids.is_empty() {
             print(self.out, &format!("Restoring owners and field managers: {}", count(ids.len())));
         }
         self.each_manifest(&ids, Self::finish)
+    }
+
+    /// Sends again what a webhook may have failed that runs in the app's own pods.
+    fn retry_after_webhooks(&mut self, deleted: &[ObjectId]) -> Result<()> {
+        if !self.failures.values().any(Failure::may_be_temporary) {
+            return Ok(());
+        }
+        print(self.out, "Waiting for the pods, because a webhook may need them");
+        let exists = |id: &&ObjectId| id.runs_pods() && !self.to_create.contains(id);
+        let workloads: Vec<_> = deleted.iter().filter(exists).collect();
+        pods::wait_for_workloads(self.cluster, &self.undeletion.contents, &workloads)?;
+
+        poll(WEBHOOK_TIMEOUT, || {
+            // A claim fails for good if its volume could not be prepared.
+            self.failures.retain(|id, failure| {
+                id.is_claim() || !(failure.may_be_temporary() || failure.is_consequence())
+            });
+            Stage::ALL.into_iter().try_for_each(|stage| self.create_stage(stage))?;
+            self.finish_all()?;
+            Ok(!self.failures.iter().any(|(id, it)| it.may_be_temporary() && !id.is_claim()))
+        })?;
+        Ok(())
+    }
+
+    fn wait_for_definitions(&mut self) -> Result<()> {
+        let Undeletion { contents, undefined, .. } = self.undeletion;
+        let ids = self.to_create.iter().filter(|id| !undefined.contains(id));
+        let types: BTreeSet<_> = ids.map(|id| &contents.objects[id].object_type).collect();
+
+        poll(DEFINITION_TIMEOUT, || {
+            self.cluster.forget_undefined_types();
+            for object_type in &types {
+                if self.cluster.discover(object_type, None)?.is_none() {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        })?;
+        Ok(())
     }
 
     fn each_manifest(
@@ -87,16 +181,16 @@ impl Run<'_> {
         action: fn(&mut Self, &ObjectId, Manifest) -> Result<()>,
     ) -> Result<()> {
         let Self { backups, undeletion, .. } = *self;
-        let chosen = &undeletion.chosen;
-        backups.each_manifest(&chosen.backup, &chosen.contents, ids, &mut |id, manifest| {
+        let Undeletion { source, contents, .. } = undeletion;
+        backups.each_manifest(source.backup(), contents, ids, &mut |id, manifest| {
             action(self, id, manifest)
         })
     }
 
     /// Returns whether everything exists that an object has to wait for, and notes it otherwise.
     fn may_create(&mut self, id: &ObjectId) -> bool {
-        let contents = &self.undeletion.chosen.contents;
-        let Some(needed) = outcome::awaited(contents, &self.failures, id).cloned() else {
+        let contents = &self.undeletion.contents;
+        let Some(needed) = failures::awaited(contents, &self.failures, id).cloned() else {
             return true;
         };
         self.failures.insert(id.clone(), Failure::WaitsFor(needed));
@@ -110,8 +204,8 @@ impl Run<'_> {
         result: std::result::Result<(), ApiError>,
     ) -> Result<()> {
         match result {
-            Err(ApiError::Refused { message, .. }) => {
-                self.failures.insert(id.clone(), Failure::Refused(message));
+            Err(ApiError::Refused { status, message: reason, .. }) => {
+                self.failures.insert(id.clone(), Failure::Refused(Refusal { status, reason }));
                 Ok(())
             }
             other => Ok(other?),
@@ -121,26 +215,67 @@ impl Run<'_> {
     fn create(&mut self, id: &ObjectId, mut manifest: Manifest) -> Result<()> {
         let claim = if id.is_claim() { self.undeletion.claims.get(&id.name) } else { None };
         edits::prepare(&mut manifest, claim);
-        let collection = self.cluster.collection(&manifest.object_type)?;
+        let Some(collection) = self.cluster.discover_for(&manifest.object_type, id)? else {
+            self.failures.insert(id.clone(), Failure::Undefined);
+            return Ok(());
+        };
 
+        let object = &self.undeletion.contents.objects[id];
+        let creation = if object.definition().is_some() {
+            self.custom_resources.create(self.cluster, &collection, object, &mut manifest)?
+        } else {
+            self.create_built_in(id, &collection, &mut manifest)
+        };
+
+        let uid = match creation {
+            Creation::Created { uid } => uid,
+            Creation::Failed(failure) => {
+                self.failures.insert(id.clone(), failure);
+                return Ok(());
+            }
+            Creation::Refused(error) => match self.cluster.find(&manifest.object_type, id)? {
+                // Kubernetes makes this account as soon as the namespace exists.
+                Some(found) if id.is_default_account() => {
+                    let settings = manifest.account_settings().unwrap_or_default();
+                    self.cluster.api.patch_as(&collection, &id.name, MANAGER, &settings)?;
+                    found.uid
+                }
+                Some(_) if error.has_status(StatusCode::CONFLICT) => {
+                    self.failures.insert(id.clone(), Failure::Appeared);
+                    return Ok(());
+                }
+                Some(_) | None => return self.note_refusal(id, Err(error)),
+            },
+        };
+
+        self.cluster.live.insert(id.clone(), LiveObject { uid, ..LiveObject::default() });
+        self.to_create.remove(id);
+        self.to_finish.insert(id.clone());
+        if manifest.metadata.owners.is_empty() {
+            self.finish(id, manifest)?;
+        }
+        Ok(())
+    }
+
+    /// Creates an object. A Service gives up the addresses and ports that others have taken.
+    fn create_built_in(
+        &mut self,
+        id: &ObjectId,
+        collection: &Collection,
+        manifest: &mut Manifest,
+    ) -> Creation {
         let mut given_up = BTreeSet::new();
         let uid = loop {
             let api = &self.cluster.api;
             let error =
-                match api.create(&collection, MANAGER, manifest.media_type(), manifest.body()) {
+                match api.create(collection, MANAGER, manifest.media_type(), manifest.body()) {
                     Ok(uid) => break uid,
                     Err(error) => error,
                 };
-            if error.has_status(StatusCode::CONFLICT)
-                && self.cluster.find(&manifest.object_type, &id.name)?.is_some()
-            {
-                self.failures.insert(id.clone(), Failure::Appeared);
-                return Ok(());
-            }
 
-            let taken = edits::taken_allocations(&manifest, &error, &given_up);
+            let taken = edits::taken_allocations(manifest, &error, &given_up);
             if taken.is_empty() {
-                return self.note_refusal(id, Err(error));
+                return Creation::Refused(error);
             }
             taken.iter().for_each(|&allocation| manifest.give_up(allocation));
             given_up.extend(taken);
@@ -152,11 +287,7 @@ impl Run<'_> {
                 &format!("{id}: {} is taken, so it has a new one", describe(allocation)),
             );
         }
-        self.cluster.live.insert(id.clone(), LiveObject { uid, ..LiveObject::default() });
-        if manifest.metadata.owners.is_empty() {
-            self.finish(id, manifest)?;
-        }
-        Ok(())
+        Creation::Created { uid }
     }
 
     /// Gives an object that this command has created its field managers, and those of its owners
@@ -164,23 +295,38 @@ impl Run<'_> {
     fn finish(&mut self, id: &ObjectId, manifest: Manifest) -> Result<()> {
         let Some(object) = self.cluster.live.get(id).cloned() else { return Ok(()) };
         let mut references = Vec::new();
-        if !object.has_owners {
-            for owner in &manifest.metadata.owners {
-                let found = self.cluster.find(&owner.object_type, &owner.name)?;
-                let found = found.filter(|found| !found.is_being_deleted);
-                references.extend(found.map(|found| owner.reference(&found.uid)));
+        let lacking_owners = if object.has_owners { &[] } else { &manifest.metadata.owners[..] };
+        for owner in lacking_owners {
+            let owner_id = id.owner(owner);
+            if self.to_create.contains(&owner_id)
+                && self.failures.get(&owner_id) != Some(&Failure::Appeared)
+            {
+                self.failures.insert(id.clone(), Failure::LacksOwner(owner_id));
+                return Ok(());
+            }
+
+            let Some(owners) = self.cluster.discover_for(&owner.object_type, id)? else { continue };
+            let found = self.cluster.find(&owner.object_type, &owner_id)?;
+            if let Some(found) = found.filter(|found| !found.is_being_deleted) {
+                let mut reference = owner.reference(&found.uid);
+                // The garbage collector cannot look an owner up in a version that is not served.
+                reference["apiVersion"] = owners.api_version.into();
+                references.push(reference);
             }
         }
 
-        let collection = self.cluster.collection(&manifest.object_type)?;
+        let Some(collection) = self.cluster.discover_for(&manifest.object_type, id)? else {
+            return Ok(());
+        };
         let patch = edits::finishing_patch(&manifest, &object.uid, references);
         match self.cluster.api.patch(&collection, &id.name, &patch) {
-            Err(ApiError::Refused { message, .. }) => {
-                self.failures.insert(id.clone(), Failure::Unfinished(message));
-                Ok(())
+            Ok(()) => drop(self.to_finish.remove(id)),
+            Err(ApiError::Refused { status, message: reason, .. }) => {
+                self.failures.insert(id.clone(), Failure::Unfinished(Refusal { status, reason }));
             }
-            other => Ok(other?),
+            Err(error) => return Err(error.into()),
         }
+        Ok(())
     }
 
     /// Gives each missing claim a reserved volume that has its data.
@@ -190,7 +336,7 @@ impl Run<'_> {
         for (claim, plan) in &self.undeletion.claims {
             let ClaimPlan::Volume { name, step, copy } = plan else { continue };
             let id = ObjectId::core("PersistentVolumeClaim", claim);
-            if !self.failures.contains_key(&id) {
+            if !self.failures.contains_key(&id) && self.may_create(&id) {
                 self.reserve_volume(&id, name, step)?;
             }
             if let Some(copy) = copy
@@ -234,10 +380,11 @@ impl Run<'_> {
         let undeletion = self.undeletion;
         for (claim, plan) in &undeletion.claims {
             let ClaimPlan::Volume { name, .. } = plan else { continue };
-            let Some(manifest) = undeletion.chosen.contents.volumes.get(name) else { continue };
+            let Some(manifest) = undeletion.contents.volumes.get(name) else { continue };
             let id = ObjectId::core("PersistentVolumeClaim", claim);
             if !self.failures.contains_key(&id)
-                && let Some(found) = self.cluster.find(&volume_type(), name)?
+                && let Some(found) =
+                    self.cluster.find(&volume_type(), &ObjectId::core("PersistentVolume", name))?
                 && found.is_unfinished
             {
                 let volumes = self.cluster.collection(&volume_type())?;
@@ -255,7 +402,7 @@ impl Run<'_> {
         let access = ServerAccess { datastore: &self.cluster.datastore, out: &mut *self.out };
         if let Err(failure) = block_on(Operator::new(access).restore(command))? {
             let error = UndeleteError::from(failure);
-            if self.undeletion.chosen.plan.unfilled.is_empty() {
+            if self.undeletion.plan.unfilled.is_empty() {
                 return Err(error);
             }
             // A pod may have started on a claim that another client has created.
@@ -284,24 +431,32 @@ impl Run<'_> {
         for &id in ids {
             // A new volume is made only for a pod.
             let has_volume = matches!(self.undeletion.claims[&id.name], ClaimPlan::Volume { .. });
-            if has_volume
-                && !self.failures.contains_key(id)
-                && !outcome::becomes_bound(self.cluster, id)?
-            {
+            if has_volume && !self.failures.contains_key(id) && !self.becomes_bound(id)? {
                 self.failures.insert(id.clone(), Failure::Unbound);
             }
         }
         Ok(())
+    }
+
+    /// Waits until a claim is bound, and returns whether it is.
+    fn becomes_bound(&mut self, claim: &ObjectId) -> Result<bool> {
+        let claims = ObjectType::new("v1", &claim.kind);
+        poll(BIND_TIMEOUT, || {
+            let found = self.cluster.get(&claims, claim, Detail::Whole)?;
+            Ok(found.is_some_and(|claim| claim["status"]["phase"] == "Bound"))
+        })
     }
 }
 
 const fn stage_name(stage: Stage) -> &'static str {
     match stage {
         Stage::Namespace => "the namespace",
+        Stage::Definitions => "CustomResourceDefinitions",
         Stage::Accounts => "service accounts",
         Stage::Settings => "Secrets, Services and settings",
         Stage::Claims => "claims",
         Stage::Workloads => "workloads and custom resources",
+        Stage::Extensions => "webhooks, APIServices and HelmCharts",
         Stage::Quotas => "quotas",
     }
 }

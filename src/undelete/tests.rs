@@ -7,16 +7,18 @@ use http::StatusCode;
 use k3s_server_k3s::objects::encryption::SecretKeys;
 use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
 use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim, Pod, SecretObject};
-use k3s_server_k3s::objects::{Object as _, stored};
+use k3s_server_k3s::objects::{Object as _, registry, stored};
 use k3s_server_k3s::service::api_client::ApiError;
+use k3s_server_volumes::restore::deleted::EarlierData;
 use k3s_server_volumes::state::VolumeClusterState;
 use serde_json::{Value as Json, json};
 
 use super::claims::{ClaimPlan, LiveVolume, MissingClaim, VolumeStep};
-use super::contents::{BackupContents, KEPT_BYTES_MAX, ObjectId, Position, Scope};
-use super::outcome::{self, Failure, Failures};
+use super::contents::{Contents, KEPT_BYTES_MAX, ObjectId, Position, Scope};
+use super::differences::{self, Difference, Differences, RecreatedClaim};
+use super::failures::{self, Failure, Failures, Refusal};
 use super::plan::{LiveObject, LiveObjects, ObjectPlan, Stage};
-use super::{edits, search};
+use super::{choice, edits, pods};
 
 /// A LoadBalancer with the address 10.43.0.80, and the node ports 30080, 30443 and 30090.
 const SERVICE: &[u8] = include_bytes!("stored/service.pb");
@@ -69,16 +71,31 @@ fn id(description: &str) -> ObjectId {
     ObjectId::new(&manifest.object_type, &manifest.metadata.name)
 }
 
-fn put(contents: &mut BackupContents, scope: &Scope, key: &str, value: Option<&[u8]>) {
+fn put(contents: &mut Contents, scope: &Scope, key: &str, value: Option<&[u8]>) {
     contents.apply(scope, &SecretKeys::default(), Position::default(), key.as_bytes(), value);
 }
 
-fn backup(scope: &Scope, objects: &[Json]) -> BackupContents {
-    let mut contents = BackupContents::default();
-    for (number, object) in objects.iter().enumerate() {
-        let key = format!("/registry/things/shop/{number}");
+fn backup(scope: &Scope, objects: &[Json]) -> Contents {
+    let mut contents = Contents::default();
+    for object in objects {
+        let Manifest { object_type, metadata, .. } = Manifest::of_json(object).unwrap();
+        let resource = match object_type.group_and_kind() {
+            (_, "Service") => "services/specs".to_owned(),
+            (_, "Endpoints") => "services/endpoints".to_owned(),
+            (_, "PriorityClass") => "priorityclasses".to_owned(),
+            (group, kind)
+                if group.ends_with(".invalid")
+                    || group.ends_with(".cattle.io")
+                    || kind.starts_with("Custom") =>
+            {
+                format!("{group}/{}s", kind.to_lowercase())
+            }
+            (_, kind) => format!("{}s", kind.to_lowercase()),
+        };
+        let key = registry::key(&resource, &metadata.namespace, &metadata.name);
         put(&mut contents, scope, &key, Some(object.to_string().as_bytes()));
     }
+    contents.end_backup();
     contents
 }
 
@@ -93,7 +110,7 @@ fn has(manifest: &Manifest, bytes: &[u8]) -> bool {
 #[test]
 fn backup_has_the_last_state_of_the_namespace_and_nothing_of_others() {
     let scope = scope("");
-    let mut contents = BackupContents::default();
+    let mut contents = Contents::default();
     let secret = |name: &str| plain(&format!("v1 Secret {name}")).to_string().into_bytes();
     let cluster_scoped = br#"{"apiVersion":"a.b/v1","kind":"Shop","metadata":{"name":"x"}}"#;
     for (key, value) in [
@@ -111,7 +128,7 @@ fn backup_has_the_last_state_of_the_namespace_and_nothing_of_others() {
     }
 
     assert_eq!(names(contents.objects.keys()), ["kept", "web"]);
-    assert_eq!(Vec::from_iter(&contents.unreadable), ["/registry/secrets/shop/locked"]);
+    assert_eq!(Vec::from_iter(contents.unreadable.keys()), ["/registry/secrets/shop/locked"]);
     assert!(contents.volumes.is_empty());
 }
 
@@ -133,7 +150,7 @@ fn content_in_memory_is_bounded() {
 #[test]
 fn secrets_open_with_the_keys_of_their_own_time() {
     let password = |keys: &SecretKeys, value| {
-        keys.read(value).map(|it| it.decode::<SecretObject>().unwrap().data["password"].clone())
+        keys.read("", value).map(|it| it.decode::<SecretObject>().unwrap().data["password"].clone())
     };
     let mut rotated = SecretKeys::default();
     rotated.add_config(ROTATED_KEYS);
@@ -157,6 +174,8 @@ fn plan_leaves_out_what_controllers_make_and_keeps_what_they_cannot() {
     let operator = "db.invalid/v1 Cluster db";
     let mut service = plain("v1 Service web");
     service["spec"] = json!({ "selector": { "app": "web" } });
+    let mut helper = plain("v1 Pod helper");
+    helper["spec"] = json!({ "restartPolicy": "Never" });
     let objects = [
         plain(operator),
         controlled("v1 Secret generated", operator),
@@ -165,6 +184,8 @@ fn plan_leaves_out_what_controllers_make_and_keeps_what_they_cannot() {
         controlled("v1 PersistentVolumeClaim ephemeral", "v1 Pod web-1"),
         controlled("v1 Pod web-1", "apps/v1 ReplicaSet web"),
         plain("v1 Pod bare"),
+        plain("helm.cattle.io/v1 HelmChart shop"),
+        helper,
         service,
         plain("v1 Endpoints web"),
         plain("v1 Service printer"),
@@ -185,7 +206,7 @@ fn plan_leaves_out_what_controllers_make_and_keeps_what_they_cannot() {
 
     let mut lines = Vec::new();
     let list = |ids: Vec<&ObjectId>| Vec::from_iter(ids.iter().map(|id| id.to_string())).join(", ");
-    for stage in &Stage::ALL[1..] {
+    for stage in &Stage::ALL[2..] {
         let ids = plan.missing.iter().filter(|id| Stage::of(id) == *stage);
         lines.push(format!("{stage:?}: {}", list(ids.collect())));
     }
@@ -197,10 +218,11 @@ fn plan_leaves_out_what_controllers_make_and_keeps_what_they_cannot() {
         Settings: Endpoints printer, Ingress web, Secret generated, Service printer, Service web
         Claims: PersistentVolumeClaim owned
         Workloads: Cluster db, CronJob nightly, Pod bare
+        Extensions: HelmChart shop
         Quotas: ResourceQuota limits
         left out, Regenerated: ConfigMap kube-root-ca.crt, Endpoints web, Lease leader, PersistentVolumeClaim ephemeral, Pod web-1, ServiceAccount default, StatefulSet of-operator
         left out, Event: Event started
-        left out, RunsOnce: Job migrate
+        left out, RunsOnce: Job migrate, Pod helper
         left out, WasBeingDeleted: ConfigMap leaving
         left out, NodePassword: Secret pi-9.node-password.k3s"#]]
     .assert_eq(&lines.join("\n"));
@@ -226,7 +248,7 @@ fn existing_object_is_touched_only_if_an_interrupted_command_has_created_it() {
 
     let plan = ObjectPlan::new(&backup(&scope(""), &objects), &scope(""), &live);
 
-    assert!(plan.missing.is_empty() && plan.has_app());
+    assert!(plan.missing.is_empty() && plan.has_work());
     assert_eq!(names(&plan.unfinished), ["interrupted"]);
     assert_eq!(names(&plan.existing), ["existing", "saved-meanwhile"]);
     assert_eq!(names(plan.terminating_claims()), ["terminating"]);
@@ -235,11 +257,11 @@ fn existing_object_is_touched_only_if_an_interrupted_command_has_created_it() {
 #[test]
 fn revision_that_helm_has_pruned_stays_away_but_an_interrupted_history_is_completed() {
     let revision = |name: &str| format!("v1 Secret sh.helm.release.v1.{name}");
-    let in_backup = ["shop.v1", "shop.v2", "wiki.v9"].map(|name| plain(&revision(name)));
+    let revisions = ["shop.v1", "shop.v2", "wiki.v9"].map(|name| plain(&revision(name)));
     let live = ["shop.v2", "shop.very.v7", "wiki.v10"];
     let live = live.map(|name| (id(&revision(name)), LiveObject::default())).into();
 
-    let plan = ObjectPlan::new(&backup(&scope(""), &in_backup), &scope(""), &live);
+    let plan = ObjectPlan::new(&backup(&scope(""), &revisions), &scope(""), &live);
 
     assert_eq!(names(&plan.missing), ["sh.helm.release.v1.shop.v1"]);
 }
@@ -286,8 +308,11 @@ fn workloads_wait_for_every_claim_and_an_owner_for_its_secret() {
         [controlled("v1 Secret generated", operator), plain("v1 PersistentVolumeClaim data")];
     let contents = backup(&scope(""), &objects);
     let waits = |failed: &str, next: &str| {
-        let failures = Failures::from([(id(failed), Failure::Refused(String::new()))]);
-        outcome::awaited(&contents, &failures, &id(next)).is_some()
+        let failures = Failures::from([(
+            id(failed),
+            Failure::Refused(Refusal { status: StatusCode::FORBIDDEN, reason: String::new() }),
+        )]);
+        failures::awaited(&contents, &failures, &id(next)).is_some()
     };
 
     assert!(waits("v1 PersistentVolumeClaim data", "apps/v1 StatefulSet web"));
@@ -297,7 +322,7 @@ fn workloads_wait_for_every_claim_and_an_owner_for_its_secret() {
     assert!(!waits("v1 Secret generated", "apps/v1 StatefulSet web"));
 
     let appeared = Failures::from([(id("v1 PersistentVolumeClaim data"), Failure::Appeared)]);
-    assert!(outcome::awaited(&contents, &appeared, &id(operator)).is_some());
+    assert!(failures::awaited(&contents, &appeared, &id(operator)).is_some());
 }
 
 fn prepared(mut manifest: Manifest, claim: Option<&ClaimPlan>) -> Manifest {
@@ -307,7 +332,7 @@ fn prepared(mut manifest: Manifest, claim: Option<&ClaimPlan>) -> Manifest {
 
 #[test]
 fn secret_is_created_without_its_owner_and_then_gets_the_new_one_and_its_managers() {
-    let stored = keys_of_backup().read(AESCBC_SECRET).unwrap();
+    let stored = keys_of_backup().read("", AESCBC_SECRET).unwrap();
     let created = prepared(stored.clone(), None);
     assert!(created.metadata.owners.is_empty() && has(&created, b"opensesame"));
 
@@ -326,7 +351,7 @@ fn secret_is_created_without_its_owner_and_then_gets_the_new_one_and_its_manager
 
 #[test]
 fn token_of_an_account_and_the_node_of_a_pod_are_not_kept() {
-    let token = keys_of_backup().read(TOKEN).unwrap();
+    let token = keys_of_backup().read("", TOKEN).unwrap();
     assert!(token.decode::<SecretObject>().unwrap().data.contains_key("token"));
     let token = prepared(token, None);
     assert!(token.decode::<SecretObject>().unwrap().data.is_empty());
@@ -338,7 +363,8 @@ fn token_of_an_account_and_the_node_of_a_pod_are_not_kept() {
     assert_eq!(Pod::read(stored::POD).unwrap().spec.node_name, "pi-2");
     let pod = prepared(Manifest::read(stored::POD).unwrap(), None);
     assert_eq!(pod.decode::<Pod>().unwrap().spec.node_name, "");
-    assert_eq!(Manifest::read(ACCOUNT).unwrap().image_pull_secrets(), ["registry"]);
+    let settings = Manifest::read(ACCOUNT).unwrap().account_settings().unwrap();
+    assert_eq!(settings["imagePullSecrets"], json!([{ "name": "registry" }]));
 }
 
 #[test]
@@ -386,9 +412,13 @@ fn service_gives_up_only_what_is_taken_and_each_only_once() {
 }
 
 /// Returns the plan of the stored volume's claim, in a cluster without copies.
-fn claim_plan(in_backup: Option<&Manifest>, in_cluster: Option<LiveVolume>) -> Option<ClaimPlan> {
+fn claim_plan(
+    stored_volume: Option<&Manifest>,
+    in_cluster: Option<LiveVolume>,
+) -> Option<ClaimPlan> {
     let claim = "default/files-pi-2".to_owned();
-    let missing = MissingClaim { claim, volume: "files-pi-2".to_owned(), in_backup, in_cluster };
+    let missing =
+        MissingClaim { claim, volume: "files-pi-2".to_owned(), stored: stored_volume, in_cluster };
     missing.plan(&VolumeClusterState::default()).ok()
 }
 
@@ -451,31 +481,137 @@ fn workload_is_ready_only_when_its_controller_says_so() {
         ("DaemonSet", json!({ "status": { "observedGeneration": 1 } }), true),
         ("Pod", json!({ "status": { "phase": "Pending" } }), false),
     ] {
-        assert_eq!(outcome::is_ready(kind, &object), expected, "{kind} {object}");
+        assert_eq!(pods::is_ready(kind, &object), expected, "{kind} {object}");
     }
 }
 
 #[test]
 fn mistyped_namespace_gets_the_near_ones() {
     let names = ["default", "shop", "shops", "shop-staging", "wiki"].map(str::to_owned);
-    assert_eq!(search::similar_names("shpo", names.clone().into()), ["shop"]);
-    assert_eq!(search::similar_names("sho", names.into()), ["shop", "shop-staging", "shops"]);
+    assert_eq!(choice::similar_names("shpo", names.clone().into()), ["shop"]);
+    assert_eq!(choice::similar_names("sho", names.into()), ["shop", "shop-staging", "shops"]);
+}
+
+/// Returns an object outside the shop, which has no namespace if that is empty.
+fn outside(description: &str, namespace: &str, mut fields: Json) -> Json {
+    let Json::Object(mut object) = object(description, fields["metadata"].take()) else { panic!() };
+    object["metadata"]["namespace"] = namespace.into();
+    object.extend(fields.as_object().unwrap().clone().into_iter().filter(|it| !it.1.is_null()));
+    object.into()
 }
 
 #[test]
-fn backup_is_back_only_if_a_new_object_has_managers_from_before_it() {
-    let contents = backup(&scope(""), &[object("v1 Secret db", json!({ "uid": "old" }))]);
-    for (uid, managed_since, expected) in
-        [("new", 90, true), ("new", 110, false), ("old", 90, false)]
-    {
-        let found = LiveObject {
-            uid: uid.into(),
-            managed_since: Some(managed_since),
-            ..Default::default()
-        };
-        let live = LiveObjects::from([(id("v1 Secret db"), found)]);
-        let plan = ObjectPlan::new(&contents, &scope(""), &live);
-        assert_eq!(plan.is_back(&contents, &live, 100), expected, "{uid} {managed_since}");
+fn backup_also_has_what_belongs_to_the_namespace_elsewhere_and_what_that_needs() {
+    let rbac = |rest: &str| format!("rbac.authorization.k8s.io/v1 {rest}");
+    let release = |namespace: &str| json!({ "metadata": { "annotations": { "meta.helm.sh/release-namespace": namespace } } });
+    let binding = |namespace: &str| json!({ "subjects": [{ "namespace": namespace }], "roleRef": { "kind": "ClusterRole", "name": namespace } });
+    let definition =
+        |name: &str| format!("apiextensions.k8s.io/v1 CustomResourceDefinition {name}");
+    let mut web = plain("apps/v1 Deployment web");
+    web["spec"] = json!({ "template": { "spec": { "priorityClassName": "urgent" } } });
+
+    let objects = [
+        web,
+        plain("db.invalid/v1 Cluster db"),
+        outside(&definition("clusters.db.invalid"), "", json!({})),
+        outside(&definition("others.db.invalid"), "", json!({})),
+        outside("scheduling.k8s.io/v1 PriorityClass urgent", "", json!({})),
+        outside(&rbac("ClusterRole of-chart"), "", release("shop")),
+        outside(&rbac("ClusterRole of-other-chart"), "", release("wiki")),
+        outside(&rbac("Role lock"), "kube-system", release("shop")),
+        outside(&rbac("ClusterRoleBinding plain"), "", binding("shop")),
+        outside(&rbac("ClusterRoleBinding other"), "", binding("wiki")),
+        outside(&rbac("ClusterRole shop"), "", json!({})),
+        outside(&rbac("ClusterRole wiki"), "", json!({})),
+        outside(
+            "helm.cattle.io/v1 HelmChart shop",
+            "kube-system",
+            json!({ "spec": { "targetNamespace": "shop" } }),
+        ),
+        outside(
+            "helm.cattle.io/v1 HelmChart wiki",
+            "kube-system",
+            json!({ "spec": { "targetNamespace": "wiki" } }),
+        ),
+    ];
+    let plan = ObjectPlan::new(&backup(&scope(""), &objects), &scope(""), &LiveObjects::new());
+
+    expect![[r#"
+        Cluster db
+        ClusterRole of-chart
+        ClusterRole shop
+        ClusterRoleBinding plain
+        CustomResourceDefinition clusters.db.invalid
+        Deployment web
+        HelmChart kube-system/shop
+        PriorityClass urgent
+        Role kube-system/lock"#]]
+    .assert_eq(&Vec::from_iter(plan.missing.iter().map(ObjectId::to_string)).join("\n"));
+}
+
+#[test]
+fn stored_workload_names_its_secret_and_its_claims() {
+    let set = Manifest::read(include_bytes!("stored/stateful-set.pb")).unwrap();
+    let expected =
+        ["/registry/persistentvolumeclaims/shop/data-shop-db-", "/registry/secrets/shop/shop-db"];
+    assert_eq!(Vec::from_iter(set.references()), expected);
+}
+
+#[test]
+fn content_differs_by_what_the_owner_has_specified_and_not_by_allocations() {
+    let service = Manifest::read(SERVICE).unwrap();
+    let mut reallocated = service.clone();
+    reallocated.give_up(Allocation::ClusterIp);
+    reallocated.give_up(Allocation::NodePort(1));
+    assert!(service != reallocated && differences::is_as_stored(&service, &reallocated));
+
+    let secret = keys_of_backup().read("", AESCBC_SECRET).unwrap();
+    let mut body = secret.body().to_vec();
+    let at = body.windows(10).position(|window| window == b"opensesame").unwrap();
+    body[at] = b'O';
+    assert!(!differences::is_as_stored(&secret, &Manifest::read(&body).unwrap()));
+    assert!(differences::is_as_stored(&secret, &prepared(secret.clone(), None)));
+}
+
+#[test]
+fn secret_is_not_replaced_if_all_its_data_stays_new() {
+    let workload = |name: &str, secrets: &[&str]| {
+        let mut volumes = vec![json!({ "persistentVolumeClaim": { "claimName": name } })];
+        volumes.extend(secrets.iter().map(|it| json!({ "secret": { "secretName": it } })));
+        let mut deployment = plain(&format!("apps/v1 Deployment {name}"));
+        deployment["spec"] = json!({ "template": { "spec": { "volumes": volumes } } });
+        deployment
+    };
+    let objects = [
+        workload("web", &["shared", "of-web"]),
+        workload("db", &["shared"]),
+        plain("v1 PersistentVolumeClaim web"),
+        plain("v1 Secret shared"),
+        plain("v1 Secret of-web"),
+    ];
+    let lost = RecreatedClaim {
+        volume: "new".into(),
+        earlier_volume: "old".into(),
+        data: EarlierData::Gone,
+    };
+    let mut found = Differences::from([
+        (id("v1 PersistentVolumeClaim web"), Difference::Claim(lost)),
+        (id("v1 Secret shared"), Difference::Secret),
+        (id("v1 Secret of-web"), Difference::Secret),
+    ]);
+
+    differences::protect_new_data(&mut found, &backup(&scope(""), &objects));
+
+    assert_eq!(found[&id("v1 Secret shared")], Difference::Secret);
+    assert_eq!(found[&id("v1 Secret of-web")], Difference::SecretOfNewData);
+}
+
+#[test]
+fn event_explains_only_a_workload_without_pods() {
+    let events = [("set".to_owned(), "no PriorityClass".to_owned())].into();
+    for (replicas, expected) in [(0, Some("no PriorityClass")), (1, None)] {
+        let set = json!({ "metadata": { "uid": "set" }, "status": { "replicas": replicas } });
+        assert_eq!(pods::refusal(&set, &events).as_deref(), expected);
     }
 }
 
@@ -484,7 +620,7 @@ fn existing_claim_gets_its_data_if_an_interrupted_command_has_created_its_volume
     let scope = Scope { namespace: "default".to_owned(), ..Scope::default() };
     let volume = Manifest::read(stored::VOLUME).unwrap().metadata.name;
     let claim = Manifest::read(stored::CLAIM).unwrap().metadata.name;
-    let mut contents = BackupContents::default();
+    let mut contents = Contents::default();
     put(
         &mut contents,
         &scope,
@@ -503,7 +639,7 @@ fn existing_claim_gets_its_data_if_an_interrupted_command_has_created_its_volume
             ),
         ]);
         let plan = ObjectPlan::new(&contents, &scope, &live);
-        assert_eq!(plan.has_app(), is_unfinished);
+        assert_eq!(plan.has_work(), is_unfinished);
         assert!(plan.missing.is_empty() && plan.unfinished.is_empty());
     }
 }

@@ -26,6 +26,10 @@ pub const CARD_PREFIX: &str = "/k3s-server/volume-cards/";
 /// The prefix of the keys with the time at which a command last renewed its hold on a volume.
 pub const HOLD_PREFIX: &str = "/k3s-server/volume-holds/";
 
+/// The prefix of the keys that name, for each volume, the recorded deletion that has the Secrets of
+/// its app. The value is the number for `undelete --deletion`.
+pub const DELETION_PREFIX: &str = "/k3s-server/volume-deletions/";
+
 /// The `expires_at` of copies that a survey found without a volume, which is in the year 9999.
 pub const FOUND_WITHOUT_VOLUME: i64 = 253_400_000_000;
 

@@ -13,8 +13,9 @@ use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::pods::ClaimUser;
 use crate::protocol::{CopyOptions, store_address};
 use crate::records::{
-    BackupPolicy, BackupTarget, BoardSurvey, CARD_PREFIX, CardUsage, CrowdedTargets, HOLD_PREFIX,
-    RECORD_PREFIX, Repository, SURVEY_PREFIX, SurveyRequest, VolumeDirectory, VolumeRecord,
+    BackupPolicy, BackupTarget, BoardSurvey, CARD_PREFIX, CardUsage, CrowdedTargets,
+    DELETION_PREFIX, HOLD_PREFIX, RECORD_PREFIX, Repository, SURVEY_PREFIX, SurveyRequest,
+    VolumeDirectory, VolumeRecord,
 };
 use crate::repository_names;
 use crate::secrets::{ClusterKey, Keyring, PendingChange, SealedKeyring, StoreFacts};
@@ -227,6 +228,8 @@ pub struct VolumeClusterState {
     pub crowded_revision: i64,
     /// The time at which the hold on each volume was last renewed.
     pub holds: BTreeMap<String, i64>,
+    /// The recorded deletion that has the Secrets of each deleted claim's volume.
+    pub deletions: BTreeMap<String, i64>,
     /// The pods and their templates, after [`Self::read_pods`].
     pub users: Vec<ClaimUser>,
     /// The keys of the pods that cannot be decoded.
@@ -278,6 +281,9 @@ impl VolumeClusterState {
             self.cards.insert(name.to_owned(), serde_json::from_slice(value).unwrap_or_default());
         } else if let Some(name) = key.strip_prefix(HOLD_PREFIX) {
             self.holds.insert(name.to_owned(), serde_json::from_slice(value).unwrap_or_default());
+        } else if let Some(name) = key.strip_prefix(DELETION_PREFIX) {
+            let deletion = serde_json::from_slice(value).cannot(format!("read {key}"))?;
+            self.deletions.insert(name.to_owned(), deletion);
         } else if key.starts_with(NodeObject::PREFIX) {
             self.nodes.extend(NodeObject::read(value));
         } else if let Some(name) = key.strip_prefix(PersistentVolumeClaim::PREFIX) {

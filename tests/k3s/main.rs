@@ -95,7 +95,7 @@ fn missing_input(event: &Event, images: Option<&str>) -> Option<&'static str> {
     if event.name == "k3s-procedures" && variable("K3S_INSTALLER").is_none() {
         return Some("K3S_INSTALLER=FILE with K3s' install.sh");
     }
-    if event.name == "undelete" && variable("HELM").is_none() {
+    if event.name.starts_with("undelete") && variable("HELM").is_none() {
         return Some("HELM=FILE, or helm in PATH");
     }
     None

@@ -34,8 +34,20 @@ pub struct Kv {
 
 impl Kv {
     pub fn put(&self, key: &str, value: &str) -> Result<(), String> {
-        let request = pb::PutRequest { key: bytes(key), value: bytes(value), ..Default::default() };
+        self.put_bytes(key, value.as_bytes())
+    }
+
+    pub fn put_bytes(&self, key: &str, value: &[u8]) -> Result<(), String> {
+        let value = Bytes::copy_from_slice(value);
+        let request = pb::PutRequest { key: bytes(key), value, ..Default::default() };
         self.send(1, async |channel| KvClient::new(channel).put(request.clone()).await).map(drop)
+    }
+
+    /// Deletes a key, and returns the revision after that. Repeating it does no harm.
+    pub fn delete(&self, key: &str) -> Result<i64, String> {
+        let request = pb::DeleteRangeRequest { key: bytes(key), ..Default::default() };
+        let delete = async |channel| KvClient::new(channel).delete_range(request.clone()).await;
+        Ok(self.send(READ_ATTEMPTS, delete)?.header.map_or(0, |header| header.revision))
     }
 
     /// Reads a key linearizably. Returns its trimmed value, or an empty string if it is missing.

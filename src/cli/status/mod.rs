@@ -23,6 +23,8 @@ use super::call::CommandContext;
 use super::failure::{CommandFailure, Exit};
 use super::member::{self, ClusterMembers};
 use super::options::{OutputFormat, TableOrJson, TargetFlags};
+use crate::undelete::listing;
+use crate::undelete::records::client::DeletionIndex;
 use k3s_server_appliance::boards::{self, silence};
 use k3s_server_appliance::conditions::formatting::size;
 use k3s_server_appliance::conditions::{self, HealthOverview, OwnBackups};
@@ -65,6 +67,8 @@ struct Page {
     overview: Option<HealthOverview>,
     /// The volumes that exist on only one board.
     volumes: Vec<LocalVolume>,
+    /// The recorded deletions, if a deleted volume has left copies.
+    deletions: DeletionIndex,
     /// The backups on this server, or `None` if they were not listed.
     own_backups: Option<OwnBackups>,
     /// Whether there is a configuration file.
@@ -271,13 +275,17 @@ impl Page {
             (Err(_), _) => None,
         };
 
+        let overview = reports.filter(|all| !all.is_empty()).map(|all| HealthOverview::of(&all));
+        let known_volumes = overview.as_ref().map_or(&[][..], |overview| &overview.volumes);
+
         Self {
+            deletions: listing::deletions_to_offer(connection, known_volumes).await,
             own_backups,
             volumes: volumes.unwrap_or_default(),
             token_cost: if worker_of.is_some() { link::token_cost() } else { None },
             worker_of,
             server,
-            overview: reports.filter(|all| !all.is_empty()).map(|all| HealthOverview::of(&all)),
+            overview,
             configured: !config.files().is_empty(),
             report: PhaseReport::read(Path::new(run_dir::DAEMON)),
             unit,
@@ -323,9 +331,13 @@ impl Page {
                 write!(out, "{}", self.surroundings())?;
                 writeln!(out)?;
                 match (&self.overview, roll) {
-                    (Some(cluster), _) => {
-                        overview::print(cluster, roll.as_ref(), &self.volumes, out)?
-                    }
+                    (Some(cluster), _) => overview::print(
+                        cluster,
+                        roll.as_ref(),
+                        &self.volumes,
+                        &self.deletions,
+                        out,
+                    )?,
                     (None, Some(roll)) => member::print(roll, out)?,
                     (None, None) => writeln!(
                         out,

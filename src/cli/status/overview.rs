@@ -7,6 +7,8 @@ use serde_json::{Value as Json, json};
 
 use crate::cli::member::{self, ClusterMembers};
 use crate::cli::table;
+use crate::undelete::listing;
+use crate::undelete::records::client::DeletionIndex;
 use k3s_server_appliance::conditions::formatting::{one_line, size, to_the_minute, unix};
 use k3s_server_appliance::conditions::{
     BoardOverview, CardCopies, ClusterOverview, Condition, ConditionGroup, HealthOverview,
@@ -26,6 +28,7 @@ pub(super) fn print(
     overview: &HealthOverview,
     members: Option<&ClusterMembers>,
     volumes: &[LocalVolume],
+    deletions: &DeletionIndex,
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let rows: Vec<_> = overview.boards.iter().map(|board| row(board, members)).collect();
@@ -40,7 +43,7 @@ pub(super) fn print(
     for (name, text) in shared(&overview.shared) {
         writeln!(out, "{}", hanging(&format!("{name}: "), &text))?;
     }
-    print_volumes(overview, volumes, out)?;
+    print_volumes(overview, volumes, deletions, out)?;
 
     let failing = &overview.failing_pods;
     if failing.count > 0 {
@@ -61,6 +64,7 @@ pub(super) fn print(
 fn print_volumes(
     overview: &HealthOverview,
     volumes: &[LocalVolume],
+    deletions: &DeletionIndex,
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let (copied, uncopied): (Vec<_>, Vec<_>) =
@@ -89,8 +93,10 @@ fn print_volumes(
         writeln!(out, "{}", hanging("volumes: ", &line))?;
     }
 
+    for offer in listing::offers(&overview.volumes, deletions) {
+        writeln!(out, "{}", hanging("volumes: ", &offer))?;
+    }
     if let Some(space) = overview.old_copies_bytes.map(size) {
-        crate::cli::undelete::print_offer(&overview.volumes, out)?;
         let command = "k3s-server volume forget --all";
         writeln!(out, "volumes: old copies take about {space}; `{command}` deletes them")?;
     }
@@ -315,7 +321,14 @@ mod tests {
         let mut out = Vec::new();
         let [node, claim, name, size, path] =
             ["pi-1", "apps/db", "pv", "2Gi", "/d"].map(String::from);
-        print(&overview, None, &[LocalVolume { node, claim, name, size, path }], &mut out).unwrap();
+        print(
+            &overview,
+            None,
+            &[LocalVolume { node, claim, name, size, path }],
+            &DeletionIndex::default(),
+            &mut out,
+        )
+        .unwrap();
         expect![[r#"
             +-------+----------+----------+--------+-----+-------+-------+----------+
             | BOARD | ADDRESS  | ROLE     | ONLINE | LAG | K3S   | TEMP  | FREE     |
@@ -345,7 +358,13 @@ mod tests {
         let overview = HealthOverview { volumes: vec![known], ..HealthOverview::default() };
 
         let mut out = Vec::new();
-        print_volumes(&overview, &Vec::from_iter((0..100).map(volume)), &mut out).unwrap();
+        print_volumes(
+            &overview,
+            &Vec::from_iter((0..100).map(volume)),
+            &DeletionIndex::default(),
+            &mut out,
+        )
+        .unwrap();
         expect![[r#"
             volumes: 1 whose copy is unreachable; see `k3s-server volume list`
             volumes: 99 without a copy; see `k3s-server volume list`

@@ -75,6 +75,7 @@ fn board() -> BoardHardware {
 
 fn page(server: Result<(ServerStatus, Option<ClusterMembers>), String>) -> Page {
     Page {
+        deletions: Default::default(),
         quarantined: Vec::new(),
         worker_of: None,
         token_cost: None,

@@ -254,6 +254,7 @@ impl From<VolumeRestoreArgs> for RestoreCommand {
             claim: args.claim,
             namespace: args.namespace,
             only: Default::default(),
+            sources: Default::default(),
             from_node: args.from_node,
             to: args.to,
             at: args.at,

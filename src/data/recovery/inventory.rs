@@ -20,9 +20,9 @@ use tokio::sync::Mutex;
 use super::replayed::{self, Replayed};
 use super::{last_write, quarantined};
 
-/// The prefix of the keys that the servers write themselves. A leader may log such a write after it
+/// The start of the keys that the servers write themselves. A leader may log such a write after it
 /// has lost its quorum, which does not make its data newer for the operator.
-const OWN_KEYS: &[u8] = b"/k3s-server/";
+const OWN_KEYS: &[u8] = b"/k3s-server";
 
 /// The number of revisions that are searched for the last write of a client.
 const SEARCHED_REVISIONS: i64 = 1_000;

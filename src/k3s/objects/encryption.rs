@@ -1,4 +1,5 @@
-//! Decrypts the Secrets that the API server has stored with `secrets-encryption`.
+//! Decrypts the Secrets that the API server has stored with `secrets-encryption`, or with the
+//! owner's own `EncryptionConfiguration`.
 //!
 //! # Format
 //!
@@ -6,6 +7,7 @@
 //! |---|---|
 //! | a Secret | `k8s:enc:PROVIDER:v1:KEY:`, and the ciphertext |
 //! | the ciphertext of `aescbc` | an IV of 16 bytes, and the value with PKCS #7 padding |
+//! | the ciphertext of `aesgcm` | a nonce of 12 bytes, and the value, authenticated with its key in the datastore |
 //! | the ciphertext of `secretbox` | a nonce of 24 bytes, and NaCl's box |
 //! | K3s' bootstrap data | `SALT:`, and in base64 a nonce of 12 bytes and JSON under AES-GCM |
 //!
@@ -43,19 +45,21 @@ pub fn is_encrypted(value: &[u8]) -> bool {
     value.starts_with(ENCRYPTED)
 }
 
-/// The providers that K3s configures.
+/// The providers whose keys are in the configuration. `kms` has its keys elsewhere.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Provider {
     AesCbc,
+    AesGcm,
     Secretbox,
 }
 
 impl Provider {
-    const ALL: [Self; 2] = [Self::AesCbc, Self::Secretbox];
+    const ALL: [Self; 3] = [Self::AesCbc, Self::AesGcm, Self::Secretbox];
 
     const fn name(self) -> &'static str {
         match self {
             Self::AesCbc => "aescbc",
+            Self::AesGcm => "aesgcm",
             Self::Secretbox => "secretbox",
         }
     }
@@ -66,7 +70,7 @@ struct SecretKey {
     provider: Provider,
     /// The start of the values that the key has encrypted.
     prefix: String,
-    bytes: [u8; 32],
+    bytes: Vec<u8>,
 }
 
 /// The keys of one or more `EncryptionConfiguration`s. Several may have the same name.
@@ -74,9 +78,9 @@ struct SecretKey {
 pub struct SecretKeys(BTreeSet<SecretKey>);
 
 impl SecretKeys {
-    /// Adds the keys of an `EncryptionConfiguration` in JSON.
+    /// Adds the keys of an `EncryptionConfiguration` in JSON or YAML.
     pub fn add_config(&mut self, config: &[u8]) {
-        let config: Json = serde_json::from_slice(config).unwrap_or_default();
+        let config: Json = serde_yaml::from_slice(config).unwrap_or_default();
         let entries = items(&config["resources"]).iter().flat_map(|it| items(&it["providers"]));
         for entry in entries {
             for provider in Provider::ALL {
@@ -94,41 +98,56 @@ impl SecretKeys {
         self.add_config(&BASE64.decode(content).unwrap_or_default());
     }
 
-    /// Decodes a stored value, which may be encrypted.
-    pub fn read(&self, value: &[u8]) -> Option<Manifest> {
+    /// Decodes the value that the API server has stored under a key, which may be encrypted.
+    pub fn read(&self, key: &str, value: &[u8]) -> Option<Manifest> {
         if !is_encrypted(value) {
             return Manifest::read(value);
         }
         // AES-CBC does not detect a wrong key, but its result is then no object.
-        self.0.iter().find_map(|key| Manifest::read(&key.decrypt(value)?))
+        self.0.iter().find_map(|secret_key| Manifest::read(&secret_key.decrypt(key, value)?))
     }
 }
 
 impl SecretKey {
     fn of_json(provider: Provider, key: &Json) -> Option<Self> {
         let prefix = format!("k8s:enc:{}:v1:{}:", provider.name(), key["name"].as_str()?);
-        let bytes = BASE64.decode(key["secret"].as_str()?).ok()?.try_into().ok()?;
+        let bytes = BASE64.decode(key["secret"].as_str()?).ok()?;
         Some(Self { provider, prefix, bytes })
     }
 
-    fn decrypt(&self, value: &[u8]) -> Option<Vec<u8>> {
+    fn decrypt(&self, key: &str, value: &[u8]) -> Option<Vec<u8>> {
         let ciphertext = value.strip_prefix(self.prefix.as_bytes())?;
         match self.provider {
             Provider::AesCbc => open_aes_cbc(&self.bytes, ciphertext),
-            Provider::Secretbox => open_secretbox(&self.bytes, ciphertext),
+            Provider::Secretbox => open_secretbox(self.bytes[..].try_into().ok()?, ciphertext),
+            Provider::AesGcm => open_aes_gcm(&self.bytes, key, ciphertext),
         }
     }
 }
 
-fn open_aes_cbc(key: &[u8; 32], ciphertext: &[u8]) -> Option<Vec<u8>> {
+fn open_aes_cbc(key: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
     let (iv, blocks) = ciphertext.split_first_chunk::<AES_BLOCK_BYTES>()?;
     let mut plain = blocks.to_vec();
     let (blocks, []) = aes::Block::slice_as_chunks_mut(&mut plain) else { return None };
-    cbc::Decryptor::<aes::Aes256>::new(key.into(), iv.into()).decrypt_blocks(blocks);
+    match key.len() {
+        16 => cbc::Decryptor::<aes::Aes128>::new_from_slices(key, iv).ok()?.decrypt_blocks(blocks),
+        24 => cbc::Decryptor::<aes::Aes192>::new_from_slices(key, iv).ok()?.decrypt_blocks(blocks),
+        _ => cbc::Decryptor::<aes::Aes256>::new_from_slices(key, iv).ok()?.decrypt_blocks(blocks),
+    }
 
     let padding = usize::from(*plain.last()?);
     plain.truncate(plain.len().checked_sub(padding)?);
     Some(plain)
+}
+
+fn open_aes_gcm(key: &[u8], object_key: &str, ciphertext: &[u8]) -> Option<Vec<u8>> {
+    let algorithm = if key.len() == 16 { &aead::AES_128_GCM } else { &aead::AES_256_GCM };
+    let key = aead::LessSafeKey::new(aead::UnboundKey::new(algorithm, key).ok()?);
+
+    let (nonce, sealed) = ciphertext.split_first_chunk::<{ aead::NONCE_LEN }>()?;
+    let nonce = aead::Nonce::assume_unique_for_key(*nonce);
+    let mut sealed = sealed.to_vec();
+    Some(key.open_in_place(nonce, aead::Aad::from(object_key), &mut sealed).ok()?.to_vec())
 }
 
 fn open_secretbox(key: &[u8; 32], ciphertext: &[u8]) -> Option<Vec<u8>> {

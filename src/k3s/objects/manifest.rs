@@ -4,17 +4,21 @@
 //! resource. It replaces the uid, the times and the status by itself. So only the fields that refer
 //! to other objects, or to something that the cluster allocates, are edited here.
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use prost::Message as _;
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 
 use super::compression::decompressed;
-use super::json::items;
+use super::json::{items, labels};
 use super::metadata::{self, Metadata, ObjectType};
-use super::schema::{NamedField, Pair};
-use super::wire::{self, EncodedFields, METADATA, SPEC};
-use super::{Object, volume};
+use super::schema::{NamedField, Pair, SecretObject};
+use super::wire::{self, EncodedFields, METADATA, SPEC, STATUS};
+use super::{Object, definition, volume};
 
 /// Fields of `ObjectMeta`.
 const ANNOTATIONS: u32 = 12;
@@ -42,7 +46,13 @@ const EPHEMERAL_CONTAINERS: u32 = 34;
 /// Fields of `Secret` and `ServiceAccount`.
 const SECRET_DATA: u32 = 2;
 const SECRET_TYPE: u32 = 3;
+const SECRET_IMMUTABLE: u32 = 5;
 const IMAGE_PULL_SECRETS: u32 = 3;
+const AUTOMOUNT_TOKEN: u32 = 4;
+
+/// The template of the pods in the spec of a DaemonSet, and in that of the other kinds of `apps`.
+const DAEMON_TEMPLATE: u32 = 2;
+const TEMPLATE: u32 = 3;
 
 /// The annotations with which Kubernetes records how a claim got its volume. A claim that has them
 /// without that volume is `Lost`.
@@ -104,10 +114,18 @@ impl Manifest {
             ),
             None => {
                 let object: Json = serde_json::from_slice(&body).ok()?;
+                if object["apiVersion"] == definition::STORED_VERSION {
+                    return Self::of_json(&definition::served(object)?);
+                }
                 (ObjectType::of_json(&object), Metadata::of_json(&object["metadata"]))
             }
         };
         Some(Self { object_type, metadata, body })
+    }
+
+    /// Converts an object in JSON.
+    pub fn of_json(object: &Json) -> Option<Self> {
+        Self::read(object.to_string().as_bytes())
     }
 
     /// Returns the body of the request.
@@ -132,7 +150,8 @@ impl Manifest {
         wire::field(wire::envelope(&self.body)?.1, path)
     }
 
-    fn json(&self) -> Json {
+    /// Returns an object that is stored as JSON, and `null` for one that is stored as protobuf.
+    pub fn json(&self) -> Json {
         serde_json::from_slice(&self.body).unwrap_or_default()
     }
 
@@ -154,10 +173,105 @@ impl Manifest {
         self.field(&[SPEC, HEALTH_CHECK_NODE_PORT]).is_some_and(|varint| varint != [0])
     }
 
-    /// Returns the names of a ServiceAccount's `imagePullSecrets`.
-    pub fn image_pull_secrets(&self) -> Vec<String> {
+    /// Returns the merge patch that gives a new ServiceAccount the settings of this one, or `None`
+    /// if it has none.
+    pub fn account_settings(&self) -> Option<Json> {
+        let mut settings = self.json().as_object().cloned().unwrap_or_default();
+        settings.retain(|field, _| {
+            field == "imagePullSecrets" || field == "automountServiceAccountToken"
+        });
+
         let references = wire::fields(self.field(&[]).unwrap_or_default(), IMAGE_PULL_SECRETS);
-        references.filter_map(|it| NamedField::decode(it).ok()).map(|it| it.name).collect()
+        let references = references.filter_map(|it| NamedField::decode(it).ok());
+        let pull_secrets: Vec<_> = references.map(|it| json!({ "name": it.name })).collect();
+        if !pull_secrets.is_empty() {
+            settings.insert("imagePullSecrets".to_owned(), pull_secrets.into());
+        }
+        if let Some(varint) = self.field(&[AUTOMOUNT_TOKEN]) {
+            settings.insert("automountServiceAccountToken".to_owned(), (varint != [0]).into());
+        }
+
+        let Metadata { labels, annotations, .. } = &self.metadata;
+        if !labels.is_empty() || !annotations.is_empty() {
+            let metadata = json!({ "labels": labels, "annotations": annotations });
+            settings.insert("metadata".to_owned(), metadata);
+        }
+        if settings.is_empty() { None } else { Some(settings.into()) }
+    }
+
+    /// Returns the `data` of a Secret, with the values in base64.
+    pub fn secret_data(&self) -> BTreeMap<String, String> {
+        let Some(secret) = self.decode::<SecretObject>() else {
+            return labels(&self.json()["data"]);
+        };
+        secret.data.into_iter().map(|(key, value)| (key, BASE64.encode(value))).collect()
+    }
+
+    /// Returns the merge patch that gives a Secret the fields of this one, apart from its data.
+    pub fn secret_settings(&self) -> Json {
+        if wire::envelope(&self.body).is_none() {
+            let secret = self.json();
+            return json!({ "type": secret["type"], "immutable": secret["immutable"] });
+        }
+        json!({
+            "type": self.field(&[SECRET_TYPE]).map(String::from_utf8_lossy),
+            "immutable": self.field(&[SECRET_IMMUTABLE]).map(|varint| varint != [0]),
+        })
+    }
+
+    /// Returns a hash of what the owner of an object has specified. It leaves out the metadata, the
+    /// status, and what differs between two installations of the same manifest. It is comparable
+    /// only within one process, and between objects of the same encoding.
+    pub fn content_hash(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        if let Json::Object(mut fields) = self.json() {
+            fields.retain(|field, _| !matches!(&**field, "apiVersion" | "metadata" | "status"));
+            fields.hash(&mut hasher);
+            return hasher.finish();
+        }
+
+        let mut content = self.clone();
+        content.edit(|object| remove_all(object, &[METADATA]));
+        match self.object_type.group_and_kind() {
+            ("", "Secret") => content.reset_account_token(),
+            ("", "Pod") => content.edit(|pod| {
+                pod.each(SPEC, |spec| remove_all(spec, &[NODE_NAME, EPHEMERAL_CONTAINERS]));
+            }),
+            ("", "Service") => {
+                content.give_up(Allocation::ClusterIp);
+                content.give_up(Allocation::HealthCheckNodePort);
+                content.edit(|service| {
+                    service.each(SPEC, |it| it.each(PORTS, |it| remove_all(it, &[NODE_PORT])));
+                });
+            }
+            ("apps", "DaemonSet") => content.remove_template_annotations(DAEMON_TEMPLATE),
+            ("apps", _) => content.remove_template_annotations(TEMPLATE),
+            _ => {}
+        }
+        if has_status(self.object_type.group_and_kind()) {
+            content.edit(|object| remove_all(object, &[STATUS]));
+        }
+        content.field(&[]).hash(&mut hasher);
+        hasher.finish()
+    }
+
+    /// Removes the annotations of a workload's pods. Charts keep the checksum of a generated Secret
+    /// there, and `kubectl rollout restart` its time.
+    fn remove_template_annotations(&mut self, template: u32) {
+        let remove = |pod: &mut EncodedFields| {
+            pod.each(METADATA, |metadata| remove_all(metadata, &[ANNOTATIONS]));
+        };
+        self.edit(|workload| workload.each(SPEC, |spec| spec.each(template, remove)));
+    }
+
+    /// Gives a custom resource another `apiVersion`, which is all that the API server does for a
+    /// definition without a conversion webhook.
+    pub fn set_api_version(&mut self, api_version: &str) {
+        if let Json::Object(mut object) = self.json() {
+            object.insert("apiVersion".to_owned(), api_version.into());
+            self.body = Json::from(object).to_string().into_bytes();
+            api_version.clone_into(&mut self.object_type.api_version);
+        }
     }
 
     fn edit(&mut self, edit: impl Fn(&mut EncodedFields)) {
@@ -246,6 +360,18 @@ impl Manifest {
             self.edit(|secret| remove_all(secret, &[SECRET_DATA]));
         }
     }
+}
+
+/// Returns whether the third field of a built-in kind is its status. In a Secret, a ConfigMap or a
+/// binding, that field is part of the content.
+fn has_status(group_and_kind: (&str, &str)) -> bool {
+    matches!(
+        group_and_kind,
+        ("apps" | "batch" | "autoscaling" | "policy" | "flowcontrol.apiserver.k8s.io", _)
+            | ("", "Service" | "Pod" | "ReplicationController" | "ResourceQuota")
+            | ("networking.k8s.io", "Ingress")
+            | ("admissionregistration.k8s.io", "ValidatingAdmissionPolicy")
+    )
 }
 
 fn remove_all(message: &mut EncodedFields, numbers: &[u32]) {

@@ -6,7 +6,7 @@
 //! may compress that (`compression`). Its field numbers never change. [`schema`] declares the
 //! fields that are read. [`node`], [`pod`], [`volume`], [`lease`] and [`secret`] interpret them,
 //! and make changes with `wire`. This file looks up objects, in the local store or through a client
-//! connection. [`manifest`] prepares an object of any kind from a backup for the API server.
+//! connection. [`manifest`] prepares a stored object of any kind for the API server.
 //!
 //! # Invariants
 //!
@@ -16,8 +16,10 @@
 
 pub mod app;
 mod compression;
+pub mod definition;
 pub mod encryption;
 pub mod finalizer;
+pub mod helm;
 pub mod json;
 pub mod lease;
 pub mod manifest;
@@ -26,6 +28,8 @@ pub mod node;
 pub mod placement;
 pub mod pod;
 pub mod progress;
+pub mod references;
+pub mod registry;
 pub mod schema;
 pub mod secret;
 pub mod selector;

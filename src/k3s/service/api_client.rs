@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use http::{Method, Request, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 use thiserror::Error;
 use ureq::Agent;
 use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
@@ -74,11 +74,18 @@ pub enum Detail {
 
 /// The objects of one kind, in one namespace if the kind has namespaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Collection(String);
+pub struct Collection {
+    path: String,
+    /// The `apiVersion` in which the objects are served.
+    pub api_version: String,
+    /// The name by which `kubectl` finds the kind, such as `secrets` or `deployments.apps`.
+    pub resource: String,
+    pub is_namespaced: bool,
+}
 
 impl Collection {
     fn object(&self, name: &str) -> String {
-        format!("{}/{}", self.0, utf8_percent_encode(name, ESCAPED))
+        format!("{}/{}", self.path, utf8_percent_encode(name, ESCAPED))
     }
 }
 
@@ -120,9 +127,32 @@ impl ApiClient {
         Ok(Self { agent: settings.build().new_agent(), server })
     }
 
-    /// Finds the objects of a kind. Returns `None` if the API server does not serve that kind in
-    /// this version.
+    /// Finds the objects of a kind, in this version if it is served, and otherwise in the one that
+    /// the API server prefers. Returns `None` if no version is served.
     pub fn discover(
+        &self,
+        api_version: &str,
+        kind: &str,
+        namespace: &str,
+    ) -> Result<Option<Collection>, ApiError> {
+        if let Some(collection) = self.discover_in(api_version, kind, namespace)? {
+            return Ok(Some(collection));
+        }
+
+        let Some((group, _)) = api_version.split_once('/') else { return Ok(None) };
+        let path = format!("/apis/{}", utf8_percent_encode(group, ESCAPED));
+        let group = self.get_path(&path, JSON)?.unwrap_or_default();
+        // The API server lists the versions in the order of its preference.
+        for version in group["versions"].as_array().into_iter().flatten() {
+            let api_version = version["groupVersion"].as_str().unwrap_or_default();
+            if let Some(collection) = self.discover_in(api_version, kind, namespace)? {
+                return Ok(Some(collection));
+            }
+        }
+        Ok(None)
+    }
+
+    fn discover_in(
         &self,
         api_version: &str,
         kind: &str,
@@ -141,11 +171,19 @@ impl ApiClient {
             if resource["kind"] != kind || is_subresource {
                 continue;
             }
-            return Ok(Some(Collection(if resource["namespaced"] == true {
+
+            let is_namespaced = resource["namespaced"] == true;
+            let path = if is_namespaced {
                 format!("{root}/namespaces/{}/{name}", escaped(namespace))
             } else {
                 format!("{root}/{name}")
-            })));
+            };
+            let resource = match api_version.split_once('/') {
+                Some((group, _)) => format!("{name}.{group}"),
+                None => name.to_owned(),
+            };
+            let api_version = api_version.to_owned();
+            return Ok(Some(Collection { path, api_version, resource, is_namespaced }));
         }
         Ok(None)
     }
@@ -159,6 +197,19 @@ impl ApiClient {
     ) -> Result<Option<Json>, ApiError> {
         let accept = if detail == Detail::Whole { JSON } else { METADATA };
         self.get_path(&collection.object(name), accept)
+    }
+
+    /// Returns an object in the encoding with this media type, if it exists.
+    pub fn get_encoded(
+        &self,
+        collection: &Collection,
+        name: &str,
+        media_type: &str,
+    ) -> Result<Option<Vec<u8>>, ApiError> {
+        match self.send_for_bytes(&Method::GET, &collection.object(name), media_type, None) {
+            Err(error) if error.has_status(StatusCode::NOT_FOUND) => Ok(None),
+            response => response.map(Some),
+        }
     }
 
     fn get_path(&self, path: &str, accept: &str) -> Result<Option<Json>, ApiError> {
@@ -178,7 +229,7 @@ impl ApiClient {
         let accept = if detail == Detail::Whole { JSON } else { METADATA_LIST };
         let mut next = String::new();
         loop {
-            let path = format!("{}?limit={PAGE_OBJECTS}&continue={next}", collection.0);
+            let path = format!("{}?limit={PAGE_OBJECTS}&continue={next}", collection.path);
             let page = self.send(&Method::GET, &path, accept, None)?;
             page["items"].as_array().into_iter().flatten().for_each(&mut *see);
 
@@ -197,20 +248,66 @@ impl ApiClient {
         media_type: &str,
         body: &[u8],
     ) -> Result<String, ApiError> {
-        let path = format!("{}?fieldManager={manager}", collection.0);
+        let path = format!("{}?fieldManager={manager}", collection.path);
         let created = self.send(&Method::POST, &path, METADATA, Some((media_type, body)))?;
         Ok(created["metadata"]["uid"].as_str().unwrap_or_default().to_owned())
     }
 
-    /// Applies a JSON merge patch to an object.
-    pub fn patch(&self, collection: &Collection, name: &str, patch: &Json) -> Result<(), ApiError> {
-        let patch = patch.to_string();
-        let body = ("application/merge-patch+json", patch.as_bytes());
-        self.send(&Method::PATCH, &collection.object(name), METADATA, Some(body)).map(drop)
+    /// Returns the object that [`Self::create`] would store for this JSON, after validation and
+    /// admission.
+    pub fn create_dry(
+        &self,
+        collection: &Collection,
+        manager: &str,
+        body: &[u8],
+    ) -> Result<Json, ApiError> {
+        let path = format!("{}?fieldManager={manager}&dryRun=All", collection.path);
+        self.send(&Method::POST, &path, JSON, Some((JSON, body)))
     }
 
-    /// Sends a request with an optional media type and body, and repeats it while the API server is
-    /// overloaded.
+    /// Applies a JSON merge patch to an object.
+    pub fn patch(&self, collection: &Collection, name: &str, patch: &Json) -> Result<(), ApiError> {
+        self.patch_path(&collection.object(name), patch)
+    }
+
+    /// Works like [`Self::patch`], as the field manager `manager`.
+    pub fn patch_as(
+        &self,
+        collection: &Collection,
+        name: &str,
+        manager: &str,
+        patch: &Json,
+    ) -> Result<(), ApiError> {
+        self.patch_path(&format!("{}?fieldManager={manager}", collection.object(name)), patch)
+    }
+
+    /// Applies a JSON merge patch to the subresource `status` of an object.
+    pub fn patch_status(
+        &self,
+        collection: &Collection,
+        name: &str,
+        patch: &Json,
+    ) -> Result<(), ApiError> {
+        self.patch_path(&format!("{}/status", collection.object(name)), patch)
+    }
+
+    fn patch_path(&self, path: &str, patch: &Json) -> Result<(), ApiError> {
+        let patch = patch.to_string();
+        let body = ("application/merge-patch+json", patch.as_bytes());
+        self.send(&Method::PATCH, path, METADATA, Some(body)).map(drop)
+    }
+
+    /// Deletes the object with this name and uid, unless it is gone already.
+    pub fn delete(&self, collection: &Collection, name: &str, uid: &str) -> Result<(), ApiError> {
+        let options = json!({ "preconditions": { "uid": uid } }).to_string();
+        let body = (JSON, options.as_bytes());
+        match self.send(&Method::DELETE, &collection.object(name), JSON, Some(body)) {
+            Err(error) if error.has_status(StatusCode::NOT_FOUND) => Ok(()),
+            Err(error) if error.has_status(StatusCode::CONFLICT) => Ok(()),
+            response => response.map(drop),
+        }
+    }
+
     fn send(
         &self,
         method: &Method,
@@ -218,6 +315,19 @@ impl ApiClient {
         accept: &str,
         body: Option<(&str, &[u8])>,
     ) -> Result<Json, ApiError> {
+        serde_json::from_slice(&self.send_for_bytes(method, path, accept, body)?)
+            .map_err(unreachable)
+    }
+
+    /// Sends a request with an optional media type and body, and repeats it while the API server is
+    /// overloaded.
+    fn send_for_bytes(
+        &self,
+        method: &Method,
+        path: &str,
+        accept: &str,
+        body: Option<(&str, &[u8])>,
+    ) -> Result<Vec<u8>, ApiError> {
         for _ in 1..ATTEMPTS {
             match self.send_once(method, path, accept, body) {
                 Err(error) if error.has_status(StatusCode::TOO_MANY_REQUESTS) => {
@@ -235,7 +345,7 @@ impl ApiClient {
         path: &str,
         accept: &str,
         body: Option<(&str, &[u8])>,
-    ) -> Result<Json, ApiError> {
+    ) -> Result<Vec<u8>, ApiError> {
         let url = format!("{}{path}", self.server);
         let request = Request::builder().method(method).uri(url).header("Accept", accept);
         let response = match body {
@@ -248,11 +358,11 @@ impl ApiClient {
 
         let mut response = response.map_err(unreachable)?;
         let bytes = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
-        let json = serde_json::from_slice(&bytes.map_err(unreachable)?);
+        let bytes = bytes.map_err(unreachable)?;
         if response.status().is_success() {
-            return json.map_err(unreachable);
+            return Ok(bytes);
         }
-        Err(refusal(response.status(), &json.unwrap_or_default()))
+        Err(refusal(response.status(), &serde_json::from_slice(&bytes).unwrap_or_default()))
     }
 }
 

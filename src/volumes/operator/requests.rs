@@ -105,12 +105,20 @@ pub struct Operator<A> {
     pub(super) reservation: Option<OwnReservation>,
     /// The nodes that have left one of its requests for a survey unanswered.
     unsurveyed: BTreeSet<String>,
+    /// Whether an app that has no pods yet waits for the command, as in an `undelete`.
+    pub(super) is_awaited_by_app: bool,
 }
 
 impl<A: ClusterAccess> Operator<A> {
     /// Starts a command.
     pub const fn new(access: A) -> Self {
-        Self { access, held: BTreeSet::new(), reservation: None, unsurveyed: BTreeSet::new() }
+        Self {
+            access,
+            held: BTreeSet::new(),
+            reservation: None,
+            unsurveyed: BTreeSet::new(),
+            is_awaited_by_app: false,
+        }
     }
 
     /// Reads the state from a quorum.
@@ -296,7 +304,8 @@ impl<A: ClusterAccess> Operator<A> {
     /// Returns whether the command waits for a node's survey. While apps are stopped, it does not
     /// wait for a board that has no part in their restore, and is busy or has not responded before.
     fn may_wait_for_survey(&self, state: &VolumeClusterState, node: &str) -> bool {
-        if self.held.is_empty() || self.reserved().nodes.contains(node) {
+        let has_stopped_app = self.is_awaited_by_app || !self.held.is_empty();
+        if !has_stopped_app || self.reserved().nodes.contains(node) {
             return true;
         }
         !self.unsurveyed.contains(node) && RunningJob::on(state, node).is_none()

@@ -38,6 +38,7 @@ struct RestoreSummary {
 impl<A: ClusterAccess> Operator<A> {
     /// Restores or moves the apps that a command is about, and continues after a failure.
     pub async fn restore(&mut self, command: &RestoreCommand) -> Result<()> {
+        self.is_awaited_by_app = !command.only.is_empty();
         let result = self.restore_and_back_up(command).await;
         self.end_reservation().await;
 
@@ -406,6 +407,7 @@ fn without_volume<'a>(
 ) -> BTreeSet<&'a String> {
     let all = state.records.iter().filter(|(name, (record, _))| {
         record.claim.split('/').next() == command.namespace.as_deref()
+            && command.only.is_empty()
             && state.bound_volumes().all(|volume| volume.claim != record.claim)
             && !choice::of_volume(state, name).is_empty()
     });
@@ -433,7 +435,7 @@ fn remarks(
         ));
     }
 
-    if command.claim.is_none() {
+    if command.claim.is_none() && command.sources.is_empty() {
         for volume in volumes {
             let has_earlier_data = !choice::predecessors(state, volume).is_empty();
             if has_earlier_data && (command.namespace.is_none() || is_established(state, volume)) {

@@ -6,7 +6,7 @@ use crate::choice::{self, Candidate};
 use crate::failure::{Result, VolumeFailure};
 use crate::records::{DirectoryState, HoldScope};
 use crate::restore::advice::{self, VolumeRestore};
-use crate::restore::command::RestoreCommand;
+use crate::restore::command::{RestoreCommand, undelete_command};
 use crate::restore::plan::RestoreProgress;
 use crate::restore::selection::is_established;
 use crate::state::{Volume, VolumeClusterState};
@@ -320,12 +320,23 @@ fn recreated(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
     let dismiss = |scope: &str| {
         format!("keep the new data, and end this notice: `k3s-server volume dismiss {scope}`")
     };
-    let fix = if is_established(state, volume) {
+    let scope = format!("--namespace {namespace}");
+    let mut undeletions = undeletions(&restore, &earlier);
+    let fix = if !undeletions.is_empty() {
+        if is_established(state, volume) {
+            undeletions.insert(0, dismiss(&volume.claim));
+        } else {
+            undeletions.push(dismiss(&scope));
+        }
+        undeletions.iter_mut().skip(1).for_each(|step| step.insert_str(0, "or "));
+        fix_steps::numbered(undeletions)
+    } else if is_established(state, volume) {
         restore.offer(String::new(), Some(dismiss(&volume.claim)), &earlier).fix?
     } else if works(state, command) {
-        let scope = format!("--namespace {namespace}");
-        let fix =
-            format!("bring back the earlier data: `k3s-server volume restore {scope} --restart`");
+        let fix = format!(
+            "if the app has its earlier passwords, bring back the earlier data: `k3s-server \
+             volume restore {scope} --restart`"
+        );
         with_step(&fix, &format!("or {}", dismiss(&scope)))
     } else {
         let refusal = try_command(state, volume, command).err().and_then(|failure| failure.fix);
@@ -338,4 +349,17 @@ fn recreated(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
     );
     let problem = Problem::of(state, volume, Kind::VolumeClaimRecreated, &cause, fix);
     Some(problem.with(Severity::Notice).since(volume.created_at))
+}
+
+/// Returns the steps that bring earlier data back together with its recorded Secrets. The password
+/// of a new installation would not open that data.
+fn undeletions(restore: &VolumeRestore<'_>, earlier: &[Candidate]) -> Vec<String> {
+    let mut steps = Vec::new();
+    for data in earlier {
+        let Some(command) = undelete_command(restore.state, &data.volume) else { continue };
+        let what =
+            if earlier.len() > 1 { restore.describe(data) } else { "the earlier data".into() };
+        steps.push(format!("bring back {what} with its Secrets: `{command}`"));
+    }
+    steps
 }

@@ -1,6 +1,6 @@
 //! The meaning of the arguments of `volume restore`, and of the names in them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use crate::failure::{Result, VolumeFailure};
@@ -26,6 +26,8 @@ pub struct RestoreCommand {
     pub namespace: Option<String>,
     /// The names of the only volumes that a command without a claim is about, if it has any.
     pub only: BTreeSet<String>,
+    /// The earlier volume whose data each recreated one gets, if the command knows that.
+    pub sources: BTreeMap<String, String>,
     pub from_node: Option<String>,
     pub to: Option<String>,
     pub at: Option<GenerationChoice>,
@@ -136,6 +138,14 @@ pub fn fix_for_deleted_app(state: &VolumeClusterState, namespace: &str) -> Strin
             .to_owned(),
     );
     fix_steps::numbered(steps)
+}
+
+/// Returns the command that gives a recreated claim the data of its earlier volume together with
+/// the Secrets of that time, if they were deleted too and are recorded.
+pub fn undelete_command(state: &VolumeClusterState, earlier: &str) -> Option<String> {
+    let deletion = state.deletions.get(earlier)?;
+    let namespace = quoted(state.record(earlier).claim.split('/').next()?);
+    Some(format!("k3s-server undelete {namespace} --deletion {deletion} --replace"))
 }
 
 /// Returns whether a claim that has had a local volume names one that is not among the existing

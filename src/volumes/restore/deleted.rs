@@ -7,6 +7,7 @@ use super::advice::VolumeRestore;
 use super::command::RestoreCommand;
 use crate::choice::{self, Candidate, Choice, LiveDirectory};
 use crate::failure::{Result, VolumeFailure};
+use crate::history;
 use crate::state::{Volume, VolumeClusterState};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::schema::PersistentVolume;
@@ -69,4 +70,35 @@ pub fn missing_data(state: &VolumeClusterState, volume: &Volume) -> Option<Missi
 pub fn has_any_data(state: &VolumeClusterState, claim: &str) -> bool {
     let mut records = state.records.iter().filter(|(_, (record, _))| record.claim == claim);
     records.any(|(name, _)| !choice::everything(state, name).is_empty())
+}
+
+/// The data of an earlier volume, as seen from the volume that its claim has now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum EarlierData {
+    /// A restore can give it to the present volume.
+    Available(Box<Candidate>),
+    /// It exists, but cannot be restored now. The text is the cause.
+    Unreachable(String),
+    /// Neither a consistent copy nor a directory is known.
+    Gone,
+}
+
+/// Returns the data that the volume `earlier` has left.
+pub fn earlier_data(state: &VolumeClusterState, earlier: &str) -> EarlierData {
+    let Some(newest) = choice::lines(state, &[earlier]).into_iter().next() else {
+        return EarlierData::Gone;
+    };
+    match &newest.obstacle {
+        Some(obstacle) => EarlierData::Unreachable(format!("{newest}: {obstacle}")),
+        None => EarlierData::Available(newest.into()),
+    }
+}
+
+/// Returns whether a restore has given a volume the data of the volume `earlier`, or has chosen
+/// other data over it.
+pub fn has_succeeded(state: &VolumeClusterState, volume: &Volume, earlier: &str) -> bool {
+    let mut ids = vec![history::id_of_volume(earlier)];
+    ids.extend(choice::lines(state, &[earlier]).into_iter().map(|data| data.id));
+    let present = choice::of_volume(state, &volume.name);
+    present.iter().any(|data| ids.iter().any(|id| data.descends_from(id)))
 }

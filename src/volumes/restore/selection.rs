@@ -119,6 +119,10 @@ impl<'a> VolumeRestore<'a> {
         let named = match intent {
             RestoreIntent::Missing => return self.missing(),
             RestoreIntent::Newest => return self.newest(!state.is_up(&volume.node)),
+            RestoreIntent::Predecessor if !command.sources.is_empty() => {
+                let Some(source) = command.sources.get(&volume.name) else { return self.missing() };
+                self.newest_of(source)?
+            }
             RestoreIntent::LastCopy | RestoreIntent::Predecessor => {
                 let earlier = self.recent_predecessors();
                 match (!earlier.is_empty(), &command.claim) {

@@ -124,6 +124,11 @@ fn poll(
         claim: words.get(1).filter(|it| !it.starts_with('-')).map(|it| (*it).to_owned()),
         namespace: value("--namespace"),
         only: value("--only").iter().flat_map(|it| it.split(',')).map(str::to_owned).collect(),
+        sources: value("--sources")
+            .iter()
+            .flat_map(|list| list.split(',').filter_map(|pair| pair.split_once('=')))
+            .map(|(volume, source)| (volume.to_owned(), source.to_owned()))
+            .collect(),
         from_node: value("--from-node"),
         to: value("--to"),
         at: value("--at").map(|at| match at.strip_prefix("id:") {

@@ -123,3 +123,46 @@ fn fix_for_a_deleted_app_names_undelete_and_not_the_command_that_has_failed() {
     let delete = "kubectl delete pvc data --namespace shop";
     assert_eq!(commands, [delete, "k3s-server undelete shop", "k3s-server status"]);
 }
+
+#[test]
+fn recreated_claims_get_the_data_of_the_named_volumes_however_old_they_are() {
+    let mut owner = Owner::new(1, None);
+    let earlier = stored_volumes(&owner).map(|volume| volume.name);
+    let copied = delete_shop(&mut owner);
+    owner.world.provision(&CLAIMS, 0);
+    delete_shop(&mut owner);
+    owner.world.provision(&CLAIMS, 0);
+    owner.run_schedule(72, None);
+
+    let present = stored_volumes(&owner).map(|volume| volume.name);
+    let has_succeeded = |owner: &Owner| {
+        deleted::has_succeeded(&owner.world.state, owner.world.volume(CLAIMS[0]), &earlier[0])
+    };
+    assert!(!has_succeeded(&owner));
+    let sources = format!("{}={},{}={}", present[0], earlier[0], present[1], earlier[1]);
+    let only = present.join(",");
+    run(
+        &mut owner,
+        &format!("restore --namespace shop --only {only} --sources {sources} --restart"),
+    );
+
+    assert_eq!(owner.writes(CLAIMS[0]), Some(copied));
+    assert!(has_succeeded(&owner));
+}
+
+#[test]
+fn notice_on_a_recreated_claim_gives_old_data_only_with_the_recorded_secrets() {
+    let mut owner = Owner::new(1, None);
+    let earlier = stored_volumes(&owner).map(|volume| volume.name);
+    delete_shop(&mut owner);
+    owner.world.provision(&CLAIMS, 0);
+    owner.run_schedule(1, None);
+    owner.world.state.deletions.extend(earlier.map(|volume| (volume, 4_711)));
+
+    let conditions = crate::report::summary(&owner.world.state).conditions;
+    assert!(!conditions.is_empty());
+    for fix in conditions.iter().map(|condition| &condition.remedy) {
+        assert!(fix.contains("`k3s-server undelete shop --deletion 4711 --replace`"), "{fix}");
+        assert!(!fix.contains("volume restore"), "{fix}");
+    }
+}

@@ -228,6 +228,11 @@ pub const EVENTS: &[Event] = &[
         "a Helm release is deleted, thrice; `undelete`",
         undelete::undelete_app,
     ),
+    with_addons(
+        "undelete-chart",
+        "a changed password; a new installation",
+        undelete::undelete_changed_chart,
+    ),
     ours("apply", "`config apply` of a new `notify-url`", settings::notify_url),
     ours(
         "apply-generated",

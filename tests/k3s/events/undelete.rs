@@ -7,7 +7,7 @@ use std::time::Instant;
 use serde_json::{Value as Json, json};
 
 use super::volumes::{ALL_KINDS, VOLUMES};
-use crate::api::items;
+use crate::api::{items, name};
 use crate::apps;
 use crate::home::{eventually, until, wait_for_k3s};
 use crate::scene::Scene;
@@ -18,9 +18,8 @@ const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitio
 const SECRETS: &str = "/api/v1/namespaces/store/secrets";
 const ACCOUNTS: &str = "/apis/lab.invalid/v1/namespaces/store/accounts";
 
-/// The boards that run the app, make the backups, and run the command.
+/// The boards that run the app and the command.
 const APP_BOARD: usize = 1;
-const BACKUP_BOARD: usize = 0;
 const COMMAND_BOARD: usize = 2;
 
 /// The start of the line with which the command announces each of its steps.
@@ -47,7 +46,8 @@ fn prepare(scene: &Scene<'_>) {
     let host = scene.host(0);
     host.write("/root/helm", fs::read(crate::variable("HELM").unwrap()).unwrap());
     host.shell("chmod 755 /root/helm");
-    for file in ["Chart.yaml", "values.yaml", "templates/database.yaml", "templates/web.yaml"] {
+    let templates = ["templates/database.yaml", "templates/rights.yaml", "templates/web.yaml"];
+    for file in ["Chart.yaml", "values.yaml"].into_iter().chain(templates) {
         let content = fs::read(root().join("tests/k3s/chart").join(file)).unwrap();
         host.write(&format!("/root/chart/{file}"), content);
     }
@@ -94,11 +94,10 @@ fn write_notes(scene: &Scene<'_>, uploads: &str, archive: &str) {
     kubectl(scene, &format!("exec deploy/shop -- /bin/busybox sh -c '{script}'"));
 }
 
-/// Backs the volumes and the datastore up, and then changes the files.
+/// Backs the volumes up, and then changes the files.
 fn back_up(scene: &Scene<'_>) {
     write_notes(scene, "copied", "copied");
     scene.run(&["volume", "backup"]);
-    scene.host(BACKUP_BOARD).shell("k3s-server etcd-snapshot save --name undelete");
     write_notes(scene, "uncopied", "retained");
 }
 
@@ -130,20 +129,22 @@ fn delete_namespace(scene: &Scene<'_>) {
 
 /// Runs the command to its end, and checks the app.
 fn undelete(scene: &mut Scene<'_>, after: &str, expected: &Json) {
+    run_and_check(scene, &format!("k3s-server undelete {NAMESPACE}"), after, expected);
+}
+
+fn run_and_check(scene: &mut Scene<'_>, command: &str, after: &str, expected: &Json) {
     let began = Instant::now();
-    let output = scene.host(COMMAND_BOARD).shell(&format!("k3s-server undelete {NAMESPACE} --yes"));
+    let output = scene.host(COMMAND_BOARD).shell(&format!("{command} --yes"));
     print!("{output}");
+    assert!(output.starts_with("Deletion"), "{output}");
     scene.note(format!("{after}: {} s", began.elapsed().as_secs()));
-    kubectl(
-        scene,
-        "wait --for=jsonpath={.status.readyReplicas}=1 --timeout=5m deploy/shop sts/shop-db",
-    );
 
     assert_eq!(identity(scene), *expected);
-    let rows = kubectl(scene, "exec shop-db-0 -- psql -At -c 'select count(*) from orders'");
-    assert_eq!(rows.trim(), "42");
+    assert_has_orders(scene);
     let seen = kubectl(scene, "exec deploy/shop -- /bin/busybox cat /seen-at-start");
     assert_eq!(seen, "copied\nretained\n");
+    let account = format!("system:serviceaccount:{NAMESPACE}:default");
+    kubectl(scene, &format!("auth can-i list ingresses --all-namespaces --as {account}"));
 
     let owner = &scene.api.get(&format!("{SECRETS}/generated"))["metadata"]["ownerReferences"][0];
     assert_eq!(owner["uid"], scene.api.get(&format!("{ACCOUNTS}/shop"))["metadata"]["uid"]);
@@ -152,6 +153,18 @@ fn undelete(scene: &mut Scene<'_>, after: &str, expected: &Json) {
     for text in [password.trim(), expected["password"].as_str().unwrap()] {
         assert!(!output.contains(text) && !journal.contains(text));
     }
+}
+
+/// Checks that the database has its rows, and accepts the password that its pod has started with.
+fn assert_has_orders(scene: &Scene<'_>) {
+    let rows = kubectl(scene, "exec shop-db-0 -- psql -At -c 'select count(*) from orders'");
+    assert_eq!(rows.trim(), "42");
+}
+
+fn restart_database(scene: &Scene<'_>) {
+    kubectl(scene, "rollout restart sts/shop-db");
+    kubectl(scene, "rollout status sts/shop-db --timeout=5m");
+    assert_has_orders(scene);
 }
 
 /// Changes fields that Helm manages, which fails if another manager has taken them.
@@ -232,14 +245,104 @@ pub fn undelete_app(scene: &mut Scene<'_>) {
         }
     }
     undelete(scene, "after an interruption at each step", &expected);
-    // Only an older backup has the second app, which was uninstalled on purpose.
-    assert!(scene.run(&["undelete", NAMESPACE, "--yes"]).contains("Deployment: wiki"));
+    // The second app was uninstalled on purpose, so it is only listed.
+    assert!(scene.run(&["undelete", NAMESPACE, "--yes"]).contains("deployments/wiki"));
     assert_eq!(neighbour(scene), [""; 0]);
     upgrade(scene, "third", &expected);
 
-    let archive = kubectl(scene, "get pvc shop-archive -o jsonpath={.spec.volumeName}");
+    clean_up(scene);
+}
+
+fn clean_up(scene: &Scene<'_>) {
+    helm(scene, "uninstall shop --wait");
     delete_namespace(scene);
-    scene.api.delete(VOLUMES, &archive);
+    for volume in scene.api.list(VOLUMES) {
+        if volume["spec"]["claimRef"]["namespace"] == NAMESPACE {
+            kubectl(scene, &format!("delete pv --ignore-not-found {}", name(&volume)));
+        }
+    }
     scene.api.delete(DEFINITIONS, "accounts.lab.invalid");
+    scene.run(&["undelete", NAMESPACE, "--forget", "--yes"]);
     scene.run(&["volume", "disable"]);
+}
+
+/// Changes the password in the database and in its Secret. The running pod keeps the old one.
+fn change_password(scene: &Scene<'_>) {
+    kubectl(
+        scene,
+        r#"exec shop-db-0 -- psql -c "alter user current_user password 'changed-later'""#,
+    );
+    let patch = json!({ "stringData": { "password": "changed-later" } });
+    scene.api.must("PATCH", &format!("{SECRETS}/shop-db"), &patch);
+    restart_database(scene);
+}
+
+/// Starts a unit that installs the chart whenever it is missing, as Flux and Argo CD do.
+fn start_controller(scene: &Scene<'_>) {
+    let helm = format!("/root/helm --kubeconfig /etc/rancher/k3s/k3s.yaml --namespace {NAMESPACE}");
+    let install =
+        format!("{helm} status shop || {helm} install shop /root/chart --create-namespace");
+    let script = format!("while sleep 5; do {install}; done >/dev/null 2>&1");
+    scene
+        .host(0)
+        .shell(&format!("systemd-run --unit reinstall --setenv HOME=/root sh -c '{script}'"));
+}
+
+/// Returns the first command in the fix of the notice on the recreated claims.
+fn printed_fix(scene: &mut Scene<'_>) -> String {
+    let remedy = eventually("`status` has a notice on the recreated claims", || {
+        let conditions = scene.conditions();
+        let notice = conditions.iter().find(|it| it["id"] == "volume-claim-recreated");
+        notice.map(|it| it["remedy"].as_str().unwrap().to_owned()).ok_or(conditions.clone())
+    });
+    remedy.split('`').nth(1).unwrap().to_owned()
+}
+
+/// No backup of the datastore has the app, and its password has changed since its installation.
+pub fn undelete_changed_chart(scene: &mut Scene<'_>) {
+    prepare(scene);
+    scene.run(&["volume", "enable"]);
+    install(scene);
+    change_password(scene);
+    let mut expected = identity(scene);
+
+    back_up(scene);
+    helm(scene, "uninstall shop --wait");
+    kubectl(scene, "delete pvc data-shop-db-0");
+    wait_for_deleted_volumes(scene, &["data-shop-db-0", "shop-uploads"]);
+    undelete(scene, "after `helm uninstall`", &expected);
+    restart_database(scene);
+    upgrade(scene, "second", &expected);
+
+    back_up(scene);
+    helm(scene, "uninstall shop --wait");
+    kubectl(scene, "delete pvc data-shop-db-0");
+    start_controller(scene);
+    until("the new installation is ready", || {
+        let workloads = ["statefulsets/shop-db", "deployments/shop"];
+        let get = |path| scene.api.get(&format!("/apis/apps/v1/namespaces/{NAMESPACE}/{path}"));
+        workloads.into_iter().all(|path| get(path)["status"]["readyReplicas"] == 1)
+    });
+    let new = identity(scene);
+    assert_ne!(new["password"], expected["password"]);
+    for field in ["address", "port"] {
+        expected[field] = new[field].clone();
+    }
+
+    let fix = printed_fix(scene);
+    assert!(fix.starts_with("k3s-server undelete") && fix.ends_with("--replace"), "{fix}");
+    run_and_check(scene, &fix, "after a controller has installed the chart again", &expected);
+    let copies =
+        kubectl(scene, "get secrets -l k3s-server.io/replaced -o jsonpath={..data.password}");
+    assert_eq!(copies, new["password"]);
+
+    let pod = || kubectl(scene, "get pod shop-db-0 -o jsonpath={.metadata.uid}");
+    let before = pod();
+    scene.host(COMMAND_BOARD).shell(&fix);
+    assert_eq!(pod(), before);
+    restart_database(scene);
+    upgrade(scene, "third", &expected);
+
+    scene.host(0).shell("systemctl stop reinstall");
+    clean_up(scene);
 }

@@ -10,20 +10,29 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, State};
 use http::{Method, StatusCode, Uri};
+use k3s_server::k3s::objects::manifest::Manifest;
 use serde_json::{Value as Json, json};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::support::machine::Machine;
 
 /// The kinds that are served: the path of their group, the kind and the resource.
-const KINDS: [(&str, &str, &str); 6] = [
+const KINDS: [(&str, &str, &str); 11] = [
     ("/api/v1", "Namespace", "namespaces"),
     ("/api/v1", "Secret", "secrets"),
     ("/api/v1", "ConfigMap", "configmaps"),
+    ("/api/v1", "ServiceAccount", "serviceaccounts"),
+    ("/api/v1", "PersistentVolume", "persistentvolumes"),
     ("/api/v1", "Pod", "pods"),
     ("/apis/apps/v1", "Deployment", "deployments"),
     ("/apis/lab.invalid/v1", "Account", "accounts"),
+    ("/apis/helm.cattle.io/v1", "HelmChart", "helmcharts"),
+    ("/apis/rbac.authorization.k8s.io/v1", "ClusterRole", "clusterroles"),
+    ("/apis/apiextensions.k8s.io/v1", "CustomResourceDefinition", "customresourcedefinitions"),
 ];
+
+const CLUSTER_SCOPED: [&str; 4] =
+    ["Namespace", "PersistentVolume", "ClusterRole", "CustomResourceDefinition"];
 
 /// The number of objects in one page of a list, so that a list of three needs a second one.
 const PAGE_OBJECTS: usize = 2;
@@ -38,6 +47,8 @@ pub struct ApiState {
     pub fails_after: Option<usize>,
     /// The names of the objects that admission refuses.
     pub refused: BTreeSet<String>,
+    /// The name of the Deployment without which the webhook for Accounts does not respond.
+    pub webhook: Option<String>,
 }
 
 impl ApiState {
@@ -51,10 +62,14 @@ impl ApiState {
         let resources: Vec<_> = KINDS
             .iter()
             .filter(|(group, ..)| *group == path)
-            .map(|(_, kind, name)| json!({ "kind": kind, "name": name, "namespaced": *kind != "Namespace" }))
+            .map(|(_, kind, name)| json!({ "kind": kind, "name": name, "namespaced": !CLUSTER_SCOPED.contains(kind) }))
             .collect();
         if !resources.is_empty() {
             return (StatusCode::OK, json!({ "resources": resources }));
+        }
+
+        if path == "/apis/lab.invalid" {
+            return (StatusCode::OK, json!({ "versions": [{ "groupVersion": "lab.invalid/v1" }] }));
         }
 
         if KINDS.iter().any(|(.., name)| path.ends_with(&format!("/{name}"))) {
@@ -72,33 +87,76 @@ impl ApiState {
         }
     }
 
-    fn create(&mut self, collection: &str, manager: &str, mut object: Json) -> (StatusCode, Json) {
-        let name = object["metadata"]["name"].as_str().unwrap().to_owned();
+    fn create(&mut self, collection: &str, query: &Query<'_>, body: &[u8]) -> (StatusCode, Json) {
+        let manifest = Manifest::read(body).unwrap();
+        let name = &manifest.metadata.name;
         let path = format!("{collection}/{name}");
-        if self.refused.contains(&name) {
+        if self.refused.contains(name) {
             return (StatusCode::FORBIDDEN, json!({ "message": Self::REFUSAL }));
+        }
+        let is_down = |webhook: &String| !self.writes.contains(&format!("POST {webhook}"));
+        if collection.ends_with("/accounts") && self.webhook.as_ref().is_some_and(is_down) {
+            return (
+                StatusCode::INTERNAL_SERVER_ERROR,
+                json!({ "message": "failed calling webhook" }),
+            );
         }
         if self.objects.contains_key(&path) {
             return (StatusCode::CONFLICT, json!({}));
         }
 
-        self.writes.push(format!("POST {name}"));
+        // The only object that the tests store as protobuf is a Secret.
+        let mut object = manifest.json();
+        if object.is_null() {
+            object = json!({ "metadata": { "name": name }, "data": manifest.secret_data() });
+        }
+        if collection.ends_with("/accounts") {
+            object.as_object_mut().unwrap().remove("status");
+        }
         object["metadata"]["uid"] = format!("new-{name}").into();
-        object["metadata"]["managedFields"] = json!([{ "manager": manager }]);
-        self.objects.insert(path, object.clone());
+        object["metadata"]["managedFields"] = json!([{ "manager": query["fieldManager"] }]);
+        if !query.contains_key("dryRun") {
+            self.writes.push(format!("POST {name}"));
+            self.objects.insert(path, object.clone());
+        }
         (StatusCode::CREATED, object)
     }
 
-    fn patch(&mut self, path: &str, patch: &Json) -> (StatusCode, Json) {
-        let metadata = &mut self.objects.get_mut(path).unwrap()["metadata"];
-        if metadata["uid"] != patch["metadata"]["uid"] {
+    fn patch(&mut self, path: &str, query: &Query<'_>, patch: &Json) -> (StatusCode, Json) {
+        let Some(object) = self.objects.get_mut(path) else {
+            return (StatusCode::NOT_FOUND, json!({}));
+        };
+        let uid = &patch["metadata"]["uid"];
+        if uid.is_string() && *uid != object["metadata"]["uid"] {
             return (StatusCode::CONFLICT, json!({}));
         }
-        self.writes.push(format!("PATCH {}", metadata["name"].as_str().unwrap()));
-        for (field, value) in patch["metadata"].as_object().unwrap() {
-            metadata[field] = value.clone();
+
+        self.writes.push(format!("PATCH {}", object["metadata"]["name"].as_str().unwrap()));
+        merge(object, patch);
+        if let Some(manager) = query.get("fieldManager") {
+            object["metadata"]["managedFields"] = json!([{ "manager": manager }]);
         }
         (StatusCode::OK, json!({}))
+    }
+
+    fn delete(&mut self, path: &str) -> (StatusCode, Json) {
+        self.objects.remove(path).unwrap();
+        self.writes.push(format!("DELETE {}", path.rsplit('/').next().unwrap()));
+        (StatusCode::OK, json!({}))
+    }
+}
+
+type Query<'a> = BTreeMap<&'a str, &'a str>;
+
+/// Applies a JSON merge patch.
+fn merge(target: &mut Json, patch: &Json) {
+    let Some(fields) = patch.as_object() else { return target.clone_from(patch) };
+    for (name, value) in fields {
+        if !value.is_null() {
+            merge(&mut target[name], value);
+        } else if let Some(target) = target.as_object_mut() {
+            target.remove(name);
+        }
     }
 }
 
@@ -109,13 +167,13 @@ async fn respond(
     body: Bytes,
 ) -> (StatusCode, String) {
     let mut state = state.lock().unwrap();
-    let body = serde_json::from_slice(&body).unwrap_or_default();
     let pairs = uri.query().unwrap_or_default().split('&');
     let query: BTreeMap<_, _> = pairs.filter_map(|pair| pair.split_once('=')).collect();
     let (status, response) = match method {
         _ if state.has_failed() => Default::default(),
-        Method::POST => state.create(uri.path(), query["fieldManager"], body),
-        Method::PATCH => state.patch(uri.path(), &body),
+        Method::POST => state.create(uri.path(), &query, &body),
+        Method::PATCH => state.patch(uri.path(), &query, &serde_json::from_slice(&body).unwrap()),
+        Method::DELETE => state.delete(uri.path()),
         _ => {
             state.get(uri.path(), query.get("continue").and_then(|it| it.parse().ok()).unwrap_or(0))
         }

@@ -1,7 +1,9 @@
 //! `undelete` with real servers, backups and a bucket. The tests write the objects into the
-//! datastore as JSON, and [`api_server`] takes the place of Kubernetes.
+//! datastore as JSON, and [`api_server`] takes the place of Kubernetes. The tests in this file
+//! have only backups, and those in [`records`] delete the objects.
 
 mod api_server;
+mod records;
 
 use std::fs;
 
@@ -74,6 +76,19 @@ fn assert_exits(machine: &Machine, arguments: &[&str], expected: i32, data: &[&s
     assert_mentions(&output, data);
 }
 
+/// Returns the commands in the fix at the end of an output.
+fn printed_commands(output: &str) -> Vec<String> {
+    let fix = output.rsplit_once("fix:").unwrap().1;
+    let commands = fix.split('`').skip(1).step_by(2);
+    commands.map(|command| Vec::from_iter(command.split_whitespace()).join(" ")).collect()
+}
+
+/// Runs an `undelete` as it was printed, and confirms it.
+fn run_printed(machine: &Machine, command: &str) -> (i32, String) {
+    let arguments = command.strip_prefix("k3s-server undelete ").unwrap();
+    undelete(machine, &Vec::from_iter(arguments.split(' ').chain(["--yes"])))
+}
+
 #[test]
 fn command_finishes_the_job_after_an_interruption_at_any_write() {
     let (machine, api) = after_deletion();
@@ -100,17 +115,18 @@ fn command_finishes_the_job_after_an_interruption_at_any_write() {
 }
 
 #[test]
-fn existing_objects_stay_as_they_are() {
+fn existing_objects_stay_as_they_are_and_a_different_one_is_named() {
     let (machine, api) = after_deletion();
     let mut secret = object("v1", "Secret", "db");
     secret["data"] = json!({ "password": "bmV3" });
+    secret["metadata"]["uid"] = "recreated".into();
     api.state().objects.insert(SECRET.to_owned(), secret.clone());
     for name in ["a", "b", "c"] {
         let path = format!("/api/v1/namespaces/shop/secrets/{name}");
         api.state().objects.insert(path, object("v1", "Secret", name));
     }
 
-    assert_exits(&machine, &["shop", "--yes"], 0, &[]);
+    assert_exits(&machine, &["shop", "--yes"], 1, &["Secret db", "--replace"]);
 
     let state = api.state();
     assert_eq!(state.objects[SECRET], secret);
@@ -159,9 +175,9 @@ fn preview_and_bad_input_change_nothing() {
         &["k3s-server restore"],
     );
 
-    store(&machine, "gone.invalid/widgets", &object("gone.invalid/v1", "Widget", "one"));
-    save(&machine, &["--name", "widget"]);
-    assert_exits(&machine, &["shop", "--yes"], 1, &["gone.invalid/v1", "CustomResourceDefinition"]);
+    assert_exits(&machine, &["shop", "--yes", "--deletion", "7"], 1, &["--dry-run"]);
+    assert_exits(&machine, &["shop", "--yes", "--forget", "--replace"], 64, &["--forget"]);
+    assert_exits(&machine, &["--yes", "--forget"], 64, &["NAMESPACE"]);
 
     let terminating =
         json!({ "metadata": { "name": "shop", "deletionTimestamp": "2027-01-01T00:00:00Z" } });
@@ -169,6 +185,67 @@ fn preview_and_bad_input_change_nothing() {
     assert_exits(&machine, &["shop", "--yes"], 1, &["kubectl wait --for=delete namespace/shop"]);
 
     assert_eq!(api.state().writes, [""; 0]);
+}
+
+#[test]
+fn object_of_an_undefined_kind_is_named_and_one_of_an_old_version_comes_back_with_the_rest() {
+    let (machine, api) = after_deletion();
+    store(&machine, "gone.invalid/widgets", &object("gone.invalid/v1", "Widget", "one"));
+    store(&machine, "lab.invalid/accounts", &object("lab.invalid/v1beta1", "Account", "old"));
+    save(&machine, &["--name", "widget"]);
+
+    assert_exits(&machine, &["shop", "--yes"], 1, &["Widget one", "CustomResourceDefinition"]);
+
+    let state = api.state();
+    assert!(state.objects.contains_key(SECRET));
+    let account = &state.objects["/apis/lab.invalid/v1/namespaces/shop/accounts/old"];
+    assert_eq!(account["apiVersion"], "lab.invalid/v1");
+}
+
+#[test]
+fn custom_resource_waits_for_the_webhook_of_its_own_app() {
+    let (machine, api) = after_deletion();
+    api.state().webhook = Some("web".to_owned());
+
+    assert_exits(&machine, &["shop", "--yes"], 0, &[]);
+
+    assert_eq!(api.state().objects[SECRET]["metadata"]["ownerReferences"][0]["uid"], "new-owner");
+}
+
+#[test]
+fn workload_that_cannot_create_its_pods_fails_with_the_reason() {
+    let (machine, _api) = after_deletion();
+    let mut web = object("apps/v1", "Deployment", "web");
+    web["spec"] = json!({ "replicas": 1 });
+    web["status"] =
+        json!({ "conditions": [{ "type": "ReplicaFailure", "message": "no-such-class" }] });
+    store(&machine, "deployments", &web);
+    save(&machine, &["--name", "failing"]);
+
+    assert_exits(&machine, &["shop", "--yes"], 1, &["Deployment web", "no-such-class"]);
+}
+
+#[test]
+fn edited_object_is_named_and_the_printed_commands_bring_its_earlier_content_back() {
+    let machine = Machine::configured("pi-1", ON_DEMAND).started();
+    let mut settings = object("v1", "ConfigMap", "settings");
+    settings["data"] = json!({ "mode": "right" });
+    store(&machine, "configmaps", &settings);
+    let backup = save(&machine, &[]);
+    let api = ApiServer::start(&machine);
+    let path = "/api/v1/namespaces/shop/configmaps/settings";
+    settings["data"]["mode"] = "wrong".into();
+    api.state().objects.insert(path.to_owned(), settings);
+
+    let (status, output) = undelete(&machine, &["shop", "--yes"]);
+
+    assert_eq!(status, 1, "{output}");
+    let [delete, again] = &printed_commands(&output)[..] else { panic!("{output}") };
+    assert_eq!(delete, "kubectl delete configmaps settings --namespace shop");
+    assert!(again.contains(&backup), "{again}");
+    api.state().objects.remove(path);
+    assert_eq!(run_printed(&machine, again).0, 0);
+    assert_eq!(api.state().objects[path]["data"]["mode"], "right");
 }
 
 #[test]
@@ -182,7 +259,11 @@ fn newest_backup_with_the_app_is_found_on_another_server_and_older_ones_in_the_b
     fs::remove_file(here.db_dir().join("backups").join(&in_bucket)).unwrap();
     here.ctl(&["del", "/registry/configmaps/shop/early"]);
     let on_other_server = save(there, &["--name", "second", "--s3=false"]);
-    here.ctl(&["del", "--prefix", "/registry/"]);
+    store(here, "configmaps", &object("v1", "ConfigMap", "generated"));
+    for resource in ["deployments", "secrets", "pods", "lab.invalid/accounts"] {
+        here.ctl(&["del", "--prefix", &format!("/registry/{resource}/")]);
+    }
+    assert_exits(here, &["shop", "--forget", "--yes"], 0, &[]);
     let without_app = save(here, &["--name", "third"]);
     let api = ApiServer::start(here);
 
@@ -191,12 +272,11 @@ fn newest_backup_with_the_app_is_found_on_another_server_and_older_ones_in_the_b
     assert_eq!(status, 0, "{output}");
     assert!(output.lines().next().unwrap().contains(&on_other_server), "{output}");
     assert!(!output.contains(&without_app), "{output}");
-    assert_mentions(&output, &[&in_bucket, "ConfigMap: early"]);
     assert!(api.state().objects.contains_key(SECRET));
 
     // The same command again must not go on to what was deleted before that backup.
     api.state().writes.clear();
-    assert_exits(here, &["shop", "--yes"], 0, &[&on_other_server, &in_bucket]);
+    assert_exits(here, &["shop", "--yes"], 0, &[&on_other_server]);
     assert_eq!(api.state().writes, [""; 0]);
 
     assert_exits(here, &["shop", "--yes", "--from", &in_bucket], 0, &[]);
@@ -238,10 +318,11 @@ fn damaged_backup_is_named_and_never_taken_for_one_without_the_app() {
     assert_exits(&machine, &["shop", "--yes"], 0, &[&newest]);
 }
 
-/// The namespace has more than the command keeps in memory, and the command may write no file.
+/// The namespace has more than the command keeps in memory, and the command may write no file. It
+/// also has more than its records keep, so the backup supplies the rest after its deletion.
 #[test]
 fn large_namespace_is_read_again_without_scratch_space() {
-    const COUNT: usize = 12;
+    const COUNT: usize = 10;
     let (machine, api) = after_deletion();
     let content = |number: usize| number.to_string().repeat(500_000) + &"x".repeat(400_000);
     for number in 0..COUNT {
@@ -252,12 +333,17 @@ fn large_namespace_is_read_again_without_scratch_space() {
     }
     save(&machine, &["--name", "large"]);
 
-    let command = machine.program(&["undelete", "shop", "--yes"]);
-    CommandResult::of(&mut behind(&["prlimit", "--fsize=0"], &command)).done();
+    for source in ["Backup", "Deletion"] {
+        let command = machine.program(&["undelete", "shop", "--yes"]);
+        let output = CommandResult::of(&mut behind(&["prlimit", "--fsize=0"], &command)).done();
 
-    let state = api.state();
-    for number in 0..COUNT {
-        let large = &state.objects[&format!("/api/v1/namespaces/shop/configmaps/large-{number}")];
-        assert!(large["data"]["content"] == content(number), "large-{number}");
+        assert!(output.starts_with(source), "{output}");
+        let state = std::mem::take(&mut *api.state());
+        for number in 0..COUNT {
+            let large =
+                &state.objects[&format!("/api/v1/namespaces/shop/configmaps/large-{number}")];
+            assert!(large["data"]["content"] == content(number), "large-{number}");
+        }
+        machine.ctl(&["del", "--prefix", "/registry/"]);
     }
 }

@@ -1,0 +1,319 @@
+//! Decides which deletion a deleted object belongs to, and how much of the object is kept. Every
+//! function is pure, apart from its reads through [`Lookup`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k3s_server_base::proto::etcdserverpb::RequestOp;
+use k3s_server_k3s::objects::manifest::Manifest;
+use k3s_server_k3s::objects::references::refers_to;
+use k3s_server_k3s::objects::registry::{self, RegistryKey};
+use k3s_server_store::mvcc::StoreError;
+use prost::Message as _;
+
+use super::format::{self, Deletion, ObjectRecord, owner_tag, release_tag};
+use super::groups::PAUSE_MAX;
+use super::history::DeletedObject;
+use crate::undelete::kinds;
+
+/// The space that all records may take together, unless the quota is small.
+const LIMIT_BYTES: u64 = 32 << 20;
+
+/// The space that is counted for the summary of a deletion. It also bounds their number, and so the
+/// memory of a ledger.
+pub(super) const SUMMARY_BYTES: u64 = 8 << 10;
+
+/// The space that the store needs for a record in addition to its value and its key.
+const RECORD_OVERHEAD_BYTES: u64 = 128;
+
+/// The size from which an object is among the first that a large deletion does without.
+const LARGE_OBJECT_BYTES: usize = 16 << 10;
+
+/// The seconds after which a deletion ends although objects are still being deleted. Constant churn
+/// would otherwise be one deletion.
+const DURATION_MAX: u64 = 600;
+
+/// The number of entries in the lists of a summary.
+const EXAMPLES_MAX: usize = 3;
+const LISTED_MAX: usize = 500;
+
+/// The facts about the datastore that the decisions depend on.
+pub(super) trait Lookup {
+    /// Returns the revision in which a key was created, if it existed at a revision, or now for
+    /// `None`.
+    fn created(&self, key: &str, at: Option<i64>) -> Result<Option<i64>, StoreError>;
+
+    /// Returns whether a volume still exists or has a copy.
+    fn has_data(&self, volume: &str) -> Result<bool, StoreError>;
+}
+
+/// The reading of a server's clock.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Now {
+    /// The seconds since 1970.
+    pub(super) seconds: i64,
+    pub(super) is_synchronized: bool,
+}
+
+/// Returns the space that all records may take in a datastore with this quota.
+pub(super) fn limit(quota_bytes: Option<u64>) -> u64 {
+    quota_bytes.map_or(LIMIT_BYTES, |quota| LIMIT_BYTES.min(quota / 16))
+}
+
+/// The summaries of all deletions, with the writes that are due.
+pub(super) struct Ledger {
+    /// The deletions by their namespace and their id.
+    deletions: BTreeMap<(String, i64), Deletion>,
+    limit: u64,
+    used_bytes: u64,
+    changed: BTreeSet<(String, i64)>,
+    /// The new records by their keys.
+    records: BTreeMap<String, Vec<u8>>,
+}
+
+impl Ledger {
+    pub(super) fn new(deletions: Vec<Deletion>, limit: u64) -> Self {
+        Self {
+            used_bytes: deletions.iter().map(|deletion| deletion.bytes).sum(),
+            deletions: deletions
+                .into_iter()
+                .map(|it| ((it.namespace.clone(), it.id), it))
+                .collect(),
+            limit,
+            changed: BTreeSet::new(),
+            records: BTreeMap::new(),
+        }
+    }
+
+    /// Adds an object to the deletion that is in progress in its namespace, or to a new one.
+    pub(super) fn add(
+        &mut self,
+        object: &DeletedObject,
+        now: Now,
+        lookup: &dyn Lookup,
+    ) -> Result<(), StoreError> {
+        let Some(key) = RegistryKey::parse(&object.key) else { return Ok(()) };
+        let namespace = kinds::home_namespace(&key);
+
+        let latest = self.newest_first(namespace).next();
+        let mut deletion = match latest {
+            Some(latest) if self.continues(latest, object, &key, now, lookup)? => latest.clone(),
+            // A burst of deletions has taken all space, and none of them has ended yet.
+            _ if self.used_bytes + SUMMARY_BYTES > self.limit => return Ok(()),
+            _ => {
+                self.used_bytes += SUMMARY_BYTES;
+                Deletion {
+                    namespace: namespace.to_owned(),
+                    id: object.revision,
+                    began_at: now.seconds,
+                    bytes: SUMMARY_BYTES,
+                    ..Deletion::default()
+                }
+            }
+        };
+
+        deletion.ended_at = now.seconds;
+        deletion.kept_since = if now.is_synchronized { Some(now.seconds) } else { None };
+        deletion.terminating_namespace = object.terminating_namespace;
+        deletion.follows.extend(self.left_behind_by(&deletion, object, &key, lookup)?);
+
+        let is_essential = is_essential(&key, object.manifest.as_ref());
+        if self.keep(&mut deletion, &object.key, &object.record, is_essential) {
+            deletion.objects += 1;
+            summarize(&mut deletion, object, &key);
+        }
+        if let Some((volume_key, volume)) = &object.volume {
+            self.keep(&mut deletion, volume_key, volume, is_essential);
+        }
+
+        let place = (namespace.to_owned(), deletion.id);
+        self.changed.insert(place.clone());
+        self.deletions.insert(place, deletion);
+        Ok(())
+    }
+
+    /// Marks the deletions that have just changed, because a part of the history before them is
+    /// lost.
+    pub(super) fn mark_incomplete(&mut self) {
+        for place in &self.changed {
+            self.deletions.entry(place.clone()).and_modify(|it| it.is_incomplete = true);
+        }
+    }
+
+    pub(super) fn changed(&self) -> impl Iterator<Item = &Deletion> {
+        self.changed.iter().map(|place| &self.deletions[place])
+    }
+
+    /// Returns the requests that store all changes.
+    pub(super) fn into_requests(self) -> Vec<RequestOp> {
+        let mut requests: Vec<_> = self.changed().map(Deletion::storing).collect();
+
+        let mut deletion_of_volume = BTreeMap::new();
+        for deletion in self.changed().filter(|deletion| self.has_secrets(deletion)) {
+            deletion_of_volume.extend(deletion.volumes().map(|volume| (volume, deletion.id)));
+        }
+        for (volume, id) in deletion_of_volume {
+            requests.push(format::put(format::volume_key(volume), id.to_string()));
+        }
+
+        requests.extend(self.records.into_iter().map(|(key, record)| format::put(key, record)));
+        requests
+    }
+
+    fn has_secrets(&self, deletion: &Deletion) -> bool {
+        let earlier = deletion.follows.iter();
+        let mut earlier =
+            earlier.filter_map(|&id| self.deletions.get(&(deletion.namespace.clone(), id)));
+        deletion.has_secrets || earlier.any(|earlier| earlier.has_secrets)
+    }
+
+    fn newest_first(&self, namespace: &str) -> impl Iterator<Item = &Deletion> {
+        let range = (namespace.to_owned(), 0)..=(namespace.to_owned(), i64::MAX);
+        self.deletions.range(range).rev().map(|(_, deletion)| deletion)
+    }
+
+    /// Returns whether an object was deleted as a part of the latest deletion in its namespace.
+    fn continues(
+        &self,
+        latest: &Deletion,
+        object: &DeletedObject,
+        key: &RegistryKey<'_>,
+        now: Now,
+        lookup: &dyn Lookup,
+    ) -> Result<bool, StoreError> {
+        if latest.id == object.revision {
+            return Ok(true);
+        }
+        if latest.undeleted_at.is_some() {
+            return Ok(false);
+        }
+        if latest.terminating_namespace.is_some() {
+            return Ok(latest.terminating_namespace == object.terminating_namespace);
+        }
+
+        // Each deletion of a name is kept, and a new installation is not mixed with the old one.
+        let record_key = latest.record_key(&object.key);
+        let is_repeated = object.record.created > latest.id
+            && (self.records.contains_key(&record_key)
+                || lookup.created(&record_key, None)?.is_some());
+
+        let release = kinds::release(key, object.manifest.as_ref());
+        let is_of_other_release =
+            release.is_some_and(|it| !latest.needs.contains(&release_tag(&it)));
+        let follows_uninstall =
+            latest.has_release && (is_of_other_release || object.terminating_namespace.is_some());
+
+        Ok(!is_repeated
+            && !follows_uninstall
+            && now.seconds.abs_diff(latest.ended_at) <= PAUSE_MAX
+            && now.seconds.abs_diff(latest.began_at) <= DURATION_MAX)
+    }
+
+    /// Returns the id of the earlier deletion whose workloads had this object, unless one of them
+    /// exists again. The data in a claim needs the earlier Secrets even then, unless those are
+    /// back.
+    fn left_behind_by(
+        &self,
+        deletion: &Deletion,
+        object: &DeletedObject,
+        key: &RegistryKey<'_>,
+        lookup: &dyn Lookup,
+    ) -> Result<Option<i64>, StoreError> {
+        let mut tags = vec![object.key.clone()];
+        tags.extend(kinds::release(key, object.manifest.as_ref()).map(|it| release_tag(&it)));
+        for owner in object.manifest.iter().flat_map(|manifest| &manifest.metadata.owners) {
+            tags.push(owner_tag(&owner.object_type, &owner.name));
+        }
+
+        let candidates = self.newest_first(&deletion.namespace).filter(|it| it.id != deletion.id);
+        for earlier in candidates.take_while(|earlier| earlier.id > object.record.created) {
+            let is_needed = key.resource == registry::NAMESPACES
+                || earlier.needs.iter().any(|need| tags.iter().any(|tag| refers_to(need, tag)));
+            if !is_needed || earlier.workloads.is_empty() {
+                continue;
+            }
+
+            let is_claim = key.resource == registry::CLAIMS;
+            if is_claim && earlier.has_secrets && earlier.undeleted_at.is_none() {
+                return Ok(Some(earlier.id));
+            }
+            for workload in &earlier.workloads {
+                if lookup.created(workload, Some(object.revision))?.is_some() {
+                    return Ok(None);
+                }
+            }
+            return Ok(Some(earlier.id));
+        }
+        Ok(None)
+    }
+
+    /// Adds a record, without its value if that has no room. Returns whether even that had room.
+    ///
+    /// One deletion gets less than half of the limit, so that it displaces few others. Its large
+    /// objects stop first, which leaves room for its passwords, claims and workloads.
+    fn keep(
+        &mut self,
+        deletion: &mut Deletion,
+        object_key: &str,
+        record: &ObjectRecord,
+        is_essential: bool,
+    ) -> bool {
+        let sixteenths = match (record.value.len() >= LARGE_OBJECT_BYTES, is_essential) {
+            (true, _) => 4,
+            (false, false) => 5,
+            (false, true) => 6,
+        };
+        let without_value = ObjectRecord { value: bytes::Bytes::new(), ..*record };
+        let key = deletion.record_key(object_key);
+
+        for (record, sixteenths) in [(record, sixteenths), (&without_value, 7)] {
+            // The store has each key twice.
+            let bytes = (2 * key.len() + record.value.len()) as u64 + RECORD_OVERHEAD_BYTES;
+            if deletion.bytes + bytes <= self.limit / 16 * sixteenths
+                && self.used_bytes + bytes <= self.limit
+            {
+                deletion.bytes += bytes;
+                self.used_bytes += bytes;
+                self.records.insert(key, record.encode_to_vec());
+                return true;
+            }
+        }
+        deletion.is_incomplete = true;
+        false
+    }
+}
+
+fn is_essential(key: &RegistryKey<'_>, manifest: Option<&Manifest>) -> bool {
+    matches!(key.resource, registry::SECRETS | registry::CLAIMS | registry::NAMESPACES)
+        || manifest.is_some_and(Manifest::has_pods)
+}
+
+/// Adds what later decisions need to know of an object to the summary of its deletion.
+fn summarize(deletion: &mut Deletion, object: &DeletedObject, key: &RegistryKey<'_>) {
+    if deletion.examples.len() < EXAMPLES_MAX {
+        deletion.examples.push(object.key.clone());
+    }
+    if kinds::release_revision(key).is_some() {
+        deletion.has_release = true;
+    } else if key.resource == registry::SECRETS {
+        deletion.has_secrets = true;
+    }
+    if deletion.needs.len() < LISTED_MAX {
+        deletion
+            .needs
+            .extend(kinds::release(key, object.manifest.as_ref()).map(|it| release_tag(&it)));
+    }
+
+    let Some(manifest) = &object.manifest else { return };
+    deletion.serves.extend(kinds::served_namespaces(manifest));
+    if key.resource == registry::CLAIMS {
+        deletion.claims.insert(object.key.clone(), manifest.volume_name());
+    }
+
+    deletion.has_pods |= manifest.has_pods();
+    let is_workload = manifest.has_pods() || key.definition().is_some();
+    if is_workload && deletion.workloads.len() + deletion.needs.len() < LISTED_MAX {
+        deletion.workloads.insert(object.key.clone());
+        deletion.needs.insert(owner_tag(&manifest.object_type, key.name));
+        deletion.needs.extend(manifest.references());
+    }
+}

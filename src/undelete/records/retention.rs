@@ -1,0 +1,157 @@
+//! Decides which deletions are erased. Every function is pure, apart from its reads through
+//! [`Lookup`].
+//!
+//! A deletion stays for 30 days, and after that for as long as its app has data. When space is
+//! short, the deletions without an app go first, and then the apps without data, each the oldest
+//! first. The apps with data lose their protection only if they alone take most of the limit.
+
+use std::collections::BTreeSet;
+
+use k3s_server_k3s::objects::references::{first_claim, refers_to};
+use k3s_server_store::mvcc::StoreError;
+
+use super::format::Deletion;
+use super::groups::{DeletionGroup, PAUSE_MAX};
+use super::ledger::{Lookup, Now};
+
+/// The seconds for which a deletion is kept.
+pub(super) const KEPT_FOR: i64 = 30 * 86_400;
+
+/// The classes of deletions, in the order in which they make room.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Importance {
+    WithoutApp,
+    App,
+    AppWithData,
+}
+
+struct RankedGroup {
+    group: DeletionGroup,
+    importance: Importance,
+}
+
+impl RankedGroup {
+    fn bytes(&self) -> u64 {
+        self.group.parts().iter().map(|part| part.bytes).sum()
+    }
+
+    fn has_expired(&self, now: Now) -> bool {
+        let has_expired =
+            |part: &Deletion| part.kept_since.is_some_and(|since| now.seconds - since > KEPT_FOR);
+        now.is_synchronized && self.group.parts().iter().all(has_expired)
+    }
+
+    /// Returns whether more objects may follow, which would look like a complete deletion.
+    fn is_in_progress(&self, now: Now) -> bool {
+        self.group.parts().iter().any(|part| now.seconds.abs_diff(part.ended_at) <= PAUSE_MAX)
+    }
+}
+
+/// Returns the groups that have expired, and those that have to go so that the rest takes at most
+/// `wanted_bytes`.
+pub(super) fn to_erase(
+    deletions: Vec<Deletion>,
+    limit: u64,
+    wanted_bytes: u64,
+    now: Now,
+    lookup: &dyn Lookup,
+) -> Result<Vec<DeletionGroup>, StoreError> {
+    let mut groups = rank(DeletionGroup::all(deletions), lookup)?;
+    limit_protection(&mut groups, limit / 4 * 3);
+
+    let mut used_bytes: u64 = groups.iter().map(RankedGroup::bytes).sum();
+    groups.retain(|it| it.importance != Importance::AppWithData && !it.is_in_progress(now));
+    groups.sort_by_key(|it| (!it.has_expired(now), it.importance));
+
+    let mut erased = Vec::new();
+    for ranked in groups {
+        if !ranked.has_expired(now) && used_bytes <= wanted_bytes {
+            break;
+        }
+        used_bytes -= ranked.bytes();
+        erased.push(ranked.group);
+    }
+    Ok(erased)
+}
+
+fn rank(groups: Vec<DeletionGroup>, lookup: &dyn Lookup) -> Result<Vec<RankedGroup>, StoreError> {
+    let mut claims_with_data = BTreeSet::new();
+    for part in groups.iter().flat_map(DeletionGroup::parts) {
+        for (claim, volume) in &part.claims {
+            if !volume.is_empty() && lookup.has_data(volume)? {
+                claims_with_data.insert((claim.clone(), volume.clone()));
+            }
+        }
+    }
+
+    let mut ranked = Vec::new();
+    for group in groups {
+        let importance = if has_data(&group, &claims_with_data, lookup)? {
+            Importance::AppWithData
+        } else if group.is_app() {
+            Importance::App
+        } else {
+            Importance::WithoutApp
+        };
+        ranked.push(RankedGroup { group, importance });
+    }
+
+    share_importance(&mut ranked);
+    Ok(ranked)
+}
+
+/// Returns whether a claim that was deleted with a group has data, or one that its workloads used.
+fn has_data(
+    group: &DeletionGroup,
+    claims_with_data: &BTreeSet<(String, String)>,
+    lookup: &dyn Lookup,
+) -> Result<bool, StoreError> {
+    let mut own_claims = group.parts().iter().flat_map(|part| part.claims.clone());
+    if own_claims.any(|claim| claims_with_data.contains(&claim)) {
+        return Ok(true);
+    }
+    // Without a Secret, a workload can be installed again on its claim.
+    if !group.parts().iter().any(|part| part.has_secrets) {
+        return Ok(false);
+    }
+
+    for need in group.needs().filter(|need| !group.has_claim(need)) {
+        let Some(first_claim) = first_claim(need) else { continue };
+        let has_stayed = lookup.created(&first_claim, None)?.is_some_and(|it| it < group.id());
+        if has_stayed || claims_with_data.iter().any(|(claim, _)| refers_to(need, claim)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Gives the deletions of an app's objects outside its namespace the importance of that app.
+fn share_importance(groups: &mut [RankedGroup]) {
+    for index in 0..groups.len() {
+        let outside = groups[index].group.parts();
+        if outside.iter().all(|part| !part.namespace.is_empty() && part.serves.is_empty()) {
+            continue;
+        }
+
+        let apps = groups.iter().filter(|app| outside.iter().any(|it| app.group.may_include(it)));
+        let of_apps = apps.filter(|app| app.group.is_app()).map(|app| app.importance).max();
+        groups[index].importance =
+            groups[index].importance.max(of_apps.unwrap_or(Importance::WithoutApp));
+    }
+}
+
+/// Takes the protection from the apps with data that exceed `bytes_max` together, the largest
+/// first, because those make room for the most others.
+fn limit_protection(groups: &mut [RankedGroup], bytes_max: u64) {
+    let mut protected: Vec<_> =
+        groups.iter_mut().filter(|it| it.importance == Importance::AppWithData).collect();
+    protected.sort_by_key(|it| it.bytes());
+
+    let mut bytes = 0;
+    for ranked in protected {
+        bytes += ranked.bytes();
+        if bytes > bytes_max {
+            ranked.importance = Importance::App;
+        }
+    }
+}

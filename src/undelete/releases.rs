@@ -1,0 +1,70 @@
+//! Makes Helm regard the release of an app that comes back as deployed.
+//!
+//! `helm uninstall` marks the release's Secret before it deletes anything, and `--keep-history`
+//! leaves that Secret behind. `helm upgrade` refuses such a release.
+
+use std::collections::BTreeSet;
+
+use k3s_server_k3s::objects::helm;
+use k3s_server_k3s::objects::manifest::Manifest;
+use k3s_server_k3s::objects::registry;
+use k3s_server_k3s::service::api_client::Detail;
+
+use super::cluster::{Cluster, secret_type};
+use super::contents::{Contents, Position, Relation, Scope};
+use super::error::{Result, UndeleteError};
+use super::plan::{ObjectPlan, ReleaseStatus, latest_revision, release_revision};
+
+/// Gives the contents a deployed revision of each release whose objects were deleted. An existing
+/// Secret stays as it is, and gets a successor, as with `helm rollback`.
+pub(super) fn add_deployed_revisions(
+    contents: &mut Contents,
+    cluster: &mut Cluster,
+    scope: &Scope,
+) -> Result<()> {
+    let plan = ObjectPlan::new(contents, scope, &cluster.live);
+    let deleted = plan.deleted(contents, &cluster.live).filter(|id| release_revision(id).is_none());
+    let releases: BTreeSet<_> =
+        deleted.filter_map(|id| contents.objects[id].release.clone()).collect();
+
+    for release in releases {
+        let Some((secret, number)) = uninstalled_revision(contents, cluster, &release)? else {
+            continue;
+        };
+        let Some(deployed) = helm::deployed(&secret, number) else {
+            let text = format!("cannot decode Helm's Secret {}", secret.metadata.name);
+            return Err(
+                UndeleteError::new(text).fix("name a backup from before the uninstall with --from")
+            );
+        };
+        let key = registry::key(registry::SECRETS, &scope.namespace, &deployed.metadata.name);
+        contents.add_manifest(scope, &key, deployed, Position::default(), Relation::Part);
+    }
+    Ok(())
+}
+
+/// Returns the Secret of a release's latest revision if that is uninstalled, with the number of the
+/// revision that takes its place.
+fn uninstalled_revision(
+    contents: &Contents,
+    cluster: &mut Cluster,
+    release: &str,
+) -> Result<Option<(Manifest, u32)>> {
+    let stored = latest_revision(&contents.objects, release);
+    let live = latest_revision(&cluster.live, release).map(|(number, id)| (number, id.clone()));
+
+    if let Some((number, id)) = live
+        && stored.is_none_or(|(stored_number, _)| stored_number <= number)
+    {
+        if cluster.live[&id].release_status != ReleaseStatus::Uninstalled {
+            return Ok(None);
+        }
+        let secret = cluster.get(&secret_type(), &id, Detail::Whole)?;
+        return Ok(secret.as_ref().and_then(Manifest::of_json).map(|secret| (secret, number + 1)));
+    }
+
+    let Some((number, id)) = stored else { return Ok(None) };
+    let secret = contents.objects[id].manifest.as_deref();
+    let uninstalled = secret.filter(|secret| helm::is_uninstalled(&secret.metadata));
+    Ok(uninstalled.map(|secret| (secret.clone(), number)))
+}
