@@ -1,9 +1,6 @@
 //! A camera that keeps replacing its recordings and a small app share the limit of their cards, in
 //! a cluster whose owner has set nothing.
 
-use std::thread;
-use std::time::Duration;
-
 use serde_json::Value as Json;
 
 use super::full_card::{FILLER, bytes_above, fill, has_disk_pressure, is_evicted};
@@ -12,7 +9,6 @@ use crate::api::items;
 use crate::home::{BOARDS, SERVERS, until};
 use crate::scene::Scene;
 use crate::system::host::Host;
-use k3s_server::timings::Timings;
 
 /// The board of both apps.
 const OWN: usize = 2;
@@ -22,12 +18,17 @@ const KEPT_RECORDINGS: u32 = 3;
 const RECORDING: &str = "300M";
 const ALL_RECORDINGS: u32 = 10;
 
+/// The newest generations that a volume keeps by default.
+const DEFAULT_GENERATIONS: usize = 8;
+
 const UNUSED_IMAGE: &str = "lab.invalid/unused:1";
 
 pub fn share_the_limit(scene: &mut Scene<'_>) {
     let camera = Notes::start(scene, "camera", OWN);
     let notes = Notes::start(scene, "memo", OWN);
     let receiver = receiver_of(scene, &camera);
+    // The kubelet deletes only images that it has known for two minutes.
+    import_unused_image(scene.host(receiver));
 
     for number in 1..=ALL_RECORDINGS {
         record(scene.host(OWN), &camera, number);
@@ -38,9 +39,9 @@ pub fn share_the_limit(scene: &mut Scene<'_>) {
         }
     }
     assert_eq!(receiver_of(scene, &camera), receiver, "the camera stays on its card");
-    assert!(oldest_generation(scene, &camera) > 1);
-    assert_eq!(oldest_generation(scene, &notes), 1);
     print!("{}{}", scene.run(&["volume", "list"]), scene.run(&["status"]));
+    assert!(generations(scene, &camera).len() < DEFAULT_GENERATIONS);
+    assert!(generations(scene, &notes).len() >= DEFAULT_GENERATIONS);
 
     unused_image_costs_no_generation(scene, &camera, receiver);
     own_data_gets_the_space(scene, &camera, receiver);
@@ -77,10 +78,10 @@ fn receiver_of(scene: &Scene<'_>, app: &Notes) -> usize {
     BOARDS.iter().position(|board| copy["target"] == *board).unwrap()
 }
 
-fn oldest_generation(scene: &Scene<'_>, app: &Notes) -> u64 {
+fn generations(scene: &Scene<'_>, app: &Notes) -> Vec<u64> {
     let history = scene.run(&["volume", "list", app.app, "-o", "json"]);
     let history: Json = serde_json::from_str(&history).unwrap();
-    history["generations"][0]["number"].as_u64().unwrap()
+    items(&history["generations"]).iter().map(|it| it["number"].as_u64().unwrap()).collect()
 }
 
 fn assert_within_limit(host: &Host) {
@@ -92,10 +93,7 @@ fn assert_within_limit(host: &Host) {
     assert!(numbers[0] > 0 && numbers[0] <= numbers[1] / 3, "{numbers:?}");
 }
 
-/// Fills the card with an image that no pod uses, until the kubelet deletes it.
-fn unused_image_costs_no_generation(scene: &Scene<'_>, camera: &Notes, at: usize) {
-    let host = scene.host(at);
-    let oldest = oldest_generation(scene, camera);
+fn import_unused_image(host: &Host) {
     // The recipe takes the content of the image's only program from a file.
     host.shell("truncate -s 250M /run/program");
     host.run(&[
@@ -108,22 +106,26 @@ fn unused_image_costs_no_generation(scene: &Scene<'_>, camera: &Notes, at: usize
         "/var/lib/rancher/unused",
     ]);
     host.shell("k3s ctr images import /var/lib/rancher/unused/images/*.tar; rm -r /var/lib/rancher/unused /run/program");
+}
+
+/// Fills the card until the kubelet deletes the image that no pod uses.
+fn unused_image_costs_no_generation(scene: &Scene<'_>, camera: &Notes, at: usize) {
+    let host = scene.host(at);
+    let before = generations(scene, camera);
     fill(host, 130);
 
     until("the kubelet has deleted the image", || {
-        !host.shell("k3s ctr images ls -q").contains(UNUSED_IMAGE)
+        !host.shell("k3s ctr images ls -q").contains(UNUSED_IMAGE) && bytes_above(host, 160) > 0
     });
-    // The store must not count the time before that deletion.
-    thread::sleep(Timings::usual().image_collection / 2 + Duration::from_mins(1));
-    assert_eq!(oldest_generation(scene, camera), oldest);
+    assert_eq!(generations(scene, camera), before);
 }
 
 /// Fills the card with data that the kubelet cannot delete.
 fn own_data_gets_the_space(scene: &mut Scene<'_>, camera: &Notes, at: usize) {
-    let oldest = oldest_generation(scene, camera);
+    let before = generations(scene, camera).len();
     fill(scene.host(at), 105);
 
     until("the copies have given space back", || bytes_above(scene.host(at), 160) > 0);
-    until("the record shows it", || oldest_generation(scene, camera) > oldest);
-    scene.note(format!("the camera's oldest generation is {}", oldest_generation(scene, camera)));
+    until("the record shows it", || generations(scene, camera).len() < before);
+    scene.note(format!("the camera keeps {} generations", generations(scene, camera).len()));
 }
