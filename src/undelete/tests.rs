@@ -2,8 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use expect_test::expect;
 use http::StatusCode;
+use k3s_server_appliance::conditions::{VolumeCopy, VolumeOverview};
 use k3s_server_k3s::objects::encryption::SecretKeys;
 use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
 use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim, Pod, SecretObject};
@@ -18,7 +21,10 @@ use super::contents::{Contents, KEPT_BYTES_MAX, ObjectId, Position, Scope};
 use super::differences::{self, Difference, Differences, RecreatedClaim};
 use super::failures::{self, Failure, Failures, Refusal};
 use super::plan::{LiveObject, LiveObjects, ObjectPlan, Stage};
-use super::{choice, edits, pods};
+use super::records::client::DeletionIndex;
+use super::records::format::Deletion;
+use super::records::groups::DeletionGroup;
+use super::{choice, edits, listing, pods};
 
 /// A LoadBalancer with the address 10.43.0.80, and the node ports 30080, 30443 and 30090.
 const SERVICE: &[u8] = include_bytes!("stored/service.pb");
@@ -641,5 +647,50 @@ fn existing_claim_gets_its_data_if_an_interrupted_command_has_created_its_volume
         let plan = ObjectPlan::new(&contents, &scope, &live);
         assert_eq!(plan.has_work(), is_unfinished);
         assert!(plan.missing.is_empty() && plan.unfinished.is_empty());
+    }
+}
+
+/// The values were encrypted with OpenSSL, in the layout of Kubernetes' providers.
+#[test]
+fn owners_file_may_have_short_keys_and_aes_gcm() {
+    let mut keys = SecretKeys::default();
+    let key = "{keys: [{name: own, secret: MDEyMzQ1Njc4OWFiY2RlZg==}]}";
+    keys.add_config(
+        format!("resources: [{{providers: [aesgcm: {key}, aescbc: {key}]}}]").as_bytes(),
+    );
+    let gcm = "AQEBAQEBAQEBAQEBSGpni8UMeTvxUfsDaz0xdOn5w7IEAT4PbdsbKXEO+nOH\
+        yEoVQhkCAUK+2H+20ORc8J41BbBFa8BAjA==";
+    let cbc = "AgICAgICAgICAgICAgICAkQAG4jz22Vyo4C3b925vDoDFc8aOaM+ByK+Q4mG\
+        yhEB+uHen7sFph0nxk/CWHPIBg==";
+    let name = |provider: &str, ciphertext: &str, key: &str| {
+        let prefix = format!("k8s:enc:{provider}:v1:own:").into_bytes();
+        let value = [prefix, BASE64.decode(ciphertext).unwrap()].concat();
+        keys.read(key, &value).map(|secret| secret.metadata.name)
+    };
+
+    assert_eq!(name("aescbc", cbc, "/registry/secrets/shop/db").unwrap(), "db");
+    assert_eq!(name("aesgcm", gcm, "/registry/secrets/shop/db").unwrap(), "db");
+    assert_eq!(name("aesgcm", gcm, "/registry/secrets/shop/other"), None);
+}
+
+#[test]
+fn status_offers_the_command_only_for_a_recorded_claim_and_selects_its_deletion() {
+    let volumes = [VolumeOverview {
+        name: "pv".to_owned(),
+        claim: "shop/data".to_owned(),
+        copies: vec![VolumeCopy::default()],
+        ..VolumeOverview::default()
+    }];
+    let later = Deletion { namespace: "shop".to_owned(), id: 9, ..Deletion::default() };
+    let claims = [("/registry/persistentvolumeclaims/shop/data".to_owned(), "pv".to_owned())];
+    let with_claim = Deletion { id: 7, claims: claims.into(), ..later.clone() };
+
+    for (deletions, expected) in [
+        (vec![later.clone()], None),
+        (vec![with_claim.clone()], Some("k3s-server undelete shop")),
+        (vec![with_claim, later], Some("k3s-server undelete shop --deletion 7")),
+    ] {
+        let offers = listing::offers(&volumes, &DeletionIndex(DeletionGroup::all(deletions)));
+        assert_eq!(offers.first().and_then(|line| line.split('`').nth(1)), expected);
     }
 }

@@ -278,10 +278,10 @@ fn change_password(scene: &Scene<'_>) {
 }
 
 /// Starts a unit that installs the chart whenever it is missing, as Flux and Argo CD do.
-fn start_controller(scene: &Scene<'_>) {
+fn start_controller(scene: &Scene<'_>, greeting: &str) {
     let helm = format!("/root/helm --kubeconfig /etc/rancher/k3s/k3s.yaml --namespace {NAMESPACE}");
     let install =
-        format!("{helm} status shop || {helm} install shop /root/chart --create-namespace");
+        format!("{helm} status shop || {helm} install shop /root/chart --set greeting={greeting}");
     let script = format!("while sleep 5; do {install}; done >/dev/null 2>&1");
     scene
         .host(0)
@@ -317,7 +317,7 @@ pub fn undelete_changed_chart(scene: &mut Scene<'_>) {
     back_up(scene);
     helm(scene, "uninstall shop --wait");
     kubectl(scene, "delete pvc data-shop-db-0");
-    start_controller(scene);
+    start_controller(scene, "second");
     until("the new installation is ready", || {
         let workloads = ["statefulsets/shop-db", "deployments/shop"];
         let get = |path| scene.api.get(&format!("/apis/apps/v1/namespaces/{NAMESPACE}/{path}"));
