@@ -451,8 +451,9 @@ async fn adopt(
 
     Ok(writeln!(
         out,
-        "Install each app, and run `k3s-server volume restore --namespace NAME --restart`.\n\
-                 New copies get this cluster's own password, not the one that you typed. Keep both."
+        "Install each app with its earlier passwords, and run \
+         `k3s-server volume restore --namespace NAME --restart`.\n\
+         New copies get this cluster's own password, not the one that you typed. Keep both."
     )?)
 }
 
