@@ -17,6 +17,7 @@ use k3s_server_base::limits;
 use k3s_server_base::timings::Timings;
 use k3s_server_data::backup::BackupService;
 use k3s_server_data::backup::source;
+use k3s_server_data::restore::trial;
 use k3s_server_k3s::node_sync::decoded::DecodedObjects;
 use k3s_server_raft::{self as raft, Node, NodeParts};
 use k3s_server_settings::config::Config;
@@ -48,7 +49,8 @@ impl LiveNode {
         let leases = Arc::new(Leases::new(Arc::clone(&env.clock), &dir.store)?);
         let node = start_node(config, env, checked, &hub, &leases).await?;
         let source = source::BackupProducer::new(&node, &checked.pki, &checked.password, stopping);
-        let backups = BackupService::new(config, env, source);
+        let is_trial = trial::dropin_in_force(config).is_some();
+        let backups = BackupService::new(config, env, source, is_trial);
         let run = env.entropy.next_u64();
         let boards = ReportRegistry::new(node.watch_status(), Arc::clone(&env.clock), run);
         let decoded = DecodedObjects::default();

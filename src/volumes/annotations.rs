@@ -14,8 +14,8 @@ pub const PAUSE: &str = "k3s-server.io/backup-pause";
 /// The paths that are left out, separated by commas or line breaks.
 pub const EXCLUDE: &str = "k3s-server.io/backup-exclude";
 
-/// With `true`, allows copies of an encrypted volume on cards. [`BACKUP`] does not, because a volume
-/// that was made by hand needs that for any copy.
+/// With `true`, allows copies of an encrypted volume on cards. [`BACKUP`] does not, because a
+/// volume that was made by hand needs that for any copy.
 pub const PLAIN_CARDS: &str = "k3s-server.io/backup-allow-plain-cards";
 
 /// The size limit of [`EXCLUDE`]. Jobs carry the patterns, and restic gets them as arguments.

@@ -1,8 +1,8 @@
 //! Finds the data that is kept only until the operator deletes it. Every function is pure.
 //!
 //! *Old copies* are the repositories of deleted and excluded volumes, those on cards that a volume
-//! no longer uses, the generations from before a sharp shrink, and the directories that a restore or
-//! a move has renamed.
+//! no longer uses, the generations from before a sharp shrink, and the directories that a restore
+//! or a move has renamed.
 
 use std::collections::BTreeSet;
 use std::fmt;

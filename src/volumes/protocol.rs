@@ -334,7 +334,8 @@ pub struct SessionRequest {
     /// Whether the session is for a new repository beside the present one, which is damaged.
     #[serde(default)]
     pub starts_successor: bool,
-    /// Whether the session is for a [`PruningTask`], which may rewrite packs on a card at any level.
+    /// Whether the session is for a [`PruningTask`], which may rewrite packs on a card at any
+    /// level.
     #[serde(default)]
     pub frees_space: bool,
 }

@@ -3,8 +3,8 @@
 //! A copy is deleted unasked only if the same place holds a newer copy that continues it
 //! ([`continuity`]). A volume's generations on the cards of all servers are one series, and those
 //! on the second target are another. That newer copy must have been seen to be whole, and a
-//! repository that was found damaged loses nothing. `budget` follows the same rule when a card needs
-//! space, and only keeps fewer generations.
+//! repository that was found damaged loses nothing. `budget` follows the same rule when a card
+//! needs space, and only keeps fewer generations.
 //!
 //! The functions that delete take [`DeletableSnapshots`], [`DeletableRepository`] or
 //! [`ForgottenDirectory`]. Only this module creates those, by that rule or for `volume forget`.
@@ -301,7 +301,8 @@ pub(crate) fn continued_on_cards(
         let ancestors = history::ancestors(descendant, &known);
         continued.extend(ancestors.into_iter().filter(|id| *id != descendant.id));
     }
-    // A volume that never holds still has only unverified generations after its last consistent one.
+    // A volume that never holds still has only unverified generations after its last consistent
+    // one.
     if let Some(last) = repository.generations.last() {
         let ancestors = history::ancestors(last, &known);
         let unverified = repository.generations.iter().filter(|it| it.is_unverified);

@@ -111,7 +111,7 @@ pub(super) enum VolumeSubcommand {
     /// Serve repositories and jobs (run by k3s-server-volume-store.service)
     #[command(hide = true)]
     Store { settings: PathBuf, directory: PathBuf },
-    /// Create the store's directory on the disk of data-dir (run by k3s-server-volume-store.service)
+    /// Create the store's directory in data-dir (run by k3s-server-volume-store.service)
     #[command(hide = true)]
     PrepareStore { directory: PathBuf },
     /// Do this board's jobs (run by k3s-server-volume-agent.service)

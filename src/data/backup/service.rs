@@ -94,7 +94,7 @@ impl Drop for StagedBackup {
 }
 
 impl BackupService {
-    pub fn new(config: &Config, env: &Env, source: BackupProducer) -> Self {
+    pub fn new(config: &Config, env: &Env, source: BackupProducer, is_trial: bool) -> Self {
         let catalog = Arc::new(BackupCatalog::new(source.node().status().cluster));
         Self(Arc::new(Inner {
             env: env.clone(),
@@ -103,7 +103,7 @@ impl BackupService {
             source,
             catalog,
             options: config.backups.clone(),
-            is_trial: crate::restore::trial::dropin_in_force(config).is_some(),
+            is_trial,
             connection: ClientTarget::of(config),
             busy: Arc::default(),
             errors: Mutex::default(),

@@ -11,8 +11,8 @@
 //! # Invariants
 //!
 //! - No generation is deleted for a backup that would not fit afterwards.
-//! - No generation is deleted for the card's free space until the kubelet has had the time to delete
-//!   its unused images.
+//! - No generation is deleted for the card's free space until the kubelet has had the time to
+//!   delete its unused images.
 //! - A volume whose old generations take little space loses one only for its own backup.
 
 mod images;

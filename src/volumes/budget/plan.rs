@@ -120,7 +120,7 @@ pub fn plan(state: &VolumeClusterState, card: &MeasuredCard, notes: &PruningNote
         }
     }
 
-    // Nobody knows how much of its space a running backup has used, so the others wait for its end.
+    // The records do not show how much a running backup has written, so the others wait for it.
     let postponed = if is_grant_being_used { std::mem::take(&mut waiting) } else { Vec::new() };
     if !waiting.is_empty() || is_crowded(state, card) {
         waiting.sort_by_key(|backup| backup.request.bytes);

@@ -63,8 +63,8 @@ pub fn is_in_use(state: &VolumeClusterState, name: &str, card: &BackupTarget) ->
     is_written || retention::being_read(state).iter().any(|read| *read == name)
 }
 
-/// Returns whether a running backup may be copying a volume to a card. The records do not show which
-/// other volumes of its node a backup includes.
+/// Returns whether a running backup may be copying a volume to a card. The records do not show
+/// which other volumes of its node a backup includes.
 pub fn may_be_copied_now(state: &VolumeClusterState, volume: &Volume, card: &BackupTarget) -> bool {
     let job = RunningJob::on(state, &volume.node);
     matches!(job, Some(RunningJob::Backup { target, .. }) if target == card)

@@ -164,8 +164,8 @@ impl VolumeRoot {
         VolumeFailure::other(format!("cannot copy {}: {error}", self.path.join(path).display()))
     }
 
-    /// Returns the stamps of all entries that are not excluded, with the paths of an `earlier` scan.
-    /// `names` lists a directory.
+    /// Returns the stamps of all entries that are not excluded, with the paths of an `earlier`
+    /// scan. `names` lists a directory.
     pub(super) fn scan(
         &self,
         how: Reading,

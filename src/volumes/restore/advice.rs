@@ -215,8 +215,8 @@ impl VolumeRestore<'_> {
     }
 }
 
-/// Returns the reason why a volume on an encrypted device has no target, as a clause that can follow
-/// "because".
+/// Returns the reason why a volume on an encrypted device has no target, as a clause that can
+/// follow "because".
 pub fn kept_off_cards(volume: &Volume) -> VolumeFailure {
     let [to_disk, to_bucket] = SECOND_TARGET_STEPS;
     let message =

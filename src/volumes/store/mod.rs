@@ -62,7 +62,8 @@ pub struct StoreSettings {
     pub is_trial: bool,
 }
 
-/// Serves the repositories, by default below `directory`, until the file of settings is removed, or SIGTERM.
+/// Serves the repositories, by default below `directory`, until the file of settings is removed, or
+/// SIGTERM.
 ///
 /// A thread that hangs on a NAS may keep the process from ending. So the store takes new settings
 /// without a restart, and closes its ports itself.

@@ -41,8 +41,8 @@ use k3s_server_settings::config::{S3, is_file_name};
 /// The size of the largest file. restic is told to make packs of 4 MiB.
 pub(super) const FILE_BYTES_MAX: usize = 64 << 20;
 
-/// The share of a disk that data leaves free. Other files may use it, because a pruning has to write
-/// an index before it can free space.
+/// The share of a disk that data leaves free. Other files may use it, because a pruning has to
+/// write an index before it can free space.
 const DISK_RESERVE_PERCENT: u64 = 5;
 
 /// The time that the second target gets for one file or listing.

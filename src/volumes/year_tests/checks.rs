@@ -72,9 +72,9 @@ impl Home {
 
         let space = self.cards[card].space();
         let is_limit_near = space.copies + wanted + space.capacity / 100 > space.capacity / 3;
-        let has_unused_images = self.cards[card].unused_images > 0;
-        self.check(is_limit_near || !has_unused_images, || {
-            format!("unused images have cost {name} a generation")
+        let images = self.cards[card].unused_images;
+        self.check(is_limit_near || images == 0, || {
+            format!("{images} bytes of unused images have cost {name} a generation: {space:?}, {wanted} wanted")
         });
     }
 
@@ -110,7 +110,7 @@ impl Home {
             let fits_in_limit = space.copies - surplus + needed + percent < space.capacity / 3;
             let freeable = space.free + surplus + self.cards[card].unused_images;
             self.check(!fits_in_limit || freeable < needed + 12 * percent, || {
-                format!("{target} has refused {name}, although it fits without old generations")
+                format!("{target} has refused {name}, although {needed} bytes fit in {space:?} after {surplus} are freed")
             });
         }
     }

@@ -239,6 +239,8 @@ impl Home {
             if self.random.is_one_in(7 * steps_per_day) {
                 card.unused_images += (card.capacity / 50).min(spare - growth);
             }
+            // The kubelet has checked the card many times during the interval.
+            card.collect_images();
 
             if board.is_up {
                 board.is_up = !self.random.is_one_in(200 * steps_per_day);

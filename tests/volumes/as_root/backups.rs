@@ -35,7 +35,7 @@ fn files_that_change_during_a_backup_are_restored_as_of_one_instant_also_by_plai
           chown -R 1234:567 . ; chmod 4750 cold/suid; chmod 2770 warm; chmod 777 .",
     );
     lab.enable(&["--keep=2"]);
-    until("status has its copy", || !lab.cluster.any().run(&["status"]).contains("without a copy"));
+    until("status has its copy", || lab.cluster.any().run(&["status"]).contains("reach back"));
     until("the page shows the copy", || {
         let page = lab.cluster.any().get("/");
         let entry = page.rsplit_once(CLAIM).and_then(|(_, rest)| rest.split("</div>").next());

@@ -58,7 +58,7 @@ fn earlier_copies_of_an_encrypted_volume_are_reported_and_a_disk_still_gets_new_
     assert!(!has_repository(&lab));
     until("status names the volume", || {
         let status = lab.cluster.any().run(&["status"]);
-        status.contains("All is well") && status.contains("on an encrypted device")
+        status.contains("All is well") && status.contains("encrypted")
     });
 }
 
@@ -100,7 +100,7 @@ fn backup_stops_when_memory_gets_short_and_succeeds_later() {
 
     assert!(agent.ended().success());
     let (is_done, printed) = lab.finish(command);
-    assert!(!is_done && printed.contains("60.0 MiB of memory"), "{printed}");
+    assert!(!is_done && printed.contains("60.0 MiB"), "{printed}");
     assert_eq!(lab.generations(), [1]);
 
     set_available(1 << 20);

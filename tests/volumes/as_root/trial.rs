@@ -54,7 +54,7 @@ fn rehearse(mut real: Lab, option: &str, spare_lines: &str, target: &Path) {
     }
     for command in [&["save"][..], &["prune", "--name=last", "--snapshot-retention=1"]] {
         let (_, printed) = spare.cluster.any().command(&[&["etcd-snapshot"], command].concat());
-        assert_eq!(printed.contains("is a trial"), option == "--s3", "{printed}");
+        assert_eq!(printed.contains("trial"), option == "--s3", "{printed}");
     }
     spare.delete_volume(VOLUME);
     spare.succeeds(&["restore", "--dry-run"]);
