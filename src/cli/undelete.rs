@@ -103,7 +103,7 @@ pub(super) fn run(args: UndeleteArgs, call: &mut CommandContext<'_>) -> Result<(
             Ok(writeln!(call.out, "{text}")?)
         }
         Some(namespace) if args.forget => forget(&args, namespace, &config, now, call.out),
-        Some(namespace) => bring_back(&args, namespace, &config, now, call.out),
+        Some(namespace) => bring_back(&args, namespace, &config, call.out),
     }
 }
 
@@ -142,7 +142,6 @@ fn bring_back(
     args: &UndeleteArgs,
     namespace: &str,
     config: &Config,
-    now: i64,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
     let datastore = ClientTarget::of(config);
@@ -162,16 +161,21 @@ fn bring_back(
         ))?
     };
     let mut backups = LazyBackups::new(&list_backups);
-    let undeletion = search::plan(&args.request(namespace), &mut backups, &mut cluster)?;
+    loop {
+        let undeletion = search::plan(&args.request(namespace), &mut backups, &mut cluster)?;
 
-    show(&preview::text(&undeletion, now), out)?;
-    if args.dry_run {
-        return Ok(writeln!(out, "{DRY_RUN}")?);
+        show(&preview::text(&undeletion, unix(host::env().clock.wall())), out)?;
+        if args.dry_run {
+            return Ok(writeln!(out, "{DRY_RUN}")?);
+        }
+        if undeletion.has_changes() {
+            args.confirm("Bring these objects back?")?;
+        }
+        if undelete::run::take_back_volumes(&undeletion, &mut cluster)? {
+            return Ok(undelete::run::run(&undeletion, &backups, &mut cluster, out)?);
+        }
+        show("A volume was deleted meanwhile, so the plan is made again.", out)?;
     }
-    if undeletion.has_changes() {
-        args.confirm("Bring these objects back?")?;
-    }
-    Ok(undelete::run::run(&undeletion, &backups, &mut cluster, out)?)
 }
 
 fn forget(

@@ -34,6 +34,7 @@ use k3s_server_data::recovery::{copied_card, split_brain};
 use k3s_server_k3s::node_sync;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{AutoCompaction, Config};
+use k3s_server_volumes::postponement;
 
 /// The components that the background tasks need.
 pub(super) struct TaskInputs<'a> {
@@ -192,7 +193,7 @@ impl TaskInputs<'_> {
         stopping: watch::Receiver<bool>,
     ) {
         let dir = &self.checked.dir;
-        let LiveNode { leases, backups, boards, .. } = self.live;
+        let LiveNode { leases, backups, boards, claim_deletions, .. } = self.live;
 
         let stop = stopped(stopping);
         tasks.spawn("expire leases", Arc::clone(leases).run(self.node(), self.settings, stop));
@@ -223,6 +224,10 @@ impl TaskInputs<'_> {
         tasks.spawn(
             "monitor volume backups",
             k3s_server_volumes::monitor::run(self.node(), boards.clone(), self.config.clone()),
+        );
+        tasks.spawn(
+            "keep deleted volumes for a last copy",
+            postponement::task::run(self.node(), boards.clone(), claim_deletions.clone()),
         );
 
         tasks

@@ -4,15 +4,13 @@ use k3s_server_base::fix_steps;
 use k3s_server_k3s::objects::json::text;
 use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::schema::PersistentVolume;
+use k3s_server_k3s::objects::volume::{POSTPONED, PROVISIONED_BY};
 use k3s_server_volumes::jobs;
-use k3s_server_volumes::restore::deleted::{self, MissingData};
+use k3s_server_volumes::restore::deleted::{self, Completeness, MissingData};
 use k3s_server_volumes::state::VolumeClusterState;
 use serde_json::Value as Json;
 
 use super::error::{Result, UndeleteError};
-
-/// The annotation of a volume whose provisioner deletes its files.
-const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 
 /// A PersistentVolume that exists in the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,6 +23,8 @@ pub(super) struct LiveVolume {
     pub(super) was_bound: bool,
     /// Whether its files are deleted with its claim.
     pub(super) is_disposable: bool,
+    /// Whether they stay for a last copy, so that the claim can still get them.
+    pub(super) is_postponed: bool,
     pub(super) is_being_deleted: bool,
 }
 
@@ -32,6 +32,7 @@ impl LiveVolume {
     pub(super) fn of(volume: &Json) -> Self {
         let metadata = &volume["metadata"];
         let claim = &volume["spec"]["claimRef"];
+        let provisioner = metadata["annotations"][PROVISIONED_BY].as_str();
         Self {
             uid: text(&metadata["uid"]),
             resource_version: text(&metadata["resourceVersion"]),
@@ -40,7 +41,8 @@ impl LiveVolume {
                 .map(|name| format!("{}/{name}", text(&claim["namespace"]))),
             was_bound: claim["uid"].is_string(),
             is_disposable: volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
-                && metadata["annotations"][PROVISIONED_BY].is_string(),
+                && provisioner.is_some(),
+            is_postponed: provisioner.is_some_and(|name| name.starts_with(POSTPONED)),
             is_being_deleted: metadata["deletionTimestamp"].is_string(),
         }
     }
@@ -48,9 +50,7 @@ impl LiveVolume {
 
 /// Returns whether the files of a stored PersistentVolume are deleted with its claim.
 pub(super) fn is_disposable(volume: &Manifest) -> bool {
-    let object: PersistentVolume = volume.decode().unwrap_or_default();
-    object.spec.reclaim_policy == "Delete"
-        && volume.metadata.annotations.contains_key(PROVISIONED_BY)
+    volume.decode().as_ref().is_some_and(PersistentVolume::is_disposable)
 }
 
 /// What has to happen to a PersistentVolume before its claim can get it.
@@ -60,6 +60,8 @@ pub(super) enum VolumeStep {
     Create(Box<Manifest>),
     /// The volume was retained, and has to be reserved for the new claim.
     Reserve { resource_version: String },
+    /// The volume awaits its last copy, and has to be reserved before that ends.
+    TakeBack { resource_version: String },
     /// An interrupted command has done one of the above.
     Done,
 }
@@ -68,6 +70,7 @@ pub(super) enum VolumeStep {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CopyPlan {
     pub(super) data: MissingData,
+    pub(super) completeness: Completeness,
     /// Whether the directory may still exist, in which case it is kept.
     pub(super) is_fallback: bool,
     /// The volume's node if that does not run, so that the volume moves to another one.
@@ -88,10 +91,20 @@ pub(super) enum ClaimPlan {
     Unbound,
 }
 
+impl ClaimPlan {
+    /// Returns whether the claim gets a copy that may lack its last writes.
+    pub(super) fn gets_older_data(&self) -> bool {
+        let Self::Volume { copy: Some(copy), .. } = self else { return false };
+        matches!(copy.completeness, Completeness::Older | Completeness::BeforeEmptying)
+    }
+}
+
 /// A missing claim, with the volume that it had.
 pub(super) struct MissingClaim<'a> {
     /// The claim as `NAMESPACE/NAME`.
     pub(super) claim: String,
+    /// The UID that it had.
+    pub(super) uid: String,
     /// The name of the volume; empty if the claim had none.
     pub(super) volume: String,
     pub(super) stored: Option<&'a Manifest>,
@@ -125,7 +138,7 @@ impl MissingClaim<'_> {
         state: &VolumeClusterState,
         live: &LiveVolume,
     ) -> Result<ClaimPlan> {
-        if live.is_being_deleted || (live.was_bound && live.is_disposable) {
+        if live.is_being_deleted || (live.was_bound && live.is_disposable && !live.is_postponed) {
             return Err(self.still_being_deleted());
         }
 
@@ -137,10 +150,13 @@ impl MissingClaim<'_> {
             copy = self.copy(state, live.is_disposable)?;
         }
 
+        let resource_version = live.resource_version.clone();
         let step = if is_reserved {
             VolumeStep::Done
+        } else if live.is_postponed {
+            VolumeStep::TakeBack { resource_version }
         } else {
-            VolumeStep::Reserve { resource_version: live.resource_version.clone() }
+            VolumeStep::Reserve { resource_version }
         };
         Ok(ClaimPlan::Volume { name: self.volume.clone(), step, copy })
     }
@@ -180,6 +196,10 @@ impl MissingClaim<'_> {
             None => Ok(None),
             Some(MissingData::Unreachable(cause)) if is_disposable => Err(self.unreachable(&cause)),
             Some(data) => Ok(Some(CopyPlan {
+                completeness: match &data {
+                    MissingData::Newest(newest) => deleted::completeness(state, &self.uid, newest),
+                    MissingData::Undecided(_) | MissingData::Unreachable(_) => Completeness::Older,
+                },
                 data,
                 is_fallback: !is_disposable,
                 unreachable_node: if is_up { None } else { Some(volume.node.clone()) },

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k3s_server_base::fix_steps::quoted;
 use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::references::{first_claim, refers_to};
-use k3s_server_volumes::restore::deleted::{self, EarlierData};
+use k3s_server_volumes::restore::deleted::{self, Completeness, EarlierData};
 use k3s_server_volumes::state::VolumeClusterState;
 
 use super::claims;
@@ -42,6 +42,7 @@ pub(super) struct RecreatedClaim {
     pub(super) volume: String,
     pub(super) earlier_volume: String,
     pub(super) data: EarlierData,
+    pub(super) completeness: Completeness,
 }
 
 impl Difference {
@@ -195,7 +196,11 @@ fn compare_claim(
             data
         }
     };
-    Some(Difference::Claim(RecreatedClaim { volume, earlier_volume, data }))
+    let completeness = match &data {
+        EarlierData::Available(data) => deleted::completeness(state, &stored.metadata.uid, data),
+        EarlierData::Unreachable(_) | EarlierData::Gone => Completeness::Older,
+    };
+    Some(Difference::Claim(RecreatedClaim { volume, earlier_volume, data, completeness }))
 }
 
 /// Withholds from `--replace` each Secret whose workloads have only claims that keep their new

@@ -1,11 +1,11 @@
 //! Words what `undelete` is about to do. Every function is pure.
 
-use k3s_server_appliance::conditions::formatting::{one_line, span, to_the_minute};
+use k3s_server_appliance::conditions::formatting::{one_line, size, span, to_the_minute};
 use k3s_server_base::fix_steps::quoted;
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::objects::registry::RegistryKey;
 use k3s_server_volumes::choice::Candidate;
-use k3s_server_volumes::restore::deleted::{EarlierData, MissingData};
+use k3s_server_volumes::restore::deleted::{Completeness, EarlierData, MissingData};
 
 use super::claims::{ClaimPlan, CopyPlan, VolumeStep};
 use super::contents::ObjectId;
@@ -152,12 +152,20 @@ fn by_kind<'a>(
 fn claims(undeletion: &Undeletion, now: i64) -> Vec<String> {
     let mut lines = Vec::new();
     for (name, plan) in &undeletion.claims {
+        let claim = ClaimDeletion::of(undeletion, name);
         let text = match plan {
-            ClaimPlan::Volume { name, copy: Some(copy), .. } => describe_copy(name, copy, now),
+            ClaimPlan::Volume { name, copy: Some(copy), .. } => {
+                describe_copy(name, copy, &claim, now)
+            }
             ClaimPlan::Volume { name, step: VolumeStep::Create(_), copy: None } => {
                 format!("the files of its volume {name}, which Kubernetes has not deleted")
             }
-            ClaimPlan::Volume { name, .. } => format!("its retained volume {name}"),
+            ClaimPlan::Volume { name, step: VolumeStep::TakeBack { .. }, .. } => {
+                format!("its volume {name}, from the deletion")
+            }
+            ClaimPlan::Volume { name, .. } => {
+                format!("its retained volume {name}, from the deletion")
+            }
             ClaimPlan::Unbound => "none, because it had no volume".to_owned(),
             ClaimPlan::Empty { has_other_data: false } => {
                 "EMPTY, because it has neither a retained volume nor a copy".to_owned()
@@ -168,7 +176,58 @@ fn claims(undeletion: &Undeletion, now: i64) -> Vec<String> {
         };
         lines.push(hanging("  ", &format!("{name}: {text}")));
     }
+
+    if undeletion.claims.values().any(ClaimPlan::gets_older_data) {
+        for ObjectId { name, .. } in undeletion.stayed_claims.iter().take(NAMES_MAX) {
+            let text = format!("{name}: has stayed, so its data may be NEWER than those copies");
+            lines.push(hanging("  ", &text));
+        }
+    }
     lines
+}
+
+/// A deleted claim as `NAMESPACE/NAME`, with the time of its deletion if that is known.
+struct ClaimDeletion {
+    claim: String,
+    time: Option<i64>,
+}
+
+impl ClaimDeletion {
+    fn of(undeletion: &Undeletion, name: &str) -> Self {
+        let claim = format!("{}/{name}", undeletion.request.scope.namespace);
+        Self { claim, time: undeletion.deletion_time(name) }
+    }
+}
+
+/// Returns the data that a claim gets, and how it relates to what the claim had last.
+fn describe_restored(
+    data: &Candidate,
+    completeness: &Completeness,
+    deletion: &ClaimDeletion,
+    now: i64,
+) -> String {
+    let older = || match deletion.time {
+        Some(time) => format!("{data}, {} OLDER than the deletion", age(data.time, time)),
+        None => describe_data(data, now),
+    };
+
+    match completeness {
+        Completeness::Last => format!("{data}, from the deletion"),
+        Completeness::LastAfterLoss(before) => format!(
+            "{data}, from the deletion. The volume had just lost most of its data; if that was not \
+             intended, go back to generation {number} ({time}, {bytes}) afterwards: `k3s-server \
+             volume restore {claim} --from {volume} --at {number} --restart`",
+            number = before.number,
+            time = to_the_minute(before.time),
+            bytes = size(before.bytes),
+            claim = deletion.claim,
+            volume = data.volume,
+        ),
+        Completeness::BeforeEmptying => {
+            format!("{}. The app had emptied the volume since", older())
+        }
+        Completeness::Older => older(),
+    }
 }
 
 fn describe_data(data: &Candidate, now: i64) -> String {
@@ -176,9 +235,9 @@ fn describe_data(data: &Candidate, now: i64) -> String {
     format!("{data}, {} old", age(time, now))
 }
 
-fn describe_copy(volume: &str, copy: &CopyPlan, now: i64) -> String {
+fn describe_copy(volume: &str, copy: &CopyPlan, claim: &ClaimDeletion, now: i64) -> String {
     let mut text = match &copy.data {
-        MissingData::Newest(data) => describe_data(data, now),
+        MissingData::Newest(data) => describe_restored(data, &copy.completeness, claim, now),
         MissingData::Undecided(cause) | MissingData::Unreachable(cause) => {
             format!("a copy that you will be asked to choose, because {}", one_line(cause))
         }
@@ -198,10 +257,13 @@ fn replaced(undeletion: &Undeletion, now: i64) -> Vec<String> {
     for (id, difference) in undeletion.replaced() {
         let text = if let Difference::Claim(RecreatedClaim {
             data: EarlierData::Available(data),
+            completeness,
             ..
         }) = difference
         {
-            format!("gets {}; its present directory is renamed and kept", describe_data(data, now))
+            let claim = ClaimDeletion::of(undeletion, &id.name);
+            let data = describe_restored(data, completeness, &claim, now);
+            format!("gets {data}; its present directory is renamed and kept")
         } else {
             "gets its earlier content; a new Secret keeps the present one".to_owned()
         };

@@ -36,7 +36,33 @@ const BIND_TIMEOUT: Duration = Duration::from_mins(1);
 const DEFINITION_TIMEOUT: Duration = Duration::from_mins(1);
 const WEBHOOK_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Does what the preview has promised, and reports the result. Fails unless the app is as it was.
+/// Reserves the volumes that await their last copies. Returns `false` if one has changed since the
+/// preview, which is then outdated.
+pub fn take_back_volumes(undeletion: &Undeletion, cluster: &mut Cluster) -> Result<bool> {
+    let mut are_unchanged = true;
+    for (claim, plan) in &undeletion.claims {
+        let ClaimPlan::Volume { name, step: VolumeStep::TakeBack { resource_version }, .. } = plan
+        else {
+            continue;
+        };
+
+        let volumes = cluster.collection(&volume_type())?;
+        let patch = edits::reserving_patch(resource_version, &cluster.namespace, claim);
+        match cluster.api.patch(&volumes, name, &patch) {
+            Err(error)
+                if error.has_status(StatusCode::CONFLICT)
+                    || error.has_status(StatusCode::NOT_FOUND) =>
+            {
+                are_unchanged = false;
+            }
+            patched => patched?,
+        }
+    }
+    Ok(are_unchanged)
+}
+
+/// Does what the preview has promised after [`take_back_volumes`], and reports the result. Fails
+/// unless the app is as it was.
 pub fn run(
     undeletion: &Undeletion,
     backups: &LazyBackups<'_>,
@@ -360,7 +386,7 @@ impl Run<'_, '_> {
         let volumes = self.cluster.collection(&volume_type())?;
         let Cluster { api, namespace, .. } = &*self.cluster;
         let result = match step {
-            VolumeStep::Done => Ok(()),
+            VolumeStep::Done | VolumeStep::TakeBack { .. } => Ok(()),
             VolumeStep::Reserve { resource_version } => {
                 let patch = edits::reserving_patch(resource_version, namespace, &claim.name);
                 api.patch(&volumes, name, &patch)

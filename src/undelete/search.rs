@@ -2,6 +2,7 @@
 //! object.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::objects::references::refers_to;
@@ -17,10 +18,14 @@ use super::contents::{Contents, ObjectId, Relation};
 use super::differences::{Difference, Differences, RecreatedClaim};
 use super::error::{Result, UndeleteError};
 use super::plan::Stage;
+use super::pods::poll;
 use super::records::client::DeletionIndex;
 use super::records::groups::DeletionGroup;
 use super::sources::{Candidate, Sources};
 use super::undeletion::{Request, Source, SourceChoice, Undeletion};
+
+/// The time within which the provisioner normally deletes a volume.
+const DELETION_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Plans a command.
 pub fn plan(
@@ -28,7 +33,9 @@ pub fn plan(
     backups: &mut LazyBackups<'_>,
     cluster: &mut Cluster,
 ) -> Result<Undeletion> {
+    cluster.forget_objects();
     cluster.check_namespace()?;
+    wait_for_provisioner(cluster, request)?;
     // In this order, a claim that is being deleted is either listed or recorded.
     cluster.list(&ObjectType::new("v1", "PersistentVolumeClaim"), None)?;
     let mut index = DeletionIndex::default();
@@ -54,7 +61,7 @@ pub fn plan(
     let state = sources.cluster.volumes()?;
     let differences = sources.differences(&chosen, &state)?;
     if request.may_replace {
-        check_earlier_data(&differences)?;
+        check_earlier_data(&differences, &state)?;
     }
 
     let mut other_deletions =
@@ -64,9 +71,13 @@ pub fn plan(
         other_deletions.retain(|other| other != group);
         dependent_deletions = dependents(&sources.index, group, &chosen.contents);
     }
+    let claims = plan_claims(sources.cluster, &chosen, &state)?;
+    let mut stayed_claims = stayed_claims(sources.cluster, &chosen);
+    stayed_claims.retain(|id| !claims.contains_key(&id.name) && !differences.contains_key(id));
     Ok(Undeletion {
         request: request.clone(),
-        claims: plan_claims(sources.cluster, &chosen, &state)?,
+        claims,
+        stayed_claims,
         differences,
         undefined: undefined(sources.cluster, &chosen)?,
         other_deletions,
@@ -76,6 +87,20 @@ pub fn plan(
         contents: chosen.contents,
         plan: chosen.plan,
     })
+}
+
+/// Waits a while until the namespace has no volume that is about to go. The plan refuses one that
+/// is still there afterwards, if it needs that.
+fn wait_for_provisioner(cluster: &Cluster, request: &Request) -> Result<()> {
+    poll(DELETION_TIMEOUT, || {
+        let state = cluster.volumes()?;
+        let mut own = state.volumes.values().filter(|it| it.namespace() == cluster.namespace);
+        Ok(!own.any(|volume| {
+            let is_needed_as_copy = request.may_replace && volume.awaits_last_copy();
+            state.is_up(&volume.node) && (volume.is_being_deleted() || is_needed_as_copy)
+        }))
+    })?;
+    Ok(())
 }
 
 /// Returns the deletions in other namespaces that the deletion of a group's definitions has caused,
@@ -131,18 +156,43 @@ fn check_terminating_claims(cluster: &Cluster, chosen: &Candidate) -> Result<()>
     Ok(())
 }
 
+/// Returns the existing claims that the returning workloads use. If no workload returns, any claim
+/// of the namespace may belong to the app.
+fn stayed_claims(cluster: &Cluster, chosen: &Candidate) -> Vec<ObjectId> {
+    let workloads: Vec<_> = chosen.plan.work().filter(|id| id.runs_pods()).collect();
+    let needs: BTreeSet<_> =
+        workloads.iter().flat_map(|id| &chosen.contents.objects[*id].needs).collect();
+
+    let mut claims = Vec::new();
+    for (id, _) in cluster.live.iter().filter(|(id, it)| id.is_claim() && !it.is_being_deleted) {
+        let key = registry::key(registry::CLAIMS, &cluster.namespace, &id.name);
+        if workloads.is_empty() || needs.iter().any(|need| refers_to(need, &key)) {
+            claims.push(id.clone());
+        }
+    }
+    claims
+}
+
 /// Fails if the earlier data of a recreated claim cannot be read now, because the earlier password
 /// would lock the new data meanwhile.
-fn check_earlier_data(differences: &Differences) -> Result<()> {
+fn check_earlier_data(differences: &Differences, state: &VolumeClusterState) -> Result<()> {
     for (id, difference) in differences {
         if let Difference::Claim(RecreatedClaim { data, earlier_volume, .. }) = difference
             && let EarlierData::Unreachable(cause) = data
         {
             let text = format!("the earlier data of {id} cannot be read now: {cause}");
-            return Err(UndeleteError::new(text).fix(format!(
-                "bring back a place with its copies, which `k3s-server volume list \
-                 {earlier_volume}` shows"
-            )));
+            let fix = if state.awaits_last_copy(earlier_volume) {
+                format!(
+                    "wait with `kubectl wait --for=delete pv/{earlier_volume} --timeout=1h`, and \
+                     repeat the command"
+                )
+            } else {
+                format!(
+                    "bring back a place with its copies, which `k3s-server volume list \
+                     {earlier_volume}` shows"
+                )
+            };
+            return Err(UndeleteError::new(text).fix(fix));
         }
     }
     Ok(())
@@ -204,6 +254,7 @@ fn with_volume<'c>(
     }
     Ok(MissingClaim {
         claim,
+        uid: contents.objects[id].uid.clone(),
         stored: contents.volumes.get(&volume),
         in_cluster: in_cluster.as_ref().map(LiveVolume::of),
         volume,

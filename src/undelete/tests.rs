@@ -12,7 +12,7 @@ use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
 use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim, Pod, SecretObject};
 use k3s_server_k3s::objects::{Object as _, registry, stored};
 use k3s_server_k3s::service::api_client::ApiError;
-use k3s_server_volumes::restore::deleted::EarlierData;
+use k3s_server_volumes::restore::deleted::{Completeness, EarlierData};
 use k3s_server_volumes::state::VolumeClusterState;
 use serde_json::{Value as Json, json};
 
@@ -423,8 +423,9 @@ fn claim_plan(
     in_cluster: Option<LiveVolume>,
 ) -> Option<ClaimPlan> {
     let claim = "default/files-pi-2".to_owned();
+    let volume = "files-pi-2".to_owned();
     let missing =
-        MissingClaim { claim, volume: "files-pi-2".to_owned(), stored: stored_volume, in_cluster };
+        MissingClaim { claim, uid: String::new(), volume, stored: stored_volume, in_cluster };
     missing.plan(&VolumeClusterState::default()).ok()
 }
 
@@ -442,6 +443,10 @@ fn claim_gets_its_retained_volume_but_none_that_is_taken_or_being_deleted() {
 
     for (volume, expected) in [
         (released.clone(), with_step(reserve.clone())),
+        (
+            LiveVolume { is_disposable: true, is_postponed: true, ..released.clone() },
+            with_step(VolumeStep::TakeBack { resource_version: "7".to_owned() }),
+        ),
         (LiveVolume { claim: None, was_bound: false, ..released.clone() }, with_step(reserve)),
         (LiveVolume { was_bound: false, ..released.clone() }, with_step(VolumeStep::Done)),
         (LiveVolume { claim: Some("other/files".into()), ..released.clone() }, empty.clone()),
@@ -599,6 +604,7 @@ fn secret_is_not_replaced_if_all_its_data_stays_new() {
         volume: "new".into(),
         earlier_volume: "old".into(),
         data: EarlierData::Gone,
+        completeness: Completeness::Older,
     };
     let mut found = Differences::from([
         (id("v1 PersistentVolumeClaim web"), Difference::Claim(lost)),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use k3s_server_base::fix_steps::quoted;
+use k3s_server_k3s::objects::registry;
 
 use super::backups::Backup;
 use super::claims::ClaimPlan;
@@ -62,6 +63,8 @@ pub struct Undeletion {
     pub(super) plan: ObjectPlan,
     /// The plans of the missing claims, by name.
     pub(super) claims: BTreeMap<String, ClaimPlan>,
+    /// The app's claims that were not deleted.
+    pub(super) stayed_claims: Vec<ObjectId>,
     pub(super) differences: Differences,
     /// The missing objects whose kinds the cluster does not define, and will not.
     pub(super) undefined: Vec<ObjectId>,
@@ -91,6 +94,13 @@ impl Undeletion {
 
     const fn replaces(&self, difference: &Difference) -> bool {
         self.request.may_replace && difference.is_replaceable()
+    }
+
+    /// Returns the time at which a claim was deleted, if the records have it.
+    pub(super) fn deletion_time(&self, claim: &str) -> Option<i64> {
+        let Source::Records { group, .. } = &self.source else { return None };
+        let key = registry::key(registry::CLAIMS, group.namespace(), claim);
+        group.parts().iter().find(|part| part.claims.contains_key(&key)).map(|part| part.ended_at)
     }
 
     /// Returns whether some deleted objects may have no record at all.

@@ -12,11 +12,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::history;
 use crate::records::{
     BackupTarget, DirectoryState, FOUND_WITHOUT_VOLUME, Generation, Repository, VolumeDirectory,
 };
-use crate::state::{BEING_DELETED, Volume, VolumeClusterState};
+use crate::state::{Volume, VolumeClusterState};
+use crate::{history, last_copy};
 use k3s_server_appliance::conditions::formatting::{size, to_the_minute};
 
 /// The place of some data.
@@ -115,7 +115,7 @@ impl Candidate {
         self.generation().is_some_and(|generation| generation.is_unverified)
     }
 
-    /// Returns whether this data of one claim and the other of another are one state of their app.
+    /// Returns whether one job has copied or restored this data and that of another claim.
     pub fn has_instant_of(&self, other: &Self) -> bool {
         let directories = self.directory().zip(other.directory());
         directories.is_some_and(|(a, b)| a.node == b.node && a.synced_at == b.synced_at)
@@ -174,6 +174,22 @@ impl Choice {
     }
 }
 
+/// Returns whether data was copied after the deletion of its claim.
+pub fn is_last_copy(state: &VolumeClusterState, data: &Candidate) -> bool {
+    data.generation().is_some_and(|it| state.record(&data.volume).is_last_copy(&it.id))
+}
+
+/// Returns whether the data of two claims is one state of their app. The last copies of one
+/// installation are, because no pod writes between them.
+pub fn are_of_one_instant(state: &VolumeClusterState, one: &Candidate, other: &Candidate) -> bool {
+    let existed_at = |data: &Candidate, time: i64| {
+        state.record(&data.volume).created_at.is_some_and(|created_at| created_at <= time)
+    };
+    let is_one_installation = existed_at(one, other.time) && existed_at(other, one.time);
+    one.has_instant_of(other)
+        || (is_last_copy(state, one) && is_last_copy(state, other) && is_one_installation)
+}
+
 /// Puts the candidate that keeps the most data first.
 pub fn sort_by_size(all: &mut [Candidate]) {
     all.sort_by_key(|it| Reverse((it.bytes, it.past.len(), it.time)));
@@ -216,6 +232,10 @@ fn directories_of(state: &VolumeClusterState, name: &str) -> Vec<Candidate> {
     for directory in record.directories.iter().filter(|it| still_belongs_to(state, name, it)) {
         let VolumeDirectory { node, path, past, changes, .. } = directory;
         let obstacle = match &directory.state {
+            // The provisioner may begin to delete it at any time.
+            DirectoryState::Present if state.awaits_last_copy(name) => {
+                Some(last_copy::PENDING.to_owned())
+            }
             DirectoryState::Present if state.is_up(node) => None,
             DirectoryState::Present => Some(format!("{node} is unreachable")),
             DirectoryState::Unmounted(point) if !past.is_empty() => {
@@ -257,7 +277,7 @@ fn still_belongs_to(state: &VolumeClusterState, name: &str, directory: &VolumeDi
     let is_reused = volume.is_none_or(|volume| volume.is_released)
         && state.bound_volumes().any(|other| other.is_at(node, path));
     let is_deleted = match volume {
-        Some(volume) => volume.is_at(node, path) && volume.exclusion == Some(BEING_DELETED),
+        Some(volume) => volume.is_at(node, path) && volume.is_being_deleted(),
         // A deleted volume's directory is gone, unless a survey has examined it since.
         None => directory.bytes.is_none(),
     };

@@ -13,7 +13,7 @@ use crate::records::{
 };
 use crate::schedule::{self, PendingRestore};
 use crate::state::{Volume, VolumeClusterState};
-use crate::{apps, history};
+use crate::{apps, history, last_copy};
 use k3s_server_appliance::conditions::formatting::size;
 use k3s_server_base::fix_steps;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
@@ -33,7 +33,12 @@ const DOWN_TAINTS: [&str; 3] = [
 pub fn start(state: &VolumeClusterState, job: VolumeJob) -> (TxnRequest, Option<VolumeJob>) {
     let mut changes = VolumeChanges::to(state);
     if let VolumeTask::Backup(backup) = &job.task {
-        let repository = changes.record(&job.volume).repository_mut(&backup.target);
+        let record = changes.record(&job.volume);
+        record.created_at =
+            record.created_at.or(state.volumes.get(&job.volume).map(|it| it.created_at));
+        last_copy::start(record, backup, job.time);
+
+        let repository = record.repository_mut(&backup.target);
         if repository.is_running {
             repository.failures += 1;
             repository.failure = Some(VolumeFailure::other("the last attempt was interrupted"));
@@ -79,7 +84,8 @@ pub fn finish(state: &VolumeClusterState, node: &str, result: &JobResult) -> Res
     note_directory_change(state, volume, record);
     match &result.job.task {
         VolumeTask::Backup(task) if volume.node == node => {
-            finish_backup(volume, record, task, result)
+            finish_backup(volume, record, task, result);
+            last_copy::finish(volume, record, task, result);
         }
         VolumeTask::Restore(_) | VolumeTask::Verify => {
             advance_restore(state, &mut changes, node, result)?
@@ -176,6 +182,10 @@ fn finish_backup(
 
     repository.is_running = false;
     repository.attempted_at = job.time;
+    if result.is_omitted {
+        return;
+    }
+
     repository.space_request =
         result.measured_bytes.map(|bytes| SpaceRequest { bytes, stage: SpaceStage::Waiting });
     // The attempt has written nothing, and is neither a success nor a failure yet.

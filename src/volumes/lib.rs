@@ -5,6 +5,7 @@
 //! Three processes take part. The store and the agent run only once backups have begun.
 //!
 //! - The daemon's [`monitor`] task publishes the state of the backups, and starts the other two.
+//!   Its [`postponement`] task keeps the directory of a deleted claim for a last copy.
 //! - The [`store`] runs on every server, without privileges and at a low priority. It holds restic
 //!   repositories, hands out jobs, and records their results in the datastore.
 //! - The agent in [`board`] runs as root on a board that has a job, and runs restic in a sandbox.
@@ -19,6 +20,8 @@
 //! | [`apps`] | which volumes are copied, restored and moved together |
 //! | [`restore`] | the plan of a restore |
 //! | [`schedule`], [`survey`], [`jobs`] | what a board does next, and what its result changes |
+//! | [`new_volumes`], [`last_copy`] | the copies in a volume's first hours, and after its claim |
+//! | [`postponement`] | for how long a deleted claim's directory stays |
 //! | [`activity`] | why a command waits for a board |
 //! | [`retention`] | what may be deleted |
 //! | [`card_space`], [`budget`] | how much the copies on a card take, and which give up space |
@@ -39,6 +42,7 @@
 //! - A repository has one session at a time, and only the volume's node gets one that can write.
 //! - A command stops an app only after the boards that it has reserved have ended their jobs.
 //! - Only a request of the operator restores or moves a volume. No file of a volume is overwritten.
+//! - No reclaim policy is changed, and nothing in Kubernetes waits for a last copy.
 //! - Only the operator deletes a directory, or a copy that nothing in its place continues.
 
 pub mod card_space;
@@ -61,6 +65,8 @@ pub mod password_files;
 pub mod state;
 
 pub mod activity;
+pub mod last_copy;
+pub mod new_volumes;
 
 pub mod apps;
 pub mod choice;
@@ -89,6 +95,7 @@ pub mod report;
 pub mod store;
 
 pub mod monitor;
+pub mod postponement;
 
 #[cfg(test)]
 mod released_tests;

@@ -55,7 +55,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The seconds after which a report is computed again although only the time has changed.
 const REPORT_AGE_MAX: u64 = 30;
 
-const BEFORE_ALL_WRITES: i64 = 0;
+pub(crate) const BEFORE_ALL_WRITES: i64 = 0;
 
 /// The task's state between two iterations.
 struct Monitor {
@@ -368,7 +368,7 @@ impl StateCache {
 }
 
 /// Returns the keys of the state that were written after a revision.
-fn read_keys(view: &ReadTxn, since: i64) -> Result<Vec<KeyValue>> {
+pub(crate) fn read_keys(view: &ReadTxn, since: i64) -> Result<Vec<KeyValue>> {
     let mut keys = Vec::new();
     for prefix in PREFIXES {
         objects::each_changed_since(view, prefix, since, &mut |stored| keys.push(stored))

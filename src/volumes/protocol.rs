@@ -68,6 +68,22 @@ pub struct BackupTask {
     /// The backups of the other volumes of the same pods, which are copied at the same instant.
     #[serde(default)]
     pub companions: Vec<VolumeJob>,
+    /// The reason for the backup.
+    #[serde(default)]
+    pub occasion: BackupOccasion,
+}
+
+/// The reason for a backup, from which its board decides whether to omit it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BackupOccasion {
+    /// The schedule or the operator wants it.
+    #[default]
+    Regular,
+    /// The volume is new. The board omits the backup if no file has changed.
+    NewVolume,
+    /// The claim with this UID was deleted. The board omits the backup if it is short of space.
+    DeletedClaim(String),
 }
 
 /// The rule by which a backup to a card asks for space before it writes.
@@ -305,6 +321,9 @@ pub struct JobResult {
     /// The space that a backup asks for instead of writing, or the result of a measuring step.
     #[serde(default)]
     pub measured_bytes: Option<u64>,
+    /// Whether the board has omitted a backup, as its [`BackupOccasion`] allows.
+    #[serde(default)]
+    pub is_omitted: bool,
 }
 
 impl JobResult {
@@ -318,6 +337,7 @@ impl JobResult {
             listing: String::new(),
             directories: None,
             measured_bytes: None,
+            is_omitted: false,
         }
     }
 }

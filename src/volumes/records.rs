@@ -213,6 +213,9 @@ pub struct VolumeDirectory {
     /// Whether it is on an encrypted device.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_encrypted: bool,
+    /// Whether its file system has less free space than copies leave on a card.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_short_of_space: bool,
 }
 
 impl VolumeDirectory {
@@ -641,6 +644,29 @@ impl ClusterRecord for CrowdedTargets {
     const NAME: &'static str = "volume-crowded-targets";
 }
 
+/// The progress of the copy that a volume gets after its claim was deleted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LastCopy {
+    /// The UID of that claim. After `undelete`, the volume has another one.
+    pub claim_uid: String,
+    /// The number of times that a board has started it.
+    pub attempts: u32,
+    /// The time of the latest start, by which the result of that job is recognized.
+    pub started_at: i64,
+    pub result: Option<LastCopyResult>,
+}
+
+/// What a [`LastCopy`] has found.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum LastCopyResult {
+    /// The generation with this id has the volume's last data.
+    Generation(String),
+    /// The app has emptied the volume, so no generation was added.
+    Empty,
+}
+
 /// The backup state of one PersistentVolume. It outlives the volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -670,9 +696,26 @@ pub struct VolumeRecord {
     pub directory_changed_at: i64,
     /// The restore of several apps that holds the volume until it has succeeded for all of them.
     pub held_by: Option<HoldScope>,
+    /// The time at which the volume was first created, which `undelete` does not change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created_at: Option<i64>,
+    /// The copy after the latest deletion of its claim.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_copy: Option<LastCopy>,
 }
 
 impl VolumeRecord {
+    /// Returns the copy after the deletion of the claim with this UID, if that has begun.
+    pub fn last_copy_of(&self, claim_uid: &str) -> Option<&LastCopy> {
+        self.last_copy.as_ref().filter(|copy| copy.claim_uid == claim_uid)
+    }
+
+    /// Returns whether the generation with this id was made after the deletion of the claim.
+    pub fn is_last_copy(&self, id: &str) -> bool {
+        let result = self.last_copy.as_ref().and_then(|copy| copy.result.as_ref());
+        matches!(result, Some(LastCopyResult::Generation(last)) if last == id)
+    }
+
     /// Returns the repository on a target.
     pub fn repository(&self, target: &BackupTarget) -> Option<&Repository> {
         self.repositories.iter().find(|repository| repository.target == *target)

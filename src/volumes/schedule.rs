@@ -8,13 +8,15 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 
 use crate::failure::VolumeFailureKind;
-use crate::protocol::{BackupTask, SessionRequest, SpaceCheck, VolumeJob, VolumeTask};
+use crate::protocol::{
+    BackupOccasion, BackupTask, SessionRequest, SpaceCheck, VolumeJob, VolumeTask,
+};
 use crate::records::{
     BackupExceptions, BackupPolicy, BackupTarget, DirectoryState, Repository, RestoreOrder,
     RestoreStage, SpaceStage, VolumeAction, VolumeRequest,
 };
 use crate::state::{Volume, VolumeClusterState, VolumeHost};
-use crate::{apps, history, retention};
+use crate::{apps, history, last_copy, new_volumes, retention};
 
 /// The delay after a first failure, in seconds. It doubles with each further one, up to the
 /// interval, because a failed attempt also writes to the receiver's card.
@@ -26,6 +28,9 @@ const RETRY_DELAY_WHEN_FULL: u32 = 7 * 86_400;
 
 /// The time for which a receiver may be unreachable before another one gets a full copy.
 const RECEIVER_TIMEOUT: Duration = Duration::from_hours(1);
+
+/// The same for the last copy of a deleted claim. It covers a reboot.
+const LAST_RECEIVER_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Returns the targets of a volume's scheduled backups: another server, and the second target.
 pub fn targets(state: &VolumeClusterState, volume: &Volume) -> Vec<BackupTarget> {
@@ -45,6 +50,12 @@ fn with_second_target(
 /// Returns the targets of a requested backup, which does not wait for a receiver that is away.
 pub fn targets_now(state: &VolumeClusterState, volume: &Volume) -> Vec<BackupTarget> {
     with_second_target(state, best_receiver(state, volume, |board| !board.is_up))
+}
+
+/// Returns the targets of which one gets the last copy of a deleted claim.
+pub fn last_copy_targets(state: &VolumeClusterState, volume: &Volume) -> Vec<BackupTarget> {
+    let receiver = best_receiver(state, volume, |board| board.silent_for > LAST_RECEIVER_TIMEOUT);
+    with_second_target(state, receiver)
 }
 
 /// Returns the server that gets a volume's scheduled backups.
@@ -148,11 +159,14 @@ fn retry_delay(policy: &BackupPolicy, repository: &Repository) -> u32 {
     (RETRY_DELAY << doublings).min(longest)
 }
 
-/// Returns the next job of a node. The operator's requests come first, and the second target comes
-/// last, because it may be slow or hang.
+/// Returns the next job of a node. The operator's requests come first, and then the last copies,
+/// which have a deadline. The second target comes last, because it may be slow or hang.
 pub fn next_job(state: &VolumeClusterState, node: &str) -> Option<VolumeJob> {
     let requested = state.volumes.values().find_map(|volume| requested_job(state, volume, node));
-    requested.or_else(|| quarantine_job(state, node)).or_else(|| scheduled_backup(state, node))
+    requested
+        .or_else(|| last_copy_job(state, node))
+        .or_else(|| quarantine_job(state, node))
+        .or_else(|| scheduled_backup(state, node))
 }
 
 /// Returns the nodes for which [`next_job`] has a job. Unless a request or a move involves other
@@ -165,7 +179,7 @@ pub fn nodes_with_jobs(state: &VolumeClusterState) -> Vec<&str> {
             let all = state.boards.iter().map(|board| board.node.as_str());
             return all.filter(|node| next_job(state, node).is_some()).collect();
         }
-        if due_target(state, volume).is_some() {
+        if due_backup(state, volume).is_some() || due_last_copy(state, volume).is_some() {
             nodes.push(volume.node.as_str());
         }
     }
@@ -183,14 +197,37 @@ fn quarantine_job(state: &VolumeClusterState, node: &str) -> Option<VolumeJob> {
     Some(job_of(state, moved, node, VolumeTask::Quarantine))
 }
 
+/// Returns the last copy of the smallest volume that awaits one, so that most meet their deadline.
+fn last_copy_job(state: &VolumeClusterState, node: &str) -> Option<VolumeJob> {
+    let size = |volume: &Volume| state.record(&volume.name).last_generation().map(|it| it.bytes);
+    let local = state.volumes.values().filter(|volume| volume.node == node);
+    let due = local.filter_map(|volume| Some((volume, due_last_copy(state, volume)?)));
+    let (volume, target) = due.min_by_key(|(volume, _)| size(volume))?;
+
+    let occasion = BackupOccasion::DeletedClaim(volume.claim_uid.clone());
+    let task = BackupTask { occasion, ..backup_task(state, volume, &target, false) };
+    Some(job_of(state, volume, node, VolumeTask::Backup(task)))
+}
+
+fn due_last_copy(state: &VolumeClusterState, volume: &Volume) -> Option<BackupTarget> {
+    if !volume.awaits_last_copy() || is_reserved_for_others(state, volume) {
+        return None;
+    }
+    let mut targets = last_copy_targets(state, volume);
+    targets.retain(|it| state.store_of(it).is_ok() && !awaits_space(state, volume, it));
+    last_copy::due_target(state, volume, targets)
+}
+
 fn scheduled_backup(state: &VolumeClusterState, node: &str) -> Option<VolumeJob> {
     let local = state.volumes.values().filter(|volume| volume.node == node);
-    let due = local.filter_map(|volume| Some((volume, due_target(state, volume)?)));
-    let (volume, target) = due.min_by_key(|(_, target)| !target.is_card())?;
+    let due = local.filter_map(|volume| Some((volume, due_backup(state, volume)?)));
+    let (volume, (target, occasion)) = due.min_by_key(|(_, (target, occasion))| {
+        (!target.is_card(), *occasion == BackupOccasion::NewVolume)
+    })?;
 
     // The retries of a volume that no card has space for must not repeat its companions' backups.
     let repository = state.record(&volume.name).repository(&target);
-    let mut task = backup_task_with_companions(state, volume, &target);
+    let mut task = BackupTask { occasion, ..backup_task_with_companions(state, volume, &target) };
     if repository.is_some_and(Repository::is_refused) {
         task.companions.clear();
     }
@@ -306,7 +343,10 @@ pub fn is_being_restored(state: &VolumeClusterState, name: &str) -> bool {
     state.record(name).pending_restore(state.now).is_some_and(|order| state.is_up(&order.node))
 }
 
-fn due_target(state: &VolumeClusterState, volume: &Volume) -> Option<BackupTarget> {
+fn due_backup(
+    state: &VolumeClusterState,
+    volume: &Volume,
+) -> Option<(BackupTarget, BackupOccasion)> {
     let policy = state.policy.as_ref().filter(|policy| policy.is_enabled)?;
     if state.survey_request.reservation_of(&volume.node, state.now).is_some() {
         return None;
@@ -320,14 +360,24 @@ fn due_target(state: &VolumeClusterState, volume: &Volume) -> Option<BackupTarge
     if may_have_copies || is_being_restored(state, &volume.name) || !is_scheduled(state, volume) {
         return None;
     }
-    targets(state, volume).into_iter().find(|target| {
+    targets(state, volume).into_iter().enumerate().find_map(|(position, target)| {
         // A receiver that reboots is waited for, and is no reason for a failure.
-        let is_away = target.is_card() && state.store_of(target).is_err();
-        let repository = record.repository(target);
-        let is_wanted = is_due(policy, repository, state.now)
-            || repository.is_some_and(|it| lacks_first_files(state, volume, it))
-            || repository.is_some_and(|it| is_allowed_since_failure(volume, it));
-        !is_away && is_wanted && !awaits_space(state, volume, target)
+        let is_away = target.is_card() && state.store_of(&target).is_err();
+        if is_away || awaits_space(state, volume, &target) {
+            return None;
+        }
+
+        let repository = record.repository(&target);
+        if is_due(policy, repository, state.now)
+            || repository.is_some_and(|it| new_volumes::lacks_first_files(state, volume, it))
+            || repository.is_some_and(|it| is_allowed_since_failure(volume, it))
+        {
+            return Some((target, BackupOccasion::Regular));
+        }
+        // One target is enough against a dead card.
+        let is_early_copy_due =
+            position == 0 && new_volumes::is_early_copy_due(state, volume, repository?);
+        is_early_copy_due.then_some((target, BackupOccasion::NewVolume))
     })
 }
 
@@ -338,21 +388,10 @@ fn is_allowed_since_failure(volume: &Volume, repository: &Repository) -> bool {
         && repository.has_failed_with(VolumeFailureKind::Encrypted)
 }
 
-/// Returns whether a volume has got its first files since a repository got an empty copy of it. The
-/// first backup often comes before the app has started.
-fn lacks_first_files(state: &VolumeClusterState, volume: &Volume, repository: &Repository) -> bool {
-    let has_files =
-        state.live_directory(volume).is_some_and(|it| it.state == DirectoryState::Present);
-    has_files
-        && repository.was_found_whole()
-        && repository.newest().is_some_and(|newest| newest.bytes == 0)
-        && repository.attempted_at < state.record(&volume.name).directory_changed_at
-}
-
 /// Returns whether the schedule copies a volume. A released volume may have been excluded by its
 /// claim, and may have left its directory to a bound one.
 pub fn is_scheduled(state: &VolumeClusterState, volume: &Volume) -> bool {
-    if volume.exclusion.is_some() {
+    if volume.exclusion.is_some() || volume.awaits_last_copy() {
         return false;
     }
     if !volume.is_released {
@@ -435,6 +474,7 @@ fn backup_task(
         space_check: repository.map(space_check).unwrap_or_default(),
         options: apps::copy_options(state, volume),
         companions: Vec::new(),
+        occasion: BackupOccasion::Regular,
     }
 }
 
@@ -474,7 +514,8 @@ pub fn job_of(
         node: node.to_owned(),
         directories: record.directories.clone(),
         related: related_ids(state, volume),
-        is_unused: volume.is_released || volume.node != node,
+        // A directory that was examined would still count as present after its volume's deletion.
+        is_unused: (volume.is_released && !volume.awaits_last_copy()) || volume.node != node,
         ..VolumeJob::default()
     }
 }
@@ -487,6 +528,8 @@ pub fn may_open(state: &VolumeClusterState, node: &str, session: &SessionRequest
     if !session.writes {
         return readers.any(|reader| reader == node);
     }
-    let is_owner = state.volumes.get(&session.volume).is_some_and(|it| it.node == node);
+    // A backup that the provisioner overtakes would make a half deleted directory the newest copy.
+    let volume = state.volumes.get(&session.volume);
+    let is_owner = volume.is_some_and(|it| it.node == node && !it.is_being_deleted());
     is_owner && !readers.any(|reader| state.is_up(reader))
 }

@@ -48,9 +48,6 @@ pub const PREFIXES: [&str; 4] =
 /// The node of a volume that is not tied to one. No Node can have this name.
 pub const NO_NODE: &str = "(any)";
 
-/// The exclusion of a volume whose directory the provisioner is about to delete.
-pub const BEING_DELETED: &str = "being deleted";
-
 /// The time after which a job that has not reported its end is no longer waited for, in seconds.
 const JOB_DURATION_MAX: u64 = 24 * 3_600;
 
@@ -86,6 +83,12 @@ pub struct Volume {
     pub omission: Option<Omission>,
     /// Whether its claim was deleted. A new claim of that name has another volume.
     pub is_released: bool,
+    /// The UID of the claim that it is or was bound to; empty if the next claim may get it.
+    pub claim_uid: String,
+    /// Whether a provisioner deletes its directory after its claim.
+    pub is_disposable: bool,
+    /// Whether `postponement` keeps the provisioner from that.
+    pub is_postponed: bool,
     /// Whether its own annotation or that of its claim includes it.
     pub is_included: bool,
     /// Whether it is a `hostPath` volume, whose missing directory the kubelet may create.
@@ -118,6 +121,16 @@ impl Volume {
     /// Returns whether it is in use, and its owner has not chosen to do without a copy of it.
     pub const fn needs_copy(&self) -> bool {
         !self.is_released && (self.exclusion.is_none() || self.omission.is_some())
+    }
+
+    /// Returns whether the provisioner may be deleting its directory.
+    pub const fn is_being_deleted(&self) -> bool {
+        self.is_released && self.is_disposable && !self.is_postponed
+    }
+
+    /// Returns whether its claim is gone, and its directory only stays for a last copy.
+    pub const fn awaits_last_copy(&self) -> bool {
+        self.is_postponed && self.is_disposable && self.is_released && !self.claim_uid.is_empty()
     }
 
     /// Returns the command with which its owner does without a copy of it.
@@ -179,6 +192,9 @@ impl VolumeHost {
 /// The facts about a PersistentVolumeClaim.
 #[derive(Clone, Debug, Default)]
 pub struct ClaimFacts {
+    pub uid: String,
+    /// The revision of its last change.
+    pub revision: i64,
     /// The UID of the pod whose ephemeral volume this is.
     pub owning_pod: Option<String>,
     /// Whether its annotation forbids pausing its pods, wherever its volume is.
@@ -288,7 +304,7 @@ impl VolumeClusterState {
             self.nodes.extend(NodeObject::read(value));
         } else if let Some(name) = key.strip_prefix(PersistentVolumeClaim::PREFIX) {
             let claim = PersistentVolumeClaim::read(value).unwrap_or_default();
-            self.claims.insert(name.to_owned(), ClaimFacts::of(claim));
+            self.claims.insert(name.to_owned(), ClaimFacts::of(claim, stored.mod_revision));
         } else if key.starts_with(PersistentVolume::PREFIX) {
             // An unreadable volume must not be mistaken for a deleted one.
             let object = PersistentVolume::read(value).ok_or("it is not protobuf");
@@ -329,13 +345,14 @@ impl VolumeClusterState {
     ) -> (Option<&'static str>, Option<Omission>) {
         let is_ephemeral = bound_claim.is_some_and(|claim| self.owning_pod(claim).is_some());
         let is_wanted = is_included.unwrap_or(object.is_local_path());
+        let is_reclaimed = object.is_released() && object.spec.reclaim_policy == "Delete";
 
         if is_included == Some(false) {
             (Some("excluded by its annotation"), None)
         } else if is_ephemeral && is_included.is_none() {
             (Some("ephemeral"), None)
-        } else if object.is_released() && object.spec.reclaim_policy == "Delete" {
-            (Some(BEING_DELETED), None)
+        } else if is_reclaimed && !object.is_postponed() {
+            (Some("being deleted"), None)
         } else if object.spec.mode == "Block" {
             (Some("a block device"), Some(Omission::BlockDevice))
         } else if object.node(&self.nodes).is_none() {
@@ -386,6 +403,9 @@ impl VolumeClusterState {
             created_at: object.metadata.creation_timestamp.as_ref().map_or(0, |it| it.seconds),
             exclusion,
             is_released: object.is_released(),
+            claim_uid: object.spec.claim.as_ref().map(|it| it.uid.clone()).unwrap_or_default(),
+            is_disposable: object.is_disposable(),
+            is_postponed: object.is_postponed(),
             annotated_object,
             invalid_annotations: invalid,
             options: CopyOptions {
@@ -543,6 +563,11 @@ impl VolumeClusterState {
     /// Returns whether a volume exists and is not excluded, so that it gets new copies.
     pub fn gets_new_copies(&self, name: &str) -> bool {
         self.volumes.get(name).is_some_and(|volume| volume.exclusion.is_none())
+    }
+
+    /// Returns whether the volume with this name exists, and [awaits](Volume::awaits_last_copy) it.
+    pub fn awaits_last_copy(&self, name: &str) -> bool {
+        self.volumes.get(name).is_some_and(Volume::awaits_last_copy)
     }
 
     /// Returns a running server that has yet to read its copies, because the servers have changed,
@@ -738,13 +763,15 @@ pub async fn commit(datastore: &ClientTarget, transaction: TxnRequest) -> Result
 }
 
 impl ClaimFacts {
-    fn of(claim: PersistentVolumeClaim) -> Self {
+    fn of(claim: PersistentVolumeClaim, revision: i64) -> Self {
         let mut annotations = BackupAnnotations::default();
         annotations.apply("", &claim.metadata.annotations);
         let mut owners = claim.metadata.owners.into_iter();
         let owning_pod = owners.find(|it| it.is_controller && it.kind == "Pod").map(|it| it.uid);
         let all = claim.metadata.annotations.into_iter();
         Self {
+            uid: claim.metadata.uid,
+            revision,
             owning_pod,
             is_pause_forbidden: annotations.is_pause_forbidden,
             annotations: all.filter(|(key, _)| key.starts_with(BACKUP)).collect(),

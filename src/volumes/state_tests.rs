@@ -39,7 +39,8 @@ pub fn volume(name: &str, annotations: Pairs<'_>, affinity: Pairs<'_>) -> Persis
     let mut volume =
         PersistentVolume { metadata: metadata(name, annotations), ..Default::default() };
     volume.spec.source.local = Some(NamedField { name: format!("/srv/{name}") });
-    volume.spec.claim = Some(ObjectReference { namespace: "home".into(), name: name.into() });
+    volume.spec.claim =
+        Some(ObjectReference { namespace: "home".into(), name: name.into(), uid: name.into() });
     let term = |&(key, value): &(&str, &str)| {
         let (key, operator, values) = (key.into(), "In".into(), vec![value.into()]);
         NodeSelectorTerm {

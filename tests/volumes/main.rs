@@ -22,6 +22,7 @@ mod as_root {
     mod discovery;
     mod history;
     mod lab;
+    mod last_copies;
     mod many_files;
     mod obstacles;
     mod port;

@@ -18,6 +18,8 @@ use k3s_server_volumes::{apps, schedule};
 pub(super) struct VolumesOfMember {
     server: String,
     volumes: Vec<Volume>,
+    /// The names of its volumes that await the last copy after the deletion of their claims.
+    deleted: Vec<String>,
 }
 
 fn refused(failure: VolumeFailure) -> AdminError {
@@ -61,7 +63,11 @@ impl VolumesOfMember {
             }
         }
 
-        Ok(Self { server: board.name, volumes })
+        let mut deleted = Vec::new();
+        for volume in state.volumes.values().filter(|it| board.is_up && it.node == board.node) {
+            deleted.extend(volume.awaits_last_copy().then(|| volume.name.clone()));
+        }
+        Ok(Self { server: board.name, volumes, deleted })
     }
 
     /// Waits until the board has ended its present job, so that no drained app waits for that.
@@ -70,10 +76,11 @@ impl VolumesOfMember {
         datastore: &ClientTarget,
         out: &mut dyn Write,
     ) -> Result<(), AdminError> {
+        let mut operator = Operator::new(ServerAccess { datastore, out });
+        operator.wait_for_deleted_claims(&self.deleted).await.map_err(refused)?;
         if self.volumes.is_empty() {
             return Ok(());
         }
-        let mut operator = Operator::new(ServerAccess { datastore, out });
         operator.prepare_last_copy(&self.names()).await.map_err(refused)
     }
 

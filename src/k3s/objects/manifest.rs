@@ -316,6 +316,9 @@ impl Manifest {
         if let Some(free) = volume::without_hold(&self.body) {
             self.body = free;
         }
+        if let Some(original) = volume::without_postponement(&self.body) {
+            self.body = original;
+        }
         self.edit(|volume| {
             volume.each(SPEC, |spec| {
                 spec.each(CLAIM_REFERENCE, |claim| remove_all(claim, &CLAIM_IDENTITY));

@@ -512,6 +512,8 @@ pub struct ObjectReference {
     pub namespace: String,
     #[prost(string, tag = "3")]
     pub name: String,
+    #[prost(string, tag = "4")]
+    pub uid: String,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -1,5 +1,5 @@
-//! Finds the directory and the node of a PersistentVolume, changes that node, and keeps pods from
-//! starting on the volume.
+//! Finds the directory and the node of a PersistentVolume, changes that node, keeps pods from
+//! starting on the volume, and postpones its deletion.
 
 use prost::Message as _;
 
@@ -23,7 +23,17 @@ const VALUES: u32 = 3;
 /// The annotation in which local-path-provisioner records the name of the Node.
 const SELECTED_NODE: &str = "local.path.provisioner/selected-node";
 
-const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+/// The annotation that names the provisioner which deletes a volume's files.
+pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+
+/// The prefix that makes [`PROVISIONED_BY`] name no provisioner.
+///
+/// A provisioner then ignores the volume; see `isProvisionerForVolume` in
+/// sig-storage-lib-external-provisioner's `controller/controller.go`. Kubernetes leaves it to that
+/// unknown provisioner; see `findDeletablePlugin` in
+/// `pkg/controller/volume/persistentvolume/pv_controller.go`.
+pub const POSTPONED: &str = "last-copy.k3s-server.io/";
+
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 const NAME_FIELD: &str = "metadata.name";
 
@@ -49,6 +59,18 @@ impl PersistentVolume {
     /// Returns whether the volume's claim was deleted.
     pub fn is_released(&self) -> bool {
         matches!(&*self.status.phase, "Released" | "Failed")
+    }
+
+    /// Returns whether a provisioner deletes the volume's files after its claim.
+    pub fn is_disposable(&self) -> bool {
+        self.spec.reclaim_policy == "Delete"
+            && self.metadata.annotations.contains_key(PROVISIONED_BY)
+    }
+
+    /// Returns whether [`postponed`] keeps the provisioner from deleting the volume.
+    pub fn is_postponed(&self) -> bool {
+        let provisioner = self.metadata.annotations.get(PROVISIONED_BY);
+        provisioner.is_some_and(|name| name.starts_with(POSTPONED))
     }
 
     /// Returns whether [`held`] keeps pods from starting on the volume.
@@ -92,11 +114,15 @@ impl PersistentVolume {
     }
 }
 
-fn set_selected_node(metadata: &mut EncodedFields, name: &str) {
-    metadata.each(ANNOTATIONS, |annotation| {
-        if annotation.read::<Pair>().key == SELECTED_NODE {
-            annotation.set(PAIR_VALUE, name);
-        }
+/// Changes the value of an annotation, if the object has it.
+fn change_annotation(object: &mut EncodedFields, key: &str, change: &dyn Fn(&str) -> String) {
+    object.each(METADATA, |metadata| {
+        metadata.each(ANNOTATIONS, |annotation| {
+            let present = annotation.read::<Pair>();
+            if present.key == key {
+                annotation.set(PAIR_VALUE, change(&present.value));
+            }
+        });
     });
 }
 
@@ -125,7 +151,7 @@ pub fn moved(volume: &[u8], to: &str, nodes: &[NodeObject]) -> Result<Option<Vec
     node.metadata.labels.entry(HOSTNAME_LABEL.to_owned()).or_insert_with(|| to.to_owned());
 
     let edited = wire::edited(volume, |volume| {
-        volume.each(METADATA, |metadata| set_selected_node(metadata, to));
+        change_annotation(volume, SELECTED_NODE, &|_| to.to_owned());
         each_term(volume, &|term| select_node(term, &node));
     });
 
@@ -162,6 +188,22 @@ pub fn without_hold(volume: &[u8]) -> Option<Vec<u8>> {
     let is_hold =
         |rule: &[u8]| NodeSelectorRequirement::decode(rule).is_ok_and(|it| it.key == HOLD_LABEL);
     wire::edited(volume, |it| each_term(it, &|term| term.remove(MATCH_EXPRESSIONS, is_hold)))
+}
+
+/// Returns the stored volume in a form that its provisioner does not delete, or `None` if it has no
+/// provisioner.
+///
+/// The reclaim policy stays as it is. If it were `Retain` meanwhile, an owner who sets `Retain` to
+/// save the files would change nothing, and would lose them afterwards.
+pub fn postponed(volume: &[u8]) -> Option<Vec<u8>> {
+    let prefixed = |name: &str| format!("{POSTPONED}{}", name.trim_start_matches(POSTPONED));
+    wire::edited(volume, |it| change_annotation(it, PROVISIONED_BY, &prefixed))
+}
+
+/// Undoes [`postponed`]. Returns `None` if the volume's deletion is not postponed.
+pub fn without_postponement(volume: &[u8]) -> Option<Vec<u8>> {
+    let original = |name: &str| name.trim_start_matches(POSTPONED).to_owned();
+    wire::edited(volume, |it| change_annotation(it, PROVISIONED_BY, &original))
 }
 
 fn each_term(volume: &mut EncodedFields, edit: &dyn Fn(&mut EncodedFields)) {

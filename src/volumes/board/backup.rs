@@ -12,7 +12,7 @@ use super::restic::SandboxAccess;
 use super::{directories, needed_space, survey};
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::generations::{self, StoredGeneration};
-use crate::protocol::{BackupTask, JobResult, SessionRequest};
+use crate::protocol::{BackupOccasion, BackupTask, JobResult, SessionRequest, VolumeJob};
 use crate::records::Generation;
 use crate::{history, instant, memory};
 use k3s_server_appliance::conditions::formatting::size;
@@ -29,6 +29,30 @@ struct Planned {
     fingerprint: String,
     /// The most that it can add to its repository.
     changed_bytes: u64,
+}
+
+/// Returns the result of a backup that its occasion does not need now, or `None` if it has to run.
+pub(super) fn omitted(job: &VolumeJob, task: &BackupTask) -> Option<JobResult> {
+    let reason = match task.occasion {
+        BackupOccasion::NewVolume
+            if [job].into_iter().chain(&task.companions).all(is_unchanged) =>
+        {
+            "no file has changed since its last backup"
+        }
+        BackupOccasion::DeletedClaim(_) if directories::is_short_of_space(&job.path) => {
+            "it gets no last copy, because its card is short of space"
+        }
+        BackupOccasion::Regular | BackupOccasion::NewVolume | BackupOccasion::DeletedClaim(_) => {
+            return None;
+        }
+    };
+    Some(JobResult { is_omitted: true, ..JobResult::new(job.clone(), Ok(reason.to_owned())) })
+}
+
+fn is_unchanged(job: &VolumeJob) -> bool {
+    directories::check(job).is_ok()
+        && Lineage::read(job, &job.path).fingerprint
+            == Some(directories::measure(&job.path).fingerprint)
 }
 
 /// Backs up volumes at one instant, and returns the result of each. A volume that cannot be backed

@@ -12,8 +12,10 @@ use sha2::{Digest as _, Sha256};
 
 use super::lineage::{self, Lineage, OWN_PREFIX};
 use super::{encryption, location};
+use crate::card_space::RESERVE_PERCENT;
 use crate::failure::{Result, VolumeFailure};
 use crate::history;
+use crate::instant::FreeSpace;
 use crate::protocol::VolumeJob;
 use crate::records::{DirectoryState, VolumeDirectory};
 use crate::survey::DIRECTORIES_MAX;
@@ -177,7 +179,13 @@ pub(super) fn describe(job: &VolumeJob, path: &Path, inspection: Inspection) -> 
         is_rejected: lineage.is_rejected && path != job.path,
         past: lineage.ancestors,
         is_encrypted: encryption::is_encrypted(path),
+        is_short_of_space: path == job.path && is_short_of_space(path),
     }
+}
+
+/// Returns whether the file system of a path has less free space than copies leave on a card.
+pub(super) fn is_short_of_space(path: &Path) -> bool {
+    FreeSpace::of(path).is_ok_and(|space| space.bytes_above(RESERVE_PERCENT) == 0)
 }
 
 /// Returns all directories of a volume on this board. Even with [`Inspection::Records`], the files
@@ -230,7 +238,8 @@ fn describe_cheaply(job: &VolumeJob, path: &Path) -> VolumeDirectory {
             return unexamined;
         }
     } else if let Some(earlier) = recorded(job).find(|it| is_examination_of(it, &unexamined)) {
-        return VolumeDirectory { is_encrypted: unexamined.is_encrypted, ..earlier.clone() };
+        let VolumeDirectory { is_encrypted, is_short_of_space, .. } = unexamined;
+        return VolumeDirectory { is_encrypted, is_short_of_space, ..earlier.clone() };
     }
 
     describe(job, path, Inspection::Files)

@@ -70,6 +70,10 @@ fn work(link: &JobLink<'_>) -> Vec<JobResult> {
     let job = link.job;
     let outcome = match &job.task {
         VolumeTask::Backup(task) => {
+            if let Some(result) = backup::omitted(job, task) {
+                return vec![result];
+            }
+
             let mut results = Vec::new();
             let mut volumes = Vec::new();
             for job in [job].into_iter().chain(&task.companions) {
@@ -108,7 +112,7 @@ fn with_fix_for(job: &VolumeJob, failure: VolumeFailure) -> VolumeFailure {
     failure
 }
 
-fn log(JobResult { job, outcome, measured_bytes, .. }: &JobResult) {
+fn log(JobResult { job, outcome, measured_bytes, is_omitted, .. }: &JobResult) {
     let claim = &job.claim;
     match (&job.task, outcome) {
         // The step has logged what it has deleted.
@@ -116,6 +120,7 @@ fn log(JobResult { job, outcome, measured_bytes, .. }: &JobResult) {
         (VolumeTask::Backup(_), Err(waiting)) if measured_bytes.is_some() => {
             tracing::info!("{claim}: {waiting}");
         }
+        (VolumeTask::Backup(_), Ok(reason)) if *is_omitted => tracing::info!("{claim}: {reason}"),
         (VolumeTask::Backup(_), Ok(done)) => announce!(EventId::VolumeBackedUp, "{claim}: {done}"),
         (_, Ok(done)) => {
             announce!(EventId::VolumeDirectoryChanged, "{claim}: {done}");

@@ -32,6 +32,17 @@ impl ForgetCommand {
         *name == copy.volume || state.volumes.contains_key(&copy.volume)
     }
 
+    /// Returns the volumes of which the command may delete all copies.
+    fn whole_volumes(&self, state: &VolumeClusterState) -> Result<Vec<String>> {
+        Ok(match (&self.claim, self.at) {
+            (_, Some(_)) => Vec::new(),
+            (Some(text), None) => {
+                command::named(state, text)?.into_iter().map(String::from).collect()
+            }
+            (None, None) => state.volumes.keys().cloned().collect(),
+        })
+    }
+
     fn select(&self, state: &VolumeClusterState) -> Result<Vec<OldCopy>> {
         let Some(text) = &self.claim else { return Ok(old_copies::freeable(state)) };
         if let Some(number) = self.at {
@@ -61,6 +72,9 @@ impl<A: ClusterAccess> Operator<A> {
     pub async fn plan_forget(&mut self, command: &ForgetCommand) -> Result<Vec<OldCopy>> {
         trial::refuse_changes(&self.read().await?)?;
         self.refresh(&[]).await?;
+        // The copies of a claim that was deleted just before the command include its last one.
+        let volumes = command.whole_volumes(&self.read().await?)?;
+        self.wait_for_deleted_claims(&volumes).await?;
         let state = self.read().await?;
         let mut all = command.select(&state)?;
 

@@ -29,6 +29,27 @@ impl<A: ClusterAccess> Operator<A> {
         self.reserve(&needed, ReservedFor::Drain).await
     }
 
+    /// Waits while any of these volumes awaits the last copy after the deletion of its claim.
+    pub async fn wait_for_deleted_claims(&mut self, names: &[String]) -> Result<()> {
+        if names.is_empty() {
+            return Ok(());
+        }
+
+        let mut state = self.read().await?;
+        let volumes = names.iter().filter_map(|name| state.volumes.get(name));
+        for volume in volumes.filter(|volume| volume.awaits_last_copy()) {
+            self.access.print(&format!(
+                "Waiting for the last copy of {}; to do without it, run `{}`",
+                volume.claim,
+                volume.exclusion_command()
+            ));
+        }
+        while names.iter().any(|name| state.awaits_last_copy(name)) {
+            state = self.poll().await?;
+        }
+        Ok(())
+    }
+
     /// Frees the boards that [`Self::prepare_last_copy`] has reserved, after a drain has failed.
     pub async fn cancel_last_copy(&mut self, names: &[String]) -> Result<()> {
         // A new reservation of the same volumes replaces the earlier one.

@@ -308,6 +308,10 @@ fn left_behind(
 
 /// Returns the notice on a claim that was created again, and has not got its earlier data.
 fn recreated(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
+    // The commands of the fix need the last copy.
+    if state.other_volumes(volume).into_iter().any(|name| state.awaits_last_copy(name)) {
+        return None;
+    }
     let earlier = choice::predecessors(state, volume);
     let largest = earlier.first()?;
     let namespace = volume.namespace();

@@ -14,7 +14,7 @@ use crate::old_copies::{self, OldCopy};
 use crate::records::{BackupPolicy, BackupTarget, FOUND_WITHOUT_VOLUME, Repository};
 use crate::restore::advice;
 use crate::state::{Volume, VolumeClusterState};
-use crate::{choice, policy, schedule};
+use crate::{choice, last_copy, policy, schedule};
 use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
 use k3s_server_appliance::conditions::{
     CardCopies, Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport,
@@ -117,6 +117,7 @@ fn existing_volume(state: &VolumeClusterState, volume: &Volume) -> VolumeOvervie
     let is_kept_off_cards = volume.exclusion.is_none() && state.is_kept_off_cards(volume);
     let note = match volume.exclusion {
         None if !policy::are_copies_wanted(state) => Some("volume backups are off"),
+        None if volume.awaits_last_copy() => Some(last_copy::PENDING),
         None if is_kept_off_cards => Some("on an encrypted device, so no card gets a copy"),
         exclusion => exclusion,
     };

@@ -60,7 +60,8 @@ pub fn partner(
 ) -> Option<Candidate> {
     let names = [&*volume.name].into_iter().chain(state.other_volumes(volume));
     let all = names.flat_map(|name| choice::everything(state, name));
-    let same = all.filter(|it| it.obstacle.is_none() && it.has_instant_of(chosen));
+    let same =
+        all.filter(|it| it.obstacle.is_none() && choice::are_of_one_instant(state, it, chosen));
     same.min_by_key(|it| it.time.abs_diff(chosen.time))
 }
 

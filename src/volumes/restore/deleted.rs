@@ -7,9 +7,11 @@ use super::advice::VolumeRestore;
 use super::command::RestoreCommand;
 use crate::choice::{self, Candidate, Choice, LiveDirectory};
 use crate::failure::{Result, VolumeFailure};
-use crate::history;
+use crate::records::{Generation, LastCopyResult};
 use crate::state::{Volume, VolumeClusterState};
+use crate::{history, last_copy};
 use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_data::backup::continuity;
 use k3s_server_k3s::objects::schema::PersistentVolume;
 use k3s_server_k3s::objects::{self, Object as _};
 
@@ -66,6 +68,39 @@ pub fn missing_data(state: &VolumeClusterState, volume: &Volume) -> Option<Missi
     }
 }
 
+/// The relation between some data and what its volume held when its claim was deleted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Completeness {
+    /// It is the volume's last data.
+    Last,
+    /// It is the last data, but the volume had just lost most of what this generation has.
+    LastAfterLoss(Box<Generation>),
+    /// It is the generation before the volume was emptied.
+    BeforeEmptying,
+    /// The volume may have had newer data.
+    Older,
+}
+
+/// Compares data with what its volume held at the deletion of the claim with this UID.
+pub fn completeness(state: &VolumeClusterState, claim_uid: &str, data: &Candidate) -> Completeness {
+    let record = state.record(&data.volume);
+    let result = record.last_copy_of(claim_uid).and_then(|copy| copy.result.as_ref());
+    let last = match (result, data.generation()) {
+        (Some(LastCopyResult::Generation(id)), Some(last)) if *id == last.id => last,
+        (Some(LastCopyResult::Empty), _) => return Completeness::BeforeEmptying,
+        (Some(LastCopyResult::Generation(_)) | None, _) => return Completeness::Older,
+    };
+
+    let mut earlier = record.generations();
+    earlier.retain(|generation| !generation.is_unverified && generation.number < last.number);
+    match earlier.into_iter().max_by_key(|generation| generation.number) {
+        Some(before) if continuity::is_shrink(before.bytes, last.bytes) => {
+            Completeness::LastAfterLoss(before.into())
+        }
+        Some(_) | None => Completeness::Last,
+    }
+}
+
 /// Returns whether any volume that a claim has had still has data, including unverified copies.
 pub fn has_any_data(state: &VolumeClusterState, claim: &str) -> bool {
     let mut records = state.records.iter().filter(|(_, (record, _))| record.claim == claim);
@@ -85,6 +120,9 @@ pub enum EarlierData {
 
 /// Returns the data that the volume `earlier` has left.
 pub fn earlier_data(state: &VolumeClusterState, earlier: &str) -> EarlierData {
+    if state.awaits_last_copy(earlier) {
+        return EarlierData::Unreachable(last_copy::PENDING.to_owned());
+    }
     let Some(newest) = choice::lines(state, &[earlier]).into_iter().next() else {
         return EarlierData::Gone;
     };

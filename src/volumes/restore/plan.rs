@@ -429,7 +429,7 @@ impl<'a> VolumeRestore<'a> {
             let part = parts.iter().find(|part| part.volume.name == other.name);
             let cause = match part.and_then(|part| part.data.candidate()) {
                 None => "is not restored with it",
-                Some(data) if data.has_instant_of(chosen) => continue,
+                Some(data) if choice::are_of_one_instant(self.state, data, chosen) => continue,
                 Some(data) if data.directory().is_some() && chosen.directory().is_some() => {
                     continue;
                 }

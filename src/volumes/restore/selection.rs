@@ -102,7 +102,14 @@ impl<'a> VolumeRestore<'a> {
         let Some(own) = all[0].1.candidate().filter(is_copy) else { return Ok(()) };
         let mut others =
             all[1..].iter().filter_map(|it| Some((it.0, it.1.candidate().filter(is_copy)?)));
-        let Some((other, its)) = others.find(|it| !it.1.has_instant_of(own)) else { return Ok(()) };
+        // The preview of `undelete` has said which claim is older, and the operator has agreed.
+        let is_announced = |data: &Candidate| {
+            !self.command.only.is_empty()
+                && (choice::is_last_copy(self.state, own) || choice::is_last_copy(self.state, data))
+        };
+        let fits =
+            |it: &Candidate| choice::are_of_one_instant(self.state, own, it) || is_announced(it);
+        let Some((other, its)) = others.find(|it| !fits(it.1)) else { return Ok(()) };
         let mut common = choice::of_volume(self.state, &own.volume);
         common.retain(|it| is_copy(&it) && it.obstacle.is_none() && self.has_partners(it));
         let Some(common) = common.into_iter().max_by_key(|it| it.time) else { return Ok(()) };

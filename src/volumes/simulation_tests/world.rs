@@ -222,8 +222,11 @@ impl World {
             let name = format!("pv-{}", self.unique());
             let mut volume = objects::volume(&name, &[(SELECTED, &node)], &[(HOSTNAME, &node)]);
             let (namespace, short) = claim.split_once('/').unwrap();
-            volume.spec.claim =
-                Some(ObjectReference { namespace: namespace.into(), name: short.into() });
+            volume.spec.claim = Some(ObjectReference {
+                namespace: namespace.into(),
+                name: short.into(),
+                uid: String::new(),
+            });
             volume.metadata.creation_timestamp =
                 Some(Time { seconds: self.state.now, nanos: None });
             volume.spec.source.host_path =

@@ -195,11 +195,11 @@ impl Call<'_> {
         }
 
         let lock = self.lock_for_write().await?;
-        // A snapshot can commit a generation, and the volume may have moved during the session.
+        // A snapshot can commit a generation, and the volume may have changed during the session.
         if file.kind == RepositoryFileKind::Snapshots {
             let state = VolumeClusterState::read(&self.service.datastore).await?;
             if !schedule::may_open(&state, &self.session.node, &self.session.request) {
-                let message = "the volume is moved or being restored";
+                let message = "the volume is moved, being restored or being deleted";
                 return Err(Rejection::new(StatusCode::FORBIDDEN, message));
             }
         }

@@ -218,7 +218,8 @@ impl Home {
         }
 
         let past = self.apps[&job.volume].past.clone();
-        result.directories = Some(vec![VolumeDirectory { past, ..VolumeDirectory::default() }]);
+        let directory = VolumeDirectory { path: job.path.clone(), past, ..Default::default() };
+        result.directories = Some(vec![directory]);
         result
     }
 

@@ -54,6 +54,8 @@ pub enum Shape {
     Replaced,
     /// It fills up, and now and then loses most of its data.
     Shrinking,
+    /// It is the workspace of one run of a CI system.
+    Workspace,
 }
 
 /// The files of one volume.
@@ -100,6 +102,13 @@ impl App {
         }
     }
 
+    /// Replaces its files by new ones of this size.
+    pub fn fill(&mut self, bytes: u64) {
+        self.pieces.clear();
+        self.piece_bytes = bytes / PIECES;
+        self.add(PIECES);
+    }
+
     /// Makes the changes between two backups.
     pub fn run(&mut self, random: &mut Random) {
         match self.shape {
@@ -120,7 +129,7 @@ impl App {
                 self.add(1);
             }
             Shape::Shrinking if random.is_one_in(5) => self.add(1),
-            Shape::Growing | Shape::Shrinking => {}
+            Shape::Growing | Shape::Shrinking | Shape::Workspace => {}
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::data::{App, Random, Shape, StoredRepository};
 use crate::budget::{ImageCollection, PruningNotes};
 use crate::card_space::CardSpace;
-use crate::records::{BackupTarget, BoardSurvey};
+use crate::records::{BackupTarget, BoardSurvey, CardUsage};
 use crate::state::{Volume, VolumeClusterState};
 use crate::{old_copies, report, tests};
 use k3s_server_appliance::conditions::Kind;
@@ -72,6 +72,8 @@ pub struct Counts {
     pub backups: u64,
     pub deleted_for_space: u64,
     pub refusals: u64,
+    pub deletions: u64,
+    pub last_copies: u64,
     pub written_bytes: u64,
     /// The bytes that failed backups have written.
     pub wasted_bytes: u64,
@@ -91,6 +93,7 @@ pub struct Home {
     pub upgrade: Upgrade,
     /// Whether the owner follows the printed fixes.
     is_owner_attentive: bool,
+    has_ci_system: bool,
     pub counts: Counts,
     pub violation: Option<String>,
 }
@@ -108,7 +111,7 @@ impl Home {
         let steps = 365 * DAY.unsigned_abs() / u64::from(policy.interval_seconds);
         let usual_size = random.pick(&[8, 16, 32, 32, 64, 128, 256, 500]);
         let mut cards = Vec::new();
-        for _ in &state.boards {
+        for board in &state.boards {
             let size = if random.is_one_in(4) { random.pick(&[16, 64, 500]) } else { usual_size };
             let percent = size * GB / 100;
             cards.push(Card {
@@ -117,6 +120,8 @@ impl Home {
                 own_growth: random.pick(&[5, 20, 40, 60]) * percent / steps,
                 ..Card::default()
             });
+            let usage = CardUsage { limit: size * GB / 3, ..CardUsage::default() };
+            state.cards.insert(board.name.clone(), usage);
         }
 
         let days_before_upgrade = if random.is_one_in(3) { 40 } else { 0 };
@@ -128,6 +133,7 @@ impl Home {
             },
             upgrade,
             is_owner_attentive: random.is_one_in(2),
+            has_ci_system: seed % 2 == 1,
             random,
             state,
             cards,
@@ -145,7 +151,8 @@ impl Home {
 
     pub fn summary(&self) -> String {
         let sizes: Vec<_> = self.cards.iter().map(|card| card.capacity / GB).collect();
-        let shapes: Vec<_> = self.apps.values().map(|app| app.shape).collect();
+        let mut shapes: Vec<_> = self.apps.values().map(|app| app.shape).collect();
+        shapes.retain(|shape| *shape != Shape::Workspace);
         let has_disk = self.state.second_target().is_some();
         let upgrade_day = self.upgrade_at.saturating_sub(self.began_at) / DAY;
         format!("{sizes:?} GB, {shapes:?}, disk {has_disk}, day {upgrade_day}, {:?}", self.counts)
@@ -200,7 +207,11 @@ impl Home {
         } else {
             self.cards[0].capacity / 100 * self.random.pick(&[1, 2, 4, 8, 16, 25])
         };
+        self.install_app(App::new(shape, bytes));
+    }
 
+    /// Creates an app's volume, and returns its name.
+    pub fn install_app(&mut self, app: App) -> String {
         let name = format!("pv-{}", self.apps.len());
         let board = self.random.index_in(&self.cards);
         let volume = Volume {
@@ -208,11 +219,15 @@ impl Home {
             // Each app has its own namespace, so that no two are copied together.
             claim: format!("{name}/data"),
             node: self.state.boards[board].node.clone(),
+            claim_uid: name.clone(),
+            path: name.clone().into(),
+            is_disposable: true,
             created_at: self.state.now,
             ..Volume::default()
         };
         self.state.volumes.insert(name.clone(), volume);
-        self.apps.insert(name, App::new(shape, bytes));
+        self.apps.insert(name.clone(), app);
+        name
     }
 
     /// Lets the time between two backups pass.
@@ -226,9 +241,6 @@ impl Home {
         }
         if self.random.is_one_in(120 * steps_per_day) {
             self.install_any();
-        }
-        if self.random.is_one_in(150 * steps_per_day) && self.state.volumes.len() > 1 {
-            self.state.volumes.pop_last();
         }
 
         for (card, board) in self.cards.iter_mut().zip(&mut self.state.boards) {
@@ -257,6 +269,19 @@ impl Home {
         }
     }
 
+    /// Deletes an app now and then, and runs the CI system about once a week.
+    fn delete_claims(&mut self) {
+        let steps_per_day = (DAY / self.interval()).unsigned_abs();
+        if self.random.is_one_in(150 * steps_per_day) && self.state.volumes.len() > 1 {
+            let name = self.state.volumes.keys().next_back().unwrap().clone();
+            self.apps.get_mut(&name).unwrap().run(&mut self.random);
+            self.delete_claim(&name);
+        }
+        if self.has_ci_system && self.has_limit() && self.random.is_one_in(7 * steps_per_day) {
+            self.run_ci_job();
+        }
+    }
+
     /// Deletes the old repositories and adds a disk if a volume's backups fail, as the fix says.
     fn follow_fixes(&mut self) {
         let conditions = report::report(&self.state).conditions;
@@ -281,6 +306,7 @@ impl Home {
             self.pass_interval();
             self.work_until_idle();
             self.check_step();
+            self.delete_claims();
 
             if self.is_owner_attentive && self.random.is_one_in(20) {
                 self.follow_fixes();

@@ -1,9 +1,11 @@
 //! A seeded simulation of a year in many homes, with volumes that grow, rotate, shrink, are
-//! rewritten and are deleted, on cards of 8 to 500 GB whose own data grows too.
+//! rewritten and are deleted, on cards of 8 to 500 GB whose own data grows too. Every second home
+//! has a CI system, which makes a claim for each run.
 //!
-//! The schedule, the retention, the budget and the report are the real ones. The model replaces
-//! files, restic and the kubelet. `checks` has the rules that must hold after every step. Some
-//! homes begin with the store and the agent of 0.11.0, which had no limit, and are upgraded later.
+//! The schedule, the retention, the budget, the last copies and the report are the real ones. The
+//! model replaces files, restic and the kubelet. `checks` has the rules that must hold after every
+//! step. Some homes begin with the store and the agent of 0.11.0, which had no limit, and are
+//! upgraded later.
 //!
 //! `YEAR_SEED=7` repeats one home, and `YEAR_SEEDS=200` simulates more of them. With
 //! `YEAR_WITHOUT_LIMIT=1`, no home is upgraded.
@@ -11,6 +13,7 @@
 mod agents;
 mod checks;
 mod data;
+mod deletions;
 mod home;
 
 use self::home::{Home, Upgrade};

@@ -14,6 +14,7 @@ mod house;
 mod jobs;
 mod k3s_files;
 mod large_lists;
+mod last_copy;
 mod leaks;
 mod local_package;
 mod memory;
@@ -233,6 +234,12 @@ pub const EVENTS: &[Event] = &[
         "a changed password; a new installation",
         undelete::undelete_changed_chart,
     ),
+    with_addons(
+        "last-copy",
+        "a writing app is deleted, also with power cuts",
+        last_copy::deleted_while_writing,
+    ),
+    with_addons("last-copy-race", "50 unused claims are deleted", last_copy::deleted_without_pods),
     ours("apply", "`config apply` of a new `notify-url`", settings::notify_url),
     ours(
         "apply-generated",

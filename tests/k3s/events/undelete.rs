@@ -94,11 +94,11 @@ fn write_notes(scene: &Scene<'_>, uploads: &str, archive: &str) {
     kubectl(scene, &format!("exec deploy/shop -- /bin/busybox sh -c '{script}'"));
 }
 
-/// Backs the volumes up, and then changes the files.
+/// Backs the volumes up, and then changes the files, which only a last copy has.
 fn back_up(scene: &Scene<'_>) {
     write_notes(scene, "copied", "copied");
     scene.run(&["volume", "backup"]);
-    write_notes(scene, "uncopied", "retained");
+    write_notes(scene, "last", "retained");
 }
 
 /// Returns what has to be the same after the app is back.
@@ -142,7 +142,7 @@ fn run_and_check(scene: &mut Scene<'_>, command: &str, after: &str, expected: &J
     assert_eq!(identity(scene), *expected);
     assert_has_orders(scene);
     let seen = kubectl(scene, "exec deploy/shop -- /bin/busybox cat /seen-at-start");
-    assert_eq!(seen, "copied\nretained\n");
+    assert_eq!(seen, "last\nretained\n");
     let account = format!("system:serviceaccount:{NAMESPACE}:default");
     kubectl(scene, &format!("auth can-i list ingresses --all-namespaces --as {account}"));
 
