@@ -6,11 +6,13 @@
 //! - While a client does not read its responses, its requests are not read either, so the data that
 //!   it can queue is bounded.
 //! - A message is dequeued, and history is read, only after memory has been reserved for it.
+//! - No request cancels a read of history, or loses the stream's place in the queue for memory.
 //! - A stream that requires a leader ends with "no leader" after three election timeouts without
 //!   one.
 
 use std::collections::VecDeque;
 use std::future;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -136,14 +138,19 @@ impl Session {
         };
         tokio::pin!(leader_lost);
         let mut requests_open = true;
+
+        // This future outlives the iterations. Kubernetes requests progress every 100 ms while its
+        // cache is behind, so a slower read of history would otherwise start again for ever.
+        let mut reading = pin!(next_messages(&self.stream, &self.call.account));
         loop {
             let listen = requests_open && self.stream.backlog() < BACKLOG_BYTES_MAX;
             tokio::select! {
-                next = next_messages(&self.stream, &self.call.account) => {
+                next = &mut reading => {
                     let (messages, permit) = next?;
                     if !self.send(messages, permit).await? {
                         return Ok(());
                     }
+                    reading.set(next_messages(&self.stream, &self.call.account));
                 }
                 request = requests.message(), if listen => match request? {
                     Some(request) => self.api.look_up(|| self.take(request)).await?,

@@ -1,5 +1,7 @@
-//! Tests of streamed ranges with concurrent writes. A client that lists and then watches from the
-//! response's revision must miss nothing.
+//! Tests of streamed ranges with concurrent writes, and of watches with concurrent requests. A
+//! client that lists and then watches from the response's revision must miss nothing.
+
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use k3s_server::proto::etcdserverpb as pb;
@@ -102,6 +104,38 @@ async fn a_watch_from_a_streamed_list_misses_no_write_made_beside_it() {
     let (listed, other) = list_beside_a_write(&mut kv, last, "k/b").await;
     assert_eq!(listed, Listed { keys: KEYS, revision: written, count, has_new_key: false });
     assert_eq!(next_event(channel, listed.revision).await, ("k/b".to_owned(), other));
+}
+
+/// Each request used to cancel the read of history that was in progress.
+#[tokio::test]
+async fn watch_catches_up_while_its_client_keeps_requesting_progress() {
+    let subject = Subject::start(&Options::default());
+    let channel = Channel::from_shared(subject.endpoint().url()).unwrap().connect().await.unwrap();
+    let mut kv = KvClient::new(channel.clone());
+    let mut written = Vec::new();
+    for number in 0..40 {
+        written.push(put(&mut kv, format!("k/{number:02}"), vec![b'v'; 500_000]).await);
+    }
+
+    let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
+        key: "k/".into(),
+        range_end: "k0".into(),
+        start_revision: 1,
+        ..Default::default()
+    });
+    let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+    let requests = stream::iter([create]).chain(stream::repeat(progress));
+    let requests = requests.map(|request| pb::WatchRequest { request_union: Some(request) });
+    let mut client = WatchClient::new(channel).max_decoding_message_size(32 << 20);
+    let mut responses = client.watch(requests).await.unwrap().into_inner();
+
+    let mut received = Vec::new();
+    while received.len() < written.len() {
+        let response = tokio::time::timeout(Duration::from_mins(1), responses.message()).await;
+        let events = response.expect("the watch makes no progress").unwrap().unwrap().events;
+        received.extend(events.into_iter().map(|event| event.kv.unwrap().mod_revision));
+    }
+    assert_eq!(received, written);
 }
 
 /// Each message is read separately, and the next one begins after its last key.
