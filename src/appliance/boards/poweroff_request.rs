@@ -32,6 +32,17 @@ pub enum PoweroffStage {
     PoweringOff,
 }
 
+/// The state of a board's wait for dpkg, which is its last step before it powers off.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DpkgWait {
+    #[default]
+    NotBegun,
+    Begun,
+    /// The deadline does not allow a longer wait, so the shutdown interrupts dpkg.
+    TimedOut,
+}
+
 /// One board of the cluster. Other releases read it, so a new field needs a default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -45,6 +56,7 @@ pub struct PoweroffBoard {
     /// reaches such a board if it returns, but no board waits for that.
     pub is_down: bool,
     pub stage: PoweroffStage,
+    pub dpkg_wait: DpkgWait,
 }
 
 impl PoweroffBoard {
@@ -87,8 +99,16 @@ impl PoweroffRequest {
 
     /// Records the progress of the board with this boot id.
     pub fn advance(&mut self, boot: &str, stage: PoweroffStage) {
-        let own = self.boards.values_mut().filter(|board| board.boot.as_deref() == Some(boot));
-        own.for_each(|board| board.stage = board.stage.max(stage));
+        self.entries_of(boot).for_each(|board| board.stage = board.stage.max(stage));
+    }
+
+    /// Records the wait for dpkg of the board with this boot id.
+    pub fn note_dpkg_wait(&mut self, boot: &str, wait: DpkgWait) {
+        self.entries_of(boot).for_each(|board| board.dpkg_wait = board.dpkg_wait.max(wait));
+    }
+
+    fn entries_of(&mut self, boot: &str) -> impl Iterator<Item = &mut PoweroffBoard> {
+        self.boards.values_mut().filter(move |board| board.boot.as_deref() == Some(boot))
     }
 
     /// Merges `received` into the copy that a board has, if any. The board ignores a request that
@@ -117,6 +137,7 @@ impl PoweroffRequest {
         for (name, theirs) in other.boards {
             let ours = self.boards.entry(name).or_insert_with(|| theirs.clone());
             ours.is_origin |= theirs.is_origin;
+            ours.dpkg_wait = ours.dpkg_wait.max(theirs.dpkg_wait);
             if ours.stage < theirs.stage {
                 ours.stage = theirs.stage;
                 ours.boot = theirs.boot;
@@ -136,8 +157,8 @@ impl PoweroffRequest {
         self.time_until(60, now)
     }
 
-    /// Returns the time that a board's system pods still have. The last fifth of the timeout is
-    /// left to the operating system.
+    /// Returns the time that a board's system pods and dpkg still have. The last fifth of the
+    /// timeout is left to the operating system.
     pub fn time_for_system_pods(&self, boot: &str, now: i64) -> Duration {
         self.time_until(if self.board(boot).is_some_and(|it| it.is_worker) { 70 } else { 80 }, now)
     }
@@ -192,7 +213,8 @@ mod tests {
             let boot = Some(name.to_owned());
             let is_worker = name == "w";
             let is_origin = name == "a";
-            (name.to_owned(), PoweroffBoard { boot, is_worker, is_origin, is_down: false, stage })
+            let board = PoweroffBoard { boot, is_worker, is_origin, stage, ..Default::default() };
+            (name.to_owned(), board)
         };
         let boards = ["a", "b", "w"].into_iter().zip(stages).map(board).collect();
         PoweroffRequest { deadline: 100_000, timeout: 100_000, boards }
@@ -242,6 +264,15 @@ mod tests {
             let merged = PoweroffRequest::merged(known, [new()], boot, seconds * 1_000);
             assert_eq!(merged.is_some(), expected, "{boot} after {seconds} s");
         }
+    }
+
+    #[test]
+    fn wait_for_dpkg_reaches_the_other_boards() {
+        let known = request([AppsStopped; 3]);
+        let mut waiting = known.clone();
+        waiting.note_dpkg_wait("b", DpkgWait::Begun);
+
+        assert_eq!(PoweroffRequest::merged(Some(known), [waiting.clone()], "a", 0), Some(waiting));
     }
 
     #[test]

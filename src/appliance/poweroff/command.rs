@@ -6,7 +6,9 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use crate::boards::poweroff_files::{BOARDS, COMMAND, MERGED, now, read, write};
-use crate::boards::poweroff_request::{BoardList, PoweroffRequest, PoweroffStage};
+use crate::boards::poweroff_request::{
+    BoardList, DpkgWait, PoweroffBoard, PoweroffRequest, PoweroffStage,
+};
 use crate::rollout::board::job_runner::boot;
 use k3s_server_base::run_dir::{DAEMON, TURN};
 use k3s_server_host::systemctl;
@@ -55,13 +57,8 @@ pub fn follow(timeout: Duration, out: &mut dyn Write) -> io::Result<Option<Power
         std::thread::sleep(POLL);
         let Some(request) = read::<PoweroffRequest>(TURN, MERGED) else { continue };
         for (name, board) in &request.boards {
-            let activity = match board.stage {
-                PoweroffStage::Requested => continue,
-                PoweroffStage::StoppingApps => "is stopping its apps",
-                PoweroffStage::AppsStopped => "has stopped its apps",
-                PoweroffStage::PoweringOff => "is powering off",
-            };
-            if shown.insert(name.clone(), board.stage) != Some(board.stage) {
+            let Some(activity) = describe_activity(board) else { continue };
+            if shown.insert(name.clone(), activity) != Some(activity) {
                 writeln!(out, "{name} {activity}")?;
                 last_line_at = std::time::Instant::now();
             }
@@ -82,9 +79,28 @@ pub fn follow(timeout: Duration, out: &mut dyn Write) -> io::Result<Option<Power
     Ok(None)
 }
 
-/// Returns what the board with this boot id is waiting for, once its apps have stopped.
+/// Returns the phrase that follows a board's name, once that board has confirmed the request.
+const fn describe_activity(board: &PoweroffBoard) -> Option<&'static str> {
+    Some(match (board.stage, board.dpkg_wait) {
+        (PoweroffStage::Requested, _) => return None,
+        (PoweroffStage::StoppingApps, _) => "is stopping its apps",
+        (PoweroffStage::AppsStopped, DpkgWait::NotBegun) => "has stopped its apps",
+        (PoweroffStage::AppsStopped, DpkgWait::Begun | DpkgWait::TimedOut) => {
+            "is waiting for dpkg to finish"
+        }
+        (PoweroffStage::PoweringOff, DpkgWait::NotBegun | DpkgWait::Begun) => "is powering off",
+        (PoweroffStage::PoweringOff, DpkgWait::TimedOut) => {
+            "is powering off although dpkg has not finished; after its next boot, run \
+             `sudo dpkg --configure -a` there"
+        }
+    })
+}
+
+/// Returns what the board with this boot id is waiting for, once its apps have stopped. A wait for
+/// dpkg has its own line.
 fn describe_wait(request: &PoweroffRequest, boot: &str, now: i64) -> Option<String> {
-    if request.board(boot)?.stage != PoweroffStage::AppsStopped {
+    let own = request.board(boot)?;
+    if own.stage != PoweroffStage::AppsStopped || own.dpkg_wait != DpkgWait::NotBegun {
         return None;
     }
 
@@ -106,7 +122,6 @@ fn describe_wait(request: &PoweroffRequest, boot: &str, now: i64) -> Option<Stri
 mod tests {
     use super::PoweroffStage::{AppsStopped, PoweringOff, Requested, StoppingApps};
     use super::*;
-    use crate::boards::poweroff_request::PoweroffBoard;
 
     fn board(name: &str, stage: PoweroffStage) -> (String, PoweroffBoard) {
         let boot = Some(name.to_owned());

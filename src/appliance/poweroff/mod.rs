@@ -14,8 +14,9 @@
 //! - A request is never stored on a card or in the datastore, and root accepts it only if it names
 //!   the board's current boot. It therefore cannot affect a board after its next boot.
 //! - A board that has accepted a request powers off by the deadline, even if it loses contact with
-//!   all other boards or its own daemon.
+//!   all other boards or its own daemon, and even if dpkg has not finished.
 
 pub mod command;
+mod dpkg_lock;
 pub mod relay;
 pub mod runner;

@@ -10,8 +10,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::{sleep, timeout};
 
+use super::dpkg_lock::DpkgLock;
 use crate::boards::poweroff_files::{COMMAND, MERGED, now, read, write};
-use crate::boards::poweroff_request::{PoweroffRequest, PoweroffStage};
+use crate::boards::poweroff_request::{DpkgWait, PoweroffRequest, PoweroffStage};
 use crate::rollout::board::job_runner::boot;
 use k3s_server_base::run_dir::{DAEMON, TURN};
 use k3s_server_host::systemctl::{self, K3S, K3S_AGENT, UnitState};
@@ -93,8 +94,11 @@ impl Runner {
         }
     }
 
-    /// Stops K3s and the apps, waits until this board may power off, and stops the system's pods.
+    /// Stops K3s and the apps, waits until this board may power off, stops the system's pods, and
+    /// waits for dpkg.
     async fn stop_everything(&self, data_dir: &Path) {
+        // This comes first, so that no installation begins while the pods stop.
+        let dpkg_lock = DpkgLock::request();
         stop_k3s(K3S_TIMEOUT.min(self.time_for_apps() / 3)).await;
 
         let pods = self.find_pods(data_dir).await;
@@ -111,6 +115,7 @@ impl Runner {
             // Otherwise that unit would start containerd again during the shutdown.
             drop(systemctl::run(&["stop", "k3s-server-pods.service"]));
         }
+        self.wait_for_dpkg(&dpkg_lock).await;
 
         tracing::info!("powering this board off");
         self.reach(PoweroffStage::PoweringOff);
@@ -123,6 +128,29 @@ impl Runner {
         holds_within(RELAY_TIMEOUT, || self.relayed_stage() == Some(PoweroffStage::PoweringOff))
             .await;
         sleep(SEND_TIME).await;
+    }
+
+    /// Waits until apt and dpkg have ended, as far as the deadline allows. A board may not boot
+    /// again if its power is cut while dpkg installs a kernel.
+    async fn wait_for_dpkg(&self, lock: &DpkgLock) {
+        if !lock.is_awaited() {
+            return;
+        }
+        tracing::info!("waiting for dpkg to finish");
+        self.note_dpkg_wait(DpkgWait::Begun);
+
+        while lock.is_awaited() {
+            if self.time_for_system_pods().is_zero() {
+                tracing::warn!("dpkg has not finished in time, and is interrupted");
+                return self.note_dpkg_wait(DpkgWait::TimedOut);
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    fn note_dpkg_wait(&self, wait: DpkgWait) {
+        self.request.borrow_mut().note_dpkg_wait(&self.boot, wait);
+        self.publish();
     }
 
     fn time_for_apps(&self) -> Duration {

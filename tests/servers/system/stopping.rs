@@ -6,6 +6,7 @@ use crate::system::fake;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, property};
 use crate::system::rollouts::{cluster, wait_until_healthy};
+use crate::system::upgrading::repository::package;
 
 const POWEROFF: &str = "k3s-server-poweroff.service";
 
@@ -54,6 +55,52 @@ fn install_containerd(host: &Host, seconds: u32) {
         "chmod +x /usr/local/bin/containerd
          mkdir -p /run/k3s/containerd/io.containerd.runtime.v2.task/k8s.io/container",
     );
+}
+
+/// Starts dpkg on a package whose script waits until the file `/may-finish` exists.
+fn start_installation(host: &Host) {
+    let script = "touch /run/installing; until [ -e /may-finish ]; do sleep 0.1; done";
+    host.write("/slow.deb", package("slow", 1, &[("postinst", script)]));
+    host.shell("systemd-run --quiet dpkg --install /slow.deb");
+    until("the script runs", || host.command(&["test", "-e", "/run/installing"]).0 == 0);
+}
+
+fn package_state(host: &Host) -> String {
+    host.shell("dpkg-query --show --showformat='${db:Status-Status}' slow")
+}
+
+#[test]
+fn poweroff_waits_for_dpkg_and_says_so() {
+    let mut lab = cluster(1, 0);
+    let host = &mut lab.hosts[0];
+    start_installation(host);
+
+    host.shell(
+        r#"k3s-server poweroff | while read -r line; do
+               case $line in *dpkg*) touch /may-finish ;; esac
+           done"#,
+    );
+
+    host.wait_for_poweroff();
+    lab.boot_all();
+    assert_eq!(package_state(&lab.hosts[0]), "installed");
+}
+
+#[test]
+fn poweroff_keeps_its_deadline_if_dpkg_does_not_finish_and_prints_the_repair() {
+    let mut lab = cluster(1, 0);
+    let host = &mut lab.hosts[0];
+    start_installation(host);
+
+    let output = host.run(&["k3s-server", "poweroff", "--timeout=30s"]);
+
+    host.wait_for_poweroff();
+    lab.boot_all();
+    let host = &lab.hosts[0];
+    assert_eq!(package_state(host), "half-configured");
+    let repair = output.split('`').find_map(|text| text.strip_prefix("sudo ")).expect(&output);
+    host.shell(&format!("touch /may-finish; {repair}"));
+    assert_eq!(package_state(host), "installed");
 }
 
 #[test]
