@@ -20,6 +20,7 @@ use prost::Message;
 
 use super::board_objects::BoardObjects;
 use super::error::RestoreError;
+use super::volume_requests::VolumeRequests;
 use crate::backup::{self, lost_cluster};
 use crate::conversion::ConversionError;
 use crate::etcd_file::database::EtcdDatabase;
@@ -279,6 +280,7 @@ pub(super) struct LoadedBackup {
     pub(super) database: EtcdDatabase,
     pub(super) secrets: BackupSecrets,
     pub(super) objects: BoardObjects,
+    pub(super) volume_requests: VolumeRequests,
     /// The size of the file.
     pub(super) bytes: u64,
     /// The number of key changes, including history.
@@ -308,7 +310,11 @@ impl LoadedBackup {
         let unpacked = scratch.join("unpacked.db");
         let mut database = snapshot::open(env, &path, file, &passwords, &unpacked)?;
         let mut objects = BoardObjects::default();
-        let (changes, bootstrap) = scan(&mut database, &mut objects)?;
+        let mut volume_requests = VolumeRequests::default();
+        let (changes, bootstrap) = scan(&mut database, &mut |key, value| {
+            objects.apply(key, value);
+            volume_requests.apply(key, value);
+        })?;
         let secrets = secrets(&database, &bootstrap, &passwords, request.of_k3s.as_ref());
         let record = database.origin().and_then(|origin| origin.record("flags"));
         let flags = record.and_then(|record| ClusterFlags::decode(&record).ok());
@@ -319,6 +325,7 @@ impl LoadedBackup {
             database,
             secrets,
             objects,
+            volume_requests,
             bytes,
             changes,
             uses_previous_token: false,
@@ -414,9 +421,10 @@ impl LoadedBackup {
 }
 
 /// Counts the changes, checks their order, and finds the keys under which K3s stores its secrets.
+/// `see` gets the key of each change, and its value unless it is a deletion.
 fn scan(
     database: &mut EtcdDatabase,
-    objects: &mut BoardObjects,
+    see: &mut impl FnMut(&[u8], Option<&[u8]>),
 ) -> Result<(u64, BootstrapKeys), RestoreError> {
     let mut changes = 0;
     let mut last = (0, 0);
@@ -436,7 +444,7 @@ fn scan(
             if change.key.starts_with(bootstrap::PREFIX.as_bytes()) {
                 of_k3s.insert(key(), change.written.as_ref().map_or(0, |one| one.value.len()));
             }
-            objects.apply(&change.key, change.written.as_ref().map(|one| &one.value[..]));
+            see(&change.key, change.written.as_ref().map(|one| &one.value[..]));
             changes += 1;
         }
     }

@@ -10,7 +10,8 @@
 //! carries the plan out, and [`replace_files`] replaces the files. [`unit`] stops and starts the
 //! service. `from_quarantine` turns quarantined data into a backup, `copies` compares it with that
 //! of the other servers, and [`resolve_split`] ends a split brain. `board_objects` compares node
-//! passwords and claims. [`trial`] writes the settings of a rehearsal.
+//! passwords and claims, and `volume_requests` ends the backup's requests for volumes. [`trial`]
+//! writes the settings of a rehearsal.
 //!
 //! # Invariants
 //!
@@ -21,6 +22,7 @@
 //!   responding server knows. No server with older data can therefore displace it.
 //! - The revision continues far above any that the replaced data can have reached, and all earlier
 //!   revisions count as compacted. Clients therefore rebuild their caches and watches.
+//! - The restored data has no pending request for a volume, so no board repeats one.
 
 mod backup;
 mod board_objects;
@@ -40,6 +42,7 @@ pub mod resolve_split;
 mod run;
 pub mod trial;
 pub mod unit;
+mod volume_requests;
 
 #[cfg(test)]
 mod released_tests;

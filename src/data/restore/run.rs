@@ -213,6 +213,8 @@ impl Restore<'_> {
         if let Some(flags) = plan.backup.restored_flags() {
             commands.push(join::flags::record_command(&flags));
         }
+        // This precedes the deletions of a trial, which would otherwise get these records back.
+        commands.extend(plan.backup.volume_requests.end_all());
         if matches!(self.scope, RestoreScope::Trial { .. }) {
             commands.extend(delete_shared_records());
         }

@@ -3,8 +3,21 @@
 
 use std::fs;
 
+use k3s_server::volumes::survey;
+
 use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, fingerprint, shell};
 use crate::support::machine::until;
+
+/// Restores the backup with this name on the first of two servers.
+fn restore_datastore(lab: &mut Lab, name: &str) {
+    let first = &mut lab.cluster.machines[0];
+    let find = format!("find \"$PWD\" -name '{name}-pi-1-*' | sort | head -n 1");
+    let backup = shell(first.db_dir(), &find);
+    first.stop();
+    first.run(&["restore", backup.trim(), "--yes"]);
+    first.up();
+    lab.cluster.settled(2);
+}
 
 #[test]
 fn a_restore_of_the_datastore_keeps_a_move_and_the_backups() {
@@ -13,16 +26,12 @@ fn a_restore_of_the_datastore_keeps_a_move_and_the_backups() {
     lab.enable(&[]);
     lab.succeeds(&["restore", CLAIM, "--to=pi-1"]);
     shell(&lab.volume(RECEIVER), "echo moved >data");
-    let first = &mut lab.cluster.machines[0];
+    let first = &lab.cluster.machines[0];
     until("the server remembers the move", || {
         let file = fs::read_to_string(first.db_dir().join("volumes.json"));
         file.is_ok_and(|text| text.contains(r#""node":"pi-1""#))
     });
-    let backup = shell(first.db_dir(), "find \"$PWD\" -name 'early-pi-1-*' | sort | head -n 1");
-    first.stop();
-    first.run(&["restore", backup.trim(), "--yes"]);
-    first.up();
-    lab.cluster.settled(2);
+    restore_datastore(&mut lab, "early");
     until("the move and the policy are back", || {
         let state = lab.state();
         state.volumes[VOLUME].node == "pi-1" && state.policy.is_some_and(|it| it.is_enabled)
@@ -31,6 +40,32 @@ fn a_restore_of_the_datastore_keeps_a_move_and_the_backups() {
     lab.succeeds(&["restore"]);
     assert!(lab.generations().starts_with(&[1, 2, 3]), "the records are rebuilt");
     assert_eq!(shell(&lab.volume(RECEIVER), "cat data"), "moved\n");
+}
+
+#[test]
+fn a_restore_of_the_datastore_ends_the_volume_restore_that_its_backup_contains() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    lab.pause_after(1);
+    let command = lab.start(&["restore", CLAIM, "--at=1"]);
+    let mut agent = lab.paused_agent(OWNER);
+    lab.cluster.any().run(&["etcd-snapshot", "save", "--name", "during"]);
+    lab.pause_after(0);
+    assert!(agent.ended().success() && lab.finish(command).0);
+    // A directory remembers only the last request that it has served.
+    lab.succeeds(&["restore", CLAIM, "--at=1"]);
+    shell(&lab.volume(OWNER), "echo newer >data");
+
+    restore_datastore(&mut lab, "during");
+
+    lab.revive_stores();
+    until("the boards have no work", || {
+        lab.work_everywhere();
+        let state = lab.state();
+        let is_surveyed = state.boards.iter().all(|board| survey::is_current(&state, &board.node));
+        is_surveyed && state.record(VOLUME).pending_restore(state.now).is_none()
+    });
+    assert_eq!(shell(&lab.volume(OWNER), "cat data"), "newer\n");
 }
 
 #[test]
