@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measures the processor time of an idle cluster, and of three members of etcd that get the same writes meanwhile.
 
-Each board is a set of namespaces with the real daemon, on a network without a way out. There is no K3s and no systemd: this
-script writes Kubernetes' objects, renews the leases, and starts the units. docs/reference/performance.md has the method.
+Each board is a set of namespaces with all processes of k3s-server, on a network without a way out. There is no K3s and no systemd:
+this script writes Kubernetes' objects, renews the leases, and starts the units. docs/reference/performance.md has the method.
 It needs root, and for the backups restic, bubblewrap and a fifth of the file system of /var/tmp free.
 """
 import argparse
@@ -18,7 +18,7 @@ import threading
 import time
 import traceback
 import uuid
-from collections import namedtuple
+from collections import Counter, namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
@@ -28,12 +28,17 @@ sys.dont_write_bytecode = True
 import idle_objects as objects
 
 Size = namedtuple("Size", "workers pods volumes")
+# The processor seconds of each unit, and the bytes that a board has sent and that its daemon has written.
+Usage = namedtuple("Usage", "seconds sent written")
 SIZES = {"usual": Size(2, 80, 10), "large": Size(25, 800, 100), "64-workers": Size(64, 800, 100)}
 PROJECT = Path(__file__).resolve().parent.parent
 SWITCH = "10.88.0.254"
 CLUSTER_ADDRESS = "10.88.0.200"
 K3S_VERSION = "v1.36.3+k3s1"
 WORK_VARIABLE = "BENCH_IDLE_DIRECTORY"
+
+# The interval of the volumes' surveys (`INTERVAL` in src/volumes/survey.rs). A shorter measurement would miss some of them.
+SURVEY_SECONDS = 300
 
 # All boards share this machine, so only a few volume agents run at a time.
 AGENTS = threading.Semaphore(3)
@@ -56,6 +61,7 @@ cp "$3"/systemd/*.* /etc/systemd/system
 mount --bind card /var/lib
 mount -t tmpfs empty /tmp
 mount -t sysfs -o ro sysfs /sys
+mount -t tmpfs empty /sys/fs/cgroup
 echo ready
 exec sleep infinity
 """
@@ -86,6 +92,9 @@ class Board:
         self.address = f"10.{network}.{number // 9}.{number % 9 + 1}"
         self.port = f"port-{network}-{number}"
         self.directory = Path(os.environ[WORK_VARIABLE], self.port)
+        self.units = {}  # the name of each running unit, by its process id
+        self.ended_seconds = Counter()  # the processor time of the runs that have ended, by unit
+        self.accounting = threading.Lock()
 
     def create(self, program):
         for name in ("memory", "card"):
@@ -105,11 +114,23 @@ class Board:
     def run(self, *command):
         return subprocess.run([*self.enter, *command], stdin=subprocess.DEVNULL, capture_output=True, text=True)
 
-    def start(self, command, stdin=subprocess.DEVNULL):
+    def start(self, unit, command, stdin=subprocess.DEVNULL):
         with open(self.directory / "log", "a") as log:
             # Linux divides the processor among sessions first. On a busy machine, one share does not sustain a quorum.
-            has_own_share = self.is_server or "volume agent" in command
-            return subprocess.Popen([*self.enter, *command.split()], stdin=stdin, stdout=log, stderr=log, start_new_session=has_own_share)
+            has_own_share = self.is_server or unit == "volume-agent"
+            process = subprocess.Popen([*self.enter, *command.split()], stdin=stdin, stdout=log, stderr=log, start_new_session=has_own_share)
+        with self.accounting:
+            self.units[process.pid] = unit
+        return process
+
+    def run_unit(self, unit, command):
+        """Runs a unit until it ends, and keeps its processor time."""
+        process = self.start(unit, command)
+        # The process is reaped under the lock, so that `processor_seconds` counts it exactly once.
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        with self.accounting:
+            _, process.returncode, usage = os.wait4(process.pid, 0)
+            self.ended_seconds[self.units.pop(process.pid)] += usage.ru_utime + usage.ru_stime
 
     def write(self, name, text, mode=0o644):
         path = self.root / name.lstrip("/")
@@ -117,16 +138,30 @@ class Board:
         path.write_text(text)
         path.chmod(mode)
 
+    def processor_seconds(self):
+        """Returns the processor time of each unit, including its earlier runs and its child processes."""
+        with self.accounting:
+            seconds = self.ended_seconds.copy()
+            for pid, unit in self.units.items():
+                clock_of_process = ~pid << 3 | 2  # as clock_getcpuclockid(3) returns it
+                # These are `cutime` and `cstime` of proc_pid_stat(5).
+                ticks_of_children = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[13:15]
+                seconds[unit] += time.clock_gettime(clock_of_process) + sum(map(int, ticks_of_children)) / os.sysconf("SC_CLK_TCK")
+        return seconds
+
+    def anonymous_mib(self):
+        """Returns the memory of all running units. A process that has just ended has none."""
+        with self.accounting:
+            texts = [Path(f"/proc/{pid}/status").read_text() for pid in self.units]
+        return sum(number_after("RssAnon:", text) for text in texts if "RssAnon:" in text) / 1024
+
     def usage(self):
-        """Returns the daemon's processor seconds, and the bytes that the board has sent and the daemon has written."""
-        process = Path(f"/proc/{self.daemon.pid}")
-        clock_of_process = ~self.daemon.pid << 3 | 2  # as clock_getcpuclockid(3) returns it
         sent = int((self.root / "sys/class/net/eth0/statistics/tx_bytes").read_text())
-        return time.clock_gettime(clock_of_process), sent, number_after("write_bytes:", process / "io")
+        return Usage(self.processor_seconds(), sent, number_after("write_bytes:", Path(f"/proc/{self.daemon.pid}/io").read_text()))
 
 
-def number_after(label, path):
-    return int(path.read_text().split(label)[1].split()[0])
+def number_after(label, text):
+    return int(text.split(label)[1].split()[0])
 
 
 class Cluster:
@@ -137,6 +172,9 @@ class Cluster:
         self.boards = [Board(number, network) for number in range(1, size.workers + 4)]
         self.servers = self.boards[:3]
         self.certificates = None
+
+    def measured_boards(self):
+        return self.servers
 
     def client(self, number=0):
         return objects.Client(self.servers[number % 3].address, self.certificates)
@@ -183,7 +221,7 @@ class Etcd(Cluster):
         for board in self.servers:
             url = f"https://{board.address}"
             board.create(program)
-            board.daemon = board.start(f"""etcd --name={board.name} --data-dir=/var/lib/etcd --initial-cluster={members}
+            board.daemon = board.start("daemon", f"""etcd --name={board.name} --data-dir=/var/lib/etcd --initial-cluster={members}
                 --listen-client-urls={url}:2379 --advertise-client-urls={url}:2379 --auto-tls
                 --listen-peer-urls={url}:2380 --initial-advertise-peer-urls={url}:2380 --peer-auto-tls
                 --heartbeat-interval=500 --election-timeout=5000 --snapshot-count=10000 --log-level=error""")
@@ -214,21 +252,27 @@ class Appliance(Cluster):
                 self.boot(board, program, {**settings, "agent": True})
             wait_for(f"the handover on {board.name}", lambda: board.run("k3s-server", "k3s", "prepare").returncode == 0)
             (board.root / "run/k3s-server-handover/k3s.run").symlink_to(uuid.uuid4().hex)
-            board.start("RUNTIME_DIRECTORY=/run/k3s-server-probe k3s-server k3s probe-board")
+            board.start("probe", "RUNTIME_DIRECTORY=/run/k3s-server-probe k3s-server k3s probe-board")
+            board.start("memory", "k3s-server k3s reserve-memory")
             if board is self.servers[0]:
                 # The other handovers wait for the first K3s.
                 self.client().write(f"minions/{board.name}", objects.node(board))
         wait_for("the workers", lambda: self.count("workers", "answers") == self.size.workers)
 
+    def measured_boards(self):
+        """Returns the servers and the first worker."""
+        return self.boards[:4]
+
     def boot(self, board, program, settings):
         board.create(program)
-        for unit in ("", "-handover", "-probe", "-volume-agent"):
+        for unit in ("", "-handover", "-memory", "-probe", "-volume-agent"):
             (board.root / f"run/k3s-server{unit}").mkdir()
-        (board.root / "var/lib/k3s-server-volumes").mkdir()
+        for unit in ("-memory", "-volumes"):
+            (board.root / f"var/lib/k3s-server{unit}").mkdir()
+        self.write_cgroups(board)
 
         facts = {"node": board.name, "k3s": K3S_VERSION, "boot": str(uuid.uuid4()), "certificates_end": int(time.time()) + 365 * 86400}
         board.write("/run/k3s-server-turn/state", json.dumps({"facts": facts}))
-        board.write("/run/k3s-server-memory/state", json.dumps({"report": {"reserve": "kept"}}))
         board.write("/etc/k3s/config.yaml", "".join(f"{key}: {json.dumps(value)}\n" for key, value in settings.items()), 0o600)
         # These two may be links, which would lead to the machine's own files from here.
         for name, text in {"machine-id": uuid.uuid4().hex, "resolv.conf": f"nameserver {SWITCH}"}.items():
@@ -237,25 +281,32 @@ class Appliance(Cluster):
         board.write("/usr/local/bin/k3s", f"#!/bin/sh\necho 'k3s version {K3S_VERSION} (0)'\n", 0o755)
         board.write("/usr/local/bin/systemctl", "#!/bin/sh\n", 0o755)
 
-        in_background(self.run_path_unit, board, "volume-jobs", "agent /run/k3s-server /run/k3s-server-volume-agent", AGENTS)
+        in_background(self.run_path_unit, board, "volume-agent", "volume-jobs", "agent /run/k3s-server /run/k3s-server-volume-agent", AGENTS)
         if board.is_server:
             store = "store /run/k3s-server/volume-store /var/lib/k3s-server-volumes"
-            in_background(self.run_path_unit, board, "volume-store", store, threading.Semaphore())
+            in_background(self.run_path_unit, board, "volume-store", "volume-store", store, threading.Semaphore())
             in_background(self.run_address_unit, board)
-        board.daemon = board.start("RUNTIME_DIRECTORY=/run/k3s-server k3s-server server")
+        board.daemon = board.start("daemon", "RUNTIME_DIRECTORY=/run/k3s-server k3s-server server")
 
-    def run_path_unit(self, board, trigger, arguments, permits):
+    def write_cgroups(self, board):
+        """Writes ordinary files in place of the cgroups of the board's pods, which the memory reserve reads."""
+        pods = [f"/kubepods-pod{number}.slice" for number in range(self.size.pods // len(self.boards))]
+        for cgroup in ["", *pods]:
+            for name, text in {"max": "max", "current": "1048576", "stat": "anon 1048576"}.items():
+                board.write(f"/sys/fs/cgroup/kubepods.slice{cgroup}/memory.{name}", text + "\n")
+
+    def run_path_unit(self, board, unit, trigger, arguments, permits):
         while True:
             time.sleep(1)
             if (board.root / "run/k3s-server" / trigger).exists():
                 with permits:
-                    board.start(f"k3s-server volume {arguments}").wait()
+                    board.run_unit(unit, f"k3s-server volume {arguments}")
 
     def run_address_unit(self, board):
         listener = socket.create_server(f"{board.root}/run/k3s-server-cluster-address.sock", family=socket.AF_UNIX)
         while True:
             with listener.accept()[0] as connection:
-                board.start("k3s-server address serve", stdin=connection)
+                board.start("address", "k3s-server address serve", stdin=connection)
 
     def make_volume(self, board, name):
         directory = super().make_volume(board, name)
@@ -290,19 +341,24 @@ class Appliance(Cluster):
 
 
 def measure(clusters, seconds):
-    """Prints the cost of every server, and returns the largest share of a core in each cluster."""
-    servers = [board for cluster in clusters for board in cluster.servers]
-    before = {board: board.usage() for board in servers}
+    """Prints the cost of every server and of one worker, and returns the largest share of a core among each cluster's servers."""
+    boards = [board for cluster in clusters for board in cluster.measured_boards()]
+    before = {board: board.usage() for board in boards}
     time.sleep(seconds)
-    rates = {board: [(new - old) / seconds for old, new in zip(before[board], board.usage())] for board in servers}
+    after = {board: board.usage() for board in boards}
 
-    print("| Server | Share of a core | Anonymous memory | Sent | Written |\n|---|---:|---:|---:|---:|")
+    shares = {}
+    print("| Board | Share of a core | By unit | Anonymous memory | Sent | Written |\n|---|---:|---|---:|---:|---:|")
     for cluster in clusters:
-        for board in cluster.servers:
-            share, sent, written = rates[board]
-            memory = number_after("RssAnon:", Path(f"/proc/{board.daemon.pid}/status")) / 1024
-            print(f"| {cluster.name} on {board.name} | {share:.2%} | {memory:.1f} MiB | {sent / 1000:.0f} kB/s | {written / 1000:.0f} kB/s |")
-    return [max(rates[board][0] for board in cluster.servers) for cluster in clusters]
+        for board in cluster.measured_boards():
+            used = after[board].seconds - before[board].seconds
+            shares[board] = used.total() / seconds
+            by_unit = ", ".join(f"{unit} {part / seconds:.2%}" for unit, part in used.most_common())
+            sent = (after[board].sent - before[board].sent) / seconds / 1000
+            written = (after[board].written - before[board].written) / seconds / 1000
+            print(f"| {cluster.name} on {board.name} | {shares[board]:.2%} | {by_unit} | {board.anonymous_mib():.1f} MiB "
+                  f"| {sent:.0f} kB/s | {written:.0f} kB/s |")
+    return [max(shares[board] for board in cluster.servers) for cluster in clusters]
 
 
 def isolate():
@@ -331,7 +387,7 @@ def main():
     parser.add_argument("program", help="the binary of k3s-server")
     parser.add_argument("size", choices=SIZES)
     parser.add_argument("--etcd", help="the binary of etcd; by default the newest that .ci/setup has unpacked")
-    parser.add_argument("--seconds", type=int, default=120, help="the duration of the measurement")
+    parser.add_argument("--seconds", type=int, default=SURVEY_SECONDS, help="the duration of the measurement")
     parser.add_argument("--no-backups", action="store_true", help="turn volume backups off")
     options = parser.parse_args()
     isolate()
