@@ -4,6 +4,7 @@ use std::io::Write;
 
 use clap::Args;
 use k3s_server_appliance::conditions::formatting::unix;
+use k3s_server_appliance::rollout::RunningCommand;
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_k3s::objects::selector::LabelSelector;
@@ -172,6 +173,7 @@ fn bring_back(
             args.confirm("Bring these objects back?")?;
         }
         if undelete::run::take_back_volumes(&undeletion, &mut cluster)? {
+            let _rollouts_wait = RunningCommand::announce(&datastore, "undelete")?;
             return Ok(undelete::run::run(&undeletion, &backups, &mut cluster, out)?);
         }
         show("A volume was deleted meanwhile, so the plan is made again.", out)?;

@@ -58,6 +58,8 @@ pub enum VolumeFailureKind {
     InUse,
     /// The data has changed since a restore was planned, so the restore has to be planned again.
     Outdated,
+    /// A store has stopped responding, or has ended the job's session, as in a restart.
+    Interrupted,
     /// Any other cause, including the kinds of later releases.
     #[serde(other)]
     Other,
@@ -118,6 +120,7 @@ impl VolumeFailureKind {
             | Self::Encrypted
             | Self::NotInstalled
             | Self::Unmounted
+            | Self::Interrupted
             | Self::Other => return None,
         };
         Some(fix.to_owned())
@@ -133,6 +136,11 @@ impl VolumeFailure {
     /// Returns the failure with a specific fix.
     pub fn with_fix(self, fix: impl Into<String>) -> Self {
         Self { fix: Some(fix.into()), ..self }
+    }
+
+    /// Returns the failure as one of the kind [`VolumeFailureKind::Interrupted`].
+    pub fn into_interruption(self) -> Self {
+        Self { kind: VolumeFailureKind::Interrupted, ..self }
     }
 
     /// Returns the fix for the volume that the operator calls `claim`.

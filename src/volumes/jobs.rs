@@ -9,7 +9,7 @@ use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::{BackupTask, JobResult, PruningStep, PruningTask, VolumeJob, VolumeTask};
 use crate::records::{
     DirectoryState, Repository, RestoreStage, RestoredChoice, SpaceRequest, SpaceStage,
-    VolumeAction, VolumeRecord,
+    VolumeAction, VolumeRecord, VolumeRequest,
 };
 use crate::schedule::{self, PendingRestore};
 use crate::state::{Volume, VolumeClusterState};
@@ -67,6 +67,12 @@ pub fn requested(state: &VolumeClusterState, id: u64) -> impl Iterator<Item = &S
     let has_it =
         move |name: &&String| state.record(name).pending(state.now).is_some_and(|it| it.id == id);
     state.records.keys().filter(has_it)
+}
+
+/// Returns the first claim that a running board has to restore or move, which rollouts wait for.
+pub fn restored_claim(state: &VolumeClusterState) -> Option<&str> {
+    let mut volumes = state.volumes.values();
+    volumes.find(|volume| schedule::is_being_restored(state, &volume.name)).map(Volume::label)
 }
 
 /// Returns the transaction that records the result of a node's job.
@@ -261,6 +267,12 @@ fn advance_restore(
     let mut stages: Vec<_> = parts.iter().map(|part| part.request.stage.clone()).collect();
     let outcome = match next_stage(&parts[reported], node, result) {
         None => return Ok(()),
+        Some(Err(failure)) if starts_again(state, parts[reported].request, &failure) => {
+            if let Some(request) = &mut changes.record(&result.job.volume).request {
+                request.progress = format!("starting again after an interruption: {failure}");
+            }
+            return Ok(());
+        }
         Some(Err(failure)) => Some(Err(failure)),
         Some(Ok(stage)) => {
             stages[reported] = stage;
@@ -288,6 +300,17 @@ fn advance_restore(
         }
     }
     Ok(())
+}
+
+/// Returns whether a restore stays pending after a failure, because a store has gone away.
+fn starts_again(
+    state: &VolumeClusterState,
+    request: &VolumeRequest,
+    failure: &VolumeFailure,
+) -> bool {
+    let has_lost_store = failure.kind == VolumeFailureKind::Interrupted
+        || (failure.kind == VolumeFailureKind::Other && schedule::awaits_source(state, request));
+    has_lost_store && request.starts < STARTS_MAX
 }
 
 /// Returns the result of a restore whose parts are at these stages; `None` while a board has work.

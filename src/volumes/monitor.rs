@@ -23,7 +23,7 @@ use crate::sealing::Sealer;
 use crate::secrets::StoreFacts;
 use crate::state::{self, PREFIXES, VolumeClusterState, VolumeHost};
 use crate::store::StoreSettings;
-use crate::{policy, report, schedule, secrets, survey, trial};
+use crate::{jobs, policy, report, schedule, secrets, survey, trial};
 use k3s_server_appliance::boards::volume_jobs::{AgentRequest, VolumeJobs};
 use k3s_server_appliance::boards::{ReportRegistry, ReportedBoard, record};
 use k3s_server_appliance::conditions::formatting::unix;
@@ -201,7 +201,13 @@ impl Monitor {
         let busy = state.boards.iter().filter(has_work).map(|board| board.name.clone());
         // Without `makes_surveys`, 0.10.0 neither starts nor awaits a survey of this server. Remove
         // it when `OLDEST_PEER` passes 0.10.0.
-        let jobs = VolumeJobs { boards: busy.collect(), has_s3, bucket, makes_surveys: true };
+        let jobs = VolumeJobs {
+            boards: busy.collect(),
+            restored_claim: jobs::restored_claim(state).map(str::to_owned),
+            has_s3,
+            bucket,
+            makes_surveys: true,
+        };
         boards.publish(&jobs);
 
         let mut report = cache.report.clone();

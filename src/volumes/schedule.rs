@@ -32,6 +32,9 @@ const RECEIVER_TIMEOUT: Duration = Duration::from_hours(1);
 /// The same for the last copy of a deleted claim. It covers a reboot.
 const LAST_RECEIVER_TIMEOUT: Duration = Duration::from_mins(5);
 
+/// The time for which a restore waits for the server that it reads from. It outlasts a reboot.
+const SOURCE_TIMEOUT: Duration = Duration::from_mins(15);
+
 /// Returns the targets of a volume's scheduled backups: another server, and the second target.
 pub fn targets(state: &VolumeClusterState, volume: &Volume) -> Vec<BackupTarget> {
     with_second_target(state, receiver(state, volume))
@@ -295,12 +298,35 @@ fn restore_job(state: &VolumeClusterState, request_id: u64, node: &str) -> Optio
         }
     }
 
-    let mut jobs = to_install.iter().filter(|part| part.order.node == node).map(|part| {
+    to_install.retain(|part| part.order.node == node);
+    if to_install.iter().any(|part| awaits_source(state, part.request)) {
+        return None;
+    }
+
+    let mut jobs = to_install.iter().map(|part| {
         let task = VolumeTask::Restore(part.order.clone());
         VolumeJob { request: Some(request_id), ..job_of(state, part.volume, node, task) }
     });
     let first = jobs.next()?;
     Some(VolumeJob { restored_with: jobs.collect(), ..first })
+}
+
+/// Returns whether a restore that has begun waits for the server that has its repository, because
+/// that server may only be restarting.
+pub fn awaits_source(state: &VolumeClusterState, request: &VolumeRequest) -> bool {
+    let VolumeAction::Restore(order) = &request.action else { return false };
+    let reads_repository =
+        order.basis.directory.is_none() && request.stage == RestoreStage::Ordered;
+    if request.starts == 0 || !reads_repository || state.store_of(&order.target).is_ok() {
+        return false;
+    }
+
+    let may_return = |board: &VolumeHost| {
+        let is_source = board.is_server && order.target.server().is_none_or(|it| it == board.name);
+        let is_away = !board.is_up || board.store.is_none();
+        is_source && is_away && board.silent_for < SOURCE_TIMEOUT
+    };
+    state.boards.iter().any(may_return)
 }
 
 /// One volume's part of a restore that has not ended.

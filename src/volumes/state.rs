@@ -222,6 +222,9 @@ pub struct VolumeClusterState {
     pub is_format_held: bool,
     /// Whether a rollout is unfinished, so that the servers may differ in their settings.
     pub has_rollout: bool,
+    /// A number that every restore or reset of the datastore changes; `None` while the server is
+    /// starting.
+    pub history: Option<u32>,
     /// The Nodes that can be decoded.
     pub nodes: Vec<NodeObject>,
     /// The claims by `NAMESPACE/NAME`.
@@ -593,6 +596,7 @@ impl VolumeClusterState {
     pub fn refresh(&mut self, reports: &[ReportedBoard], now: i64) {
         let view = RolloutView::shared(reports);
         self.has_rollout = view.rollout.is_some();
+        self.history = view.history;
         self.boards = boards(reports, &view);
         self.now = now;
     }

@@ -105,6 +105,68 @@ fn request_move(state: &mut VolumeClusterState, node: &str) {
     record(state).request = Some(VolumeRequest::new(7, VolumeAction::Restore(order), NOW));
 }
 
+/// Starts the restore that is due on `pi-1`, and records that it fails after `meanwhile`.
+fn fail_restore(
+    state: &mut VolumeClusterState,
+    kind: VolumeFailureKind,
+    meanwhile: fn(&mut VolumeClusterState),
+) {
+    let job = schedule::next_job(state, "pi-1").unwrap();
+    assert!(matches!(job.task, VolumeTask::Restore(_)), "{job:?}");
+    apply(state, jobs::start(state, job.clone()).0);
+    meanwhile(state);
+    let result = JobResult::new(job, Err(kind.because("cause")));
+    apply(state, jobs::finish(state, "pi-1", &result).unwrap());
+}
+
+#[test]
+fn an_interrupted_restore_starts_three_times_and_another_failure_is_final() {
+    for (kind, starts) in [(VolumeFailureKind::Interrupted, 3), (VolumeFailureKind::Other, 1)] {
+        let mut state = cluster();
+        request_move(&mut state, "pi-1");
+
+        (0..starts).for_each(|_| fail_restore(&mut state, kind, |_| ()));
+
+        let outcome = record(&mut state).request.clone().unwrap().outcome;
+        assert_eq!(outcome, Some(Err(kind.because("cause"))));
+    }
+}
+
+#[test]
+fn a_restore_waits_a_quarter_of_an_hour_for_its_source() {
+    let mut state = cluster();
+    request_move(&mut state, "pi-1");
+    fail_restore(&mut state, VolumeFailureKind::Other, |state| state.boards[1].is_up = false);
+
+    for (is_up, minutes, is_due) in [(false, 14, false), (true, 0, true), (false, 15, true)] {
+        state.boards[1].is_up = is_up;
+        state.boards[1].silent_for = Duration::from_mins(minutes);
+        assert_eq!(schedule::next_job(&state, "pi-1").is_some(), is_due, "{minutes}");
+    }
+
+    fail_restore(&mut state, VolumeFailureKind::Other, |_| ());
+    assert_eq!(record(&mut state).pending(NOW), None);
+}
+
+#[test]
+fn only_a_restore_that_a_running_board_has_to_carry_out_holds_up_rollouts() {
+    let mut state = cluster();
+    let job = schedule::next_job(&state, "pi-1").unwrap();
+    let (start_of_backup, _) = jobs::start(&state, job);
+    apply(&mut state, start_of_backup);
+    assert_eq!(jobs::restored_claim(&state), None);
+
+    request_move(&mut state, "pi-3");
+    record(&mut state).request.as_mut().unwrap().starts = 1;
+    for (is_up, hours, expected) in
+        [(true, 23, Some("home/data")), (false, 0, None), (true, 24, None)]
+    {
+        state.boards[2].is_up = is_up;
+        state.now = NOW + hours * HOUR;
+        assert_eq!(jobs::restored_claim(&state), expected, "{hours}");
+    }
+}
+
 #[test]
 fn a_backup_is_due_at_first_and_after_each_interval_on_the_volumes_node_only() {
     let mut state = cluster();

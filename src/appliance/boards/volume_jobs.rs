@@ -23,6 +23,9 @@ const FILE: &str = "volume-jobs";
 pub struct VolumeJobs {
     /// The servers and workers that have a job.
     pub boards: BTreeSet<String>,
+    /// A claim that is being restored or moved. Rollouts wait for that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restored_claim: Option<String>,
     /// Whether this server has usable settings for S3.
     pub has_s3: bool,
     /// The bucket and the folder of those settings.

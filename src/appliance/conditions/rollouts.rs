@@ -134,6 +134,10 @@ fn waiting(rollout: &Rollout, view: &RolloutView) -> Option<Finding> {
             &format!("is waiting because {why}"),
             "repair or remove that board if it is still down, then run `k3s-server rollout resume`",
         ),
+        Some(why) if view.operator_work.as_ref() == Some(&why) => {
+            finding(&format!("is waiting because {why}"), "wait until that has ended")
+                .with(Severity::Notice)
+        }
         Some(why) => finding(&format!("is waiting because {why}"), "resolve that"),
         None if rollout.cordoned.is_some() => {
             finding("is waiting because a node has not been uncordoned yet", "resolve that")

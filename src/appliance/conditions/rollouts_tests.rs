@@ -27,6 +27,41 @@ fn cancelled_upgrade_is_a_warning_until_its_command_has_run() {
     assert_eq!(evaluate(&cluster.view), []);
 }
 
+const RESTORE: &str = "the volume home/photos is being restored";
+
+#[test]
+fn rollout_waits_for_a_restore_with_a_notice_and_then_goes_on() {
+    let mut cluster = TestCluster::of("abcw");
+    cluster.view.operator_work = Some(RESTORE.to_owned());
+    assert!(cluster.begin(AUTO_UPGRADE, UPDATES).is_err(), "the window tries again later");
+    cluster.begin("reboot", RolloutAction::Reboot).unwrap();
+
+    assert_eq!(cluster.run_minutes(180), "");
+    let [found] = &evaluate(&cluster.view)[..] else { panic!("expected one finding") };
+    assert_eq!((found.kind, found.severity), (Kind::RolloutWaiting, Severity::Notice));
+    assert!(found.sentence.contains(RESTORE), "{found:?}");
+
+    cluster.view.operator_work = None;
+    assert_eq!(cluster.run_minutes(10), "abcw");
+}
+
+#[test]
+fn restore_that_begins_during_an_upgrade_postpones_its_reboot() {
+    let mut cluster = TestCluster::of("abc");
+    cluster.faults.insert("a", Fault::NewKernel);
+    cluster.begin("upgrade", UPDATES).unwrap();
+    while cluster.state("a").job.is_none() {
+        cluster.tick();
+    }
+    cluster.view.operator_work = Some(RESTORE.to_owned());
+
+    assert_eq!((cluster.run_minutes(180).as_str(), cluster.drains), ("", 0));
+
+    cluster.view.operator_work = None;
+    assert!(cluster.run_minutes(30).ends_with("abc"), "{}", cluster.summary());
+    assert_eq!(cluster.drains, 1);
+}
+
 #[test]
 fn stop_and_bar_name_the_same_boards_and_a_hold_on_every_board() {
     for (failing, updated) in [("a", "a"), ("b", "a b")] {

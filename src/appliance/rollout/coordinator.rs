@@ -21,6 +21,7 @@ use super::record::plan::{Origin, RegisteredWorkers, Rollout, RolloutPlan};
 use super::record::settings::{SealedChange, SettingsChange};
 use super::record::unchecked::UncheckedWatch;
 use super::record::view::{RolloutBoard, RolloutReport, RolloutView};
+use super::running_command;
 use crate::boards::poweroff_files;
 use crate::boards::record::{self, RecordError, RevisedRecord};
 use crate::boards::silence;
@@ -74,6 +75,7 @@ struct StoredRecords {
     rollout: Result<RevisedRecord<Rollout>, RecordError>,
     workers: RevisedRecord<RegisteredWorkers>,
     last_reset: Vec<u8>,
+    running_command: Option<String>,
 }
 
 impl RolloutCoordinator {
@@ -142,7 +144,7 @@ impl RolloutCoordinator {
     }
 
     async fn iterate(&self, loop_state: &mut LoopState) -> Result<(), RolloutError> {
-        let StoredRecords { rollout, workers, last_reset } =
+        let StoredRecords { rollout, workers, last_reset, running_command } =
             self.node.store().beside_writer(|| self.stored())?;
         // Reporting and urgent certificate renewal continue even if the record cannot be parsed.
         let readable = match rollout {
@@ -163,6 +165,7 @@ impl RolloutCoordinator {
         };
         let registered = workers.value.unwrap_or_default();
         let report = self.report(loop_state, record, name, &registered, &last_reset);
+        let report = RolloutReport { running_command, ..report };
         self.boards.publish(&report);
         if report.is_leaving != loop_state.is_leaving {
             self.node.set_stopping(report.is_leaving);
@@ -257,6 +260,7 @@ impl RolloutCoordinator {
             backlog: rollout.as_ref().map(|it| it.backlog.clone()).unwrap_or_default(),
             rollout: rollout.filter(|it| !it.is_over()),
             unchecked_upgrade: loop_state.unchecked.observe(record, self.node.env().clock.now()),
+            running_command: None,
         }
     }
 
@@ -274,7 +278,11 @@ impl RolloutCoordinator {
     }
 
     fn stored(&self) -> Result<StoredRecords, RecordError> {
-        let resets = apply::resets(&self.node.store().read()?)?;
+        let store = self.node.store().read()?;
+        let resets = apply::resets(&store)?;
+        let running_command = running_command::find(&store)?;
+        drop(store);
+
         let workers = record::get(&self.node).unwrap_or_else(|error| {
             task_health::failed(format_args!(
                 "{error}; run `k3s-server rollout cancel` to discard it"
@@ -282,7 +290,7 @@ impl RolloutCoordinator {
             RevisedRecord { value: None, revision: 0 }
         });
         let last_reset = resets.last().map(|reset| reset.encode_to_vec()).unwrap_or_default();
-        Ok(StoredRecords { rollout: record::get(&self.node), workers, last_reset })
+        Ok(StoredRecords { rollout: record::get(&self.node), workers, last_reset, running_command })
     }
 
     /// Carries out [`Leader::review_workers`] from time to time.

@@ -21,6 +21,7 @@
 //!   the rollout. Only a board that was absent before its step is skipped.
 //! - The record names a node from before it is cordoned until after it is uncordoned, even if the
 //!   rollout has stopped or was cancelled.
+//! - No step starts while a volume is being restored or moved, or during a [`RunningCommand`].
 //! - A record that a restore brought back never starts a step.
 //! - The root unit accepts from the cluster only a [`RolloutAction`], names of Nodes, shared
 //!   settings and, on a worker, the token.
@@ -30,6 +31,7 @@ pub mod record;
 pub mod board;
 pub(crate) mod drained_apps;
 pub mod leader;
+mod running_command;
 
 pub mod command;
 pub(crate) mod coordinator;
@@ -60,3 +62,4 @@ pub use record::plan::{
 };
 pub use record::view::{RolloutBoard, RolloutReport, RolloutView};
 pub use record::window::WindowState;
+pub use running_command::RunningCommand;

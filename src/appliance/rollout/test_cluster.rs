@@ -147,7 +147,8 @@ impl TestCluster {
         self.tick();
     }
 
-    fn tick(&mut self) -> String {
+    /// Lets five seconds pass, and returns the board that has started an action or a reboot.
+    pub(crate) fn tick(&mut self) -> String {
         self.now += Duration::from_secs(5);
         self.leader.observe(&self.view, self.now);
         let id = self.new_id();

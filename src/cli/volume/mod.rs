@@ -16,6 +16,7 @@ use super::failure::{CommandFailure, failed};
 use super::options::{OutputFormat, TargetFlags, TextOrJson};
 use super::prompt;
 use k3s_server_appliance::conditions::formatting::one_line;
+use k3s_server_appliance::rollout::RunningCommand;
 use k3s_server_base::fix_steps;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::telemetry::logging::{self, LogOptions};
@@ -306,7 +307,7 @@ pub(super) fn run(
         }
         VolumeSubcommand::Restore(args) => {
             let datastore = call.connection(&args.target)?;
-            Ok(block_on(operator(&datastore, call.out).restore(&args.into()))??)
+            restore(&datastore, &args.into(), call.out)
         }
         VolumeSubcommand::Dismiss { target, claim, namespace } => {
             let scope = RestoreCommand { claim, namespace, ..RestoreCommand::default() };
@@ -359,6 +360,19 @@ fn run_agent(
 
 fn operator<'a>(datastore: &'a ClientTarget, out: &'a mut dyn Write) -> Operator<ServerAccess<'a>> {
     Operator::new(ServerAccess { datastore, out })
+}
+
+fn restore(
+    datastore: &ClientTarget,
+    command: &RestoreCommand,
+    out: &mut dyn Write,
+) -> Result<(), CommandFailure> {
+    let _rollouts_wait = if command.is_dry_run {
+        None
+    } else {
+        Some(RunningCommand::announce(datastore, "volume restore")?)
+    };
+    Ok(block_on(operator(datastore, out).restore(command))??)
 }
 
 fn forget(

@@ -266,6 +266,7 @@ impl JobLink<'_> {
             return Ok(Vec::new());
         }
         let progress = RequestProgress { job: self.job.clone(), step: step.into() };
-        any_store(&self.client.stores, |store| self.client.call(store, "progress", &progress))?
+        any_store(&self.client.stores, |store| self.client.call(store, "progress", &progress))
+            .map_err(VolumeFailure::into_interruption)?
     }
 }

@@ -428,7 +428,8 @@ fn cause_of(of_restic: VolumeFailure, of_store: Result<Option<VolumeFailure>>) -
     match of_store {
         Ok(Some(of_storage)) => of_storage,
         Ok(None) if is_report_of_damage(&of_restic.message) => VolumeFailure::damaged(of_restic),
-        Ok(None) | Err(_) => of_restic,
+        Ok(None) => of_restic,
+        Err(_) => of_restic.into_interruption(),
     }
 }
 
@@ -463,13 +464,13 @@ mod tests {
 
     #[test]
     fn repository_that_cannot_be_read_is_not_damaged() {
-        use VolumeFailureKind::{Damaged, Other, Refused};
+        use VolumeFailureKind::{Damaged, Interrupted, Other, Refused};
         let timeout = VolumeFailure::other("timeout");
         for (of_store, expected) in [
             (Ok(None), Damaged),
             (Ok(Some(Refused.because("archived"))), Refused),
             (Ok(Some(timeout.clone())), Other),
-            (Err(timeout), Other),
+            (Err(timeout), Interrupted),
         ] {
             let of_restic = VolumeFailure::other("Fatal: repository contains errors");
             assert_eq!(cause_of(of_restic, of_store).kind, expected);

@@ -30,6 +30,10 @@ const SHORT_JOB: u64 = 3;
 /// The seconds after which a command reports that a board without a job has not responded.
 const SLOW_START: u64 = 30;
 
+/// The number of polls for which a command follows a request although its server does not respond.
+/// They take at least two minutes, which outlasts a restart of the daemon.
+const FAILED_POLLS_MAX: u32 = 240;
+
 /// The number of volumes that one transaction changes, so that it stays below `max-txn-ops`.
 pub(super) const VOLUMES_PER_WRITE: usize = 16;
 
@@ -107,6 +111,8 @@ pub struct Operator<A> {
     unsurveyed: BTreeSet<String>,
     /// Whether an app that has no pods yet waits for the command, as in an `undelete`.
     pub(super) is_awaited_by_app: bool,
+    /// The [`VolumeClusterState::history`] in which the command has begun.
+    history: Option<u32>,
 }
 
 impl<A: ClusterAccess> Operator<A> {
@@ -118,12 +124,26 @@ impl<A: ClusterAccess> Operator<A> {
             reservation: None,
             unsurveyed: BTreeSet::new(),
             is_awaited_by_app: false,
+            history: None,
         }
     }
 
     /// Reads the state from a quorum.
     pub async fn read(&mut self) -> Result<VolumeClusterState> {
-        self.access.read(StateRead::Complete).await
+        let state = self.access.read(StateRead::Complete).await?;
+        self.check_history(&state)?;
+        Ok(state)
+    }
+
+    /// Fails once the datastore has been restored, because the command's plan is outdated then.
+    fn check_history(&mut self, state: &VolumeClusterState) -> Result<()> {
+        let Some(history) = state.history else { return Ok(()) };
+        if *self.history.get_or_insert(history) == history {
+            return Ok(());
+        }
+        let failure =
+            VolumeFailure::other("the datastore was restored or reset during the command");
+        Err(failure.with_fix("check `k3s-server status`, and repeat the command if it is needed"))
     }
 
     /// Commits the changes that `decide` makes, and decides again after a conflict.
@@ -221,16 +241,37 @@ impl<A: ClusterAccess> Operator<A> {
         BusyBoard::find(state, node, self.reservation.as_ref().map(|it| it.id))
     }
 
-    /// Waits for a moment, and returns the state. It renews the reservation and the holds. A hold
-    /// lapses while the board that has to restore the volume is away, so the app can run again.
+    /// Waits for a moment, renews the reservation and the holds, and returns the state.
     pub(super) async fn poll(&mut self) -> Result<VolumeClusterState> {
-        self.access.wait().await;
-        let state = self.access.read(StateRead::Local).await;
-        let state = state.cannot("follow the request, which continues")?;
-        if let Some(reservation) = self.reservation.as_ref().filter(|it| it.needs_renewal(&state)) {
+        self.poll_with_retries(0).await
+    }
+
+    /// Polls like [`Self::poll`], and repeats a failed read up to `retries` times.
+    async fn poll_with_retries(&mut self, retries: u32) -> Result<VolumeClusterState> {
+        let mut failures = 0;
+        let state = loop {
+            self.access.wait().await;
+            match self.access.read(StateRead::Local).await {
+                Err(_) if failures < retries => failures += 1,
+                read => break read.cannot("follow the request, which continues")?,
+            }
+            if failures == 1 {
+                self.access.print("waiting until the datastore responds again");
+            }
+        };
+
+        self.check_history(&state)?;
+        self.renew(&state).await;
+        Ok(state)
+    }
+
+    /// Renews the reservation and the holds. A hold lapses while the board that has to restore the
+    /// volume is away, so the app can run again.
+    async fn renew(&mut self, state: &VolumeClusterState) {
+        if let Some(reservation) = self.reservation.as_ref().filter(|it| it.needs_renewal(state)) {
             let request = reservation.added_to(&state.survey_request, state.now);
             // The next poll repeats a renewal that fails.
-            drop(self.store_survey_request(&state, &request).await);
+            drop(self.store_survey_request(state, &request).await);
         }
 
         for volume in self.held.iter().filter_map(|name| state.volumes.get(name)) {
@@ -239,13 +280,12 @@ impl<A: ClusterAccess> Operator<A> {
             if state.holds.get(&volume.name).is_some_and(is_old)
                 && order.is_none_or(|it| state.is_up(&it.node))
             {
-                let mut changes = VolumeChanges::to(&state);
+                let mut changes = VolumeChanges::to(state);
                 changes.hold(volume);
                 // The next poll repeats a renewal that fails.
                 drop(self.access.commit(changes.into_transaction()).await);
             }
         }
-        Ok(state)
     }
 
     /// Has all running boards compare the records with their directories and repositories, and
@@ -336,7 +376,8 @@ impl<A: ClusterAccess> Operator<A> {
 
         let mut last_texts = BTreeMap::new();
         loop {
-            let mut state = self.poll().await?;
+            // The request may take hours, and the command may have further ones to make.
+            let mut state = self.poll_with_retries(FAILED_POLLS_MAX).await?;
             // The server may not have applied the request yet.
             if actions.iter().any(|(name, _)| stored_request(&state, name, id).is_none()) {
                 state = self.read().await?;
@@ -454,6 +495,11 @@ fn progress(
             line += &format!("; `k3s-server volume backup {}` cancels the move", volume.label());
         }
         return Ok(line);
+    }
+    if let VolumeAction::Restore(order) = &request.action
+        && schedule::awaits_source(state, &request)
+    {
+        return Ok(format!("waiting until {} is reachable again", order.target));
     }
     if busy.is_none() && request.starts > 0 {
         return Ok(request.progress);

@@ -265,9 +265,9 @@ fn retry(volume: &Volume) -> String {
 /// Returns the fix of a failed backup. If the cause is outside the cluster, only the next backup
 /// shows that it is gone.
 fn fix_of(failure: &VolumeFailure, volume: &Volume) -> String {
-    use VolumeFailureKind::{NotInstalled, Other, Refused};
+    use VolumeFailureKind::{Interrupted, NotInstalled, Other, Refused};
     let Some(fix) = failure.remedy(volume.label()) else { return retry(volume) };
-    if !matches!(failure.kind, NotInstalled | Refused | Other) {
+    if !matches!(failure.kind, NotInstalled | Refused | Interrupted | Other) {
         return fix;
     }
 
@@ -276,7 +276,9 @@ fn fix_of(failure: &VolumeFailure, volume: &Volume) -> String {
 }
 
 fn failed(state: &VolumeClusterState, volume: &Volume, repository: &Repository) -> Option<Problem> {
-    use VolumeFailureKind::{Diverged, Full, Inconsistent, LowMemory, Missing, Other, Unmounted};
+    use VolumeFailureKind::{
+        Diverged, Full, Inconsistent, Interrupted, LowMemory, Missing, Other, Unmounted,
+    };
     let failure = repository.failure.as_ref()?;
     // The conditions on the directory report these causes.
     let is_of_directory = matches!(failure.kind, Missing | Unmounted)
@@ -300,7 +302,7 @@ fn failed(state: &VolumeClusterState, volume: &Volume, repository: &Repository) 
     let cause = format!("has a failed backup to {}: {reason}", repository.target);
     let fix = fix_of(failure, volume);
     // A card frees more space for the next attempt.
-    let is_temporary = matches!(failure.kind, Inconsistent | LowMemory | Other)
+    let is_temporary = matches!(failure.kind, Inconsistent | Interrupted | LowMemory | Other)
         || (failure.kind == Full && repository.target.is_card());
     let may_pass = is_temporary && repository.failures == 1;
     let problem = Problem::of(state, volume, kind, &cause, fix).since(repository.attempted_at);

@@ -87,6 +87,29 @@ fn a_restore_resumes_after_a_power_cut_and_never_shows_a_partial_directory() {
 }
 
 #[test]
+fn a_restore_and_its_command_go_on_after_the_source_has_restarted() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    shell(&lab.volume(OWNER), "echo spoiled >data");
+    lab.pause_after(3);
+    let command = lab.start(&["restore", CLAIM, "--at=1"]);
+    let mut agent = lab.paused_agent(OWNER);
+
+    // The command is connected to the source's daemon.
+    let printed = command.printed();
+    lab.cluster.machines[RECEIVER].kill();
+    until("the command has lost its server", || command.printed() != printed);
+    lab.cluster.machines[RECEIVER].up();
+    lab.revive_stores();
+    lab.pause_after(0);
+    agent.ended();
+
+    let (is_done, printed) = lab.finish(command);
+    assert!(is_done, "{printed}");
+    assert_eq!(shell(&lab.volume(OWNER), "cat data"), "1\n");
+}
+
+#[test]
 fn a_restore_whose_result_was_lost_is_not_repeated_over_the_apps_new_data() {
     let mut lab = Lab::new(2, "");
     lab.enable(&[]);

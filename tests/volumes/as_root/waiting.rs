@@ -1,7 +1,10 @@
-//! Commands that need a board while it runs the long backup of another volume.
+//! Commands that need a board while it runs the long backup of another volume, and the work that
+//! rollouts wait for.
 
 use std::fs;
 
+use k3s_server::client::block_on;
+use k3s_server::rollout;
 use k3s_server::volumes::records::{RECORD_PREFIX, SURVEY_PREFIX};
 
 use super::copies::add_pod;
@@ -60,6 +63,34 @@ fn type_on_board(lab: &Lab, way: &str, agent: &mut Process) {
 fn has_repeated_backup(lab: &Lab) -> bool {
     let state = lab.state();
     state.record(PHOTOS).repositories[0].attempted_at > state.now - 3_600
+}
+
+/// Returns the work that rollouts wait for, according to the servers' reports.
+fn awaited_by_rollouts(lab: &Lab) -> Option<String> {
+    block_on(rollout::command::view(&lab.datastore())).unwrap().unwrap().operator_work
+}
+
+#[test]
+fn rollouts_wait_from_the_start_of_a_restore_until_its_end() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    assert_eq!(awaited_by_rollouts(&lab), None);
+
+    // No agent runs yet, so the command waits for the surveys, and has made no request.
+    lab.pause_after(1);
+    let command = lab.start(&["restore", CLAIM, "--at=1"]);
+    until("rollouts wait for the command", || {
+        awaited_by_rollouts(&lab).is_some_and(|work| work.contains("volume restore"))
+    });
+
+    let mut agent = lab.paused_agent(OWNER);
+    until("rollouts wait for the request", || {
+        awaited_by_rollouts(&lab).is_some_and(|work| work.contains(CLAIM))
+    });
+
+    lab.pause_after(0);
+    assert!(agent.ended().success() && lab.finish(command).0);
+    until("rollouts may go on", || awaited_by_rollouts(&lab).is_none());
 }
 
 #[test]

@@ -15,6 +15,7 @@ use super::plan::{Backlog, Rollout, RolloutState};
 use super::settings::BoardSettings;
 use super::upgrade::Upgrade;
 use super::window::WindowState;
+use crate::boards::volume_jobs::VolumeJobs;
 use crate::boards::{ReportSection, ReportedBoard};
 use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::release::K3sVersion;
@@ -49,6 +50,9 @@ pub struct RolloutReport {
     /// The latest upgrade of the last day that has left out tests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unchecked_upgrade: Option<UncheckedUpgrade>,
+    /// The name of a running command that rollouts wait for, such as `undelete`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub running_command: Option<String>,
 }
 
 impl RolloutReport {
@@ -146,6 +150,8 @@ pub struct RolloutView {
     /// See [`RolloutReport::unchecked_upgrade`]. It comes from any server's report, because a
     /// server that has restarted no longer has it.
     pub unchecked_upgrade: Option<UncheckedUpgrade>,
+    /// The sentence about the operator's work that a step could end, if any server reports some.
+    pub operator_work: Option<String>,
 }
 
 impl RolloutView {
@@ -179,6 +185,7 @@ impl RolloutView {
             });
 
             view.unchecked_upgrade = view.unchecked_upgrade.or(report.unchecked_upgrade);
+            view.operator_work = view.operator_work.or_else(|| operator_work(board));
             if board.is_own {
                 view.rollout = report.rollout;
                 view.apps = board.section::<Option<AppReport>>().flatten();
@@ -361,6 +368,18 @@ impl RolloutView {
         let silent = self.boards.iter().filter(|one| one.state.is_none());
         silent.chain(&self.boards).find_map(lack).or_else(|| self.boards.iter().find_map(link))
     }
+}
+
+/// Describes the restore or the command that a server reports.
+fn operator_work(board: &ReportedBoard) -> Option<String> {
+    if let Some(jobs) = board.shared_section::<VolumeJobs>()
+        && let Some(claim) = &jobs.restored_claim
+    {
+        return Some(format!("the volume {claim} is being restored"));
+    }
+
+    let report = board.shared_section::<RolloutReport>()?;
+    Some(format!("`k3s-server {}` is running", report.running_command.as_ref()?))
 }
 
 /// Adds the workers of one server's report. A worker that has switched servers appears in two

@@ -1,5 +1,5 @@
-//! Rule 1: a step waits only for what it endangers, which is the quorum, the last API server, or
-//! the apps of a board that it drains.
+//! Rule 1: a step waits only for what it endangers, which is the quorum, the last API server, the
+//! apps of a board that it drains, or a restore that the operator has begun.
 
 use std::collections::BTreeSet;
 
@@ -35,6 +35,8 @@ fn step_blocker(rollout: &Rollout, step: &PlannedStep, view: &RolloutView) -> Op
         barring::bar(rollout, step, view),
         job_in_progress(view, reboots),
         drains::earlier_failure(rollout, step, view),
+        // A restore may need any board: as its source, as its destination, or for its command.
+        view.operator_work.clone(),
         planned_wait(rollout, step, view),
     ];
 
