@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::carry_over::RememberedVolumes;
 use crate::changes::{self, VolumeChanges};
@@ -49,6 +49,9 @@ const STORE_FILE: &str = "volume-store";
 const INTERVAL_WHEN_UNUSED: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_secs(2);
 
+/// The time for which no job is looked for while no board has one and the state is unchanged.
+const QUIET_TIME: Duration = Duration::from_secs(5);
+
 /// The time after which the writes of one iteration are left to the next.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -66,6 +69,8 @@ struct Monitor {
     /// The nodes whose boards were reachable in the last iteration.
     reachable: BTreeSet<String>,
     cache: StateCache,
+    /// The end of the current [`QUIET_TIME`].
+    quiet_until: Option<Instant>,
 }
 
 /// Runs the task for as long as the node runs.
@@ -78,6 +83,7 @@ pub async fn run(node: Node, boards: ReportRegistry, config: Config) {
         remembered: None,
         reachable: BTreeSet::new(),
         cache: StateCache::default(),
+        quiet_until: None,
     };
     loop {
         let Monitor { node, boards, config, .. } = &monitor;
@@ -181,7 +187,15 @@ impl Monitor {
 
     /// Publishes the state of the backups, and starts the store and the agent if they have work.
     fn publish_and_start_units(&mut self, policy: &BackupPolicy) -> Result<()> {
-        let Self { node, boards, config, cache, .. } = self;
+        let Self { node, boards, config, cache, quiet_until, .. } = self;
+        let reports = boards.all();
+        let now = node.env().clock.now();
+        let has_changed = cache.refresh(node, &reports)?;
+        if !has_changed && quiet_until.is_some_and(|end| now < end) {
+            return Ok(());
+        }
+        *quiet_until = None;
+
         let s3 = s3_settings(node, config)?;
         let bucket = match s3.read() {
             Ok(settings) if s3.is_on() => Some(format!("{}/{}", settings.bucket, settings.folder)),
@@ -189,8 +203,6 @@ impl Monitor {
         };
         let has_s3 = bucket.is_some();
 
-        let reports = boards.all();
-        cache.refresh(node, &reports)?;
         let state = &cache.state;
         let with_jobs = schedule::nodes_with_jobs(state);
         let has_work = |board: &&VolumeHost| {
@@ -231,6 +243,8 @@ impl Monitor {
 
         if jobs.boards.contains(name) {
             start_agent(local, &reports, policy, &datastore)?;
+        } else if jobs.boards.is_empty() {
+            *quiet_until = Some(now + Timings::of_process().pause(QUIET_TIME));
         }
         Ok(())
     }
@@ -340,7 +354,8 @@ impl StateCache {
         boards.map(|board| VolumeHost { silent_for: Duration::ZERO, ..board.clone() }).collect()
     }
 
-    fn refresh(&mut self, node: &Node, reports: &[ReportedBoard]) -> Result<()> {
+    /// Updates the state, and returns whether the report had to be computed again.
+    fn refresh(&mut self, node: &Node, reports: &[ReportedBoard]) -> Result<bool> {
         let view = node.store().read().cannot("read the datastore")?;
         let now = unix(node.env().clock.wall());
 
@@ -364,12 +379,12 @@ impl StateCache {
         self.state.refresh(reports, now);
         let is_recent = now.abs_diff(self.reported_at) < REPORT_AGE_MAX;
         if effect == WriteEffect::None && is_recent && self.comparable_boards() == boards_before {
-            return Ok(());
+            return Ok(false);
         }
 
         self.report = report::summary(&self.state);
         self.reported_at = now;
-        Ok(())
+        Ok(true)
     }
 }
 

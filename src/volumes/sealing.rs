@@ -5,8 +5,8 @@
 
 use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use crate::failure::{Context as _, Result};
 use crate::records::{BackupPolicy, RECORD_PREFIX};
@@ -18,6 +18,7 @@ use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::Env;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::hardware;
+use k3s_server_base::layout::TOKEN;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
@@ -48,6 +49,8 @@ struct SecretsChange {
 pub struct Sealer {
     /// The last attempt, if it has failed. It is not repeated with the same input.
     unreadable: Option<DecryptionAttempt>,
+    /// The inputs with which the keyring was last found to need no change.
+    up_to_date: Option<KeyringInputs>,
     /// The device of the store's directory, and whether that device is in memory.
     store_device: Option<(u64, bool)>,
 }
@@ -57,6 +60,33 @@ pub struct Sealer {
 struct DecryptionAttempt {
     record_revision: i64,
     token_id: String,
+}
+
+/// The versions of the records and files that decide whether the keyring needs a change.
+#[derive(PartialEq, Eq)]
+struct KeyringInputs {
+    policy_revision: i64,
+    record_revision: i64,
+    /// The inode and the modification time of the token and of the CA's key.
+    files: [(u64, SystemTime); 2],
+}
+
+impl KeyringInputs {
+    /// Returns `None` if one of them cannot be read, which the full check then reports.
+    fn read(node: &Node, config: &Config) -> Option<Self> {
+        let version = |path: PathBuf| {
+            let metadata = path.metadata().ok()?;
+            Some((metadata.ino(), metadata.modified().ok()?))
+        };
+        let token = version(config.db_dir.join(TOKEN))?;
+        let key = version(ClusterKey::path_beside(&ClientTarget::of(config)))?;
+
+        Some(Self {
+            policy_revision: record::get::<BackupPolicy>(node).ok()?.revision,
+            record_revision: record::get::<SealedKeyring>(node).ok()?.revision,
+            files: [token, key],
+        })
+    }
 }
 
 impl Sealer {
@@ -126,6 +156,11 @@ impl Sealer {
         if node.status().role != Role::Leader {
             return Ok(None);
         }
+        // These are read first, so that a change during the check causes another one.
+        let inputs = KeyringInputs::read(node, config);
+        if inputs.is_some() && inputs == self.up_to_date {
+            return Ok(None);
+        }
         let env = node.env();
 
         // Only the encryption depends on the volumes, whose running jobs it waits for.
@@ -143,6 +178,9 @@ impl Sealer {
         let keyring = if let Ok(keyring) = state.keyring(&key) {
             let is_token_current = state.sealed.as_ref().is_none_or(|it| it.token_id == token_id);
             if !encrypts_password && is_token_current {
+                // The encryption of a plain password waits for jobs, which are no part of the inputs.
+                let is_encrypted = state.policy.as_ref().is_some_and(|it| !it.has_plain_secrets());
+                self.up_to_date = if is_encrypted { inputs } else { None };
                 return Ok(None);
             }
             keyring

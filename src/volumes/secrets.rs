@@ -192,9 +192,14 @@ pub struct ClusterKey(Vec<u8>);
 impl ClusterKey {
     /// Reads the key from beside the CA certificate of a connection. Only servers have it.
     pub fn beside(datastore: &ClientTarget) -> Result<Self> {
-        let path = datastore.files.authority.with_extension("key");
+        let path = Self::path_beside(datastore);
         let action = format!("read {} (run the command as root on a server)", path.display());
         fs::read(&path).map(Self).cannot(action)
+    }
+
+    /// Returns the file that [`Self::beside`] reads.
+    pub fn path_beside(datastore: &ClientTarget) -> PathBuf {
+        datastore.files.authority.with_extension("key")
     }
 
     /// Returns a key for tests.

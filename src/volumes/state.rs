@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tonic::transport::Channel;
 
 use crate::annotations::{BACKUP, BackupAnnotations, InvalidAnnotation, PLAIN_CARDS};
 use crate::failure::{Context as _, Result, VolumeFailure};
@@ -29,7 +30,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::etcdserverpb::response_op::Response;
-use k3s_server_base::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+use k3s_server_base::proto::etcdserverpb::{RangeRequest, RequestOp, ResponseHeader, TxnRequest};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::versions::FORMAT_HOLD_KEY;
 use k3s_server_cluster::client::ClientTarget;
@@ -456,27 +457,10 @@ impl VolumeClusterState {
     }
 
     async fn read_with(datastore: &ClientTarget, consistency: Consistency) -> Result<Self> {
-        let serializable = consistency == Consistency::Serializable;
-        let range = |prefix: &&'static str| {
-            let range_end = format!("{}0", prefix.trim_end_matches('/')).into();
-            let key = Bytes::from_static(prefix.as_bytes());
-            let range = RangeRequest { key, range_end, serializable, ..Default::default() };
-            RequestOp { request: Some(Request::RequestRange(range)) }
-        };
-        let request =
-            TxnRequest { success: PREFIXES.iter().map(range).collect(), ..Default::default() };
         let channel = datastore.open().await.cannot("reach the datastore")?;
-        let mut client =
-            KvClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        let response = client.txn(request).await.map_err(|status| status.message().to_owned());
-        let mut keys = Vec::new();
-        for one in response.cannot("read the datastore")?.into_inner().responses {
-            if let Some(Response::ResponseRange(range)) = one.response {
-                keys.extend(range.kvs);
-            }
-        }
+        let keys = KeysRead::after(channel.clone(), consistency, 0).await?.written;
         let reports =
-            boards::fetch_reports_on(channel).await.cannot("read the servers' reports")?;
+            boards::fetch_reports_on(channel, &[]).await.cannot("read the servers' reports")?;
         Self::new(&keys, &reports, unix(host::env().clock.wall()))
     }
 
@@ -759,9 +743,58 @@ impl VolumeClusterState {
     }
 }
 
+/// The result of reading the keys below [`PREFIXES`] at one revision.
+#[derive(Default)]
+pub(crate) struct KeysRead {
+    pub(crate) header: ResponseHeader,
+    /// The keys that were written after the given revision.
+    pub(crate) written: Vec<KeyValue>,
+    /// The number of all keys, including the others.
+    pub(crate) count: i64,
+}
+
+impl KeysRead {
+    /// Reads the keys that were written after a revision.
+    pub(crate) async fn after(
+        channel: Channel,
+        consistency: Consistency,
+        revision: i64,
+    ) -> Result<Self> {
+        let range = |prefix: &&'static str| {
+            let range = RangeRequest {
+                key: Bytes::from_static(prefix.as_bytes()),
+                range_end: format!("{}0", prefix.trim_end_matches('/')).into(),
+                serializable: consistency == Consistency::Serializable,
+                min_mod_revision: revision + 1,
+                ..Default::default()
+            };
+            RequestOp { request: Some(Request::RequestRange(range)) }
+        };
+        let request =
+            TxnRequest { success: PREFIXES.iter().map(range).collect(), ..Default::default() };
+        let mut client = KvClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let response = client.txn(request).await.map_err(|status| status.message().to_owned());
+        let response = response.cannot("read the datastore")?.into_inner();
+
+        let mut read = Self { header: response.header.unwrap_or_default(), ..Self::default() };
+        for one in response.responses {
+            if let Some(Response::ResponseRange(range)) = one.response {
+                read.written.extend(range.kvs);
+                read.count += range.count;
+            }
+        }
+        Ok(read)
+    }
+}
+
 /// Runs a transaction, and returns whether its comparisons held.
 pub async fn commit(datastore: &ClientTarget, transaction: TxnRequest) -> Result<bool> {
-    let mut client = KvClient::new(datastore.open().await.cannot("reach the datastore")?);
+    commit_on(datastore.open().await.cannot("reach the datastore")?, transaction).await
+}
+
+/// Works like [`commit`] on a connection that is already open.
+pub(crate) async fn commit_on(channel: Channel, transaction: TxnRequest) -> Result<bool> {
+    let mut client = KvClient::new(channel);
     let response = client.txn(transaction).await.map_err(|status| status.message().to_owned());
     Ok(response.cannot("write to the datastore")?.into_inner().succeeded)
 }

@@ -274,8 +274,8 @@ impl Admin for AdminService {
         Ok(Response::new(self.0.run_to_completion(steps).await?))
     }
 
-    async fn boards(&self, _request: Request<Nothing>) -> Result<Response<BoardsReply>, Status> {
-        Ok(Response::new((self.0.parts().boards)()))
+    async fn boards(&self, request: Request<Nothing>) -> Result<Response<BoardsReply>, Status> {
+        Ok(Response::new((self.0.parts().boards)(request.metadata())))
     }
 
     async fn test_messages(

@@ -235,8 +235,13 @@ pub type TestMessages = Arc<
         + Sync,
 >;
 
-/// A function that returns the latest report from every member.
-pub type BoardReports = Arc<dyn Fn() -> k3s_server_base::proto::node::BoardsReply + Send + Sync>;
+/// A function that returns the latest report from every member. It gets the request's metadata, in
+/// which a caller may name the versions that it already has.
+pub type BoardReports = Arc<
+    dyn Fn(&tonic::metadata::MetadataMap) -> k3s_server_base::proto::node::BoardsReply
+        + Send
+        + Sync,
+>;
 
 /// The components from which the etcd services are built.
 #[derive(Clone)]

@@ -3,18 +3,20 @@
 //! A request carries the caller's report and the response carries the callee's, so it is enough if
 //! connections can be opened in only one direction.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use tonic::Request;
+use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
 use super::record::RecordError;
 use super::reports::{ReportRegistry, ReportedBoard};
-use super::server_report::{ReportMessage, ServerReport};
+use super::server_report::{ReportMessage, ReportVersion, ServerReport};
 use k3s_server_base::limits::PEER_TIMEOUT;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{BoardReport, BoardsReply, Nothing};
@@ -26,6 +28,13 @@ use k3s_server_raft::{Member, member_from_wire, wire_member};
 
 /// The interval between exchanges with a server while the local report is unchanged.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The metadata key under which a client sends its [`HeldReports`] as JSON. A server that ignores
+/// it sends whole reports.
+const HELD_REPORTS: &str = "k3s-server-held-reports";
+
+/// The version of each report that a client has, by member id.
+type HeldReports = BTreeMap<u64, ReportVersion>;
 
 /// Exchanges reports with every other member, for as long as the node runs. An unreachable member
 /// does not delay the others.
@@ -94,36 +103,99 @@ pub fn handle_exchange(boards: &ReportRegistry, from: NodeId, request: &[u8]) ->
     boards.message_for(from).encode().into()
 }
 
-/// Builds the response to a command's request for all reports.
-pub fn reply(boards: &ReportRegistry) -> BoardsReply {
+/// Builds the response to a command's request for all reports. It has only the changes to those
+/// reports that the request names in [`HELD_REPORTS`].
+pub fn reply(boards: &ReportRegistry, metadata: &MetadataMap) -> BoardsReply {
+    let held = metadata.get(HELD_REPORTS).and_then(|it| serde_json::from_slice(it.as_bytes()).ok());
+    let held: HeldReports = held.unwrap_or_default();
+
     let report = |board: ReportedBoard| BoardReport {
         member: Some(wire_member(&board.member)),
         learner: board.member.learner,
         own: board.is_own,
         silent_millis: u64::try_from(board.silent_for.as_millis()).unwrap_or(u64::MAX),
         heard: board.has_reported,
-        report: board.report.message(None).encode().into(),
+        report: board.report.message(held.get(&board.member.id.get()).copied()).encode().into(),
     };
     BoardsReply { boards: boards.all().into_iter().map(report).collect() }
 }
 
 /// Fetches every member's report from the server behind `connection`. Needs no quorum.
 pub async fn fetch_reports(connection: &ClientTarget) -> Result<Vec<ReportedBoard>, RecordError> {
-    fetch_reports_on(connection.open().await?).await
+    fetch_reports_on(connection.open().await?, &[]).await
 }
 
-/// Fetches the reports like [`fetch_reports`] on a connection that is already open.
-pub async fn fetch_reports_on(channel: Channel) -> Result<Vec<ReportedBoard>, RecordError> {
-    let reply = AdminClient::new(channel).boards(Nothing {}).await?;
-    let board = |one: BoardReport| ReportedBoard {
-        member: Member { learner: one.learner, ..member_from_wire(one.member.unwrap_or_default()) },
-        is_own: one.own,
-        silent_for: Duration::from_millis(one.silent_millis),
-        has_reported: one.heard,
-        report: Arc::new(
-            ServerReport::received(ReportMessage::decode(&one.report), None).unwrap_or_default(),
-        ),
-        summary: None,
-    };
-    Ok(reply.into_inner().boards.into_iter().map(board).collect())
+/// Fetches the reports like [`fetch_reports`] on a connection that is already open. Sections that
+/// are unchanged since the result `earlier` are neither sent nor decoded again.
+pub async fn fetch_reports_on(
+    channel: Channel,
+    earlier: &[ReportedBoard],
+) -> Result<Vec<ReportedBoard>, RecordError> {
+    let reply = AdminClient::new(channel).boards(request_after(earlier)).await?;
+    Ok(read_reply(reply.into_inner(), earlier))
+}
+
+fn request_after(earlier: &[ReportedBoard]) -> Request<Nothing> {
+    let held: HeldReports = earlier.iter().map(|it| (it.member.id.get(), it.report.id)).collect();
+
+    let mut request = Request::new(Nothing {});
+    if let Ok(value) = serde_json::to_string(&held).unwrap_or_default().parse() {
+        request.metadata_mut().insert(HELD_REPORTS, value);
+    }
+    request
+}
+
+fn read_reply(reply: BoardsReply, earlier: &[ReportedBoard]) -> Vec<ReportedBoard> {
+    let mut boards = Vec::new();
+    for sent in reply.boards {
+        let member = member_from_wire(sent.member.unwrap_or_default());
+        let known = earlier.iter().find(|it| it.member.id == member.id).map(|it| &*it.report);
+        let report = ServerReport::received(ReportMessage::decode(&sent.report), known);
+
+        boards.push(ReportedBoard {
+            member: Member { learner: sent.learner, ..member },
+            is_own: sent.own,
+            silent_for: Duration::from_millis(sent.silent_millis),
+            has_reported: sent.heard,
+            report: Arc::new(report.unwrap_or_default()),
+            summary: None,
+        });
+    }
+    boards
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::boards::volume_jobs::VolumeJobs;
+    use crate::rollout::RolloutReport;
+    use k3s_server_base::testkit::ManualClock;
+    use k3s_server_raft::Status;
+
+    fn server(run: u64) -> ReportRegistry {
+        let members = [Member::default()].into();
+        let status = tokio::sync::watch::channel(Status { members, ..Status::default() }).1;
+        ReportRegistry::new(status, Arc::new(ManualClock::new()), run)
+    }
+
+    fn fetch(server: &ReportRegistry, earlier: &[ReportedBoard]) -> Vec<ReportedBoard> {
+        read_reply(reply(server, request_after(earlier).metadata()), earlier)
+    }
+
+    #[test]
+    fn second_fetch_gets_only_the_changed_sections_unless_the_server_has_restarted() {
+        let server_before = server(1);
+        server_before.publish(&RolloutReport::default());
+        server_before.publish(&VolumeJobs::default());
+        let first = fetch(&server_before, &[]);
+        let unchanged = first[0].shared_section::<RolloutReport>().unwrap();
+
+        let changed = VolumeJobs { has_s3: true, ..VolumeJobs::default() };
+        server_before.publish(&changed);
+        let second = fetch(&server_before, &first);
+        assert_eq!(second[0].section(), Some(changed));
+        assert!(Arc::ptr_eq(&unchanged, &second[0].shared_section().unwrap()));
+
+        assert_eq!(fetch(&server(2), &second)[0].section::<VolumeJobs>(), None);
+    }
 }

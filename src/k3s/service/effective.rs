@@ -59,7 +59,8 @@ impl EffectiveConfig {
 
     /// Reads the unit and files of a server or a worker.
     pub fn of_role(paths: &K3sPaths, role: BoardRole) -> Self {
-        let service = K3sService::of(paths, &detect::unit_of(paths, role));
+        let (unit_name, unit_problem) = detect::unit_with_problem(paths, role);
+        let service = K3sService::of(paths, &unit_name);
         let environment = service.environment();
         let K3sService { file: unit, arguments, variables, mut unread, .. } = service;
         let is_wrapped = arguments.is_none() && !unit.as_os_str().is_empty();
@@ -87,7 +88,7 @@ impl EffectiveConfig {
             is_wrapped,
             other_file,
             unread,
-            unit_problem: detect::unit_problem(paths, role),
+            unit_problem,
             variables: variables.into_iter().map(|(name, (_, path))| (name, path)).collect(),
         }
     }

@@ -33,10 +33,11 @@ impl RegistriesFile {
     /// Inspects the file that K3s reads. Returns `None` if k3s-server does not configure K3s, or
     /// this user may not read its files.
     pub fn of_board(paths: &K3sPaths) -> Option<Self> {
-        Self::at(&configured_path(paths)?)
+        Self::at(&configured_path(paths, |role| EffectiveConfig::of_role(paths, role))?)
     }
 
-    fn at(path: &Path) -> Option<Self> {
+    /// Inspects the file at this path.
+    pub fn at(path: &Path) -> Option<Self> {
         let is_blank = |line: &str| line.is_empty() || line.starts_with('#') || line == "---";
         match fs::read_to_string(path) {
             Ok(text) if text.lines().map(str::trim).all(is_blank) => Some(Self::Empty),
@@ -47,11 +48,15 @@ impl RegistriesFile {
     }
 }
 
-fn configured_path(paths: &K3sPaths) -> Option<PathBuf> {
+/// Returns the path of the file that was last handed to K3s. `effective` returns K3s' own settings
+/// for a role.
+pub fn configured_path(
+    paths: &K3sPaths,
+    effective: impl FnOnce(BoardRole) -> EffectiveConfig,
+) -> Option<PathBuf> {
     let (layer, _) = read_unnamed_layer(&fs::read(paths.file()).ok()?);
     let handed_over = MergedSettings::merge(&[layer], &[], &EnvVariables::new());
-    let effective =
-        EffectiveConfig::of_role(paths, BoardRole::worker_if(handed_over.one("server").is_some()));
+    let effective = effective(BoardRole::worker_if(handed_over.one("server").is_some()));
     Some(path_with(&handed_over, &effective, paths))
 }
 
@@ -71,17 +76,13 @@ pub struct FaultyRegistries {
 }
 
 impl FaultyRegistries {
-    /// Checks the file that was last handed to K3s.
-    pub fn of_board(paths: &K3sPaths) -> Option<Self> {
-        Self::at(configured_path(paths)?)
-    }
-
     /// Checks the file that K3s would read with this configuration, also before its first start.
     pub fn of_config(config: &Config, paths: &K3sPaths) -> Option<Self> {
         Self::at(path_with(config.settings(), &EffectiveConfig::of(config, paths), paths))
     }
 
-    fn at(path: PathBuf) -> Option<Self> {
+    /// Checks the file at this path.
+    pub fn at(path: PathBuf) -> Option<Self> {
         use io::ErrorKind::{NotFound, PermissionDenied};
         let problem = match fs::read(&path) {
             Ok(bytes) => problem(&bytes)?,

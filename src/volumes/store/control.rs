@@ -24,7 +24,7 @@ use crate::protocol::{
 use crate::records::{BackupTarget, BoardSurvey};
 
 use crate::secrets::{self, ClusterKey, digest};
-use crate::state::{self, VolumeClusterState};
+use crate::state::VolumeClusterState;
 use crate::{apps, budget, jobs, schedule, survey};
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::env::host;
@@ -39,7 +39,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request of an authenticated board.
 struct Call<'a> {
     service: &'a StoreService,
-    state: VolumeClusterState,
+    state: Arc<VolumeClusterState>,
     owner: BoardKey,
     node: String,
 }
@@ -51,7 +51,7 @@ pub(super) async fn respond(
     path: &str,
     body: Body,
 ) -> HandlerResult {
-    let state = VolumeClusterState::read(&service.datastore).await?;
+    let state = service.client.state().await?;
     service.end_sessions_of_former_boards(&state);
 
     let owner = BoardKey { name: board.to_owned(), digest: digest(key) };
@@ -116,7 +116,7 @@ fn unusable_unless_busy(failure: VolumeFailure) -> Rejection {
 impl Call<'_> {
     /// Commits a transaction. After a conflict the agent repeats its request.
     async fn commit(&self, transaction: TxnRequest) -> Result<()> {
-        let is_done = state::commit(&self.service.datastore, transaction).await?;
+        let is_done = self.service.client.commit(transaction).await?;
         if is_done { Ok(()) } else { Err(VolumeFailure::other("the volume changed concurrently")) }
     }
 
@@ -143,7 +143,14 @@ impl Call<'_> {
 
     async fn survey_result(&self, survey: BoardSurvey) -> HandlerResult {
         self.commit(survey::storing(&self.node, &survey)).await?;
-        self.service.upkeep.notify_one();
+
+        // A round of the upkeep reads every repository's directory, and runs each minute anyway.
+        let repeats_last = |last: &BoardSurvey| {
+            last.time != 0 && BoardSurvey { time: survey.time, ..last.clone() } == survey
+        };
+        if !self.state.surveys.get(&self.node).is_some_and(repeats_last) {
+            self.service.upkeep.notify_one();
+        }
         Ok(json(&()))
     }
 
@@ -158,7 +165,7 @@ impl Call<'_> {
             return None;
         }
         // The upkeep logs a failure, which must not keep the board from its other jobs.
-        let job = space_jobs::update(self.service, &Arc::new(self.state.clone())).await.ok()??;
+        let job = space_jobs::update(self.service, &self.state).await.ok()??;
         self.service.keeper.lock().await.notes.start(&job);
         Some(job)
     }
@@ -170,7 +177,7 @@ impl Call<'_> {
         }
 
         if schedule::next_job(&self.state, &self.node).is_some() {
-            self.state.read_pods(&self.service.datastore).await?;
+            self.read_pods().await?;
         }
         let Some(job) = schedule::next_job(&self.state, &self.node) else { return Ok(json(&())) };
         let (transaction, job) = jobs::start(&self.state, job);
@@ -178,10 +185,15 @@ impl Call<'_> {
         Ok(json(&job))
     }
 
+    /// Adds the pods to this request's copy of the state.
+    async fn read_pods(&mut self) -> Result<()> {
+        Arc::make_mut(&mut self.state).read_pods(&self.service.datastore).await
+    }
+
     /// Adds the pods to the state, if a job depends on them after its start.
     async fn read_pods_for(&mut self, task: &VolumeTask) -> Result<()> {
         if matches!(task, VolumeTask::Restore(_) | VolumeTask::Verify) {
-            self.state.read_pods(&self.service.datastore).await?;
+            self.read_pods().await?;
         }
         Ok(())
     }

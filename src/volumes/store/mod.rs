@@ -5,9 +5,11 @@
 //! reads and writes the files, `passwords` and `keys` change the repositories' password, and
 //! `upkeep` deletes whole repositories. `card` measures the server's own card, `keeper` and
 //! `space_jobs` keep that within its budget, and `index_space` lets a full one be pruned.
+//! `datastore` reads the cluster's state for all of them.
 
 mod card;
 mod control;
+mod datastore;
 mod http;
 mod index_space;
 mod keeper;

@@ -7,8 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tonic::transport::Channel;
-
 use super::keyring_backup::KeyringBackup;
 use super::keys::KnownKeys;
 use super::service::{StoreService, blocking};
@@ -18,7 +16,6 @@ use crate::password_files;
 use crate::records::{BackupTarget, Repository};
 use crate::secrets::{ClusterKey, Keyring, PASSWORD_FILE, SealedKeyring};
 use crate::state::{self, VolumeClusterState};
-use k3s_server_appliance::boards::record;
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::env::host;
 use k3s_server_base::timings::Timings;
@@ -34,10 +31,10 @@ pub(super) async fn run(service: Arc<StoreService>) {
     let mut retry_at = Some(Instant::now());
     let mut last_failure = None;
     let mut backup = KeyringBackup::default();
-    let mut connection = None;
 
     loop {
-        let revision = keyring_revision(&service, &mut connection).await.or(seen_revision);
+        let keyring = service.client.local_record::<SealedKeyring>().await;
+        let revision = keyring.map(|record| record.revision).ok().or(seen_revision);
         let is_due = match retry_at {
             Some(time) => Instant::now() >= time,
             None => !service.outdated().is_empty(),
@@ -66,18 +63,6 @@ pub(super) async fn run(service: Arc<StoreService>) {
 
         tokio::time::sleep(timings.pause(INTERVAL)).await;
     }
-}
-
-/// Returns the revision of the keyring's record. A working connection is kept for the next call,
-/// because a handshake costs the daemon far more than the read.
-async fn keyring_revision(service: &StoreService, kept: &mut Option<Channel>) -> Option<i64> {
-    let channel = match kept.take() {
-        Some(channel) => channel,
-        None => service.datastore.open().await.ok()?,
-    };
-    let record = record::get_local_on::<SealedKeyring>(channel.clone()).await.ok()?;
-    *kept = Some(channel);
-    Some(record.revision)
 }
 
 /// Returns the directories with the files of the passwords: the default one, and that of the

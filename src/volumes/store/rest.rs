@@ -20,7 +20,6 @@ use super::storage::{FILE_BYTES_MAX, RepositoryFile, RepositoryFileKind, Reposit
 use crate::failure::{self, VolumeFailure};
 use crate::protocol::LAST_FAILURE;
 use crate::schedule;
-use crate::state::VolumeClusterState;
 
 const API_VERSION: HeaderValue = HeaderValue::from_static("application/vnd.x.restic.rest.v2");
 
@@ -197,7 +196,7 @@ impl Call<'_> {
         let lock = self.lock_for_write().await?;
         // A snapshot can commit a generation, and the volume may have changed during the session.
         if file.kind == RepositoryFileKind::Snapshots {
-            let state = VolumeClusterState::read(&self.service.datastore).await?;
+            let state = self.service.client.state().await?;
             if !schedule::may_open(&state, &self.session.node, &self.session.request) {
                 let message = "the volume is moved, being restored or being deleted";
                 return Err(Rejection::new(StatusCode::FORBIDDEN, message));

@@ -9,6 +9,7 @@ use serde::Serialize;
 use tokio::sync::{OnceCell, OwnedMutexGuard};
 
 use super::card::CardDirectory;
+use super::datastore::DatastoreClient;
 use super::keeper::CardKeeper;
 use super::keys::KnownKeys;
 use super::storage::{Place, RepositoryStorage, TargetStorage};
@@ -18,7 +19,6 @@ use crate::records::{BackupPolicy, BackupTarget};
 use crate::secrets::{self, ClusterKey};
 use crate::state::VolumeClusterState;
 use crate::store_location;
-use k3s_server_appliance::boards::record;
 use k3s_server_appliance::rollout::RegisteredWorkers;
 use k3s_server_cluster::access::{Request, Requester};
 use k3s_server_cluster::client::ClientTarget;
@@ -37,6 +37,7 @@ pub(super) struct StoreService {
     /// Whether the disk or the bucket is only read, because this cluster is a trial.
     pub(super) is_trial: bool,
     pub(super) datastore: ClientTarget,
+    pub(super) client: DatastoreClient,
     s3: Option<S3>,
     sessions: Mutex<Vec<OpenSession>>,
     /// The repositories in which a retired password was found, as on a disk that was unplugged.
@@ -213,6 +214,7 @@ impl StoreService {
             card_directory: OnceCell::new(),
             keeper: Arc::new(CardKeeper::new().into()),
             is_trial: role == ClusterRole::Trial,
+            client: DatastoreClient::new(datastore.clone()),
             datastore,
             s3,
             sessions: Mutex::default(),
@@ -238,16 +240,15 @@ impl StoreService {
         let _permit = self.unauthenticated.lock().await;
         let digest = secrets::digest(key);
 
-        let policy = record::get_local_through::<BackupPolicy>(&self.datastore).await;
-        if let Some(policy) = policy.cannot("read the policy")?.value {
+        if let Some(policy) = self.client.local_record::<BackupPolicy>().await?.value {
             let server_key = secrets::key_of_server(&policy, &self.datastore, board)?;
             if secrets::digest(&server_key) == digest {
                 return Ok(());
             }
         }
 
-        let workers = record::get_local_through::<RegisteredWorkers>(&self.datastore).await;
-        let workers = workers.cannot("read the workers")?.value.unwrap_or_default();
+        let workers =
+            self.client.local_record::<RegisteredWorkers>().await?.value.unwrap_or_default();
         if workers.keys.get(board) == Some(&digest) {
             return Ok(());
         }

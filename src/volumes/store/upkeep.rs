@@ -38,8 +38,8 @@ pub(super) async fn run(service: Arc<StoreService>) {
 }
 
 async fn round(service: &StoreService) -> Result<()> {
-    let state = match VolumeClusterState::read(&service.datastore).await {
-        Ok(state) => Arc::new(state),
+    let state = match service.client.state().await {
+        Ok(state) => state,
         Err(failure) => {
             service.keeper.lock().await.pause();
             return Err(failure);

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::k3s_settings::K3sSettings;
 use crate::boards::record::ClusterRecord;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
+use k3s_server_k3s::BoardRole;
 use k3s_server_k3s::credentials::read_below;
-use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::service::in_force;
-use k3s_server_k3s::{BoardRole, K3sPaths};
 use k3s_server_settings::config::input_files::InputFile;
 use k3s_server_settings::config::{self, ConfigPaths, ConfigSources, EnvVariables, HostFacts};
 
@@ -67,13 +67,10 @@ pub struct MissingFiles {
 }
 
 impl MissingFiles {
-    pub(super) fn find() -> Self {
+    pub(super) fn find(settings: &K3sSettings) -> Self {
         let ours = config::written(&installed_files());
-        let k3s = EffectiveConfig::of_role(
-            &K3sPaths::default(),
-            BoardRole::worker_if(in_force::is_worker(&ours)),
-        );
-        let mut configured = in_force::missing_files(&ours, &k3s);
+        let k3s = settings.of_role(BoardRole::worker_if(in_force::is_worker(&ours)));
+        let mut configured = in_force::missing_files(&ours, k3s);
         configured.truncate(REPORTED_MAX);
 
         let mut queried = FileQuery::read_as_root();

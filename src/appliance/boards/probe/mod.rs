@@ -21,6 +21,7 @@
 mod file_system;
 mod files;
 mod input_files;
+mod k3s_settings;
 mod mounts;
 mod path_units;
 mod service;

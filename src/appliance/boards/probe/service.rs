@@ -12,6 +12,7 @@ use super::files::{
     FileSystemUse, LowFileSystem, ProbeRequest, ProbeResults, UnwritableFileSystem, WriteFault,
 };
 use super::input_files::{MissingFiles, find_lost_config};
+use super::k3s_settings::K3sSettings;
 use super::mounts::{self, UsedMount};
 use super::path_units;
 use k3s_server_base::hardware;
@@ -21,7 +22,7 @@ use k3s_server_base::timings::Timings;
 use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::handover::watched_files;
 use k3s_server_k3s::repair::runtime_state;
-use k3s_server_k3s::service::registries::{FaultyRegistries, RegistriesFile};
+use k3s_server_k3s::service::registries::{FaultyRegistries, RegistriesFile, configured_path};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -82,7 +83,6 @@ pub fn run() -> io::Result<()> {
     let mut input_files = BackgroundCheck::default();
     let mut handover = BackgroundCheck::default();
     let mut registries = BackgroundCheck::default();
-    let mut faulty_registries = BackgroundCheck::default();
     let mut lost_config = BackgroundCheck::default();
     let mut failed_units = BackgroundCheck::default();
     let mut units_checked = Instant::now();
@@ -109,11 +109,11 @@ pub fn run() -> io::Result<()> {
                 if check.latest.is_write_due(&used, now) { WRITE_TIMEOUT } else { CHECK_TIMEOUT };
             check.start(timeout, move |state| state.check(&used, now))?;
         }
-        input_files.start(CHECK_TIMEOUT, |_| MissingFiles::find())?;
+        let settings = K3sSettings::default();
+        let shared_settings = settings.clone();
+        input_files.start(CHECK_TIMEOUT, move |_| MissingFiles::find(&shared_settings))?;
         handover.start(CHECK_TIMEOUT, |()| repeat_outdated_handover())?;
-        registries.start(CHECK_TIMEOUT, |_| RegistriesFile::of_board(&K3sPaths::default()))?;
-        faulty_registries
-            .start(CHECK_TIMEOUT, |_| FaultyRegistries::of_board(&K3sPaths::default()))?;
+        registries.start(CHECK_TIMEOUT, move |_| check_registries(&settings))?;
         lost_config.start(CHECK_TIMEOUT, |_| find_lost_config())?;
         if now >= units_checked + timings.pause(UNITS_INTERVAL) {
             units_checked = now;
@@ -126,12 +126,13 @@ pub fn run() -> io::Result<()> {
         handover.result();
         let damaged_state = damage.result().copied().flatten();
         let missing_files = input_files.result().cloned();
+        let registries = registries.result().cloned().unwrap_or_default();
         let mut results = ProbeResults {
             damaged_state,
             missing_files,
             failed_units: failed_units.result().cloned().unwrap_or_default(),
-            registries: registries.result().copied().flatten(),
-            faulty_registries: faulty_registries.result().cloned().flatten(),
+            registries: registries.file,
+            faulty_registries: registries.fault,
             lost_config: lost_config.result().cloned().flatten(),
             ..ProbeResults::default()
         };
@@ -146,6 +147,21 @@ pub fn run() -> io::Result<()> {
 
         thread::sleep(timings.pause(INTERVAL));
     }
+}
+
+/// The result of checking `registries.yaml`.
+#[derive(Clone, Default)]
+struct RegistriesCheck {
+    file: Option<RegistriesFile>,
+    fault: Option<FaultyRegistries>,
+}
+
+fn check_registries(settings: &K3sSettings) -> RegistriesCheck {
+    let Some(path) = configured_path(&K3sPaths::default(), |role| settings.of_role(role).clone())
+    else {
+        return RegistriesCheck::default();
+    };
+    RegistriesCheck { file: RegistriesFile::at(&path), fault: FaultyRegistries::at(path) }
 }
 
 /// Returns when the image was built or last updated, by a rollout or by hand.

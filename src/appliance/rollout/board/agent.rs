@@ -51,8 +51,25 @@ const CLOCK_STEP_SECONDS: u64 = 10 * 60;
 /// The interval between checks that the package's units and files exist.
 const INVENTORY: Duration = Duration::from_secs(20);
 
-/// The interval at which the configuration files are read.
-const SETTINGS: Duration = Duration::from_secs(5);
+/// The interval at which the configuration files and the [`UnitReports`] are read.
+const FILES_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What the board's other units have left in files. None of it shows that a board has failed.
+#[derive(Clone)]
+struct UnitReports {
+    conflicts: Vec<String>,
+    reboot_keys: Vec<String>,
+    probe: ProbeResults,
+    memory: Option<MemoryReport>,
+}
+
+/// The last reading of the [`UnitReports`], with the state of K3s and the job at that time.
+struct KnownReports {
+    at: Instant,
+    k3s: K3sState,
+    job: Option<JobState>,
+    reports: UnitReports,
+}
 
 /// The latest request to the root unit to refresh its facts.
 #[derive(Clone, Copy)]
@@ -95,6 +112,7 @@ pub struct BoardAgent {
     running_job: Option<(u64, Instant)>,
     /// The time at which the settings were read, the job that had ended by then, and the settings.
     settings: Option<(Instant, Option<u64>, BoardSettings)>,
+    unit_reports: Option<KnownReports>,
     /// Whether the latest facts say that the check of a step should be repeated.
     repeats_check: bool,
 }
@@ -114,6 +132,7 @@ impl BoardAgent {
             window: None,
             running_job: None,
             settings: None,
+            unit_reports: None,
             runs_k3s: || {
                 let run = run_dir::of_handover().and_then(|it| runs::current(&it).ok());
                 run.is_some_and(|id| !id.is_empty())
@@ -181,22 +200,17 @@ impl BoardAgent {
         let wants_renewal = self.renews && is_due && is_ready;
         let is_shutting_down = run_dir::of_handover().is_some_and(|it| runs::is_shutting_down(&it));
         let missing = self.missing(is_ready, now);
-        let conflicts =
-            run_dir::of_handover().map(|it| conflicts::published(&it)).unwrap_or_default();
+        let UnitReports { conflicts, reboot_keys, probe, memory } =
+            self.unit_reports(k3s, job.as_ref(), now);
         BoardState {
             datastore_problem: None,
             lacks_root,
             missing,
             conflicts,
-            reboot_keys: self
-                .config
-                .as_ref()
-                .map(|config| leftovers::observe(config, is_ready))
-                .unwrap_or_default(),
-            // Like the inventory, the probe exists only beside the package's unit.
-            probe: self.inventory.as_ref().map(|_| ProbeResults::read()).unwrap_or_default(),
+            reboot_keys,
+            probe,
             faults: WorkerFaults::default(),
-            memory: MemoryReport::of_daemon(),
+            memory,
             settings: if lacks_root { None } else { self.settings(job.as_ref(), now) },
             k3s,
             facts,
@@ -207,6 +221,34 @@ impl BoardAgent {
             wants_renewal,
             is_shutting_down,
         }
+    }
+
+    /// Returns the other units' reports. They are read at every call while a job runs, and at once
+    /// when a job has ended or the state of K3s has changed.
+    fn unit_reports(&mut self, k3s: K3sState, job: Option<&JobState>, now: Instant) -> UnitReports {
+        let is_working = job.is_some_and(|job| job.outcome.is_none());
+        if let Some(known) = &self.unit_reports
+            && !is_working
+            && known.k3s == k3s
+            && known.job.as_ref() == job
+            && now < known.at + Timings::of_process().pause(FILES_INTERVAL)
+        {
+            return known.reports.clone();
+        }
+
+        let is_ready = k3s == K3sState::Ready;
+        let reboot_keys = self.config.as_ref().map(|config| leftovers::observe(config, is_ready));
+        let conflicts = run_dir::of_handover().map(|it| conflicts::published(&it));
+        let reports = UnitReports {
+            conflicts: conflicts.unwrap_or_default(),
+            reboot_keys: reboot_keys.unwrap_or_default(),
+            // Like the inventory, the probe exists only beside the package's unit.
+            probe: self.inventory.as_ref().map(|_| ProbeResults::read()).unwrap_or_default(),
+            memory: MemoryReport::of_daemon(),
+        };
+        self.unit_reports =
+            Some(KnownReports { at: now, k3s, job: job.cloned(), reports: reports.clone() });
+        reports
     }
 
     fn is_hung(&mut self, job: Option<&JobState>, now: Instant) -> bool {
@@ -224,7 +266,7 @@ impl BoardAgent {
         self.settings.take_if(|(at, known, settings)| {
             *known != ended
                 || settings.predates_handover()
-                || *at + Timings::of_process().pause(SETTINGS) <= now
+                || *at + Timings::of_process().pause(FILES_INTERVAL) <= now
         });
         let read = || (now, ended, blocking(|| BoardSettings::read(config)));
         Some(self.settings.get_or_insert_with(read).2.clone())

@@ -76,11 +76,23 @@ fn has_own_file(paths: &K3sPaths, unit: &str) -> bool {
 /// Returns the unit for a role. If there are several candidates, this is the one with the usual
 /// name.
 pub(crate) fn unit_of(paths: &K3sPaths, role: BoardRole) -> String {
-    let mut units = foreign_units(paths);
-    units.retain(|unit| unit.role == role && unit.name != DATASTORE);
-    match units.pop() {
-        Some(only) if units.is_empty() && !has_own_file(paths, of_k3s(role)) => only.name,
-        Some(_) | None => of_k3s(role).to_owned(),
+    unit_among(&foreign_units(paths), paths, role)
+}
+
+/// Returns the results of [`unit_of`] and [`unit_problem`] from one reading of all units.
+pub(crate) fn unit_with_problem(
+    paths: &K3sPaths,
+    role: BoardRole,
+) -> (String, Option<(String, String)>) {
+    let units = foreign_units(paths);
+    (unit_among(&units, paths, role), problem_among(&units, paths, role))
+}
+
+fn unit_among(units: &[ForeignUnit], paths: &K3sPaths, role: BoardRole) -> String {
+    let candidates = units.iter().filter(|unit| unit.role == role && unit.name != DATASTORE);
+    match Vec::from_iter(candidates)[..] {
+        [only] if !has_own_file(paths, of_k3s(role)) => only.name.clone(),
+        _ => of_k3s(role).to_owned(),
     }
 }
 
@@ -109,7 +121,14 @@ impl K3sInstallation {
 
 /// Returns the problem and its fix if K3s' unit is ambiguous, or prevents k3s-server from running.
 pub fn unit_problem(paths: &K3sPaths, role: BoardRole) -> Option<(String, String)> {
-    let units = foreign_units(paths);
+    problem_among(&foreign_units(paths), paths, role)
+}
+
+fn problem_among(
+    units: &[ForeignUnit],
+    paths: &K3sPaths,
+    role: BoardRole,
+) -> Option<(String, String)> {
     if let Some(ForeignUnit { path, role, .. }) = units.iter().find(|it| it.name == DATASTORE) {
         let unit = of_k3s(*role);
         let new = path.with_file_name(unit).display().to_string();
@@ -123,7 +142,7 @@ pub fn unit_problem(paths: &K3sPaths, role: BoardRole) -> Option<(String, String
         ));
     }
 
-    let chosen = unit_of(paths, role);
+    let chosen = unit_among(units, paths, role);
     // The package's unit would start a second K3s, without the flags of the first.
     let is_passed_over = |unit: &ForeignUnit| unit.role == role && !has_own_file(paths, &chosen);
     let mut others = units.iter().filter(|unit| unit.name != chosen);
