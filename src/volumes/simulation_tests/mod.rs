@@ -246,6 +246,9 @@ impl Owner {
         (world.state, world.objects) = self.datastore_backup.clone();
         world.state.boards = before.boards;
         world.state.now = before.now;
+        for (record, _) in world.state.records.values_mut() {
+            record.request.take_if(|request| request.outcome.is_none());
+        }
         for board in 0..3 {
             world.state.boards[board].member = world.below(1 << 24) as u64;
         }

@@ -193,6 +193,7 @@ pub const EVENTS: &[Event] = &[
         "a camera fills its limit; its card fills up",
         volume_budget::share_the_limit,
     ),
+    ours("volume-rollout", "`restart` during `volume restore`", volumes::rollout_during_restore),
     ours("volume-go-back", "`volume restore --at`; the card dies", volumes::go_back),
     ours(
         "volume-datastore",

@@ -140,6 +140,32 @@ pub fn go_back(scene: &mut Scene<'_>) {
     notes.remove(scene);
 }
 
+/// A rollout begins during a restore, and waits until the app has its data.
+pub fn rollout_during_restore(scene: &mut Scene<'_>) {
+    const AGENT: [&str; 2] = ["k3s-server-volume-agent.path", "k3s-server-volume-agent.service"];
+    let at = 1;
+    let notes = Notes::start(scene, "letters", at);
+    notes.write(scene, at, "ruined");
+
+    // Without its agent, the board keeps the command waiting.
+    scene.host(at).run(&[&["systemctl", "stop"], &AGENT[..]].concat());
+    let restore = format!("k3s-server volume restore {} --at 1 --restart", notes.app);
+    scene.host(0).shell(&format!("systemd-run --quiet {restore}"));
+    until("the command is announced", || {
+        scene.host(0).ctl(&["get", "--prefix", "/k3s-server/running-commands/"]).contains("restore")
+    });
+    scene.run(&["restart", "--no-wait", BOARDS[0]]);
+    until("the rollout says why it waits", || {
+        scene.run(&["rollout", "status"]).contains("waiting, because `k3s-server volume restore`")
+    });
+
+    scene.host(at).run(&["systemctl", "start", AGENT[0]]);
+    until("the rollout is done", || scene.rollout_status()["rollout"]["state"] == "done");
+    assert_eq!(scene.host(at).shell(&format!("cat {}/note", notes.path)), "first");
+    notes.runs_with(scene, at, "first");
+    notes.remove(scene);
+}
+
 /// The worker dies, its app moves, and the datastore is restored to before that. The worker returns.
 pub fn datastore_restore(scene: &mut Scene<'_>) {
     let (notes, to) = (Notes::start(scene, "journal", WORKER), 2);

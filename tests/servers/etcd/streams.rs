@@ -111,10 +111,17 @@ async fn a_watch_from_a_streamed_list_misses_no_write_made_beside_it() {
 async fn watch_catches_up_while_its_client_keeps_requesting_progress() {
     let subject = Subject::start(&Options::default());
     let channel = Channel::from_shared(subject.endpoint().url()).unwrap().connect().await.unwrap();
-    let mut kv = KvClient::new(channel.clone());
+    // Many small events make each read of history much longer than the gaps between requests.
+    let puts = (0..100).map(|number| {
+        let put = pb::PutRequest { key: format!("k/{number:02}").into(), ..Default::default() };
+        pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
+    });
+    let txn = pb::TxnRequest { success: puts.collect(), ..Default::default() };
     let mut written = Vec::new();
-    for number in 0..40 {
-        written.push(put(&mut kv, format!("k/{number:02}"), vec![b'v'; 500_000]).await);
+    for _ in 0..400 {
+        let response = KvClient::new(channel.clone()).txn(txn.clone()).await.unwrap();
+        let revision = response.into_inner().header.unwrap().revision;
+        written.extend(std::iter::repeat_n(revision, txn.success.len()));
     }
 
     let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
@@ -135,7 +142,7 @@ async fn watch_catches_up_while_its_client_keeps_requesting_progress() {
         let events = response.expect("the watch makes no progress").unwrap().unwrap().events;
         received.extend(events.into_iter().map(|event| event.kv.unwrap().mod_revision));
     }
-    assert_eq!(received, written);
+    assert!(received == written, "the events are incomplete or out of order");
 }
 
 /// Each message is read separately, and the next one begins after its last key.

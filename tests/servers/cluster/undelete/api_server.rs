@@ -49,6 +49,8 @@ pub struct ApiState {
     pub refused: BTreeSet<String>,
     /// The name of the Deployment without which the webhook for Accounts does not respond.
     pub webhook: Option<String>,
+    /// A lock that delays all writes while a test holds it.
+    pub write_gate: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl ApiState {
@@ -166,6 +168,11 @@ async fn respond(
     uri: Uri,
     body: Bytes,
 ) -> (StatusCode, String) {
+    if method != Method::GET {
+        let gate = Arc::clone(&state.lock().unwrap().write_gate);
+        drop(gate.lock().await);
+    }
+
     let mut state = state.lock().unwrap();
     let pairs = uri.query().unwrap_or_default().split('&');
     let query: BTreeMap<_, _> = pairs.filter_map(|pair| pair.split_once('=')).collect();

@@ -14,7 +14,7 @@ use super::backups::save;
 use super::storage::Storage;
 use crate::support::cluster::Cluster;
 use crate::support::events::assert_mentions;
-use crate::support::machine::Machine;
+use crate::support::machine::{Machine, until};
 use crate::support::process::{CommandResult, behind};
 
 /// Settings with which only the test makes backups, and each stays where it was made.
@@ -112,6 +112,21 @@ fn command_finishes_the_job_after_an_interruption_at_any_write() {
         assert_eq!(state.objects, complete.objects, "after {writes} writes");
         assert_eq!(state.writes.len(), complete.writes.len(), "{:?}", state.writes);
     }
+}
+
+#[test]
+fn command_is_announced_to_rollouts_while_it_creates_objects() {
+    let (machine, api) = after_deletion();
+    let announced = || machine.ctl(&["get", "--prefix", "/k3s-server/running-commands/"]);
+    let gate = std::sync::Arc::clone(&api.state().write_gate);
+
+    std::thread::scope(|scope| {
+        let _delayed = gate.blocking_lock();
+        scope.spawn(|| assert_exits(&machine, &["shop", "--yes"], 0, &[]));
+        until("the command is announced", || announced().contains("undelete"));
+    });
+
+    until("the announcement has ended", || announced().is_empty());
 }
 
 #[test]
