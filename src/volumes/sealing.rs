@@ -178,7 +178,7 @@ impl Sealer {
         let keyring = if let Ok(keyring) = state.keyring(&key) {
             let is_token_current = state.sealed.as_ref().is_none_or(|it| it.token_id == token_id);
             if !encrypts_password && is_token_current {
-                // The encryption of a plain password waits for jobs, which are no part of the inputs.
+                // A plain password waits for running jobs, which are no part of the inputs.
                 let is_encrypted = state.policy.as_ref().is_some_and(|it| !it.has_plain_secrets());
                 self.up_to_date = if is_encrypted { inputs } else { None };
                 return Ok(None);

@@ -15,7 +15,7 @@ use std::future;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
@@ -35,7 +35,7 @@ use k3s_server_base::types::Revision;
 use k3s_server_store::mvcc::{Store, StoreError};
 use k3s_server_store::streamed::Streamed;
 use k3s_server_store::watch::{
-    Body, Create, WatchError, WatchMessage, WatchStream, fragments, response,
+    Body, Create, History, WatchError, WatchMessage, WatchStream, fragments, response,
 };
 
 /// The number of encoded messages that are buffered for gRPC. Their memory is accounted for.
@@ -90,7 +90,7 @@ impl Watch for WatchService {
 /// Waits for the next messages of a watch stream, and returns them with the permit for their
 /// memory.
 pub(super) async fn next_messages(
-    stream: &WatchStream<Store>,
+    stream: &WatchStream<impl History>,
     caller: &Account,
 ) -> Result<(Vec<WatchMessage>, Permit), Status> {
     loop {
@@ -102,6 +102,16 @@ pub(super) async fn next_messages(
             return Ok((messages, permit));
         }
     }
+}
+
+/// Returns the results of [`next_messages`] as a stream, which keeps a read of history when a wait
+/// for its next item is cancelled. Kubernetes requests progress every 100 ms while its cache is
+/// behind, so a slower read would otherwise start again for ever.
+fn message_batches(
+    stream: &WatchStream<impl History>,
+    caller: &Account,
+) -> impl Stream<Item = Result<(Vec<WatchMessage>, Permit), Status>> {
+    futures_util::stream::repeat(()).then(|()| next_messages(stream, caller))
 }
 
 struct Session {
@@ -137,20 +147,16 @@ impl Session {
             future::pending().boxed()
         };
         tokio::pin!(leader_lost);
+        let mut batches = pin!(message_batches(&self.stream, &self.call.account));
         let mut requests_open = true;
-
-        // This future outlives the iterations. Kubernetes requests progress every 100 ms while its
-        // cache is behind, so a slower read of history would otherwise start again for ever.
-        let mut reading = pin!(next_messages(&self.stream, &self.call.account));
         loop {
             let listen = requests_open && self.stream.backlog() < BACKLOG_BYTES_MAX;
             tokio::select! {
-                next = &mut reading => {
+                Some(next) = batches.next() => {
                     let (messages, permit) = next?;
                     if !self.send(messages, permit).await? {
                         return Ok(());
                     }
-                    reading.set(next_messages(&self.stream, &self.call.account));
                 }
                 request = requests.message(), if listen => match request? {
                     Some(request) => self.api.look_up(|| self.take(request)).await?,
@@ -331,5 +337,69 @@ fn stream_failed(error: &WatchError) -> Status {
         WatchError::Store(error) => store_failed(error),
         WatchError::Stuck(_) => Status::internal(format!("etcdserver: {error}")),
         WatchError::Stopped => EtcdError::Stopped.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use super::*;
+    use crate::etcd::budget::Budget;
+    use k3s_server_base::env::host;
+    use k3s_server_store::mvcc::KeyRange;
+    use k3s_server_store::watch::{Hub, Limits, Replayed, WatcherOptions};
+
+    const CURRENT: Revision = Revision::new(9);
+
+    /// A compacted history that counts its reads. A read waits while the test holds the gate.
+    #[derive(Clone, Default)]
+    struct SlowHistory {
+        reads: Arc<AtomicUsize>,
+        gate: Arc<tokio::sync::Mutex<()>>,
+    }
+
+    impl History for SlowHistory {
+        fn replay(
+            &self,
+            from: Revision,
+            _: &KeyRange,
+            _: WatcherOptions,
+            _: usize,
+        ) -> Result<Replayed, StoreError> {
+            self.reads.fetch_add(1, Relaxed);
+            drop(self.gate.blocking_lock());
+            Ok(Replayed {
+                events: Vec::new(),
+                looked: from,
+                current: CURRENT,
+                compacted: CURRENT,
+                is_last_omitted: false,
+            })
+        }
+    }
+
+    #[tokio::test]
+    async fn read_of_history_is_used_although_requests_interrupt_the_wait_for_it() {
+        let history = SlowHistory::default();
+        let stream = Hub::new(CURRENT, Limits::default()).open(history.clone());
+        let range = KeyRange::One("k".into());
+        stream.create(Create { id: 0, range, start: 2, options: <_>::default() }, CURRENT);
+        let account = Budget::new(host::env().clock).open();
+        let mut batches = pin!(message_batches(&stream, &account));
+        let (created, _) = batches.next().await.unwrap().unwrap();
+        assert!(matches!(created[0].body, Body::Created));
+
+        let gate = history.gate.lock().await;
+        for _ in 0..20 {
+            assert!(batches.next().now_or_never().is_none());
+            stream.request_progress();
+        }
+        drop(gate);
+
+        let (result, _) = batches.next().await.unwrap().unwrap();
+        assert!(matches!(result[0].body, Body::Compacted(_)));
+        assert_eq!(history.reads.load(Relaxed), 1);
     }
 }

@@ -58,8 +58,9 @@ fn restore_that_begins_during_an_upgrade_postpones_its_reboot() {
     assert_eq!((cluster.run_minutes(180).as_str(), cluster.drains), ("", 0));
 
     cluster.view.operator_work = None;
-    assert!(cluster.run_minutes(30).ends_with("abc"), "{}", cluster.summary());
-    assert_eq!(cluster.drains, 1);
+    // A retry begins with the other boards.
+    let started = cluster.run_minutes(30);
+    assert_eq!((started.as_str(), cluster.drains), ("bcaa", 1), "{}", cluster.summary());
 }
 
 #[test]

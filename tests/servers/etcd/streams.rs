@@ -106,7 +106,7 @@ async fn a_watch_from_a_streamed_list_misses_no_write_made_beside_it() {
     assert_eq!(next_event(channel, listed.revision).await, ("k/b".to_owned(), other));
 }
 
-/// Each request used to cancel the read of history that was in progress.
+/// The requests arrive during the reads of history, and must neither drop nor reorder an event.
 #[tokio::test]
 async fn watch_catches_up_while_its_client_keeps_requesting_progress() {
     let subject = Subject::start(&Options::default());
@@ -118,7 +118,7 @@ async fn watch_catches_up_while_its_client_keeps_requesting_progress() {
     });
     let txn = pb::TxnRequest { success: puts.collect(), ..Default::default() };
     let mut written = Vec::new();
-    for _ in 0..400 {
+    for _ in 0..100 {
         let response = KvClient::new(channel.clone()).txn(txn.clone()).await.unwrap();
         let revision = response.into_inner().header.unwrap().revision;
         written.extend(std::iter::repeat_n(revision, txn.success.len()));
