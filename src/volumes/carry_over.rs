@@ -156,8 +156,9 @@ impl RememberedVolumes {
 pub fn repeated_move(state: &VolumeClusterState, volume: &Volume, to: &str) -> Result<TxnRequest> {
     let mut changes = VolumeChanges::to(state);
     changes.place(volume, to)?;
-    // The choice and the directories are from before the move.
+    // The request and the directories are from before the move.
     let record = changes.record(&volume.name);
+    record.request = None;
     record.choice = None;
     record.directories.clear();
     Ok(changes.into_transaction())

@@ -71,12 +71,31 @@ pub fn follow(timeout: Duration, out: &mut dyn Write) -> io::Result<Option<Power
             writeln!(out, "{wait}")?;
             shown_wait = Some(wait);
         }
+        let has_ended =
+            request.board(&boot).is_some_and(|own| own.stage == PoweroffStage::PoweringOff);
+        if has_ended {
+            unfinished_waits(&request).try_for_each(|line| writeln!(out, "{line}"))?;
+        }
         out.flush()?;
-        if request.board(&boot).is_some_and(|own| own.stage == PoweroffStage::PoweringOff) {
+        if has_ended {
             return Ok(Some(request));
         }
     }
     Ok(None)
+}
+
+/// Returns a line for each board that still waits for dpkg. Another server may wait for longer than
+/// this board stays on, so the command cannot see how that ends.
+fn unfinished_waits(request: &PoweroffRequest) -> impl Iterator<Item = String> {
+    let waiting = request.boards.iter().filter(|(_, board)| {
+        board.dpkg_wait != DpkgWait::NotBegun && board.stage != PoweroffStage::PoweringOff
+    });
+    waiting.map(|(name, _)| {
+        format!(
+            "{name} may power off before dpkg has finished; after its next boot, run \
+             `sudo dpkg --configure -a` there"
+        )
+    })
 }
 
 /// Returns the phrase that follows a board's name, once that board has confirmed the request.
@@ -122,6 +141,18 @@ fn describe_wait(request: &PoweroffRequest, boot: &str, now: i64) -> Option<Stri
 mod tests {
     use super::PoweroffStage::{AppsStopped, PoweringOff, Requested, StoppingApps};
     use super::*;
+
+    #[test]
+    fn board_that_still_waits_for_dpkg_at_the_end_is_named() {
+        let boards = [board("a", PoweringOff), board("b", AppsStopped), board("c", AppsStopped)];
+        let mut request = PoweroffRequest { deadline: 0, timeout: 0, boards: boards.into() };
+        request.note_dpkg_wait("a", DpkgWait::Begun);
+        request.note_dpkg_wait("b", DpkgWait::Begun);
+
+        let lines = Vec::from_iter(unfinished_waits(&request));
+
+        assert!(matches!(&lines[..], [only] if only.starts_with("b ")), "{lines:?}");
+    }
 
     fn board(name: &str, stage: PoweroffStage) -> (String, PoweroffBoard) {
         let boot = Some(name.to_owned());

@@ -35,33 +35,44 @@ const UPDATE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The file with the output of the last run of apt or dpkg.
 const OUTPUT: &str = "/run/k3s-server-apt.log";
 
+/// The directory for the packages of one update. apt's own one may hold packages that the owner
+/// keeps in order to go back.
+const DOWNLOADS: &str = "/var/cache/apt/k3s-server";
+
 /// Installs the updates from those of the host's repositories that work.
 pub(super) fn install_updates(env: &Env, progress: &dyn Fn(&str)) -> Result<(), String> {
-    const UPGRADE: [&str; 3] = ["upgrade", "--with-new-pkgs", "--fix-broken"];
-
     progress("is updating apt's package lists");
     let failing = update_lists(progress)?;
 
     progress("is installing apt updates");
-    if failing.is_empty() {
-        run(apt().args(UPGRADE), progress)?;
-    } else {
-        // The old list of a failing repository may offer a package, which must not stop the others.
-        if let Err(why) = run(apt().args(UPGRADE).arg("--download-only"), progress)
-            && !repositories::explain_errors(&failing, &last_output())
-        {
-            return Err(why);
-        }
-        run(apt().args(UPGRADE).args(["--no-download", "--ignore-missing"]), progress)?;
-        // apt deletes only the packages that the installing run has downloaded itself.
-        if let Err(why) = run(apt().arg("clean"), progress) {
-            tracing::warn!("could not delete the downloaded packages: {why}");
-        }
+    let installed = download_and_install(&failing, progress);
+    if let Err(error) = fs::remove_dir_all(DOWNLOADS) {
+        tracing::warn!("could not delete the downloaded packages in {DOWNLOADS}: {error}");
     }
+    installed?;
     remove_old_kernels(progress);
 
     store(env, FAILING_REPOSITORIES, &failing.join("\n"))?;
     if failing.is_empty() { store(env, KEPT_BACK, &kept_back()?) } else { refresh_kept_back(env) }
+}
+
+/// Runs apt twice. A `poweroff` that comes during the download gets dpkg's lock in between, so dpkg
+/// does not begin just before the deadline.
+fn download_and_install(failing: &[String], progress: &dyn Fn(&str)) -> Result<(), String> {
+    let upgrade = |options: &[&str]| {
+        let mut command = apt();
+        command.args(["--option", &format!("Dir::Cache::archives={DOWNLOADS}")]);
+        run(command.args(["upgrade", "--with-new-pkgs", "--fix-broken"]).args(options), progress)
+    };
+    fs::create_dir_all(DOWNLOADS).map_err(|error| format!("{DOWNLOADS}: {error}"))?;
+
+    // The old list of a failing repository may offer a package, which must not stop the others.
+    if let Err(why) = upgrade(&["--download-only"])
+        && !repositories::explain_errors(failing, &last_output())
+    {
+        return Err(why);
+    }
+    upgrade(if failing.is_empty() { &[] } else { &["--no-download", "--ignore-missing"] })
 }
 
 /// Rewrites the list after a partial update. The file keeps its time, which is that of the last

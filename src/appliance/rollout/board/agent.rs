@@ -54,7 +54,7 @@ const INVENTORY: Duration = Duration::from_secs(20);
 /// The interval at which the configuration files and the [`UnitReports`] are read.
 const FILES_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the board's other units have left in files. None of it shows that a board has failed.
+/// What the board's other units have left in files. The detection of a dead board needs none of it.
 #[derive(Clone)]
 struct UnitReports {
     conflicts: Vec<String>,
