@@ -13,10 +13,10 @@ use crate::limit::{self, Limit};
 use crate::load::watchers::Watchers;
 use crate::load::{Recorder, apps, burst, kubernetes, puts, updates};
 use crate::measures::{Measures, between};
-use crate::plan::{Group, StalledCard, Work};
+use crate::plan::{Group, OtherWrites, StalledCard, Work};
 use crate::rig::Medium;
 use crate::subject::{Kind, Subject};
-use crate::{cold_stall, large_data, power_cut, resume, sys, upkeep};
+use crate::{cached_get, cold_stall, large_data, power_cut, resume, sys, upkeep};
 
 type Failure = Box<dyn Error>;
 
@@ -95,7 +95,7 @@ pub async fn run_group(
     Ok(())
 }
 
-/// Returns etcd and the default k3s-server. Variants take part only in [`wear`].
+/// Returns etcd and the default k3s-server. Variants take part only where leases are renewed.
 fn compared(subjects: &[Subject]) -> impl Iterator<Item = &Subject> {
     subjects.iter().filter(|subject| subject.settings.is_empty())
 }
@@ -184,9 +184,13 @@ fn report_failure(case: &str, subject: &str, recorder: &Recorder) {
 }
 
 /// Returns the duration of one run. Reading the counters makes ext4 write two blocks, which would
-/// distort a run with few writes.
+/// distort a run with few writes. Few GETs follow a renewal, so their percentiles need time too.
 fn length(work: Work, settings: &Settings) -> Duration {
-    let least = if work == Work::Isolated { 30.0 } else { 0.0 };
+    let least = match work {
+        Work::Isolated => 30.0,
+        Work::CachedGet { beside: OtherWrites::Renewals } => 6.0 * settings.seconds,
+        _ => 0.0,
+    };
     Duration::from_secs_f64(settings.seconds.max(least))
 }
 
@@ -477,9 +481,13 @@ async fn alone(
     settings: &Settings,
 ) -> Result<Case, Failure> {
     let mut case = Case { name: group.case(work), ..Case::default() };
-    // The state in which these cases stop a server is random, so they are repeated.
-    let rounds = if matches!(work, Work::PowerCut | Work::CatchUp) { settings.rounds } else { 1 };
-    let subjects = compared(subjects).filter(|subject| runs_workload(subject, group, work));
+    // These cases stop a server in a random state, or measure latencies, so they are repeated.
+    let is_repeated = matches!(work, Work::PowerCut | Work::CatchUp | Work::CachedGet { .. });
+    let rounds = if is_repeated { settings.rounds } else { 1 };
+    let has_renewals = work == Work::CachedGet { beside: OtherWrites::Renewals };
+    let subjects: Vec<_> =
+        if has_renewals { subjects.iter().collect() } else { compared(subjects).collect() };
+    let subjects = subjects.into_iter().filter(|subject| runs_workload(subject, group, work));
     for subject in subjects.collect::<Vec<_>>().repeat(rounds) {
         let later = usize::from(matches!(work, Work::Upkeep | Work::NewMember));
         let mut cluster = start(group, subject, settings, later, 0).await?;
@@ -488,6 +496,9 @@ async fn alone(
             Work::NewMember => large_data::new_member(&mut cluster).await,
             Work::CatchUp => large_data::catch_up(&mut cluster).await,
             Work::Resume { behind } => resume::measure(&cluster, behind).await,
+            Work::CachedGet { beside } => {
+                cached_get::measure(&cluster, beside, length(work, settings)).await
+            }
             Work::Compaction => large_data::compaction(&mut cluster).await,
             Work::Backup => large_data::backup(&cluster).await,
             Work::Upkeep => upkeep::measure(&mut cluster).await,

@@ -3,6 +3,7 @@
 
 mod bench;
 mod bulk;
+mod cached_get;
 mod card;
 mod cluster;
 mod cold_stall;

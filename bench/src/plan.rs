@@ -17,6 +17,15 @@ pub enum MissedKind {
     Secrets,
 }
 
+/// The writes beside the GETs from a watch cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OtherWrites {
+    /// Writes that are synced at once.
+    Objects,
+    /// The lease renewals of an idle cluster with apps, which k3s-server syncs in batches.
+    Renewals,
+}
+
 /// A workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
@@ -36,6 +45,8 @@ pub enum Work {
     Watch { watchers: usize },
     /// 100 watches that resume behind the changes of another kind. Needs a new cluster.
     Resume { behind: MissedKind },
+    /// GETs that wait for the progress of a watch, as from Kubernetes 1.38 on. Needs a new cluster.
+    CachedGet { beside: OtherWrites },
     /// 50 writes a second through all servers while cards stall.
     Stall { who: StalledCard, seconds: u64 },
     /// 50 writes a second while the leader is killed.
@@ -82,6 +93,7 @@ impl Work {
                 | Self::NewMember
                 | Self::CatchUp
                 | Self::Resume { .. }
+                | Self::CachedGet { .. }
                 | Self::Compaction
                 | Self::Backup
                 | Self::Restart
@@ -106,6 +118,8 @@ impl fmt::Display for Work {
             Self::Watch { watchers } => write!(f, "watch-{watchers}"),
             Self::Resume { behind: MissedKind::Pods } => write!(f, "resume-pods"),
             Self::Resume { behind: MissedKind::Secrets } => write!(f, "resume-secrets"),
+            Self::CachedGet { beside: OtherWrites::Objects } => write!(f, "get-writes"),
+            Self::CachedGet { beside: OtherWrites::Renewals } => write!(f, "get-renewals"),
             Self::Stall { who, seconds } => {
                 write!(f, "stall-{}-{seconds}s", format!("{who:?}").to_lowercase())
             }
@@ -157,6 +171,9 @@ pub fn everything() -> Vec<Group> {
     main.extend(puts(256).chain(puts(2048)));
     main.extend([Work::Mixed, Work::Churn]);
     main.extend([1_000, 10_000].map(|watchers| Work::Watch { watchers }));
+    main.extend(
+        [OtherWrites::Objects, OtherWrites::Renewals].map(|beside| Work::CachedGet { beside }),
+    );
     for who in [StalledCard::Leader, StalledCard::Follower, StalledCard::All] {
         main.extend([1, 3, 7, 12].map(|seconds| Work::Stall { who, seconds }));
     }
