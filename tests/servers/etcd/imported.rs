@@ -36,7 +36,7 @@ struct Sample {
 
 fn samples_in(directory: &Path) -> Vec<Sample> {
     let mut found = Vec::new();
-    for dir in [directory.to_owned(), directory.join("k3s-1.36")] {
+    for dir in [directory.to_owned(), directory.join("k3s-1.36"), directory.join("etcd-3.7")] {
         for entry in fs::read_dir(dir).into_iter().flatten() {
             let packed = entry.unwrap().path();
             let file = packed.file_name().unwrap().to_str().unwrap().to_owned();
