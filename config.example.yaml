@@ -199,7 +199,7 @@
 
 # ===== Components =====
 
-# Packaged components to skip, and to remove if they are deployed: coredns, servicelb, traefik, local-storage, metrics-server, runtimes, ccm, or your own add-ons. [same on all servers] [for K3s]
+# Packaged components to skip, and to remove if they are deployed: coredns, servicelb, traefik, local-storage, metrics-server, runtimes, gateway-api-crd, ccm, or your own add-ons. [same on all servers] [for K3s]
 #disable: []
 
 # Disable the scheduler on this server. [one board] [for K3s]
@@ -261,6 +261,9 @@
 # Directory for backups; must be writable by the user k3s-server. [one board]
 # Default: backups in db-dir.
 #etcd-snapshot-dir:
+
+# Options that `k3s etcd-snapshot` may not override; has no effect on k3s-server's backups. [for K3s]
+#etcd-snapshot-restrictions: []
 
 # Compress backups (zip).
 #etcd-snapshot-compress: false
@@ -526,6 +529,9 @@
 # A change needs a restart, and applies only to new pods.
 # Environment: K3S_RESOLV_CONF.
 #resolv-conf:
+
+# How a node chooses the server for each connection; needs K3s 1.36.8, 1.37.4 or later. [for K3s]
+#apiserver-lb-policy: first
 
 # Network interface for flannel. [one board]
 # A change needs a reboot, because the interfaces and routes of the previous pod network stay in use.

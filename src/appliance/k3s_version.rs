@@ -51,9 +51,10 @@ pub fn is_supported(own: K3sVersion, cluster: K3sVersion, role: BoardRole) -> bo
     own.minors_ahead_of(cluster).is_some_and(|ahead| allowed.contains(&ahead))
 }
 
-/// Returns the command that gives a board this release.
-pub fn install_command(version: K3sVersion) -> String {
-    format!("k3s-server k3s install --version {version} --replace")
+/// Returns the release that the servers should run: `installed`, or else `writer` if `installed`
+/// would skip a minor version on the data that `writer` has stored, as after a restore.
+pub fn allowed_by_data(installed: K3sVersion, writer: Option<K3sVersion>) -> K3sVersion {
+    writer.filter(|writer| installed.skips_minor_after(*writer)).unwrap_or(installed)
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use k3s_server_cluster::pki::ClientPaths;
 use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::lost_settings;
+use k3s_server_k3s::generated_config::key_support::KeySupport;
 use k3s_server_k3s::worker::is_worker;
 use k3s_server_settings::config::{self, CommandLineArgument, Config, ConfigSources, LoadedConfig};
 
@@ -32,6 +33,12 @@ pub(super) fn require_server(config: &Config) -> Result<(), CommandFailure> {
             .fix("run this command on a server"));
     }
     Ok(())
+}
+
+/// Asks the installed K3s about the keys, and corrects the warnings for those that only it knows.
+pub(super) fn explain_keys(mut loaded: LoadedConfig, paths: &K3sPaths) -> LoadedConfig {
+    KeySupport::of(&loaded.config, paths).explain(&loaded.config, &mut loaded.problems);
+    loaded
 }
 
 impl<'a> CommandContext<'a> {

@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::call::CommandContext;
+use super::call::{CommandContext, explain_keys};
 use super::failure::{CommandFailure, Exit, failed};
-use super::k3s::install::{begin_start, is_startable, progress, save_proxy, wait_for_k3s};
+use super::k3s::install::{
+    begin_start, is_startable, keep_cluster_release, progress, save_proxy, wait_for_k3s,
+};
 use super::options::AFTER_HELP;
 use k3s_server_base::env::host;
 use k3s_server_base::hardware;
@@ -76,13 +78,20 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
     let planned =
         plan::plan(&arguments, files.clone(), &paths).map_err(refused(Exit::Configuration))?;
     let config = &planned.config;
-    let [data_dir, storage] =
-        disks::directories_of_k3s(config, &EffectiveConfig::of(config, &paths));
+    let effective = EffectiveConfig::of(config, &paths);
+    let [data_dir, storage] = disks::directories_of_k3s(config, &effective);
     if let Some(missing) = disks::find_missing(&[&config.db_dir, &data_dir, &storage]) {
         return Err(failed(&missing).fix("mount the disk, and run the installer again"));
     }
 
     let download = plan::download(&arguments, config).map_err(refused(Exit::Failed))?;
+    let check_flags = || {
+        let checked = arguments.check_unlisted_flags(&program::path(), BoardRole::of(config));
+        checked.map_err(refused(Exit::Usage))
+    };
+    if download.is_none() {
+        check_flags()?;
+    }
     if args.dry_run {
         return Ok(writeln!(call.out, "the installation can proceed; nothing was changed")?);
     }
@@ -91,16 +100,19 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
     planned.notes.iter().cloned().for_each(&mut report);
 
     // K3s comes first, because a configured board bootstraps or joins a cluster at its next boot.
-    let installed = match download {
-        Some(request) => block_on(install::install(&host::env(), &request, &mut report))?,
-        None => Ok(BinaryChange::Kept),
-    };
-    let change = installed.map_err(|error| refused(Exit::Failed)(error.into()))?;
+    let mut change = BinaryChange::Kept;
+    if let Some(mut request) = download {
+        keep_cluster_release(&mut request, &effective.with_data_dir(config), &mut report)?;
+        let installed = block_on(install::install(&host::env(), &request, &mut report))?;
+        change = installed.map_err(|error| refused(Exit::Failed)(error.into()))?;
+        check_flags()?;
+    }
     companions::create(&paths, BoardRole::of(config), &arguments.k3s_variables, &mut report)
         .map_err(failed)?;
     write_config_file(&planned, &call.world.paths.default_file, &mut report)?;
 
-    let warnings = config::load(&files).map_or_else(|errors| errors, |loaded| loaded.problems);
+    let warnings = config::load(&files)
+        .map_or_else(|errors| errors, |loaded| explain_keys(loaded, &paths).problems);
     warnings.iter().for_each(|problem| report(problem.to_string()));
     drop(report);
     drop(describe(&planned, call));
@@ -114,7 +126,7 @@ pub(super) fn run(args: &InstallArgs, call: &mut CommandContext<'_>) -> Result<(
         return Ok(());
     }
 
-    let is_changed = change == BinaryChange::Replaced || !planned.changed.is_empty();
+    let is_changed = change == BinaryChange::Replaced || planned.has_changes();
     let version_before_start = program::version();
     start_and_verify(config, arguments.forces_restart || is_changed, call)?;
 
@@ -135,7 +147,7 @@ fn write_config_file(
     let Some(text) = &planned.file else { return Ok(()) };
 
     // The daemon may still be waiting for the cluster that an earlier file named.
-    if systemctl::is_booted() && planned.changed.is_empty() {
+    if systemctl::is_booted() && !planned.has_changes() {
         systemctl::run(&["stop", DATASTORE]).map_err(failed)?;
     }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::Args;
 
-use super::call::CommandContext;
+use super::call::{CommandContext, explain_keys};
 use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags};
 use crate::server;
@@ -42,13 +42,17 @@ pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
         Some(refusal) => Err(CommandFailure::configuration(refusal)),
         None => Ok(loaded),
     });
-    let loaded = loaded.map_err(|mut refusal| {
+    let mut loaded = loaded.map_err(|mut refusal| {
         Phases::from_environment().failed(refusal.exit.status(), refusal.text.clone());
         if server::refuse(&refusal.text) {
             refusal.text.clear();
         }
         refusal
     })?;
+    // Without unknown keys, the datastore's start does not wait for K3s' binary to be read.
+    if !loaded.config.unlisted().is_empty() {
+        loaded = explain_keys(loaded, &call.paths());
+    }
     if worker::is_worker(&loaded.config) {
         return run_worker(&loaded);
     }

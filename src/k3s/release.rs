@@ -12,34 +12,17 @@ pub const RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";
 /// The base URL of K3s' release channels.
 pub const CHANNELS: &str = "https://update.k3s.io/v1-release";
 
-/// The release that a new board gets if no newer patch release is available. `image/k3s` pins the
-/// same one.
-pub const PINNED: K3sVersion = K3sVersion([1, 36, 3, 1]);
+/// The channel from which a new board gets its release, as with K3s' `install.sh`.
+pub const STABLE: &str = "stable";
 
-/// The supported architectures, with the checksums of [`PINNED`] from the release's
-/// `sha256sum-*.txt`.
+/// The release with which the tests have run. A new board gets it if no channel can be used.
+/// `image/k3s` names the same one.
+pub const TESTED: K3sVersion = K3sVersion([1, 36, 3, 1]);
+
 const ARCHITECTURES: [Architecture; 3] = [
-    Architecture {
-        rust: "aarch64",
-        name: "arm64",
-        file: "k3s-arm64",
-        machine: 183,
-        pinned: "c9a209103f480f163b7c6a56f00862b4481927b284dc29a3716bb70d886691a8",
-    },
-    Architecture {
-        rust: "x86_64",
-        name: "amd64",
-        file: "k3s",
-        machine: 62,
-        pinned: "2f98a9f8fe5782479ee2d54e70a1b10a7f6fd4cae8d38ed3098452dc6eed76b5",
-    },
-    Architecture {
-        rust: "arm",
-        name: "arm",
-        file: "k3s-armhf",
-        machine: 40,
-        pinned: "4f02209cdb2b5fc2ba45bd57a81a86cddbbe4fdf7d4e976976006ac00f69fee4",
-    },
+    Architecture { rust: "aarch64", name: "arm64", file: "k3s-arm64", machine: 183 },
+    Architecture { rust: "x86_64", name: "amd64", file: "k3s", machine: 62 },
+    Architecture { rust: "arm", name: "arm", file: "k3s-armhf", machine: 40 },
 ];
 
 /// The major, minor and patch version of Kubernetes, and K3s' own revision.
@@ -63,6 +46,21 @@ impl K3sVersion {
     /// major versions differ.
     pub fn minors_ahead_of(self, other: Self) -> Option<i64> {
         (self.0[0] == other.0[0]).then(|| i64::from(self.0[1]) - i64::from(other.0[1]))
+    }
+
+    /// Returns whether this release has a later minor version than `other`.
+    pub fn has_later_minor_than(self, other: Self) -> bool {
+        self.0[..2] > other.0[..2]
+    }
+
+    /// Returns whether this release would skip a minor version on data that `writer` has stored.
+    pub fn skips_minor_after(self, writer: Self) -> bool {
+        writer < self && !writer.upgrades_to(self)
+    }
+
+    /// Returns the command that gives a board this release.
+    pub fn install_command(self) -> String {
+        format!("k3s-server k3s install --version {self} --replace")
     }
 
     /// Returns the first release of a channel such as `v1.36`.
@@ -168,18 +166,12 @@ pub struct Architecture {
     pub file: &'static str,
     /// The machine number in an ELF header.
     machine: u16,
-    pinned: &'static str,
 }
 
 impl Architecture {
     /// Returns the architecture of this process.
     pub fn own() -> Option<Self> {
         ARCHITECTURES.into_iter().find(|known| known.rust == std::env::consts::ARCH)
-    }
-
-    /// Returns the binary's checksum if `version` is the pinned release.
-    pub fn pinned(self, version: K3sVersion) -> Option<Checksum> {
-        (version == PINNED).then(|| Checksum(self.pinned.to_owned()))
     }
 
     /// Returns the architecture in an ELF header if it differs from this one. Running the binary
@@ -198,8 +190,8 @@ mod tests {
 
     #[test]
     fn version_is_a_whole_release_and_nothing_that_could_change_a_url() {
-        assert_eq!("v1.36.3+k3s1".parse(), Ok(PINNED));
-        assert_eq!("1.36.3+k3s1".parse(), Ok(PINNED));
+        assert_eq!("v1.36.3+k3s1".parse(), Ok(K3sVersion([1, 36, 3, 1])));
+        assert_eq!("1.36.3+k3s1".parse(), Ok(K3sVersion([1, 36, 3, 1])));
         for text in ["", "latest", "v1.36.3", "v1.36+k3s1", "v1.2.3.4+k3s1", "v1.36.3+k3s1/../x"] {
             text.parse::<K3sVersion>().unwrap_err();
         }
@@ -217,7 +209,8 @@ mod tests {
             ("v1.35.9+k3s1", false),
             ("v2.0.0+k3s1", false),
         ] {
-            assert_eq!(PINNED.upgrades_to(next.parse().unwrap()), expected, "{next}");
+            let from = K3sVersion([1, 36, 3, 1]);
+            assert_eq!(from.upgrades_to(next.parse().unwrap()), expected, "{next}");
         }
     }
 

@@ -18,6 +18,7 @@ mod config;
 mod containerd;
 mod control;
 mod datastore;
+mod flags;
 mod nodes;
 mod port;
 
@@ -27,6 +28,7 @@ use std::process::ExitCode;
 
 use config::Config;
 pub use control::Start;
+pub use flags::FLAGS_FILE;
 
 /// The variable that sets the release which the fake reports.
 pub const VERSION: &str = "FAKE_K3S_VERSION";
@@ -52,6 +54,8 @@ pub fn run() -> ExitCode {
 async fn dispatch(arguments: &[&str]) -> Result<ExitCode> {
     let has_nodes = std::env::var_os(NODES).is_some();
     match arguments {
+        ["help", command] => flags::print_help(command)?,
+        [command @ ("server" | "agent"), flag, "--help"] => flags::check(command, flag)?,
         [role @ ("server" | "agent"), ..] => return serve(*role == "server", has_nodes).await,
         ["--version", ..] => {
             let version = std::env::var(VERSION).unwrap_or_else(|_| DEFAULT_VERSION.to_owned());
@@ -99,7 +103,7 @@ async fn serve(is_server: bool, has_nodes: bool) -> Result<ExitCode> {
         tokio::spawn(port::listen()?);
     } else {
         // K3s' server ignores an unknown key, but its agent exits.
-        if let Some(key) = config.unknown_keys(config::AGENT_KEYS).next() {
+        if let Some(key) = config.unknown_keys(config::AGENT_KEYS).find(|it| !flags::is_added(it)) {
             return Err(format!("unknown flag --{key}").into());
         }
         println!("k3s: joining {} with {}", config.value("server"), config.token().await);

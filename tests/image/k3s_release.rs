@@ -1,10 +1,10 @@
-//! `image/k3s` takes the newest patch release from a mirror, and verifies it.
+//! `image/k3s` takes the release of a channel from a mirror, and verifies it.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::files::{attempt, must, project};
+use crate::files::{must, project};
 
 const NEWEST: &str = "v1.36.12+k3s1";
 
@@ -36,6 +36,7 @@ fn next_minor_version_comes_from_its_channel_and_is_never_replaced_by_another() 
     let root = dir.path();
     let binary = create_mirror(root, NEXT);
     let cached = root.join(format!("target/k3s/{NEXT}-arm64"));
+    fs::write(root.join("channels/stable"), NEWEST).unwrap();
 
     for channel in [NEWEST, "v1.37.0-rc1+k3s1", "<html>"] {
         fs::write(root.join("channels/v1.37"), channel).unwrap();
@@ -50,24 +51,48 @@ fn next_minor_version_comes_from_its_channel_and_is_never_replaced_by_another() 
 }
 
 #[test]
-fn image_gets_the_newest_verified_patch_or_else_the_pinned_release() {
+fn image_gets_stable_or_else_a_verified_release_of_the_tested_minor_version() {
+    const STABLE: &str = "v1.40.1+k3s1";
+    const TESTED: &str = "v1.36.3+k3s1";
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path();
-    let header = create_mirror(root, NEWEST);
-    let release = root.join(NEWEST);
-    let choose = |channel: &str| {
-        let _ = fs::remove_dir_all(root.join("target"));
-        fs::write(root.join("channels/v1.36"), channel).unwrap();
-        attempt(&mut download(root)).1
-    };
-    let cached = root.join(format!("target/k3s/{NEWEST}-arm64"));
-
-    let output = choose(NEWEST);
-    assert_eq!(fs::read(&cached).ok(), Some(header), "{output}");
-
-    fs::write(release.join("k3s-arm64"), "another file").unwrap();
-    for channel in [NEWEST, "v1.37.0+k3s1", "<html>"] {
-        let output = choose(channel);
-        assert!(output.contains("the pinned") && !cached.exists(), "{channel}: {output}");
+    create_mirror(root, NEWEST);
+    for release in [STABLE, TESTED] {
+        must(Command::new("cp").args(["-R", NEWEST, release]).current_dir(root));
     }
+    let chosen = || {
+        let _ = fs::remove_dir_all(root.join("target"));
+        let output = download(root).output().unwrap();
+        let path = String::from_utf8(output.stdout).unwrap();
+        path.trim().trim_start_matches("target/k3s/").trim_end_matches("-arm64").to_owned()
+    };
+    let damage = |release: &str| fs::write(root.join(release).join("k3s-arm64"), "other").unwrap();
+
+    assert_eq!(chosen(), TESTED);
+    for (channel, text, expected) in [
+        ("v1.36", STABLE, TESTED),
+        ("v1.36", NEWEST, NEWEST),
+        ("stable", "<html>", NEWEST),
+        ("stable", STABLE, STABLE),
+    ] {
+        fs::write(root.join("channels").join(channel), text).unwrap();
+        assert_eq!(chosen(), expected, "{channel}: {text}");
+    }
+
+    for (damaged, expected) in [(STABLE, NEWEST), (NEWEST, TESTED), (TESTED, "")] {
+        damage(damaged);
+        assert_eq!(chosen(), expected, "{damaged} is damaged");
+    }
+}
+
+#[test]
+fn named_channel_has_no_fallback() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path();
+    create_mirror(root, NEWEST);
+    fs::write(root.join("channels/v1.36"), NEWEST).unwrap();
+
+    let output = download(root).env("K3S_VERSION", "stable").output().unwrap();
+
+    assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
 }

@@ -6,7 +6,7 @@
 //! | variable | meaning |
 //! |---|---|
 //! | `K3S=FILE` | the K3s binary to use instead of a download |
-//! | `K3S_BEFORE=FILE` | an older K3s for `upgrade` to start from; with a download, the pinned one |
+//! | `K3S_BEFORE=FILE` | an older K3s for `upgrade` to start from; by default the tested one, or `stable` |
 //! | `K3S_INSTALLER=FILE` | K3s' `install.sh` for `k3s-procedures`; with a download, that release's |
 //! | `HELM=FILE` | the Helm for `undelete`, instead of the one in `PATH` |
 //! | `PACKAGES_BEFORE=DIRECTORY` | an earlier release for `upgrade-packages` to start from |

@@ -64,6 +64,7 @@ mod task_checks;
 mod tracker;
 mod unreadable_objects;
 mod volumes;
+mod vxlan;
 mod worker_checks;
 
 #[cfg(test)]
@@ -91,6 +92,7 @@ pub use task::run;
 pub use task_checks::publish_task_conditions;
 pub use tracker::Finding;
 pub use volumes::{CardCopies, VolumeCopy, VolumeOverview, VolumeReport};
+pub use vxlan::VxlanMismatch;
 
 use crate::boards::ReportedBoard;
 

@@ -269,7 +269,7 @@ fn missed(missed: &MissedUpgrade, view: &RolloutView) -> Finding {
     let remedy = match missed.upgrade {
         // `upgrade` would refuse this version, or take the servers back to it.
         Upgrade::K3s(version, _) if newest > Some(version) => {
-            format!("run `{}` on {name}", crate::k3s_version::install_command(version))
+            format!("run `{}` on {name}", version.install_command())
         }
         Upgrade::Updates | Upgrade::Packages(_) | Upgrade::K3s(..) => {
             format!("while {name} is on, run `{}` on a server", missed.upgrade.command())

@@ -233,6 +233,7 @@ impl Checker {
         findings.extend(super::operating_system::evaluate(&view.boards, &overview.boards, config));
         findings.extend(super::k3s_support::evaluate(reports, &overview.boards, config));
         findings.extend(super::server_settings::evaluate(reports));
+        findings.extend(super::vxlan::evaluate(reports));
         findings
             .extend(super::certificate_dates::not_yet_valid(&view.boards, |it| time_on(Some(it))));
 
@@ -284,6 +285,7 @@ impl Checker {
         facts.measurements = self.sensors.measurements(node);
         boards.publish(&facts.measurements);
         boards.publish(&super::server_settings::ServerSettings::read(config));
+        boards.publish(&super::vxlan::VxlanSection::read());
 
         let supply = self.sensors.supply();
         facts.supply = supply.and_then(|supply| SupplyFault::of(supply, facts.measurements.clock));

@@ -25,6 +25,7 @@ use k3s_server_k3s::generated_config::lease_policy::{self, ELECTED};
 use k3s_server_k3s::node_sync::decoded::DecodedObjects;
 use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::{self, NodeObject};
+use k3s_server_k3s::release::K3sVersion;
 use k3s_server_k3s::service::runs;
 use k3s_server_raft::{self as raft, Role, fence};
 use k3s_server_store::mvcc::{ReadTxn, StoreError, StoreView as _};
@@ -54,6 +55,12 @@ pub struct NodeSeen {
     pub must_report: bool,
     /// Whether the Node is a worker with k3s-server and an agent token, which sends no reports.
     pub has_agent_token: bool,
+    /// Whether the Node is a server.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_server: bool,
+    /// The release of K3s that has last run on the Node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub k3s: Option<K3sVersion>,
 }
 
 /// The Nodes in a server's store, by name.
@@ -236,7 +243,14 @@ impl NodeFailureController {
             let is_ready = node.is_ready() && mark_of(node).is_none();
             let has_agent_token = k3s_server_k3s::worker::uses_agent_token(node);
             let must_report = k3s_server_k3s::worker::must_report(node);
-            (node.metadata.name.clone(), NodeSeen { is_ready, must_report, has_agent_token })
+            let seen = NodeSeen {
+                is_ready,
+                must_report,
+                has_agent_token,
+                is_server: node.is_server(),
+                k3s: node.k3s_version(),
+            };
+            (node.metadata.name.clone(), seen)
         };
         self.boards.publish(&NodesSeen(stored.nodes.iter().map(seen).collect()));
     }

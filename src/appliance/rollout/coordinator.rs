@@ -337,7 +337,7 @@ impl RolloutCoordinator {
         objects::each_stored(&store, NodeObject::PREFIX, &mut |stored| {
             let name = String::from_utf8_lossy(&stored.key[NodeObject::PREFIX.len()..]);
             let node = NodeObject::read(&stored.value);
-            let version = node.and_then(|node| node.status.node_info.kubelet_version.parse().ok());
+            let version = node.and_then(|node| node.k3s_version());
             nodes.insert(name.into_owned(), version);
         })?;
         Ok(nodes)

@@ -85,7 +85,7 @@ mod tests {
     use crate::rollout::leader::sequencing;
     use crate::rollout::record::upgrade::K3sSource;
     use crate::rollout::{PassScope, RolloutAction, RolloutBoard, RolloutPlan, RolloutView};
-    use k3s_server_k3s::release::PINNED;
+    use k3s_server_k3s::release::TESTED;
 
     #[test]
     fn record_key_matches_the_one_that_the_leader_checks() {
@@ -108,7 +108,7 @@ mod tests {
             (updates(), RolloutState::Stopped(String::new()), 11, false),
             (updates(), RolloutState::Cancelled(String::new()), 11, false),
             (
-                RolloutAction::Upgrade(Upgrade::K3s(PINNED, K3sSource::Release)),
+                RolloutAction::Upgrade(Upgrade::K3s(TESTED, K3sSource::Release)),
                 RolloutState::Done,
                 11,
                 false,

@@ -27,6 +27,7 @@ pub mod keys;
 mod repositories;
 mod schedule;
 mod space;
+mod start_version;
 pub mod window;
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use self::outcome::{
     CheckOutcome, FlagComparison, FlagsFetchError, RecordSources, query_cluster_flags,
 };
 pub(super) use self::report::origin;
-use super::call::CommandContext;
+use super::call::{CommandContext, explain_keys};
 use super::failure::{CommandFailure, Exit};
 use super::options::{AFTER_HELP, ConfigFlags, OutputFormat, TextOrJson};
 use crate::server;
@@ -83,7 +83,7 @@ pub(super) fn run(args: &CheckArgs, call: &mut CommandContext<'_>) -> Result<(),
         }
     }
 
-    let LoadedConfig { config, mut problems, .. } = loaded;
+    let LoadedConfig { config, mut problems, .. } = explain_keys(loaded, &paths);
     let is_worker = worker::is_worker(&config);
     let effective = EffectiveConfig::of_role(&paths, BoardRole::of(&config));
     if is_worker {

@@ -22,7 +22,8 @@ use k3s_server_base::env::host;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_cluster::token::{self, Password, Token};
 use k3s_server_k3s::credentials;
-use k3s_server_k3s::shared_settings::{entries, shared_values};
+use k3s_server_k3s::generated_config::key_support::KeySupport;
+use k3s_server_k3s::shared_settings::{entries, shared, shared_values};
 use k3s_server_settings::config::{
     self, CLUSTER_SERVERS, Config, LoadedConfig, ProblemKind, Problems, REDACTED, SourceFile,
     ValueKind, ValueOrigin, kinds,
@@ -94,8 +95,10 @@ pub(super) fn run(args: &ApplyArgs, call: &mut CommandContext<'_>) -> Result<(),
         Some(source) => config::resolve(&[source], Problems::default(), &call.request()),
         None => config::load(&call.request()),
     };
-    let wanted =
+    let mut wanted =
         wanted.map_err(|it| CommandFailure::configuration(format!("{it}\nnothing was changed")))?;
+    let keys = KeySupport::of(&wanted.config, &call.paths());
+    keys.explain(&wanted.config, &mut wanted.problems);
     wanted.problems.iter().try_for_each(|problem| writeln!(call.out, "{problem}"))?;
     check_is_for_servers(&wanted.config)?;
 
@@ -103,7 +106,7 @@ pub(super) fn run(args: &ApplyArgs, call: &mut CommandContext<'_>) -> Result<(),
         failed(error).fix("run this as root, on a server where k3s-server is running")
     })?;
     check_token(&wanted.config, &own.config, &taken.password)?;
-    check_warnings(&wanted, &own, args.force, call.out)?;
+    check_warnings(&wanted, &own, &keys, args.force, call.out)?;
 
     let text = source.as_ref().and_then(|source| config::decode_text(&source.bytes).ok());
     block_on(apply(args, text.as_deref(), &wanted.config, &own.config, &taken.key, call.out))?
@@ -152,6 +155,7 @@ fn check_is_for_servers(config: &Config) -> Result<(), CommandFailure> {
 fn check_warnings(
     wanted: &LoadedConfig,
     own: &LoadedConfig,
+    keys: &KeySupport,
     is_forced: bool,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
@@ -163,6 +167,17 @@ fn check_warnings(
         } else {
             Doubt::SuspiciousValue(origin)
         });
+    }
+
+    for setting in keys.unchecked.iter().filter(|it| !shared::is_only_for_this_board(it)) {
+        let name = &setting.name;
+        let mut present = own.config.unlisted().iter();
+        if present.any(|it| it.name == *name && it.values == setting.values) {
+            let fix = doubt::UNCHECKED_KEY_FIX;
+            writeln!(out, "The other boards do not get {name} this way; to change it, {fix}.")?;
+        } else {
+            doubts.push(Doubt::UncheckedKey(name.clone()));
+        }
     }
     doubt::refuse_unless_forced(&doubts, is_forced, out)
 }

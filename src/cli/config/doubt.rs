@@ -11,6 +11,10 @@ use k3s_server_settings::config::ValueOrigin;
 const COMPLETE_FILE_FIX: &str =
     "apply the servers' complete file; `k3s-server config new-board` prints one";
 
+/// The way to change a key that only K3s knows.
+pub(super) const UNCHECKED_KEY_FIX: &str =
+    "edit that line in /etc/k3s/config.yaml on each board, and run `k3s-server restart`";
+
 /// A reason for a refusal that `--force` overrides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Doubt {
@@ -18,6 +22,8 @@ pub(super) enum Doubt {
     IgnoredLine(ValueOrigin),
     /// A value looks like a mistake, such as a variable that was not expanded.
     SuspiciousValue(ValueOrigin),
+    /// The file has a new value of this key, which only K3s knows and a rollout cannot change.
+    UncheckedKey(String),
     /// The file does not say which cluster it belongs to.
     PartOfFile,
     /// The file lacks these keys, which were most of the cluster's file, or its keys for servers.
@@ -35,6 +41,7 @@ impl Doubt {
                 format!("a setting would have no effect; see the warning for {origin}")
             }
             Self::SuspiciousValue(origin) => format!("the value at {origin} seems to be a mistake"),
+            Self::UncheckedKey(key) => format!("no board would get the new value of {key}"),
             Self::AnotherFile { missing } => format!(
                 "this does not seem to be the cluster's whole file, because it lacks {}",
                 missing.join(", ")
@@ -56,6 +63,7 @@ impl Doubt {
             Self::IgnoredLine(_) | Self::SuspiciousValue(_) => {
                 "correct that line as its warning says".to_owned()
             }
+            Self::UncheckedKey(_) => UNCHECKED_KEY_FIX.to_owned(),
             Self::PartOfFile
             | Self::AnotherFile { .. }
             | Self::CutOff { .. }

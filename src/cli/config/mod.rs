@@ -29,6 +29,7 @@ use k3s_server_cluster::token;
 use k3s_server_k3s::config_editor::problems_of;
 use k3s_server_k3s::credentials;
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
+use k3s_server_k3s::generated_config::key_support::KeySupport;
 use k3s_server_k3s::generated_config::settings::K3sSetting;
 use k3s_server_k3s::server_file;
 use k3s_server_k3s::shared_settings::new_board::{NewBoard, implicit_files};
@@ -99,7 +100,8 @@ pub(super) fn run(
         ConfigCommand::NewBoard(args) => {
             let config = call.config_of_k3s()?;
             require_server(&config)?;
-            new_board(&config, &EffectiveConfig::of(&config, &call.paths()), &args, call.out)
+            let k3s = EffectiveConfig::of(&config, &call.paths());
+            new_board(&config, &k3s, &KeySupport::of(&config, &call.paths()), &args, call.out)
         }
         ConfigCommand::Get { key, .. } => {
             let written = config::written(&call.request());
@@ -113,6 +115,7 @@ pub(super) fn run(
 fn new_board(
     config: &Config,
     k3s: &EffectiveConfig,
+    keys: &KeySupport,
     args: &NewBoardArgs,
     out: &mut dyn Write,
 ) -> Result<(), CommandFailure> {
@@ -146,6 +149,7 @@ fn new_board(
     // Without reports, no value of K3s' own configuration is known to be on other servers too.
     let reports = client::block_on(boards::fetch_reports(&connection))?.unwrap_or_default();
     let mut shared = shared::settings(config, k3s, &conditions::keys_agreed_by_servers(&reports));
+    shared.common.extend(shared::unchecked_for_all_boards(&keys.unchecked));
     if let Some(address) = address {
         shared.common.insert(0, K3sSetting::new("cluster-address", vec![address.to_string()]));
     }

@@ -6,22 +6,25 @@
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use super::install::progress;
 use super::{certificates, prepare};
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::server::is_configured;
-use k3s_server_appliance::k3s_version;
+use k3s_server_appliance::boards::{self, ReportedBoard};
+use k3s_server_appliance::conditions::VxlanMismatch;
 use k3s_server_appliance::upgrade::cluster_version;
 use k3s_server_base::env::host;
 use k3s_server_base::run_dir;
-use k3s_server_cluster::client::block_on;
+use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::systemctl::{self, HANDOVER};
 use k3s_server_k3s::existing_config::effective::EffectiveConfig;
 use k3s_server_k3s::existing_config::previous_settings;
 use k3s_server_k3s::generated_config::kubelet_defaults;
-use k3s_server_k3s::handover::{first_start, inputs};
+use k3s_server_k3s::generated_config::vxlan::VxlanVariables;
+use k3s_server_k3s::handover::{first_start, inputs, own_authority};
 use k3s_server_k3s::pki::password_file;
 use k3s_server_k3s::repair::flannel_subnet;
 use k3s_server_k3s::service::{program, units};
@@ -31,8 +34,12 @@ use k3s_server_settings::config::{self, Config};
 /// The number of repeated handovers after which K3s starts although its inputs keep changing.
 const REPETITIONS_MAX: u32 = 5;
 
-/// Fails only for a K3s that Kubernetes does not support in this cluster. A K3s that k3s-server
-/// does not configure is left alone.
+/// The longest time by which the request for the servers' reports delays the first start of K3s.
+const REPORTS_TIMEOUT: Duration = Duration::from_secs(15);
+const REPORTS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Fails only for a K3s whose release or pod network does not suit this cluster. A K3s that
+/// k3s-server does not configure is left alone.
 pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     let mut repetitions = 0;
 
@@ -76,15 +83,14 @@ fn outdated_reason(config: &Config, call: &CommandContext<'_>) -> io::Result<Opt
 }
 
 fn prepare_start(config: &Config, call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
-    let effective = EffectiveConfig::of(config, &call.paths());
+    let paths = call.paths();
+    let effective = EffectiveConfig::of(config, &paths);
     let config = effective.with_data_dir(config);
 
     let env = host::env();
     let report = &mut progress(call.out);
-    cluster_version::align(&env, &config, report).map_err(|refusal| {
-        let command = k3s_version::install_command(refusal.cluster);
-        failed(refusal).fix(format!("run `{command}`; without a network, add --file"))
-    })?;
+    cluster_version::align(&env, &config, &paths, report)
+        .map_err(|refusal| failed(refusal).fix(refusal.fix()))?;
 
     if worker::is_worker(&config) && first_report::wait(&config, &*env.clock) {
         report(
@@ -118,5 +124,37 @@ fn prepare_start(config: &Config, call: &mut CommandContext<'_>) -> Result<(), C
     }
 
     let node = program::own_node(&config, &effective);
-    Ok(block_on(first_start::wait_for_turn(&config, &node, report))?)
+    block_on(first_start::wait_for_turn(&config, &node, report))?;
+    check_vxlan(&config, &effective)
+}
+
+/// Refuses the first start of a server whose VXLAN differs from the running servers', as K3s does
+/// with its own etcd. A later difference, or one that is unknown now, becomes a condition.
+fn check_vxlan(config: &Config, effective: &EffectiveConfig) -> Result<(), CommandFailure> {
+    if worker::is_worker(config) || own_authority::has_run(&config.data_dir) {
+        return Ok(());
+    }
+
+    let fetch = async { tokio::time::timeout(REPORTS_TIMEOUT, reports_of_others(config)).await };
+    let Ok(Some(others)) = block_on(fetch)? else { return Ok(()) };
+
+    let Some(mismatch) = VxlanMismatch::find(&VxlanVariables::of(effective), &others) else {
+        return Ok(());
+    };
+    let why = format!("K3s is not started, because a critical setting differs: {mismatch}");
+    Err(failed(why).fix(mismatch.fix()))
+}
+
+/// Returns the reports of the other servers once one of them has arrived, or `None` if the
+/// datastore does not respond.
+async fn reports_of_others(config: &Config) -> Option<Vec<ReportedBoard>> {
+    let connection = ClientTarget::of(config);
+    loop {
+        let mut others = boards::fetch_reports(&connection).await.ok()?;
+        others.retain(|report| !report.is_own);
+        if others.is_empty() || others.iter().any(|report| report.has_reported) {
+            return Some(others);
+        }
+        tokio::time::sleep(REPORTS_INTERVAL).await;
+    }
 }

@@ -9,6 +9,7 @@ use clap::{Args, value_parser};
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::server::is_configured;
+use k3s_server_appliance::upgrade::cluster_version;
 use k3s_server_base::env::host;
 use k3s_server_base::hardware::{self, Missing};
 use k3s_server_base::run_dir;
@@ -19,7 +20,8 @@ use k3s_server_host::systemctl;
 use k3s_server_k3s::install::plan::BOOT_PARTITION_FILE;
 use k3s_server_k3s::install::start::{self, StartOutcome};
 use k3s_server_k3s::install::{self, BinaryChange, InstallError, InstallRequest};
-use k3s_server_k3s::release::{Checksum, K3sVersion, PINNED, RELEASES};
+use k3s_server_k3s::release::{Checksum, K3sVersion, RELEASES};
+use k3s_server_k3s::service::program;
 use k3s_server_settings::config::{Config, FIRST_STEPS};
 
 /// Install K3s and kubectl, and start K3s
@@ -35,10 +37,11 @@ pub(in crate::cli) struct InstallK3sArgs {
     /// Install this K3s binary instead of downloading one
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
-    #[arg(long, help = format!("K3s release [default: on a new board the newest {}, or else at least {PINNED}]", PINNED.channel()))]
+    /// K3s release [default: the installed one; on a new board, that of K3s' channel `stable`]
+    #[arg(long)]
     version: Option<K3sVersion>,
-    /// Expected SHA-256 checksum of the binary [default for a download: the built-in checksum, or
-    /// else the one published with the release]
+    /// Expected SHA-256 checksum of the binary [default for a download: the one published with the
+    /// release]
     #[arg(long, value_name = "HEX")]
     sha256: Option<Checksum>,
     #[arg(long, value_name = "URL", value_parser = parse_mirror, conflicts_with = "file")]
@@ -71,7 +74,10 @@ pub(super) fn run(
     let configured = || Some(call.config().ok()?.text("k3s-mirror").to_owned());
     let mirror = mirror.or_else(configured).filter(|mirror| !mirror.is_empty());
     let releases = mirror.unwrap_or_else(|| RELEASES.to_owned());
-    let request = InstallRequest { file, version, checksum: sha256, releases, replace };
+    let mut request = InstallRequest { file, version, checksum: sha256, releases, replace };
+    if let Ok(config) = call.config_of_k3s() {
+        keep_cluster_release(&mut request, &config, &mut progress(call.out))?;
+    }
 
     let installed =
         client::block_on(install::install(&host::env(), &request, &mut progress(call.out)))?;
@@ -82,6 +88,29 @@ pub(super) fn run(
         return Ok(());
     }
     start_or_advise(change, Duration::from_secs(wait), call)
+}
+
+/// Names the cluster's release if K3s has run on this board and has lost its binary. The default
+/// for a new board could change the cluster's minor version.
+pub(in crate::cli) fn keep_cluster_release(
+    request: &mut InstallRequest,
+    config: &Config,
+    report: &mut dyn FnMut(String),
+) -> Result<(), CommandFailure> {
+    let is_named = request.file.is_some() || request.version.is_some();
+    if is_named || !cluster_version::has_k3s_run(config) || program::version().is_some() {
+        return Ok(());
+    }
+
+    let Some(version) = cluster_version::for_lost_binary(config) else {
+        return Err(failed("K3s has run on this board, but the cluster's release is unknown").fix(
+            "name the release with `k3s-server k3s install --version VERSION`; `kubectl get nodes` \
+             shows it on another server",
+        ));
+    };
+    report(format!("taking K3s {version}, the cluster's release"));
+    request.version = Some(version);
+    Ok(())
 }
 
 /// Starts K3s if the board is ready for it, and otherwise prints the operator's next step.

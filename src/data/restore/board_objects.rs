@@ -20,6 +20,9 @@ const NODE_PASSWORD: &str = ".node-password.k3s";
 
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
+const TAKES_RELEASE: &str = "A board that still has the K3s of its first installation downloads \
+    the backup's release, unless you have named a version there.";
+
 /// The number of claims that the prompt names.
 const CLAIMS_SHOWN: usize = 20;
 
@@ -69,7 +72,7 @@ impl BoardObjects {
             };
         } else if let Some(name) = key.strip_prefix(NodeObject::PREFIX) {
             let server = value.and_then(NodeObject::read).filter(NodeObject::is_server);
-            match server.and_then(|it| it.status.node_info.kubelet_version.parse().ok()) {
+            match server.and_then(|it| it.k3s_version()) {
                 Some(release) => self.releases.insert(name.to_owned(), release),
                 None => self.releases.remove(name),
             };
@@ -96,17 +99,31 @@ impl BoardObjects {
         outdated.map(|(key, _)| Command::DeleteRange(request(key))).collect()
     }
 
-    /// Returns the prompt's line about a backup that a newer K3s has written, as after the loss of
-    /// all cards.
-    pub(super) fn release_warning(&self, replaced: &Self) -> Option<String> {
-        let then = self.releases.values().max()?;
-        let now = replaced.releases.values().max()?;
-        (now < then).then(|| {
+    /// Returns the prompt's line about a backup from another release of K3s, as after the loss of
+    /// all cards. `installed` is this board's release, which counts if `replaced` has no Node.
+    pub(super) fn release_warning(
+        &self,
+        replaced: &Self,
+        installed: Option<K3sVersion>,
+    ) -> Option<String> {
+        let then = *self.releases.values().max()?;
+        let now = replaced.releases.values().max().copied().or(installed)?;
+        let install = then.install_command();
+
+        let advice = if now < then && now.upgrades_to(then) {
+            format!("Run `k3s-server upgrade --k3s {then}` before you restore it.")
+        } else if now < then {
+            format!("Run `{install}` on each board before you restore it.")
+        } else if now.skips_minor_after(then) {
             format!(
-                "The backup is from K3s {then}, but the servers run the older {now}. Run \
-                 `k3s-server upgrade --k3s {then}` before you restore it.\n"
+                "{TAKES_RELEASE} On any other, K3s does not start until you run `{install}` there."
             )
-        })
+        } else if now.has_later_minor_than(then) {
+            format!("{TAKES_RELEASE} Any other server upgrades the restored data.")
+        } else {
+            return None;
+        };
+        Some(format!("The backup is from K3s {then}, but the servers have {now}. {advice}\n"))
     }
 
     /// Returns the prompt's line about the claims in `replaced` that lose their volumes.
@@ -152,15 +169,29 @@ mod tests {
     }
 
     #[test]
-    fn warning_names_the_upgrade_that_a_backup_of_a_newer_k3s_needs() {
+    fn warning_names_the_step_that_a_backup_of_another_k3s_needs() {
+        let version = |text: &str| format!("v1.{text}+k3s1").parse().unwrap();
         let with = |release: &str| BoardObjects {
-            releases: [("pi-1".to_owned(), release.parse().unwrap())].into(),
+            releases: [("pi-1".to_owned(), version(release))].into(),
             ..BoardObjects::default()
         };
-        let [old, new] = ["v1.36.3+k3s1", "v1.37.2+k3s1"].map(with);
-        assert!(new.release_warning(&old).unwrap().contains("--k3s v1.37.2+k3s1`"));
-        for (backup, replaced) in [(&old, &new), (&new, &new), (&new, &BoardObjects::default())] {
-            assert_eq!(backup.release_warning(replaced), None);
+        let install = "`k3s-server k3s install --version v1.37.2+k3s1 --replace`";
+        let backup = with("37.2");
+
+        for (servers, expected) in [
+            ("36.3", "`k3s-server upgrade --k3s v1.37.2+k3s1` before"),
+            ("35.1", &format!("{install} on each board before")),
+            ("38.0", "upgrades the restored data"),
+            ("39.0", &format!("until you run {install}")),
+        ] {
+            let warning = backup.release_warning(&with(servers), None).unwrap();
+            assert!(warning.contains(expected), "{warning}");
+            let on_new_card =
+                backup.release_warning(&BoardObjects::default(), Some(version(servers)));
+            assert_eq!(on_new_card, Some(warning));
+        }
+        for replaced in [with("37.2"), with("37.9"), BoardObjects::default()] {
+            assert_eq!(backup.release_warning(&replaced, None), None);
         }
     }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use k3s_server_cluster::token::Password;
+use k3s_server_k3s::release::K3sVersion;
 use k3s_server_raft::Member;
 
 use super::backup::{BackupSecrets, LoadedBackup};
@@ -20,7 +21,12 @@ pub const UNDO: &str = "Each server quarantines its old data. To undo this, run 
 const STOLEN_CARD: &str = "docs/stolen-card.md";
 
 /// Returns the warning that the operator must confirm.
-pub(super) fn warning(plan: &RestorePlan, here: &LocalData, scope: RestoreScope) -> String {
+pub(super) fn warning(
+    plan: &RestorePlan,
+    here: &LocalData,
+    scope: RestoreScope,
+    installed_k3s: Option<K3sVersion>,
+) -> String {
     let RestorePlan { backup, server, recipients, not_asked, .. } = plan;
     let others = recipients.iter().map(|(one, _)| format!(", {}", names([one])));
     let replaced = server.name.clone() + &others.collect::<String>();
@@ -40,7 +46,7 @@ pub(super) fn warning(plan: &RestorePlan, here: &LocalData, scope: RestoreScope)
     text.extend(authority_warning(plan));
     text += &flags_warning(backup);
     text.extend(backup.objects.claims_warning(&here.objects));
-    text.extend(backup.objects.release_warning(&here.objects));
+    text.extend(backup.objects.release_warning(&here.objects, installed_k3s));
     if !not_asked.is_empty() {
         text += &format!(
             "These servers could not be asked whether they have quarantined newer data: {}.\n",

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use k3s_server_base::env::threads::blocking;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::layout::LOCK;
 use k3s_server_base::proto::etcdserverpb::DeleteRangeRequest;
@@ -11,6 +12,7 @@ use k3s_server_base::types::{ClusterId, unix_millis};
 use k3s_server_cluster::identity::{self, Identity, MembershipPhase};
 use k3s_server_cluster::join;
 use k3s_server_cluster::token::{self, AuthorityHash, Password, rotation};
+use k3s_server_k3s::service::program;
 use k3s_server_raft::Member;
 use k3s_server_settings::config::Config;
 use k3s_server_store::command::Command;
@@ -94,7 +96,8 @@ impl Restore<'_> {
             let named_servers = plan.recipients.iter().map(|(_, one)| one.incarnation).collect();
             let silent_servers = plan.silent.iter().map(|node| node.get()).collect();
             let here = LocalData { objects: BoardObjects::of_server(self.config).await, ..here };
-            let warning = report::warning(&plan, &here, self.scope);
+            let installed_k3s = blocking(program::version).and_then(|it| it.parse().ok());
+            let warning = report::warning(&plan, &here, self.scope, installed_k3s);
             Ok(RestorePreview { warning, named_servers, silent_servers })
         })
         .await

@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - Only keys that K3s knows are written. `k3s server` warns about other keys, and `k3s agent`
-//!   exits.
+//!   exits. See [`super::key_support`] for the keys in which K3s' releases differ.
 //! - A critical flag has the cluster's value, regardless of the board's own file, because K3s
 //!   compares nothing when it uses an external datastore.
 //! - Every value is quoted, because K3s' YAML parser turns bare words into numbers and booleans.
@@ -21,7 +21,7 @@ use crate::service::effective::{EffectiveConfig, texts};
 
 use k3s_server_settings::config::keys::find;
 use k3s_server_settings::config::{
-    Config, ConfigKey, KeyRole, RepeatMode, ServerUrl, ValueKind, default_dns,
+    Config, ConfigKey, KeyRole, RepeatMode, ServerUrl, UnlistedSetting, ValueKind, default_dns,
 };
 use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, Flag, FlagValue};
 
@@ -244,6 +244,16 @@ impl K3sSetting {
     pub fn new(key: &str, values: Vec<String>) -> Self {
         let list = find(key).is_some_and(|key| key.repeat != RepeatMode::Once);
         Self { key: key.to_owned(), values, list }
+    }
+
+    /// Creates a setting for a key that the table lacks, unless it has no value.
+    pub fn unlisted(setting: &UnlistedSetting) -> Option<Self> {
+        let UnlistedSetting { name, values, append, .. } = setting;
+        if values.is_empty() {
+            return None;
+        }
+        let key = if *append { format!("{name}+") } else { name.clone() };
+        Some(Self { key, values: values.clone(), list: values.len() > 1 })
     }
 }
 

@@ -21,6 +21,7 @@ use super::own_authority;
 use crate::credentials::{self, CredentialsError, K3sCredentials};
 use crate::datastore_error::DatastoreError;
 use crate::existing_config::differences;
+use crate::generated_config::key_support::KeySupport;
 use crate::generated_config::settings::{self, DatastoreEndpoint, K3sSetting};
 use crate::service::effective::{EffectiveConfig, is_written_here};
 use crate::token::bootstrap::{self, TokenChoice};
@@ -153,6 +154,8 @@ impl HandoverError {
 pub struct Handover<'a> {
     /// k3s-server's configuration.
     pub config: &'a Config,
+    /// The keys in which the installed K3s differs from our table.
+    pub keys: &'a KeySupport,
     /// The locations of K3s' files.
     pub paths: &'a K3sPaths,
     /// The clock, the disk and the source of randomness.
@@ -178,7 +181,7 @@ fn authority_before(file: &str) -> Option<&str> {
 }
 
 /// Returns the comment that identifies the datastore's last restore and last resolved split.
-pub(super) fn last_restore(db_dir: &Path) -> Option<String> {
+pub fn last_restore(db_dir: &Path) -> Option<String> {
     let read = |name| credentials::read_below(db_dir, &[name]).ok();
     let restore = read(known_resets::FILE).and_then(|bytes| known_resets::last_restore(&bytes));
     let yielded = read(known_resets::YIELDED)
@@ -261,6 +264,7 @@ impl Handover<'_> {
             crate::worker::reported::ReportedK3s::stored(&self.config.db_dir).current_token(&token);
         write(self.env, &file, format!("{}\n", token.trim()).as_bytes()).await?;
         let mut settings = settings::agent(self.config, &file);
+        self.keys.adjust(&mut settings);
         self.add_node_ips(&mut settings);
         let effective = EffectiveConfig::of(self.config, self.paths);
         settings::keep_extended_lists(&mut settings, self.config, &effective);
@@ -510,6 +514,7 @@ impl Handover<'_> {
         let effective = EffectiveConfig::read(self.paths);
         let elsewhere = settings::elsewhere(&effective);
         let mut settings = settings::server(self.config, flags, &datastore, &elsewhere);
+        self.keys.adjust(&mut settings);
         if let Some(address) = self.cluster_address {
             settings::add_value(&mut settings, "tls-san", address.to_string());
         }

@@ -121,9 +121,21 @@ impl Board {
         };
         let (address, cluster_address) = (&|| None, config.cluster_address);
         let node_ips = &|| vec![[10, 0, 0, 5].into()];
-        Handover { config, paths, env: &env, store, runs, stop, address, node_ips, cluster_address }
-            .run()
-            .await
+        let keys = &KeySupport::default();
+        Handover {
+            config,
+            keys,
+            paths,
+            env: &env,
+            store,
+            runs,
+            stop,
+            address,
+            node_ips,
+            cluster_address,
+        }
+        .run()
+        .await
     }
 
     /// Simulates a start of K3s, which writes its bootstrap data to the datastore.

@@ -19,6 +19,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::files::last_restore;
+use crate::generated_config::vxlan::VxlanVariables;
+use crate::service::detect::K3sInstallation;
 use crate::service::effective::{EffectiveConfig, texts};
 use crate::worker::reported::ReportedK3s;
 use crate::{BoardRole, K3sPaths, credentials};
@@ -126,7 +128,14 @@ impl InputLocations {
         let dropins = self.config_file.with_added_extension("d");
         digests.insert(dropins.display().to_string(), directory_digest(&dropins));
 
-        let k3s = EffectiveConfig::of_role(paths, BoardRole::worker_if(self.is_worker));
+        let role = BoardRole::worker_if(self.is_worker);
+        // The binary determines which keys K3s gets. Each replacement is a new file.
+        let binary =
+            K3sInstallation::find(paths, role).and_then(|it| fs::metadata(it.program).ok());
+        let stamp = binary.map(|file| (file.len(), file.modified().ok()));
+        digests.insert("K3s' binary".to_owned(), digest(&stamp));
+
+        let k3s = EffectiveConfig::of_role(paths, role);
         digests.insert("K3s' own configuration".to_owned(), k3s_digest(&k3s));
 
         digests.insert("the cluster's token or CA".to_owned(), self.credentials_digest());
@@ -176,7 +185,7 @@ fn directory_digest(directory: &Path) -> String {
 fn k3s_digest(k3s: &EffectiveConfig) -> String {
     let values: Vec<_> = k3s.all.set().map(|(key, items)| (key.name, texts(items))).collect();
     let arguments: Vec<_> = k3s.arguments.set().map(|(key, _)| key.name).collect();
-    digest(&(values, arguments, &k3s.yaml_files, k3s.variable_names()))
+    digest(&(values, arguments, &k3s.yaml_files, k3s.variable_names(), VxlanVariables::of(k3s)))
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ pub const UNUSABLE_FIX: &str = "issue the certificate again with the same key an
     \"Use your own CA\" in docs/reference/k3s.md shows";
 
 /// Returns whether K3s has created credentials in this directory.
-pub(super) fn has_run(data_dir: &Path) -> bool {
+pub fn has_run(data_dir: &Path) -> bool {
     ["cred/passwd", "tls/client-admin.crt"].iter().any(|name| server_file(data_dir, name).exists())
 }
 

@@ -18,6 +18,8 @@ use super::files::{Handover, HandoverError, HandoverOutcome, last_restore};
 use super::inputs::HandoverInputs;
 use super::{finalizers, own_authority, watched_files};
 use crate::existing_config::{conflicts, differences};
+use crate::generated_config::key_support::KeySupport;
+use crate::generated_config::vxlan::VxlanVariables;
 use crate::generated_config::{lease_policy, settings, variables};
 use crate::network::address_choice::HostNetwork;
 use crate::network::own_address;
@@ -123,7 +125,12 @@ impl HandoverSequence<'_> {
             self.prepare_password(runtime_dir, out).map_err(at(Path::new(password::DIRECTORY)))?;
         }
 
-        let outcome = self.write_files(runtime_dir)?;
+        let keys = KeySupport::of(config, paths);
+        for problem in keys.problems(config) {
+            writeln!(out, "{problem}")?;
+        }
+
+        let outcome = self.write_files(&keys, runtime_dir)?;
         let effective = EffectiveConfig::of(config, paths);
         writeln!(out, "{outcome}")?;
         let unit = match outcome {
@@ -168,7 +175,11 @@ impl HandoverSequence<'_> {
         password::publish_replacement_id(directory, runtime_dir)
     }
 
-    fn write_files(&self, runtime_dir: &Path) -> Result<HandoverOutcome, SequenceError> {
+    fn write_files(
+        &self,
+        keys: &KeySupport,
+        runtime_dir: &Path,
+    ) -> Result<HandoverOutcome, SequenceError> {
         let mut config = self.config.clone();
         if let Some(server) = self.resolved_server {
             let mut sources = self.sources.clone();
@@ -187,6 +198,7 @@ impl HandoverSequence<'_> {
 
         let handover = Handover {
             config: &config,
+            keys,
             paths: self.paths,
             env: &host::env(),
             store: &ClientTarget::of(&config),
@@ -228,6 +240,7 @@ impl HandoverSequence<'_> {
         }
 
         shared::publish(directory, config, effective)?;
+        VxlanVariables::of(effective).publish(directory)?;
         own_authority::publish(directory, &config.data_dir)?;
         conflicts::publish(directory, &conflicts)?;
         variables::publish(directory, &given)?;

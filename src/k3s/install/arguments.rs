@@ -5,13 +5,18 @@
 //! - Every flag and variable takes effect, is refused, or is reported as ignored.
 //! - No message repeats a value that may be a secret.
 
+use std::iter::Peekable;
+use std::path::Path;
+
 use thiserror::Error;
 
+use super::unlisted_flags::UnlistedFlags;
+use crate::BoardRole;
 use crate::release::K3sVersion;
 use k3s_server_settings::config::keys::{self, KEYS, RETIRED};
 use k3s_server_settings::config::{
-    CommandLineArgument, ConfigItem, ConfigKey, EnvVariables, MergedSettings, ValueKind,
-    is_used_by_worker, kinds, nearest,
+    CommandLineArgument, ConfigItem, EnvVariables, MergedSettings, ValueKind, is_used_by_worker,
+    kinds, may_be_new_flag, mistyped, nearest,
 };
 
 const VERSION: &str = "INSTALL_K3S_VERSION";
@@ -84,6 +89,8 @@ impl InstallRefusal {
 pub struct InstallerArguments {
     /// The settings, under their current names.
     pub(super) settings: Vec<CommandLineArgument>,
+    /// The flags that only K3s may know; see [`Self::check_unlisted_flags`].
+    pub(super) unlisted: UnlistedFlags,
     /// The variables that are not settings. K3s gets them through its unit's environment file.
     pub k3s_variables: EnvVariables,
     /// The flags and variables that have no effect, each with the reason.
@@ -118,7 +125,9 @@ impl InstallerArguments {
         }
 
         let exec = split_words(variables.get(EXEC).map_or("", String::as_str))?;
-        let (settings, mut ignored) = settings(&[&exec, arguments].concat(), &variables)?;
+        let words = [&exec, arguments].concat();
+        let CommandLine { role, flags, unlisted } = parse_flags(&words)?;
+        let (settings, mut ignored) = settings(role, flags, &variables)?;
         let skips_download = is_on(&variables, SKIP_DOWNLOAD)?;
         let skips_enable = is_on(&variables, SKIP_ENABLE)?;
 
@@ -137,6 +146,7 @@ impl InstallerArguments {
 
         Ok(Self {
             settings,
+            unlisted,
             k3s_variables,
             ignored,
             version,
@@ -147,6 +157,11 @@ impl InstallerArguments {
             skips_enable,
             forces_restart: is_on(&variables, FORCE_RESTART)?,
         })
+    }
+
+    /// Refuses a flag that neither our table nor the K3s at this path knows.
+    pub fn check_unlisted_flags(&self, k3s: &Path, role: BoardRole) -> Result<(), InstallRefusal> {
+        self.unlisted.first_unknown_to(k3s, role).map_or(Ok(()), |name| Err(unknown_flag(name)))
     }
 }
 
@@ -219,58 +234,88 @@ fn split_words(text: &str) -> Result<Vec<String>, InstallRefusal> {
     Ok(words)
 }
 
-/// Parses flags as Go does: with one dash or two, and with the value of a switch only after `=`.
-/// Also returns the role. The role may follow flags, because `INSTALL_K3S_EXEC` is placed before
-/// the script's arguments.
-fn parse_flags(
-    words: &[String],
-) -> Result<(Option<&str>, Vec<CommandLineArgument>), InstallRefusal> {
-    let mut role = None;
-    let mut flags: Vec<CommandLineArgument> = Vec::new();
+/// The role and the flags of a command line.
+#[derive(Default)]
+struct CommandLine<'a> {
+    role: Option<&'a str>,
+    flags: Vec<CommandLineArgument>,
+    unlisted: UnlistedFlags,
+}
 
-    let mut words = words.iter().map(String::as_str).filter(|word| *word != "--");
+/// Parses flags as Go does: with one dash or two, and with the value of a switch only after `=`.
+/// The role may follow flags, because `INSTALL_K3S_EXEC` is placed before the script's arguments.
+fn parse_flags(words: &[String]) -> Result<CommandLine<'_>, InstallRefusal> {
+    let mut line = CommandLine::default();
+    let mut previous = None;
+
+    let mut words = words.iter().map(String::as_str).filter(|word| *word != "--").peekable();
     while let Some(word) = words.next() {
-        if matches!(word, "server" | "agent") {
-            if role.is_some_and(|earlier| earlier != word) {
+        if is_role(word) {
+            if line.role.is_some_and(|earlier| earlier != word) {
                 let text = "the arguments contain both `server` and `agent`";
                 return Err(InstallRefusal::new(
                     text,
                     format!("check {EXEC}, and keep one of them"),
                 ));
             }
-            role = Some(word);
+            line.role = Some(word);
         } else if let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) {
-            flags.push(parse_flag(flag, &mut words)?);
+            previous = Some(line.parse_flag(flag, &mut words)?);
         } else if !word.is_empty() {
-            return Err(stray_word(flags.last().map(|flag| flag.key)));
+            return Err(stray_word(previous));
         }
     }
 
-    Ok((role, flags))
+    Ok(line)
 }
 
-/// Parses a flag without its dashes. Its value may be the next of the `following` words.
-fn parse_flag<'a>(
-    flag: &'a str,
-    following: &mut impl Iterator<Item = &'a str>,
-) -> Result<CommandLineArgument, InstallRefusal> {
-    let name = flag.split('=').next().unwrap_or(flag);
-    let key = keys::find_any(name).map(keys::resolve).ok_or_else(|| unknown_flag(name))?;
-
-    let value = match flag.split_once('=') {
-        Some((_, value)) => Some(value),
-        None if key.kind == ValueKind::Bool => Some("true"),
-        None => following.next(),
-    };
-    let value = value.ok_or_else(|| InstallRefusal::plain(format!("--{name} needs a value")))?;
-    Ok(CommandLineArgument::new(key, value))
+fn is_role(word: &str) -> bool {
+    matches!(word, "server" | "agent")
 }
 
-fn stray_word(previous: Option<&ConfigKey>) -> InstallRefusal {
-    let Some(ConfigKey { name, kind, .. }) = previous else {
+impl<'a> CommandLine<'a> {
+    /// Adds a flag, which is given without its dashes, and returns its name. Its value may be the
+    /// next of the `following` words.
+    fn parse_flag(
+        &mut self,
+        flag: &'a str,
+        following: &mut Peekable<impl Iterator<Item = &'a str>>,
+    ) -> Result<&'a str, InstallRefusal> {
+        let name = flag.split('=').next().unwrap_or(flag);
+        let attached = flag.split_once('=').map(|(_, value)| value);
+
+        let Some(key) = keys::find_any(name).map(keys::resolve) else {
+            // K3s may not be installed yet, so only an evident mistake is refused this early.
+            if !may_be_new_flag(name) || mistyped(name, KEYS.iter().map(|key| key.name)).is_some() {
+                return Err(unknown_flag(name));
+            }
+            // The type of the flag is unknown, so it counts as a switch unless a value follows.
+            let is_value = |word: &&str| !word.starts_with('-') && !is_role(word);
+            let value = attached.or_else(|| following.next_if(is_value)).unwrap_or("true");
+            if value.trim().is_empty() {
+                return Err(InstallRefusal::plain(format!("--{name} needs a value")));
+            }
+            self.unlisted.add(name, value);
+            return Ok(name);
+        };
+
+        let value = match attached {
+            Some(value) => Some(value),
+            None if key.kind == ValueKind::Bool => Some("true"),
+            None => following.next(),
+        };
+        let value =
+            value.ok_or_else(|| InstallRefusal::plain(format!("--{name} needs a value")))?;
+        self.flags.push(CommandLineArgument::new(key, value));
+        Ok(key.name)
+    }
+}
+
+fn stray_word(previous_flag: Option<&str>) -> InstallRefusal {
+    let Some(name) = previous_flag else {
         return InstallRefusal::plain("the first argument is not `server`, `agent` or a flag");
     };
-    let fix = if matches!(kind, ValueKind::Bool) {
+    let fix = if keys::find(name).is_some_and(|key| key.kind == ValueKind::Bool) {
         format!("write the value of a switch after `=`, as in --{name}=false")
     } else {
         format!("repeat --{name} for each value, and quote a value that contains a space")
@@ -287,17 +332,17 @@ fn unknown_flag(name: &str) -> InstallRefusal {
     }
     let fix = match nearest(name, KEYS.iter().map(|key| key.name)) {
         Some(meant) => format!("write --{meant}"),
-        None => "see `k3s-server help server` for the list of flags".to_owned(),
+        None => "see `k3s-server help server` and `k3s help server` for the flags".to_owned(),
     };
     InstallRefusal::new(format!("--{} is not a known flag", name.escape_debug()), fix)
 }
 
 /// Merges the flags with the variables. Also returns the settings that a worker ignores.
 fn settings(
-    words: &[String],
+    role: Option<&str>,
+    mut flags: Vec<CommandLineArgument>,
     variables: &EnvVariables,
 ) -> Result<(Vec<CommandLineArgument>, Vec<String>), InstallRefusal> {
-    let (role, mut flags) = parse_flags(words)?;
     if role.map_or(variables.contains_key("K3S_URL"), |role| role == "agent") {
         flags.extend(keys::find("agent").map(|key| CommandLineArgument::new(key, "true")));
     }

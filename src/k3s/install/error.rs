@@ -105,7 +105,7 @@ impl InstallError {
             }
             Self::Step { .. } => Some(
                 "name a version in between with --version; to go back to an earlier patch release, \
-                 run `k3s-server upgrade --k3s VERSION` on a server; or add --replace to do it anyway",
+                 run `k3s-server upgrade --k3s VERSION` on a server; or add --replace to install it anyway",
             ),
         }
     }

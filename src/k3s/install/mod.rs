@@ -2,20 +2,22 @@
 //!
 //! # Structure
 //!
-//! `download` fetches a [release](crate::release) and its checksum, and `place` replaces
-//! the binary on disk. This file decides whether the binary may be replaced. [`start`] starts the
-//! units, and [`uninstall`] and [`purge`] remove K3s. For the installer script, [`arguments`]
-//! parses the command line, [`plan`] decides on the configuration, and [`companions`] creates the
-//! files that tools expect.
+//! `default_release` chooses a [release](crate::release), `download` fetches it and its checksum,
+//! and `place` replaces the binary on disk. This file decides whether the binary may be replaced.
+//! [`start`] starts the units, and [`uninstall`] and [`purge`] remove K3s. For the installer
+//! script, [`arguments`] and [`unlisted_flags`] parse the command line, [`plan`] decides on the
+//! configuration, and [`companions`] creates the files that tools expect.
 //!
 //! # Invariants
 //!
 //! - A download is not executed before its checksum has been verified.
+//! - An installed K3s changes its version only if the request names a release or a file.
 //! - A K3s that was not installed here is replaced only at the operator's explicit request.
 
 pub mod arguments;
 mod changes;
 pub mod companions;
+mod default_release;
 mod download;
 mod error;
 mod place;
@@ -23,6 +25,7 @@ pub mod plan;
 pub mod purge;
 pub mod start;
 pub mod uninstall;
+pub mod unlisted_flags;
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read};
@@ -32,12 +35,13 @@ use std::path::{Path, PathBuf};
 use crate::BoardRole;
 use k3s_server_base::env::Env;
 
+use self::default_release::DefaultRelease;
 use self::download::ReleaseDownload;
 pub use self::download::{newest_in, newest_patch};
 pub use self::error::InstallError;
 use self::place::{BinaryLocation, CopyError};
 use crate::generated_config::variables;
-use crate::release::{Architecture, CHANNELS, Checksum, K3sVersion, PINNED, RELEASES};
+use crate::release::{Architecture, Checksum, K3sVersion};
 use crate::service::detect::K3sInstallation;
 use crate::service::program;
 use k3s_server_base::env::small_file;
@@ -90,15 +94,13 @@ struct InstalledBinary {
 }
 
 impl InstalledBinary {
-    /// Returns whether the installed binary satisfies the request. `checksum` is that of the
-    /// requested binary, if it is known.
+    /// Returns whether the installed binary satisfies the request for a release. `checksum` is that
+    /// of the requested binary, if it is known.
     fn suffices(&self, request: &InstallRequest, checksum: Option<&Checksum>) -> bool {
-        let Some(version) = self.version else { return false };
-        let is_named = request.file.is_some() || request.checksum.is_some() || request.replace;
-        // A request without a version does not downgrade to the pinned release.
-        let fits = request.version.map_or(PINNED <= version, |wanted| wanted == version);
-        let is_same = checksum.is_some() && checksum == self.checksum.as_ref();
-        (is_same && request.file.is_none()) || (self.is_ours && fits && !is_named)
+        let is_same_version = self.version.is_some() && self.version == request.version;
+        let is_same_file = checksum.is_some() && checksum == self.checksum.as_ref();
+        let needs_same_file = request.checksum.is_some() || request.replace || !self.is_ours;
+        is_same_version && (is_same_file || !needs_same_file)
     }
 
     /// Checks that this version may replace the installed binary.
@@ -138,10 +140,7 @@ pub async fn install(
 
     // The staged file of an interrupted run is discarded first, and that of a failure afterwards.
     location.discard()?;
-    let change = match install_newest_patch(&location, request, report).await {
-        Some(change) => Ok(change),
-        None => replace(&location, request, report).await,
-    };
+    let change = install_binary(&location, request, report).await;
     let discarded = location.discard();
     let change = change?;
     discarded?;
@@ -165,7 +164,8 @@ pub async fn put_back(env: &Env, earlier: &Path) -> Result<(), InstallError> {
     BinaryLocation { env, program: &program, record: Path::new(RECORD) }.put_back(earlier).await
 }
 
-fn was_requested(version: K3sVersion) -> bool {
+/// Returns whether this is the version that the operator has last named on this board.
+pub fn was_requested(version: K3sVersion) -> bool {
     fs::read_to_string(REQUESTED).is_ok_and(|text| text.trim().parse() == Ok(version))
 }
 
@@ -201,58 +201,80 @@ pub async fn keep_proxy(
     written.map(|()| Some(path)).map_err(InstallError::at(path))
 }
 
-/// Installs the newest patch release of the pinned minor version, if the board has no K3s and the
-/// request names none. Returns `None` if the request must be carried out as it is.
-async fn install_newest_patch(
-    location: &BinaryLocation<'_>,
-    request: &InstallRequest,
-    report: &mut dyn FnMut(String),
-) -> Option<BinaryChange> {
-    let is_named =
-        request.file.is_some() || request.version.is_some() || request.checksum.is_some();
-    if is_named || location.program.symlink_metadata().is_ok() {
-        return None;
-    }
-    let channels = if request.releases == RELEASES { CHANNELS } else { &request.releases };
-    let installed = match newest_patch(channels, PINNED) {
-        Ok(newest) if newest <= PINNED => return None,
-        Ok(newest) => {
-            let request = InstallRequest { version: Some(newest), ..request.clone() };
-            replace(location, &request, report).await.or_else(|it| location.discard().and(Err(it)))
-        }
-        Err(error) => Err(error),
-    };
-    let fall_back = |error| {
-        report(format!(
-            "warning: cannot get the newest K3s {}: {error}\ninstalling the pinned {PINNED} \
-             instead, which may lack security fixes; `auto-upgrade` installs them later",
-            PINNED.channel()
-        ));
-    };
-    installed.map_err(fall_back).ok()
-}
-
-async fn replace(
+/// Installs the file or the release that the request names. Without either, a board keeps the
+/// version of its K3s, because a change of the minor version needs the operator's command.
+async fn install_binary(
     location: &BinaryLocation<'_>,
     request: &InstallRequest,
     report: &mut dyn FnMut(String),
 ) -> Result<BinaryChange, InstallError> {
     let present = present(location)?;
-    let staged = match &request.file {
-        Some(file) => Some(copy(location, file, request.checksum.as_ref()).await?),
-        None => fetch_if_needed(location, request, present.as_ref(), report).await?,
-    };
-    let Some((origin, checksum)) = staged else {
-        if let Some(version) = present.and_then(|present| present.version) {
-            report(format!("K3s {version} is installed already"));
+    let version = request.version.or(present.as_ref().and_then(|present| present.version));
+
+    match (&request.file, version) {
+        (Some(file), _) => {
+            let staged = copy(location, file, request.checksum.as_ref()).await?;
+            replace(location, request, present.as_ref(), staged, report).await
         }
+        (None, Some(version)) => {
+            install_release(location, request, present.as_ref(), version, report).await
+        }
+        (None, None) => install_default(location, request, present.as_ref(), report).await,
+    }
+}
+
+/// Installs the first [`DefaultRelease`] that can be downloaded.
+async fn install_default(
+    location: &BinaryLocation<'_>,
+    request: &InstallRequest,
+    present: Option<&InstalledBinary>,
+    report: &mut dyn FnMut(String),
+) -> Result<BinaryChange, InstallError> {
+    let mut source = DefaultRelease::FIRST;
+
+    loop {
+        let installed = match source.resolve(&request.releases) {
+            Ok(version) => {
+                report(source.reason(version));
+                install_release(location, request, present, version, report).await
+            }
+            Err(error) => Err(error),
+        };
+        let Err(error) = &installed else { return installed };
+        let Some(fallback) = source.fallback(error) else { return installed };
+
+        report(format!("warning: cannot get K3s from {}: {error}", source.name()));
+        location.discard()?;
+        source = fallback;
+    }
+}
+
+/// Downloads and installs a release, unless the installed binary suffices.
+async fn install_release(
+    location: &BinaryLocation<'_>,
+    request: &InstallRequest,
+    present: Option<&InstalledBinary>,
+    version: K3sVersion,
+    report: &mut dyn FnMut(String),
+) -> Result<BinaryChange, InstallError> {
+    let request = InstallRequest { version: Some(version), ..request.clone() };
+    let Some(staged) = fetch_if_needed(location, &request, present, version, report).await? else {
+        report(format!("K3s {version} is installed already"));
         return Ok(BinaryChange::Kept);
     };
+    replace(location, &request, present, staged, report).await
+}
 
-    let named =
-        if request.file.is_some() { request.version } else { request.version.or(Some(PINNED)) };
-    let version = examine(&location.staged(), origin, named)?;
-    if let Some(present) = &present {
+/// Puts the staged binary, which has this origin and checksum, in place.
+async fn replace(
+    location: &BinaryLocation<'_>,
+    request: &InstallRequest,
+    present: Option<&InstalledBinary>,
+    (origin, checksum): (String, Checksum),
+    report: &mut dyn FnMut(String),
+) -> Result<BinaryChange, InstallError> {
+    let version = examine(&location.staged(), origin, request.version)?;
+    if let Some(present) = present {
         // If an identical binary does not run, it has lost its execute permission and is replaced.
         let is_same = present.checksum.as_ref() == Some(&checksum);
         if is_same && program::version().is_some() {
@@ -262,7 +284,7 @@ async fn replace(
         present.check_replacement(version.parse().ok(), request)?;
     }
 
-    let ours = present.as_ref().filter(|present| present.is_ours);
+    let ours = present.filter(|present| present.is_ours);
     location.commit(&checksum, ours.and_then(|ours| ours.checksum.as_ref())).await?;
     report(format!(
         "installed K3s {version} as {}\n  SHA-256 {checksum}",
@@ -280,10 +302,10 @@ async fn fetch_if_needed(
     location: &BinaryLocation<'_>,
     request: &InstallRequest,
     present: Option<&InstalledBinary>,
+    wanted: K3sVersion,
     report: &mut dyn FnMut(String),
 ) -> Result<Option<(String, Checksum)>, InstallError> {
-    let wanted = request.version.unwrap_or(PINNED);
-    let known = request.checksum.clone().or_else(|| Architecture::own()?.pinned(wanted));
+    let known = request.checksum.clone();
     if present.is_some_and(|present| present.suffices(request, known.as_ref())) {
         return Ok(None);
     }

@@ -10,6 +10,7 @@ use std::fs;
 use std::path::Path;
 
 use super::arguments::{InstallRefusal, InstallerArguments, SKIP_DOWNLOAD};
+use super::unlisted_flags::EditedFile;
 use super::{InstallError, InstallRequest, changes, newest_in};
 use crate::existing_config::carry::{self, CarriedSettings};
 use crate::existing_config::differences::same;
@@ -46,10 +47,19 @@ pub struct InstallPlan {
     pub file: Option<String>,
     /// The keys that get a new value on a board that is already configured.
     pub changed: Vec<&'static ConfigKey>,
+    /// Whether a key that only K3s knows gets a new value on such a board.
+    pub changes_unlisted: bool,
     /// The settings that the first start will copy from K3s' own configuration.
     pub carried: Option<CarriedSettings>,
     /// Remarks for the operator.
     pub notes: Vec<String>,
+}
+
+impl InstallPlan {
+    /// Returns whether a board that is already configured gets a new value of any key.
+    pub const fn has_changes(&self) -> bool {
+        !self.changed.is_empty() || self.changes_unlisted
+    }
 }
 
 /// Plans an installation. `sources` must contain neither flags nor variables, as the unit has none.
@@ -98,6 +108,12 @@ pub fn plan(
     check_first_start(&config, arguments.skips_start)?;
 
     let text = edited(before.as_deref().unwrap_or(HEADER), &wanted, &changed, &path)?;
+    let unlisted = arguments.unlisted.write(&text, config.unlisted());
+    let EditedFile { text, changed: unlisted } = unlisted.map_err(|it| cannot_change(it, &path))?;
+    let changes_unlisted = !accepts_additions && !unlisted.is_empty();
+    if changes_unlisted {
+        notes.extend(unlisted.iter().map(|name| format!("changed {name}")));
+    }
     let changed: Vec<_> = changed.iter().map(|setting| setting.key).collect();
     notes.extend(changed.iter().map(|key| format!("changed {}", key.name)));
 
@@ -107,8 +123,14 @@ pub fn plan(
         notes.push(format!("kept values that the arguments lack; remove them in {path}: {kept}"));
     }
 
-    let file = if path.exists() && wanted.is_empty() { None } else { Some(text) };
-    Ok(InstallPlan { config, file, changed, carried, notes })
+    let is_unchanged = path.exists() && wanted.is_empty() && unlisted.is_empty();
+    let file = if is_unchanged { None } else { Some(text) };
+    Ok(InstallPlan { config, file, changed, changes_unlisted, carried, notes })
+}
+
+fn cannot_change(name: &str, path: &Path) -> InstallRefusal {
+    let why = format!("cannot change {name} in {} without changing other keys", path.display());
+    InstallRefusal::new(why, "edit the file, and run the installer again")
 }
 
 /// Returns the text of the file with the `wanted` settings, of which `changed` may be in it.
@@ -126,11 +148,7 @@ fn edited(
             text += &line;
             continue;
         }
-        text = changes::apply(&text, setting).ok_or_else(|| {
-            let why =
-                format!("cannot change {name} in {} without changing other keys", path.display());
-            InstallRefusal::new(why, "edit the file, and run the installer again")
-        })?;
+        text = changes::apply(&text, setting).ok_or_else(|| cannot_change(name, path))?;
     }
     Ok(text)
 }
@@ -314,7 +332,7 @@ pub fn download(
         });
     }
 
-    // The pinned release must not replace the one that this board has received from its cluster.
+    // A board that has joined keeps its K3s, even one that k3s-server did not install.
     let is_named = arguments.version.is_some() || arguments.channel.is_some();
     let has_joined =
         !config.named_servers().is_empty() && certificates::has_joined(&config.data_dir);

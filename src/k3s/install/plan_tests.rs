@@ -109,6 +109,20 @@ fn command_lines_for_k3s_become_configuration_files() {
 }
 
 #[test]
+fn flags_that_only_k3s_may_know_are_written_and_can_be_changed() {
+    let line = "--fast-start server --zone a --zone=b --node-external-zone --debug";
+    let written = outcome(&[], line, &[]);
+    let unlisted = "fast-start: \"true\"\nzone: [\"a\", \"b\"]\nnode-external-zone: \"true\"\n";
+    assert_eq!(written, format!("debug: \"true\"\n{unlisted}"));
+
+    let again = |file: &str, line| outcome(&[("own/config.yaml", file)], line, &[]);
+    assert_eq!(again(&written, line), "unchanged\n");
+    let without_zone = written.replace("zone: [\"a\", \"b\"]\n", "");
+    assert_eq!(again(&written, "--zone c"), without_zone + "zone: \"c\"\nchanged zone\n");
+    assert!(again("zone: a # mine\n", "--zone c").starts_with("REFUSED cannot change zone"));
+}
+
+#[test]
 fn values_are_written_as_text() {
     for token in ["012345678901", "a\"b'c\\d#e:{f}(g)", "*anchor&[1,2]!!"] {
         let file = outcome(&[], "", &[("K3S_TOKEN", token)]);

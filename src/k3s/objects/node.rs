@@ -6,6 +6,7 @@ use prost::Message as _;
 
 use super::schema::{NodeObject, ObjectCondition, Pair, Taint};
 use super::wire::{self, METADATA, SPEC, STATUS};
+use crate::release::K3sVersion;
 
 const LABELS: u32 = 11;
 const ANNOTATIONS: u32 = 12;
@@ -29,6 +30,11 @@ impl NodeObject {
     /// Returns whether a K3s server registered the Node.
     pub fn is_server(&self) -> bool {
         self.metadata.labels.contains_key("node-role.kubernetes.io/control-plane")
+    }
+
+    /// Returns the release of K3s that has last run on this Node, unless that is a custom build.
+    pub fn k3s_version(&self) -> Option<K3sVersion> {
+        self.status.node_info.kubelet_version.parse().ok()
     }
 
     /// Returns the first internal address, which K3s' network policy controller uses.

@@ -44,6 +44,8 @@ pub struct EffectiveConfig {
     pub unit_problem: Option<(String, String)>,
     /// The name of each variable, with the file that sets it.
     variables: Vec<(String, PathBuf)>,
+    /// The values of the variables that configure flannel. The others may be secret.
+    flannel_variables: EnvVariables,
 }
 
 impl EffectiveConfig {
@@ -79,7 +81,11 @@ impl EffectiveConfig {
             yaml_files.push((path, layer.assignments.iter().map(|one| one.key.name).collect()));
             layers.push(layer);
         }
+        let mut flannel_variables = environment.clone();
+        flannel_variables.retain(|name, _| name.starts_with("K3S_FLANNEL_"));
+
         Self {
+            flannel_variables,
             all: MergedSettings::merge(&layers, &given, &environment),
             files: MergedSettings::merge(&layers, &[], &EnvVariables::new()),
             arguments,
@@ -121,6 +127,11 @@ impl EffectiveConfig {
     /// Returns the names of the variables that the operator has set for K3s.
     pub fn variable_names(&self) -> Vec<&str> {
         self.variables.iter().map(|(name, _)| name.as_str()).collect()
+    }
+
+    /// Returns the value of a variable that configures flannel, if the operator has set it.
+    pub fn flannel_variable(&self, name: &str) -> Option<&str> {
+        self.flannel_variables.get(name).map(String::as_str)
     }
 
     /// Returns K3s' data directory, if one is configured. systemd starts K3s as root in `/`.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::shared::InheritedSettings;
 use crate::generated_config::settings::{self, K3sSetting};
+use crate::generated_config::vxlan::{ENVIRONMENT_FILE, VxlanVariables};
 use crate::worker::token_kind::WITH_AGENT_TOKEN;
 use k3s_server_cluster::token;
 use k3s_server_settings::config::{Config, input_files, is_used_by_worker, keys};
@@ -113,10 +114,14 @@ impl NewBoard<'_> {
                     text += &format!("{}\n", line(flag, side.value()));
                 }
             }
+            for variable in self.shared.vxlan.assignments_against(&VxlanVariables::default()) {
+                text +=
+                    &format!("# A server also needs the line {variable} in {ENVIRONMENT_FILE}.\n");
+            }
         } else {
             text += "agent: true\n";
             for settings in [&mut self.shared.common, &mut self.shared.of_own_k3s] {
-                settings.retain(|it| keys::find(&it.key).is_some_and(is_used_by_worker));
+                settings.retain(|it| keys::find(&it.key).is_none_or(is_used_by_worker));
             }
         }
         text += &inherited_lines(&self.shared);

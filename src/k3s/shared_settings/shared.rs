@@ -10,11 +10,12 @@ use super::entries;
 use super::shared_values::{self, SettingDigests};
 use crate::BoardRole;
 use crate::generated_config::settings::{self, K3sSetting};
+use crate::generated_config::vxlan::VxlanVariables;
 use crate::service::effective::EffectiveConfig;
 use k3s_server_base::env::small_file;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{
-    CLUSTER_SERVERS, Comparison, Config, ConfigKey, KeyScope, ServerUrl,
+    CLUSTER_SERVERS, Comparison, Config, ConfigKey, KeyScope, ServerUrl, UnlistedSetting,
 };
 
 /// The file in the handover's runtime directory. Only root can read K3s' own configuration.
@@ -48,6 +49,8 @@ pub struct InheritedSettings {
     pub extending_keys: Vec<&'static str>,
     /// The values in K3s' own configuration that may be meant only for this board.
     pub of_own_k3s: Vec<K3sSetting>,
+    /// The variables of K3s' unit that every server needs.
+    pub vxlan: VxlanVariables,
 }
 
 /// Returns the settings for another board. All servers are known to agree on `agreed_keys`.
@@ -62,7 +65,7 @@ pub fn settings(
         .filter(|key| matches!(key.scope, KeyScope::Shared | KeyScope::Inherited))
         .filter(|key| !key.critical && ![CLUSTER_SERVERS, "cluster-address"].contains(&key.name));
     let pinned = entries::pinned_keys(config);
-    let mut inherited = InheritedSettings::default();
+    let mut inherited = InheritedSettings { vxlan: VxlanVariables::of(k3s), ..Default::default() };
 
     for key in shared {
         let mut in_force = values(key, config, Some(k3s));
@@ -91,6 +94,17 @@ pub fn settings(
     inherited.common.retain(|setting| !setting.values.is_empty());
     inherited.of_own_k3s.retain(|setting| !setting.values.is_empty());
     inherited
+}
+
+/// Returns those of the `unchecked` settings that are not meant for this board alone.
+pub fn unchecked_for_all_boards(unchecked: &[UnlistedSetting]) -> Vec<K3sSetting> {
+    let shared = unchecked.iter().filter(|setting| !is_only_for_this_board(setting));
+    shared.filter_map(K3sSetting::unlisted).collect()
+}
+
+/// Returns whether the drop-in for this board's own values sets a key.
+pub fn is_only_for_this_board(setting: &UnlistedSetting) -> bool {
+    setting.positions.iter().any(|position| entries::is_board_dropin(&position.file))
 }
 
 /// Returns the cluster's values of a key that this board overrides with its own.

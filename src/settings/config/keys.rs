@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - Every server flag of K3s, as of its 2026 sources, has a row, so that a K3s file or command
-//!   line works unchanged.
+//! - Every server flag of K3s up to 1.37.4 has a row, so that a K3s file or command line works
+//!   unchanged. A later flag is passed on without a check ([`super::unlisted`]).
 //! - Every default is a valid value of its key's kind.
 //! - Names, one-letter flags and environment variables are unique.
 
@@ -19,8 +19,16 @@ use super::key::ValueKind as K;
 use super::key::{Comparison, ConfigKey, KeyInput, KeyRole};
 
 /// The packaged components that `disable` accepts.
-pub const COMPONENTS: &[&str] =
-    &["coredns", "servicelb", "traefik", "local-storage", "metrics-server", "runtimes", "ccm"];
+pub const COMPONENTS: &[&str] = &[
+    "coredns",
+    "servicelb",
+    "traefik",
+    "local-storage",
+    "metrics-server",
+    "runtimes",
+    "gateway-api-crd",
+    "ccm",
+];
 
 /// The default path of k3s-server's configuration file.
 pub const DEFAULT_FILE: &str = "/etc/k3s/config.yaml";
@@ -282,7 +290,8 @@ pub static KEYS: &[ConfigKey] = &[
     // Components.
     ConfigKey::new("disable", K::Component, G::Components, Shared, Restart,
         "Packaged components to skip, and to remove if they are deployed: coredns, servicelb, \
-         traefik, local-storage, metrics-server, runtimes, ccm, or your own add-ons")
+         traefik, local-storage, metrics-server, runtimes, gateway-api-crd, ccm, or your own \
+         add-ons")
         .split()
         .critical(),
     ConfigKey::new("disable-scheduler", K::Bool, G::Components, Board, Restart,
@@ -353,6 +362,9 @@ pub static KEYS: &[ConfigKey] = &[
         "Directory for backups; must be writable by the user k3s-server")
         .default_note("backups in db-dir")
         .ours(),
+    ConfigKey::new("etcd-snapshot-restrictions", K::Text, G::Database, Shared, Restart,
+        "Options that `k3s etcd-snapshot` may not override; has no effect on k3s-server's backups")
+        .split(),
     ConfigKey::new("etcd-snapshot-compress", K::Bool, G::Database, Shared, Restart,
         "Compress backups (zip)").default("false").ours()
         .non_fatal(),
@@ -551,6 +563,10 @@ pub static KEYS: &[ConfigKey] = &[
     ConfigKey::new("resolv-conf", K::Path, G::AgentNetworking, Shared, RestartForNew("pods"),
         "resolv.conf for the kubelet").agent().env(&["K3S_RESOLV_CONF"])
         .input(KeyInput::File),
+    ConfigKey::new("apiserver-lb-policy", K::OneOf(&["first", "weighted-random"]), G::AgentNetworking, Shared, Restart,
+        "How a node chooses the server for each connection; needs K3s 1.36.8, 1.37.4 or later")
+        .agent()
+        .default("first"),
     ConfigKey::new("flannel-iface", K::Text, G::AgentNetworking, Board, Reboot(L::PodNetwork),
         "Network interface for flannel").agent().both(),
     ConfigKey::new("flannel-conf", K::Path, G::AgentNetworking, Shared, Reboot(L::PodNetwork),

@@ -4,8 +4,8 @@
 //!
 //! - If K3s reads an unquoted word as different text, that text is used here too, with a warning
 //!   ([`super::scalar`]). For a secret this is an error.
-//! - Unknown keys are reported and dropped. A problem with one key never hides a problem with
-//!   another.
+//! - Unknown keys are reported, and kept apart ([`super::unlisted`]). A problem with one key never
+//!   hides a problem with another.
 //! - No message contains a secret.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +18,7 @@ use super::origin::{TextPosition, ValueOrigin};
 use super::problem::{Problem, ProblemKind, ProblemSeverity, Problems};
 use super::scalar;
 use super::unknown::IgnoredLines;
+use super::unlisted::UnlistedSetting;
 use super::yaml::{self, Scalar, YamlEntry, YamlValue};
 
 /// One value and its origin.
@@ -53,6 +54,8 @@ pub struct Assignment {
 pub struct ConfigLayer {
     /// The assignments, in file order.
     pub assignments: Vec<Assignment>,
+    /// The lines whose keys the table lacks, in file order.
+    pub unlisted: Vec<UnlistedSetting>,
     /// Problems about ignored lines that may have been meant to choose between bootstrap and join.
     pub first_start_errors: Problems,
     /// The values of which messages may show only the first line.
@@ -105,6 +108,7 @@ pub fn read(name: &str, bytes: &[u8]) -> (ConfigLayer, Problems) {
     let mut first_line: BTreeMap<&'static str, usize> = BTreeMap::new();
     for entry in content.entries {
         let Some(key) = known(&entry, &mut ignored) else {
+            layer.unlisted.extend(UnlistedSetting::of(&entry));
             continue;
         };
 
@@ -407,7 +411,7 @@ mod tests {
             problems,
             "f:1:1: warning: unknown key `cluster-cird` is ignored\n  fix: write `cluster-cidr` if that is what you mean\n\
              f:2:1: warning: no-deploy is no longer an option of k3s server and is ignored\n  fix: use `disable`\n\
-             f:3:1: warning: unknown key `xyzzy` is ignored\n  fix: remove the line; `k3s-server server --help` lists the keys, and a key of a newer K3s belongs in /etc/rancher/k3s/config.yaml"
+             f:3:1: warning: unknown key `xyzzy` is ignored\n  fix: remove the line; `k3s-server server --help` and `k3s server --help` list the keys"
         );
     }
 

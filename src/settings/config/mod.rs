@@ -59,6 +59,7 @@ mod suspicious_text;
 mod syntax_hints;
 mod text;
 mod unknown;
+mod unlisted;
 mod upgrades;
 mod url;
 mod usable_networks;
@@ -99,9 +100,10 @@ pub use scalar::upstream_reading;
 pub use schedule::CronSchedule;
 pub use secret::{REDACTED, Secret};
 pub use server_list::CLUSTER_SERVERS;
-pub use suggest::nearest;
+pub use suggest::{mistyped, nearest};
 pub use suspicious_text::{first_misleading_character, is_unfilled};
 pub use text::{NoText, decode as decode_text};
+pub use unlisted::{UnlistedSetting, may_be_new_flag};
 pub use upgrades::UpgradeWindow;
 pub use url::{PEER_PORT, ServerUrl};
 pub use usable_networks::divides_pod_network;
@@ -159,6 +161,7 @@ pub struct Config {
     first_start_errors: Problems,
     network_errors: Problems,
     unread: Vec<&'static str>,
+    unlisted: Vec<UnlistedSetting>,
 }
 
 impl Deref for Config {
@@ -314,6 +317,11 @@ impl Config {
         &self.unread
     }
 
+    /// Returns the settings in the files whose keys the table lacks.
+    pub fn unlisted(&self) -> &[UnlistedSetting] {
+        &self.unlisted
+    }
+
     /// Returns the files that were read, in order.
     pub fn files(&self) -> &[String] {
         &self.files
@@ -466,7 +474,9 @@ fn resolve_with_non_fatal(
 
     let files = sources.iter().map(|source| source.name.clone()).collect();
     let network_errors = network_errors(&settings, &values, &request.host);
-    let config = Config { values, settings, files, first_start_errors, network_errors, unread };
+    let unlisted = UnlistedSetting::merge(layers.iter().flat_map(|layer| &layer.unlisted));
+    let config =
+        Config { values, settings, files, first_start_errors, network_errors, unread, unlisted };
     Ok(LoadedConfig { config, problems, request: request.clone() })
 }
 

@@ -219,6 +219,11 @@ impl Problems {
         self.0.append(&mut other.0);
     }
 
+    /// Keeps only the problems for which `is_kept` holds.
+    pub fn retain(&mut self, is_kept: impl FnMut(&Problem) -> bool) {
+        self.0.retain(is_kept);
+    }
+
     /// Returns whether any problem prevents a start.
     pub fn has_errors(&self) -> bool {
         self.0.iter().any(|problem| problem.severity == ProblemSeverity::Error)

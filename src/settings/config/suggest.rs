@@ -19,6 +19,13 @@ pub fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Opt
         .map(|(_, candidate)| candidate)
 }
 
+/// Returns the [`nearest`] candidate if the word is almost certainly a typo of it. Real flags are
+/// as similar as `node-external-ip` and `node-external-dns`, which are three edits apart.
+pub fn mistyped<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    const EDITS_MAX: usize = 2;
+    nearest(word, candidates).filter(|near| strsim::osa_distance(word, near) <= EDITS_MAX)
+}
+
 /// Normalizes a character, so that `Cluster_CIDR` matches `cluster-cidr`.
 fn plain(c: char) -> char {
     if c == '_' { '-' } else { c.to_ascii_lowercase() }

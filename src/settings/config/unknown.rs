@@ -149,8 +149,7 @@ fn of_name(origin: ValueOrigin, name: &str) -> Problem {
             problem.suggests(near).fix(format!("write `{near}` if that is what you mean"))
         }
         None => problem.fix(
-            "remove the line; `k3s-server server --help` lists the keys, and a key of a newer \
-             K3s belongs in /etc/rancher/k3s/config.yaml",
+            "remove the line; `k3s-server server --help` and `k3s server --help` list the keys",
         ),
     }
 }

@@ -1,7 +1,7 @@
 //! Installs and controls the fake K3s (`tests/fake-k3s`), whose binary is on every host.
 
-pub use fake_k3s::Start;
 use fake_k3s::{DEFAULT_VERSION, NODES, VERSION};
+pub use fake_k3s::{FLAGS_FILE, Start};
 
 use crate::system::host::Host;
 

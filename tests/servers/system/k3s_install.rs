@@ -17,7 +17,8 @@ use super::lab::Lab;
 use super::scenario::CONFIG;
 use crate::support::events::assert_mentions;
 use crate::support::fixes::expect_fix;
-use k3s_server::k3s::release::{Architecture, PINNED};
+use crate::system::upgrading::repository::Repository;
+use k3s_server::k3s::release::{Architecture, TESTED};
 use k3s_server::systemctl::HANDOVER;
 
 const NEXT: &str = "v1.37.1+k3s1";
@@ -85,20 +86,13 @@ fn download_must_be_complete_and_match_its_checksum() {
     let path = |version: &str, file: &str| format!("/{}/{file}", version.replace('+', "%2B"));
     let list = format!("sha256sum-{}.txt", own.name);
     let line = |program: &str| whole(&format!("{}  {}\n", checksum(program), own.file));
-    let (pinned, forged) = (PINNED.to_string(), "#!/bin/sh\ntouch /run/executed\n");
+    let (tested, forged) = (TESTED.to_string(), "#!/bin/sh\ntouch /run/executed\n");
     let cut = "v1.37.0+k3s1";
     let mut half = whole(&k3s(cut));
     half.truncate(half.len() - k3s(cut).len() / 2);
-    let patch = "v1.36.9+k3s1";
     let answers = BTreeMap::from([
-        ("/channels/v1.36".to_owned(), whole(patch)),
-        (path(patch, &list), line(&k3s(patch))),
-        (path(patch, own.file), whole(forged)),
-        ("/new/channels/v1.36".to_owned(), whole(patch)),
-        (format!("/new{}", path(patch, &list)), line(&k3s(patch))),
-        (format!("/new{}", path(patch, own.file)), whole(&k3s(patch))),
-        (path(&pinned, &list), line(forged)),
-        (path(&pinned, own.file), whole(forged)),
+        (path(&tested, &list), line(&k3s(&tested))),
+        (path(&tested, own.file), whole(forged)),
         (path(cut, &list), line(&k3s(cut))),
         (path(cut, own.file), half),
         (path(NEXT, &list), line(&k3s(NEXT))),
@@ -108,18 +102,15 @@ fn download_must_be_complete_and_match_its_checksum() {
     let mirror = serve(host, answers).replace("://", "://user:a-password@");
     let from = |more: &[&'static str]| [&["--mirror", mirror.as_str()], more].concat();
 
-    // The newest release is damaged, and the pinned one must match the built-in checksum.
+    // The mirror has no channel, and its copy of the tested release is damaged.
     let output = refused(host, &from(&[]));
-    assert_mentions(&output, &[&own.pinned(PINNED).unwrap().to_string(), &checksum(forged)]);
+    assert_mentions(&output, &[&checksum(&k3s(&tested)), &checksum(forged)]);
     assert!(!output.contains("a-password"), "{output}");
     host.shell("test ! -e /run/executed");
     assert!(refused(host, &from(&["--version", "v1.99.0+k3s1"])).contains("404"));
     let output = refused(host, &from(&["--version", cut]));
     assert!(!output.contains(&checksum(&k3s(cut))), "expected a download error: {output}");
     expect_fix(&output, &["--file"]);
-    // A new board gets the newest patch release, and is not bound to it when it joins.
-    assert_mentions(&install(host, &["--mirror", &format!("{mirror}/new")]), &[patch]);
-    host.shell("test ! -e /usr/local/lib/k3s-server/k3s.requested");
     host.write("/root/k3s", k3s(cut));
     install(host, &["--file", "/root/k3s"]);
 
@@ -225,13 +216,42 @@ fn program_is_replaced_while_a_handover_is_under_way() {
 }
 
 #[test]
-fn image_pins_the_release_that_the_command_installs() {
-    let root = super::layout::root();
-    let script = fs::read_to_string(root.join("image/k3s")).unwrap();
-    let source = fs::read_to_string(root.join("src/k3s/release.rs")).unwrap();
-    let value = |name: &str| script.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-    assert_eq!(value("VERSION="), PINNED.to_string());
-    assert!(source.contains(value("SHA256=")));
+fn new_board_gets_stable_or_else_what_an_older_mirror_has() {
+    const PATCH: &str = "v1.36.9+k3s1";
+    let lab = Lab::boot(1);
+    let host = &lab.hosts[0];
+    let mirror = Repository::unknown_to(&lab.hosts);
+    let tested = TESTED.to_string();
+    for release in [&tested, PATCH, NEXT] {
+        mirror.release(release, &k3s(release));
+    }
+    let installs = |release: &str, channel: &str| {
+        host.shell("rm -f /usr/local/bin/k3s");
+        let output = install(host, &["--mirror", &mirror.url]);
+        let reason = output.lines().rfind(|line| line.starts_with("taking")).unwrap_or_default();
+        assert_mentions(reason, &[release, channel]);
+        assert!(host.run(&["k3s", "--version"]).contains(release), "{output}");
+    };
+
+    installs(&tested, "tested");
+    mirror.put(&format!("channels/{}", TESTED.channel()), PATCH);
+    installs(PATCH, "channel");
+    mirror.put("channels/stable", "v1.99.0+k3s1");
+    installs(PATCH, "channel");
+    mirror.put("channels/stable", NEXT);
+    // An installed K3s keeps its version.
+    assert_mentions(&install_again(host, &["--mirror", &mirror.url]), &[PATCH]);
+    assert_mentions(&install_again(host, &["--mirror", &mirror.url, "--replace"]), &[PATCH]);
+    installs(NEXT, "stable");
+
+    // The board is not bound to that release when it joins.
+    host.shell("test ! -e /usr/local/lib/k3s-server/k3s.requested");
+}
+
+#[test]
+fn image_names_the_same_tested_release_as_the_command() {
+    let script = fs::read_to_string(super::layout::root().join("image/k3s")).unwrap();
+    assert!(script.contains(&format!("\nTESTED={TESTED}\n")));
 }
 
 #[test]

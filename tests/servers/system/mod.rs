@@ -31,6 +31,7 @@ mod importing;
 mod k3s;
 mod k3s_elsewhere;
 mod k3s_install;
+mod k3s_releases;
 mod k3s_remedies;
 mod kernel_defaults;
 mod lost_settings;

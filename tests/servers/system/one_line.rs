@@ -21,7 +21,6 @@ use crate::system::rollouts::{TURN, WRAPPER, set_step_timeout, succeeds, wait_un
 use crate::system::scenario::CONFIG;
 use crate::system::upgrading::repository::Repository;
 
-/// A K3s release other than the pinned one, whose checksum is built in.
 const RELEASE: &str = "v1.36.4+k3s1";
 const TOKEN: &str = "K3S_TOKEN='a-long-\"random\"-$text' INSTALL_K3S_CHANNEL=stable";
 

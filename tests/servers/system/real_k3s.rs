@@ -2,9 +2,12 @@
 //! cannot support.
 
 use k3s_server::config::keys;
+use k3s_server::k3s::BoardRole;
+use k3s_server::k3s::service::known_flags::KnownFlags;
 
 use crate::support::events::{assert_mentions, contains_all};
 use crate::support::fixes::expect_fix;
+use crate::support::require;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, boot_with, property, ready, real_binary};
 use crate::system::lab::Lab;
@@ -54,29 +57,48 @@ fn cluster(count: usize, prepare: impl Fn(&Host)) -> Lab {
     lab
 }
 
-/// Returns the long names of the flags in K3s' help, whose lines begin like
-/// `--config FILE, -c FILE` or `-v value`.
-fn long_flags(help: &str) -> Vec<&str> {
-    let mut flags = Vec::new();
-    for line in help.lines().map(str::trim_start).filter(|line| line.starts_with('-')) {
-        // Two spaces separate the names from the description, which may mention other flags.
-        let names = line.split("  ").next().unwrap_or_default();
-        flags.extend(names.split([' ', ',']).filter_map(|word| word.strip_prefix("--")));
-    }
-    flags
-}
-
 #[test]
 #[ignore = "needs a real K3s: K3S=/path/to/k3s"]
 fn every_flag_of_a_real_k3s_has_a_key() {
-    let lab = boot_with(1, &real_binary());
-    let help = lab.hosts[0].run(&["k3s", "server", "--help"]);
+    let program = require::input("K3S");
+    let known = KnownFlags::of(&program, BoardRole::Server).expect("K3s prints its help");
 
-    let mut flags = long_flags(&help);
-    assert!(flags.len() > 100, "the format of the help has changed: {help}");
-    flags.retain(|flag| *flag != "help" && keys::find(flag).is_none());
+    let mut flags = known.listed().to_vec();
+    assert!(flags.len() > 100, "the format of the help has changed: {flags:?}");
+    flags.retain(|flag| flag != "help" && keys::find(flag).is_none());
 
     assert!(flags.is_empty(), "src/settings/config/keys.rs lacks {flags:?}");
+}
+
+/// `k3s agent` has `disable-apiserver-lb` as a hidden flag.
+#[test]
+#[ignore = "needs a real K3s: K3S=/path/to/k3s"]
+fn every_flag_of_a_real_k3s_is_confirmed_and_no_other() {
+    let program = require::input("K3S");
+    let known = KnownFlags::of(&program, BoardRole::Worker).expect("K3s prints its help");
+
+    let answers = ["node-label", "disable-apiserver-lb", "cluster-cidr", "node-lable"]
+        .map(|name| known.has(name).unwrap());
+
+    assert_eq!(answers, [true, true, false, false]);
+}
+
+/// The handover asks K3s from within its sandbox. `k3s agent` would exit on a flag that it lacks.
+#[test]
+#[ignore = "needs a real K3s: K3S=/path/to/k3s"]
+fn real_worker_gets_a_newer_key_only_if_it_has_the_flag() {
+    const KEY: &str = "apiserver-lb-policy";
+    let lab = boot_with(1, &real_binary());
+    let host = &lab.hosts[0];
+    let has_flag = host.run(&["k3s", "help", "agent"]).contains(KEY);
+    let server = "server: https://10.88.0.9:6443";
+
+    host.write(CONFIG, format!("agent: true\n{server}\n{TOKEN}{KEY}: first\nnode-label: a=b\n"));
+    host.run(&["systemctl", "start", "--no-block", UNIT]);
+
+    let dropin = || host.command(&["cat", "/etc/rancher/k3s/config.yaml.d/99-k3s-server.yaml"]).1;
+    until("the handover", || dropin().contains("node-label"));
+    assert_eq!(dropin().contains(KEY), has_flag, "{}", dropin());
 }
 
 #[test]

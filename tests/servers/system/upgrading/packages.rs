@@ -230,7 +230,6 @@ fn auto_upgrade_begins_once_per_window_outlasts_an_outage_and_respects_a_downgra
 
 /// Continues with a server that has installed [`PATCH`] in a window that is still open.
 fn assert_downgrades_last_until_the_next_patch(host: &Host, repository: &Repository) {
-    // A download of the pinned release would need the checksum of the real K3s.
     const EARLIER: &str = "v1.36.2+k3s1";
     const NEXT_PATCH: &str = "v1.36.5+k3s1";
     set_step_timeout(host, UNIT, 600);
