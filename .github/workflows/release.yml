@@ -44,6 +44,7 @@ jobs:
     with:
       for-release: true
 
+  # The image and the installer give new clusters this release.
   test-k3s:
     needs: check
     strategy:
@@ -55,7 +56,7 @@ jobs:
       - uses: actions/checkout@v7.0.1
       # A container can neither load modules nor raise this limit.
       - run: sudo modprobe --all overlay br_netfilter vxlan && sudo sysctl fs.inotify.max_user_instances=1024
-      - run: .ci/in-debian make test-k3s QUICK=1
+      - run: .ci/in-debian make test-k3s QUICK=1 K3S_VERSION=stable
 
   # These events only report. If the release waited for all of them, a rare failure of any one would usually stop it.
   all-events:
@@ -71,19 +72,6 @@ jobs:
       - uses: actions/checkout@v7.0.1
       - run: sudo modprobe --all overlay br_netfilter vxlan && sudo sysctl fs.inotify.max_user_instances=1024
       - run: .ci/in-debian make test-k3s PART=${{ matrix.part }}
-
-  # Owners import from the release that K3s' installer selects. A failure here does not hold up the release.
-  test-stable-k3s:
-    needs: check
-    runs-on: ubuntu-24.04
-    steps:
-      - uses: actions/checkout@v7.0.1
-      - run: sudo modprobe --all overlay br_netfilter vxlan && sudo sysctl fs.inotify.max_user_instances=1024
-      - run: |
-          page=$(curl --fail --silent --show-error --output /dev/null --write-out '%{redirect_url}' https://update.k3s.io/v1-release/channels/stable)
-          version=${page##*/}
-          version=${version//%2B/+}
-          .ci/in-debian make test-k3s QUICK=1 K3S_VERSION="${version:?}"
 
   # A failure here does not hold up the release either.
   next-k3s:
