@@ -79,8 +79,8 @@ fn summary(overview: &HealthOverview) -> String {
     parts.join(" · ")
 }
 
-/// Renders the hidden headline for the time when the server `name` no longer answers. The script
-/// fills in the time, and shows it.
+/// Renders the hidden headline for the time when the server `name` no longer answers, or answers
+/// without an overview. The script fills in the time and the startup phase, and shows it.
 pub(super) fn when_old(name: &str, boards: &[BoardOverview], port: Option<u16>) -> Markup {
     let mut links = Vec::new();
     for board in boards.iter().filter(|board| !board.is_own) {
@@ -95,8 +95,13 @@ pub(super) fn when_old(name: &str, boards: &[BoardOverview], port: Option<u16>) 
         header class={ "answer " (style.class) } id="old" role="alert" data-icon=(style.icon()) hidden {
             (style.sign())
             div {
-                h1 { "No answer from " (words(name)) " since " time {} "." }
-                p { "Everything below is old. This page keeps trying." }
+                div id="silence" {
+                    h1 { "No answer from " (words(name)) " since " time {} "." }
+                    p { "Everything below is old. This page keeps trying." }
+                }
+                div id="startup" hidden {
+                    p { "Everything below is old. It is from " time {} "." }
+                }
                 @if !links.is_empty() {
                     p.others { "Try another server:" @for link in &links { " " (link) } }
                 }

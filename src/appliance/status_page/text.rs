@@ -6,17 +6,14 @@ use k3s_server_base::fix_steps;
 
 use crate::conditions::formatting::{span, to_the_minute};
 
-/// The length from which a word may not fit into a line on a phone. Such a word scrolls.
-const LONG_WORD_CHARS: usize = 24;
-
-/// Renders text that a browser breaks at no hyphen. A name or a flag that is broken at its hyphen
-/// reads as two words, or as one without the hyphen.
+/// Renders text that a browser breaks at a hyphen only if the word is wider than a line. A name or
+/// a flag that is broken at its hyphen reads as two words, or as one without the hyphen.
 pub(super) fn words(text: &str) -> Markup {
     html! {
         @for (at, word) in text.split(' ').enumerate() {
             @if at > 0 { " " }
             @if word.contains('-') {
-                span.word.long[word.chars().count() >= LONG_WORD_CHARS] { (word) }
+                span.word { (word) }
             } @else {
                 (word)
             }

@@ -19,6 +19,10 @@ let latest = {
 let lastRequest = latest.requested;
 let isRequesting = false;
 let isOld = false;
+// The page of a server that has lost its overview since `latest`, as during a restart.
+let startupPage = null;
+
+const hasOverview = (page) => "hasOverview" in page.body.dataset;
 
 function hasExpired() {
   return since(latest.requested) + Number(latest.page.body.dataset.ageMillis) >= OLD_AFTER;
@@ -41,8 +45,10 @@ async function update() {
   // A hidden tab gets only one tick a minute, but a single timer still fires in time.
   setTimeout(tick, INTERVAL - since(lastRequest) + 50);
 
-  if (!page) {
-    markAsOld();
+  startupPage = page && !hasOverview(page) && hasOverview(latest.page) ? page : null;
+  if (!page || startupPage) {
+    isOld = true;
+    show();
   } else if (page.body.dataset.release !== latest.page.body.dataset.release) {
     // Another release may need another style sheet and script.
     location.reload();
@@ -83,6 +89,7 @@ function show() {
     const header = page.getElementById("old");
     const format = { month: "short", day: "numeric", hour: "numeric", minute: "2-digit" };
     const time = new Date(latest.requested.wall).toLocaleString([], format);
+    if (startupPage) addStartupHeadline(page);
     header.querySelector("time").textContent = time;
     header.hidden = false;
     page.getElementById("current").hidden = true;
@@ -94,6 +101,15 @@ function show() {
   document.title = page.title;
   updateNode(icon(document), icon(page));
   keepingPosition(() => updateNode(document.body, page.body));
+}
+
+// Replaces "No answer" with the server's startup phase, and with the fix if it cannot start.
+function addStartupHeadline(page) {
+  const headline = startupPage.querySelector("#current > div").cloneNode(true);
+  const startup = page.getElementById("startup");
+  startup.prepend(...headline.childNodes);
+  startup.hidden = false;
+  page.getElementById("silence").remove();
 }
 
 // Scrolls so that the first visible text that survives the change stays where it was.

@@ -58,7 +58,8 @@ pub(super) fn page(content: &PageContent<'_>) -> Markup {
                 script type="module" { (PreEscaped(SCRIPT)) }
             }
             body data-release=(env!("CARGO_PKG_VERSION")) data-refresh-seconds=(REFRESH_SECONDS)
-                data-age-millis=(snapshot.overview_age.as_millis()) {
+                data-age-millis=(snapshot.overview_age.as_millis())
+                data-has-overview[overview.is_some()] {
                 (headline.render())
                 (headline::when_old(name, &snapshot.last_overview.boards, *network_port))
                 main {

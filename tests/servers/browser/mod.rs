@@ -89,9 +89,12 @@ fn assert_marked_as_old(browser: &mut Browser, while_current: &[String; 4]) {
 
 #[track_caller]
 fn assert_recovers(browser: &mut Browser) {
-    let waited = browser.value("clock.nextUpdate()").as_u64().unwrap();
-    assert!(waited <= RECOVERY_MAX, "{waited} ms");
-    assert!(!is_marked_as_old(browser));
+    // The page stays old until the server has an overview again.
+    until("the page is current", || {
+        let waited = browser.value("clock.nextUpdate()").as_u64().unwrap();
+        assert!(waited <= RECOVERY_MAX, "{waited} ms");
+        !is_marked_as_old(browser)
+    });
 }
 
 #[test]
@@ -173,6 +176,62 @@ fn as_root_update_keeps_the_selection_the_focus_the_zoom_and_the_position() {
     assert_no_word_is_broken(browser);
 }
 
+#[test]
+fn as_root_page_stays_while_its_server_starts_and_long_names_wrap() {
+    let lan = Lan::new(1);
+    let mut cluster = Cluster::empty();
+    let server = cluster.add();
+    server.name = "raspberrypi-livingroom-shelf-behind-the-television-01".to_owned();
+    server.address = lan.address(0);
+    server.place = Some(lan.place(0));
+    server.configure("cluster-init: true\n");
+    server.up();
+    let save = server.program(&["etcd-snapshot", "save"]);
+    CommandResult::of(&mut inside(server.place.unwrap().own, &save)).done();
+    let browser = &mut open(server, &page_of(server));
+    update_until_shown(browser, ".files code");
+    assert_no_text_is_cut(browser);
+
+    let heading = "document.querySelector('#backups h2')";
+    let position = format!("{heading}.getBoundingClientRect().top");
+    browser.value(&format!("{heading}.scrollIntoView({{ block: 'center' }})"));
+    let before = browser.value(&position).as_f64().unwrap();
+
+    // A server whose data is gone, and whose cluster does not respond, never finishes its start.
+    server.stop();
+    fs::remove_dir_all(server.db_dir()).unwrap();
+    server.configure("server: https://127.0.0.9:6443\ntoken: one-secret-for-all-boards\n");
+    server.start();
+    update_until(browser, &format!("{HEADLINE}.innerText.includes('starting')"));
+
+    assert!(is_marked_as_old(browser));
+    assert_eq!(browser.value("document.querySelectorAll('.board').length"), 1);
+    let after = browser.value(&position).as_f64().unwrap();
+    assert!((after - before).abs() <= 2.0, "from {before} to {after}");
+
+    server.kill();
+    update_until(browser, &format!("{HEADLINE}.innerText.includes('No answer')"));
+    server.configure("cluster-init: true\n");
+    server.up();
+    update_until(browser, &format!("{HEADLINE}.id === 'current'"));
+}
+
+fn set_width(browser: &mut Browser, width: u32) {
+    let screen = json!({ "width": width, "height": 700, "deviceScaleFactor": 1, "mobile": true });
+    browser.devtools("Emulation.setDeviceMetricsOverride", &screen);
+}
+
+/// Asserts that no element hides a part of its text, and that the page is not too wide.
+fn assert_no_text_is_cut(browser: &mut Browser) {
+    let cut = "[...document.querySelectorAll('h1, h3, p, dd, .word')]\
+               .filter(it => it.scrollWidth > it.clientWidth + 1).map(it => it.innerText)";
+    for width in [1_280, 320] {
+        set_width(browser, width);
+        assert_eq!(browser.value(cut), json!([]), "at {width} px");
+        assert_eq!(browser.value("document.documentElement.scrollWidth"), width);
+    }
+}
+
 /// Asserts that no word with a hyphen spans two lines, and that the page is not too wide.
 fn assert_no_word_is_broken(browser: &mut Browser) {
     let broken_words = r"(() => {
@@ -190,9 +249,7 @@ fn assert_no_word_is_broken(browser: &mut Browser) {
     })()";
 
     for width in (320..=420).step_by(20) {
-        let screen =
-            json!({ "width": width, "height": 700, "deviceScaleFactor": 1, "mobile": true });
-        browser.devtools("Emulation.setDeviceMetricsOverride", &screen);
+        set_width(browser, width);
         assert_eq!(browser.value(broken_words), json!([]), "at {width} px");
         assert_eq!(browser.value("document.documentElement.scrollWidth"), width);
     }
