@@ -232,7 +232,7 @@ fn start_and_verify(
             Err(failed(format!("this board has not joined its cluster; it keeps trying{state}"))
                 .fix(format!(
                     "check that k3s-server runs on the server that `server` names; {}",
-                    link::FIREWALL_FIX
+                    link::firewall_fix(2380)
                 )))
         }
         None => {

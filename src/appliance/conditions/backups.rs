@@ -9,6 +9,7 @@ use k3s_server_base::hardware::{self, Mount};
 use k3s_server_base::metrics::backups::{BackupsSeen, LostBackup};
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::storage::disks;
+use k3s_server_k3s::worker::link::firewall_fix;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{BackupSettings, Config};
 
@@ -132,8 +133,11 @@ fn copy(
 
     let servers_copy = settings.schedule.is_some() && settings.copies_quota_bytes > 0;
     let (severity, remedy) = if servers_copy && overview.boards.len() > 1 {
-        let remedy = "free up space on the other servers' cards, and check that `backup-copies` is large \
-             enough";
+        let remedy = format!(
+            "free up space on the other servers' cards, and check that `backup-copies` is large \
+             enough\nor, {}",
+            firewall_fix(2379)
+        );
         // If no other server is reachable, no copy can be made, and `server-away` is the warning.
         let has_others =
             overview.boards.iter().any(|board| board.name != *server && board.is_reachable());
@@ -143,13 +147,14 @@ fn copy(
     } else if settings.dir.is_some() {
         let remedy = "`etcd-snapshot-dir` is on the same device as the datastore; mount a disk \
                       there, or set `etcd-s3`";
-        (Severity::Notice, remedy)
+        (Severity::Notice, remedy.to_owned())
     } else {
-        (Severity::Notice, "set `etcd-s3`, or `etcd-snapshot-dir` to a directory on another device")
+        let remedy = "set `etcd-s3`, or `etcd-snapshot-dir` to a directory on another device";
+        (Severity::Notice, remedy.to_owned())
     };
 
     let sentence = format!("The newest backup has no copy: it exists only on {server}");
-    let finding = Finding::new(Kind::BackupWithoutCopy, sentence, remedy);
+    let finding = Finding::new(Kind::BackupWithoutCopy, sentence, &remedy);
     Some(Finding {
         grace_period: Timings::of_process().backup_settle * COPY_INTERVALS,
         ..finding.with(severity)
@@ -240,8 +245,12 @@ mod tests {
                 Some("/mnt/usb") => DirectoryPlace::OtherDevice,
                 Some(_) | None => DirectoryPlace::WithDatastore,
             };
-            let found = copy(&settings, directory, &overview).map(|finding| finding.severity);
-            assert_eq!(found, expected, "{servers} {holders} {in_s3} {dir:?}");
+            let found = copy(&settings, directory, &overview);
+            let severity = found.as_ref().map(|finding| finding.severity);
+            assert_eq!(severity, expected, "{servers} {holders} {in_s3} {dir:?}");
+
+            let names_ports = found.is_some_and(|it| it.remedy.contains("2379,2380,2382/tcp"));
+            assert_eq!(names_ports, expected == Some(Severity::Warning));
         }
     }
 }

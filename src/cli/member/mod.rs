@@ -1,7 +1,8 @@
 //! The `member` command, which lists, removes and promotes members.
 //!
 //! The member list comes from one server. Only a member itself can report that it is alive and how
-//! far it has replicated, so all members are then queried in parallel.
+//! far it has replicated, so all members are then queried in parallel. A member that does not
+//! respond is still online if its reports reach that server on the peer port.
 
 mod node;
 mod volumes;
@@ -25,6 +26,7 @@ use super::options::{AFTER_HELP, OutputFormat, TableOrJson, TargetFlags};
 use super::prompt::confirm_while_connected;
 use super::rollout::BudgetsFlag;
 use super::table;
+use k3s_server_appliance::boards::{self, silence};
 use k3s_server_appliance::conditions::missing_servers;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -32,8 +34,10 @@ use k3s_server_base::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{NodeRecord, NodesRequest};
 use k3s_server_base::types::NodeId;
+use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::client::block_on;
+use k3s_server_k3s::worker::link::firewall_fix;
 use k3s_server_raft as raft;
 
 /// The time after which a member that has not responded counts as unreachable.
@@ -120,8 +124,10 @@ struct MemberEntry {
     member: pb::Member,
     /// The record that the member wrote at its last start.
     record: Option<NodeRecord>,
-    /// The member's current status, or `None` if it is unreachable.
+    /// The member's current status, or `None` if it does not respond on its client port.
     live_status: Option<MemberStatus>,
+    /// Whether the member responds only on its peer port, which is all that a quorum needs.
+    is_only_on_peer_port: bool,
 }
 
 /// All members of the cluster, with their status.
@@ -178,6 +184,10 @@ impl MemberEntry {
         NodeId::new(self.member.id)
     }
 
+    const fn is_online(&self) -> bool {
+        self.live_status.is_some() || self.is_only_on_peer_port
+    }
+
     /// Returns the member's name, or a placeholder if it was added but has not started yet.
     fn name(&self) -> &str {
         if self.member.name.is_empty() { "(not started)" } else { &self.member.name }
@@ -187,7 +197,7 @@ impl MemberEntry {
 impl ClusterMembers {
     /// Returns whether the member is unreachable.
     pub(super) fn misses(&self, id: NodeId) -> bool {
-        self.rows.iter().any(|row| row.id() == id && row.live_status.is_none())
+        self.rows.iter().any(|row| row.id() == id && !row.is_online())
     }
 
     /// Returns the member's replication lag as text, or `None` if it is unreachable.
@@ -210,11 +220,11 @@ impl ClusterMembers {
     }
 
     fn role(&self, row: &MemberEntry) -> &'static str {
-        match (row.member.is_learner, row.live_status) {
+        match (row.member.is_learner, row.is_online()) {
             (true, _) => "learner",
             (false, _) if self.leader() == Some(row.member.id) => "leader",
-            (false, Some(_)) => "follower",
-            (false, None) => "voter",
+            (false, true) => "follower",
+            (false, false) => "voter",
         }
     }
 
@@ -235,7 +245,7 @@ impl ClusterMembers {
 
     fn quorum(&self) -> Quorum {
         let voters = || self.rows.iter().filter(|row| !row.member.is_learner);
-        let reachable = voters().filter(|row| row.live_status.is_some()).count();
+        let reachable = voters().filter(|row| row.is_online()).count();
         Quorum { voters: voters().count(), reachable }
     }
 
@@ -275,7 +285,7 @@ impl ClusterMembers {
                     (cluster.member_list(request).await?, true)
                 }
             };
-        let records = match AdminClient::new(channel).nodes(NodesRequest {}).await {
+        let records = match AdminClient::new(channel.clone()).nodes(NodesRequest {}).await {
             Ok(reply) => reply.into_inner().nodes,
             // A real etcd, or a server without a store, has no records. Those cells stay empty.
             Err(_) => Vec::new(),
@@ -288,13 +298,42 @@ impl ClusterMembers {
             MemberEntry {
                 record: record.and_then(|known| known.record.clone()),
                 live_status,
+                is_only_on_peer_port: false,
                 member,
             }
         };
         let mut rows: Vec<MemberEntry> = members.into_iter().zip(statuses).map(row).collect();
         rows.sort_by(|a, b| (a.name(), a.member.id).cmp(&(b.name(), b.member.id)));
+
+        let silent = rows.iter().filter(|row| row.live_status.is_none()).map(MemberEntry::id);
+        let reporting = still_reporting(channel, silent.collect()).await;
+        for row in &mut rows {
+            row.is_only_on_peer_port = reporting.contains(&row.id());
+        }
         Ok(Self { rows, may_be_old })
     }
+}
+
+/// Returns those of `members` whose reports keep arriving at the server behind `channel`.
+async fn still_reporting(channel: Channel, members: Vec<NodeId>) -> Vec<NodeId> {
+    let recent = recently_reporting(channel.clone(), members).await;
+    if !recent.is_empty() {
+        // The report may be the last one of a member that has just died.
+        tokio::time::sleep(silence::REACHABLE).await;
+    }
+    recently_reporting(channel, recent).await
+}
+
+async fn recently_reporting(channel: Channel, mut members: Vec<NodeId>) -> Vec<NodeId> {
+    if members.is_empty() {
+        return members;
+    }
+
+    // A real etcd has no reports. Only the members' own responses count then.
+    let mut reports = boards::fetch_reports_on(channel).await.unwrap_or_default();
+    reports.retain(|report| report.has_reported && report.silent_for < silence::REACHABLE);
+    members.retain(|id| reports.iter().any(|report| report.member.id == *id));
+    members
 }
 
 /// Queries a member for its own status.
@@ -336,7 +375,7 @@ pub(super) fn print(roll: &ClusterMembers, out: &mut dyn Write) -> io::Result<()
             row.id().to_string(),
             row.name().to_owned(),
             roll.role(row).to_owned(),
-            if row.live_status.is_some() { "yes" } else { "NO" }.to_owned(),
+            if row.is_online() { "yes" } else { "NO" }.to_owned(),
             roll.lag(row).map_or_else(unknown, |lag| lag.to_string()),
             addresses(&row.member),
             release.filter(|release| !release.is_empty()).unwrap_or_else(unknown),
@@ -362,6 +401,7 @@ pub(super) fn print_quorum(
     for advice in advice(quorum) {
         writeln!(out, "{advice}")?;
     }
+    print_closed_client_ports(roll, out)?;
     if roll.leader().is_none() {
         writeln!(out, "there is no leader")?;
     }
@@ -369,6 +409,21 @@ pub(super) fn print_quorum(
         writeln!(out, "no quorum confirmed this list, so it may be out of date")?;
     }
     Ok(())
+}
+
+fn print_closed_client_ports(roll: &ClusterMembers, out: &mut dyn Write) -> io::Result<()> {
+    let affected = roll.rows.iter().filter(|row| row.is_only_on_peer_port);
+    let names: Vec<&str> = affected.map(MemberEntry::name).collect();
+    if names.is_empty() {
+        return Ok(());
+    }
+
+    let problem = format!(
+        "no response on port 2379 from {}; the servers need that port to copy each other's backups",
+        names.join(", ")
+    );
+    writeln!(out, "{}", hanging("", &problem))?;
+    writeln!(out, "{}", hanging("  fix: ", &firewall_fix(2379)))
 }
 
 /// Formats a member's addresses without the scheme and the default ports. The JSON output has the
@@ -415,6 +470,7 @@ pub(super) fn as_json(roll: &ClusterMembers) -> serde_json::Value {
             "role": roll.role(row),
             "learner": row.member.is_learner,
             "answers": row.live_status.is_some(),
+            "online": row.is_online(),
             "lag": roll.lag(row).map(|lag| lag.entries),
             "not_received": roll.lag(row).map(|lag| lag.not_received),
             "peer_urls": row.member.peer_ur_ls,
@@ -424,12 +480,14 @@ pub(super) fn as_json(roll: &ClusterMembers) -> serde_json::Value {
         })
     });
     let quorum = roll.quorum();
+    let voters = roll.rows.iter().filter(|row| !row.member.is_learner);
     json!({
         "members": members.collect::<Vec<_>>(),
         "leader": roll.leader().map(|id| NodeId::new(id).to_string()),
         "voters": quorum.voters,
         "needed": quorum.needed(),
-        "answering": quorum.reachable,
+        "answering": voters.filter(|row| row.live_status.is_some()).count(),
+        "online": quorum.reachable,
         "may_be_old": roll.may_be_old,
     })
 }
@@ -477,7 +535,7 @@ async fn remove(
     let after = roll.without(row.id());
     // Skip the drain if the cluster will reject the removal, or if the board is down and cannot
     // stop its pods.
-    let is_orderly = row.live_status.is_some() && after.needed() <= after.reachable;
+    let is_orderly = row.is_online() && after.needed() <= after.reachable;
     let makes_last_copies = is_orderly && !without_last_copy;
     if makes_last_copies {
         volumes.wait_for_board(connection, out).await?;
@@ -515,7 +573,7 @@ async fn remove(
 
 /// Describes the member, and the quorum before and after its removal.
 fn consequence(roll: &ClusterMembers, row: &MemberEntry) -> String {
-    let reachability = if row.live_status.is_some() { "is online" } else { "is unreachable" };
+    let reachability = if row.is_online() { "is online" } else { "is unreachable" };
     format!(
         "{} ({}) is a {} and {reachability}.\nnow:   {}\nafter: {}",
         row.name(),
@@ -545,7 +603,7 @@ async fn promote(
     let roll = ClusterMembers::gather(connection, channel.clone()).await?;
     let row = roll.find(wanted)?;
     let behind = roll.lag(row).map_or_else(
-        || "it is unreachable".to_owned(),
+        || "it does not respond on port 2379".to_owned(),
         |lag| format!("it is {} entries behind", lag.entries),
     );
     let numbers = format!("{} ({}) is a {}; {behind}", row.name(), row.id(), roll.role(row));
@@ -575,7 +633,7 @@ mod tests {
             NodeRecord { epoch: id + 4, release: "0.2.0".to_owned(), ..NodeRecord::default() };
         let live_status =
             live_status.map(|(leader, last, applied)| MemberStatus { leader, last, applied });
-        MemberEntry { member, record: Some(record), live_status }
+        MemberEntry { member, record: Some(record), live_status, is_only_on_peer_port: false }
     }
 
     fn roll() -> ClusterMembers {

@@ -180,8 +180,8 @@ async fn fetch_status(
 }
 
 /// Fetches the reports of all boards. The server needs several seconds to declare a board
-/// unreachable. To show a fresh failure sooner, a board counts as unreachable if it responds
-/// neither to this command nor to the server's next request.
+/// unreachable. To show a fresh failure sooner, a board counts as unreachable if the member list
+/// has found it offline.
 async fn reports(
     connection: &ClientTarget,
     roll: Option<&ClusterMembers>,
@@ -189,10 +189,6 @@ async fn reports(
     let mut all = boards::fetch_reports(connection).await.ok()?;
     let is_silent =
         |one: &boards::ReportedBoard| roll.is_some_and(|roll| roll.misses(one.member.id));
-    if all.iter().any(|one| is_silent(one) && one.silent_for < silence::REACHABLE) {
-        tokio::time::sleep(silence::REACHABLE).await;
-        all = boards::fetch_reports(connection).await.ok()?;
-    }
     for one in all.iter_mut().filter(|one| is_silent(one) && silence::REACHABLE <= one.silent_for) {
         one.silent_for = one.silent_for.max(silence::UNREACHABLE);
     }

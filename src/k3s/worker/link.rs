@@ -20,9 +20,14 @@ const FILE: &str = "server-link";
 /// a token that is a systemd credential.
 const AGENT_TOKEN_FLAG: &str = "has-agent-token";
 
-/// The advice for a board that cannot reach the servers' peer port.
-pub const FIREWALL_FIX: &str = "if a firewall blocks TCP port 2380, open the datastore's ports on \
-    every server, for example with `ufw allow 2379:2380/tcp`";
+/// Returns the advice for a board that cannot reach `port` of a server. The rule opens the ports of
+/// the etcd API, of the peers and of the volume backups, so that no other one stays closed.
+pub fn firewall_fix(port: u16) -> String {
+    format!(
+        "if a firewall blocks TCP port {port}, open the ports of k3s-server on every server, for \
+         example with `ufw allow 2379,2380,2382/tcp`"
+    )
+}
 
 /// The reason why a worker cannot report, and the advice for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +53,7 @@ impl LinkProblem {
 
     /// Returns the problem of a worker that gets no usable response from any server.
     pub fn unreachable(why: &str) -> Self {
-        Self::new(why, FIREWALL_FIX)
+        Self::new(why, &firewall_fix(2380))
     }
 
     /// Returns the problem of a worker that reaches a server, but cannot register with its token.

@@ -4,7 +4,8 @@
 use std::process::Command;
 
 use crate::support::cluster::Cluster;
-use crate::support::events::{EventId, contains_all};
+use crate::support::events::{EventId, assert_mentions, contains_all};
+use crate::support::fixes::expect_fix;
 use crate::support::lan::{self, Lan, inside};
 use crate::support::machine::{Machine, until};
 use crate::support::process::CommandResult;
@@ -124,4 +125,22 @@ fn as_root_server_uses_a_late_address_of_flannel_iface() {
 
     machine.wait_for_with(EventId::MembersChanged, &["https://10.8.0.1:2380"]);
     assert!(!machine.printed().contains(&lan.address(0).to_string()), "{}", machine.printed());
+}
+
+#[test]
+fn as_root_closed_client_port_is_named_and_is_no_loss_of_the_quorum() {
+    let lan = Lan::new(2);
+    let cluster = Cluster::of_places(&lan, 2);
+    let [first, second] = &cluster.machines[..] else { unreachable!() };
+    let member_list = || on(first, &first.program(&["member", "list"])).done();
+    drop_incoming(second, &format!("ip saddr {} tcp dport 2379", lan.address(0)));
+
+    let list = until("the port is named", || Some(member_list()).filter(|it| it.contains("2379")));
+
+    assert_mentions(&list, &["2 online", "from pi-2"]);
+    assert!(!list.contains("blocked"), "{list}");
+    expect_fix(&list, &["ufw allow 2379,2380,2382/tcp"]);
+
+    drop_nothing(second);
+    until("the port is open", || !member_list().contains("2379"));
 }
