@@ -218,6 +218,7 @@ impl TaskInputs<'_> {
         };
         tasks.spawn("verify data on disk", scrub::run(scrubber));
 
+        tasks.spawn("list own backups", backup::run_own_files_check(backups.clone()));
         tasks.spawn("create backups", backup::run(backups.clone()));
         tasks.spawn("upload backups", backup::run_upload(backups.clone()));
         tasks.spawn("find backups of a lost cluster", backup::lost_cluster::run(backups.clone()));
@@ -261,6 +262,7 @@ impl TaskInputs<'_> {
             path: self.checked.dir.path.clone(),
             damage: Arc::new(move || scrubbing.damage()),
             last_resync: k3s_server_data::recovery::quarantined::last_resync,
+            newest_own_backup: backup::newest_own,
             peer_records: Arc::clone(peer_records),
             io_results: conditions::IoCheckResults::default(),
         };

@@ -65,7 +65,8 @@ impl ProcessContext {
         phases: Phases,
         repeats: RepeatFilter,
     ) -> Result<Self, RunError> {
-        let monitor = ConditionMonitor::new(&loaded.config.node_name, Arc::clone(&env.clock));
+        let monitor = ConditionMonitor::new(&loaded.config.node_name, Arc::clone(&env.clock))
+            .with_login_message(k3s_server_base::run_dir::own());
         let dbus_state = Arc::new(DbusState::new(loaded, &env, &phases, &monitor)?);
         let metrics_server = MetricsServer::new(&env, &phases, &monitor);
         let shutdown = Shutdown::new();

@@ -95,7 +95,7 @@ impl LiveNode {
             leader_leases: Some(Arc::new(LeasesOfLeader { node: node.clone() })),
             backup: self.backups.source().for_clients(),
             backups: Arc::new(self.backups.clone()),
-            boards: Arc::new(move |metadata| boards::reply(&boards, metadata)),
+            boards: Arc::new(move |metadata| Box::pin(boards::reply(boards.clone(), metadata))),
             test_messages: Arc::new(move |request| {
                 Box::pin(test_message::handle_request(config.clone(), request))
             }),

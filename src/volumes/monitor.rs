@@ -88,6 +88,7 @@ pub async fn run(node: Node, boards: ReportRegistry, config: Config) {
     loop {
         let Monitor { node, boards, config, .. } = &monitor;
         sealer.iterate(node, boards, config).await.unwrap_or_else(task_health::failed);
+        boards.caught_up().await;
         if let Err(failure) = monitor.iterate().await {
             task_health::failed(failure);
         }

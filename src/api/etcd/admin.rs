@@ -275,7 +275,7 @@ impl Admin for AdminService {
     }
 
     async fn boards(&self, request: Request<Nothing>) -> Result<Response<BoardsReply>, Status> {
-        Ok(Response::new((self.0.parts().boards)(request.metadata())))
+        Ok(Response::new((self.0.parts().boards)(request.into_parts().0).await))
     }
 
     async fn test_messages(

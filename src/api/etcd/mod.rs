@@ -238,7 +238,9 @@ pub type TestMessages = Arc<
 /// A function that returns the latest report from every member. It gets the request's metadata, in
 /// which a caller may name the versions that it already has.
 pub type BoardReports = Arc<
-    dyn Fn(&tonic::metadata::MetadataMap) -> k3s_server_base::proto::node::BoardsReply
+    dyn Fn(
+            tonic::metadata::MetadataMap,
+        ) -> BoxFuture<'static, k3s_server_base::proto::node::BoardsReply>
         + Send
         + Sync,
 >;

@@ -105,7 +105,9 @@ pub fn handle_exchange(boards: &ReportRegistry, from: NodeId, request: &[u8]) ->
 
 /// Builds the response to a command's request for all reports. It has only the changes to those
 /// reports that the request names in [`HELD_REPORTS`].
-pub fn reply(boards: &ReportRegistry, metadata: &MetadataMap) -> BoardsReply {
+pub async fn reply(boards: ReportRegistry, metadata: MetadataMap) -> BoardsReply {
+    boards.caught_up().await;
+
     let held = metadata.get(HELD_REPORTS).and_then(|it| serde_json::from_slice(it.as_bytes()).ok());
     let held: HeldReports = held.unwrap_or_default();
 

@@ -11,6 +11,8 @@
 //!
 //! - Reports exist only in memory. They need no quorum, and neither read from nor write to a card.
 //! - A server gets only the sections that have changed since the version that it has acknowledged.
+//! - After a pause of this process, nothing is shown or notified until the other servers have had
+//!   time to report again.
 //! - A release treats a section that it does not know or cannot parse as absent.
 
 pub mod card_failure;
@@ -22,6 +24,7 @@ pub mod joins;
 mod k3s_health;
 mod k3s_probe;
 pub(crate) mod kubelet_uptime;
+pub(crate) mod own_pause;
 pub mod poweroff_files;
 pub mod poweroff_request;
 pub mod probe;

@@ -2,16 +2,20 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use super::own_pause::{OwnPause, PauseDetector};
 use super::server_report::{ReportMessage, ReportSection, ReportVersion, ServerReport};
 use super::silence;
 use k3s_server_base::env::Clock;
 use k3s_server_base::types::NodeId;
 use k3s_server_raft::{Member, Status};
+
+/// The interval at which [`ReportRegistry::caught_up`] checks for new reports.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One member and its latest report, as known to the observing server.
 #[derive(Clone, Debug)]
@@ -133,6 +137,7 @@ pub struct ReportRegistry {
     /// The other servers' reports. Subscribers are also notified when the local report changes.
     others: watch::Sender<BTreeMap<NodeId, ReceivedReport>>,
     summary: SummarySlot,
+    pauses: Arc<Mutex<PauseDetector>>,
 }
 
 impl std::fmt::Debug for ReportRegistry {
@@ -160,7 +165,8 @@ impl ReportRegistry {
     /// number.
     pub fn new(status: watch::Receiver<Status>, clock: Arc<dyn Clock>, run: u64) -> Self {
         let own = watch::Sender::new(Arc::new(ServerReport::new(run)));
-        Self { status, clock, own, others: watch::Sender::default(), summary: Arc::default() }
+        let others = watch::Sender::default();
+        Self { status, clock, own, others, summary: Arc::default(), pauses: Arc::default() }
     }
 
     /// Sets a section of the local report. A change is sent to the other servers immediately.
@@ -215,6 +221,30 @@ impl ReportRegistry {
         all
     }
 
+    fn pauses(&self) -> MutexGuard<'_, PauseDetector> {
+        self.pauses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the last period in which this process did not run.
+    pub(crate) fn last_pause(&self) -> Option<OwnPause> {
+        self.pauses().observe(self.clock.now())
+    }
+
+    /// Returns whether a server's report is old only because this process was paused. That ends
+    /// [`silence::UNREACHABLE`] after the pause at the latest.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        let Some(pause) = self.last_pause() else { return false };
+        let now = self.clock.now();
+        self.others.borrow().values().any(|received| pause.explains_silence(received.at, now))
+    }
+
+    /// Waits until no server's report is old only because this process was paused.
+    pub async fn caught_up(&self) {
+        while self.is_catching_up() {
+            self.clock.sleep(CATCH_UP_INTERVAL).await;
+        }
+    }
+
     /// Subscribes to changes of any report.
     pub fn changes(&self) -> ReportChanges {
         ReportChanges(self.others.subscribe())
@@ -242,9 +272,10 @@ impl ReportRegistry {
     }
 
     /// Sets the members from which reports are expected: starts the timer for new ones, and forgets
-    /// removed ones.
+    /// removed ones. It must be called every second.
     pub(super) fn expect(&self, others: &[NodeId]) {
         let at = self.clock.now();
+        self.pauses().tick(at);
         self.others.send_if_modified(|received| {
             received.retain(|id, _| others.contains(id));
             for id in others {
@@ -268,6 +299,7 @@ impl ReportRegistry {
     /// Records a server's message. Only one that leaves its report up to date ends its silence.
     pub(super) fn record_report(&self, from: NodeId, message: ReportMessage) {
         let at = self.clock.now();
+        self.pauses().observe(at);
         self.others.send_if_modified(|others| {
             let received = others.entry(from).or_insert(ReceivedReport::awaited(at));
             received.acknowledged = message.acknowledged;
@@ -374,6 +406,57 @@ mod tests {
         clock.advance(Duration::from_secs(2));
         first.expect(&[other]);
         assert_eq!(seen(), [(true, 0), (true, 2)]);
+    }
+
+    /// Lets the first server run for some seconds, in which no report arrives.
+    fn run_for(first: &ReportRegistry, clock: &ManualClock, time: Duration) {
+        for _ in 0..time.as_secs() {
+            clock.advance(Duration::from_secs(1));
+            first.expect(&[NodeId::new(2)]);
+        }
+    }
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const PAUSE: Duration = Duration::from_secs(30);
+
+    #[test]
+    fn catching_up_after_a_pause_ends_with_the_next_report() {
+        let clock = Arc::new(ManualClock::new());
+        let [first, second] = pair(&clock);
+        run_for(&first, &clock, SECOND);
+
+        clock.advance(PAUSE);
+        assert!(first.is_catching_up());
+
+        send(&second, &first);
+        assert!(!first.is_catching_up());
+        assert_eq!(first.last_pause().map(OwnPause::length), Some(PAUSE));
+    }
+
+    #[test]
+    fn server_that_died_during_a_pause_gets_only_the_usual_time() {
+        let clock = Arc::new(ManualClock::new());
+        let [first, _] = pair(&clock);
+        run_for(&first, &clock, SECOND);
+        clock.advance(PAUSE);
+        assert!(first.is_catching_up());
+
+        run_for(&first, &clock, silence::UNREACHABLE - SECOND);
+        assert!(first.is_catching_up());
+        run_for(&first, &clock, SECOND);
+        assert!(!first.is_catching_up());
+    }
+
+    #[test]
+    fn silence_without_a_pause_or_from_before_it_counts_at_once() {
+        let clock = Arc::new(ManualClock::new());
+        let [first, _] = pair(&clock);
+
+        run_for(&first, &clock, silence::UNREACHABLE);
+        assert_eq!((first.is_catching_up(), first.last_pause()), (false, None));
+
+        clock.advance(PAUSE);
+        assert!(!first.is_catching_up());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
-use k3s_server_base::proto::node::Reset;
+use k3s_server_base::proto::node::{BackupFile, Reset};
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_store::apply;
@@ -56,6 +56,8 @@ pub struct IoCheckInputs {
     /// A function that finds the newest directory from a resync in a data directory, and returns
     /// its name and the time of the resync. It may block.
     pub last_resync: fn(&Path) -> Option<(String, SystemTime)>,
+    /// A function that returns the newest backup on this server from memory.
+    pub newest_own_backup: fn() -> Option<BackupFile>,
     /// The records about peers, including any other partition of a split brain.
     pub peer_records: Arc<PeerRecords>,
     /// The channel on which [`run_io_checks`] publishes its results.

@@ -1,5 +1,8 @@
 //! Finds the newest backup that any server has reported, also if its servers are away. `status` and
 //! the status page show it, together with the local server's own files.
+//!
+//! A responding server is the only source for its own files, so a deletion shows with its next
+//! report. For a server that is away, every server passes on what it last knew.
 
 use std::collections::BTreeSet;
 
@@ -57,10 +60,7 @@ impl KnownBackups {
             known.uploaded.extend(measurements.in_s3.clone());
 
             let Some(mut backup) = measurements.backup.clone() else { continue };
-            if !board.is_reachable() {
-                // A responding server may have deleted its file since this report.
-                backup.servers.retain(|server| known.away.contains(server));
-            }
+            backup.servers.retain(|holder| known.is_source_for(board, holder));
             if !backup.servers.is_empty() {
                 known.reported.push(backup);
             }
@@ -69,28 +69,70 @@ impl KnownBackups {
         known
     }
 
+    /// Returns whether the report of `reporter` shows what `holder` has.
+    fn is_source_for(&self, reporter: &BoardOverview, holder: &str) -> bool {
+        let is_own_file = reporter.name == holder;
+        let is_holder_away = self.away.contains(holder);
+        if reporter.is_reachable() {
+            is_own_file || is_holder_away
+        } else {
+            is_own_file && is_holder_away
+        }
+    }
+
     /// Returns the newest backup among the reported ones and `local`, which the caller knows from
     /// another source.
     pub fn newest<'a>(
         &'a self,
         local: impl IntoIterator<Item = &'a BackupSummary>,
     ) -> Option<NewestBackup> {
-        let all: Vec<_> = self.reported.iter().chain(local).collect();
-        let newest = all.iter().max_by_key(|backup| backup.made)?;
-
-        let same_file = all.iter().filter(|backup| backup.name == newest.name);
-        let holders = same_file.flat_map(|backup| backup.servers.iter().map(|it| one_line(it)));
-        let (away, servers) = holders.partition(|holder| self.away.contains(holder));
+        let BackupSummary { name, made, bytes, servers, .. } =
+            newest_of(self.reported.iter().chain(local))?;
+        let (away, servers) = servers.into_iter().partition(|holder| self.away.contains(holder));
 
         Some(NewestBackup {
-            name: one_line(&newest.name),
-            made: newest.made,
-            bytes: newest.bytes,
+            is_in_s3: self.uploaded.contains(&name),
+            name: one_line(&name),
+            made,
+            bytes,
             servers,
             away,
-            is_in_s3: self.uploaded.contains(&newest.name),
         })
     }
+
+    /// Returns the newest reported backup, with only the responding servers that have it.
+    pub(super) fn newest_with_responding_holders(&self) -> Option<BackupSummary> {
+        let mut newest = newest_of(&self.reported)?;
+        newest.servers.retain(|holder| !self.away.contains(holder));
+        Some(newest)
+    }
+
+    pub(super) fn is_in_s3(&self, backup: &BackupSummary) -> bool {
+        self.uploaded.contains(&backup.name)
+    }
+
+    /// Returns the backup for the report of a server whose newest file is `own`.
+    pub(super) fn to_report(&self, own: Option<BackupSummary>) -> Option<BackupSummary> {
+        let mut candidates = Vec::from_iter(own);
+        for mut backup in self.reported.iter().cloned() {
+            backup.servers.retain(|holder| self.away.contains(holder));
+            if !backup.servers.is_empty() {
+                candidates.push(backup);
+            }
+        }
+        newest_of(&candidates)
+    }
+}
+
+/// Returns the newest of `backups`, with the holders from all entries for that file.
+fn newest_of<'a>(backups: impl IntoIterator<Item = &'a BackupSummary>) -> Option<BackupSummary> {
+    let all = Vec::from_iter(backups);
+    let newest = *all.iter().max_by_key(|backup| backup.order())?;
+
+    let same_file = all.iter().filter(|backup| backup.name == newest.name);
+    let holders: BTreeSet<_> = same_file.flat_map(|backup| &backup.servers).collect();
+    let servers = holders.into_iter().map(|holder| one_line(holder)).collect();
+    Some(BackupSummary { servers, ..newest.clone() })
 }
 
 /// Returns the names under which no server responds. Two members share a name while a reinstalled
@@ -126,12 +168,7 @@ impl OwnBackups {
             Err(error) => return Self::Unreadable(one_line(&error)),
         };
 
-        let summary = |file: &BackupFile| BackupSummary {
-            name: one_line(&file.name),
-            made: file.made,
-            bytes: file.bytes,
-            servers: vec![name.to_owned()],
-        };
+        let summary = |file: &BackupFile| BackupSummary::of(file, name);
         Self::Listed {
             files: files.iter().rev().filter(|file| file.ours()).map(summary).collect(),
             foreign: files.iter().filter(|file| !file.ours()).count(),
@@ -167,14 +204,15 @@ mod tests {
 
     fn backup(made: i64, servers: &[&str]) -> BackupSummary {
         let servers = servers.iter().map(|server| (*server).to_owned()).collect();
-        BackupSummary { name: format!("backup-{made}"), made, bytes: 1, servers }
+        BackupSummary { name: format!("backup-{made}"), made, serial: 0, bytes: 1, servers }
+    }
+
+    fn reporting(number: u64, backup: BackupSummary) -> ReportedBoard {
+        board(number).with(&BoardMeasurements { backup: Some(backup), ..Default::default() })
     }
 
     /// Returns what is known if pi-1 reports `own`, and pi-2 reported `last` before it went away.
     fn known(own: BackupSummary, last: BackupSummary) -> KnownBackups {
-        let reporting = |number, backup| {
-            board(number).with(&BoardMeasurements { backup: Some(backup), ..Default::default() })
-        };
         let mut reports = [reporting(1, own), reporting(2, last)];
         reports[1].silent_for = UNREACHABLE;
         let boards = reports.each_ref().map(|report| BoardOverview::of(report, None));
@@ -193,6 +231,35 @@ mod tests {
             let newest = known(own, last).newest(None).unwrap();
             assert_eq!((newest.made, newest.places().as_str()), (made, places));
         }
+    }
+
+    fn of_responding(backups: [BackupSummary; 2]) -> KnownBackups {
+        let reports: Vec<_> = (1..).zip(backups).map(|(at, it)| reporting(at, it)).collect();
+        let boards: Vec<_> = reports.iter().map(|report| BoardOverview::of(report, None)).collect();
+        KnownBackups::of(&reports, &boards)
+    }
+
+    #[test]
+    fn responding_server_is_the_only_source_for_its_files() {
+        let known = of_responding([backup(2, &["pi-2"]), backup(1, &["pi-2"])]);
+        assert_eq!(known.newest(None).unwrap().made, 1);
+    }
+
+    #[test]
+    fn backup_from_a_clock_that_was_ahead_does_not_hide_a_later_one() {
+        let ahead = BackupSummary { serial: 900, ..backup(900, &["pi-1"]) };
+        let later = BackupSummary { serial: 901, ..backup(5, &["pi-2"]) };
+        assert_eq!(of_responding([ahead, later]).newest(None).unwrap().made, 5);
+    }
+
+    #[test]
+    fn server_passes_on_the_backup_of_a_server_that_is_away_but_not_its_own_deleted_one() {
+        let known = known(backup(3, &["pi-1"]), backup(2, &["pi-2"]));
+        let to_report = |own| known.to_report(Some(backup(own, &["pi-1"]))).unwrap();
+
+        assert_eq!(to_report(3), backup(3, &["pi-1"]));
+        assert_eq!(to_report(2), backup(2, &["pi-1", "pi-2"]));
+        assert_eq!(to_report(1), backup(2, &["pi-2"]));
     }
 
     #[test]

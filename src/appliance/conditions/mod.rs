@@ -9,7 +9,8 @@
 //! (`tracker`), and publishes the result in this server's report (`sections`).
 //! [`HealthOverview::of`] combines the reports of all servers; both the server and the commands use
 //! it. The [`ConditionMonitor`] keeps the latest overview, 24 hours of statistics for each card
-//! (`history`) and the recent events (`recent`).
+//! (`history`) and the recent events (`recent`), and publishes the text for logins
+//! (`login_message`).
 //!
 //! # Invariants
 //!
@@ -19,6 +20,7 @@
 //! - Only `apps` needs a quorum, and writes: it updates the record of the apps after a drain.
 //! - No description contains a secret, because the status page has no authentication.
 
+mod after_pause;
 mod apps;
 mod backups;
 mod certificate_dates;
@@ -35,6 +37,7 @@ mod k3s_versions;
 mod known_backups;
 mod kubernetes;
 mod local_checks;
+mod login_message;
 mod lost_files;
 mod memory_checks;
 mod metrics;

@@ -1,6 +1,7 @@
 //! Keeps the data for the status page and the metrics in memory, for the lifetime of the process.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,7 @@ use k3s_server_raft::Member;
 
 use super::formatting::unix;
 use super::history::{CardHistory, CardUsage, UsageGraph};
+use super::login_message::LoginMessage;
 use super::overview::HealthOverview;
 use super::recent::{self, RecentEvent};
 use super::sections::ConditionsSection;
@@ -104,6 +106,19 @@ struct MonitorState {
     histories: BTreeMap<NodeId, CardHistory>,
     /// The recent events, newest first.
     events: VecDeque<RecentEvent>,
+    login_message: LoginMessage,
+}
+
+impl MonitorState {
+    fn add_event(&mut self, event: RecentEvent) {
+        self.events.push_front(event);
+        self.events.truncate(EVENTS_MAX);
+    }
+
+    fn invalidate(&mut self) {
+        self.shown = None;
+        self.login_message.withdraw();
+    }
 }
 
 /// A copy of the monitor's data at one point in time.
@@ -146,6 +161,13 @@ impl ConditionMonitor {
         }
     }
 
+    /// Makes the monitor publish the text for logins in the daemon's runtime directory.
+    #[must_use]
+    pub fn with_login_message(self, runtime_dir: Option<&Path>) -> Self {
+        self.state().login_message = LoginMessage::new(runtime_dir);
+        self
+    }
+
     fn state(&self) -> MutexGuard<'_, MonitorState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -160,6 +182,16 @@ impl ConditionMonitor {
         let state = self.state();
         let is_fresh = state.shown.is_some_and(|at| self.clock.now() < at + MAX_OVERVIEW_AGE);
         is_fresh.then(|| Arc::clone(&state.overview))
+    }
+
+    /// Returns the latest overview, even if it is no longer valid.
+    pub(super) fn last_overview(&self) -> Arc<HealthOverview> {
+        Arc::clone(&self.state().overview)
+    }
+
+    /// Adds an event that no difference between two overviews shows.
+    pub(super) fn record_event(&self, sentence: String) {
+        self.state().add_event(RecentEvent { at: self.clock.now(), severity: None, sentence });
     }
 
     /// Returns a copy of everything that the status page shows.
@@ -185,7 +217,7 @@ impl ConditionMonitor {
 
     /// Invalidates the overview when the node stops. It stays unavailable until the next node runs.
     pub fn clear(&self) {
-        self.state().shown = None;
+        self.state().invalidate();
     }
 
     /// Publishes an overview that explains why this server cannot start yet.
@@ -221,15 +253,15 @@ impl ConditionMonitor {
 
         // A server that is still receiving its initial data has no member list yet.
         if overview.boards.is_empty() {
-            state.shown = None;
+            state.invalidate();
             return;
         }
         state.shown = Some(now);
+        state.login_message.show(&overview);
 
         for event in recent::between(&state.overview, &overview, now) {
-            state.events.push_front(event);
+            state.add_event(event);
         }
-        state.events.truncate(EVENTS_MAX);
 
         state.histories.retain(|id, _| overview.boards.iter().any(|board| board.id == *id));
         for board in &overview.boards {

@@ -40,7 +40,7 @@ pub struct HealthOverview {
     pub silenced: Vec<Condition>,
     /// The number of further server failures that the cluster can tolerate without losing quorum.
     pub tolerated_failures: usize,
-    /// The newest backup that any responding server knows of.
+    /// The newest known backup, with the responding servers that have it.
     pub backup: Option<BackupSummary>,
     /// Whether the newest backup has been uploaded to S3.
     pub is_backup_in_s3: bool,
@@ -90,12 +90,13 @@ impl HealthOverview {
         let tolerated_failures = tolerated_failures(&boards, &conditions);
         let (silenced, conditions) = split_off_silenced(conditions, &local.silenced);
 
-        let backup = newest_backup(&boards);
+        let known_backups = KnownBackups::of(reports, &boards);
+        let backup = known_backups.newest_with_responding_holders();
         Self {
             tolerated_failures,
             silenced,
-            is_backup_in_s3: backup.as_ref().is_some_and(|backup| is_in_s3(backup, &boards)),
-            known_backups: KnownBackups::of(reports, &boards),
+            is_backup_in_s3: backup.as_ref().is_some_and(|backup| known_backups.is_in_s3(backup)),
+            known_backups,
             boards,
             conditions,
             backup,
@@ -323,21 +324,6 @@ fn add_unreachable_servers(conditions: &mut Vec<Condition>, boards: &[BoardOverv
             conditions.push(condition);
         }
     }
-}
-
-fn newest_backup(boards: &[BoardOverview]) -> Option<BackupSummary> {
-    boards
-        .iter()
-        .filter_map(|board| board.measurements.as_ref()?.backup.as_ref())
-        .max_by_key(|backup| (backup.made, backup.servers.len()))
-        .cloned()
-}
-
-fn is_in_s3(backup: &BackupSummary, boards: &[BoardOverview]) -> bool {
-    boards
-        .iter()
-        .filter_map(|board| board.measurements.as_ref()?.in_s3.as_ref())
-        .any(|uploaded| *uploaded == backup.name)
 }
 
 /// Merges this server's cluster-wide conditions with the local conditions that each reachable

@@ -113,7 +113,7 @@ fn backup(before: &HealthOverview, now: &HealthOverview) -> Option<String> {
     // it.
     let is_fresh =
         started.map(|measurements| measurements.clock).min().is_some_and(|then| then <= new.made);
-    (is_fresh && before.backup.as_ref().is_none_or(|old| old.name != new.name))
+    (is_fresh && before.backup.as_ref().is_none_or(|old| old.order() < new.order()))
         .then(|| format!("A backup of {} was created", size(new.bytes)))
 }
 

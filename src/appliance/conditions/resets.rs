@@ -4,6 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::{Order, Reset};
+use k3s_server_base::{fix_steps, versions};
+use k3s_server_cluster::split_brain::incompatible::IncompatibleServer;
 use k3s_server_cluster::split_brain::orders;
 use k3s_server_cluster::split_brain::splits::{self, Split};
 use k3s_server_cluster::split_brain::waiting::WaitingPeer;
@@ -23,6 +25,26 @@ pub(super) fn split(splits: &[Split]) -> Option<Finding> {
     let sentence = splits::describe(splits)?;
     let fix = EventId::SplitCluster.remedy().unwrap_or_default();
     Some(Finding::new(Kind::SplitCluster, one_line(&sentence), fix).with(Severity::Critical))
+}
+
+/// Reports the servers that run with the data from before a reset, and with a release that keeps
+/// `resolve-split` from reaching them. `own` has the new data.
+pub(super) fn split_with_other_release(
+    servers: &[IncompatibleServer],
+    own: &str,
+) -> Option<Finding> {
+    let reason = &servers.first()?.reason;
+    let names: Vec<&str> = servers.iter().map(|server| server.name.as_str()).collect();
+    let sentence = format!(
+        "Split brain: the data from before the restore or reset is still in use on {}, with an \
+         incompatible release ({reason})",
+        names.join(", ")
+    );
+    let fix = fix_steps::numbered([
+        versions::INCOMPATIBLE_FIX.to_owned(),
+        format!("to keep the new data, run `k3s-server resolve-split --keep-local` on {own}"),
+    ]);
+    Some(Finding::new(Kind::SplitCluster, one_line(&sentence), &fix).with(Severity::Critical))
 }
 
 /// Corrects the findings about servers that send no reports because they hold an order.

@@ -3,7 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use k3s_server_base::proto::node::BackupFile;
+
 use super::condition::Condition;
+use super::formatting::one_line;
 use super::pods::PodList;
 use crate::boards::ReportSection;
 
@@ -29,7 +32,7 @@ pub struct BoardMeasurements {
     pub total_bytes: Option<u64>,
     /// The card's I/O counters.
     pub counters: IoCounters,
-    /// The cluster's newest backup, as far as this server knows.
+    /// The newest backup on this server or on a server that is away.
     pub backup: Option<BackupSummary>,
     /// The name of the newest backup that this server has uploaded to S3.
     pub in_s3: Option<String>,
@@ -65,10 +68,37 @@ pub struct BackupSummary {
     pub name: String,
     /// The creation time, in Unix seconds.
     pub made: i64,
+    /// The position in the sequence of backups, or 0 if it is unknown.
+    #[serde(skip_serializing_if = "is_unknown")]
+    pub serial: u64,
     /// The file size.
     pub bytes: u64,
     /// The servers that have a copy.
     pub servers: Vec<String>,
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+const fn is_unknown(serial: &u64) -> bool {
+    *serial == 0
+}
+
+impl BackupSummary {
+    /// Describes a file on the server `holder`.
+    pub(super) fn of(file: &BackupFile, holder: &str) -> Self {
+        Self {
+            name: one_line(&file.name),
+            made: file.made,
+            serial: file.serial,
+            bytes: file.bytes,
+            servers: vec![one_line(holder)],
+        }
+    }
+
+    /// Returns the key by which a newer backup is greater. The serial number is the creation time,
+    /// unless an earlier backup was made with a clock that was ahead.
+    pub(super) fn order(&self) -> (u64, &str) {
+        (self.serial.max(u64::try_from(self.made).unwrap_or(0)), &self.name)
+    }
 }
 
 /// A server that has not rejoined since a reset.

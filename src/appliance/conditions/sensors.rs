@@ -53,11 +53,14 @@ impl Sensors {
         PowerSupply::read(Path::new("/"), &self.runtime_dir)
     }
 
-    pub(super) fn measurements(&self, node: &Node) -> BoardMeasurements {
+    pub(super) fn measurements(
+        &self,
+        node: &Node,
+        backup: Option<BackupSummary>,
+    ) -> BoardMeasurements {
         let clock = &node.env().clock;
         let file_system = statvfs(&self.directory).ok();
         let fsyncs = node.wal().stats().fsync_latency_micros;
-        let seen = backups::seen();
         let running = clock.now().saturating_duration_since(self.started);
         BoardMeasurements {
             release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -80,13 +83,8 @@ impl Sensors {
                 datastore_bytes: host::written_bytes(),
                 card_bytes: self.card_bytes(),
             },
-            backup: seen.newest.map(|newest| BackupSummary {
-                name: one_line(&newest.name),
-                made: unix(newest.made),
-                bytes: newest.bytes,
-                servers: newest.servers.iter().map(|server| one_line(server)).collect(),
-            }),
-            in_s3: seen.in_s3,
+            backup,
+            in_s3: backups::seen().in_s3,
         }
     }
 

@@ -2,28 +2,30 @@
 //! conditions.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use k3s_server_base::metrics::backups;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::clock_is_unset;
 use k3s_server_cluster::status::{self, Outage};
 
-use super::cluster_checks;
 use super::formatting::{one_line, unix};
 use super::io_checks::{IoCheckInputs, SlowFacts};
 use super::monitor::ConditionMonitor;
 use super::overview::HealthOverview;
-use super::sections::ConditionsSection;
-use super::sections::MissingServers;
+use super::sections::{BackupSummary, ConditionsSection, MissingServers};
 use super::sensors::Sensors;
 use super::setup_checks;
 use super::tracker::{Finding, FindingTracker};
-use super::{kubernetes, local_checks, pods, probe_checks, resets, worker_checks};
+use super::{
+    after_pause, cluster_checks, kubernetes, local_checks, pods, probe_checks, resets,
+    worker_checks,
+};
 use crate::boards::faults::{MEASURE_INTERVAL, Restarts, SupplyFault};
+use crate::boards::own_pause::OwnPause;
 use crate::boards::{K3sHealth, ReportedBoard};
 use crate::rollout::RolloutView;
-use k3s_server_base::events::trouble;
+use k3s_server_base::events::{fields, trouble};
 use k3s_server_base::task_health;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,7 +34,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn run(inputs: IoCheckInputs, monitor: ConditionMonitor) {
     let node = inputs.node.clone();
     let sensors = Sensors::find(&node, inputs.path.clone());
-    inputs.boards.publish(&sensors.measurements(&node));
+    inputs.boards.publish(&sensors.measurements(&node, own_backup(&inputs)));
     wait_for_first_reports(&inputs).await;
     let name = inputs.config.node_name.clone();
     let mut checker = Checker {
@@ -45,7 +47,7 @@ pub async fn run(inputs: IoCheckInputs, monitor: ConditionMonitor) {
         monitor,
         sensors,
         measured: None,
-        measured_backups: backups::BackupsSeen::default(),
+        shown_pause: None,
         restarts: Restarts::default(),
         certificates: BTreeMap::new(),
         own: FindingTracker::default(),
@@ -97,6 +99,21 @@ fn clock(overview: &HealthOverview, board: Option<&str>, local_time: i64) -> i64
     median.copied().unwrap_or(local_time)
 }
 
+fn own_backup(inputs: &IoCheckInputs) -> Option<BackupSummary> {
+    Some(BackupSummary::of(&(inputs.newest_own_backup)()?, &inputs.config.node_name))
+}
+
+/// Gives the cluster's newest backup to the metrics, D-Bus and the server's status.
+fn note_newest_backup(overview: &HealthOverview) {
+    let newest = overview.backup.as_ref().map(|backup| backups::Newest {
+        name: backup.name.clone(),
+        made: UNIX_EPOCH + Duration::from_secs(backup.made.try_into().unwrap_or(0)),
+        bytes: backup.bytes,
+        servers: backup.servers.clone(),
+    });
+    backups::note(|seen| seen.newest = newest);
+}
+
 /// Returns the servers that a reset left behind, and that have not joined again.
 fn still_left_behind(slow: &SlowFacts, view: &RolloutView) -> Vec<MissingServers> {
     let present: Vec<_> = view.boards.iter().map(|board| one_line(&board.name)).collect();
@@ -116,8 +133,8 @@ struct Checker {
     monitor: ConditionMonitor,
     sensors: Sensors,
     measured: Option<Instant>,
-    /// The state of the backups at the last measurement.
-    measured_backups: backups::BackupsSeen,
+    /// The last pause of this process that has its event.
+    shown_pause: Option<OwnPause>,
     facts: local_checks::BoardFacts,
     restarts: Restarts,
     /// The last certificate expiry that each node reported.
@@ -136,18 +153,21 @@ impl Checker {
     /// Evaluates all conditions once, and publishes them if they have changed.
     fn check(&mut self, slow: &SlowFacts) {
         let now = self.inputs.node.env().clock.now();
-        let interval = Timings::of_process().pause(MEASURE_INTERVAL);
-        let is_due = self.measured.is_none_or(|at| now.saturating_duration_since(at) >= interval);
-        // A new backup is reported at once, so that the others know of it if this server dies.
-        let seen = backups::seen();
-        if is_due || seen != self.measured_backups {
-            self.measured_backups = seen;
-            self.measured = Some(now);
-            self.measure();
+        self.measure_if_due(now);
+        self.show_own_pause();
+        if self.inputs.boards.is_catching_up() {
+            return;
         }
 
         let reports = self.inputs.boards.all();
         let overview = HealthOverview::of(&reports);
+        if let Some(pause) = self.shown_pause
+            && after_pause::awaits_workers(pause, &self.monitor.last_overview(), &overview, now)
+        {
+            return;
+        }
+
+        note_newest_backup(&overview);
         let view = RolloutView::shared(&reports);
         self.update_facts(&overview, slow, now);
         self.facts.differs_from_worker =
@@ -177,6 +197,19 @@ impl Checker {
             boards.publish(&section);
             self.monitor.show(HealthOverview::of(&boards.all()));
         }
+    }
+
+    /// Adds an event and a log entry if this process was paused since the last check.
+    fn show_own_pause(&mut self) {
+        let last_pause = self.inputs.boards.last_pause();
+        if let Some(pause) = last_pause
+            && last_pause != self.shown_pause
+        {
+            let sentence = after_pause::sentence(&self.facts.name, pause);
+            tracing::warn!({ fields::CODE } = "process-paused", "{sentence}");
+            self.monitor.record_event(sentence);
+        }
+        self.shown_pause = last_pause;
     }
 
     /// Returns the problems that only this server can observe.
@@ -263,26 +296,44 @@ impl Checker {
         now: Instant,
     ) -> Vec<Finding> {
         let splits = self.inputs.peer_records.splits.all(now);
+        let incompatible = self.inputs.peer_records.incompatible.all(now);
         let mut findings = Vec::new();
 
         for server in left_behind {
-            let is_in_other_partition = splits.iter().any(|split| split.server.name == server.name);
+            let is_in_other_partition = splits.iter().any(|split| split.server.name == server.name)
+                || incompatible.iter().any(|other| other.name == server.name);
             if !is_in_other_partition {
                 findings.push(resets::missed(server, &self.facts.name));
             }
         }
 
+        // The first finding of a kind is shown, and the upgrade must precede `resolve-split`.
+        findings.extend(resets::split_with_other_release(&incompatible, &self.facts.name));
         findings.extend(resets::split(&splits));
         findings.extend(resets::restored(slow, self.facts.wall));
         findings
     }
 
+    /// Measures at the usual interval. A change of the backups is reported at once, so that the
+    /// others know of it if this server dies.
+    fn measure_if_due(&mut self, now: Instant) {
+        let interval = Timings::of_process().pause(MEASURE_INTERVAL);
+        let is_due = self.measured.is_none_or(|at| now.saturating_duration_since(at) >= interval);
+
+        let backup = self.monitor.last_overview().known_backups.to_report(own_backup(&self.inputs));
+        let reported = &self.facts.measurements;
+        if is_due || backup != reported.backup || backups::seen().in_s3 != reported.in_s3 {
+            self.measured = Some(now);
+            self.measure(backup);
+        }
+    }
+
     /// Reads the hardware and the settings, and publishes them to the other servers.
-    fn measure(&mut self) {
+    fn measure(&mut self, backup: Option<BackupSummary>) {
         let IoCheckInputs { node, boards, config, .. } = &self.inputs;
         let facts = &mut self.facts;
 
-        facts.measurements = self.sensors.measurements(node);
+        facts.measurements = self.sensors.measurements(node, backup);
         boards.publish(&facts.measurements);
         boards.publish(&super::server_settings::ServerSettings::read(config));
         boards.publish(&super::vxlan::VxlanSection::read());

@@ -322,6 +322,10 @@ impl NotifyService {
                 state.observe_only(now, &conditions);
                 true
             }
+            ConditionView::Boards(boards) if boards.is_catching_up() => {
+                state.notifier.skip_observation(now);
+                false
+            }
             ConditionView::Boards(boards) if boards.all().is_empty() => {
                 self.observe_while_joining(&boards, state, now)
             }
@@ -393,6 +397,7 @@ impl NotifyService {
             task_health::rest(&*self.clock, CHECK_INTERVAL).await;
             let ConditionView::Boards(boards) = self.conditions_view.view() else { continue };
             boards.publish(&HeartbeatSection { failures });
+            boards.caught_up().await;
 
             let reports = boards.all();
             let is_due = is_sender(&reports, "heartbeat-url", heartbeat_rank)

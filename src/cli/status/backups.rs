@@ -74,13 +74,14 @@ pub(super) fn lines(
     text
 }
 
-/// Describes the newest backup. The server's own status may be a second ahead of its report.
+/// Describes the newest backup. The server's own status has it even if the reports are missing.
 fn newest(seen: &BackupStatus, known: &KnownBackups, own: Option<&OwnBackups>) -> String {
     let of_status = BackupSummary {
         name: seen.name.clone(),
         made: seen.made,
         bytes: seen.bytes,
         servers: seen.servers.iter().filter(|holder| *holder != BUCKET).cloned().collect(),
+        ..BackupSummary::default()
     };
     let mut local = Vec::from_iter(own.and_then(OwnBackups::newest));
     if !seen.name.is_empty() {

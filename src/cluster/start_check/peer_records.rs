@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::decision::later;
 use super::wire;
+use crate::split_brain::incompatible::IncompatibleServers;
 use crate::split_brain::inventory::DataInspector;
 use crate::split_brain::sides::Side;
 use crate::split_brain::splits::Splits;
@@ -71,6 +72,8 @@ pub struct PeerRecords {
     former: watch::Sender<Option<PreviousMember>>,
     /// The servers on other sides of a reset or restore.
     pub splits: Splits,
+    /// The servers that a reset or restore has left behind, and that run a refused release.
+    pub incompatible: IncompatibleServers,
     /// The peers that do not serve because they hold an order.
     pub waiting: WaitingPeers,
     /// The source of the inventory of this node's data.
@@ -183,6 +186,7 @@ impl PeerRecords {
         own: &[Reset],
         now: Instant,
     ) {
+        self.incompatible.forget(peer.id);
         self.splits.record(peer, reply, side, now);
         self.waiting.record(peer, reply, side, own, now);
     }

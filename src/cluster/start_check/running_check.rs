@@ -40,7 +40,7 @@ use k3s_server_base::proto::node::{HelloReply, StoredMembership};
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::{ClusterId, NodeId};
 use k3s_server_raft::storage::stored;
-use k3s_server_raft::transport::{Method, Transport};
+use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
 use k3s_server_raft::{self as raft, Member, Node, Status};
 use k3s_server_store::apply;
 
@@ -253,16 +253,34 @@ impl RunningCheck {
 
         let clock = &node.env().clock;
         if clock.now() >= schedule.next_call {
-            let replies =
-                left.iter().map(|one| async move { Some((one, self.prompt(one).await?)) });
-            for (one, reply) in join_all(replies).await.into_iter().flatten() {
-                self.side(node, one, &reply);
+            join_all(left.iter().map(|server| self.call_one_left_behind(node, server))).await;
+
+            let now = clock.now();
+            let (shortest, mut longest) = LEFT_BEHIND_INTERVAL;
+            if !self.peer_records.incompatible.all(now).is_empty() {
+                // Only these calls keep such a server on its list.
+                longest = RETRY_INTERVAL;
             }
-            let pause = clock.now().saturating_duration_since(schedule.began) / 10;
-            schedule.next_call =
-                clock.now() + pause.clamp(LEFT_BEHIND_INTERVAL.0, LEFT_BEHIND_INTERVAL.1);
+            let pause = now.saturating_duration_since(schedule.began) / 10;
+            schedule.next_call = now + pause.clamp(shortest, longest);
         }
         Some(schedule.next_call.saturating_duration_since(clock.now()))
+    }
+
+    /// Prompts a server that was left behind, and records its side or its incompatible release.
+    async fn call_one_left_behind(&self, node: &Node, server: &Member) {
+        let Some(request) = self.prompt_request() else { return };
+        match self.transport.call(server, Method::Hello, request, PEER_TIMEOUT).await {
+            Ok(response) => {
+                if let Ok(reply) = HelloReply::decode(response) {
+                    self.side(node, server, &reply);
+                }
+            }
+            Err(CallError::Refused(Refused::Incompatible(reason))) => {
+                self.peer_records.incompatible.record(server, reason, node.env().clock.now());
+            }
+            Err(_) => {}
+        }
     }
 
     fn side(&self, node: &Node, announced: &Member, reply: &HelloReply) -> Side {
@@ -295,8 +313,11 @@ impl RunningCheck {
 
     /// Sends a request that makes the peer query this node in turn.
     async fn prompt(&self, to: &Member) -> Option<HelloReply> {
-        self.call(to, wire::ask_back(self.cluster, self.peer_records.own()?, self.incarnation))
-            .await
+        self.call(to, self.prompt_request()?).await
+    }
+
+    fn prompt_request(&self) -> Option<Bytes> {
+        Some(wire::ask_back(self.cluster, self.peer_records.own()?, self.incarnation))
     }
 
     async fn call(&self, to: &Member, hello: Bytes) -> Option<HelloReply> {

@@ -19,7 +19,7 @@
 //! | identifying files | `name`, `catalog` | `directory`, `target_disk`, `copy_list`, [`lost_cluster`] |
 //! | creating a backup | `retention` | `service`, [`source`], `write`, `archive` |
 //! | deleting | `retention`, [`continuity`] | `catalog`, [`places`] |
-//! | showing this server's files | | `own_files`, `without_node` |
+//! | showing this server's files | | `own_files`, `own_files_check`, `without_node` |
 //! | copies on other servers | `copies` | `peers` |
 //! | S3 | `retention` | `upload`, `bucket`, [`s3`] |
 //!
@@ -42,6 +42,7 @@ mod copy_list;
 mod directory;
 mod name;
 mod own_files;
+mod own_files_check;
 mod peers;
 mod requests;
 mod retention;
@@ -56,7 +57,8 @@ mod write;
 
 pub use bucket::{fetch, open_in_bucket, open_remote};
 pub use directory::directory;
-pub use own_files::{BackupListing, last_listing};
+pub use own_files::{BackupListing, last_listing, newest_own};
+pub use own_files_check::run as run_own_files_check;
 pub use schedule::run;
 pub use service::BackupService;
 pub use upload::run as run_upload;

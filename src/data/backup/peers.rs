@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use super::name;
 use super::places::ServerBackups;
-use super::service::BackupService;
+use super::service::{BackupService, BackupStage};
 use super::write::{self, BackupDestination, PacedWriter};
 use k3s_server_base::limits::PEER_TIMEOUT;
 
@@ -84,7 +84,7 @@ pub(super) async fn delegate_backup(
             Ok(reply) => {
                 if let Some(file) = reply.files.first() {
                     tracing::info!("{} created the backup instead: {}", member.name, file.name);
-                    service.made(file);
+                    service.record_failure(BackupStage::Make, None);
                 }
                 return Ok(reply);
             }

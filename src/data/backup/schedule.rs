@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::io::ErrorKind::{AlreadyExists, Other, UnexpectedEof};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_base::metrics::backups::{self, Newest};
+use k3s_server_base::metrics::backups;
 use k3s_server_base::proto::node::backups_request::Operation;
 use k3s_server_base::proto::node::{BackupFile, SaveBackup};
 use k3s_server_base::timings::Timings;
@@ -49,8 +49,6 @@ pub(super) fn compare_every(service: &BackupService) -> Duration {
 /// Runs the backup schedule until the future is dropped.
 pub async fn run(service: BackupService) {
     let Some(schedule) = service.options().schedule.clone() else {
-        // The status page shows the result of this listing.
-        let _recorded = service.directory().list();
         return task_health::idle(std::future::pending()).await;
     };
     let clock = Arc::clone(&service.node().env().clock);
@@ -71,8 +69,7 @@ pub async fn run(service: BackupService) {
         lone: BTreeMap::new(),
         warned: BTreeSet::new(),
     };
-    // Existing backups can be reported immediately. Missing ones cannot, because other servers may
-    // still be starting.
+    // A backup cannot be called missing yet, because other servers may still be starting.
     scheduler.list_all().await;
     task_health::rest(&*clock, settle).await;
     loop {
@@ -215,8 +212,6 @@ impl Scheduler {
         }
         self.cluster_age.record(newest.into_iter(), wall);
         self.newest = newest.cloned();
-        let newest_overall = newest_overall(&all);
-        backups::note(|seen| seen.newest = newest_overall);
         all
     }
 
@@ -339,16 +334,4 @@ impl Scheduler {
             overdue.as_secs() / 3_600
         );
     }
-}
-
-/// Returns the newest backup of any series, with the servers that have it.
-fn newest_overall(all: &[ServerBackups]) -> Option<Newest> {
-    let newest = retention::newest(files(all))?;
-    let holders = files(all).filter(|file| file.name == newest.name);
-    Some(Newest {
-        name: newest.name.clone(),
-        made: UNIX_EPOCH + Duration::from_secs(newest.made.try_into().unwrap_or(0)),
-        bytes: newest.bytes,
-        servers: holders.map(|file| file.server.clone()).collect(),
-    })
 }

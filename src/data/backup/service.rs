@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use k3s_server_base::announce;
 use k3s_server_base::env::Env;
 use k3s_server_base::events::{EventId, fields, trouble};
-use k3s_server_base::metrics::backups::{self, Newest};
+use k3s_server_base::metrics::backups;
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::secret;
@@ -342,18 +342,6 @@ impl BackupService {
             self.record_failure(BackupStage::Copy, None);
             own_files::record_written(file);
         }
-        self.made(file);
-    }
-
-    /// Records that a backup was just created, on this or another server.
-    pub(super) fn made(&self, file: &BackupFile) {
-        let newest = Newest {
-            name: file.name.clone(),
-            made: self.0.env.clock.wall(),
-            bytes: file.bytes,
-            servers: vec![file.server.clone()],
-        };
-        backups::note(|seen| seen.newest = Some(newest));
         self.record_failure(BackupStage::Make, None);
     }
 

@@ -1,5 +1,7 @@
 //! `status` and the status page show the backups that the operator needs after servers have died.
 
+use std::fs;
+
 use serde_json::{Value, json};
 
 use super::conditions::shows;
@@ -68,4 +70,54 @@ fn own_backups_on_the_page_follow_a_save_and_a_deletion_without_a_schedule() {
 
     let page = shows(&server, "/", &["newer-pi-1-"]);
     assert!(!page.contains(&older), "{page}");
+}
+
+/// Waits until the page and `status` of each machine call this backup the newest.
+fn all_show_newest<'a>(machines: impl IntoIterator<Item = &'a Machine>, name: &str) {
+    for machine in machines {
+        shows(machine, "/", &[&format!("File{name}")]);
+        until(&format!("{} reports {name}", machine.name), || {
+            let status = status(machine);
+            [&status["cluster"], &status["server"]].iter().all(|it| it["backup"]["name"] == name)
+        });
+    }
+}
+
+/// Makes a backup of this series, and returns its name.
+fn save(machine: &Machine, series: &str) -> String {
+    machine.run(&["etcd-snapshot", "save", "--name", series]);
+    own_backups(machine).remove(0)
+}
+
+#[test]
+fn previous_backup_is_the_newest_on_every_server_after_a_deletion() {
+    let cluster = Cluster::of(2, "");
+    let [first, second] = &cluster.machines[..] else { unreachable!() };
+    let names = ["oldest", "middle", "newest"].map(|series| save(second, series));
+    all_show_newest([first, second], &names[2]);
+
+    first.run(&["etcd-snapshot", "delete", &names[2]]);
+    all_show_newest([first, second], &names[1]);
+
+    // Only the page of pi-1 is read first, because `status` on pi-2 would list the directory.
+    fs::remove_file(second.db_dir().join("backups").join(&names[1])).unwrap();
+    all_show_newest([first, second], &names[0]);
+}
+
+#[test]
+fn restarted_server_knows_the_newest_backup_without_a_schedule_and_without_its_holder() {
+    let mut cluster = Cluster::of(3, "etcd-disable-snapshots: true\n");
+    let [first, second, holder] = &mut cluster.machines[..] else { unreachable!() };
+    let name = save(holder, "only");
+
+    holder.stop();
+    holder.up();
+    all_show_newest([&*holder, first, second], &name);
+
+    holder.kill();
+    shows(second, "/", &["pi-3 (away)"]);
+    first.stop();
+    first.up();
+    all_show_newest([&*first], &name);
+    shows(first, "/", &["pi-3 (away)"]);
 }

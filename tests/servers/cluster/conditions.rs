@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use k3s_server::env::host;
 use k3s_server::types::unix_seconds;
@@ -73,6 +74,31 @@ fn recent_events(machine: &Machine) -> BTreeSet<String> {
     let list = page.split_once("events\">").and_then(|(_, rest)| rest.split_once("</ol>"));
     let items = list.unwrap_or_default().0.split("<li").skip(1);
     items.map(|item| without_tags(item.rsplit_once("<span>").unwrap().1)).collect()
+}
+
+#[test]
+fn paused_server_reports_its_own_pause_and_blames_no_other_server() {
+    let cluster = Cluster::of(3, "");
+    let paused = &cluster.machines[cluster.followers()[0]];
+    let leader = &cluster.machines[cluster.leader()];
+    shows_headline(paused, 1);
+    let before = recent_events(paused);
+
+    paused.pause();
+    wait_for_condition(leader, "server-away", Some(&paused.name));
+    // The pause must exceed the time after which a silent server is unreachable.
+    std::thread::sleep(Duration::from_secs(5));
+    paused.resume();
+
+    let status = paused.cli(&["status", "-o", "json"]).json();
+    assert_eq!(status["cluster"]["boards_may_fail"], 1, "{status}");
+    shows_headline(paused, 1);
+    let own_pause = format!("{} was away for", paused.name);
+    let new = until("the event of the pause", || {
+        let new = &recent_events(paused) - &before;
+        new.iter().any(|event| event.starts_with(&own_pause)).then_some(new)
+    });
+    assert!(!new.iter().any(|it| it.contains("quorum") || it.contains("responding")), "{new:?}");
 }
 
 #[test]

@@ -27,6 +27,7 @@ mod healing;
 mod identity;
 mod joining;
 mod links;
+mod login_message;
 mod lost_board;
 mod lost_files;
 mod membership;

@@ -9,9 +9,11 @@ use k3s_server::env::host;
 use k3s_server::join::worker_session::WorkerSession;
 
 use crate::cluster::backups::save;
+use crate::cluster::conditions::{listed, wait_for_condition};
 use crate::cluster::joining::assert_untouched;
 use crate::support::cluster::Cluster;
-use crate::support::events::{Code, EventId, assert_logged, assert_mentions};
+use crate::support::events::{Code, EventId, assert_logged, assert_mentions, contains_all};
+use crate::support::fixes::quoted;
 use crate::support::machine::{Machine, until};
 
 const OLD: Option<&str> = Some("old");
@@ -185,6 +187,46 @@ fn restore_is_refused_beside_an_old_server_without_a_quorum() {
 
     let restore = first.cli(&["restore", "--yes", &backup]).output();
     assert_mentions(&restore, &["pi-2", "second cluster"]);
+}
+
+#[test]
+fn old_servers_that_were_off_during_a_restore_are_reported_as_a_split_brain() {
+    let mut cluster = Cluster::with(3, "", |machine| machine.release = OLD);
+    cluster.machines[0].put("kept", "then");
+    let backup = save(&cluster.machines[0], &[]);
+    cluster.machines[0].put("kept", "since");
+    cluster.machines.iter_mut().for_each(Machine::stop);
+    let (restored, old) = cluster.machines.split_first_mut().unwrap();
+    restored.release = CURRENT;
+    restored.run(&["restore", "--yes", &backup]);
+    restored.up();
+
+    old.iter_mut().for_each(Machine::start);
+
+    let split = until("both servers are named", || {
+        let split = listed(restored, "split-cluster", None)?;
+        let sentence = split["sentence"].as_str().unwrap();
+        contains_all(sentence, &["pi-2", "pi-3", REFUSAL[0]]).then_some(split)
+    });
+    assert_eq!(split["severity"], "critical");
+    assert_eq!(listed(restored, "server-away", Some("pi-2")), None);
+
+    // The fix: upgrade both servers, and then run the printed command.
+    old.iter_mut().for_each(Machine::stop);
+    for machine in old.iter_mut() {
+        machine.release = CURRENT;
+        machine.start();
+    }
+    until("both releases are accepted", || {
+        let split = wait_for_condition(restored, "split-cluster", None);
+        let sentence = split["sentence"].as_str().unwrap();
+        contains_all(sentence, &["pi-2", "pi-3"]) && !sentence.contains(REFUSAL[0])
+    });
+    let command = quoted(split["remedy"].as_str().unwrap(), "k3s-server resolve-split");
+    let arguments: Vec<&str> = command.split(' ').skip(1).chain(["--yes"]).collect();
+    restored.run(&arguments);
+    cluster.settled(3);
+    cluster.all_have("kept", "then");
 }
 
 #[test]

@@ -81,6 +81,15 @@ fn package_follows_the_debian_life_cycle() {
     assert_ne!(host.main_pid(), before);
     assert_eq!(host.value("kept"), "1");
 
+    // A login prints a failure through the command that pam_motd runs.
+    let login = "run-parts --lsbsysinit /etc/update-motd.d 2>&1";
+    host.run(&["systemctl", "stop", UNIT]);
+    assert!(!host.shell(login).contains("k3s-server"));
+    host.write(CONFIG, b"cluster-cidr: none\n");
+    assert_ne!(host.command(&["systemctl", "start", UNIT]).0, 0);
+    assert!(host.shell(login).contains("k3s-server status"));
+    host.write(CONFIG, b"cluster-init: true\n");
+
     // A unit that the operator disabled stays disabled.
     host.run(&["systemctl", "disable", "--now", "--quiet", UNIT]);
     dpkg(host, "-i", &second);
@@ -91,6 +100,7 @@ fn package_follows_the_debian_life_cycle() {
     host.run(&["dpkg", "--remove", "k3s-server"]);
     host.shell("test ! -e /usr/bin/k3s-server && test -e /var/lib/k3s-server/node.json && test -e /etc/k3s/config.yaml");
     assert_ne!(host.property("ActiveState"), "active");
+    host.shell("test ! -L /etc/update-motd.d/60-k3s-server");
     dpkg(host, "-i", &second);
     assert!(host.is_active() && is_enabled(host));
     assert_eq!(host.value("kept"), "1");
