@@ -23,6 +23,7 @@ use super::{
 };
 use crate::boards::faults::{MEASURE_INTERVAL, Restarts, SupplyFault};
 use crate::boards::own_pause::OwnPause;
+use crate::boards::silence::WORKER_UNRESPONSIVE;
 use crate::boards::{K3sHealth, ReportedBoard};
 use crate::rollout::RolloutView;
 use k3s_server_base::events::{fields, trouble};
@@ -48,6 +49,7 @@ pub async fn run(inputs: IoCheckInputs, monitor: ConditionMonitor) {
         sensors,
         measured: None,
         shown_pause: None,
+        postponed_since: None,
         restarts: Restarts::default(),
         certificates: BTreeMap::new(),
         own: FindingTracker::default(),
@@ -135,6 +137,8 @@ struct Checker {
     measured: Option<Instant>,
     /// The last pause of this process that has its event.
     shown_pause: Option<OwnPause>,
+    /// The time since which the checks have been waiting for reports after a pause.
+    postponed_since: Option<Instant>,
     facts: local_checks::BoardFacts,
     restarts: Restarts,
     /// The last certificate expiry that each node reported.
@@ -155,17 +159,21 @@ impl Checker {
         let now = self.inputs.node.env().clock.now();
         self.measure_if_due(now);
         self.show_own_pause();
-        if self.inputs.boards.is_catching_up() {
-            return;
-        }
 
+        // This comes first, because a report may arrive between the two calls.
+        let is_catching_up = self.inputs.boards.is_catching_up();
         let reports = self.inputs.boards.all();
         let overview = HealthOverview::of(&reports);
-        if let Some(pause) = self.shown_pause
-            && after_pause::awaits_workers(pause, &self.monitor.last_overview(), &overview, now)
+        let awaits_workers = self.shown_pause.is_some_and(|pause| {
+            after_pause::awaits_workers(pause, &self.monitor.last_overview(), &overview, now)
+        });
+        // Further pauses do not extend the wait, because a server may keep pausing.
+        if (is_catching_up || awaits_workers)
+            && now < *self.postponed_since.get_or_insert(now) + WORKER_UNRESPONSIVE
         {
             return;
         }
+        self.postponed_since = None;
 
         note_newest_backup(&overview);
         let view = RolloutView::shared(&reports);

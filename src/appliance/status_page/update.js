@@ -22,7 +22,7 @@ let isOld = false;
 // The page of a server that has lost its overview since `latest`, as during a restart.
 let startupPage = null;
 
-const hasOverview = (page) => "hasOverview" in page.body.dataset;
+const hasOverview = (page) => !("lacksOverview" in page.body.dataset);
 
 function hasExpired() {
   return since(latest.requested) + Number(latest.page.body.dataset.ageMillis) >= OLD_AFTER;

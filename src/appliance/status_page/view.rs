@@ -59,7 +59,7 @@ pub(super) fn page(content: &PageContent<'_>) -> Markup {
             }
             body data-release=(env!("CARGO_PKG_VERSION")) data-refresh-seconds=(REFRESH_SECONDS)
                 data-age-millis=(snapshot.overview_age.as_millis())
-                data-has-overview[overview.is_some()] {
+                data-lacks-overview[overview.is_none()] {
                 (headline.render())
                 (headline::when_old(name, &snapshot.last_overview.boards, *network_port))
                 main {

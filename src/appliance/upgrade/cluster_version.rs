@@ -162,7 +162,7 @@ fn stored_before_start(
 ) -> Result<Vec<K3sVersion>, VersionRefusal> {
     let has_run = own_authority::has_run(&config.data_dir);
     // A server without a kubelet never updates a Node, so the Nodes may name any earlier release.
-    if has_run && is_without_kubelet(config, paths) {
+    if is_without_kubelet(config, paths) {
         return Ok(Vec::new());
     }
 

@@ -330,7 +330,7 @@ async fn recently_reporting(channel: Channel, mut members: Vec<NodeId>) -> Vec<N
     }
 
     // A real etcd has no reports. Only the members' own responses count then.
-    let mut reports = boards::fetch_reports_on(channel).await.unwrap_or_default();
+    let mut reports = boards::fetch_reports_on(channel, &[]).await.unwrap_or_default();
     reports.retain(|report| report.has_reported && report.silent_for < silence::REACHABLE);
     members.retain(|id| reports.iter().any(|report| report.member.id == *id));
     members

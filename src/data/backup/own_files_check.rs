@@ -7,8 +7,8 @@ use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 
 use super::directory::BackupDirectory;
-use super::own_files;
 use super::service::BackupService;
+use super::{own_files, places};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -22,7 +22,7 @@ pub async fn run(service: BackupService) {
     let _recorded = directory.list();
 
     // `etcd-snapshot-dir` may be a NAS or a disk that a check would keep awake.
-    if !directory.is_private() {
+    if directory.place() != places::CARDS {
         return task_health::idle(std::future::pending()).await;
     }
 

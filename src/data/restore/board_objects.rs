@@ -119,7 +119,10 @@ impl BoardObjects {
                 "{TAKES_RELEASE} On any other, K3s does not start until you run `{install}` there."
             )
         } else if now.has_later_minor_than(then) {
-            format!("{TAKES_RELEASE} Any other server upgrades the restored data.")
+            format!(
+                "{TAKES_RELEASE} If that download fails, its K3s does not start until you run \
+                 `{install}` with --file. Any other server upgrades the restored data."
+            )
         } else {
             return None;
         };

@@ -219,6 +219,15 @@ async fn install_binary(
         (None, Some(version)) => {
             install_release(location, request, present.as_ref(), version, report).await
         }
+        // A release candidate or a custom build has a version that cannot be parsed.
+        (None, None)
+            if !request.replace
+                && present.as_ref().is_some_and(|present| present.is_ours)
+                && program::version().is_some() =>
+        {
+            report("keeping the installed K3s, which is no regular release".to_owned());
+            Ok(BinaryChange::Kept)
+        }
         (None, None) => install_default(location, request, present.as_ref(), report).await,
     }
 }

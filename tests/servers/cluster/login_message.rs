@@ -66,7 +66,9 @@ fn login_prints_only_bounded_text_from_a_regular_file() {
     assert_eq!(login(directory.path()), "");
 
     fs::remove_file(&file).unwrap();
-    fs::write(&file, "\x1b[2Jtext".repeat(10_000)).unwrap();
+    fs::write(&file, "\x1b[2J\u{9b}2Jtext".repeat(10_000)).unwrap();
     let printed = login(directory.path());
-    assert!(printed.contains("text") && !printed.contains('\x1b') && printed.len() < 4_096);
+    assert!(
+        printed.contains("text") && !printed.contains(['\x1b', '\u{9b}']) && printed.len() < 4_096
+    );
 }
