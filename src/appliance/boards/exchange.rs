@@ -107,7 +107,10 @@ pub fn handle_exchange(boards: &ReportRegistry, from: NodeId, request: &[u8]) ->
 /// reports that the request names in [`HELD_REPORTS`].
 pub async fn reply(boards: ReportRegistry, metadata: MetadataMap) -> BoardsReply {
     boards.caught_up().await;
+    changes_for(&boards, &metadata)
+}
 
+fn changes_for(boards: &ReportRegistry, metadata: &MetadataMap) -> BoardsReply {
     let held = metadata.get(HELD_REPORTS).and_then(|it| serde_json::from_slice(it.as_bytes()).ok());
     let held: HeldReports = held.unwrap_or_default();
 
@@ -181,7 +184,7 @@ mod tests {
     }
 
     fn fetch(server: &ReportRegistry, earlier: &[ReportedBoard]) -> Vec<ReportedBoard> {
-        read_reply(reply(server, request_after(earlier).metadata()), earlier)
+        read_reply(changes_for(server, request_after(earlier).metadata()), earlier)
     }
 
     #[test]
