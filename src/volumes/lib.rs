@@ -95,6 +95,7 @@ pub mod report;
 pub mod store;
 
 pub mod monitor;
+
 pub mod postponement;
 
 #[cfg(test)]
