@@ -94,7 +94,7 @@ repository:
 release:
 	PROFILE=$${PROFILE:-dist} packaging/release $(ARCH)
 
-# Raspberry Pi OS Lite with our packages and K3s, in target/image; BASE=debian builds a Debian test image instead. See docs/reference/image.md.
+# Raspberry Pi OS Lite with our packages and K3s, in target/image; BASE=debian builds a Debian test image instead. See image/README.md.
 # Needs root: `sudo make image` compiles with the Rust of the user who runs it.
 image:
 	PROFILE=$(PROFILE) image/build
