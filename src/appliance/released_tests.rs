@@ -1,4 +1,4 @@
-//! Reads and writes the records and report sections of release 0.10.0. A type that is private to a
+//! Reads and writes the records and report sections of earlier releases. A type that is private to a
 //! module is tested in that module's `released_tests.rs`.
 
 #[path = "../../tests/released/samples.rs"]
@@ -37,6 +37,12 @@ fn records_keep_their_values() {
     assert_record_kept::<RegisteredWorkers>();
     assert_record_kept::<Rollout>();
     assert_record_kept::<SealedChange>();
+}
+
+#[test]
+fn omitted_tests_of_0_11_0_keep_their_values() {
+    assert_kept::<Rollout>("0.11.0", "rollout");
+    assert_kept::<RolloutReport>("0.11.0", "rollout-section");
 }
 
 #[test]

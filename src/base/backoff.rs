@@ -20,12 +20,12 @@ pub struct Backoff {
 impl Backoff {
     /// Returns the backoff for a node that rejoins with a new id.
     pub const fn rejoining() -> Self {
-        Self::new(Duration::from_secs(5), Duration::from_secs(600), Duration::from_secs(3_600))
+        Self::new(Duration::from_secs(5), Duration::from_mins(10), Duration::from_hours(1))
     }
 
     /// Returns the backoff for a host whose address changes.
     pub const fn moving() -> Self {
-        Self::new(Duration::from_secs(15), Duration::from_secs(600), Duration::from_secs(1_800))
+        Self::new(Duration::from_secs(15), Duration::from_mins(10), Duration::from_mins(30))
     }
 
     const fn new(first: Duration, last: Duration, quiet: Duration) -> Self {

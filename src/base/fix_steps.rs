@@ -5,9 +5,18 @@
 //! alternative to the one before it, and has no number. The choice that keeps the most data comes
 //! first.
 
+use std::fmt::Display;
 use std::path::Path;
 
 use crate::wrap::hanging;
+
+/// An error that ends a command, and may know what the owner should do about it.
+///
+/// An error that always has a fix returns it from a method of its own, also named `fix`.
+pub trait Fixable: Display {
+    /// Returns the fix, unless there is none or the message already contains it.
+    fn fix(&self) -> Option<String>;
+}
 
 /// Returns text as one word of a command, which a shell reads literally.
 pub fn quoted(text: &str) -> String {

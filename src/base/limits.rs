@@ -62,7 +62,7 @@ pub const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time that a former leader waits for the members that hold entries which it has lost. It
 /// exceeds a board's boot time.
-pub const VOTE_GUARD_MAX: Duration = Duration::from_secs(60);
+pub const VOTE_GUARD_MAX: Duration = Duration::from_mins(1);
 
 /// The size of the largest client request (`max-request-bytes`). It is etcd's default, which
 /// clients expect.
@@ -227,7 +227,7 @@ pub const CHECKPOINT_LOG_BYTES: u64 = 16 * MIB;
 /// The longest time between checkpoints while there are changes. An idle cluster rewrites the same
 /// few objects, so a checkpoint writes as much after half an hour as after five minutes. The replay
 /// after a power cut is bounded by [`CHECKPOINT_LOG_BYTES`].
-pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1800);
+pub const CHECKPOINT_INTERVAL: Duration = Duration::from_mins(30);
 
 /// The page cache of the state machine on a board with little memory. redb's own default of 1 GiB
 /// is too large for a Pi.
@@ -261,21 +261,21 @@ pub const SPACE_LOW_BYTES: u64 = 32 * MIB;
 pub const SPACE_ENOUGH_BYTES: u64 = 96 * MIB;
 
 /// The interval between scrubs, which read and verify all stored data.
-pub const SCRUB_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
+pub const SCRUB_INTERVAL: Duration = Duration::from_hours(7 * 24);
 
 /// The delay between a start and the first scrub, which leaves the card to client requests.
-pub const SCRUB_SETTLE: Duration = Duration::from_secs(600);
+pub const SCRUB_SETTLE: Duration = Duration::from_mins(10);
 
 /// The delay before a scheduled backup after a start or a failed backup. It leaves the card to
 /// client requests and gives the clock time to be set.
-pub const BACKUP_SETTLE: Duration = Duration::from_secs(600);
+pub const BACKUP_SETTLE: Duration = Duration::from_mins(10);
 
 /// The minimum time between two resyncs for card damage. A card that is damaged again sooner is
 /// failing.
-pub const RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(21 * 24 * 3600);
+pub const RESYNC_INTERVAL_MIN: Duration = Duration::from_hours(21 * 24);
 
 /// The retry interval for resyncing a server with a damaged card while the cluster cannot spare it.
-pub const RESYNC_RETRY: Duration = Duration::from_secs(600);
+pub const RESYNC_RETRY: Duration = Duration::from_mins(10);
 
 /// The read rate of a scrub, about a twentieth of a card's speed.
 pub const SCRUB_BYTES_PER_SECOND: u64 = MIB;
@@ -288,11 +288,11 @@ pub const STATE_HELD_BYTES_MAX: usize = 2 * STATE_CACHE_BYTES;
 pub const LEARNERS_MAX: usize = 4;
 
 /// The time after which an unresponsive learner is removed.
-pub const LEARNER_SILENT_MAX: Duration = Duration::from_secs(300);
+pub const LEARNER_SILENT_MAX: Duration = Duration::from_mins(5);
 
 /// The time after which a learner that responds but makes no progress is removed. It exceeds any
 /// snapshot transfer.
-pub const LEARNER_STUCK_MAX: Duration = Duration::from_secs(1_800);
+pub const LEARNER_STUCK_MAX: Duration = Duration::from_mins(30);
 
 /// The fsync latency at which a card is considered too slow for a leader.
 pub const CARD_SLOW: Duration = Duration::from_secs(1);
@@ -306,7 +306,7 @@ pub const HAND_OVER_STALL: Duration = Duration::from_secs(15);
 pub const HAND_OVER_STALL_MIN: Duration = Duration::from_secs(3);
 
 /// The minimum interval between attempts to transfer leadership.
-pub const HAND_OVER_COOLDOWN: Duration = Duration::from_secs(60);
+pub const HAND_OVER_COOLDOWN: Duration = Duration::from_mins(1);
 
 /// The longest card stall that only delays writes, without failing any of them or stopping a server
 /// or K3s.

@@ -59,7 +59,7 @@ impl Timings {
             scrub_settle: limits::SCRUB_SETTLE,
             resync_retry: limits::RESYNC_RETRY,
             backup_settle: limits::BACKUP_SETTLE,
-            rollout_step_timeout: Duration::from_secs(10 * 60),
+            rollout_step_timeout: Duration::from_mins(10),
             clock_settle: Duration::from_mins(15),
             task_failure_timeout: Duration::from_mins(2),
             fence_extension: Duration::ZERO,

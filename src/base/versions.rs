@@ -34,7 +34,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 /// The oldest release with which a board of this release works.
-pub const OLDEST_PEER: ReleaseNumber = ReleaseNumber([0, 10, 0]);
+pub const OLDEST_PEER: ReleaseNumber = ReleaseNumber([0, 11, 0]);
 
 /// The fix for two boards whose releases are incompatible. It is the same on both of them.
 pub const INCOMPATIBLE_FIX: &str = "install the package of the newer release on every board that \

@@ -106,17 +106,17 @@ fn print(overview: Option<&AddressOverview>, out: &mut dyn Write) -> Result<(), 
     if overview.holder.is_some() {
         return Ok(());
     }
-    let conflict = overview.conflict.and(EventId::ClusterAddressConflict.remedy());
-    let obstacle = overview.obstacles.first().map(|(_, obstacle)| obstacle.remedy());
+    let conflict = overview.conflict.and(EventId::ClusterAddressConflict.fix());
+    let obstacle = overview.obstacles.first().map(|(_, obstacle)| obstacle.fix());
     Err(CommandFailure::failed("no server holds the cluster address")
-        .remedied(conflict.or(obstacle)))
+        .fix_if_any(conflict.or(obstacle)))
 }
 
 async fn set(config: &Config, address: IpAddr, out: &mut dyn Write) -> Result<(), CommandFailure> {
     let address =
         usable_as_cluster_address(address, &config.node_ips, &config.network).map_err(|what| {
             CommandFailure::failed(format!("{address} {what}; expected a free IPv4 address"))
-                .remedied(EventId::ClusterAddressUnusable.remedy())
+                .fix_if_any(EventId::ClusterAddressUnusable.fix())
         })?;
     let connection = ClientTarget::of(config);
     let found = record::get_through::<AddressSetting>(&connection).await?;
@@ -161,10 +161,10 @@ pub(super) async fn refuse_if_taken(address: Ipv4Addr) -> Result<(), CommandFail
         Ok(None) => Ok(()),
         Ok(Some(mac)) => {
             Err(CommandFailure::failed(format!("{address} is already in use by the device {mac}"))
-                .remedied(EventId::ClusterAddressConflict.remedy()))
+                .fix_if_any(EventId::ClusterAddressConflict.fix()))
         }
         Err(obstacle) => {
-            Err(CommandFailure::failed(format!("{address} {obstacle}")).fix(obstacle.remedy()))
+            Err(CommandFailure::failed(format!("{address} {obstacle}")).fix(obstacle.fix()))
         }
     }
 }

@@ -9,6 +9,7 @@ use tonic::transport::Channel;
 use super::failure::CommandFailure;
 use k3s_server_appliance::boards::record::may_have_happened;
 use k3s_server_appliance::rollout::RolloutError;
+use k3s_server_base::fix_steps::Fixable;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{ServerStatus, ServerStatusRequest};
 use k3s_server_cluster::client::ConnectionError;
@@ -74,12 +75,13 @@ impl AdminError {
             false => status.into(),
         }
     }
+}
 
-    /// Returns the suggested fix for the operator.
-    pub fn remedy(&self) -> Option<String> {
+impl Fixable for AdminError {
+    fn fix(&self) -> Option<String> {
         match self {
-            Self::Connection(error) => Some(error.remedy()),
-            Self::Rollout(error) => error.remedy(),
+            Self::Connection(error) => Some(error.fix()),
+            Self::Rollout(error) => error.fix(),
             Self::Waits { remedy, .. } => Some(remedy.clone()),
             Self::Unconfirmed { check, .. } => Some(format!(
                 "check the result with `k3s-server {check}`, and run this command again if needed"
@@ -117,6 +119,6 @@ impl From<AdminError> for CommandFailure {
         if let AdminError::Io(error) = error {
             return error.into();
         }
-        Self::failed(error.to_string()).remedied(error.remedy())
+        Self::of(&error)
     }
 }

@@ -4,6 +4,7 @@ use std::io;
 
 use k3s_server_appliance::boards::record::RecordError;
 use k3s_server_appliance::rollout::RolloutError;
+use k3s_server_base::fix_steps::Fixable;
 pub use k3s_server_base::systemd::Exit;
 
 /// The failure of a command, with its exit status, message and suggested fix.
@@ -22,6 +23,11 @@ impl CommandFailure {
     /// Creates a failure that may not recur on a retry.
     pub fn failed(text: impl Into<String>) -> Self {
         Self { exit: Exit::Failed, text: text.into(), fix: None }
+    }
+
+    /// Creates a failure with the message and the fix of an error.
+    pub fn of(error: &impl Fixable) -> Self {
+        Self { exit: Exit::Failed, text: error.to_string(), fix: error.fix() }
     }
 
     /// Creates a failure that only a configuration change can resolve. systemd does not restart the
@@ -50,8 +56,8 @@ impl CommandFailure {
 
     /// Sets the suggested fix, or clears it if there is none.
     #[must_use]
-    pub fn remedied(mut self, remedy: Option<impl Into<String>>) -> Self {
-        self.fix = remedy.map(Into::into);
+    pub fn fix_if_any(mut self, fix: Option<impl Into<String>>) -> Self {
+        self.fix = fix.map(Into::into);
         self
     }
 }
@@ -59,10 +65,11 @@ impl CommandFailure {
 impl From<io::Error> for CommandFailure {
     /// Converts a failure to write the output.
     fn from(error: io::Error) -> Self {
-        // A closed pipe, as with `| head`, is not a failure.
-        let exit =
-            if error.kind() == io::ErrorKind::BrokenPipe { Exit::Done } else { Exit::Failed };
-        Self { exit, text: format!("cannot write the output: {error}"), fix: None }
+        // This is no success, because a command that changes something prints before it acts.
+        if error.kind() == io::ErrorKind::BrokenPipe {
+            return Self::silent(Exit::OutputClosed);
+        }
+        Self::failed(format!("cannot write the output: {error}"))
     }
 }
 
@@ -82,6 +89,6 @@ impl From<RolloutError> for CommandFailure {
         if let RolloutError::Io(error) = error {
             return error.into();
         }
-        failed(&error).remedied(error.remedy())
+        Self::of(&error)
     }
 }

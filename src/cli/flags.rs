@@ -362,7 +362,7 @@ mod tests {
 
     fn known() -> KnownFlags {
         let mut record = ClusterFlags::default();
-        let at = UNIX_EPOCH + Duration::from_secs(1_785_931_200);
+        let at = UNIX_EPOCH + Duration::from_hours(496092);
         let network = |text| {
             FlagValue::Networks(vec![k3s_server_settings::config::Cidr::parse(text).unwrap()])
         };
@@ -372,7 +372,7 @@ mod tests {
         record.set(Flag::ClusterDns, dns, at, "pi-1");
         let own = record.clone();
         let set = FlagValue::Set(["traefik".to_owned()].into());
-        record.set(Flag::Disable, set, at + Duration::from_secs(86_400), "pi-3");
+        record.set(Flag::Disable, set, at + Duration::from_hours(24), "pi-3");
         KnownFlags { record, own, name: "pi-2".to_owned(), may_be_old: true }
     }
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::call::CommandContext;
-use super::failure::{CommandFailure, failed};
+use super::failure::CommandFailure;
 use super::options::{AFTER_HELP, ConfigFlags, DirectoryArgument};
 use k3s_server_data::conversion::description::ImportRefusal;
 use k3s_server_data::import::{self, ImportCommandError, ImportRequest};
@@ -111,13 +111,9 @@ fn carry_over(
 }
 
 fn not_imported(error: ImportCommandError) -> CommandFailure {
-    let remedy = error.fix();
-    let failure = match error {
-        // This conversion treats a closed pipe, as with `| head`, as success.
-        ImportCommandError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            CommandFailure::from(error)
-        }
-        ImportCommandError::Io(_) | ImportCommandError::Refused(_) => failed(error),
-    };
-    failure.remedied(remedy)
+    match error {
+        // `Io` is also an error of a file, which must keep its own message.
+        ImportCommandError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => error.into(),
+        ImportCommandError::Io(_) | ImportCommandError::Refused(_) => CommandFailure::of(&error),
+    }
 }

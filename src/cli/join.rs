@@ -50,7 +50,5 @@ pub(super) fn run(args: &JoinArgs, call: &mut CommandContext<'_>) -> Result<(), 
         None => None,
     };
     recovery::join_command::run(&host::env(), config, args.yes, &refusal, &confirm, call.out)
-        .map_err(|error| {
-            failed(&error).of_configuration_if(error.is_configuration()).remedied(error.fix())
-        })
+        .map_err(|error| CommandFailure::of(&error).of_configuration_if(error.is_configuration()))
 }

@@ -306,6 +306,9 @@ Invalid usage. systemd does not restart the daemon.
 .TP
 78
 Invalid configuration. systemd does not restart the daemon, because it would fail again.
+.TP
+141
+The reader has closed the output. A command that had not yet begun its change has changed nothing.
 .SH SIGNALS
 .TP
 SIGTERM, SIGINT

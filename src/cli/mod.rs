@@ -104,9 +104,8 @@ enum Command {
     Undelete(undelete::UndeleteArgs),
     #[command(subcommand)]
     Volume(volume::VolumeSubcommand),
-    #[command(subcommand, alias = "aside")]
+    #[command(subcommand)]
     Quarantine(quarantine::QuarantineCommand),
-    #[command(alias = "yield")]
     ResolveSplit(resolve_split::ResolveSplitArgs),
     Join(join::JoinArgs),
     #[command(subcommand)]
@@ -206,7 +205,7 @@ pub fn run_in(world: &CommandEnvironment, out: &mut dyn Write, err: &mut dyn Wri
     let Err(failure) = carry_out(world, out).and_then(|()| Ok(out.flush()?)) else {
         return Exit::Done;
     };
-    if failure.exit != Exit::Done && !failure.text.is_empty() {
+    if !failure.text.is_empty() {
         let fix = failure.fix.map_or(String::new(), |fix| match fix_steps::steps(&fix).len() {
             0 | 1 => format!("\n  fix: {fix}"),
             _ => format!("\n{}", fix_steps::wrapped("  fix: ", &fix)),

@@ -99,8 +99,7 @@ enum ChildMessage {
 
 impl From<RestoreError> for CommandFailure {
     fn from(error: RestoreError) -> Self {
-        let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
-        Self { exit, text: error.to_string(), fix: error.fix() }
+        Self::of(&error).of_configuration_if(error.is_configuration())
     }
 }
 

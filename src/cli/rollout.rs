@@ -21,7 +21,7 @@ use k3s_server_appliance::rollout::{
 };
 use k3s_server_appliance::workers::access::{self, RevocationError};
 use k3s_server_base::env::host;
-use k3s_server_base::fix_steps;
+use k3s_server_base::fix_steps::{self, Fixable as _};
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::telemetry::logging::{self, LogOptions};
 use k3s_server_settings::config::Config;
@@ -245,7 +245,7 @@ fn step_counts(rollout: Option<&Rollout>, board: &RolloutBoard) -> (usize, usize
 }
 
 fn show_fix(rollout: &Rollout, view: &RolloutView, out: &mut dyn Write) -> io::Result<()> {
-    match view.stop_error(rollout).and_then(|error| error.remedy()) {
+    match view.stop_error(rollout).and_then(|error| error.fix()) {
         Some(remedy) => writeln!(out, "{}", fix_steps::wrapped("  fix: ", &remedy)),
         None => Ok(()),
     }
@@ -385,6 +385,6 @@ fn handler_for(action: &RolloutAction) -> Box<dyn ActionHandler> {
 
 impl From<RevocationError> for CommandFailure {
     fn from(error: RevocationError) -> Self {
-        Self { fix: error.fix(), ..Self::failed(error.to_string()) }
+        Self::of(&error)
     }
 }

@@ -11,6 +11,7 @@ use super::options::{AFTER_HELP, ConfigFlags};
 use crate::server;
 use k3s_server_appliance::workers;
 use k3s_server_base::env::host;
+use k3s_server_base::fix_steps::Fixable as _;
 use k3s_server_base::systemd::{Notifier, Phases};
 use k3s_server_cluster::client::block_on;
 use k3s_server_cluster::identity::Identity;
@@ -59,7 +60,7 @@ pub(super) fn run(call: &mut CommandContext<'_>) -> Result<(), CommandFailure> {
     server::run(&loaded).map_err(|server::ProcessFailure { error, logged }| {
         let failure =
             CommandFailure::failed(if logged { String::new() } else { error.to_string() });
-        failure.of_configuration_if(error.is_configuration()).remedied(error.remedy())
+        failure.of_configuration_if(error.is_configuration()).fix_if_any(error.fix())
     })
 }
 

@@ -225,11 +225,11 @@ fn roll_out(
 
 impl From<RotateError> for CommandFailure {
     fn from(error: RotateError) -> Self {
-        Self::failed(error.to_string()).fix(remedy(&error))
+        Self::failed(error.to_string()).fix(fix(&error))
     }
 }
 
-const fn remedy(error: &RotateError) -> &'static str {
+const fn fix(error: &RotateError) -> &'static str {
     match error {
         RotateError::Token(_) => {
             "create a token with `openssl rand -hex 16`, store it outside the boards, and give it \

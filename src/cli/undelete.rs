@@ -89,7 +89,7 @@ fn parse_namespace(text: &str) -> Result<String, &'static str> {
 
 impl From<UndeleteError> for CommandFailure {
     fn from(UndeleteError { text, fix }: UndeleteError) -> Self {
-        failed(text.replace(|it: char| it.is_control() && it != '\n', " ")).remedied(fix)
+        failed(text.replace(|it: char| it.is_control() && it != '\n', " ")).fix_if_any(fix)
     }
 }
 
@@ -134,11 +134,6 @@ impl UndeleteArgs {
 
 const DRY_RUN: &str = "This was a dry run, and nothing was changed.";
 
-/// Prints a preview. A closed pipe would otherwise end the command with the status of a success.
-fn show(preview: &str, out: &mut dyn Write) -> Result<(), CommandFailure> {
-    writeln!(out, "{preview}\n").and_then(|()| out.flush()).map_err(failed)
-}
-
 fn bring_back(
     args: &UndeleteArgs,
     namespace: &str,
@@ -165,7 +160,7 @@ fn bring_back(
     loop {
         let undeletion = search::plan(&args.request(namespace), &mut backups, &mut cluster)?;
 
-        show(&preview::text(&undeletion, unix(host::env().clock.wall())), out)?;
+        writeln!(out, "{}\n", preview::text(&undeletion, unix(host::env().clock.wall())))?;
         if args.dry_run {
             return Ok(writeln!(out, "{DRY_RUN}")?);
         }
@@ -176,7 +171,7 @@ fn bring_back(
             let _rollouts_wait = RunningCommand::announce(&datastore, "undelete")?;
             return Ok(undelete::run::run(&undeletion, &backups, &mut cluster, out)?);
         }
-        show("A volume was deleted meanwhile, so the plan is made again.", out)?;
+        writeln!(out, "A volume was deleted meanwhile, so the plan is made again.\n")?;
     }
 }
 
@@ -191,7 +186,7 @@ fn forget(
     let keys = EncryptionKeys::read(config);
     let erasure = block_on(Erasure::plan(&datastore, &keys, namespace))??;
 
-    show(&erasure.preview(now), out)?;
+    writeln!(out, "{}\n", erasure.preview(now))?;
     if args.dry_run {
         return Ok(writeln!(out, "{DRY_RUN}")?);
     }

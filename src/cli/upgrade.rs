@@ -23,6 +23,7 @@ use k3s_server_appliance::upgrade::begin::{self, BeginError};
 use k3s_server_appliance::upgrade::files::IncomingFile;
 use k3s_server_appliance::upgrade::{apt, keys};
 use k3s_server_base::env::{Env, host};
+use k3s_server_base::fix_steps::Fixable as _;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_k3s::install::{self, InstallError};
 use k3s_server_k3s::release::{CHANNELS, Checksum, K3sVersion};
@@ -183,7 +184,7 @@ fn trust(
     }
 
     let own = block_on(keys::own(env))?.map_err(about("root's signing key"))?;
-    Ok(writeln!(call.out, "{}", begin::trust_remedy(&own.public()))?)
+    Ok(writeln!(call.out, "{}", begin::trust_fix(&own.public()))?)
 }
 
 /// Prints the software that the boards have not installed.
@@ -217,7 +218,7 @@ fn about<E: Display>(what: impl Display) -> impl Fn(E) -> CommandFailure {
 }
 
 fn refused(error: BeginError) -> CommandFailure {
-    CommandFailure::failed(format!("nothing was upgraded: {error}")).remedied(error.remedy())
+    CommandFailure::failed(format!("nothing was upgraded: {error}")).fix_if_any(error.fix())
 }
 
 async fn prepare(

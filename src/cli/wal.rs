@@ -5,7 +5,7 @@ use std::io;
 use clap::{Args, Subcommand};
 
 use super::call::CommandContext;
-use super::failure::{CommandFailure, failed};
+use super::failure::{CommandFailure, Exit, failed};
 use super::options::{DirectoryArgument, OutputFormat, TextOrJson};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_data::data_dir;
@@ -63,15 +63,17 @@ pub(super) fn run(
         WalCommand::Repair { target, accept_data_loss } => {
             become_owner(&target.directory).map_err(failed)?;
             data_dir::repair(&target.directory, accept_data_loss, call.out)
-                .map_err(|error| failed(&error).remedied(error.remedy()))
+                .map_err(|error| CommandFailure::of(&error))
         }
     }
 }
 
 fn not_shown(error: data_dir::ToolError) -> CommandFailure {
-    let seen_enough = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
-    if matches!(&error, data_dir::ToolError::Io(error) if seen_enough(error)) {
-        return io::Error::from(io::ErrorKind::BrokenPipe).into();
+    // `Io` is also an error of the card, which must keep its own message.
+    if let data_dir::ToolError::Io(error) = &error
+        && error.kind() == io::ErrorKind::BrokenPipe
+    {
+        return CommandFailure::silent(Exit::OutputClosed);
     }
     failed(error)
 }

@@ -71,7 +71,7 @@ fn lines(tried: &[(String, String)]) -> String {
 
 impl ConnectionError {
     /// Returns the fix to suggest to the operator.
-    pub fn remedy(&self) -> String {
+    pub fn fix(&self) -> String {
         match self {
             Self::Endpoint(_) => "correct --endpoint".to_owned(),
             Self::Files(error) if error.is_missing() => {

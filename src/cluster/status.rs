@@ -151,7 +151,7 @@ impl Outage {
 
     /// Returns the fix to suggest to the operator of the running server `name`. The safest
     /// choice comes first.
-    pub fn remedy(&self, name: &str) -> String {
+    pub fn fix(&self, name: &str) -> String {
         if self.missing() == 0 {
             return "wait; if the outage continues, check that each server can reach port 2380 of \
                     the others"
@@ -176,9 +176,9 @@ impl Outage {
         ])
     }
 
-    /// Returns [`Self::remedy`] for a log entry or a field of etcd's API.
+    /// Returns [`Self::fix`] for a log entry or a field of etcd's API.
     pub fn remedy_in_one_line(&self, name: &str) -> String {
-        fix_steps::steps(&self.remedy(name)).join("; ")
+        fix_steps::steps(&self.fix(name)).join("; ")
     }
 }
 

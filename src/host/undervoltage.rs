@@ -26,7 +26,7 @@ const SAMPLE: Duration = Duration::from_secs(1);
 const SEARCH: Duration = Duration::from_secs(30);
 
 /// The minimum interval between warnings. A weak power supply causes events all day.
-const QUIET: Duration = Duration::from_secs(3600);
+const QUIET: Duration = Duration::from_hours(1);
 
 /// The suggested fix for under-voltage.
 pub const REMEDY: &str = "use the board's official power supply and a short, thick cable; give USB disks their own \

@@ -465,7 +465,7 @@ mod tests {
         let network = network();
         let mut responses = open(&network, 3).await;
         network.cut(ONE, TWO);
-        let hour = Duration::from_secs(3600);
+        let hour = Duration::from_hours(1);
         assert!(tokio::time::timeout(hour, responses.next()).await.is_err(), "nothing got through");
         network.heal();
         assert_eq!(responses.next().await.unwrap().unwrap(), [0].as_slice());

@@ -4,6 +4,7 @@
 use super::*;
 use k3s_server_base::env::kept_file::damaged_path;
 use k3s_server_base::env::small_file;
+use k3s_server_base::fix_steps::Fixable as _;
 use k3s_server_base::layout::{Kind, MAP};
 use k3s_server_base::testkit::disk::Damage;
 use k3s_server_cluster::join::flags;
@@ -145,7 +146,7 @@ impl Subject {
 
         if self.lacks_source(name) {
             assert_eq!(self.predicted_repairs(), None, "{case}");
-            let fix = self.start(case).unwrap_err().remedy().unwrap();
+            let fix = self.start(case).unwrap_err().fix().unwrap();
             assert!(fix.contains(path.to_str().unwrap()), "{case}: {fix}");
             assert_eq!(self.disk().content(&path), damaged, "{case}");
             self.put(&path, &copy);

@@ -45,7 +45,7 @@ use k3s_server_store::command::Command;
 const DIR: &str = "/db";
 
 /// The longest time that an instance may take to finish starting on a loaded machine.
-const SETTLED_WITHIN: Duration = Duration::from_secs(60);
+const SETTLED_WITHIN: Duration = Duration::from_mins(1);
 
 /// The interval at which an instance checks whether the power was cut.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);

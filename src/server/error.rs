@@ -8,6 +8,7 @@ use thiserror::Error;
 use k3s_server_api::etcd::ServeError;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::fix_steps::Fixable;
 use k3s_server_cluster::identity::IdentityError;
 use k3s_server_cluster::join::{AdoptError, JoinError, PlanError, flags, remedy_of_removal};
 use k3s_server_cluster::listen::ListenError;
@@ -179,74 +180,6 @@ impl From<ImportRefusal> for RunError {
 }
 
 impl RunError {
-    /// Returns the suggested fix for the operator, if there is one.
-    pub fn remedy(&self) -> Option<String> {
-        match self {
-            Self::DataDir(error) => Some(error.remedy()),
-            Self::Rebuild(error) => Some(error.fix.clone()),
-            Self::Adopt(AdoptError::Io { .. } | AdoptError::Unusable(_)) => Some(
-                "run `k3s-server check` as root, which finds files with the wrong owner; if it \
-                 finds none, check whether the card is full or read-only"
-                    .to_owned(),
-            ),
-            Self::Pki(error) => Some(error.remedy().to_owned()),
-            Self::Listen(error) => Some(error.remedy()),
-            Self::Upstream { .. } => EventId::UpstreamConflict.remedy().map(str::to_owned),
-            Self::Join(error) => Some(error.remedy().to_owned()),
-            Self::Import(error) => Some(error.fix().to_owned()),
-            Self::NotImported(refusal) => Some(refusal.fix.clone()),
-            Self::Token(error) => Some(error.remedy()),
-            Self::ExistingClusterToken(error) => Some(error.remedy().to_owned()),
-            Self::EstablishToken(error) => Some(error.remedy()),
-            Self::Flags(error) | Self::CompareFlags(flags::EstablishFlagsError::Flags(error)) => {
-                error.remedy().map(str::to_owned)
-            }
-            Self::Retired(_) => Some(remedy_of_removal().to_owned()),
-            Self::Duplicate(_) => Some(
-                "one of the two SD cards is a copy: switch that board off; to make it a \
-                 separate server, move its data directory away, set `server` and `token`, \
-                 and start it"
-                    .to_owned(),
-            ),
-            Self::RenamedCopy { original, .. } => Some(format!(
-                "write the image to this card instead of copying another card; or run `k3s-server \
-                 join` here, and reboot; or, if this is the only card of {original}, start it once \
-                 with `node-name: {original}` before you rename it"
-            )),
-            Self::PublishedToken => Some(format!(
-                "in k3s-server.yaml, {NEW_TOKEN_FIX}, and start the boards again; or keep the \
-                 token, and bring a backup back with `k3s-server restore BACKUP`"
-            )),
-            Self::NameTaken(_) => Some(
-                "set a different `node-name`, or remove the server that has this name \
-                 (`k3s-server member remove NAME`)"
-                    .to_owned(),
-            ),
-            Self::NowhereToJoin(request) => Some(format!(
-                "write `server` and `token` into the configuration file; or, to keep using the \
-                 old data, remove {}",
-                request.display()
-            )),
-            Self::Restore(error) => error.fix(),
-            Self::ResetRefused(refused) => refused.fix().map(str::to_owned),
-            Self::Incompatible(_) => EventId::Incompatible.remedy().map(str::to_owned),
-            Self::Start(_)
-            | Self::Store(_)
-            | Self::Names(_)
-            | Self::Serve(_)
-            | Self::Process(_)
-            | Self::Logging(_)
-            | Self::Plan(_)
-            | Self::Adopt(_)
-            | Self::CompareFlags(_)
-            | Self::StartupCheck(_)
-            | Self::Reset(_)
-            | Self::Peers(_)
-            | Self::Failed(_)
-            | Self::Stop(_) => None,
-        }
-    }
-
     /// Returns whether a restart would fail in the same way until the operator changes something.
     pub fn is_configuration(&self) -> bool {
         match self {
@@ -301,6 +234,75 @@ impl RunError {
     }
 }
 
+impl Fixable for RunError {
+    fn fix(&self) -> Option<String> {
+        match self {
+            Self::DataDir(error) => Some(error.fix()),
+            Self::Rebuild(error) => Some(error.fix.clone()),
+            Self::Adopt(AdoptError::Io { .. } | AdoptError::Unusable(_)) => Some(
+                "run `k3s-server check` as root, which finds files with the wrong owner; if it \
+                 finds none, check whether the card is full or read-only"
+                    .to_owned(),
+            ),
+            Self::Pki(error) => Some(error.fix().to_owned()),
+            Self::Listen(error) => Some(error.fix()),
+            Self::Upstream { .. } => EventId::UpstreamConflict.fix().map(str::to_owned),
+            Self::Join(error) => Some(error.fix().to_owned()),
+            Self::Import(error) => Some(error.fix().to_owned()),
+            Self::NotImported(refusal) => Some(refusal.fix.clone()),
+            Self::Token(error) => Some(error.fix()),
+            Self::ExistingClusterToken(error) => Some(error.fix().to_owned()),
+            Self::EstablishToken(error) => Some(error.fix()),
+            Self::Flags(error) | Self::CompareFlags(flags::EstablishFlagsError::Flags(error)) => {
+                error.fix()
+            }
+            Self::Retired(_) => Some(remedy_of_removal().to_owned()),
+            Self::Duplicate(_) => Some(
+                "one of the two SD cards is a copy: switch that board off; to make it a \
+                 separate server, move its data directory away, set `server` and `token`, \
+                 and start it"
+                    .to_owned(),
+            ),
+            Self::RenamedCopy { original, .. } => Some(format!(
+                "write the image to this card instead of copying another card; or run `k3s-server \
+                 join` here, and reboot; or, if this is the only card of {original}, start it once \
+                 with `node-name: {original}` before you rename it"
+            )),
+            Self::PublishedToken => Some(format!(
+                "in k3s-server.yaml, {NEW_TOKEN_FIX}, and start the boards again; or keep the \
+                 token, and bring a backup back with `k3s-server restore BACKUP`"
+            )),
+            Self::NameTaken(_) => Some(
+                "set a different `node-name`, or remove the server that has this name \
+                 (`k3s-server member remove NAME`)"
+                    .to_owned(),
+            ),
+            Self::NowhereToJoin(request) => Some(format!(
+                "write `server` and `token` into the configuration file; or, to keep using the \
+                 old data, remove {}",
+                request.display()
+            )),
+            Self::Restore(error) => error.fix(),
+            Self::ResetRefused(refused) => refused.fix(),
+            Self::Incompatible(_) => EventId::Incompatible.fix().map(str::to_owned),
+            Self::Start(_)
+            | Self::Store(_)
+            | Self::Names(_)
+            | Self::Serve(_)
+            | Self::Process(_)
+            | Self::Logging(_)
+            | Self::Plan(_)
+            | Self::Adopt(_)
+            | Self::CompareFlags(_)
+            | Self::StartupCheck(_)
+            | Self::Reset(_)
+            | Self::Peers(_)
+            | Self::Failed(_)
+            | Self::Stop(_) => None,
+        }
+    }
+}
+
 /// The failure with which a server process ended.
 #[derive(Debug)]
 pub struct ProcessFailure {
@@ -323,7 +325,7 @@ pub fn refuse(problems: &str) -> bool {
 
 /// Logs an error with its event id. Returns `false` if the caller must still print the error.
 pub(super) fn log_error(error: &RunError) -> bool {
-    let fix = || error.remedy().map_or_else(String::new, |fix| format!("\n  fix: {fix}"));
+    let fix = || error.fix().map_or_else(String::new, |fix| format!("\n  fix: {fix}"));
     if let RunError::Listen(listen) = error {
         announce!(
             EventId::ListenFailed,

@@ -12,6 +12,7 @@ use k3s_server_appliance::notify;
 use k3s_server_base::announce;
 use k3s_server_base::env::{Env, host, threads};
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::fix_steps::Fixable as _;
 use k3s_server_base::run_dir;
 use k3s_server_base::systemd::phase::PhaseReport;
 use k3s_server_base::systemd::{Exit, Notifier, Phases, StartupPhase};
@@ -112,7 +113,7 @@ fn record_end(ended: &Result<(), RunError>, phases: &Phases) {
     }
 
     let exit = if error.is_configuration() { Exit::Configuration } else { Exit::Failed };
-    let fix = error.remedy().map(|fix| format!("\n  fix: {fix}")).unwrap_or_default();
+    let fix = error.fix().map(|fix| format!("\n  fix: {fix}")).unwrap_or_default();
     phases.failed(exit.status(), format!("{error}{fix}"));
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::{DiskFile, Open, host};
+use k3s_server_base::fix_steps::Fixable as _;
 use k3s_server_base::proto::etcdserverpb::MemberListRequest;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
 use k3s_server_base::proto::node::BackupFile;
@@ -17,7 +18,7 @@ use k3s_server_cluster::token::Password;
 use k3s_server_data::backup::{on_server, open_in_bucket};
 use k3s_server_data::etcd_file::database::{DatabaseReadError, EtcdDatabase};
 use k3s_server_data::etcd_file::snapshot;
-use k3s_server_data::restore::{RestoreError, RestoreRequest};
+use k3s_server_data::restore::{KnownTokens, RestoreError};
 use k3s_server_k3s::objects;
 use k3s_server_k3s::objects::encryption::SecretKeys;
 use k3s_server_k3s::objects::manifest::Manifest;
@@ -123,7 +124,9 @@ impl Backups {
         let channel = datastore.open().await.map_err(UndeleteError::new)?;
         let members = ClusterClient::new(channel).member_list(MemberListRequest::default()).await;
         let members = members.map_err(|status| UndeleteError::new(status.message()))?.into_inner();
-        let passwords = RestoreRequest::known_passwords(config, &host::env()).await;
+        let env = host::env();
+        let tokens = KnownTokens::read(config, &env).await;
+        let passwords = tokens.map(|tokens| tokens.passwords(&env, &config.db_dir).0);
 
         Ok(Self {
             datastore,

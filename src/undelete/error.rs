@@ -44,7 +44,7 @@ impl From<ApiError> for UndeleteError {
 
 impl From<VolumeFailure> for UndeleteError {
     fn from(failure: VolumeFailure) -> Self {
-        Self { fix: failure.remedy("CLAIM"), text: failure.message }
+        Self { fix: failure.fix("CLAIM"), text: failure.message }
     }
 }
 

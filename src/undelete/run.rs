@@ -229,13 +229,10 @@ impl Run<'_, '_> {
         id: &ObjectId,
         result: std::result::Result<(), ApiError>,
     ) -> Result<()> {
-        match result {
-            Err(ApiError::Refused { status, message: reason, .. }) => {
-                self.failures.insert(id.clone(), Failure::Refused(Refusal { status, reason }));
-                Ok(())
-            }
-            other => Ok(other?),
+        if let Some(refusal) = refusal_in(result)? {
+            self.failures.insert(id.clone(), Failure::Refused(refusal));
         }
+        Ok(())
     }
 
     fn create(&mut self, id: &ObjectId, mut manifest: Manifest) -> Result<()> {
@@ -362,12 +359,16 @@ impl Run<'_, '_> {
         for (claim, plan) in &self.undeletion.claims {
             let ClaimPlan::Volume { name, step, copy } = plan else { continue };
             let id = ObjectId::core("PersistentVolumeClaim", claim);
-            if !self.failures.contains_key(&id) && self.may_create(&id) {
-                self.reserve_volume(&id, name, step)?;
+            if self.failures.contains_key(&id) {
+                continue;
             }
-            if let Some(copy) = copy
-                && !self.failures.contains_key(&id)
+            if self.may_create(&id)
+                && let Some(refusal) = self.reserve_volume(&id, name, step)?
             {
+                self.failures.insert(id, Failure::Refused(refusal));
+                continue;
+            }
+            if let Some(copy) = copy {
                 restores.entry(copy.unreachable_node.clone()).or_default().insert(name.clone());
             }
         }
@@ -382,7 +383,13 @@ impl Run<'_, '_> {
         self.finish_volumes()
     }
 
-    fn reserve_volume(&mut self, claim: &ObjectId, name: &str, step: &VolumeStep) -> Result<()> {
+    /// Reserves a volume for its claim, and returns the refusal of the API server, if any.
+    fn reserve_volume(
+        &mut self,
+        claim: &ObjectId,
+        name: &str,
+        step: &VolumeStep,
+    ) -> Result<Option<Refusal>> {
         let volumes = self.cluster.collection(&volume_type())?;
         let Cluster { api, namespace, .. } = &*self.cluster;
         let result = match step {
@@ -397,7 +404,7 @@ impl Run<'_, '_> {
                 api.create(&volumes, MANAGER, manifest.media_type(), manifest.body()).map(drop)
             }
         };
-        self.note_refusal(claim, result)
+        refusal_in(result)
     }
 
     /// Gives the volumes that were created again their field managers, which records that they have
@@ -492,5 +499,16 @@ fn describe(allocation: Allocation) -> String {
         Allocation::ClusterIp => "its cluster IP".to_owned(),
         Allocation::NodePort(index) => format!("the node port of its port {}", index + 1),
         Allocation::HealthCheckNodePort => "its node port for health checks".to_owned(),
+    }
+}
+
+/// Returns the API server's refusal of a request. Any other error ends the command.
+fn refusal_in(result: std::result::Result<(), ApiError>) -> Result<Option<Refusal>> {
+    match result {
+        Ok(()) => Ok(None),
+        Err(ApiError::Refused { status, message: reason, .. }) => {
+            Ok(Some(Refusal { status, reason }))
+        }
+        Err(other) => Err(other.into()),
     }
 }

@@ -88,7 +88,7 @@ impl VolumeFailureKind {
     }
 
     /// Returns the fix that applies to every failure of this kind.
-    pub fn remedy(self) -> Option<String> {
+    pub fn fix(self) -> Option<String> {
         let fix = match self {
             Self::Inconsistent => "run `k3s-server volume backup` while the app is idle or stopped",
             Self::Missing => "run `k3s-server volume restore`",
@@ -144,13 +144,13 @@ impl VolumeFailure {
     }
 
     /// Returns the fix for the volume that the operator calls `claim`.
-    pub fn remedy(&self, claim: &str) -> Option<String> {
-        self.fix.clone().or_else(|| Some(self.kind.remedy()?.replace("CLAIM", claim)))
+    pub fn fix(&self, claim: &str) -> Option<String> {
+        self.fix.clone().or_else(|| Some(self.kind.fix()?.replace("CLAIM", claim)))
     }
 
     /// Returns the failure as that of the volume which the operator calls `claim`.
     pub fn of(self, claim: &str) -> Self {
-        Self { fix: self.remedy(claim), message: format!("{claim}: {self}"), kind: self.kind }
+        Self { fix: self.fix(claim), message: format!("{claim}: {self}"), kind: self.kind }
     }
 
     /// Fails with the messages of all failures and the first of their fixes, if there are any.

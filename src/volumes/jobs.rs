@@ -282,7 +282,7 @@ fn advance_restore(
 
     for (part, stage) in parts.iter().zip(stages) {
         let PendingRestore { volume, order, .. } = part;
-        let has_installed_data = stage != RestoreStage::Ordered && !result.is_skipped;
+        let has_installed_data = stage != RestoreStage::Ordered;
         if has_installed_data && let Some(outcome) = &outcome {
             if outcome.is_ok() || order.node == volume.node {
                 use_restored_data(changes, part, state.now)?;

@@ -212,14 +212,11 @@ impl Monitor {
                 || (board.is_up && state.has_space_job(&board.name))
         };
         let busy = state.boards.iter().filter(has_work).map(|board| board.name.clone());
-        // Without `makes_surveys`, 0.10.0 neither starts nor awaits a survey of this server. Remove
-        // it when `OLDEST_PEER` passes 0.10.0.
         let jobs = VolumeJobs {
             boards: busy.collect(),
             restored_claim: jobs::restored_claim(state).map(str::to_owned),
             has_s3,
             bucket,
-            makes_surveys: true,
         };
         boards.publish(&jobs);
 
@@ -243,7 +240,7 @@ impl Monitor {
         }
 
         if jobs.boards.contains(name) {
-            start_agent(local, &reports, policy, &datastore)?;
+            start_agent(local, &reports, &datastore)?;
         } else if jobs.boards.is_empty() {
             *quiet_until = Some(now + Timings::of_process().pause(QUIET_TIME));
         }
@@ -434,7 +431,6 @@ fn store_settings(local: &ReportedBoard, config: &Config, s3: Option<&S3Texts>) 
 fn start_agent(
     local: &ReportedBoard,
     reports: &[ReportedBoard],
-    policy: &BackupPolicy,
     datastore: &ClientTarget,
 ) -> Result<()> {
     let name = &local.member.name;
@@ -443,7 +439,7 @@ fn start_agent(
 
     let request = AgentRequest {
         board: name.clone(),
-        key: secrets::key_of_server(policy, datastore, name)?,
+        key: secrets::key_of_server(datastore, name)?,
         authority: AuthorityHash::of(&authority).to_string(),
         servers: local_first.flat_map(|server| server.member.peer_urls.clone()).collect(),
     };

@@ -131,14 +131,11 @@ pub fn due(state: &VolumeClusterState) -> Option<DueChange> {
 fn is_default_due(state: &VolumeClusterState) -> bool {
     let servers: Vec<_> =
         state.boards.iter().filter(|board| board.is_up && board.facts.is_some()).collect();
-    // A board that waits for its upgrade or for new settings may lack the owner's choice.
-    let is_changing = state.has_rollout
-        || state.is_format_held
-        || servers.iter().any(|server| server.release != servers[0].release);
-
     let has_receiver = |volume: &Volume| servers.iter().any(|server| server.node != volume.node);
+
+    // A board that waits for new settings may lack the owner's choice.
     state.policy.is_none()
-        && !is_changing
+        && !state.has_rollout
         && state.volumes.values().any(|volume| volume.needs_copy() && has_receiver(volume))
 }
 

@@ -306,10 +306,6 @@ pub struct JobResult {
     pub job: VolumeJob,
     /// The generations in the repository after a backup, if it could be read.
     pub generations: Option<Vec<Generation>>,
-    /// Whether an agent of 0.10.0 has found the directory present, and changed nothing. A store of
-    /// 0.10.0 requires the field. Stop sending it when `OLDEST_PEER` passes 0.10.0.
-    #[serde(default)]
-    pub is_skipped: bool,
     /// A summary of the success, or the failure.
     pub outcome: Result<String>,
     /// The digest of the snapshots from which `generations` was read.
@@ -332,7 +328,6 @@ impl JobResult {
         Self {
             job,
             generations: None,
-            is_skipped: false,
             outcome,
             listing: String::new(),
             directories: None,
@@ -396,18 +391,11 @@ pub struct RepositorySession {
 pub struct RepositoryFacts {
     /// Whether `restic init` has completed.
     pub is_initialized: bool,
-    /// The space for a session that writes to a card.
-    pub card: Option<CardFacts>,
+    /// The bytes that a backup may add now, for a session that writes to a card.
+    pub card_space: Option<u64>,
+    /// The most that all copies may take on that card.
+    pub card_limit: Option<u64>,
     /// The sizes of the index files and the snapshots by their ids, for a session that writes to a
     /// bucket. restic reads these from its cache, and would not notice that one was cut off.
     pub metadata_sizes: BTreeMap<String, u64>,
-}
-
-/// The space for backups on a card, in bytes.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct CardFacts {
-    /// What a backup may add now.
-    pub usable: u64,
-    /// The most that all copies may take.
-    pub limit: u64,
 }

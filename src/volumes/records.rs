@@ -30,6 +30,9 @@ pub const HOLD_PREFIX: &str = "/k3s-server/volume-holds/";
 /// its app. The value is the number for `undelete --deletion`.
 pub const DELETION_PREFIX: &str = "/k3s-server/volume-deletions/";
 
+/// The key of the position up to which deleted objects are recorded. No volume depends on it.
+pub const DELETION_CURSOR_KEY: &str = "/k3s-server/deletion-cursor";
+
 /// The `expires_at` of copies that a survey found without a volume, which is in the year 9999.
 pub const FOUND_WITHOUT_VOLUME: i64 = 253_400_000_000;
 
@@ -62,7 +65,7 @@ pub struct BackupPolicy {
     /// The unencrypted password that releases up to 0.10.0 could store. `sealing` moves it into
     /// the encrypted record.
     pub password: String,
-    /// The secret from which the keys of servers are derived while `password` is set.
+    /// A random text by which `carry_over` recognizes two policies with the same password.
     pub server_secret: String,
 }
 
@@ -314,9 +317,6 @@ pub struct BoardSurvey {
     pub serial: u64,
     /// The time of the survey, in seconds since 1970; 0 after the board has restarted.
     pub time: i64,
-    /// Always set, because 0.10.0 otherwise completes a move without verifying the directory on
-    /// this board. Remove it when `OLDEST_PEER` passes 0.10.0.
-    pub can_verify: bool,
     /// The member id of the server at the time of `listed`.
     pub member: u64,
     /// The targets whose repositories this member has listed at least once.
@@ -468,7 +468,7 @@ impl Repository {
 
 /// The parameters of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "StoredOrder", into = "StoredOrder")]
+#[serde(from = "StoredOrder")]
 pub struct RestoreOrder {
     /// The PersistentVolume whose repository is read.
     pub source: String,
@@ -484,14 +484,13 @@ pub struct RestoreOrder {
 }
 
 /// A [`RestoreOrder`] as any release has stored or sent it.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct StoredOrder {
     source: String,
     target: BackupTarget,
     generation: Option<u64>,
     node: String,
-    /// Whether a directory with files must stay, which releases up to 0.4.0 could order. It is
-    /// written because 0.10.0 requires it. Stop writing it when `OLDEST_PEER` passes 0.10.0.
+    /// Whether a directory with files must stay, which releases up to 0.4.0 could order.
     #[serde(default)]
     only_if_missing: bool,
     /// `None` in an order of 0.3.0, which replaces any directory unless `only_if_missing` is set.
@@ -508,12 +507,6 @@ impl From<StoredOrder> for RestoreOrder {
             basis.supersedes.clear();
         }
         Self { source, target, generation, node, basis }
-    }
-}
-
-impl From<RestoreOrder> for StoredOrder {
-    fn from(RestoreOrder { source, target, generation, node, basis }: RestoreOrder) -> Self {
-        Self { source, target, generation, node, only_if_missing: false, basis: Some(basis) }
     }
 }
 
@@ -680,7 +673,7 @@ pub struct VolumeRecord {
     /// The nodes that the volume was moved away from, and that have not renamed its directory yet.
     pub former_nodes: BTreeSet<String>,
     /// [`FOUND_WITHOUT_VOLUME`] for copies that a survey has found without a volume. Any other
-    /// stored date has no effect, and stays because 0.10.0 would write it again.
+    /// stored date has no effect.
     pub expires_at: Option<i64>,
     /// The directories on all nodes.
     pub directories: Vec<VolumeDirectory>,

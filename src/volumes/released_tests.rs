@@ -1,4 +1,4 @@
-//! Reads and writes the records and the report section of release 0.10.0 on volumes.
+//! Reads and writes the records and the report section of earlier releases on volumes.
 
 #[path = "../../tests/released/samples.rs"]
 mod samples;
@@ -24,6 +24,13 @@ fn records_and_report_section_keep_their_values() {
     assert_kept::<VolumeRecord>("records", "volumes/pvc-1");
 
     assert_section_kept::<StoreFacts>();
+}
+
+#[test]
+fn successor_repository_of_0_11_0_keeps_its_values() {
+    assert_kept::<VolumeRecord>("0.11.0", "volumes/pvc-1");
+    assert_kept::<VolumeRecord>("0.11.0", "volumes/pvc-1_repository-1");
+    assert_kept::<Vec<VolumeFailureKind>>("0.11.0", "VolumeFailureKind");
 }
 
 #[test]

@@ -30,14 +30,6 @@ use k3s_server_store::mvcc::{StoreError, StoreView as _};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns whether the password should now leave the policy, which also invalidates the servers'
-/// keys.
-pub fn is_encryption_due(state: &VolumeClusterState) -> bool {
-    let is_plain = state.policy.as_ref().is_some_and(BackupPolicy::has_plain_secrets);
-    // A running agent could not report its result with the previous key.
-    is_plain && !state.has_running_job()
-}
-
 /// A write that is due.
 struct SecretsChange {
     transaction: TxnRequest,
@@ -163,10 +155,9 @@ impl Sealer {
         }
         let env = node.env();
 
-        // Only the encryption depends on the volumes, whose running jobs it waits for.
-        let keys = read_keys(node, policy.has_plain_secrets()).cannot("read the datastore")?;
+        let keys = read_keys(node).cannot("read the datastore")?;
         let state = VolumeClusterState::new(&keys, &boards.all(), unix(env.clock.wall()))?;
-        let encrypts_password = is_encryption_due(&state);
+        let encrypts_password = state.policy.as_ref().is_some_and(BackupPolicy::has_plain_secrets);
 
         let key = ClusterKey::beside(&ClientTarget::of(config))?;
         let Some(token) = token::load(env, &config.db_dir).cannot("read the token")? else {
@@ -178,9 +169,7 @@ impl Sealer {
         let keyring = if let Ok(keyring) = state.keyring(&key) {
             let is_token_current = state.sealed.as_ref().is_none_or(|it| it.token_id == token_id);
             if !encrypts_password && is_token_current {
-                // A plain password waits for running jobs, which are no part of the inputs.
-                let is_encrypted = state.policy.as_ref().is_some_and(|it| !it.has_plain_secrets());
-                self.up_to_date = if is_encrypted { inputs } else { None };
+                self.up_to_date = inputs;
                 return Ok(None);
             }
             keyring
@@ -221,17 +210,16 @@ fn without_password(policy: BackupPolicy) -> BackupPolicy {
     BackupPolicy { password: String::new(), server_secret: secrets::random(), ..policy }
 }
 
-fn read_keys(node: &Node, with_volumes: bool) -> std::result::Result<Vec<KeyValue>, StoreError> {
+/// Reads this product's own keys, except for the records of the volumes.
+fn read_keys(node: &Node) -> std::result::Result<Vec<KeyValue>, StoreError> {
     let view = node.store().read()?;
     let mut keys = Vec::new();
-    for prefix in if with_volumes { &state::PREFIXES[..] } else { &[state::OWN_PREFIX] } {
-        view.visit(&objects::range_of(prefix), view.revision(), &mut |key, entry| {
-            if with_volumes || !key.starts_with(RECORD_PREFIX.as_bytes()) {
-                keys.push(view.load(key, entry)?);
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
-    }
+    view.visit(&objects::range_of(state::OWN_PREFIX), view.revision(), &mut |key, entry| {
+        if !key.starts_with(RECORD_PREFIX.as_bytes()) {
+            keys.push(view.load(key, entry)?);
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
     Ok(keys)
 }
 

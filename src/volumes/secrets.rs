@@ -8,8 +8,8 @@
 //!
 //! The keys of the servers' agents are derived from the CA's key too, so no record holds them.
 //!
-//! Releases up to 0.10.0 could store both secrets in the policy. They apply until `sealing` has
-//! replaced them.
+//! Releases up to 0.10.0 could store the password in the policy. It applies until `sealing` has
+//! encrypted it.
 
 use std::fs;
 use std::path::PathBuf;
@@ -261,19 +261,8 @@ pub fn digest(key: &str) -> String {
 }
 
 /// Returns the key with which the agent on the named server authenticates.
-pub fn key_of_server(
-    policy: &BackupPolicy,
-    datastore: &ClientTarget,
-    name: &str,
-) -> Result<String> {
-    if !policy.has_plain_secrets() {
-        return Ok(ClusterKey::beside(datastore)?.sign(AGENT_KEY, name));
-    }
-
-    // Agents and stores of 0.10.0 use this key until the password is encrypted. Remove it when
-    // `OLDEST_PEER` passes 0.10.0.
-    let secret = hmac::Key::new(hmac::HMAC_SHA256, policy.server_secret.as_bytes());
-    Ok(hex::encode(hmac::sign(&secret, name.as_bytes())))
+pub fn key_of_server(datastore: &ClientTarget, name: &str) -> Result<String> {
+    Ok(ClusterKey::beside(datastore)?.sign(AGENT_KEY, name))
 }
 
 #[cfg(test)]

@@ -23,7 +23,6 @@ use crate::secrets::{ClusterKey, Keyring, PendingChange, SealedKeyring, StoreFac
 use k3s_server_appliance::boards::record::{self, ClusterRecord, swapping, swapping_at};
 use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
 use k3s_server_appliance::boards::{self, ReportedBoard, silence};
-use k3s_server_appliance::conditions::BoardMeasurements;
 use k3s_server_appliance::conditions::formatting::{one_line, unix};
 use k3s_server_appliance::rollout::{BoardState, RegisteredWorkers, RolloutReport, RolloutView};
 use k3s_server_base::env::host;
@@ -179,8 +178,6 @@ pub struct VolumeHost {
     pub member: u64,
     /// What a server has reported about its store.
     pub facts: Option<StoreFacts>,
-    /// The release of k3s-server on a server that has reported it.
-    pub release: Option<String>,
 }
 
 impl VolumeHost {
@@ -845,7 +842,6 @@ fn boards(reports: &[ReportedBoard], view: &RolloutView) -> Vec<VolumeHost> {
             silent_for: report.silent_for,
             store: if jobs.is_some() || !report.has_reported { address } else { None },
             facts: report.section(),
-            release: report.section::<BoardMeasurements>().map(|it| it.release),
             member: report.member.id.get(),
             bucket: jobs.as_ref().and_then(|jobs| jobs.bucket.clone()),
             has_s3: jobs.is_some_and(|jobs| jobs.has_s3),

@@ -8,7 +8,6 @@ use crate::annotations::{BACKUP, EXCLUDE, PAUSE};
 use crate::policy::{self, DueChange, PolicyChange};
 use crate::records::{BackupPolicy, BackupTarget, Generation, VolumeRecord};
 use crate::schedule;
-use crate::sealing::is_encryption_due;
 use crate::secrets::StoreFacts;
 use crate::state::{NO_NODE, Volume, VolumeClusterState, VolumeHost};
 use crate::{apps, report};
@@ -361,20 +360,6 @@ fn store_in_memory_receives_copies_only_as_a_last_resort_and_is_then_a_condition
 }
 
 #[test]
-fn stored_plain_password_is_encrypted_as_soon_as_no_agent_runs() {
-    let mut state = cluster(&[provisioned("a")]);
-    assert!(!is_encryption_due(&state));
-
-    state.policy.as_mut().unwrap().password = "plain".into();
-    state.boards[2].facts = None;
-    assert!(is_encryption_due(&state));
-
-    let target = BackupTarget::Server("pi-2".into());
-    state.records.entry("a".into()).or_default().0.repository_mut(&target).is_running = true;
-    assert!(!is_encryption_due(&state));
-}
-
-#[test]
 fn backups_begin_by_default_with_a_volume_and_a_server_for_its_copy_unless_the_owner_has_chosen() {
     fn on_worker_of_one_server(state: &mut VolumeClusterState) {
         state.boards.drain(1..3);
@@ -382,7 +367,7 @@ fn backups_begin_by_default_with_a_volume_and_a_server_for_its_copy_unless_the_o
     }
 
     type Change = fn(&mut VolumeClusterState);
-    let cases: [(&str, Change, bool); 11] = [
+    let cases: [(&str, Change, bool); 9] = [
         ("three servers", |_| (), true),
         ("one has not reported", |it| it.boards[2].facts = None, true),
         ("only its own server", |it| it.boards.truncate(1), false),
@@ -392,8 +377,6 @@ fn backups_begin_by_default_with_a_volume_and_a_server_for_its_copy_unless_the_o
         ("turned off", |it| it.policy = Some(BackupPolicy::default()), false),
         ("key", |it| it.boards[1].facts.as_mut().unwrap().setting = Some("false".into()), false),
         ("rollout", |it| it.has_rollout = true, false),
-        ("unfinished upgrade", |it| it.is_format_held = true, false),
-        ("two releases", |it| it.boards[1].release = Some("0.10.0".into()), false),
     ];
     for (case, change, expected) in cases {
         let mut state = VolumeClusterState { policy: None, ..cluster(&[provisioned("a")]) };

@@ -6,9 +6,8 @@
 use serde_json::{Value, json};
 
 use crate::failure::VolumeFailureKind;
-use crate::protocol::{JobResult, VolumeJob, VolumeTask};
+use crate::protocol::VolumeTask;
 use crate::records::{DirectoryState, Generation, RestoreOrder, VolumeDirectory};
-use crate::sealing::is_encryption_due;
 use crate::secrets::{ClusterKey, Keyring};
 use crate::state::VolumeClusterState;
 use crate::{history, schedule, survey, tests};
@@ -99,16 +98,6 @@ fn converted_order_keeps_its_meaning_when_it_is_stored_again() {
 }
 
 #[test]
-fn values_that_0_10_0_reads_are_still_written() {
-    let result = JobResult::new(VolumeJob::default(), Ok(String::new()));
-    let survey = survey::next(&tests::cluster(), "pi-1").unwrap().survey;
-
-    assert_eq!(json!(handed_out(NAMED))["only_if_missing"], false);
-    assert_eq!(json!(result)["is_skipped"], false);
-    assert_eq!(json!(survey)["can_verify"], true);
-}
-
-#[test]
 fn survey_that_a_board_could_not_make_is_repeated_at_once() {
     let mut state = tests::cluster();
     let skipped = json!({ "time": state.now, "is_unsupported": true, "listed": [] });
@@ -121,7 +110,7 @@ fn survey_that_a_board_could_not_make_is_repeated_at_once() {
 fn password_in_the_policy_is_the_current_one_and_is_due_to_be_encrypted() {
     let key = ClusterKey::of("ca");
     let mut state = with_stored_policy();
-    assert!(is_encryption_due(&state));
+    assert!(state.policy().unwrap().has_plain_secrets());
     assert_eq!(Vec::from_iter(state.keyring(&key).unwrap().all()), [PASSWORD]);
 
     state.sealed = Some(key.seal(&Keyring::new("adopted".into()), Vec::new()));

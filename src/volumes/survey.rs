@@ -201,7 +201,6 @@ fn new_survey(
 
     BoardSurvey {
         membership: state.membership(),
-        can_verify: true,
         unpruned,
         serial: state.survey_request.serial,
         time: state.now,

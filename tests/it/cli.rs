@@ -319,12 +319,12 @@ impl Write for Closed {
 }
 
 #[test]
-fn closed_pipe_is_not_a_failure() {
+fn closed_pipe_ends_a_command_silently_with_the_status_of_sigpipe() {
     let sandbox = Sandbox::new("");
     let mut err = Vec::new();
     let exit = cli::run_in(&sandbox.world(&["server", "--help"]), &mut Closed, &mut err);
 
-    assert_eq!((exit, err.as_slice()), (Exit::Done, &b""[..]));
+    assert_eq!((exit.status(), err.as_slice()), (141, &b""[..]));
 }
 
 #[test]

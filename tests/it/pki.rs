@@ -460,7 +460,7 @@ async fn after(damage: impl FnOnce(&Node)) -> PkiError {
     let (node, _pki) = bootstrapped().await;
     damage(&node);
     let error = node.open().await.map(|_| ()).expect_err("opened in spite of the damage");
-    assert!(!error.remedy().is_empty());
+    assert!(!error.fix().is_empty());
     let text = format!("{error} {error:?}");
     assert!(!text.contains("PRIVATE KEY") && !text.contains("MIG"), "a key is in: {text}");
     error

@@ -1,5 +1,8 @@
-//! Compares this release's types with the JSON that the types of release 0.10.0 have written. The
+//! Compares this release's types with the JSON that the types of earlier releases have written. The
 //! unit tests of `appliance` and `volumes` share this file by `#[path]`.
+//!
+//! The file of 0.10.0 has every type. That of 0.11.0 has the types that have changed since, in the
+//! group `0.11.0`.
 //!
 //! Each type has a sample in which no field has its default, because `#[serde(default)]` would
 //! otherwise hide a field that was renamed. Only repetitions of a large type are abridged.
@@ -10,19 +13,29 @@ use serde_json::Value;
 
 use super::{ClusterRecord, ReportSection};
 
-const SAMPLES: &str = include_str!("0.10.0-records.json");
+const SAMPLES: [&str; 2] =
+    [include_str!("0.10.0-records.json"), include_str!("0.11.0-records.json")];
 
 /// The fields that no rule reads any more, each as a part of its path.
-const RETIRED: [&str; 3] =
-    ["pod_check/could_start_before", "settled/without_token", "volume-surveys/pi-2/is_unsupported"];
+const RETIRED: [&str; 9] = [
+    "can_verify",
+    "exceptions/ignores_size",
+    "keeps_backlog",
+    "notify/of_apps",
+    "pod_check/could_start_before",
+    "restore/only_if_missing",
+    "settled/without_token",
+    "volume-jobs/makes_surveys",
+    "volume-surveys/pi-2/is_unsupported",
+];
 
 /// The key with which the encrypted records were written.
 pub const CA_KEY: &str = "the-ca-key-of-the-sample";
 
 /// Returns the JSON of a sample.
 pub fn stored(group: &str, name: &str) -> Value {
-    let samples: Value = serde_json::from_str(SAMPLES).unwrap();
-    let sample = samples[group].get(name);
+    let files = SAMPLES.map(|text| serde_json::from_str::<Value>(text).unwrap());
+    let sample = files.iter().find_map(|samples| samples[group].get(name));
     sample.unwrap_or_else(|| panic!("there is no sample {group}/{name}")).clone()
 }
 

@@ -159,7 +159,7 @@ fn broken_link(broken: &raft::BrokenLink, status: &raft::Status, clock: &dyn Clo
     let last_seen = broken.last_seen.and_then(|at| clock.wall().checked_sub(clock.now() - at));
     BrokenLink {
         what: broken.link.describe(status),
-        remedy: broken.link.remedy().to_owned(),
+        remedy: broken.link.fix().to_owned(),
         last_seen: last_seen.map_or(0, seconds),
     }
 }
@@ -256,7 +256,7 @@ impl Admin for AdminService {
             notice: node_status.notice.unwrap_or_default(),
             writes_wait: outage.map_or_else(String::new, |one| one.sentence(&*parts.env.clock)),
             writes_wait_remedy: outage
-                .map_or_else(String::new, |one| one.remedy(&own_name(&parts.node))),
+                .map_or_else(String::new, |one| one.fix(&own_name(&parts.node))),
             broken_links: node_status.broken_links.iter().map(link).collect(),
             pid: std::process::id(),
             resident_bytes: process.resident_bytes.unwrap_or(0),

@@ -62,7 +62,7 @@ const CHECKPOINTS_MAX: usize = 1_000;
 
 /// The longest time that the expiry task sleeps. Every change wakes the task, so this is only a
 /// fallback.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE: Duration = Duration::from_mins(1);
 
 /// The node operations that lease expiry needs. [`Node`] implements this, and so does a test fake.
 pub(super) trait Leadership: Clone + Send + Sync + 'static {

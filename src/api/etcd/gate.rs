@@ -41,7 +41,7 @@ const ELECTIONS_WITHOUT_LEADER: u32 = 3;
 
 /// The time that a call waits for the first leader after a start. etcd only opens its port once it
 /// has one. If calls were rejected, every watch of an API server would retry within a millisecond.
-const FIRST_LEADER: Duration = Duration::from_secs(60);
+const FIRST_LEADER: Duration = Duration::from_mins(1);
 
 /// The path prefixes of etcd's own services. The health and reflection services are always
 /// available.

@@ -47,7 +47,7 @@ const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
 const VIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time that a client gets to read the rest of a response whose revision has been compacted.
-const VIEW_AGE_MAX: Duration = Duration::from_secs(300);
+const VIEW_AGE_MAX: Duration = Duration::from_mins(5);
 
 /// The queue of a call's encoded frames.
 pub(super) type Outbox = mpsc::Sender<Result<Bytes, Status>>;

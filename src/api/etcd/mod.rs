@@ -110,7 +110,7 @@ impl Default for ApiSettings {
             request_bytes_max: usize_from(limits::REQUEST_BYTES_MAX),
             txn_ops_max: limits::TXN_OPS_MAX,
             concurrent_streams_max: limits::CONCURRENT_STREAMS_MAX,
-            progress_interval: Duration::from_secs(600),
+            progress_interval: Duration::from_mins(10),
             quota_bytes: Some(limits::QUOTA_BACKEND_BYTES),
             election_timeout: Duration::from_secs(1),
         }

@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const KUBERNETES_COMPACTION_KEY: &[u8] = b"compact_rev_key";
 
 /// The time for which Kubernetes keeps the history (`--etcd-compaction-interval`).
-const KUBERNETES_RETENTION: Duration = Duration::from_secs(300);
+const KUBERNETES_RETENTION: Duration = Duration::from_mins(5);
 
 impl Api {
     /// Rejects a request that would exceed the quota or the free space. Exceeding the quota also

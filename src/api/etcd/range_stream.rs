@@ -38,7 +38,7 @@ const KEYS_MAX: i64 = 10_000;
 /// The timeout for reading one chunk. The call's own deadline applies only to the start of the
 /// stream. After that, the client may read slowly or be delayed by its other streams, and it
 /// cancels the call if it has waited too long.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(3600);
+const PIECE_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// The position of a range stream.
 struct Cursor {

@@ -23,13 +23,13 @@ pub enum Retention {
 }
 
 /// The maximum interval between time-based compactions.
-const TIME_MAX: Duration = Duration::from_secs(3_600);
+const TIME_MAX: Duration = Duration::from_hours(1);
 
 /// The number of times that the revision is sampled per compaction interval.
 const SAMPLES: u32 = 10;
 
 /// The interval between revision-based compactions.
-const REVISIONS_INTERVAL: Duration = Duration::from_secs(300);
+const REVISIONS_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Decides when to compact, and to which revision.
 #[derive(Debug)]
@@ -129,10 +129,10 @@ mod tests {
 
     #[test]
     fn revisions_within_the_retention_period_are_kept() {
-        let minutes = Retention::Time(Duration::from_secs(600));
+        let minutes = Retention::Time(Duration::from_mins(10));
         assert_eq!(compactions(minutes, 1_900), [(660, 60), (1_260, 660), (1_860, 1_260)]);
         // With a retention of one day, a compaction runs every hour.
-        let day = compactions(Retention::Time(Duration::from_secs(86_400)), 95_000);
+        let day = compactions(Retention::Time(Duration::from_hours(24)), 95_000);
         assert_eq!(day, [(86_760, 360), (90_360, 3_960), (93_960, 7_560)]);
     }
 

@@ -36,7 +36,7 @@ mod tests {
     fn valid_grpc_timeouts_are_parsed_and_invalid_ones_ignored() {
         assert_eq!(parse_timeout("5S"), Some(Duration::from_secs(5)));
         assert_eq!(parse_timeout("100m"), Some(Duration::from_millis(100)));
-        assert_eq!(parse_timeout("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
+        assert_eq!(parse_timeout("99999999H"), Some(Duration::from_hours(99999999)));
         assert_eq!(parse_timeout("7u"), Some(Duration::from_micros(7)));
         for bad in ["", "S", "5", "5x", "-5S", "+5S", "123456789S", "5\u{e9}", "\u{e9}"] {
             assert_eq!(parse_timeout(bad), None, "{bad:?}");

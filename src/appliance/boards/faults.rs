@@ -28,7 +28,7 @@ const UNDERVOLTAGE_SECONDS: u64 = 3_600;
 /// The number of K3s restarts within [`RESTARTS_WITHIN`] that counts as a crash loop.
 pub(crate) const RESTARTS: usize = 3;
 /// The window in which K3s restarts are counted.
-pub(crate) const RESTARTS_WITHIN: Duration = Duration::from_secs(900);
+pub(crate) const RESTARTS_WITHIN: Duration = Duration::from_mins(15);
 
 /// The difference, in seconds, above which two clocks disagree. It is well above the age of another
 /// board's report.

@@ -30,8 +30,6 @@ pub struct VolumeJobs {
     pub has_s3: bool,
     /// The bucket and the folder of those settings.
     pub bucket: Option<String>,
-    /// Whether this server's release compares the records with its directories and repositories.
-    pub makes_surveys: bool,
 }
 
 impl ReportSection for VolumeJobs {

@@ -306,7 +306,7 @@ impl<'a> AddressTask<'a> {
         if *since + OBSTACLE_LOG_DELAY <= now && !std::mem::replace(was_logged, true) {
             announce!(
                 EventId::ClusterAddressUnusable,
-                fix: obstacle.remedy(),
+                fix: obstacle.fix(),
                 { fields::ADDRESS } = %address,
                 "this server cannot hold the cluster address: {address} {obstacle}"
             );

@@ -15,7 +15,7 @@ use netlink_packet_core::{
 use netlink_packet_route::address::{
     AddressAttribute, AddressCacheInfo, AddressMessage, AddressScope,
 };
-use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage, Prop};
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::libc;
 use nix::net::if_::if_nametoindex;
@@ -27,10 +27,6 @@ use super::protocol::LIFETIME;
 /// unless its name begins with `dummy` or a few other words.
 pub const INTERFACE: &str = "dummy-k3s";
 
-/// The interface's alternative name, which the manual of release 0.10.0 shows. Remove it when
-/// `OLDEST_PEER` passes 0.10.0.
-const FORMER_NAME: &str = "k3s-address";
-
 /// Creates the interface unless it exists, and returns its index.
 pub(super) fn create() -> io::Result<u32> {
     if let Ok(index) = if_nametoindex(INTERFACE) {
@@ -40,11 +36,6 @@ pub(super) fn create() -> io::Result<u32> {
     let mut link = named(INTERFACE);
     link.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)]));
     request(RouteNetlinkMessage::NewLink(link), NLM_F_CREATE)?;
-
-    let mut link = named(INTERFACE);
-    link.attributes.push(LinkAttribute::PropList(vec![Prop::AltIfName(FORMER_NAME.to_owned())]));
-    // The address works without the second name, which a kernel before 5.5 does not support.
-    drop(request(RouteNetlinkMessage::NewLinkProp(link), NLM_F_CREATE));
     Ok(if_nametoindex(INTERFACE)?)
 }
 

@@ -105,11 +105,11 @@ pub enum AddressObstacle {
 
 impl AddressObstacle {
     /// Returns the suggested fix.
-    pub fn remedy(&self) -> &'static str {
+    pub fn fix(&self) -> &'static str {
         if matches!(self, Self::Unit(_)) {
             return "as root, run `systemctl start k3s-server-cluster-address.socket`";
         }
-        EventId::ClusterAddressUnusable.remedy().unwrap_or_default()
+        EventId::ClusterAddressUnusable.fix().unwrap_or_default()
     }
 }
 

@@ -112,7 +112,7 @@ fn late_target(seen: &BackupsSeen, name: &str) -> Option<Finding> {
 fn late_schedule(overdue: Duration) -> Option<Finding> {
     (BACKUP_LATE <= overdue).then(|| {
         let sentence = format!("The scheduled backup is {} overdue", span(overdue.as_secs()));
-        let remedy = EventId::BackupMissing.remedy().unwrap_or_default();
+        let remedy = EventId::BackupMissing.fix().unwrap_or_default();
         // After a power cut the leader takes the backup immediately, but the other servers only see
         // it at their next check.
         let grace_period = Timings::of_process().backup_settle * 3 / 2;

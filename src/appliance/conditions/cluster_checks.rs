@@ -39,8 +39,7 @@ fn quorum(facts: &ClusterFacts, overview: &HealthOverview, now: Instant) -> Opti
 
     let sentence =
         format!("There is no quorum: writes are blocked waiting for {}", outage.awaited());
-    let finding =
-        Finding::new(Kind::NoQuorum, sentence, &outage.remedy(own_name(&overview.boards)));
+    let finding = Finding::new(Kind::NoQuorum, sentence, &outage.fix(own_name(&overview.boards)));
 
     let lasted = now.saturating_duration_since(outage.since);
     let severity = if is_planned(overview) { Severity::Notice } else { Severity::Critical };

@@ -144,13 +144,13 @@ fn address(seen: &cluster_address::AddressOverview) -> Vec<Finding> {
 
     if let Some(mac) = seen.conflict {
         let sentence = format!("Another device ({mac}) is using the cluster address {address}");
-        let fix = EventId::ClusterAddressConflict.remedy().unwrap_or_default();
+        let fix = EventId::ClusterAddressConflict.fix().unwrap_or_default();
         findings.push(Finding::new(Kind::AddressConflict, sentence, fix).with(Severity::Critical));
     }
 
     for (name, obstacle) in &seen.obstacles {
         let sentence = format!("{name} cannot hold the cluster address: {address} {obstacle}");
-        let finding = Finding::new(Kind::AddressUnusable, one_line(&sentence), obstacle.remedy());
+        let finding = Finding::new(Kind::AddressUnusable, one_line(&sentence), obstacle.fix());
         findings.push(Finding {
             board: Some(one_line(name)),
             grace_period: OBSTACLE_GRACE_PERIOD,

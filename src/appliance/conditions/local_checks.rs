@@ -39,7 +39,7 @@ const STUCK_FSYNC: Duration = Duration::from_secs(10);
 
 /// The time for which K3s may be down before the notice becomes a warning.
 pub(super) const K3S_DOWN: Duration = Duration::from_secs(30);
-pub(super) const K3S_STARTING: Duration = Duration::from_secs(300);
+pub(super) const K3S_STARTING: Duration = Duration::from_mins(5);
 
 /// The grace period for a clock difference: the other servers' reports may be stale after this
 /// process has stalled.

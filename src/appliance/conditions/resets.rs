@@ -23,7 +23,7 @@ const PAST_EVENT_SHOWN_FOR: Duration = Duration::from_hours(24);
 
 pub(super) fn split(splits: &[Split]) -> Option<Finding> {
     let sentence = splits::describe(splits)?;
-    let fix = EventId::SplitCluster.remedy().unwrap_or_default();
+    let fix = EventId::SplitCluster.fix().unwrap_or_default();
     Some(Finding::new(Kind::SplitCluster, one_line(&sentence), fix).with(Severity::Critical))
 }
 

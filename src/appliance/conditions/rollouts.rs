@@ -8,7 +8,7 @@ use super::operating_system;
 use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::rollout::leader::rules::{barring, waiting};
-use crate::rollout::record::error::harmful_update_remedy;
+use crate::rollout::record::error::harmful_update_fix;
 use crate::rollout::record::timeouts::Timeouts;
 use crate::rollout::record::upgrade::Upgrade;
 use crate::rollout::record::view::UncheckedUpgrade;
@@ -17,6 +17,7 @@ use crate::rollout::{
     MissCause, MissedUpgrade, Rollout, RolloutBoard, RolloutState, RolloutView, StepResult,
     WatchedStep,
 };
+use k3s_server_base::fix_steps::Fixable as _;
 use k3s_server_base::timings::Timings;
 
 /// The time for which a rollout may wait between two steps without being reported.
@@ -72,7 +73,7 @@ fn stopped(rollout: &Rollout, view: &RolloutView) -> Option<Finding> {
     let state =
         if rollout.awaits_retry() { "has stopped, and will be retried" } else { "has stopped" };
 
-    let mut remedy = view.stop_error(rollout)?.remedy()?;
+    let mut remedy = view.stop_error(rollout)?.fix()?;
     if let Some(upgrade) = rollout.step().and_then(|step| step.action.upgrade()) {
         remedy = with_way_back(remedy, upgrade, view);
     }
@@ -201,7 +202,7 @@ fn barred(watched: &WatchedStep, view: &RolloutView) -> Option<Finding> {
     } else if *upgrade == Upgrade::Updates {
         let last_step = format!("on a server, run `{command}`");
         let boards = view.updated_boards(&boards_with_update(watched, view), &watched.step.board);
-        harmful_update_remedy(&boards, &last_step)
+        harmful_update_fix(&boards, &last_step)
     } else {
         let fix = format!("repair {name} or remove it from the cluster, and then run `{command}`");
         with_way_back(fix, upgrade, view)

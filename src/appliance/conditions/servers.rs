@@ -96,7 +96,7 @@ impl BoardOverview {
 pub(super) fn reachability_findings(boards: &[BoardOverview]) -> Vec<Finding> {
     let lost = outage_in_reports(boards, Instant::now()).map(|outage| {
         let sentence = "There is no quorum: too few servers are responding".to_owned();
-        let fix = outage.remedy(own_name(boards));
+        let fix = outage.fix(own_name(boards));
         Finding::new(Kind::NoQuorum, sentence, &fix).with(Severity::Critical)
     });
     let has_quorum = lost.is_none();

@@ -382,7 +382,7 @@ impl Checker {
         facts.k3s_restarts = self.restarts.count_recent(k3s.map(|k3s| k3s.restarts), now);
 
         let broken = node.broken_links().into_iter().find(|broken| broken.last_seen.is_none());
-        facts.link = broken.map(|broken| (broken.link.describe(&status), broken.link.remedy()));
+        facts.link = broken.map(|broken| (broken.link.describe(&status), broken.link.fix()));
     }
 
     /// Records the reported expiry times. That of an unreachable board is kept.

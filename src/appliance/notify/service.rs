@@ -29,7 +29,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// a restart of the service.
 const DELAY: Duration = Duration::from_secs(30);
 
-const HEARTBEAT: Duration = Duration::from_secs(60);
+const HEARTBEAT: Duration = Duration::from_mins(1);
 
 /// The time without a report after which another server takes over sending.
 const SILENT_MAX: Duration = Duration::from_secs(10);
@@ -41,8 +41,8 @@ const LEADERLESS_MAX: Duration = Duration::from_mins(5);
 /// The first retry delay after a failure. It doubles up to [`RETRY_MAX`]; a receiver can request up
 /// to [`RETRY_AFTER_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(5);
-const RETRY_MAX: Duration = Duration::from_secs(300);
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
+const RETRY_MAX: Duration = Duration::from_mins(5);
+const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 
 /// The number of failures after which the next server tries, since the cause may be this server's
 /// DNS or its URL.
@@ -119,9 +119,6 @@ pub struct SenderSection {
     failures: u32,
     #[serde(rename = "ledger")]
     delivery_state: DeliveryState,
-    /// The entries about apps, which only release 0.10.0 sends apart from the others. Remove the
-    /// field when `OLDEST_PEER` passes 0.10.0.
-    of_apps: DeliveryState,
 }
 
 impl ReportSection for SenderSection {
@@ -366,12 +363,10 @@ impl NotifyService {
 
         for sender in boards.all().iter().filter_map(ReportedBoard::section::<SenderSection>) {
             state.notifier.merge(sender.delivery_state);
-            state.notifier.merge(sender.of_apps);
         }
         boards.publish(&SenderSection {
             failures: state.failures,
             delivery_state: state.notifier.delivery_state.clone(),
-            ..SenderSection::default()
         });
 
         let reports = boards.all();

@@ -71,7 +71,7 @@ pub(super) fn wait_until_saved(config: &Config) -> Result<(), String> {
         let bytes = credentials::read_below(&config.db_dir, &[flags::FILE]).ok();
         let seen = bytes.and_then(|bytes| ClusterFlags::decode(&flags::parse(&bytes)?.flags).ok());
         let has_it = seen == Some(fetch_flags(config)?.0);
-        has_it.then_some(()).ok_or_else(|| "the datastore has not saved the new flags".to_owned())
+        has_it.ok_or_else(|| "the datastore has not saved the new flags".to_owned())
     })
 }
 

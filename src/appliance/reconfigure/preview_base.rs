@@ -2,6 +2,10 @@
 //!
 //! Every apply stores its file. Before the first one, the previous version is inferred from what
 //! the boards' main files have in common. In doubt an entry counts as a board's own, and stays.
+//!
+//! A line that the first applied file lacks counts as deleted if every server has it in its main
+//! file, most of them with the same value. It stays if the file from the boot partition lacked it,
+//! or if it is for workers and no worker with `cluster-servers` has it.
 
 use super::preview::ClusterSettings;
 use super::preview_request::ApplyRequest;

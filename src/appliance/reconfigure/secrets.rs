@@ -135,7 +135,7 @@ fn has_rotated(context: &JobContext<'_>) -> bool {
     let is_over = || {
         let hash = String::from(Checksum::from(Sha256::new_with_prefix(read(KEY_FILE))));
         let is_over = read(STATE) == format!("reencrypt_finished-{hash}").as_bytes();
-        is_over.then_some(()).ok_or_else(String::new)
+        is_over.ok_or_else(String::new)
     };
     (0..ROTATION_MINUTES).any(|_| until(is_over).is_ok())
 }

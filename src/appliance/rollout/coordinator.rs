@@ -29,6 +29,7 @@ use crate::boards::{K3sHealth, ReportRegistry};
 use k3s_server_base::announce;
 use k3s_server_base::env::threads;
 use k3s_server_base::events::{EventId, trouble};
+use k3s_server_base::fix_steps::Fixable as _;
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::status;
@@ -81,10 +82,6 @@ struct StoredRecords {
 impl RolloutCoordinator {
     /// Creates the coordinator.
     pub fn new(node: Node, boards: ReportRegistry) -> Self {
-        // Release 0.10.0 takes a server without this section for one that has no rollouts. Remove
-        // the line when `OLDEST_PEER` passes 0.10.0.
-        boards.publish(&RolloutReport::of_starting_server());
-
         let step_timeout = Timings::of_process().rollout_step_timeout;
         Self { node, boards, step_timeout, db_dir: None, worker_reports: Arc::default() }
     }
@@ -448,7 +445,7 @@ impl LoopState {
             return;
         }
         if let Some(error) = view().stop_error(rollout) {
-            announce!(EventId::RolloutStopped, fix: error.remedy().as_deref(), "rollout {summary}");
+            announce!(EventId::RolloutStopped, fix: error.fix().as_deref(), "rollout {summary}");
         } else {
             trouble::end(EventId::RolloutStopped);
             announce!(EventId::RolloutStep, "rollout {summary}");

@@ -1,6 +1,6 @@
 //! The section of the page that shows the newest known backup, and this server's own files.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::text::{ago, code, words};
 use crate::conditions::formatting::size;
@@ -12,7 +12,7 @@ pub(super) fn section(
     overview: &HealthOverview,
     own: Option<&OwnBackups>,
     wall: i64,
-) -> Markup {
+) -> Html {
     let newest = overview.known_backups.newest(own.and_then(OwnBackups::newest));
     let away = overview.boards.iter().filter(|board| !board.is_reachable());
     let away: Vec<&str> = away.map(|board| board.name.as_str()).collect();
@@ -39,11 +39,11 @@ pub(super) fn section(
 }
 
 /// Renders the section while the server `name` knows only its own files.
-pub(super) fn section_without_overview(name: &str, own: &OwnBackups, wall: i64) -> Markup {
+pub(super) fn section_without_overview(name: &str, own: &OwnBackups, wall: i64) -> Html {
     html! { section id="backups" { h2 { "Backups" } div.panel { (own_files(name, own, wall)) } } }
 }
 
-fn own_files(name: &str, own: &OwnBackups, wall: i64) -> Markup {
+fn own_files(name: &str, own: &OwnBackups, wall: i64) -> Html {
     html! {
         div.own {
             p.sentence { "Files on " (words(name)) }

@@ -1,6 +1,6 @@
 //! Renders one server's panel on the status page.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::graph;
 use super::text::words;
@@ -17,7 +17,7 @@ pub(super) fn board(
     own_name: &str,
     overview: &HealthOverview,
     graph: Option<&UsageGraph>,
-) -> Markup {
+) -> Html {
     let own = overview.conditions.iter().find(|one| one.board.as_ref() == Some(&board.name));
     let tone = own.filter(|one| one.is_alarm()).map_or("", |one| one.severity.word());
     let measurements = board.measurements.as_ref();
@@ -57,7 +57,7 @@ pub(super) fn board(
     }
 }
 
-fn facts(board: &BoardOverview, measurements: &BoardMeasurements) -> Markup {
+fn facts(board: &BoardOverview, measurements: &BoardMeasurements) -> Html {
     let space = measurements.free_bytes.zip(measurements.total_bytes);
     html! {
         dl.facts {

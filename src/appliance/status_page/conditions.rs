@@ -1,6 +1,6 @@
 //! The section of the page that lists the conditions with their fixes.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::severity::SeverityStyle;
 use super::text::{ago, code, fix, words};
@@ -10,7 +10,7 @@ use crate::conditions::{Condition, ConditionGroup, HealthOverview};
 const CONDITIONS_MAX: usize = 10;
 
 /// Renders the section; nothing if there is no condition.
-pub(super) fn section(overview: &HealthOverview, wall: i64) -> Markup {
+pub(super) fn section(overview: &HealthOverview, wall: i64) -> Html {
     let groups = ConditionGroup::all(&overview.conditions);
     let unshown = groups.len().saturating_sub(CONDITIONS_MAX);
     html! {
@@ -33,7 +33,7 @@ pub(super) fn section(overview: &HealthOverview, wall: i64) -> Markup {
     }
 }
 
-fn entry(condition: &Condition, overview: &HealthOverview, wall: i64) -> Markup {
+fn entry(condition: &Condition, overview: &HealthOverview, wall: i64) -> Html {
     let style = SeverityStyle::of(Some(condition.severity));
     let (id, board, app) = condition.key();
     let key = [Some(id), board, app].map(Option::unwrap_or_default).join(" ");

@@ -1,7 +1,7 @@
 //! Draws a card's history as two small bar graphs. Each draws dark bars in front of light ones, so
 //! that they can be distinguished without colour, and has a caption with the figures.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::conditions::formatting::{micros, size};
 use crate::conditions::{CardUsage, UsageGraph};
@@ -37,7 +37,7 @@ fn strokes(bars: &[CardUsage], height: impl Fn(&CardUsage) -> Option<u64>) -> St
     bars.iter().enumerate().filter_map(stroke).collect()
 }
 
-fn drawing(graph: &UsageGraph, top: &str, light: &str, dark: &str) -> Markup {
+fn drawing(graph: &UsageGraph, top: &str, light: &str, dark: &str) -> Html {
     html! {
         div.plot {
             svg viewBox={ "0 0 " (graph.bars.len()) " " (HEIGHT) } preserveAspectRatio="none"
@@ -52,7 +52,7 @@ fn drawing(graph: &UsageGraph, top: &str, light: &str, dark: &str) -> Markup {
 }
 
 /// Renders the graph of WAL fsync latencies.
-pub(super) fn fsyncs(graph: &UsageGraph) -> Markup {
+pub(super) fn fsyncs(graph: &UsageGraph) -> Html {
     let all = CardUsage::sum(&graph.bars);
     let of = |time: fn(&CardUsage) -> u64| {
         strokes(&graph.bars, |bar| (0 < bar.fsyncs).then(|| fsync_height(time(bar))))
@@ -75,7 +75,7 @@ pub(super) fn fsyncs(graph: &UsageGraph) -> Markup {
 
 /// Renders the graph of bytes written. `has_rest` is true if the kernel reports the writes to the
 /// whole card.
-pub(super) fn bytes(graph: &UsageGraph, has_rest: bool) -> Markup {
+pub(super) fn bytes(graph: &UsageGraph, has_rest: bool) -> Html {
     let all = CardUsage::sum(&graph.bars);
     let total =
         |bar: &CardUsage| bar.datastore_bytes_per_day().saturating_add(bar.other_bytes_per_day());

@@ -1,7 +1,7 @@
 //! Renders the top of the status page: the headline, and the one that replaces it when the page is
 //! old.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use k3s_server_base::systemd::StartupPhase;
 use k3s_server_base::systemd::phase::PhaseReport;
@@ -18,7 +18,7 @@ const FIX_LINES_MAX: usize = 10;
 pub(super) struct Headline {
     pub(super) style: SeverityStyle,
     pub(super) text: String,
-    below: Markup,
+    below: Html,
 }
 
 impl Headline {
@@ -52,7 +52,7 @@ impl Headline {
         Self { style: SeverityStyle::NOTICE, text, below }
     }
 
-    pub(super) fn render(&self) -> Markup {
+    pub(super) fn render(&self) -> Html {
         html! {
             header class={ "answer " (self.style.class) } id="current" {
                 (self.style.sign())
@@ -81,7 +81,7 @@ fn summary(overview: &HealthOverview) -> String {
 
 /// Renders the hidden headline for the time when the server `name` no longer answers, or answers
 /// without an overview. The script fills in the time and the startup phase, and shows it.
-pub(super) fn when_old(name: &str, boards: &[BoardOverview], port: Option<u16>) -> Markup {
+pub(super) fn when_old(name: &str, boards: &[BoardOverview], port: Option<u16>) -> Html {
     let mut links = Vec::new();
     for board in boards.iter().filter(|board| !board.is_own) {
         if let Some(url) = port.and_then(|port| page_url(&board.host, port)) {

@@ -1,6 +1,6 @@
 //! Defines the colour and the symbol of each severity on the status page.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::conditions::Severity;
 
@@ -40,7 +40,7 @@ impl SeverityStyle {
     }
 
     /// Renders the severity symbol. Its shape carries the same information as its colour.
-    pub(super) fn sign(self) -> Markup {
+    pub(super) fn sign(self) -> Html {
         html! {
             svg.sign viewBox="0 0 24 24" aria-hidden="true" {
                 circle cx="12" cy="12" r="12" {}

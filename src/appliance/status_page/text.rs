@@ -1,6 +1,6 @@
 //! Renders the text of the status page: names, commands, fixes and times.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use k3s_server_base::fix_steps;
 
@@ -8,7 +8,7 @@ use crate::conditions::formatting::{span, to_the_minute};
 
 /// Renders text that a browser breaks at a hyphen only if the word is wider than a line. A name or
 /// a flag that is broken at its hyphen reads as two words, or as one without the hyphen.
-pub(super) fn words(text: &str) -> Markup {
+pub(super) fn words(text: &str) -> Html {
     html! {
         @for (at, word) in text.split(' ').enumerate() {
             @if at > 0 { " " }
@@ -22,13 +22,13 @@ pub(super) fn words(text: &str) -> Markup {
 }
 
 /// Renders a command or a file name, which one tap selects.
-pub(super) fn code(text: &str) -> Markup {
+pub(super) fn code(text: &str) -> Html {
     html! { code { (words(text)) } }
 }
 
 /// Renders text, with the parts between backticks as code. A command that lacks its closing
 /// backtick has been cut off, and stays ordinary text.
-pub(super) fn prose(text: &str) -> Markup {
+pub(super) fn prose(text: &str) -> Html {
     let parts: Vec<&str> = text.split('`').collect();
     html! {
         @for (at, part) in parts.iter().enumerate() {
@@ -38,7 +38,7 @@ pub(super) fn prose(text: &str) -> Markup {
 }
 
 /// Renders a fix. A sequence is a numbered list, and the choices of a step are a list with bullets.
-pub(super) fn fix(remedy: &str) -> Markup {
+pub(super) fn fix(remedy: &str) -> Html {
     let sequence: Vec<Vec<&str>> = fix_steps::sequence(remedy)
         .into_iter()
         .map(|step| step.into_iter().flat_map(inline_choices).collect())
@@ -75,7 +75,7 @@ fn inline_choices(line: &str) -> Vec<&str> {
     choices
 }
 
-fn choices(step: &[&str]) -> Markup {
+fn choices(step: &[&str]) -> Html {
     match step {
         [only] => prose(only),
         _ => html! { ul.choices { @for choice in step { li { (prose(choice)) } } } },
@@ -83,7 +83,7 @@ fn choices(step: &[&str]) -> Markup {
 }
 
 /// Renders a Unix time relative to `now`, such as "5 minutes ago".
-pub(super) fn ago(then: i64, now: i64) -> Markup {
+pub(super) fn ago(then: i64, now: i64) -> Html {
     let seconds = u64::try_from(now.saturating_sub(then)).unwrap_or(0);
     html! { span title=(to_the_minute(then)) { (span(seconds)) " ago" } }
 }

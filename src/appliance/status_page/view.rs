@@ -4,7 +4,7 @@
 //! The script matches the elements of two versions of the page by their `id` or `data-key`. An
 //! element needs one if a sibling with the same tag may appear or disappear before it.
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use k3s_server_base::systemd::phase::PhaseReport;
 
@@ -36,7 +36,7 @@ pub(super) struct PageContent<'a> {
     pub(super) network_port: Option<u16>,
 }
 
-pub(super) fn page(content: &PageContent<'_>) -> Markup {
+pub(super) fn page(content: &PageContent<'_>) -> Html {
     let PageContent { name, snapshot, phase, own_backups, network_port } = content;
     let overview = snapshot.overview.as_deref();
     let headline = match overview {
@@ -54,8 +54,8 @@ pub(super) fn page(content: &PageContent<'_>) -> Markup {
                 noscript { meta http-equiv="refresh" content={ (REFRESH_SECONDS) "; url=./" }; }
                 title { (headline.text) " · " (name) }
                 link rel="icon" href=(headline.style.icon());
-                style { (PreEscaped(STYLE)) }
-                script type="module" { (PreEscaped(SCRIPT)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
+                script type="module" { (Html::from_already_escaped_const(SCRIPT)) }
             }
             body data-release=(env!("CARGO_PKG_VERSION")) data-refresh-seconds=(REFRESH_SECONDS)
                 data-age-millis=(snapshot.overview_age.as_millis())
@@ -83,7 +83,7 @@ pub(super) fn page(content: &PageContent<'_>) -> Markup {
     }
 }
 
-fn cluster(content: &PageContent<'_>, overview: &HealthOverview) -> Markup {
+fn cluster(content: &PageContent<'_>, overview: &HealthOverview) -> Html {
     let PageContent { name, snapshot, own_backups, .. } = content;
     html! {
         (conditions::section(overview, snapshot.wall))
@@ -109,7 +109,7 @@ fn cluster(content: &PageContent<'_>, overview: &HealthOverview) -> Markup {
     }
 }
 
-fn rollout_progress(rollout: &Rollout) -> Markup {
+fn rollout_progress(rollout: &Rollout) -> Html {
     html! {
         p.sentence { (words(&one_line(&rollout.summary()))) }
         progress max=(rollout.steps.len()) value=(rollout.done) {}
@@ -119,7 +119,7 @@ fn rollout_progress(rollout: &Rollout) -> Markup {
     }
 }
 
-fn workers(shared: &ClusterOverview) -> Markup {
+fn workers(shared: &ClusterOverview) -> Html {
     html! {
         dl.rows {
             @for (name, is_reachable) in &shared.workers {
@@ -135,7 +135,7 @@ fn workers(shared: &ClusterOverview) -> Markup {
     }
 }
 
-fn events(snapshot: &MonitorSnapshot) -> Markup {
+fn events(snapshot: &MonitorSnapshot) -> Html {
     html! {
         section id="events" {
             h2 { "Recent events" }

@@ -1,6 +1,6 @@
 //! The section of the page that lists the volumes and their copies.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::text::{code, words};
 use crate::conditions::{CardCopies, VolumeOverview};
@@ -9,7 +9,7 @@ use crate::conditions::{CardCopies, VolumeOverview};
 const VOLUMES_MAX: usize = 40;
 
 /// Renders the section; nothing if volume backups were never turned on.
-pub(super) fn section(volumes: &[VolumeOverview], cards: &[CardCopies], wall: i64) -> Markup {
+pub(super) fn section(volumes: &[VolumeOverview], cards: &[CardCopies], wall: i64) -> Html {
     let hidden = volumes.len().saturating_sub(VOLUMES_MAX);
     html! {
         @if !volumes.is_empty() {

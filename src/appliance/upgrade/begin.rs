@@ -6,6 +6,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 use k3s_server_base::env::Env;
+use k3s_server_base::fix_steps::Fixable;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::backups_request::Operation;
 use k3s_server_base::proto::node::{BackupsReply, BackupsRequest, PruneBackups, SaveBackup};
@@ -56,19 +57,18 @@ pub enum BeginError {
     Backup(String),
 }
 
-impl BeginError {
-    /// Returns the suggested fix.
-    pub fn remedy(&self) -> Option<String> {
+impl Fixable for BeginError {
+    fn fix(&self) -> Option<String> {
         match self {
-            Self::Rollout(error) => error.remedy(),
-            Self::Untrusted { key, .. } => Some(trust_remedy(key)),
+            Self::Rollout(error) => error.fix(),
+            Self::Untrusted { key, .. } => Some(trust_fix(key)),
             Self::Unknown(_) | Self::NoK3s | Self::Step(..) | Self::Backup(_) => None,
         }
     }
 }
 
 /// Returns the instruction for making the other nodes trust `key`.
-pub fn trust_remedy(key: &PublicKey) -> String {
+pub fn trust_fix(key: &PublicKey) -> String {
     format!(
         "run this once as root on every other node, including workers: k3s-server upgrade trust \
          {key}"

@@ -11,6 +11,7 @@ use crate::rollout::command;
 use crate::rollout::record::error::RolloutError;
 use crate::rollout::record::plan::RegisteredWorkers;
 use crate::rollout::record::view::RolloutView;
+use k3s_server_base::fix_steps::Fixable;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::Password;
 use k3s_server_k3s::token::bootstrap;
@@ -32,16 +33,15 @@ impl From<RecordError> for RevocationError {
     }
 }
 
-impl RevocationError {
-    /// Returns the suggested fix.
-    pub fn fix(&self) -> Option<String> {
+impl Fixable for RevocationError {
+    fn fix(&self) -> Option<String> {
         match self {
             Self::Rollout(RolloutError::Unknown { .. }) => Some(
                 "check the name; a worker that was forgotten is no longer listed, and a plain \
                  `k3s-server token rotate --new-token-file FILE` locks it out"
                     .to_owned(),
             ),
-            Self::Rollout(error) => error.remedy(),
+            Self::Rollout(error) => error.fix(),
             Self::Reporting(name) => Some(format!(
                 "to lock it out, save a new token as FILE, and run \
                  `k3s-server token rotate --new-token-file FILE --without {name}`; if you have just \

@@ -66,7 +66,7 @@ const ADDRESSES_MAX: usize = 32;
 /// The backoff between two proofs of the token. Each proof costs the server a write, or a warning
 /// in its journal.
 const PROOF_BACKOFF_MIN: Duration = Duration::from_secs(2);
-const PROOF_BACKOFF_MAX: Duration = Duration::from_secs(600);
+const PROOF_BACKOFF_MAX: Duration = Duration::from_mins(10);
 
 /// The interval between two claims to a name that another board has.
 const CLAIM_INTERVAL: Duration = Duration::from_secs(8);

@@ -133,9 +133,6 @@ pub(super) struct WorkerResponse {
     pub(super) k3s_agent_password: Option<String>,
     /// Whether any board has settings in its `registries.yaml`.
     pub(super) uses_registries: bool,
-    /// A flag without which a worker of release 0.10.0 connects anew for each report. Remove it
-    /// when `OLDEST_PEER` passes 0.10.0.
-    pub(super) keeps_connection: bool,
 }
 
 /// The handler of workers' registrations and reports.
@@ -534,7 +531,6 @@ impl WorkerEndpoint {
         WorkerResponse {
             order,
             has_volume_jobs,
-            keeps_connection: true,
             boards: if has_boards { BoardList::new() } else { poweroff_files::published_boards() },
             k3s_flags: view.flags_for_workers(),
             is_busy: view.rollout.is_some(),

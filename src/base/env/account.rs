@@ -122,16 +122,16 @@ pub fn become_owner(of: &Path) -> io::Result<()> {
 
 /// Returns the fix for a file that this process may not read: a service account needs permission,
 /// and a regular user should use `sudo`.
-pub fn remedy_to_read(path: &Path) -> String {
-    remedy(path, "640")
+pub fn fix_to_read(path: &Path) -> String {
+    fix(path, "640")
 }
 
-/// Returns the fix for a directory that this process may not enter. See [`remedy_to_read`].
-pub fn remedy_to_enter(path: &Path) -> String {
-    remedy(path, "750")
+/// Returns the fix for a directory that this process may not enter. See [`fix_to_read`].
+pub fn fix_to_enter(path: &Path) -> String {
+    fix(path, "750")
 }
 
-fn remedy(path: &Path, mode: &str) -> String {
+fn fix(path: &Path, mode: &str) -> String {
     let own = User::from_uid(Uid::effective()).ok().flatten().map(Account::of);
     match own {
         Some(own) if own.user.as_raw() < FIRST_REGULAR_UID => {

@@ -383,7 +383,7 @@ mod tests {
                 HostDisk.open(&pipe, Open::Read)
             });
         }
-        let all = (0..32).all(|_| begun.recv_timeout(Duration::from_secs(60)).is_ok());
+        let all = (0..32).all(|_| begun.recv_timeout(Duration::from_mins(1)).is_ok());
         let _writer = HostDisk.open(&pipe, Open::Write).unwrap();
         drop(runtime);
         assert!(all, "a waiting task blocked the runtime's thread");

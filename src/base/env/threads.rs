@@ -147,7 +147,7 @@ mod tests {
             fn drop(&mut self) {
                 let (runs, ran) = mpsc::channel();
                 tokio::spawn(async move { runs.send(()) });
-                self.0.send(ran.recv_timeout(Duration::from_secs(60)).is_ok()).unwrap();
+                self.0.send(ran.recv_timeout(Duration::from_mins(1)).is_ok()).unwrap();
             }
         }
         let (runtime, (sender, receiver)) = (runtime().unwrap(), mpsc::channel());

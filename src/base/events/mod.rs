@@ -53,7 +53,7 @@ macro_rules! events {
             }
 
             /// Returns the suggested fix for the operator. Every warning and error has one.
-            pub const fn remedy(self) -> Option<&'static str> {
+            pub const fn fix(self) -> Option<&'static str> {
                 match self {
                     $(Self::$name => events!(@remedy $($remedy)?),)+
                 }
@@ -313,7 +313,7 @@ macro_rules! announce {
         ::tracing::event!(
             $id.level(),
             { $crate::events::fields::MESSAGE_ID } = %$id,
-            { $crate::events::fields::REMEDY } = $id.remedy(),
+            { $crate::events::fields::REMEDY } = $id.fix(),
             $($rest)+
         )
     };
@@ -374,8 +374,8 @@ mod tests {
             assert!(!entry.subject.is_empty(), "{event:?}");
             assert!(entry.body.len() > 40, "{event:?} is not explained");
             let urgent = event.level() <= Level::WARN;
-            assert_eq!(event.remedy().is_some(), urgent, "{event:?}");
-            if let Some(remedy) = event.remedy() {
+            assert_eq!(event.fix().is_some(), urgent, "{event:?}");
+            if let Some(remedy) = event.fix() {
                 let expected_fix = format!("Remedy: {}", words(remedy));
                 assert!(
                     entry.body.contains(&expected_fix),

@@ -12,7 +12,7 @@ use super::EventId;
 use crate::env::Clock;
 
 /// The time for which a transient error is shown after its last occurrence.
-const TRANSIENT_SHOWN_FOR: Duration = Duration::from_secs(3_600);
+const TRANSIENT_SHOWN_FOR: Duration = Duration::from_hours(1);
 
 /// An error that this process has logged.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -145,7 +145,7 @@ mod tests {
 
     fn metrics() -> Metrics {
         let versions = Versions { server: "3.6.5", cluster: "3.6", daemon: "0.1.0" };
-        Metrics::new(versions, SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000))
+        Metrics::new(versions, SystemTime::UNIX_EPOCH + Duration::from_hours(500000))
     }
 
     #[derive(Debug)]

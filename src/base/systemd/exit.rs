@@ -13,6 +13,9 @@ pub enum Exit {
     Usage,
     /// The configuration is wrong (`EX_CONFIG`). The unit is not restarted.
     Configuration,
+    /// The reader has closed the output, as `| head` does. A shell reports the same status for a
+    /// program that `SIGPIPE` has ended.
+    OutputClosed,
 }
 
 impl Exit {
@@ -23,6 +26,7 @@ impl Exit {
             Self::Failed => 1,
             Self::Usage => 64,
             Self::Configuration => 78,
+            Self::OutputClosed => 141,
         }
     }
 }

@@ -25,7 +25,7 @@ use super::phase::{PhaseReport, StartupPhase};
 pub const STEADY: Duration = Duration::from_secs(10);
 
 /// The default timeout of the health decision.
-pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_mins(5);
 
 const POLL: Duration = Duration::from_millis(500);
 

@@ -14,7 +14,7 @@ use crate::env::Clock;
 const TICK: Duration = Duration::from_secs(5);
 
 /// The time by which each request extends the timeout.
-const EXTENSION: Duration = Duration::from_secs(60);
+const EXTENSION: Duration = Duration::from_mins(1);
 
 /// Extends systemd's timeout whenever `amount` has grown. Never returns.
 pub async fn extend_while_moving(notifier: Notifier, clock: &dyn Clock, amount: impl Fn() -> u64) {

@@ -150,7 +150,7 @@ mod tests {
     use crate::env::host::HostClock;
     use crate::testkit::rerun;
 
-    const MINUTE: Duration = Duration::from_secs(60);
+    const MINUTE: Duration = Duration::from_mins(1);
 
     #[test]
     fn environment_is_read_as_systemd_writes_it() {

@@ -29,7 +29,7 @@ impl ManualClock {
     pub fn new() -> Self {
         Self(Arc::new(Mutex::new(Time {
             now: Instant::now(),
-            wall: SystemTime::UNIX_EPOCH + Duration::from_secs(1_767_225_600),
+            wall: SystemTime::UNIX_EPOCH + Duration::from_hours(20454 * 24),
             sleepers: Vec::new(),
         })))
     }

@@ -16,7 +16,7 @@ pub(super) fn problems(config: &Config) -> Vec<Problem> {
     let origin = config.origin("db-dir");
     if let Err(newer @ IdentityError::Format { .. }) = Identity::load(&env, &config.db_dir) {
         let error = DataDirError::from(newer);
-        return vec![Problem::error(origin, error.to_string()).fix(error.remedy())];
+        return vec![Problem::error(origin, error.to_string()).fix(error.fix())];
     }
 
     // Intact files need no scratch directory, so a full or read-only /tmp is no error.

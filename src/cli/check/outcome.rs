@@ -121,13 +121,13 @@ impl FlagsFetchError {
 
 impl From<JoinError> for FlagsFetchError {
     fn from(error: JoinError) -> Self {
-        Self { text: format!("{error}\n  fix: {}", error.remedy()), certain: !error.is_transient() }
+        Self { text: format!("{error}\n  fix: {}", error.fix()), certain: !error.is_transient() }
     }
 }
 
 impl From<ObtainError> for FlagsFetchError {
     fn from(error: ObtainError) -> Self {
-        Self { text: format!("{error}\n  fix: {}", error.remedy()), certain: true }
+        Self { text: format!("{error}\n  fix: {}", error.fix()), certain: true }
     }
 }
 
@@ -450,10 +450,10 @@ fn bootstrap_token(config: &Config) -> Option<Problem> {
         source => source.as_ref()?,
     };
     match client::block_on(obtain(&host::env(), source)).ok()? {
-        Err(error) => Some(refused(config, &error, error.remedy())),
+        Err(error) => Some(refused(config, &error, error.fix())),
         Ok(token) => {
             let error = token.check_for_bootstrap(None).err()?;
-            Some(refused(config, error, error.remedy()))
+            Some(refused(config, error, error.fix()))
         }
     }
 }
@@ -464,7 +464,7 @@ fn kept_token(config: &Config) -> Option<Problem> {
     let Some(source @ TokenSource::Inline(_)) = &config.token else { return None };
     let env = host::env();
     let configured = match client::block_on(obtain(&env, source)).ok()? {
-        Err(error) => return Some(refused(config, &error, error.remedy())),
+        Err(error) => return Some(refused(config, &error, error.fix())),
         Ok(token) => token,
     };
     // If this user cannot read the stored token, there is nothing to compare with.
@@ -478,7 +478,7 @@ fn kept_token(config: &Config) -> Option<Problem> {
         return None;
     }
     let error = EstablishTokenError::Differs { path: config.db_dir.join(TOKEN) };
-    Some(refused(config, &error, error.remedy()))
+    Some(refused(config, &error, error.fix()))
 }
 
 fn compare(

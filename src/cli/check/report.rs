@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn every_flag_that_differs_is_shown_with_the_line_to_write() {
         let first_server = loaded("disable: traefik\ncluster-domain: k8s.local\n").config;
-        let bootstrapped_at = UNIX_EPOCH + Duration::from_secs(1_785_931_200);
+        let bootstrapped_at = UNIX_EPOCH + Duration::from_hours(496092);
         let cluster = CriticalFlags::of(&first_server).found(bootstrapped_at, "pi-1").0;
         let compared = |text, format| {
             let result = CriticalFlags::of(&loaded(text).config).matches(&cluster).map(drop);

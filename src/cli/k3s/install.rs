@@ -150,7 +150,7 @@ pub(in crate::cli) fn progress(out: &mut dyn io::Write) -> impl FnMut(String) {
 }
 
 pub(super) fn install_failure(error: InstallError) -> CommandFailure {
-    failed(&error).remedied(error.remedy())
+    CommandFailure::of(&error)
 }
 
 /// Gives K3s the proxy of this command's environment.

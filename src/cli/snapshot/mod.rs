@@ -12,7 +12,6 @@ use self::requests::{SnapshotCommand, SnapshotOperation};
 use super::admin::AdminError;
 use super::call::CommandContext;
 use super::failure::CommandFailure;
-use super::failure::failed;
 use super::options::{
     AFTER_HELP, ConfigFlags, OutputFormat, TARGET_HEADING, TableJsonOrYaml, TargetFlags,
     with_other_keys,
@@ -201,7 +200,7 @@ pub(super) fn run(
     match Task::from(command) {
         Task::Verify(backup) => {
             let report = block_on(restore::verify(&call.config()?, &host::env(), &backup))?;
-            let report = report.map_err(|error| failed(&error).remedied(error.fix()))?;
+            let report = report.map_err(|error| CommandFailure::of(&error))?;
             Ok(writeln!(call.out, "{report}")?)
         }
         Task::Request { request, target, format } => {

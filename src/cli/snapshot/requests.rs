@@ -29,7 +29,7 @@ use k3s_server_settings::config::{Config, S3Texts};
 
 /// The timeout for a backup request. A large datastore on a slow SD card takes minutes, because log
 /// writes have priority.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(3_600);
+const SAVE_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// A parsed `etcd-snapshot` request.
 #[derive(Clone, Debug, PartialEq, Eq)]

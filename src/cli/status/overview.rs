@@ -303,7 +303,7 @@ mod tests {
         let overview = HealthOverview {
             boards: vec![
                 BoardOverview { measurements: Some(measurements), k3s, ..named("pi-1") },
-                BoardOverview { unreachable_for: Some(Duration::from_secs(600)), ..named("pi-2") },
+                BoardOverview { unreachable_for: Some(Duration::from_mins(10)), ..named("pi-2") },
                 named("pi-3"),
             ],
             conditions: vec![Condition {

@@ -271,8 +271,8 @@ impl From<VolumeRestoreArgs> for RestoreCommand {
 impl From<VolumeFailure> for CommandFailure {
     fn from(failure: VolumeFailure) -> Self {
         let lines: Vec<_> = failure.message.lines().map(one_line).collect();
-        let fix = failure.remedy("CLAIM").map(|fix| fix_steps::numbered(fix_steps::steps(&fix)));
-        failed(lines.join("\n")).remedied(fix)
+        let fix = failure.fix("CLAIM").map(|fix| fix_steps::numbered(fix_steps::steps(&fix)));
+        failed(lines.join("\n")).fix_if_any(fix)
     }
 }
 

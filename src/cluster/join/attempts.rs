@@ -207,7 +207,7 @@ impl LogLimiter {
 pub struct RecentCallers(BTreeMap<IpAddr, Instant>);
 
 impl RecentCallers {
-    const INTERVAL: Duration = Duration::from_secs(600);
+    const INTERVAL: Duration = Duration::from_mins(10);
     const ADDRESSES_MAX: usize = 64;
 
     /// Returns whether `address` is among the recent callers, and adds it otherwise.
@@ -252,7 +252,7 @@ mod tests {
         assert_eq!((0..100).filter(|_| admitted(now)).count(), 5);
         now += Duration::from_secs(2);
         assert_eq!((0..100).filter(|_| admitted(now)).count(), 1);
-        now += Duration::from_secs(3_600);
+        now += Duration::from_hours(1);
         assert_eq!(
             (0..100).filter(|_| admitted(now)).count(),
             5,

@@ -233,7 +233,7 @@ impl JoinError {
     }
 
     /// Returns the fix to suggest to the operator.
-    pub const fn remedy(&self) -> &'static str {
+    pub const fn fix(&self) -> &'static str {
         match self {
             Self::Unreachable { .. } => {
                 "check that k3s-server is running on that server and that port 2380 is open \
@@ -346,7 +346,7 @@ impl Enrolment {
                 tracing::info!(
                     { fields::CODE } = "waiting-to-join",
                     "waiting to join: {error}; {}",
-                    error.remedy()
+                    error.fix()
                 );
             }
             attempts = attempts.saturating_add(1);

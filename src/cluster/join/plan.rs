@@ -182,13 +182,13 @@ fn unusable_token(config: &Config, start: &StartMode) -> Option<Problem> {
         {
             return Some(problem(&error.to_string()).fix(NEW_TOKEN_FIX));
         }
-        Err(error) => return Some(problem(&error.to_string()).fix(error.remedy())),
+        Err(error) => return Some(problem(&error.to_string()).fix(error.fix())),
     };
     if matches!(start, StartMode::Join(_) | StartMode::Listed) {
         return None;
     }
     let another = token.check_for_bootstrap(None).err()?;
-    Some(problem(&another.to_string()).fix(another.remedy()))
+    Some(problem(&another.to_string()).fix(another.fix()))
 }
 
 fn external(argument: &DatastoreArgument) -> Problem {

@@ -168,7 +168,7 @@ impl ListenError {
     }
 
     /// Returns the fix to suggest to the operator.
-    pub fn remedy(&self) -> String {
+    pub fn fix(&self) -> String {
         match self {
             Self::PlainExposed { .. } => {
                 "remove the option that turns TLS off, or listen on 127.0.0.1".to_owned()

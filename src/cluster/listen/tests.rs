@@ -75,7 +75,7 @@ async fn port_in_use_names_address_and_holder() {
     let expected = format!("the etcd API cannot listen on {address}: the port is in use by `");
     assert!(text.starts_with(&expected), "{text}");
     assert!(text.ends_with(&format!("(process {})", std::process::id())), "{text}");
-    assert!(error.remedy().contains(&address.port().to_string()));
+    assert!(error.fix().contains(&address.port().to_string()));
 }
 
 #[tokio::test]

@@ -50,10 +50,6 @@ pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 
-/// The header by which the response to a greeting offers raw streams. This release does not read
-/// it, but 0.10.0 opens no raw stream without it. Remove it when `OLDEST_PEER` passes 0.10.0.
-pub(super) const RAW_STREAM_OFFER: &str = "k3s-duct";
-
 /// Opens a TCP connection and completes the TLS handshake. The caller must apply a timeout.
 pub(super) async fn tls(
     address: SocketAddr,

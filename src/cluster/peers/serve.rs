@@ -44,7 +44,7 @@ const PENDING_RESETS_MAX: usize = 64;
 /// The maximum number of concurrent calls of a joining node, which makes two or three in sequence.
 const JOIN_STREAMS_MAX: u32 = 4;
 const JOIN_CALL_TIMEOUT: Duration = Duration::from_secs(10);
-const JOIN_CONNECTION_MAX: Duration = Duration::from_secs(60);
+const JOIN_CONNECTION_MAX: Duration = Duration::from_mins(1);
 const JOIN_GRACE: Duration = Duration::from_secs(5);
 const JOIN_WINDOW_BYTES: u32 = 64 << 10;
 

@@ -283,7 +283,6 @@ impl PeersService for Service {
         let mut response = Response::new(envelope::response(result));
         if is_greeting {
             *response.metadata_mut() = self.shared.own().headers.clone();
-            response.metadata_mut().insert(dial::RAW_STREAM_OFFER, 1.into());
         }
         Ok(response)
     }

@@ -110,7 +110,7 @@ fn authority(path: &Path) -> String {
 
 impl PkiError {
     /// Returns the fix to suggest to the operator.
-    pub fn remedy(&self) -> String {
+    pub fn fix(&self) -> String {
         match self {
             Self::Io { path, .. } => {
                 format!(

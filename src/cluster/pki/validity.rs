@@ -46,13 +46,13 @@ pub const RENEWAL_WINDOW: i64 = 120 * DAY;
 pub const AUTHORITY_RENEWAL_WINDOW: i64 = 365 * DAY;
 
 /// The interval between renewal checks while the clock is not stepped.
-pub const CHECK_INTERVAL: Duration = Duration::from_secs(60 * 60);
+pub const CHECK_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The interval at which the wall clock is compared with the monotonic clock.
 pub(super) const STEP_POLL: Duration = Duration::from_secs(1);
 
 /// The difference between the two clocks above which the wall clock counts as stepped.
-const STEP_MIN: Duration = Duration::from_secs(60);
+const STEP_MIN: Duration = Duration::from_mins(1);
 
 const _: () = {
     assert!(NOT_BEFORE < RELEASED);

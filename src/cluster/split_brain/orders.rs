@@ -36,7 +36,7 @@ pub const FILE: &str = "order";
 
 /// The time for which an announced restore makes a restore on another server fail. It only guards
 /// against two operators at once, and has no part in the decision to replace data.
-const RESERVATION: Duration = Duration::from_secs(60);
+const RESERVATION: Duration = Duration::from_mins(1);
 
 /// The time after which the reservation of a `resolve-split` ends if the command does not end it.
 /// It exceeds the time for which the command waits for its orders.

@@ -22,11 +22,11 @@ use k3s_server_raft::Member;
 use k3s_server_raft::transport::{CallError, Method, Refused, Transport};
 
 /// The timeout for an order, which the server writes to an SD card that may stall.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(60);
+const ORDER_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The timeout for an inventory, for which the server may read the logs of all its quarantined
 /// data.
-const INVENTORY_TIMEOUT: Duration = Duration::from_secs(120);
+const INVENTORY_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The pause before a command repeats a request, in which a closed connection is opened again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

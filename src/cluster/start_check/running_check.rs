@@ -56,8 +56,7 @@ const MEMBER_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The bounds of the interval between calls to servers that a reset has left behind. Within them,
 /// the interval is a tenth of this node's uptime.
-const LEFT_BEHIND_INTERVAL: (Duration, Duration) =
-    (Duration::from_secs(2), Duration::from_secs(120));
+const LEFT_BEHIND_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_mins(2));
 
 /// The task that repeats the startup check while the node runs, to detect outdated data and split
 /// brains.

@@ -261,7 +261,7 @@ async fn whole_cluster_that_lost_power_comes_back_whatever_the_order() {
 async fn one_of_three_waits_and_two_are_enough() {
     let ([a, b, _c], network) = (cards().await, Arc::new(FakeNetwork::default()));
     let waiting = tokio::spawn(a.hello(&network, &url(1), 5, 0x101).run());
-    tokio::time::sleep(Duration::from_secs(600)).await;
+    tokio::time::sleep(Duration::from_mins(10)).await;
     assert!(!waiting.is_finished(), "accepted without a quorum");
     b.answer(&network, &url(2), 0x102);
     assert_eq!(waiting.await.unwrap(), StartupDecision::Proceed);
@@ -306,7 +306,7 @@ async fn unknown_leader_is_queried_once_it_calls() {
     c.answer(&network, &moved_c, 0x103);
     a.answer(&network, &url(1), 0x101);
     let waiting = tokio::spawn(a.hello(&network, &url(1), 5, 0x101).run());
-    tokio::time::sleep(Duration::from_secs(60)).await;
+    tokio::time::sleep(Duration::from_mins(1)).await;
     assert!(!waiting.is_finished(), "accepted without a quorum");
 
     let leader = raft::wire_member(&member(2, moved_b));
@@ -317,7 +317,7 @@ async fn unknown_leader_is_queried_once_it_calls() {
     responder
         .check_member_request(NodeId::new(3), Method::Following, &request.clone().into())
         .unwrap();
-    tokio::time::sleep(Duration::from_secs(60)).await;
+    tokio::time::sleep(Duration::from_mins(1)).await;
     assert!(!waiting.is_finished(), "the decision used another peer's response");
     responder.check_member_request(NodeId::new(2), Method::Following, &request.into()).unwrap();
     assert_eq!(waiting.await.unwrap(), StartupDecision::Proceed);
@@ -347,7 +347,7 @@ async fn leader_is_awaited_only_while_it_contacts_its_followers() {
     };
     let hello = a.hello(&network, &url(1), 5, 0x101);
     let waiting = tokio::spawn(hello.run());
-    tokio::time::sleep(Duration::from_secs(60)).await;
+    tokio::time::sleep(Duration::from_mins(1)).await;
     assert!(!waiting.is_finished(), "accepted without a response from the leader");
     c.answer(&network, &url(3), 0x103).note_acknowledged(NodeId::new(1), log_id(1, 3, 40), None);
     let decision = waiting.await.unwrap();
@@ -355,7 +355,7 @@ async fn leader_is_awaited_only_while_it_contacts_its_followers() {
 
     network.0.lock().unwrap().remove(&url(3));
     let waiting = tokio::spawn(a.hello(&network, &url(1), 6, 0x105).run());
-    tokio::time::sleep(Duration::from_secs(60)).await;
+    tokio::time::sleep(Duration::from_mins(1)).await;
     assert!(!waiting.is_finished(), "accepted without a response from the leader");
     leader_contacts.abort();
     assert_eq!(waiting.await.unwrap(), StartupDecision::Proceed);
@@ -375,7 +375,7 @@ async fn response_from_an_earlier_round_does_not_count_towards_the_quorum() {
     let waiting = tokio::spawn(a.hello(&network, &url(1), 5, 0x101).run());
     tokio::time::sleep(Duration::from_millis(50)).await;
     network.0.lock().unwrap().clear();
-    tokio::time::sleep(Duration::from_secs(60)).await;
+    tokio::time::sleep(Duration::from_mins(1)).await;
     assert!(!waiting.is_finished(), "accepted without a response from the leader");
     c.answer(&network, &url(3), 0x103).note_acknowledged(NodeId::new(1), log_id(1, 3, 40), None);
     let decision = waiting.await.unwrap();

@@ -46,7 +46,7 @@ const SERVER: &str = "server";
 const AGENT: &str = "node";
 
 /// The time to wait for a token file to appear, as in K3s.
-pub const FILE_WAIT: Duration = Duration::from_secs(240);
+pub const FILE_WAIT: Duration = Duration::from_mins(4);
 const FILE_POLL: Duration = Duration::from_secs(2);
 /// The interval between log lines while waiting for the token file.
 const FILE_LOG_INTERVAL: Duration = Duration::from_secs(30);
@@ -67,12 +67,7 @@ impl AuthorityHash {
 
     fn parse(text: &str) -> Option<Self> {
         let mut bytes = [0; 32];
-        if text.len() != HASH_CHARACTERS || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return None;
-        }
-        for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks(2)) {
-            *byte = u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?;
-        }
+        hex::decode_to_slice(text, &mut bytes).ok()?;
         Some(Self(bytes))
     }
 }
@@ -226,7 +221,7 @@ pub enum TokenError {
 
 impl TokenError {
     /// Returns the fix to suggest to the operator.
-    pub const fn remedy(&self) -> &'static str {
+    pub const fn fix(&self) -> &'static str {
         match self {
             Self::Empty
             | Self::Long { .. }
@@ -334,7 +329,7 @@ pub struct ExistingClusterToken {
 
 impl ExistingClusterToken {
     /// Returns the fix to suggest to the operator.
-    pub const fn remedy(&self) -> &'static str {
+    pub const fn fix(&self) -> &'static str {
         "to join that cluster, set `server` and remove `cluster-init`; to bootstrap a new one \
          with the same password, use only the part of the token after `server:`"
     }
@@ -385,9 +380,9 @@ pub enum ObtainError {
 
 impl ObtainError {
     /// Returns the fix to suggest to the operator.
-    pub fn remedy(&self) -> String {
+    pub fn fix(&self) -> String {
         match self {
-            Self::Token { error, .. } => error.remedy().to_owned(),
+            Self::Token { error, .. } => error.fix().to_owned(),
             Self::Damaged(_) => {
                 "run `k3s-server check`, which shows how the file is rebuilt".to_owned()
             }
@@ -398,7 +393,7 @@ impl ObtainError {
                 )
             }
             Self::Io { path, source } if source.kind() == io::ErrorKind::PermissionDenied => {
-                account::remedy_to_read(path)
+                account::fix_to_read(path)
             }
             Self::Io { path, .. } => {
                 format!("check the file {} and the card that it is on", path.display())
@@ -602,10 +597,10 @@ pub enum EstablishTokenError {
 
 impl EstablishTokenError {
     /// Returns the fix to suggest to the operator.
-    pub fn remedy(&self) -> String {
+    pub fn fix(&self) -> String {
         match self {
-            Self::Obtain(error) => error.remedy(),
-            Self::Bootstrapping(error) => error.remedy().to_owned(),
+            Self::Obtain(error) => error.fix(),
+            Self::Bootstrapping(error) => error.fix().to_owned(),
             Self::Differs { path } => format!(
                 "to stay in this server's cluster, remove `token` from the configuration, or \
                  set it to the contents of {}; to move to the cluster of the configured \

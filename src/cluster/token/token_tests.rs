@@ -57,7 +57,7 @@ fn invalid_tokens_are_refused_with_the_reason() {
         let error = Token::parse(&text).expect_err(&text);
         assert_eq!(error, expected, "{text}");
         for secret in [PASSWORD, "SECRET", "elevenchars", "0123456789abcdef", "admin", "horse"] {
-            let output = format!("{error} {error:?} {}", error.remedy());
+            let output = format!("{error} {error:?} {}", error.fix());
             assert!(!output.contains(secret), "{output}");
         }
     }

@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn names_match_k3s_and_contain_the_creation_time() {
-        let time = UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+        let time = UNIX_EPOCH + Duration::from_hours(500000);
         let plain = of("etcd-snapshot", "pi-1", time, false);
         assert_eq!(plain, "etcd-snapshot-pi-1-1800000000");
         let packed = of("on-demand", "pi-1", time, true);

@@ -123,7 +123,7 @@ impl DataDirError {
     }
 
     /// Returns the suggested fix.
-    pub fn remedy(&self) -> String {
+    pub fn fix(&self) -> String {
         match self {
             Self::Directory { path, source } => directory_remedy(path, source),
             Self::Foreign { owner, .. } => {

@@ -13,6 +13,7 @@ use thiserror::Error;
 
 use super::start_over::{self, CarryOutError, NoStartOver, StartOverPlan};
 use k3s_server_base::env::{Env, host};
+use k3s_server_base::fix_steps::Fixable;
 use k3s_server_base::layout::{DAMAGED_LOG, LOCK, STATE, log_dir};
 use k3s_server_base::limits;
 use k3s_server_cluster::identity::{Identity, IdentityError};
@@ -48,10 +49,9 @@ pub enum RepairError {
     Io(#[from] io::Error),
 }
 
-impl RepairError {
-    /// Returns the suggested fix, if there is one.
-    pub fn remedy(&self) -> Option<&'static str> {
-        match self {
+impl Fixable for RepairError {
+    fn fix(&self) -> Option<String> {
+        let fix = match self {
             Self::InUse { .. } => Some("stop it first: `systemctl stop k3s-server`"),
             Self::NoNode { .. } => Some("pass the directory that `db-dir` is set to"),
             Self::NotAccepted => Some(
@@ -64,7 +64,8 @@ impl RepairError {
             ),
             Self::NoStartOver(_) => Some("restore the last backup"),
             Self::Identity(_) | Self::Log(_) | Self::Store(_) | Self::Io(_) => None,
-        }
+        };
+        fix.map(str::to_owned)
     }
 }
 

@@ -45,7 +45,7 @@ use k3s_server_store::mvcc::{SCRUB_BLOCKS, Store, StoreError};
 use k3s_server_store::wal::{Wal, WalOpenError};
 
 /// The longest single sleep, because the wall clock may be set at any time.
-const MAX_SLEEP: Duration = Duration::from_secs(3_600);
+const MAX_SLEEP: Duration = Duration::from_hours(1);
 
 /// The maximum number of damaged locations that are logged individually. A failing card has
 /// thousands.
@@ -344,7 +344,7 @@ mod tests {
 
     const WEEK: Duration = limits::SCRUB_INTERVAL;
     const SETTLE: Duration = limits::SCRUB_SETTLE;
-    const HOUR: Duration = Duration::from_secs(3_600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     fn wall(seconds: u64) -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(seconds)

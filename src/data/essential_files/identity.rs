@@ -118,7 +118,7 @@ fn phase_before_first_start(env: &Env, dir: &Path, node: NodeId) -> MembershipPh
 fn previous_id(env: &Env, dir: &Path, node: NodeId) -> Option<NodeId> {
     let suffix = format!("-{node}");
     env.disk.list(dir).ok()?.iter().find_map(|path| {
-        let id = path.file_name()?.to_str()?.strip_prefix(QUARANTINE)?.strip_suffix(&suffix)?;
+        let id = path.file_name()?.to_str()?.strip_circumfix(QUARANTINE, &suffix)?;
         u64::from_str_radix(id, 16).ok().map(NodeId::new)
     })
 }

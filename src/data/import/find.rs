@@ -427,7 +427,7 @@ mod tests {
             for part in [path.as_path(), path.parent().unwrap()] {
                 File::open(part).unwrap().set_modified(at).unwrap();
             }
-            at += Duration::from_secs(3600);
+            at += Duration::from_hours(1);
         }
         dir
     }

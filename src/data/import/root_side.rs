@@ -24,6 +24,7 @@ use super::unprivileged_side::{ChildResult, ImportOutcome};
 use crate::conversion::description::{DatastoreKind, ImportRefusal, SourceDescription};
 use crate::data_dir::READ_ONLY_REMEDY;
 use k3s_server_base::env::host;
+use k3s_server_base::fix_steps::Fixable;
 use k3s_server_base::systemd::Notifier;
 use k3s_server_cluster::token::{self, Password};
 use k3s_server_k3s::token::rotate;
@@ -39,7 +40,7 @@ const USER: &str = "k3s-server";
 const JOURNAL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The extension of the start timeout that is requested from systemd with each progress report.
-const MORE_TIME: Duration = Duration::from_secs(120);
+const MORE_TIME: Duration = Duration::from_mins(2);
 
 /// The destination of the progress lines on standard error.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,9 +62,8 @@ pub enum ImportCommandError {
     Refused(ImportRefusal),
 }
 
-impl ImportCommandError {
-    /// Returns the suggested fix.
-    pub fn fix(&self) -> Option<String> {
+impl Fixable for ImportCommandError {
+    fn fix(&self) -> Option<String> {
         match self {
             Self::Io(error) if error.kind() == ErrorKind::PermissionDenied => {
                 Some("run this as root".to_owned())

@@ -23,7 +23,7 @@ use k3s_server_store::apply;
 
 /// The bounds of the backoff between queries to a server that does not respond.
 const BACKOFF_MIN: Duration = Duration::from_secs(2);
-const BACKOFF_MAX: Duration = Duration::from_secs(60);
+const BACKOFF_MAX: Duration = Duration::from_mins(1);
 
 /// Advises replacing `cluster-init` with `cluster-servers` once other voters exist. With a new
 /// card, this server would otherwise bootstrap a second cluster unless the others call it in time.

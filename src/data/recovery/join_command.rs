@@ -8,6 +8,7 @@ use thiserror::Error;
 
 use super::leave_cluster;
 use k3s_server_base::env::Env;
+use k3s_server_base::fix_steps::Fixable;
 use k3s_server_cluster::client;
 use k3s_server_cluster::identity::{Identity, IdentityError};
 use k3s_server_cluster::join::AdoptError;
@@ -48,9 +49,10 @@ impl JoinCommandError {
     pub const fn is_configuration(&self) -> bool {
         matches!(self, Self::NoServer | Self::Plan(_) | Self::Refused(_))
     }
+}
 
-    /// Returns the fix for the error.
-    pub const fn fix(&self) -> Option<&'static str> {
+impl Fixable for JoinCommandError {
+    fn fix(&self) -> Option<String> {
         let fix = match self {
             Self::Refused(_) => return None,
             Self::NoServer => {
@@ -63,7 +65,7 @@ impl JoinCommandError {
                 "run this as root; if it fails again, check the data directory"
             }
         };
-        Some(fix)
+        Some(fix.to_owned())
     }
 }
 

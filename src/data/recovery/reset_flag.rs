@@ -13,6 +13,7 @@ use thiserror::Error;
 
 use k3s_server_base::env::Env;
 use k3s_server_base::env::small_file;
+use k3s_server_base::fix_steps::Fixable;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::split_brain::orders;
 use k3s_server_raft::Member;
@@ -50,16 +51,16 @@ pub enum ResetRefused {
     },
 }
 
-impl ResetRefused {
-    /// Returns the fix, unless the message already contains it.
-    pub const fn fix(&self) -> Option<&'static str> {
-        match self {
+impl Fixable for ResetRefused {
+    fn fix(&self) -> Option<String> {
+        let fix = match self {
             Self::Needless { .. } => Some(
                 "start k3s-server without cluster-reset, so that it rejoins them; to keep this \
                  server's data instead, stop k3s-server on the others first",
             ),
             Self::Done { .. } | Self::Io { .. } => None,
-        }
+        };
+        fix.map(str::to_owned)
     }
 }
 

@@ -237,7 +237,7 @@ mod tests {
 
     use super::*;
 
-    const DAY: Duration = Duration::from_secs(86_400);
+    const DAY: Duration = Duration::from_hours(24);
 
     #[test]
     fn resync_needs_other_voters_free_space_and_no_recent_resync() {

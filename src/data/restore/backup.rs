@@ -9,17 +9,17 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use k3s_server_base::env::{DiskFile, Env, Open};
-use k3s_server_base::layout::FORMER;
 use k3s_server_base::proto::node::Credentials;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::is_authority_pair;
-use k3s_server_cluster::token::{self, Password, Token, sealed};
-use k3s_server_settings::config::{Config, Secret, TokenSource};
+use k3s_server_cluster::token::{self, Password, sealed};
+use k3s_server_settings::config::{Config, Secret};
 use k3s_server_settings::critical_flags::{ClusterFlags, CriticalFlags, FlagsError, Mismatches};
 use prost::Message;
 
 use super::board_objects::BoardObjects;
 use super::error::RestoreError;
+use super::known_tokens::KnownTokens;
 use super::volume_requests::VolumeRequests;
 use crate::backup::{self, lost_cluster};
 use crate::conversion::ConversionError;
@@ -27,7 +27,6 @@ use crate::etcd_file::database::EtcdDatabase;
 use crate::etcd_file::snapshot;
 use k3s_server_k3s::storage::backup_target;
 use k3s_server_k3s::token::bootstrap::{self, BootstrapKeys};
-use k3s_server_k3s::token::rotate;
 
 /// The backup that the operator has named. It is opened with the caller's privileges, which the
 /// owner of the data directory may lack.
@@ -38,13 +37,10 @@ pub struct RestoreRequest {
     file: Option<(PathBuf, Arc<dyn DiskFile>)>,
     /// A quarantine directory to restore instead of a file.
     pub(super) quarantine_dir: Option<PathBuf>,
-    /// The token from the configuration or the command line.
-    pub(super) given: Option<Password>,
+    pub(super) tokens: KnownTokens,
     /// The token in the configuration file, if the command line gives another one. It is proved to
     /// the other servers, but opens no backup, so that a mistyped `--token` is refused.
     pub token_in_file: Option<Password>,
-    /// The token that K3s on this board has.
-    of_k3s: Option<Secret>,
     /// The incarnations of the servers that the prompt has named. No other server gets an order.
     pub confirmed: Vec<u64>,
     /// The servers that have not responded before the prompt. They are asked only once more.
@@ -68,34 +64,11 @@ impl RestoreRequest {
             }
         }
 
-        let named = named.to_owned();
-        Ok(Self { named, file, quarantine_dir, ..Self::without_backup(config, env).await? })
-    }
-
-    /// Returns all passwords with which this server can try to open a backup.
-    pub async fn known_passwords(
-        config: &Config,
-        env: &Env,
-    ) -> Result<Vec<Password>, RestoreError> {
-        Ok(Self::without_backup(config, env).await?.passwords(env, &config.db_dir).0)
-    }
-
-    async fn without_backup(config: &Config, env: &Env) -> Result<Self, RestoreError> {
-        let has_stored_token = matches!(token::load(env, &config.db_dir), Ok(Some(_)));
-        let given = match &config.token {
-            // A server that has its own token does not wait for the file.
-            Some(TokenSource::File(path)) if has_stored_token && !path.exists() => None,
-            Some(source) => Some(token::obtain(env, source).await?.password),
-            None => None,
-        };
-        let of_k3s = rotate::token_of_k3s(&config.data_dir);
-
         Ok(Self {
-            named: PathBuf::new(),
-            file: None,
-            quarantine_dir: None,
-            given,
-            of_k3s,
+            named: named.to_owned(),
+            file,
+            quarantine_dir,
+            tokens: KnownTokens::read(config, env).await?,
             token_in_file: None,
             confirmed: Vec::new(),
             silent: Vec::new(),
@@ -165,25 +138,6 @@ impl RestoreRequest {
             errors: listing.errors,
         }
     }
-
-    /// Returns the passwords to try, without duplicates, and how many of them are current. The
-    /// order is: the given token, this server's token, tokens from before a rotation, tokens of
-    /// quarantined data, and K3s' token.
-    fn passwords(&self, env: &Env, dir: &Path) -> (Vec<Password>, usize) {
-        let kept = |dir: &Path| Some(token::load(env, dir).ok()??.password);
-        let mut all = Vec::new();
-        add_new(&mut all, self.given.iter().cloned().chain(kept(dir)));
-        let current = all.len();
-        add_new(&mut all, token::former(env, dir));
-        for path in env.disk.list(dir).unwrap_or_default() {
-            if path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(FORMER)) {
-                add_new(&mut all, kept(&path).into_iter().chain(token::former(env, &path)));
-            }
-        }
-        let of_k3s = self.of_k3s.as_ref().and_then(|secret| Token::parse(secret.expose()).ok());
-        add_new(&mut all, of_k3s.map(|token| token.password));
-        (all, current)
-    }
 }
 
 /// Returns whether a file exists in the backup directory. A NAS that hangs must not prevent a
@@ -194,15 +148,6 @@ fn exists_in_time(directory: &Path, file: &Path) -> bool {
     test.arg("-e").arg(file).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     backup_target::call(directory, backup_target::TIMEOUT, move || test.status())
         .is_ok_and(|status| status.success())
-}
-
-/// Adds passwords without duplicates, because trying one takes a second on a Pi.
-fn add_new(all: &mut Vec<Password>, more: impl IntoIterator<Item = Password>) {
-    for password in more {
-        if !all.iter().any(|known| known.equals(&password)) {
-            all.push(password);
-        }
-    }
 }
 
 fn open(env: &Env, path: &Path) -> Result<Arc<dyn DiskFile>, RestoreError> {
@@ -230,7 +175,7 @@ impl OpenBackup {
         }
         let Some((path, file)) = found else { return Err(request.not_found(config, env).await) };
 
-        let (passwords, _current) = request.passwords(env, &config.db_dir);
+        let (passwords, _current) = request.tokens.passwords(env, &config.db_dir);
         let database = snapshot::open_in_place(&path, file, &passwords)?;
         Ok(Self { path, database, passwords })
     }
@@ -306,7 +251,7 @@ impl LoadedBackup {
     ) -> Result<Self, RestoreError> {
         let (path, file) = request.file(config, env, scratch).await?;
         let bytes = file.len().map_err(RestoreError::io(&path))?;
-        let (passwords, current) = request.passwords(env, &config.db_dir);
+        let (passwords, current) = request.tokens.passwords(env, &config.db_dir);
         let unpacked = scratch.join("unpacked.db");
         let mut database = snapshot::open(env, &path, file, &passwords, &unpacked)?;
         let mut objects = BoardObjects::default();
@@ -315,7 +260,7 @@ impl LoadedBackup {
             objects.apply(key, value);
             volume_requests.apply(key, value);
         })?;
-        let secrets = secrets(&database, &bootstrap, &passwords, request.of_k3s.as_ref());
+        let secrets = secrets(&database, &bootstrap, &passwords, request.tokens.of_k3s.as_ref());
         let record = database.origin().and_then(|origin| origin.record("flags"));
         let flags = record.and_then(|record| ClusterFlags::decode(&record).ok());
         let differing_flags =
@@ -342,7 +287,8 @@ impl LoadedBackup {
             .password()
             .is_some_and(|found| !stored.is_some_and(|it| it.password.equals(found)));
         if let Some(password) = backup.password() {
-            backup.k3s_keys_token = K3sKeysToken::of(&bootstrap, password, request.of_k3s.as_ref());
+            backup.k3s_keys_token =
+                K3sKeysToken::of(&bootstrap, password, request.tokens.of_k3s.as_ref());
         }
         Ok(backup)
     }
@@ -505,7 +451,7 @@ pub async fn verify(config: &Config, env: &Env, named: &Path) -> Result<String, 
     .await?;
 
     // Without K3s' token file, as on a new card, the description names the missing token.
-    if backup.k3s_keys_token == K3sKeysToken::Other && request.of_k3s.is_some() {
+    if backup.k3s_keys_token == K3sKeysToken::Other && request.tokens.of_k3s.is_some() {
         return Err(RestoreError::SecondToken(backup.path));
     }
     Ok(format!("{} can be restored: {}", named.display(), backup.describe()))

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::recovery::reset_flag::ResetRefused;
+use k3s_server_base::fix_steps::Fixable;
 use k3s_server_base::proto::node::{BackupFile, QuarantinedData};
 use k3s_server_cluster::identity::IdentityError;
 use k3s_server_cluster::pki::PkiError;
@@ -212,8 +213,47 @@ impl RestoreError {
         move |source| Self::Conversion(ConversionError::Io { path, source })
     }
 
-    /// Returns the fix for the error, if there is one.
-    pub fn fix(&self) -> Option<String> {
+    /// Returns whether the operator must change something before a retry can succeed.
+    pub fn is_configuration(&self) -> bool {
+        match self {
+            Self::NoBackup { .. }
+            | Self::Unusable(_)
+            | Self::OtherToken(_)
+            | Self::TokenOfK3s(_)
+            | Self::SecondToken(_)
+            | Self::Flags(_)
+            | Self::Removed(_)
+            | Self::UnknownToken(_)
+            | Self::NoSpare(_)
+            | Self::TrialOverData(_) => true,
+            Self::Conversion(error) => !error.is_transient(),
+            Self::Token(error) => matches!(error, ObtainError::Token { .. }),
+            Self::DataDir(DataDirError::NotADirectory { .. } | DataDirError::Foreign { .. }) => {
+                true
+            }
+            Self::DataDir(error) => error.is_newer(),
+            Self::Refused(refused) => !matches!(refused, ResetRefused::Io { .. }),
+            Self::S3(_)
+            | Self::Another(_)
+            | Self::OtherRelease(_)
+            | Self::AnotherResolution(_)
+            | Self::KeptSideChanged(_)
+            | Self::NewerData { .. }
+            | Self::SplitSeenElsewhere(_)
+            | Self::OrderUnconfirmed(_)
+            | Self::Quarantine { .. }
+            | Self::NotRunning
+            | Self::NoSplit
+            | Self::WhichSide(_)
+            | Self::NoQuorum(_)
+            | Self::DuplicateNames(_)
+            | Self::OrderRefused(_) => false,
+        }
+    }
+}
+
+impl Fixable for RestoreError {
+    fn fix(&self) -> Option<String> {
         let fix = match self {
             Self::NoBackup { newest, .. } => return Some(name_a_backup(newest)),
             Self::Conversion(error) => error.fix(),
@@ -231,9 +271,9 @@ impl RestoreError {
                 "write the backup's values into the configuration, then run the restore again; \
                  a normal start keeps the present data"
             }
-            Self::Token(error) => return Some(error.remedy()),
-            Self::DataDir(error) => return Some(error.remedy()),
-            Self::Refused(refused) => refused.fix()?,
+            Self::Token(error) => return Some(error.fix()),
+            Self::DataDir(error) => return Some(error.fix()),
+            Self::Refused(refused) => return refused.fix(),
             Self::Another(_) => {
                 "let that restore finish; if it was cancelled, run this one again in a minute"
             }
@@ -283,43 +323,5 @@ impl RestoreError {
             | Self::DuplicateNames(_) => return None,
         };
         Some(fix.to_owned())
-    }
-
-    /// Returns whether the operator must change something before a retry can succeed.
-    pub fn is_configuration(&self) -> bool {
-        match self {
-            Self::NoBackup { .. }
-            | Self::Unusable(_)
-            | Self::OtherToken(_)
-            | Self::TokenOfK3s(_)
-            | Self::SecondToken(_)
-            | Self::Flags(_)
-            | Self::Removed(_)
-            | Self::UnknownToken(_)
-            | Self::NoSpare(_)
-            | Self::TrialOverData(_) => true,
-            Self::Conversion(error) => !error.is_transient(),
-            Self::Token(error) => matches!(error, ObtainError::Token { .. }),
-            Self::DataDir(DataDirError::NotADirectory { .. } | DataDirError::Foreign { .. }) => {
-                true
-            }
-            Self::DataDir(error) => error.is_newer(),
-            Self::Refused(refused) => !matches!(refused, ResetRefused::Io { .. }),
-            Self::S3(_)
-            | Self::Another(_)
-            | Self::OtherRelease(_)
-            | Self::AnotherResolution(_)
-            | Self::KeptSideChanged(_)
-            | Self::NewerData { .. }
-            | Self::SplitSeenElsewhere(_)
-            | Self::OrderUnconfirmed(_)
-            | Self::Quarantine { .. }
-            | Self::NotRunning
-            | Self::NoSplit
-            | Self::WhichSide(_)
-            | Self::NoQuorum(_)
-            | Self::DuplicateNames(_)
-            | Self::OrderRefused(_) => false,
-        }
     }
 }

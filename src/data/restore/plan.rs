@@ -107,7 +107,7 @@ impl Restore<'_> {
         let Self { config, env, request, scope } = *self;
         let backup = LoadedBackup::read(config, env, request, scratch).await?;
         let is_new_card = here.identity.is_none();
-        let is_new_card_with_token = is_new_card && request.given.is_some();
+        let is_new_card_with_token = is_new_card && request.tokens.given.is_some();
         backup.check(scope != RestoreScope::Alone || is_new_card_with_token)?;
         check_space(env, &config.db_dir, &backup)?;
 
@@ -158,7 +158,8 @@ impl Restore<'_> {
         let silent = silent_members(&history, &responses);
         let recipients = self.recipients(step, &history, &server, responses);
 
-        let given = request.given.iter().chain(&request.token_in_file).chain(backup.password());
+        let given =
+            request.tokens.given.iter().chain(&request.token_in_file).chain(backup.password());
         let credentials = here.command_credentials(env, &config.db_dir, given.cloned());
         others.check_permission(&recipients, &credentials).await?;
         others.reserve(&server.name, &recipients).await?;

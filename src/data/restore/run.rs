@@ -142,8 +142,8 @@ impl Restore<'_> {
         }
         let Prepared { plan, summary, password, id } = prepared?;
 
-        let RestoreRequest { given, token_in_file, .. } = self.request;
-        for password in here.password.iter().chain(given).chain(token_in_file) {
+        let RestoreRequest { tokens, token_in_file, .. } = self.request;
+        for password in here.password.iter().chain(&tokens.given).chain(token_in_file) {
             // The configuration or a later backup may still use this token.
             token::remember(env, dir, password).await.map_err(RestoreError::io(dir))?;
         }
@@ -180,8 +180,11 @@ impl Restore<'_> {
         let scratch = replace_files::scratch(env, dir)?;
         let mut plan = self.plan(Step::Replace, here, &scratch, progress).await?;
 
-        let known_password =
-            plan.backup.password().or(here.password.as_ref()).or(self.request.given.as_ref());
+        let known_password = plan.backup.password().or(here.password.as_ref()).or(self
+            .request
+            .tokens
+            .given
+            .as_ref());
         let password = known_password.cloned().unwrap_or_else(|| Password::random(env));
         let record = restore_record(env, &plan.authority, &password);
         let id = record.id;

@@ -154,7 +154,7 @@ mod tests {
         announce!(EventId::SlowBarrier, { fields::MILLIS } = 7000_u64, "slow");
         let warning = journald.next();
         assert_eq!(warning["PRIORITY"], "4");
-        assert_eq!(warning["K3S_REMEDY"], EventId::SlowBarrier.remedy().unwrap());
+        assert_eq!(warning["K3S_REMEDY"], EventId::SlowBarrier.fix().unwrap());
         announce!(EventId::BarrierFailed, "failed");
         assert_eq!(journald.next()["PRIORITY"], "3");
         tracing::debug!("detail");
@@ -227,7 +227,7 @@ mod tests {
         const TEST: &str = concat!(module_path!(), "::without_a_socket_lines_go_to_stderr_as_text");
         if !rerun::is_child(TEST) {
             let stderr = run_in_namespace(TEST);
-            let remedy = EventId::ListenFailed.remedy().unwrap();
+            let remedy = EventId::ListenFailed.fix().unwrap();
             let text = format!(
                 "ERROR cannot listen event=ListenFailed address=[::]:2379\n  fix: {remedy}\n"
             );

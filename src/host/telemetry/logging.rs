@@ -420,7 +420,7 @@ mod tests {
         });
         let (time, rest) = text.split_once(' ').unwrap();
         assert!(time.ends_with('Z'), "{time}");
-        let remedy = EventId::ListenFailed.remedy().unwrap();
+        let remedy = EventId::ListenFailed.fix().unwrap();
         let expected = format!(
             "ERROR cannot listen event=ListenFailed address=127.0.0.1:2379\n  fix: {remedy}\n"
         );

@@ -36,7 +36,7 @@ use k3s_server_base::events::{EventId, fields, trouble};
 const BURST: u32 = 5;
 
 /// The length of a window, measured from a message's first line.
-const WINDOW: Duration = Duration::from_secs(60);
+const WINDOW: Duration = Duration::from_mins(1);
 
 /// The maximum number of messages that are tracked at the same time.
 const TEXTS_MAX: usize = 256;

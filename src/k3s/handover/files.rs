@@ -62,7 +62,7 @@ const RESTORE: &str = "restore ";
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The modification time of the CA that a new K3s gets: the start of the year 2000.
-const LONG_AGO: Duration = Duration::from_secs(946_684_800);
+const LONG_AGO: Duration = Duration::from_hours(10957 * 24);
 
 /// The role of K3s after a handover.
 #[derive(Clone, Debug, PartialEq, Eq)]

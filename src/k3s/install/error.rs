@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 
 use crate::release::{Checksum, K3sVersion};
+use k3s_server_base::fix_steps::Fixable;
 
 /// The reason why K3s was not installed or removed.
 #[derive(Debug, Error)]
@@ -82,10 +83,11 @@ impl InstallError {
     pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> Self {
         move |source| Self::Io { path: path.to_owned(), source }
     }
+}
 
-    /// Returns the advice for the operator, if there is any.
-    pub fn remedy(&self) -> Option<&'static str> {
-        match self {
+impl Fixable for InstallError {
+    fn fix(&self) -> Option<String> {
+        let fix = match self {
             Self::Io { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
                 Some("run this as root: sudo k3s-server k3s install")
             }
@@ -107,6 +109,7 @@ impl InstallError {
                 "name a version in between with --version; to go back to an earlier patch release, \
                  run `k3s-server upgrade --k3s VERSION` on a server; or add --replace to install it anyway",
             ),
-        }
+        };
+        fix.map(str::to_owned)
     }
 }

@@ -273,7 +273,7 @@ fn check_first_start(config: &Config, skips_start: bool) -> Result<(), InstallRe
     };
     match token.and_then(|text| Token::parse(&text).err()) {
         Some(TokenError::Agent | TokenError::Bootstrap) if worker::is_worker(config) => {}
-        Some(error) => return Err(InstallRefusal::new(error.to_string(), error.remedy())),
+        Some(error) => return Err(InstallRefusal::new(error.to_string(), error.fix())),
         None => {}
     }
 

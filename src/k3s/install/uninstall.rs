@@ -78,7 +78,7 @@ pub fn uninstall(
 
 fn stop_pods() -> io::Result<()> {
     let status = Command::new(STOP_PODS).arg("for-good").status()?;
-    status.success().then_some(()).ok_or_else(|| io::Error::other(status.to_string()))
+    status.success().ok_or_else(|| io::Error::other(status.to_string()))
 }
 
 /// Deletes a directory. If the directory is itself a mount point, it is only emptied.

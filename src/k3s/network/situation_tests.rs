@@ -228,12 +228,13 @@ fn interface_with_two_subnets_gives_the_address_in_the_recorded_one() {
 
 #[test]
 fn upgrade_or_a_damaged_record_moves_no_board() {
+    let of_0_11_0 = r#"{"interface":"eth0","subnet":{"address":"10.0.0.5","prefix":24}}"#;
     let of_0_10_0 = r#"{"used":["eth1","eth0"],"awaited":["eth1"],"current":"eth0","subnets":{
         "eth0":{"address":"10.0.0.5","prefix":24},"eth1":{"address":"10.6.0.5","prefix":24}}}"#;
     let of_0_9_0 = r#"{"used":["eth1","eth0"],"awaited":[]}"#;
     let address = Some([10, 0, 0, 5].into());
 
-    for file in [of_0_10_0, of_0_9_0, "", "[1]"] {
+    for file in [of_0_11_0, of_0_10_0, of_0_9_0, "", "[1]"] {
         for better in [SECOND_CABLE, ADAPTER, VLAN, GUESTS, VPN] {
             let mut board = Board { stored: StoredRecord::parse(file.as_bytes()), address };
             assert_eq!(board.follow(&[better, CABLE]).interface, "eth0", "{file} {better}");
@@ -241,8 +242,10 @@ fn upgrade_or_a_damaged_record_moves_no_board() {
         }
     }
 
-    let mut booting = Board { stored: StoredRecord::parse(of_0_10_0.as_bytes()), address: None };
-    assert_eq!(booting.follow(&[SECOND_CABLE, CABLE]).interface, "eth0");
+    for file in [of_0_11_0, of_0_10_0] {
+        let mut booting = Board { stored: StoredRecord::parse(file.as_bytes()), address: None };
+        assert_eq!(booting.follow(&[SECOND_CABLE, CABLE]).interface, "eth0", "{file}");
+    }
 }
 
 #[test]

@@ -14,7 +14,7 @@ use k3s_server_base::env::host;
 use k3s_server_base::types::NodeId;
 
 /// The timeout of the drain. Pods that remain are stopped with the board's containers.
-pub const DRAIN_LIMIT: Duration = Duration::from_secs(120);
+pub const DRAIN_LIMIT: Duration = Duration::from_mins(2);
 
 /// The Node of a member that is about to be removed.
 #[derive(Debug)]

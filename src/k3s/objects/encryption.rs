@@ -9,23 +9,23 @@
 //! | the ciphertext of `aescbc` | an IV of 16 bytes, and the value with PKCS #7 padding |
 //! | the ciphertext of `aesgcm` | a nonce of 12 bytes, and the value, authenticated with its key in the datastore |
 //! | the ciphertext of `secretbox` | a nonce of 24 bytes, and NaCl's box |
-//! | K3s' bootstrap data | `SALT:`, and in base64 a nonce of 12 bytes and JSON under AES-GCM |
 //!
-//! The bootstrap data has the keys of its time, so a backup opens after any later rotation.
+//! These are the formats of `k8s.io/apiserver/pkg/storage/value/encrypt`. K3s' bootstrap data has
+//! the keys of its time, so a backup opens after any later rotation.
 
 use std::collections::BTreeSet;
-use std::num::NonZeroU32;
 
-use aes::cipher::{BlockModeDecrypt as _, KeyIvInit as _};
+use aes::cipher::block_padding::Pkcs7;
+use aes::cipher::{BlockCipherDecrypt, BlockModeDecrypt as _, KeyInit, KeyIvInit as _};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use poly1305::Poly1305;
-use poly1305::universal_hash::KeyInit as _;
-use ring::{aead, pbkdf2};
+use ring::aead;
 use salsa20::XSalsa20;
 use salsa20::cipher::StreamCipher as _;
 use serde_json::Value as Json;
 
+use super::bootstrap_data;
 use super::json::items;
 use super::manifest::Manifest;
 
@@ -36,9 +36,6 @@ pub const CONFIG_FILE: &str = "cred/encryption-config.json";
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 
 const AES_BLOCK_BYTES: usize = 16;
-
-/// The number of rounds with which K3s derives the key of its bootstrap data.
-const BOOTSTRAP_ROUNDS: NonZeroU32 = NonZeroU32::new(4_096).expect("the number is not zero");
 
 /// Returns whether the API server has encrypted a stored value.
 pub fn is_encrypted(value: &[u8]) -> bool {
@@ -92,10 +89,10 @@ impl SecretKeys {
 
     /// Adds the keys in K3s' bootstrap data, if one of these passwords decrypts it.
     pub fn add_bootstrap(&mut self, value: &[u8], passwords: &[String]) {
-        let files = passwords.iter().find_map(|password| open_bootstrap(value, password));
-        let files = files.unwrap_or_default();
-        let content = files["EncryptionConfig"]["Content"].as_str().unwrap_or_default();
-        self.add_config(&BASE64.decode(content).unwrap_or_default());
+        let open = |password: &String| bootstrap_data::file(value, password, "EncryptionConfig");
+        if let Some(config) = passwords.iter().find_map(open) {
+            self.add_config(&config);
+        }
     }
 
     /// Decodes the value that the API server has stored under a key, which may be encrypted.
@@ -127,17 +124,19 @@ impl SecretKey {
 
 fn open_aes_cbc(key: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
     let (iv, blocks) = ciphertext.split_first_chunk::<AES_BLOCK_BYTES>()?;
-    let mut plain = blocks.to_vec();
-    let (blocks, []) = aes::Block::slice_as_chunks_mut(&mut plain) else { return None };
     match key.len() {
-        16 => cbc::Decryptor::<aes::Aes128>::new_from_slices(key, iv).ok()?.decrypt_blocks(blocks),
-        24 => cbc::Decryptor::<aes::Aes192>::new_from_slices(key, iv).ok()?.decrypt_blocks(blocks),
-        _ => cbc::Decryptor::<aes::Aes256>::new_from_slices(key, iv).ok()?.decrypt_blocks(blocks),
+        16 => open_cbc::<aes::Aes128>(key, iv, blocks),
+        24 => open_cbc::<aes::Aes192>(key, iv, blocks),
+        _ => open_cbc::<aes::Aes256>(key, iv, blocks),
     }
+}
 
-    let padding = usize::from(*plain.last()?);
-    plain.truncate(plain.len().checked_sub(padding)?);
-    Some(plain)
+fn open_cbc<C: BlockCipherDecrypt + KeyInit>(
+    key: &[u8],
+    iv: &[u8],
+    blocks: &[u8],
+) -> Option<Vec<u8>> {
+    cbc::Decryptor::<C>::new_from_slices(key, iv).ok()?.decrypt_padded_vec::<Pkcs7>(blocks).ok()
 }
 
 fn open_aes_gcm(key: &[u8], object_key: &str, ciphertext: &[u8]) -> Option<Vec<u8>> {
@@ -165,18 +164,4 @@ fn open_secretbox(key: &[u8; 32], ciphertext: &[u8]) -> Option<Vec<u8>> {
     let mut plain = message.to_vec();
     stream.apply_keystream(&mut plain);
     Some(plain)
-}
-
-/// Returns the files in K3s' bootstrap data.
-fn open_bootstrap(value: &[u8], password: &str) -> Option<Json> {
-    let (salt, sealed) = str::from_utf8(value).ok()?.split_once(':')?;
-    let mut key = [0; 32];
-    let hash = pbkdf2::PBKDF2_HMAC_SHA1;
-    pbkdf2::derive(hash, BOOTSTRAP_ROUNDS, salt.as_bytes(), password.as_bytes(), &mut key);
-    let key = aead::LessSafeKey::new(aead::UnboundKey::new(&aead::AES_256_GCM, &key).ok()?);
-
-    let mut sealed = BASE64.decode(sealed).ok()?;
-    let (nonce, message) = sealed.split_first_chunk_mut::<{ aead::NONCE_LEN }>()?;
-    let nonce = aead::Nonce::assume_unique_for_key(*nonce);
-    serde_json::from_slice(key.open_in_place(nonce, aead::Aad::empty(), message).ok()?).ok()
 }

@@ -82,7 +82,7 @@ impl Allocation {
         if field.starts_with("spec.clusterIP") {
             return Some(Self::ClusterIp);
         }
-        let index = field.strip_prefix("spec.ports[")?.strip_suffix("].nodePort")?;
+        let index = field.strip_circumfix("spec.ports[", "].nodePort")?;
         index.parse().ok().map(Self::NodePort)
     }
 }

@@ -15,6 +15,7 @@
 //! - An object that cannot be decoded, such as an encrypted one, is never changed.
 
 pub mod app;
+pub(crate) mod bootstrap_data;
 mod compression;
 pub mod definition;
 pub mod encryption;

@@ -11,18 +11,16 @@
 //! - The bootstrap data is replaced in one transaction, and only if it has not changed meanwhile.
 
 use std::fs;
-use std::num::NonZeroU32;
 use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use jiff::Timestamp;
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::pbkdf2;
 use serde_json::{Map, Value as Json};
 use sha2::{Digest as _, Sha256};
 use x509_parser::pem::Pem;
 
+use crate::objects::bootstrap_data::{decrypt, encrypt};
 use crate::objects::{self, ObjectChange};
 use crate::pki::certificates::CertificateDates;
 use crate::server_file;
@@ -39,9 +37,6 @@ const NAMES: [&str; 5] = ["ServerCA", "ClientCA", "RequestHeaderCA", "ETCDServer
 /// The remaining validity, in seconds, below which a start of K3s renews the CAs. The rollout that
 /// renews K3s' other certificates begins at the same time.
 pub const AUTOMATIC_WINDOW: i64 = 90 * 24 * 60 * 60;
-
-/// The iterations of PBKDF2 in K3s' `pkg/cluster/encrypt.go`.
-const ROUNDS: NonZeroU32 = NonZeroU32::MIN.saturating_add(4095);
 
 /// The cause of a renewal, which determines how much evidence it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,38 +128,6 @@ fn renewed(
     }
     let value = encrypt(password, entropy, Json::from(files).to_string().into());
     Ok((value.ok_or("cannot encrypt K3s' bootstrap data")?, names))
-}
-
-/// Returns the content of one file in K3s' encrypted bootstrap data.
-pub(super) fn bootstrap_file(value: &[u8], password: &str, name: &str) -> Option<Vec<u8>> {
-    let files: Json = serde_json::from_slice(&decrypt(password, value)?).ok()?;
-    BASE64.decode(files[name]["Content"].as_str()?).ok()
-}
-
-fn cipher(password: &str, salt: &str) -> Option<LessSafeKey> {
-    let mut key = [0; 32];
-    let salt = salt.as_bytes();
-    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA1, ROUNDS, salt, password.as_bytes(), &mut key);
-    UnboundKey::new(&AES_256_GCM, &key).ok().map(LessSafeKey::new)
-}
-
-/// Decrypts K3s' format: a salt, a colon, and the nonce and the ciphertext in Base64.
-fn decrypt(password: &str, value: &[u8]) -> Option<Vec<u8>> {
-    let (salt, rest) = str::from_utf8(value).ok()?.split_once(':')?;
-    let mut bytes = BASE64.decode(rest).ok()?;
-    let (nonce, sealed) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
-    let nonce = Nonce::assume_unique_for_key(*nonce);
-    Some(cipher(password, salt)?.open_in_place(nonce, Aad::empty(), sealed).ok()?.to_vec())
-}
-
-fn encrypt(password: &str, entropy: &dyn Entropy, mut data: Vec<u8>) -> Option<Vec<u8>> {
-    let salt = format!("{:016x}", entropy.next_u64());
-    let mut nonce = [0; NONCE_LEN];
-    entropy.fill(&mut nonce);
-
-    let unique = Nonce::assume_unique_for_key(nonce);
-    cipher(password, &salt)?.seal_in_place_append_tag(unique, Aad::empty(), &mut data).ok()?;
-    Some(format!("{salt}:{}", BASE64.encode([&nonce[..], &data].concat())).into())
 }
 
 /// Returns the hash with which a token pins the CA of this board's K3s server.

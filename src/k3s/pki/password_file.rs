@@ -11,8 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::authorities;
-use crate::objects::Consistency;
+use crate::objects::{Consistency, bootstrap_data};
 use crate::token::{bootstrap, rotate};
 use crate::{objects, server_file};
 use k3s_server_base::proto::mvccpb::KeyValue;
@@ -45,7 +44,7 @@ async fn fetch_stored(config: &Config) -> Option<Vec<u8>> {
     let mut encrypted = Vec::new();
     let keep = &mut |found: &KeyValue| encrypted = found.value.to_vec();
     objects::each(&ClientTarget::of(config), &key, Consistency::Linearizable, keep).await.ok()?;
-    authorities::bootstrap_file(&encrypted, password.expose(), "PasswdFile")
+    bootstrap_data::file(&encrypted, password.expose(), "PasswdFile")
 }
 
 fn backdate_unless_equal(path: &Path, stored: Option<&[u8]>) -> io::Result<bool> {

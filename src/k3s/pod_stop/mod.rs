@@ -36,7 +36,7 @@ use k3s_server_host::http_client::{self, TrustedCertificates};
 const POLL: Duration = Duration::from_millis(100);
 
 /// The timeout for containerd to start and to list the containers.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The timeout for a container to end after SIGKILL. A process that waits for a lost NFS server
 /// never does.

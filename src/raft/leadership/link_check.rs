@@ -202,7 +202,7 @@ impl Node {
         for link in changes.broken {
             announce!(
                 EventId::LinkBroken,
-                fix: link.remedy(),
+                fix: link.fix(),
                 { fields::PEER } = %status.name_of(other(&link)),
                 "{}",
                 link.describe(&status)

@@ -27,12 +27,12 @@ use crate::quorum::majority;
 
 /// The time for which a broken link is still reported after it can no longer be observed. A leader
 /// that has resigned sends no entries.
-const SHOWN_FOR: Duration = Duration::from_secs(600);
+const SHOWN_FOR: Duration = Duration::from_mins(10);
 
 /// The minimum and maximum backoff between resignations that led to no election. Each resignation
 /// briefly blocks the leader's clients.
 const RETRY_MIN: Duration = Duration::from_secs(2);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const RETRY_MAX: Duration = Duration::from_mins(1);
 
 /// The way in which a link between two servers fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,7 +80,7 @@ impl Link {
     }
 
     /// Returns the fix to suggest to the operator.
-    pub const fn remedy(&self) -> &'static str {
+    pub const fn fix(&self) -> &'static str {
         match self.fault {
             // One large report that is lost also blocks the calls behind it.
             LinkFault::OneWay => {

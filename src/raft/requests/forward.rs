@@ -171,7 +171,7 @@ fn is_delayed_by_card(barrier: Option<Duration>, waited: Duration) -> bool {
 const LEADER_STALL_MAX: Duration = Duration::from_secs(1);
 
 /// The upper limit for the timeout that a peer can set in a request.
-const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+const PEER_TIMEOUT_MAX: Duration = Duration::from_mins(1);
 
 pub(crate) fn peer_timeout(millis: u64) -> Duration {
     Duration::from_millis(millis).min(PEER_TIMEOUT_MAX)

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
     use k3s_server_base::types::{NodeId, Term};
 
-    const INTERVAL: Duration = Duration::from_secs(300);
+    const INTERVAL: Duration = Duration::from_mins(5);
     const POLICY: CheckpointPolicy =
         CheckpointPolicy { interval: INTERVAL, log_bytes: ByteCount::new(1000) };
 

@@ -21,7 +21,7 @@ use k3s_server_cluster::pki::{Names, clock_is_unset};
 
 /// The initial interval between checks, which doubles up to `POLL_MAX`.
 const POLL_FIRST: Duration = Duration::from_secs(5);
-const POLL_MAX: Duration = Duration::from_secs(60);
+const POLL_MAX: Duration = Duration::from_mins(1);
 
 /// The smallest clock step that is mentioned in the log.
 const STEP: Duration = Duration::from_secs(5);

@@ -10,6 +10,7 @@ use crate::server::context::ProcessContext;
 use crate::server::error::RunError;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::fix_steps::Fixable as _;
 use k3s_server_base::proto::node::BootstrapObstacle;
 use k3s_server_base::systemd::StartupPhase;
 use k3s_server_cluster::join::server_list::decision::Wait;
@@ -100,7 +101,7 @@ async fn bootstrap_obstacle(
     path: &Path,
 ) -> Option<BootstrapObstacle> {
     let error = bootstrap_checks::permit(config, &context.env, path).await.err()?;
-    let fix = error.remedy().unwrap_or_else(|| "correct the configuration".to_owned());
+    let fix = error.fix().unwrap_or_else(|| "correct the configuration".to_owned());
     Some(BootstrapObstacle { why: error.to_string(), fix })
 }
 

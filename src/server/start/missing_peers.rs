@@ -183,7 +183,7 @@ impl WaitReporter<'_> {
 
         if self.status != sentence {
             self.context.notifier.status(&sentence);
-            let fix = outage.remedy(self.name);
+            let fix = outage.fix(self.name);
             self.context.phases.set(StartupPhase::Meeting, format!("{sentence}; fix: {fix}"));
             self.status.clone_from(&sentence);
         }
@@ -199,7 +199,7 @@ impl WaitReporter<'_> {
 /// Describes the order or the split brain that keeps this server waiting, together with the fix.
 fn describe_blocker(order: Option<&Order>, split: Option<&str>) -> Option<String> {
     let Some(order) = order else {
-        let fix = EventId::SplitCluster.remedy().unwrap_or_default();
+        let fix = EventId::SplitCluster.fix().unwrap_or_default();
         return Some(format!("{} (split-cluster, critical); {fix}", split?));
     };
     Some(format!(

@@ -19,7 +19,7 @@ use k3s_server_store::mvcc::StoreSize;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The delay after a failed defragmentation.
-const RETRY_DELAY: Duration = Duration::from_secs(600);
+const RETRY_DELAY: Duration = Duration::from_mins(10);
 
 /// Returns the blocking callback that `etcdctl defrag` runs.
 pub(crate) fn defragment(node: Node) -> Defragment {

@@ -197,7 +197,7 @@ fn collect(path: &Path, sources: &mut Vec<SourceFile>, problems: &mut Problems) 
             }
 
             let fix = if error.kind() == io::ErrorKind::PermissionDenied {
-                account::remedy_to_read(path)
+                account::fix_to_read(path)
             } else {
                 "make it a readable regular file".to_owned()
             };
@@ -236,7 +236,7 @@ fn list(directory: &Path, problems: &mut Problems) -> Vec<PathBuf> {
                 )
                 .found(error.to_string())
                 .fix(if error.kind() == io::ErrorKind::PermissionDenied {
-                    account::remedy_to_enter(directory)
+                    account::fix_to_enter(directory)
                 } else {
                     "make it a directory, or remove it".to_owned()
                 }),

@@ -472,11 +472,11 @@ mod tests {
                 quota: Quota::Bytes(4 << 30),
                 heartbeat_interval: Duration::from_millis(200),
                 election_timeout: Duration::from_secs(3),
-                watch_progress_notify_interval: Duration::from_secs(60),
+                watch_progress_notify_interval: Duration::from_mins(1),
                 max_request_bytes: 1_000_000,
                 max_txn_ops: 1024,
                 max_concurrent_streams: 64,
-                auto_compaction: AutoCompaction::Periodic(Duration::from_secs(7_200)),
+                auto_compaction: AutoCompaction::Periodic(Duration::from_hours(2)),
                 log_level: LogLevel::Error,
                 extensive_metrics: true,
             }

@@ -365,7 +365,7 @@ mod tests {
         let s3 = read(&[]).unwrap();
         assert_eq!((s3.endpoint.as_str(), s3.in_host), ("https://s3.amazonaws.com", true));
         assert_eq!((s3.region.as_str(), s3.retention, s3.verify), ("us-east-1", 5, true));
-        assert_eq!((s3.timeout, s3.secret_key.expose()), (Duration::from_secs(300), "SK"));
+        assert_eq!((s3.timeout, s3.secret_key.expose()), (Duration::from_mins(5), "SK"));
     }
 
     #[test]

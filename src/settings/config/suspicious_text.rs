@@ -33,7 +33,7 @@ pub(super) fn is_placeholder(text: &str) -> bool {
 
 /// Returns whether a part of a URL or of an argument is `$NAME`, `%NAME%` or `<name>`.
 fn is_variable_reference(part: &str) -> bool {
-    match part.strip_prefix('%').and_then(|rest| rest.strip_suffix('%')) {
+    match part.strip_circumfix('%', '%') {
         Some(name) => is_unfilled(&format!("${name}")),
         None => is_unfilled(part),
     }

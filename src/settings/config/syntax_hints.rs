@@ -214,7 +214,7 @@ fn comment(line: &str) -> Option<LineMistake> {
 }
 
 fn section(line: &str) -> Option<LineMistake> {
-    let name = line.trim().strip_prefix('[')?.strip_suffix(']')?;
+    let name = line.trim().strip_circumfix('[', ']')?;
     is_name(name).then(|| {
         let what = format!("`[{name}]` is an INI-style section header");
         (indent(line), what, "remove this line; the configuration has no sections".to_owned())

@@ -130,7 +130,7 @@ mod tests {
     const LATER: SystemTime = UNIX_EPOCH;
 
     fn set(record: &ClusterFlags, name: &str, text: &str) -> Result<FlagChange, ChangeRefused> {
-        change(record, name, text, LATER + Duration::from_secs(60), "pi-2")
+        change(record, name, text, LATER + Duration::from_mins(1), "pi-2")
     }
 
     fn record(text: &str) -> ClusterFlags {
@@ -151,7 +151,7 @@ mod tests {
             ("traefik".into(), "metrics-server,traefik".into())
         );
         let now = changed.record.recorded(Flag::Disable).unwrap();
-        assert_eq!((now.set_by.as_str(), now.since), ("pi-2", LATER + Duration::from_secs(60)));
+        assert_eq!((now.set_by.as_str(), now.since), ("pi-2", LATER + Duration::from_mins(1)));
         let other = changed.record.recorded(Flag::ClusterDomain).unwrap();
         assert_eq!(other.set_by, "pi-1", "nothing else was touched");
         assert!(flags("disable: [metrics-server, traefik]\n").matches(&changed.record).is_ok());

@@ -35,6 +35,7 @@ use thiserror::Error;
 
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::fix_steps::Fixable;
 use k3s_server_base::proto::node::AdmitReply;
 use k3s_server_base::proto::node::admit_reply::Result as Answer;
 
@@ -63,21 +64,6 @@ impl FlagsError {
         matches!(self, Self::Differ(_))
     }
 
-    /// Returns the suggested fix. For differing flags there is none, because the message already
-    /// ends with it.
-    pub const fn remedy(&self) -> Option<&'static str> {
-        match self {
-            Self::Differ(_) => None,
-            Self::Record(FlagsDecodeError::Version { .. }) => {
-                Some("the cluster runs a newer release; install it on this server too")
-            }
-            Self::Record(FlagsDecodeError::Damaged { .. }) => {
-                Some("if other servers are running, remove this node and join it again")
-            }
-            Self::Unrecorded => Some("wait until the first server is ready, then start this one"),
-        }
-    }
-
     /// Logs the error, with one event per flag so that `journalctl K3S_FLAG=service-cidr` finds it.
     pub fn announce(&self) {
         let mismatches = match self {
@@ -100,6 +86,22 @@ impl FlagsError {
                 mismatch.sentence()
             );
         }
+    }
+}
+
+impl Fixable for FlagsError {
+    fn fix(&self) -> Option<String> {
+        let fix = match self {
+            Self::Differ(_) => None,
+            Self::Record(FlagsDecodeError::Version { .. }) => {
+                Some("the cluster runs a newer release; install it on this server too")
+            }
+            Self::Record(FlagsDecodeError::Damaged { .. }) => {
+                Some("if other servers are running, remove this node and join it again")
+            }
+            Self::Unrecorded => Some("wait until the first server is ready, then start this one"),
+        };
+        fix.map(str::to_owned)
     }
 }
 
@@ -219,7 +221,7 @@ mod tests {
         ] {
             let error = against(&own, bytes).unwrap_err();
             assert_eq!(error.to_string(), text);
-            assert!(!error.is_configuration() && error.remedy().is_some(), "{error}");
+            assert!(!error.is_configuration() && error.fix().is_some(), "{error}");
         }
     }
 

@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn text_shows_both_sides_and_the_lines_to_write() {
-        let at = UNIX_EPOCH + Duration::from_secs(1_785_931_200);
+        let at = UNIX_EPOCH + Duration::from_hours(496092);
         let there = "cluster-cidr: 10.42.0.0/16,fd00:42::/56\nservice-cidr: 10.43.0.0/16,fd00:43::/112\n\
             disable: [traefik, servicelb]\n";
         let (cluster, _) = flags(there).found(at, "pi-1");

@@ -16,7 +16,7 @@ pub struct LessorSettings {
 
 impl Default for LessorSettings {
     fn default() -> Self {
-        Self { checkpoint_interval: Duration::from_secs(300), revoke_retry: Duration::from_secs(3) }
+        Self { checkpoint_interval: Duration::from_mins(5), revoke_retry: Duration::from_secs(3) }
     }
 }
 
@@ -377,7 +377,7 @@ fn round_up(left: Duration) -> i64 {
 
 /// Returns `now + wait`, or a time a century from now if the sum would overflow.
 fn later(now: Instant, wait: Duration) -> Instant {
-    const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+    const CENTURY: Duration = Duration::from_hours(36500 * 24);
     now.checked_add(wait).unwrap_or_else(|| now + CENTURY)
 }
 

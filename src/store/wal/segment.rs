@@ -107,7 +107,7 @@ pub(super) fn path_of(dir: &Path, number: usize) -> PathBuf {
 /// Parses the slot number from a path. Returns `None` if the file is not a slot.
 pub(super) fn number_of(path: &Path) -> Option<usize> {
     let name = path.file_name()?.to_str()?;
-    let digits = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?;
+    let digits = name.strip_circumfix(PREFIX, SUFFIX)?;
     let number = digits.parse().ok()?;
     (path_of(Path::new(""), number) == Path::new(name)).then_some(number)
 }

@@ -395,7 +395,7 @@ async fn dropping_the_last_handle_closes_and_dropping_the_writer_fails() {
 /// The log's fsyncs do not shorten the filler's pauses, and still no write waits for a slot.
 #[tokio::test]
 async fn filler_keeps_up_with_the_writer_however_long_its_pauses_are() {
-    let fill_pause = Duration::from_secs(3600);
+    let fill_pause = Duration::from_hours(1);
     let bench = bench_with(WalOptions { segment_bytes: 1 << 20, fill_pause, ..options() }).await;
     let write = async |indexes: std::ops::Range<u64>| {
         for index in indexes {

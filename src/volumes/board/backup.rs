@@ -119,11 +119,6 @@ fn open_checked<'a>(
 
     let request = SessionRequest { starts_successor: true, ..request };
     let mut copy = VolumeCopy::open(link, task, &request).map_err(not_opened)?;
-    if copy.restic.facts().is_initialized {
-        // A store of 0.10.0 ignores `starts_successor`, and has opened the damaged repository
-        // again. Remove this check when `OLDEST_PEER` passes 0.10.0.
-        return Err(failed);
-    }
     copy.notes.push("it is in a new repository, and the damaged one is kept".to_owned());
     Ok(copy)
 }

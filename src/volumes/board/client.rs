@@ -35,7 +35,7 @@ use k3s_server_cluster::pki::{self, CertificateClock, CertificateIdentity, Certi
 use k3s_server_cluster::token::AuthorityHash;
 use k3s_server_host::http_client::{self, TrustedCertificates};
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The rounds of calls to all stores before the agent gives up. A store may be starting.
 const ROUNDS: u32 = 15;
@@ -174,9 +174,7 @@ impl StoreClient {
 
     /// Returns this board's next job, which the store records as started.
     pub(super) fn next_job(&self) -> Result<Option<VolumeJob>> {
-        // Without the body `true`, a store of 0.10.0 records that this board makes no surveys.
-        // Remove it when `OLDEST_PEER` passes 0.10.0.
-        any_store(&self.stores, |store| self.call(store, "next-job", &true))?
+        any_store(&self.stores, |store| self.call(store, "next-job", &()))?
     }
 
     /// Sends a request to one store or to any. The outer result is the transport's.

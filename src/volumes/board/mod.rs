@@ -126,8 +126,8 @@ fn log(JobResult { job, outcome, measured_bytes, is_omitted, .. }: &JobResult) {
             announce!(EventId::VolumeDirectoryChanged, "{claim}: {done}");
         }
         (_, Err(failure)) => {
-            let fix = failure.remedy(claim).map(|fix| fix.replace('\n', " "));
-            let fix = fix.as_deref().or(EventId::VolumeJobFailed.remedy());
+            let fix = failure.fix(claim).map(|fix| fix.replace('\n', " "));
+            let fix = fix.as_deref().or(EventId::VolumeJobFailed.fix());
             announce!(EventId::VolumeJobFailed, fix: fix, "{claim}: {failure}");
         }
     }

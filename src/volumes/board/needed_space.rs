@@ -24,15 +24,15 @@ struct ItemMessage {
 /// Returns the space that each volume of a job needs if the receiver has to free some first, and
 /// `None` if the job can go on. Each volume comes with the most that its changes can take.
 pub(super) fn shortage(volumes: &[(&VolumeCopy<'_>, u64)]) -> Result<Option<Vec<u64>>> {
-    let Some(card) = volumes.last().and_then(|(copy, _)| copy.restic.facts().card) else {
-        return Ok(None);
-    };
+    let Some(facts) = volumes.last().map(|(copy, _)| copy.restic.facts()) else { return Ok(None) };
+    let Some(usable) = facts.card_space else { return Ok(None) };
+    let limit = facts.card_limit.unwrap_or(u64::MAX);
     let fits = |sizes: &[u64]| {
         let checks = volumes.iter().map(|(copy, _)| copy.task.space_check);
         let mut required = checks.zip(sizes).map(|(check, bytes)| required_space(check, *bytes));
         required
             .try_fold(0, |sum: u64, bytes| sum.checked_add(bytes?))
-            .is_some_and(|sum| sum <= card.usable)
+            .is_some_and(|sum| sum <= usable)
     };
 
     let mut sizes: Vec<_> = volumes.iter().map(|(_, most)| most + GENERATION_OVERHEAD).collect();
@@ -42,7 +42,7 @@ pub(super) fn shortage(volumes: &[(&VolumeCopy<'_>, u64)]) -> Result<Option<Vec<
 
     // Those sizes count unchanged parts of files, holes and excluded paths, and no compression.
     for ((copy, _), size) in volumes.iter().zip(&mut sizes) {
-        *size = measure(copy, card.limit)? + GENERATION_OVERHEAD;
+        *size = measure(copy, limit)? + GENERATION_OVERHEAD;
     }
     Ok(if fits(&sizes) { None } else { Some(sizes) })
 }

@@ -27,9 +27,7 @@ pub(super) struct RestoreErrors {
 impl RestoreErrors {
     /// Counts a line of restic's error output.
     pub(super) fn add(&mut self, line: &str) {
-        let total =
-            line.strip_prefix("Fatal: There were ").and_then(|it| it.strip_suffix(" errors"));
-        if let Some(total) = total {
+        if let Some(total) = line.strip_circumfix("Fatal: There were ", " errors") {
             self.total = total.parse().ok();
         }
 

@@ -114,5 +114,5 @@ pub(super) fn remove_listed(directory: &Path, list: &[u8]) -> Result<()> {
     let written = child.stdin.take().map_or(Ok(()), |mut input| input.write_all(list));
     let status = child.wait().cannot(action)?;
     written.cannot(action)?;
-    status.success().then_some(()).ok_or(status).cannot(action)
+    status.success().ok_or(status).cannot(action)
 }

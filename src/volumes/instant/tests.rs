@@ -514,7 +514,7 @@ fn a_write_in_flight_is_awaited() {
     let mut shell = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let path = BufReader::new(shell.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
     let (device, input) = (fs::metadata(path).unwrap().rdev(), shell.stdin.take());
-    let waiting = thread::spawn(move || wait_for_writes(device, Duration::from_secs(600)));
+    let waiting = thread::spawn(move || wait_for_writes(device, Duration::from_mins(10)));
     thread::sleep(Duration::from_millis(200));
     let has_waited = !waiting.is_finished();
     drop(input);

@@ -107,7 +107,7 @@ impl<A: ClusterAccess> Operator<A> {
 
         let mut failures = Vec::new();
         for (volume, target) in damaged {
-            if let Err(failure) = self.back_up_to_damaged(&state, volume, target).await {
+            if let Err(failure) = self.start_successor(&state, volume, target).await {
                 failures.push(failure.of(volume.label()));
             }
         }
@@ -117,13 +117,14 @@ impl<A: ClusterAccess> Operator<A> {
         VolumeFailure::check_all(&failures)
     }
 
-    async fn back_up_to_damaged(
+    /// Backs a volume up into a new repository, beside the damaged one on this target.
+    async fn start_successor(
         &mut self,
         state: &VolumeClusterState,
         volume: &Volume,
         target: &BackupTarget,
     ) -> Result<()> {
-        targets(state, volume)?;
+        check_can_back_up(state, volume)?;
         self.reserve(&NeededBoards::of(state, [&volume.name]), ReservedFor::Backup).await?;
 
         let action = VolumeAction::Backup {
@@ -227,7 +228,7 @@ impl<A: ClusterAccess> Operator<A> {
             if made.iter().any(|attempt| attempt.result.is_ok()) {
                 made.retain(|attempt| !attempt.was_not_for_cards());
             }
-            if let Err(failure) = targets(&state, volume).and_then(|_| judge(made)) {
+            if let Err(failure) = check_can_back_up(&state, volume).and_then(|()| judge(made)) {
                 failures.push(failure.of(volume.label()));
             }
         }
@@ -250,9 +251,10 @@ fn next_backup(
     attempts: &BTreeMap<String, Attempts>,
 ) -> Option<(String, BackupTarget)> {
     let mut remaining = Vec::new();
-    for volume in names.iter().filter_map(|name| state.volumes.get(name)) {
+    let volumes = names.iter().filter_map(|name| state.volumes.get(name));
+    for volume in volumes.filter(|volume| check_can_back_up(state, volume).is_ok()) {
         let made = attempts.get(&volume.name).map(Vec::as_slice).unwrap_or_default();
-        for target in targets(state, volume).unwrap_or_default() {
+        for target in schedule::targets_now(state, volume) {
             if !made.iter().any(|attempt| attempt.settles(&target)) {
                 remaining.push((volume.name.clone(), target));
             }
@@ -261,8 +263,8 @@ fn next_backup(
     remaining.into_iter().min_by_key(|(_, target)| !target.is_card())
 }
 
-/// Returns the targets of a requested backup, or the reason why none can be made.
-fn targets(state: &VolumeClusterState, volume: &Volume) -> Result<Vec<BackupTarget>> {
+/// Fails with the reason why no backup of a volume can be requested.
+fn check_can_back_up(state: &VolumeClusterState, volume: &Volume) -> Result<()> {
     let targets = schedule::targets_now(state, volume);
     match volume.exclusion {
         Some(reason) => Err(VolumeFailure::other(format!("it is {reason}"))),
@@ -279,7 +281,7 @@ fn targets(state: &VolumeClusterState, volume: &Volume) -> Result<Vec<BackupTarg
                     SECOND_TARGET_STEPS.into_iter().chain(["or add a server"]),
                 )))
         }
-        None => Ok(targets),
+        None => Ok(()),
     }
 }
 

@@ -266,7 +266,7 @@ fn retry(volume: &Volume) -> String {
 /// shows that it is gone.
 fn fix_of(failure: &VolumeFailure, volume: &Volume) -> String {
     use VolumeFailureKind::{Interrupted, NotInstalled, Other, Refused};
-    let Some(fix) = failure.remedy(volume.label()) else { return retry(volume) };
+    let Some(fix) = failure.fix(volume.label()) else { return retry(volume) };
     if !matches!(failure.kind, NotInstalled | Refused | Interrupted | Other) {
         return fix;
     }

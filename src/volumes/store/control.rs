@@ -18,8 +18,8 @@ use super::space_jobs;
 use super::storage::{Place, RepositoryFileKind, RepositoryStorage, TargetStorage};
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::{
-    CardFacts, JobResult, RepositoryFacts, RepositorySession, RequestProgress, SessionRequest,
-    SurveyFinding, VolumeJob, VolumeTask,
+    JobResult, RepositoryFacts, RepositorySession, RequestProgress, SessionRequest, SurveyFinding,
+    VolumeJob, VolumeTask,
 };
 use crate::records::{BackupTarget, BoardSurvey};
 
@@ -82,9 +82,9 @@ fn authenticate(
     key: &str,
 ) -> std::result::Result<String, Rejection> {
     let board = state.boards.iter().find(|board| board.name == name);
-    let expected = match board.zip(state.policy.as_ref()) {
-        Some((board, policy)) if board.is_server => {
-            Some(digest(&secrets::key_of_server(policy, &service.datastore, name)?))
+    let expected = match board {
+        Some(board) if board.is_server => {
+            Some(digest(&secrets::key_of_server(&service.datastore, name)?))
         }
         Some(_) => state.workers.keys.get(name).cloned(),
         None => None,
@@ -327,7 +327,8 @@ fn examine(storage: &RepositoryStorage, request: &SessionRequest) -> Result<Repo
         Place::Card(card) => {
             storage.forget_size();
             let space = card.space()?;
-            facts.card = Some(CardFacts { usable: space.usable(), limit: space.limit() });
+            facts.card_space = Some(space.usable());
+            facts.card_limit = Some(space.limit());
         }
         Place::Disk(_) => {}
         Place::S3(_) => facts.metadata_sizes = metadata_sizes(storage)?,

@@ -58,7 +58,7 @@ impl KeyCopy {
         let action = "add a key for the new password";
         fs::write(self.0.join("new"), new).cannot(action)?;
         let output = self.restic(password, &["key", "add", "--new-password-file", "new"])?;
-        output.status.success().then_some(()).ok_or_else(|| message(&output)).cannot(action)?;
+        output.status.success().ok_or_else(|| message(&output)).cannot(action)?;
         let mut files = fs::read_dir(self.0.join("keys")).cannot(action)?.flatten();
         let added =
             files.find(|file| file.file_name() != key).ok_or("none appeared").cannot(action)?;

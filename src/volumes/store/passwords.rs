@@ -22,7 +22,7 @@ use k3s_server_base::timings::Timings;
 
 /// The time between two checks of the keyring's revision, and between attempts after a failure.
 const INTERVAL: Duration = Duration::from_secs(5);
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Runs for as long as the store does.
 pub(super) async fn run(service: Arc<StoreService>) {

@@ -23,7 +23,7 @@ use crate::schedule;
 
 const API_VERSION: HeaderValue = HeaderValue::from_static("application/vnd.x.restic.rest.v2");
 
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
+const UPLOAD_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Returns the session that a token belongs to.
 pub(super) fn session(service: &StoreService, token: &str) -> Result<OpenSession, Rejection> {

@@ -15,7 +15,7 @@ use super::keys::KnownKeys;
 use super::storage::{Place, RepositoryStorage, TargetStorage};
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::SessionRequest;
-use crate::records::{BackupPolicy, BackupTarget};
+use crate::records::BackupTarget;
 use crate::secrets::{self, ClusterKey};
 use crate::state::VolumeClusterState;
 use crate::store_location;
@@ -230,7 +230,7 @@ impl StoreService {
         if storage.is_on_card() { &self.card } else { &self.second_target }
     }
 
-    /// Refuses a caller whose key belongs to no board. It reads two records of the local state,
+    /// Refuses a caller whose key belongs to no board. It reads only the local state,
     /// because such a caller must not cause work for the quorum.
     pub(super) async fn check_key(
         &self,
@@ -240,11 +240,8 @@ impl StoreService {
         let _permit = self.unauthenticated.lock().await;
         let digest = secrets::digest(key);
 
-        if let Some(policy) = self.client.local_record::<BackupPolicy>().await?.value {
-            let server_key = secrets::key_of_server(&policy, &self.datastore, board)?;
-            if secrets::digest(&server_key) == digest {
-                return Ok(());
-            }
+        if secrets::digest(&secrets::key_of_server(&self.datastore, board)?) == digest {
+            return Ok(());
         }
 
         let workers =

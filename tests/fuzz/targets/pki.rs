@@ -102,7 +102,7 @@ pub fn run(input: &[u8]) {
         }
         Err(error) => {
             assert!(error.to_string().contains("tls/"), "the error does not name a file: {error}");
-            assert!(!error.remedy().is_empty());
+            assert!(!error.fix().is_empty());
             let after = disk.contents();
             for path in before.keys().filter(|path| path.extension().is_none_or(|e| e != "tmp")) {
                 assert!(

@@ -34,7 +34,7 @@ pub fn run(input: &[u8]) {
     let Ok(text) = std::str::from_utf8(input) else { return };
     let output = match Token::parse(text) {
         Ok(token) => format!("{:?}", token.password),
-        Err(error) => format!("{error} {error:?} {}", error.remedy()),
+        Err(error) => format!("{error} {error:?} {}", error.fix()),
     };
     for secret in ["correct", "horse", "battery", "abcdef.0"] {
         assert!(!output.contains(secret), "{secret:?} in {output:?}");

@@ -200,9 +200,9 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
     }
 
     // The operator resolves the split brain on a server of the larger partition.
-    let (status, output) = cluster.machines[others[0]].command(&["yield"]);
+    let (status, output) = cluster.machines[others[0]].command(&["resolve-split"]);
     assert!(status == 1 && output.contains("--yes"), "{output}");
-    cluster.machines[others[0]].run(&["yield", "--yes"]);
+    cluster.machines[others[0]].run(&["resolve-split", "--yes"]);
     for machine in &cluster.machines {
         until("it has the other side's data", || {
             machine.etcdctl(&["get", "side"]).1.contains("one")
@@ -210,7 +210,7 @@ fn reset_is_refused_beside_a_healthy_majority_and_two_sides_name_each_other() {
         until("the split is over", || listed(machine, "split-cluster", None).is_none());
     }
     cluster.settled(3);
-    let (status, output) = cluster.machines[at].command(&["yield", "--yes"]);
+    let (status, output) = cluster.machines[at].command(&["resolve-split", "--yes"]);
     assert!(status == 1 && cluster.machines[at].value("side") == "one", "{output}");
 }
 

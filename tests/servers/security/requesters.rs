@@ -268,15 +268,14 @@ fn start_store(server: &Machine) -> Process {
 }
 
 fn store_key(server: &Machine) -> String {
-    let policy: BackupPolicy = until("the encryption of the volume password", || {
+    until("the encryption of the volume password", || {
         let stored = serde_json::from_str(&server.value("/k3s-server/volume-backups")).ok();
-        stored.filter(|policy: &BackupPolicy| policy.password.is_empty())
+        stored.is_some_and(|policy: BackupPolicy| policy.password.is_empty())
     });
     let [authority, certificate, key] =
         ["ca.crt", "client.crt", "client.key"].map(|name| server.tls_dir().join(name));
     let files = ClientPaths { authority, certificate, key };
-    secrets::key_of_server(&policy, &ClientTarget { endpoints: Vec::new(), files }, &server.name)
-        .unwrap()
+    secrets::key_of_server(&ClientTarget { endpoints: Vec::new(), files }, &server.name).unwrap()
 }
 
 #[test]

@@ -123,5 +123,5 @@ fn workers_keep_more_connections_than_joining_servers_may_have() {
         sessions[0].send(request.clone().into()).await.unwrap()
     };
     let response: Value = serde_json::from_slice(&block_on(reports).unwrap()).unwrap();
-    assert_eq!(response["keeps_connection"], true);
+    assert_eq!(response["is_busy"], false);
 }

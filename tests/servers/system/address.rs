@@ -254,12 +254,12 @@ fn one_command_sets_changes_and_removes_the_address_but_takes_no_other_devices()
     assert!(host.shell("ip route get 10.88.0.254").contains("src 10.88.0.1 "));
     assert!(!host.run(&["k3s-server", "member", "list", "-o", "json"]).contains(ADDRESS));
 
-    // Calico skips the interface by its name, and the name of release 0.8.0 still works.
-    assert_mentions(&host.shell("ip -brief address show k3s-address"), &["dummy-k3s", ADDRESS]);
+    // Calico skips the interface by its name.
+    assert_mentions(&host.shell("ip -brief address show dummy-k3s"), &[ADDRESS]);
 
     // A line in the configuration file does not undo a removal, and causes a warning.
     host.run(&["k3s-server", "address", "remove"]);
-    until("nothing is left", || host.command(&["ip", "link", "show", "k3s-address"]).0 != 0);
+    until("nothing is left", || host.command(&["ip", "link", "show", "dummy-k3s"]).0 != 0);
     host.write(CONFIG, format!("cluster-init: true\ncluster-address: {ADDRESS}\n{TOKEN}"));
     host.run(&["systemctl", "restart", UNIT]);
     until("a warning", || logged(host, EventId::ConfigurationWarning).contains("cluster-address"));

@@ -86,7 +86,7 @@ fn wrong_permissions_are_corrected_by_the_printed_commands() {
 
     // The command that is printed when the quorum is lost.
     host.run(&["systemctl", "stop", UNIT]);
-    let remedy = EventId::MajorityForgot.remedy().unwrap();
+    let remedy = EventId::MajorityForgot.fix().unwrap();
     let reset = quoted(remedy, "runuser");
     host.shell(reset);
     host.run(&["systemctl", "start", UNIT]);

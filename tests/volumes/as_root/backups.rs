@@ -132,11 +132,10 @@ fn a_receiver_keeps_its_reserve_and_changed_bytes_are_found() {
 fn a_board_can_use_only_the_repositories_of_its_own_volumes_and_only_their_files() {
     let mut lab = Lab::new(2, "");
     lab.enable(&[]);
-    let policy = lab.state().policy.unwrap();
     let post = |credentials: &str, path: &str, body: &str| post(&lab, credentials, path, body);
     let open = |board: &str, key_of: &str, volume: &str, writes: bool| {
         let request = json!({ "volume": volume, "target": { "server": "pi-1" }, "writes": writes });
-        let key = secrets::key_of_server(&policy, &lab.datastore(), key_of).unwrap();
+        let key = secrets::key_of_server(&lab.datastore(), key_of).unwrap();
         post(&format!("{board}:{key}"), "session", &request.to_string())
     };
     assert_eq!(open("pi-2", "pi-1", VOLUME, true).0, 401);

@@ -6,7 +6,6 @@ use std::process::Command;
 
 use k3s_server::env::host;
 use k3s_server::token::{AuthorityHash, Token, rotation};
-use k3s_server::volumes::records::{BackupTarget, VolumeRecord, VolumeRequest};
 use k3s_server::volumes::secrets::{self, SealedKeyring};
 use serde_json::{Value, json};
 
@@ -73,35 +72,17 @@ fn backup_of_the_datastore_has_no_password_and_the_rotated_token_alone_decrypts_
 }
 
 #[test]
-fn plain_secrets_of_an_earlier_release_are_encrypted_and_the_servers_keys_are_replaced() {
+fn plain_secrets_of_an_earlier_release_are_encrypted_and_the_next_job_succeeds() {
     let mut lab = Lab::new(2, "");
-    // A running job keeps the password in the policy, and no agent takes this one.
-    let mut record = VolumeRecord::default();
-    record.repository_mut(&BackupTarget::S3);
-    let action = serde_json::from_value(json!({ "backup": { "target": "s3", "force": false } }));
-    let request = VolumeRequest::new(1, action.unwrap(), lab.state().now);
-    record.request = Some(VolumeRequest { starts: 1, ..request });
-    let job_key = "/k3s-server/volumes/other";
-    lab.put(job_key, &serde_json::to_vec(&record).unwrap());
     lab.put(
         POLICY,
         br#"{"is_enabled":true,"enabled_at":1,"interval_seconds":21600,"keep":8,
             "second_target":null,"password":"written-down","server_secret":"leaked"}"#,
     );
     lab.enable(&[]);
-    let key = || secrets::key_of_server(&lab.state().policy.unwrap(), &lab.datastore(), "pi-1");
-    let status = |key: &str| post(&lab, &format!("pi-1:{key}"), "next-job", "true").0;
-    let leaked = key().unwrap();
-    assert_eq!(status(&leaked), 200);
-    assert!(lab.fails(&["password", "--change"]).contains("unencrypted"));
 
-    lab.cluster.any().ctl(&["del", job_key]);
     until("the encryption", || !stored(&lab, POLICY).contains("written-down"));
-    assert_eq!((status(&leaked), password(lab.cluster.any())), (401, "written-down".to_owned()));
-    let mut policy = lab.state().policy.unwrap();
-    policy.password = "any".to_owned();
-    let from_backup = secrets::key_of_server(&policy, &lab.datastore(), "pi-1").unwrap();
-    assert_eq!(status(&from_backup), 401, "no record yields a key");
+    assert_eq!(password(lab.cluster.any()), "written-down");
     lab.succeeds(&["backup"]);
     assert!(opens(&lab.card(RECEIVER).join("store").join(VOLUME), "written-down"));
 }
@@ -190,7 +171,7 @@ fn change_of_the_password_reaches_a_bucket_after_a_backup_of_the_datastore_that_
         &format!("grep -qF {} {}", &for_token[..128], opened.path().display()),
     );
     let (new, target) = (password(lab.cluster.any()), json!("s3"));
-    let key = secrets::key_of_server(&lab.state().policy.unwrap(), &lab.datastore(), "pi-2");
+    let key = secrets::key_of_server(&lab.datastore(), "pi-2");
     let request = json!({ "volume": VOLUME, "target": target, "writes": true }).to_string();
     let (_, session) = post(&lab, &format!("pi-2:{}", key.unwrap()), "session", &request);
     assert_eq!(serde_json::from_str::<Value>(&session).unwrap()["password"], new);

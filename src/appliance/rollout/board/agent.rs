@@ -30,7 +30,7 @@ use k3s_server_k3s::service::runs;
 use k3s_server_settings::config::Config;
 
 /// The interval between certificate checks, and between attempts to renew the certificates.
-pub(crate) const DAILY: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const DAILY: Duration = Duration::from_hours(24);
 
 /// The time that a rollout is given to renew certificates that are about to expire, before the node
 /// renews them on its own. Each node adds up to the same time again, derived from its name, so that
@@ -215,7 +215,6 @@ impl BoardAgent {
             k3s,
             facts,
             is_job_hung: self.is_hung(job.as_ref(), now),
-            keeps_backlog: true,
             window: self.window.as_ref().map(|window| window.state(&*self.env.clock)),
             job,
             wants_renewal,

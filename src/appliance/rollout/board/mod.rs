@@ -12,7 +12,7 @@ pub(crate) mod leftovers;
 pub(crate) mod mailbox;
 pub mod network_check;
 mod observer;
-mod omitted_tests;
+mod omissions;
 mod pod_check;
 mod pod_network;
 pub(crate) mod software;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::network_check::NetworkTests;
 use super::observer::Observer;
-use super::omitted_tests;
+use super::omissions;
 use super::step_check::{self, Observation};
 use crate::rollout::record::check::{Baseline, CheckResult, PodCheckState, UpgradeCheck};
 use crate::rollout::record::job::JobOrder;
@@ -69,7 +69,7 @@ impl<'a> PodCheck<'a> {
                 tracing::info!("it was not checked that a new pod starts on this board: {why}");
             }
 
-            state.omitted = omitted_tests::after_check(before, after, &result);
+            state.omitted = omissions::after_check(before, after, &result);
             for omitted in &state.omitted {
                 tracing::info!("not checked on this board: {}", omitted.phrase);
             }

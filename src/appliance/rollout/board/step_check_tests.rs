@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use super::*;
 use crate::rollout::board::network_check::{Dns, DnsServer, Lookup, NetworkTests, Peers};
-use crate::rollout::board::omitted_tests;
+use crate::rollout::board::omissions;
 use crate::rollout::record::check::PodObstacle;
 use crate::rollout::test_cluster::{UPDATES, k3s};
 use k3s_server_k3s::objects::app::AppId;
@@ -502,7 +502,7 @@ fn every_test_that_a_passed_check_has_left_out_is_named() {
         let result = conclude(state, &before, &last);
         assert_eq!(result, CheckResult::Passed, "{expected:?}");
 
-        let omitted = omitted_tests::after_check(&before, &last, &result);
+        let omitted = omissions::after_check(&before, &last, &result);
         assert_eq!(omitted.len(), expected.iter().len(), "{omitted:?}");
         for (test, word) in omitted.iter().zip(expected) {
             assert!(test.phrase.contains(word), "{test:?}");

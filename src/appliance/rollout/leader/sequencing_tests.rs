@@ -4,8 +4,9 @@ use super::*;
 use crate::rollout::record::action::NodeName;
 use crate::rollout::record::job::{BoardState, JobState, RootFacts};
 use crate::rollout::record::plan::RolloutPass;
+use k3s_server_base::fix_steps::Fixable as _;
 
-const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// A rollout in a cluster with the servers `a` (the leader), `b` and `c`, and the worker `w`.
 struct Scenario {
@@ -381,7 +382,7 @@ fn only_a_failed_update_advises_holding_a_package() {
     for (scenario, advises_holding) in
         [(failing(updates()), true), (failing(RolloutAction::RestartK3s), false), (removed, false)]
     {
-        let remedy = scenario.view.stop_error(&scenario.rollout).unwrap().remedy().unwrap();
+        let remedy = scenario.view.stop_error(&scenario.rollout).unwrap().fix().unwrap();
         assert_eq!(remedy.contains("apt-mark hold"), advises_holding, "{remedy}");
     }
 }

@@ -6,7 +6,7 @@ use thiserror::Error;
 
 use crate::boards::record::RecordError;
 use k3s_server_base::events::EventId;
-use k3s_server_base::fix_steps;
+use k3s_server_base::fix_steps::{self, Fixable};
 
 /// The end of the reason for a stop after a server has left. The reasons are stored as text, which
 /// other releases also write, so this phrase and the next must not change.
@@ -39,7 +39,7 @@ pub fn stopped_remedy(why: &str) -> &'static str {
          `drain-timeout` if it only needs longer, then run `k3s-server rollout resume`; or end the \
          rollout with `k3s-server rollout cancel`"
     } else {
-        EventId::RolloutStopped.remedy().unwrap_or_default()
+        EventId::RolloutStopped.fix().unwrap_or_default()
     }
 }
 
@@ -57,7 +57,7 @@ pub struct UpdatedBoards {
 
 /// Returns the fix for apt's updates that may have harmed a board, for a stop and for a bar.
 /// `last_step` lets the updates go on.
-pub(crate) fn harmful_update_remedy(boards: &UpdatedBoards, last_step: &str) -> String {
+pub(crate) fn harmful_update_fix(boards: &UpdatedBoards, last_step: &str) -> String {
     let names = boards.names.join(", ");
     let nodes = as_arguments(&boards.nodes_to_drain);
     let mut steps = Vec::new();
@@ -164,11 +164,10 @@ pub enum RolloutError {
     Replaced,
 }
 
-impl RolloutError {
-    /// Returns the suggested fix.
-    pub fn remedy(&self) -> Option<String> {
+impl Fixable for RolloutError {
+    fn fix(&self) -> Option<String> {
         Some(match self {
-            Self::Record(RecordError::Connection(error)) => error.remedy(),
+            Self::Record(RecordError::Connection(error)) => error.fix(),
             Self::Busy(_) => {
                 "if it is paused, continue it with `k3s-server rollout resume`; wait for it to \
                  finish with `k3s-server rollout status --watch`, or cancel it with \
@@ -176,7 +175,7 @@ impl RolloutError {
                     .to_owned()
             }
             Self::Stopped(why) => stopped_remedy(why).to_owned(),
-            Self::UpdateFailed { boards, .. } => harmful_update_remedy(
+            Self::UpdateFailed { boards, .. } => harmful_update_fix(
                 boards,
                 "on a server, run `k3s-server rollout resume`, or end the rollout with \
                  `k3s-server rollout cancel`",

@@ -254,9 +254,6 @@ pub struct BoardState {
     pub job: Option<JobState>,
     /// Whether that job has been running for longer than any job should.
     pub is_job_hung: bool,
-    /// A flag that only release 0.10.0 reads, which starts fewer steps beside a board without it.
-    /// Send `true`, and remove the field when `OLDEST_PEER` passes 0.10.0.
-    pub keeps_backlog: bool,
     /// The state of the node's `auto-upgrade` window, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window: Option<WindowState>,

@@ -61,7 +61,6 @@ impl RolloutReport {
         let board = BoardState {
             datastore_problem: Some("is starting".to_owned()),
             settings: Some(BoardSettings::default()),
-            keeps_backlog: true,
             ..BoardState::default()
         };
         Self { board, ..Self::default() }

@@ -172,7 +172,7 @@ fn check_responses(local: &WaitingServer, seen: &[Observation]) -> Result<(), Wa
             "give every card the same token, and restart the boards that change; \
              `k3s-server token --show` prints the token of a running cluster"
         } else {
-            error.remedy()
+            error.fix()
         };
         return wait(error.to_string(), fix);
     }

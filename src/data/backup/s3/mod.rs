@@ -39,7 +39,7 @@ use k3s_server_host::http_client::{self, TrustedCertificates};
 const PART_BYTES: u64 = 5 << 20;
 
 /// The validity period of a request's signature.
-const SIGNED_FOR: Duration = Duration::from_secs(3_600);
+const SIGNED_FOR: Duration = Duration::from_hours(1);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -78,7 +78,7 @@ pub enum BucketError {
         source: ureq::Error,
     },
     /// The service returned an error.
-    #[error("{code}: {text}{}", remedy(code))]
+    #[error("{code}: {text}{}", fix(code))]
     Refused {
         status: StatusCode,
         /// The S3 error code.
@@ -99,7 +99,7 @@ pub enum BucketError {
 const BAD_REQUEST: &str = "HTTP 400 Bad Request";
 
 /// Returns the suggested fix for an S3 error code, as a suffix for the message.
-fn remedy(code: &str) -> &'static str {
+fn fix(code: &str) -> &'static str {
     match code {
         "NoSuchBucket" => "; create the bucket, or correct etcd-s3-bucket",
         "InvalidAccessKeyId" | "SignatureDoesNotMatch" => {

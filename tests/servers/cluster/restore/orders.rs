@@ -92,7 +92,7 @@ fn servers_that_boot_one_by_one_beside_a_restored_spare_board_keep_their_data() 
     cluster.machines[..3].iter().for_each(|machine| wait_for_value(machine, "kept", "since"));
     until("the three servers have a quorum", || cluster.machines[0].cli_status().serves);
     split_command(&cluster.machines[3]);
-    cluster.machines[3].run(&["yield", "--yes"]);
+    cluster.machines[3].run(&["resolve-split", "--yes"]);
     wait_for_value(&cluster.machines[3], "kept", "since");
     assert!(cluster.machines[..3].iter().all(|machine| quarantined(machine).is_empty()));
 }
@@ -315,6 +315,6 @@ fn restore_is_undone_from_the_data_that_any_server_has_quarantined() {
     for refused in [&delete[..], &[&delete[..], &["wal", "--yes"]].concat()] {
         assert_eq!((machine.command(refused).0, &quarantined(machine)), (1, &before));
     }
-    machine.run(&["aside", "delete", &former[0], "--yes"]);
+    machine.run(&["quarantine", "delete", &former[0], "--yes"]);
     assert_eq!(quarantined(machine), before[1..]);
 }

@@ -1,7 +1,7 @@
 //! A command does what it has announced, however long the operator reads its question.
 
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -116,6 +116,20 @@ fn resolution_is_refused_if_the_opposite_one_has_run_since_its_question() {
 
     assert!(!waiting.has_succeeded(), "{}", waiting.screen());
     cluster.machines.iter().for_each(|machine| wait_for_value(machine, "kept", "since"));
+}
+
+#[test]
+fn restore_whose_output_is_closed_reports_no_success_and_changes_nothing() {
+    let (mut cluster, backup) = three();
+    cluster.machines.iter_mut().for_each(Machine::stop);
+    let machine = &cluster.machines[0];
+    let (reader, writer) = io::pipe().unwrap();
+    drop(reader);
+
+    let ended = machine.program(&["restore", &backup, "--yes"]).stdout(writer).output().unwrap();
+
+    assert_eq!((ended.status.code(), ended.stderr.as_slice()), (Some(141), &b""[..]));
+    assert_eq!(quarantined(machine), [""; 0]);
 }
 
 #[test]
