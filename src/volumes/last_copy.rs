@@ -26,11 +26,11 @@ pub fn is_short_of_space(state: &VolumeClusterState, volume: &Volume) -> bool {
 
 /// Returns whether a backup to a target may succeed without the operator's help.
 pub fn may_succeed(record: &VolumeRecord, target: &BackupTarget) -> bool {
-    use VolumeFailureKind::{Full, Inconsistent, LowMemory, Other};
+    use VolumeFailureKind::{Full, Inconsistent, Interrupted, LowMemory, Other};
     let Some(repository) = record.repository(target) else { return true };
     let Some(failure) = &repository.failure else { return true };
 
-    matches!(failure.kind, Full | Inconsistent | LowMemory | Other)
+    matches!(failure.kind, Full | Inconsistent | Interrupted | LowMemory | Other)
         || repository.is_running
         || repository.space_request.is_some_and(|request| request.stage != SpaceStage::Refused)
         || added_generation(repository).is_some()

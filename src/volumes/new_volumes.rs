@@ -4,7 +4,7 @@
 //! A CI system makes a new volume for each run, and only the operator deletes its last generation.
 //! So these copies, and a new volume's last one, share an allowance.
 
-use crate::records::{DirectoryState, Repository, VolumeRecord};
+use crate::records::{BackupTarget, DirectoryState, Repository, VolumeRecord};
 use crate::state::{Volume, VolumeClusterState};
 
 /// The age in seconds up to which a volume counts as new.
@@ -32,33 +32,46 @@ pub fn may_get_further_copies(state: &VolumeClusterState, volume: &Volume) -> bo
         return true;
     }
 
-    let limit = state.cards.values().map(|card| card.limit).min();
+    let cards = state.cards.iter();
+    let cards = cards.filter(|(name, _)| state.has_target(&BackupTarget::Server((*name).clone())));
+    let limit = cards.map(|(_, card)| card.limit).min();
     let allowance = limit.map_or(ALLOWANCE_DEFAULT, |limit| limit / ALLOWANCE_DIVISOR);
 
-    let mut used = 0;
-    let mut used_in_namespace = 0;
+    let mut sizes = Vec::new();
+    let mut sizes_in_namespace = Vec::new();
     for (name, (record, _)) in &state.records {
         let is_deleted = !state.gets_new_copies(name) || state.awaits_last_copy(name);
-        let Some(bytes) = short_lived_bytes(record).filter(|_| is_deleted) else { continue };
-        used += bytes;
+        if !is_deleted || !is_short_lived(record) {
+            continue;
+        }
+        sizes.push(copied_bytes(record));
         if record.claim.split('/').next() == Some(volume.namespace()) {
-            used_in_namespace += bytes;
+            sizes_in_namespace.push(copied_bytes(record));
         }
     }
     // A CI system in one namespace leaves the other half to the owner's new apps.
-    used < allowance && used_in_namespace < allowance / 2
+    counted_bytes(&sizes) < allowance && counted_bytes(&sizes_in_namespace) < allowance / 2
 }
 
-/// Returns the size of the copies of a volume that got its last one while it was new.
-fn short_lived_bytes(record: &VolumeRecord) -> Option<u64> {
-    if record.last_generation()?.time - record.created_at? >= NEW_FOR {
-        return None;
-    }
+/// Returns the sum without the largest volume, because one app that the owner has tried and deleted
+/// must not cost every later one its copies.
+fn counted_bytes(sizes: &[u64]) -> u64 {
+    sizes.iter().sum::<u64>() - sizes.iter().max().unwrap_or(&0)
+}
+
+/// Returns whether a volume got its latest copy while it was new.
+pub fn is_short_lived(record: &VolumeRecord) -> bool {
+    let times = record.last_generation().zip(record.created_at);
+    times.is_some_and(|(last, created_at)| last.time - created_at < NEW_FOR)
+}
+
+/// Returns the size of a volume's largest repository.
+fn copied_bytes(record: &VolumeRecord) -> u64 {
     let size = |repository: &Repository| {
         let largest = repository.generations.iter().map(|generation| generation.bytes).max();
         repository.stored_bytes().or(largest)
     };
-    record.repositories.iter().filter_map(size).max()
+    record.repositories.iter().filter_map(size).max().unwrap_or(0)
 }
 
 /// Returns whether a volume has got its first files since a repository got an empty copy of it. The

@@ -2,7 +2,7 @@
 //! of its Node every five minutes, which is no reason to decode all volumes again.
 
 use crate::failure::Result;
-use crate::records::SURVEY_PREFIX;
+use crate::records::{DELETION_CURSOR_KEY, SURVEY_PREFIX};
 use crate::state::VolumeClusterState;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::Object as _;
@@ -26,7 +26,7 @@ pub(crate) fn apply(state: &mut VolumeClusterState, writes: &[KeyValue]) -> Resu
         if key.strip_prefix(SURVEY_PREFIX).is_some_and(|node| state.surveys.contains_key(node)) {
             state.add(write)?;
             effect = WriteEffect::Applied;
-        } else if !is_unchanged_node(state, write) {
+        } else if !is_unchanged_node(state, write) && !is_moved_cursor(write) {
             return Ok(WriteEffect::NeedsRebuild);
         }
     }
@@ -37,6 +37,12 @@ pub(crate) fn apply(state: &mut VolumeClusterState, writes: &[KeyValue]) -> Resu
 fn is_unchanged_node(state: &VolumeClusterState, write: &KeyValue) -> bool {
     write.key.starts_with(NodeObject::PREFIX.as_bytes())
         && NodeObject::read(&write.value).is_some_and(|node| state.nodes.contains(&node))
+}
+
+/// Returns whether a write changes the existing cursor of the records of deleted objects, which an
+/// operator that recreates its objects moves every minute.
+fn is_moved_cursor(write: &KeyValue) -> bool {
+    write.key == DELETION_CURSOR_KEY && write.version > 1
 }
 
 #[cfg(test)]
@@ -52,12 +58,16 @@ mod tests {
     }
 
     #[test]
-    fn only_a_known_survey_and_an_unchanged_node_need_no_rebuild() {
+    fn only_a_known_survey_an_unchanged_node_and_a_moved_cursor_need_no_rebuild() {
         let node = write("/registry/minions/pi-2", NODE);
         let survey = write(&format!("{SURVEY_PREFIX}pi-2"), b"{}");
         let state = VolumeClusterState::new(&[node.clone(), survey.clone()], &[], 0).unwrap();
 
+        let cursor = write(DELETION_CURSOR_KEY, b"{}");
+
         for (written, expected) in [
+            (KeyValue { version: 2, ..cursor.clone() }, WriteEffect::None),
+            (KeyValue { version: 1, ..cursor }, WriteEffect::NeedsRebuild),
             (node, WriteEffect::None),
             (survey, WriteEffect::Applied),
             (write("/registry/minions/pi-2", WORKER), WriteEffect::NeedsRebuild),

@@ -44,6 +44,9 @@ pub(super) trait Lookup {
 
     /// Returns whether a volume still exists or has a copy.
     fn has_data(&self, volume: &str) -> Result<bool, StoreError>;
+
+    /// Returns whether a volume got its last copy on its first day.
+    fn is_short_lived(&self, volume: &str) -> Result<bool, StoreError>;
 }
 
 /// The reading of a server's clock.

@@ -28,6 +28,8 @@ enum Importance {
 struct RankedGroup {
     group: DeletionGroup,
     importance: Importance,
+    /// Whether it has a claim that was deleted on its first day, as that of a CI run is.
+    is_short_lived: bool,
 }
 
 impl RankedGroup {
@@ -93,7 +95,11 @@ fn rank(groups: Vec<DeletionGroup>, lookup: &dyn Lookup) -> Result<Vec<RankedGro
         } else {
             Importance::WithoutApp
         };
-        ranked.push(RankedGroup { group, importance });
+        let mut is_short_lived = false;
+        for volume in group.parts().iter().flat_map(Deletion::volumes) {
+            is_short_lived |= lookup.is_short_lived(volume)?;
+        }
+        ranked.push(RankedGroup { group, importance, is_short_lived });
     }
 
     share_importance(&mut ranked);
@@ -140,12 +146,12 @@ fn share_importance(groups: &mut [RankedGroup]) {
     }
 }
 
-/// Takes the protection from the apps with data that exceed `bytes_max` together, the largest
-/// first, because those make room for the most others.
+/// Takes the protection from the apps with data that exceed `bytes_max` together. The short-lived
+/// ones lose it first, and then the largest, because those make room for the most others.
 fn limit_protection(groups: &mut [RankedGroup], bytes_max: u64) {
     let mut protected: Vec<_> =
         groups.iter_mut().filter(|it| it.importance == Importance::AppWithData).collect();
-    protected.sort_by_key(|it| it.bytes());
+    protected.sort_by_key(|it| (it.is_short_lived, it.bytes()));
 
     let mut bytes = 0;
     for ranked in protected {

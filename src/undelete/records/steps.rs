@@ -13,6 +13,7 @@ use k3s_server_base::timings::Timings;
 use k3s_server_base::types::Revision;
 use k3s_server_k3s::objects::{self, registry};
 use k3s_server_store::mvcc::{ReadTxn, StoreError, StoreView as _};
+use k3s_server_volumes::new_volumes;
 use k3s_server_volumes::records::{RECORD_PREFIX, VolumeRecord};
 
 use super::format::{Cursor, Deletion, INDEX_PREFIX};
@@ -301,5 +302,11 @@ impl Lookup for ReadTxn {
         // A record that cannot be parsed may have copies.
         let record = serde_json::from_slice::<VolumeRecord>(&stored.value).ok();
         Ok(record.is_none_or(|record| record.last_generation().is_some()))
+    }
+
+    fn is_short_lived(&self, volume: &str) -> Result<bool, StoreError> {
+        let stored = self.get(format!("{RECORD_PREFIX}{volume}").as_bytes(), None)?;
+        let record = stored.and_then(|it| serde_json::from_slice::<VolumeRecord>(&it.value).ok());
+        Ok(record.as_ref().is_some_and(new_volumes::is_short_lived))
     }
 }

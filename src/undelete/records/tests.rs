@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use k3s_server_appliance::boards::record;
 use k3s_server_base::env::host;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::types::Revision;
 use k3s_server_k3s::objects::{self, registry, stored};
 use k3s_server_store::mvcc::{DrainOn, KeyRange, Store, StoreOptions};
-use k3s_server_volumes::records::{BackupTarget, Generation, RECORD_PREFIX, VolumeRecord};
+use k3s_server_volumes::records::{
+    BackupTarget, DELETION_CURSOR_KEY, Generation, RECORD_PREFIX, VolumeRecord,
+};
 use prost::Message as _;
 use serde_json::{Value as Json, json};
 use tempfile::TempDir;
@@ -467,6 +470,36 @@ fn churn_stays_within_the_limit_and_displaces_no_app_with_data() {
     let records = server.records(&server.groups()[0]);
     assert_eq!(records.len(), 4);
     assert!(records.iter().any(|(_, record)| text(record).contains("opensesame")));
+}
+
+#[test]
+fn ci_runs_whose_claims_have_copies_displace_no_larger_app() {
+    let mut server = Server::new();
+    let mut photos = server.install("photos", "db", "opensesame");
+    photos.push(server.claim_with_copy("photos", "db"));
+    photos.push(server.create("configmaps", "photos/albums", sized(1_000_000)));
+    server.delete_all(&photos);
+
+    let mut short_lived = VolumeRecord { created_at: Some(0), ..VolumeRecord::default() };
+    short_lived.repository_mut(&BackupTarget::S3).generations.push(Generation::default());
+    let short_lived = serde_json::to_vec(&short_lived).unwrap();
+    for run in 0..50 {
+        server.pass(HOUR);
+        let namespace = format!("ci-{run}");
+        let mut keys = server.install(&namespace, "test", "a");
+        keys.push(server.claim_with_copy(&namespace, "test"));
+        keys.push(server.create("configmaps", &format!("{namespace}/input"), sized(900_000)));
+        server.put(&format!("{RECORD_PREFIX}pv-{namespace}-test"), short_lived.clone());
+        server.delete_all(&keys);
+    }
+
+    let namespaces = server.namespaces();
+    assert!(namespaces.len() < 50 && namespaces.contains("photos"), "{namespaces:?}");
+}
+
+#[test]
+fn volumes_know_the_key_of_the_cursor() {
+    assert_eq!(record::key::<format::Cursor>(), DELETION_CURSOR_KEY.as_bytes());
 }
 
 /// Later releases have to read these bytes.

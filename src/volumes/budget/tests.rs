@@ -159,6 +159,9 @@ fn card_above_the_limit_keeps_the_newest_the_one_before_a_loss_and_the_last_of_a
         generation.time = time;
     }
 
+    fixture.state.is_format_held = true;
+    assert_eq!(fixture.run(), [""; 0], "the upgrade may be undone");
+    fixture.state.is_format_held = false;
     assert_eq!(fixture.run(), ["a1", "b1", "c1", "a3"]);
 }
 

@@ -155,14 +155,19 @@ impl Home {
         deleted::completeness(&self.state, claim_uid, &data)
     }
 
-    /// Adds a deleted volume that has lived for a minute, and whose copy takes a tenth of a limit.
     fn use_up_allowance(&mut self) {
+        self.add_short_lived("ci-1");
+        self.add_short_lived("ci-2");
+    }
+
+    /// Adds a deleted volume that has lived for a minute, and whose copy takes a tenth of a limit.
+    fn add_short_lived(&mut self, name: &str) {
         let mut record = self.record().clone();
         let generation = &mut record.repositories[0].generations[0];
         record.created_at = Some(generation.time - 60);
         let usage = CardUsage { limit: 10 * generation.bytes, ..CardUsage::default() };
         self.state.cards.insert("pi-2".to_owned(), usage);
-        self.state.records.insert("ci".to_owned(), (record, 1));
+        self.state.records.insert(name.to_owned(), (record, 1));
     }
 
     fn make_new(&mut self) {
@@ -289,7 +294,8 @@ fn volume_that_needs_no_last_copy_or_can_get_none_is_left_to_its_provisioner() {
 fn new_volume_gets_no_further_copies_once_deleted_new_ones_have_used_the_allowance() {
     let mut home = Home::new();
     home.make_new();
-    assert_eq!(home.occasion(), Some(BackupOccasion::NewVolume));
+    home.add_short_lived("ci-1");
+    assert_eq!(home.occasion(), Some(BackupOccasion::NewVolume), "one volume does not count");
 
     home.use_up_allowance();
     home.delete_claim();
@@ -406,6 +412,16 @@ fn interrupted_or_failed_attempts_are_repeated_at_growing_intervals() {
         assert_eq!(seconds, [0, 15, 45, 105, 225, 465, 945]);
         assert_eq!(home.step(), Some(Step::Wait));
     }
+}
+
+#[test]
+fn last_copy_is_tried_again_after_a_restart_of_its_receiver() {
+    let mut home = Home::released();
+    home.back_up(Err(VolumeFailureKind::Interrupted));
+    assert_eq!(home.step(), Some(Step::Wait));
+
+    home.state.now += 15;
+    assert!(home.job().is_some());
 }
 
 #[test]

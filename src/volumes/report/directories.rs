@@ -15,6 +15,9 @@ use k3s_server_appliance::conditions::formatting::to_the_minute;
 use k3s_server_appliance::conditions::{Kind, Severity};
 use k3s_server_base::fix_steps;
 
+/// The time for which a new volume that is reserved for a claim may lack its directory.
+const PREPARATION_SECONDS: u64 = 10 * 60;
+
 /// Returns at most one problem for each volume whose records are current.
 pub(super) fn problems(state: &VolumeClusterState) -> Vec<Problem> {
     let included = state.bound_volumes().filter(|volume| volume.exclusion.is_none());
@@ -240,7 +243,12 @@ fn missing_directory(
     let path = fix_steps::quoted(&volume.path.to_string_lossy());
     let create = format!("start without data, by running this on {}", volume.node);
     let fix = restore_or(state, volume, &create, &format!("mkdir -p -m 777 {path}"));
-    Problem::of(state, volume, Kind::VolumeDirectoryMissing, cause, fix)
+    let problem = Problem::of(state, volume, Kind::VolumeDirectoryMissing, cause, fix);
+
+    // `undelete` creates a volume without its claim, and only then restores the directory.
+    let is_being_prepared =
+        volume.claim_uid.is_empty() && state.now.abs_diff(volume.created_at) < PREPARATION_SECONDS;
+    if is_being_prepared { problem.with(Severity::Notice) } else { problem }
 }
 
 fn emptied_directory(

@@ -4,6 +4,7 @@ use super::world::{APPS, Writes};
 use super::{Owner, terminal};
 use crate::restore::deleted::{self, MissingData};
 use crate::state::{ClaimFacts, Volume};
+use k3s_server_appliance::conditions::{Kind, Severity};
 use k3s_server_k3s::objects::schema::Pod;
 use k3s_server_k3s::objects::{self, Object as _, ObjectChange};
 
@@ -70,6 +71,27 @@ fn volume_gets_its_newest_copy_on_its_last_node_and_a_second_run_changes_nothing
     let later = owner.writes(CLAIMS[0]);
     run(&mut owner, &restore);
     assert_eq!(owner.writes(CLAIMS[0]), later);
+}
+
+#[test]
+fn reserved_volume_that_awaits_its_restore_causes_a_warning_only_after_ten_minutes() {
+    let mut owner = Owner::new(1, None);
+    let in_backup = stored_volumes(&owner);
+    delete_shop(&mut owner);
+    create_again(&mut owner, &in_backup);
+    owner.run_schedule(1, None);
+
+    let state = &mut owner.world.state;
+    for (age, expected) in [(599, Severity::Notice), (600, Severity::Warning)] {
+        for Volume { name, .. } in &in_backup {
+            let volume = state.volumes.get_mut(name).unwrap();
+            volume.claim_uid.clear();
+            volume.created_at = state.now - age;
+        }
+        let conditions = crate::report::summary(state).conditions;
+        let missing = conditions.iter().find(|it| it.is(Kind::VolumeDirectoryMissing));
+        assert_eq!(missing.map(|it| it.severity), Some(expected), "{conditions:?}");
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Keeps the records true to this store's repositories, deletes those that `retention` allows, and
 //! watches the space that the copies take.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
 use k3s_server_base::timings::Timings;
 
-const INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_mins(1);
 
 /// Runs for as long as the store does.
 pub(super) async fn run(service: Arc<StoreService>) {
@@ -49,10 +50,23 @@ async fn round(service: &StoreService) -> Result<()> {
     state.policy()?;
 
     // The card comes first, because the second target may hang.
-    let mut result = space_jobs::update(service, &state).await.map(drop);
-    let round =
-        Round { service, state: &state, card: OnceCell::new(), second_target: OnceCell::new() };
-    let being_read = retention::being_read(&state);
+    let planned = space_jobs::update(service, &state).await.map(drop);
+    let mut updating = pin!(update_records(service, &state));
+    let updated = match tokio::time::timeout(INTERVAL, &mut updating).await {
+        Ok(updated) => updated,
+        Err(_) => {
+            // The placeholder would not shrink in time for the apps.
+            service.keeper.lock().await.pause();
+            updating.await
+        }
+    };
+    planned.and(updated)
+}
+
+async fn update_records(service: &StoreService, state: &VolumeClusterState) -> Result<()> {
+    let round = Round { service, state, card: OnceCell::new(), second_target: OnceCell::new() };
+    let being_read = retention::being_read(state);
+    let mut result = Ok(());
     for name in state.records.keys().filter(|name| !being_read.contains(name)) {
         result = result.and(round.update(name).await);
     }
