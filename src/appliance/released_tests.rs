@@ -1,5 +1,5 @@
-//! Reads and writes the records and report sections of earlier releases. A type that is private to a
-//! module is tested in that module's `released_tests.rs`.
+//! Reads and writes the records and report sections of earlier releases. A type that is private to
+//! a module is tested in that module's `released_tests.rs`.
 
 #[path = "../../tests/released/samples.rs"]
 pub(crate) mod samples;

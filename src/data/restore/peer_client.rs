@@ -86,8 +86,8 @@ impl PeerClient {
         self.peers.learn(node, addresses.into_iter().map(Location::Address));
     }
 
-    /// Queries the members in `history`, and adds their responses to it. A response can name further
-    /// servers, so this repeats until the responses name none that was not queried.
+    /// Queries the members in `history`, and adds their responses to it. A response can name
+    /// further servers, so this repeats until the responses name none that was not queried.
     pub(super) async fn query(&self, history: &mut ReplacedHistory) -> PeerResponses {
         self.query_with_notice(history, &[], &mut |_| {}).await.responses
     }

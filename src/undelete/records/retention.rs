@@ -28,7 +28,7 @@ enum Importance {
 struct RankedGroup {
     group: DeletionGroup,
     importance: Importance,
-    /// Whether it has a claim that was deleted on its first day, as that of a CI run is.
+    /// Whether it has claims, and all were deleted on their first day, as those of a CI run are.
     is_short_lived: bool,
 }
 
@@ -95,9 +95,10 @@ fn rank(groups: Vec<DeletionGroup>, lookup: &dyn Lookup) -> Result<Vec<RankedGro
         } else {
             Importance::WithoutApp
         };
-        let mut is_short_lived = false;
-        for volume in group.parts().iter().flat_map(Deletion::volumes) {
-            is_short_lived |= lookup.is_short_lived(volume)?;
+        let volumes = Vec::from_iter(group.parts().iter().flat_map(Deletion::volumes));
+        let mut is_short_lived = !volumes.is_empty();
+        for volume in volumes {
+            is_short_lived &= lookup.is_short_lived(volume)?;
         }
         ranked.push(RankedGroup { group, importance, is_short_lived });
     }

@@ -25,8 +25,8 @@ struct ItemMessage {
 /// `None` if the job can go on. Each volume comes with the most that its changes can take.
 pub(super) fn shortage(volumes: &[(&VolumeCopy<'_>, u64)]) -> Result<Option<Vec<u64>>> {
     let Some(facts) = volumes.last().map(|(copy, _)| copy.restic.facts()) else { return Ok(None) };
-    let Some(usable) = facts.card_space else { return Ok(None) };
-    let limit = facts.card_limit.unwrap_or(u64::MAX);
+    // Only a store with a limit answers a request for space.
+    let Some((usable, limit)) = facts.card_space.zip(facts.card_limit) else { return Ok(None) };
     let fits = |sizes: &[u64]| {
         let checks = volumes.iter().map(|(copy, _)| copy.task.space_check);
         let mut required = checks.zip(sizes).map(|(check, bytes)| required_space(check, *bytes));

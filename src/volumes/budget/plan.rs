@@ -151,7 +151,8 @@ fn is_wanted(state: &VolumeClusterState, volume: &Volume) -> bool {
 /// `volume disable` they stay as they are.
 fn is_crowded(state: &VolumeClusterState, card: &MeasuredCard) -> bool {
     let MeasuredCard { space, are_images_collected, .. } = card;
-    // An upgrade may still be undone, and the limit can wait for that.
+    // While an upgrade may be undone, the limit deletes only for a backup. If it refused that,
+    // a cancelled rollout would end all backups to the card.
     let is_above_limit = space.copies > space.limit() && !state.is_format_held;
     state.is_enabled() && (is_above_limit || (space.is_low() && *are_images_collected))
 }

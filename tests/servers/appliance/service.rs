@@ -156,7 +156,7 @@ fn status_shows_a_running_and_a_stopped_server() {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let cut = CommandResult::of(server.program(&["status"]).envs(nowhere).stdout(writer));
-    assert_eq!((cut.status, cut.err.as_str()), (0, ""));
+    assert_eq!((cut.status, cut.err.as_str()), (141, ""));
     let json = CommandResult::of(server.program(&["status", "-o", "json"]).envs(nowhere));
     let json = json.json();
     assert_eq!(json["server"]["role"], "leader");
