@@ -35,12 +35,17 @@ const UNITS: [&str; 19] = [
 
 /// The files that a start of the daemon or of K3s creates once. A board's role and settings
 /// determine which of them it has.
-const FILES: [(&str, &str); 9] = [
+const FILES: [(&str, &str); 14] = [
     (run_dir::DAEMON, "phase.json"),
     (run_dir::DAEMON, "hand-over-address"),
     (run_dir::HANDOVER, "terms.json"),
     (run_dir::HANDOVER, "conflicts"),
+    (run_dir::HANDOVER, "unusable-authorities"),
+    (run_dir::HANDOVER, "vxlan"),
     (run_dir::HANDOVER, "k3s-lease.env"),
+    (run_dir::HANDOVER, "k3s-settings"),
+    (run_dir::HANDOVER, "k3s-settings-digests"),
+    (run_dir::HANDOVER, "shared-settings"),
     (run_dir::HANDOVER, "k3s.run"),
     (run_dir::HANDOVER, "k3s.restarts"),
     (run_dir::HANDOVER, "own-address"),

@@ -22,6 +22,10 @@ use crate::system::scenario::CONFIG;
 const WAITING: &str = "k3s-server-handover.path k3s-server-role.path k3s-server-turn.path \
                        k3s-server-cluster-address.socket";
 
+/// The ends of the paths whose loss needs no report. `motd` exists only with a warning. The others
+/// matter only at a start or in a handover, and root writes them again for that.
+const TRANSIENT_FILES: [&str; 5] = ["/motd", ".next", "/handed-over", "/inputs", "/watched-files"];
+
 #[derive(Clone, Debug)]
 enum Fault {
     FileGone(String),
@@ -34,7 +38,8 @@ enum Fault {
 /// here.
 fn faults(host: &Host, random: &mut Random) -> Vec<Fault> {
     let lines = |line: &str| host.shell(line).lines().map(str::to_owned).collect::<Vec<_>>();
-    let files = lines("find /run/k3s-server*/ -maxdepth 1 ! -type d | sort");
+    let mut files = lines("find /run/k3s-server*/ -maxdepth 1 ! -type d | sort");
+    files.retain(|path| !TRANSIENT_FILES.iter().any(|end| path.ends_with(end)));
     // `k3s-server-health` runs only where the operator has enabled it.
     let units =
         lines("ls /usr/lib/systemd/system | grep ^k3s-server- | grep -v -e health -e '[.]d$'");
