@@ -8,9 +8,11 @@
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::time::Instant;
+use std::pin::pin;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, Mode, OFlags};
+use tokio::sync::Mutex;
 
 use super::card::CardDirectory;
 use super::index_space;
@@ -20,6 +22,9 @@ use crate::failure::Result;
 use crate::records::BackupTarget;
 use crate::state::VolumeClusterState;
 use k3s_server_base::timings::Timings;
+
+/// The time after which other work counts as late.
+const LATE_AFTER: Duration = Duration::from_mins(1);
 
 /// What the store remembers about its card between two plans.
 pub(super) struct CardKeeper {
@@ -125,6 +130,22 @@ impl CardKeeper {
     }
 }
 
+/// Awaits work that delays the next plan, such as a request to a target that hangs. Only a plan
+/// shrinks the placeholder for the apps, so this releases it. It does so repeatedly, because an
+/// agent's request can create another one.
+pub(super) async fn pause_while_late<T>(
+    keeper: &Mutex<CardKeeper>,
+    work: impl Future<Output = T>,
+) -> T {
+    let mut work = pin!(work);
+    loop {
+        if let Ok(result) = tokio::time::timeout(LATE_AFTER, &mut work).await {
+            return result;
+        }
+        keeper.lock().await.pause();
+    }
+}
+
 impl Placeholder {
     /// Returns a placeholder of this size. It shrinks when the apps take space meanwhile.
     fn resized(present: Option<Self>, directory: &Path, bytes: u64) -> io::Result<Self> {
@@ -141,5 +162,31 @@ impl Placeholder {
             rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
         }
         Ok(Self { file, bytes })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_placeholder_is_released_within_a_minute_while_other_work_hangs() {
+        let directory = tempfile::tempdir().unwrap();
+        let keeper = Mutex::new(CardKeeper::new());
+
+        let hanging = async {
+            for _ in 0..3 {
+                let placeholder = Placeholder::resized(None, directory.path(), 0).unwrap();
+                keeper.lock().await.placeholder = Some(placeholder);
+
+                sleep(Duration::from_secs(30)).await;
+                assert!(keeper.lock().await.placeholder.is_some());
+                sleep(Duration::from_secs(31)).await;
+                assert!(keeper.lock().await.placeholder.is_none());
+            }
+        };
+        pause_while_late(&keeper, hanging).await;
     }
 }

@@ -1,15 +1,14 @@
 //! Keeps the records true to this store's repositories, deletes those that `retention` allows, and
 //! watches the space that the copies take.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::OnceCell;
 
 use super::service::{StoreService, blocking};
-use super::space_jobs;
 use super::storage::{RepositoryFileKind, RepositoryStorage, TargetStorage};
+use super::{keeper, space_jobs};
 use crate::failure::Result;
 use crate::records::{BackupTarget, Repository};
 use crate::retention::{self, DeletableRepository};
@@ -51,15 +50,7 @@ async fn round(service: &StoreService) -> Result<()> {
 
     // The card comes first, because the second target may hang.
     let planned = space_jobs::update(service, &state).await.map(drop);
-    let mut updating = pin!(update_records(service, &state));
-    let updated = match tokio::time::timeout(INTERVAL, &mut updating).await {
-        Ok(updated) => updated,
-        Err(_) => {
-            // The placeholder would not shrink in time for the apps.
-            service.keeper.lock().await.pause();
-            updating.await
-        }
-    };
+    let updated = keeper::pause_while_late(&service.keeper, update_records(service, &state)).await;
     planned.and(updated)
 }
 
