@@ -28,7 +28,7 @@ enum Importance {
 struct RankedGroup {
     group: DeletionGroup,
     importance: Importance,
-    /// Whether it has claims, and all were deleted on their first day, as those of a CI run are.
+    /// Whether all its claims with data were deleted on their first day, as those of a CI run are.
     is_short_lived: bool,
 }
 
@@ -95,16 +95,25 @@ fn rank(groups: Vec<DeletionGroup>, lookup: &dyn Lookup) -> Result<Vec<RankedGro
         } else {
             Importance::WithoutApp
         };
-        let volumes = Vec::from_iter(group.parts().iter().flat_map(Deletion::volumes));
-        let mut is_short_lived = !volumes.is_empty();
-        for volume in volumes {
-            is_short_lived &= lookup.is_short_lived(volume)?;
-        }
+        let is_short_lived = is_short_lived(&group, lookup)?;
         ranked.push(RankedGroup { group, importance, is_short_lived });
     }
 
     share_importance(&mut ranked);
     Ok(ranked)
+}
+
+/// Returns whether a group has volumes with data, and all of those are short-lived.
+fn is_short_lived(group: &DeletionGroup, lookup: &dyn Lookup) -> Result<bool, StoreError> {
+    let mut has_short_lived = false;
+    for volume in group.parts().iter().flat_map(Deletion::volumes) {
+        if lookup.is_short_lived(volume)? {
+            has_short_lived = true;
+        } else if lookup.has_data(volume)? {
+            return Ok(false);
+        }
+    }
+    Ok(has_short_lived)
 }
 
 /// Returns whether a claim that was deleted with a group has data, or one that its workloads used.

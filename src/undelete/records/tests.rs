@@ -477,17 +477,22 @@ fn ci_runs_whose_claims_have_copies_displace_no_larger_app() {
     let mut server = Server::new();
     let mut photos = server.install("photos", "db", "opensesame");
     photos.push(server.claim_with_copy("photos", "db"));
+    photos.push(server.claim_with_copy("photos", "new"));
     photos.push(server.create("configmaps", "photos/albums", sized(1_000_000)));
-    server.delete_all(&photos);
 
     let mut short_lived = VolumeRecord { created_at: Some(0), ..VolumeRecord::default() };
     short_lived.repository_mut(&BackupTarget::S3).generations.push(Generation::default());
     let short_lived = serde_json::to_vec(&short_lived).unwrap();
+    server.put(&format!("{RECORD_PREFIX}pv-photos-new"), short_lived.clone());
+    server.delete_all(&photos);
+
     for run in 0..50 {
         server.pass(HOUR);
         let namespace = format!("ci-{run}");
         let mut keys = server.install(&namespace, "test", "a");
         keys.push(server.claim_with_copy(&namespace, "test"));
+        let without_copy = json!({ "spec": { "volumeName": format!("scratch-{run}") } });
+        keys.push(server.create(CLAIMS, &format!("{namespace}/scratch"), without_copy));
         keys.push(server.create("configmaps", &format!("{namespace}/input"), sized(900_000)));
         server.put(&format!("{RECORD_PREFIX}pv-{namespace}-test"), short_lived.clone());
         server.delete_all(&keys);
