@@ -20,6 +20,8 @@
 //!   off.
 //! - A proposal is retried only with proof that it is not in the committed log and never will be
 //!   (`own_proposals`).
+//! - Every proposal passes the check in `log_command`, and one that fails is an error for its
+//!   caller.
 //! - The log is purged only up to a durable checkpoint.
 //! - No response acknowledges anything that a power cut could undo (`storage::promise`).
 
@@ -33,6 +35,7 @@ pub mod storage;
 pub mod transport;
 
 mod late_responses;
+mod log_command;
 mod own_proposals;
 mod quorum;
 mod replication;
@@ -68,8 +71,8 @@ pub use storage::reconcile::reconcile;
 pub use types::{member_from_wire, wire_member};
 pub use write_slots::{SMALL_WRITES_MAX, WriteSlot};
 
-/// The reason why a proposal has no outcome. Only `NoLeader` and `TooManyRequests` guarantee that
-/// the command was not applied, and never will be.
+/// The reason why a proposal has no outcome. After `TimedOut`, `LeaderChanged` and `Stopped`, the
+/// command may still be applied. After the others it never will be.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum ProposeError {
     /// The client's deadline passed; the command may or may not be applied later.
@@ -88,6 +91,12 @@ pub enum ProposeError {
     /// This node is stopping.
     #[error("stopped")]
     Stopped,
+    /// The command does not fit into the log.
+    #[error("the write has {found} bytes, expected at most {expected}")]
+    TooLarge { found: usize, expected: usize },
+    /// No member could decode the command, for example because it is nested too deeply.
+    #[error("the write cannot be decoded: {0}")]
+    Undecodable(String),
 }
 
 /// The reason why a linearizable read cannot be served.

@@ -136,20 +136,20 @@ fn records(
     let alone =
         Membership::new(vec![[voter].into()], BTreeMap::from([(voter, Contact::of(member))]))
             .map_err(|error| ResetError::Unreadable(error.to_string()))?;
-    let mut payloads = vec![Payload::Membership(alone)];
+    let mut payloads = vec![types::encode_payload(&Payload::Membership(alone))];
 
     let id = number(member.id, term, last);
     let reset = on(member, left, Reset { id, at_millis: unix_millis(now), ..Reset::default() });
     for retired in left {
-        payloads.push(Payload::Normal(retire(retired.id, reason(&reset)).encode()));
+        payloads.push(retire(retired.id, reason(&reset)).encode().bytes().clone());
     }
-    payloads.push(Payload::Normal(record(reset).encode()));
+    payloads.push(record(reset).encode().bytes().clone());
 
     let mut index = last.index;
-    for payload in &payloads {
+    for payload in payloads {
         index = index.next();
         let id = LogId { term, leader: member.id, index };
-        records.push(LogRecord::Entry { id, payload: types::encode_payload(payload) });
+        records.push(LogRecord::Entry { id, payload });
     }
     Ok(records)
 }
@@ -217,7 +217,8 @@ mod tests {
         };
         let put = |key: &'static str| {
             let key = Bytes::from_static(key.as_bytes());
-            Payload::Normal(Command::Put(PutRequest { key, ..PutRequest::default() }).encode())
+            let put = Command::Put(PutRequest { key, ..PutRequest::default() });
+            types::decode_payload(put.encode().bytes()).unwrap()
         };
         let vote = Vote { term: Term::new(4), node: NodeId::new(2), committed: true };
         let mut records = vec![LogRecord::Vote(vote)];

@@ -7,6 +7,7 @@ mod leaders;
 mod lost_responses;
 mod members;
 mod pauses;
+mod proposal_check;
 mod reads;
 mod waiting_writes;
 

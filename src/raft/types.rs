@@ -16,17 +16,17 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Member;
 use super::write_slots::WriteSlot;
+use crate::log_command::LogCommand;
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::types::{LogId, LogIndex, NodeId, Term, Vote};
 use k3s_server_store::apply::Outcome;
-use k3s_server_store::command::Encoded;
 
 /// The type parameters with which this project instantiates openraft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TypeConfig;
 
 impl openraft::RaftTypeConfig for TypeConfig {
-    type D = Encoded;
+    type D = LogCommand;
     type R = EntryReply;
     type NodeId = u64;
     type Node = Contact;
@@ -55,7 +55,7 @@ pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, Contact>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
-pub(crate) type Payload = openraft::EntryPayload<Encoded, Membership>;
+pub(crate) type Payload = openraft::EntryPayload<LogCommand, Membership>;
 
 /// openraft's result for a proposed command.
 pub(crate) type Written = openraft::raft::ClientWriteResult<TypeConfig>;
@@ -317,7 +317,7 @@ pub(crate) fn decode_payload(bytes: &Bytes) -> Result<Payload, String> {
             Ok(Payload::Membership(membership_from_wire(wire)?))
         }
         Some(version) if first_byte::COMMAND_VERSIONS.contains(version) => {
-            Ok(Payload::Normal(Encoded::from_log(bytes.clone())))
+            Ok(Payload::Normal(LogCommand::of_entry(bytes.clone())))
         }
         Some(other) => Err(format!("entry has unknown kind {other}")),
         None => Err("entry has no payload".to_owned()),

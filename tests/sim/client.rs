@@ -233,6 +233,9 @@ async fn send_request(
             }
         }
         Err(ProposeError::NoLeader | ProposeError::TooManyRequests) => CallResult::Refused,
+        Err(error @ (ProposeError::TooLarge { .. } | ProposeError::Undecodable(_))) => {
+            return Err(format!("an ordinary write was refused: {error}"));
+        }
         Err(ProposeError::LeaderChanged) if !has_got_snapshot() => {
             let node = live.node.status().node;
             return Err(format!("node {node} gave up on a write before its deadline"));

@@ -27,6 +27,7 @@ impl From<MembershipError> for EtcdError {
             MembershipError::NotLearner => Self::MemberNotLearner,
             MembershipError::LearnerNotReady => Self::LearnerNotReady,
             MembershipError::TooManyLearners => Self::TooManyLearners,
+            MembershipError::TooLarge => Self::RequestTooLarge,
             MembershipError::PeerUrlExists => Self::PeerUrlExists,
             MembershipError::NotEnoughStarted => Self::MemberNotEnoughStarted,
             MembershipError::JoinsByItself => Self::MemberJoinsByItself,

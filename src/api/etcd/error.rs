@@ -213,6 +213,7 @@ impl From<ProposeError> for EtcdError {
             ProposeError::LeaderChanged => Self::LeaderFailed,
             ProposeError::TooManyRequests => Self::TooManyRequests,
             ProposeError::Stopped => Self::Stopped,
+            ProposeError::TooLarge { .. } | ProposeError::Undecodable(_) => Self::RequestTooLarge,
         }
     }
 }

@@ -19,10 +19,11 @@ use super::response_body::{self, MeteredResponse, NoMessages};
 use super::timeout::client_timeout;
 use super::validate::{self, Previous};
 use k3s_server_base::env::io_priority;
+use k3s_server_base::limits;
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::kv_server::Kv;
 use k3s_server_base::types::Revision;
-use k3s_server_store::apply::{self, Counting, Operations, Refusal, Reply};
+use k3s_server_store::apply::{self, Counting, Operations, Outline, Refusal, Reply};
 use k3s_server_store::command::Command;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 use k3s_server_store::streamed::{Streamed, outline_request};
@@ -141,6 +142,10 @@ impl Api {
         if previous.ranges.is_empty() {
             return Ok(Reserved::default());
         }
+        // The store cannot show what a transaction reads of its own writes.
+        if previous.own_bytes_max > limits::REQUEST_BYTES_ORDINARY {
+            return Ok(Reserved { is_too_large: true, permit: None });
+        }
         let ranges = Arc::new(previous.ranges);
         let few = ranges.iter().all(|range| range.range_end.is_empty()) && ranges.len() <= 4;
         let extent = if few { Extent::FewKeys } else { Extent::ManyKeys };
@@ -198,7 +203,15 @@ impl Api {
         let large = reserved.is_too_large.then(|| request.clone());
         request.prev_kv &= large.is_none();
         let (reply, revision) = self.write(Command::DeleteRange(request), slot, call).await?;
-        let Reply::DeleteRange(mut payload) = reply else { return Err(wrong_reply(&reply)) };
+        let (mut payload, large) = if let Reply::DeleteRange(payload) = reply {
+            (payload, large)
+        } else if let Reply::Outline(outline) = &reply
+            && let Outline::DeleteRange(request, payload) = &**outline
+        {
+            (payload.clone(), Some(request.clone()))
+        } else {
+            return Err(wrong_reply(&reply));
+        };
         payload.header = self.header_at(revision);
         let Some(request) = large else {
             return Ok(AnySize::Whole(MeteredResponse { payload, permit: reserved.permit }));
@@ -236,7 +249,15 @@ impl Api {
             (request, None)
         };
         let (reply, revision) = self.write(Command::Txn(proposed), slot, call).await?;
-        let Reply::Txn(mut payload) = reply else { return Err(wrong_reply(&reply)) };
+        let (mut payload, large) = if let Reply::Txn(payload) = reply {
+            (payload, large)
+        } else if let Reply::Outline(outline) = &reply
+            && let Outline::Txn(request, payload) = &**outline
+        {
+            (payload.clone(), Some(request.clone()))
+        } else {
+            return Err(wrong_reply(&reply));
+        };
         payload.header = self.header_at(revision);
         let Some(request) = large else {
             return Ok(AnySize::Whole(MeteredResponse { payload, permit: reserved.permit }));

@@ -169,6 +169,8 @@ pub enum MembershipError {
     LearnerNotReady,
     /// The cluster already has the maximum number of learners.
     TooManyLearners,
+    /// The names and URLs of all members would be too large.
+    TooLarge,
     /// Another member has one of the URLs.
     PeerUrlExists,
     /// Too few running voters would remain for a quorum.

@@ -230,6 +230,8 @@ fn put_cost(request: &pb::PutRequest) -> u64 {
 pub struct Previous {
     /// The ranges, as requests that would read them.
     pub ranges: Vec<pb::RangeRequest>,
+    /// The size of what the request's reads can find of its own puts.
+    pub own_bytes_max: u64,
 }
 
 impl Previous {
@@ -251,6 +253,7 @@ impl Previous {
     pub fn of_txn(request: &pb::TxnRequest) -> Self {
         let mut all = Self::default();
         all.add_txn(request);
+        all.own_bytes_max = own_bytes_read(request, &mut 0);
         all
     }
 
@@ -283,6 +286,31 @@ impl Previous {
             }
         }
     }
+}
+
+/// Returns the most that a transaction's reads can find of the puts before them, whatever their
+/// keys. `written` is the size of those puts, and grows by that of this transaction's.
+fn own_bytes_read(request: &pb::TxnRequest, written: &mut u64) -> u64 {
+    let written_before = *written;
+    let mut read_max = 0;
+
+    for branch in [&request.success, &request.failure] {
+        let mut written_in_branch = written_before;
+        let mut read = 0;
+        for op in branch {
+            match &op.request {
+                Some(Request::RequestPut(put)) => written_in_branch += put_cost(put),
+                Some(Request::RequestRange(_)) => read += written_in_branch,
+                Some(Request::RequestTxn(nested)) => {
+                    read += own_bytes_read(nested, &mut written_in_branch);
+                }
+                Some(Request::RequestDeleteRange(_)) | None => {}
+            }
+        }
+        read_max = read_max.max(read);
+        *written = written_in_branch.max(*written);
+    }
+    read_max
 }
 
 /// A request whose effect on the store's size can be estimated for the quota.

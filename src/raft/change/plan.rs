@@ -3,13 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::ChangeMembers;
+use prost::Message as _;
 use thiserror::Error;
 
 use crate::Member;
 use crate::quorum::QuorumNumbers;
-use crate::types::{Contact, RaftLogId};
+use crate::types::{Contact, RaftLogId, wire_member};
 use k3s_server_base::limits;
 use k3s_server_base::types::{LogIndex, NodeId, Vote};
+
+/// The size of all members in one entry. A reset writes them again, so it is far below the size of
+/// the largest record.
+const MEMBERS_BYTES_MAX: usize = 256 << 10;
 
 /// The reason why a membership change was not made, or may not have been.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -26,6 +31,9 @@ pub enum ChangeError {
     /// The cluster already has the maximum number of learners.
     #[error("too many servers are joining at the same time; the limit is {}", limits::LEARNERS_MAX)]
     TooManyLearners,
+    /// The entry with all members would not fit into the log.
+    #[error("the members' names and URLs would exceed {MEMBERS_BYTES_MAX} bytes")]
+    TooLarge,
     /// Too few responsive voters would remain for a quorum.
     #[error("the cluster would lose its majority: {0}")]
     QuorumLost(QuorumNumbers),
@@ -186,6 +194,14 @@ fn one(id: NodeId) -> BTreeSet<u64> {
 
 /// Returns the proposal for a change, or `None` if there is nothing left to do.
 pub(super) fn plan(change: &Change, roster: &Roster) -> Result<Option<Plan>, ChangeError> {
+    if let Change::AddLearner(member) | Change::Update(member) = change {
+        let others = roster.members.iter().filter(|other| other.id != member.id);
+        let bytes: usize = others.chain([member]).map(|it| wire_member(it).encoded_len()).sum();
+        if bytes > MEMBERS_BYTES_MAX {
+            return Err(ChangeError::TooLarge);
+        }
+    }
+
     match change {
         Change::AddLearner(member) => plan_learner(member, roster),
         Change::Update(member) => {

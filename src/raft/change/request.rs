@@ -129,6 +129,7 @@ impl Node {
             | ChangeError::NotLearner
             | ChangeError::NotReady
             | ChangeError::TooManyLearners
+            | ChangeError::TooLarge
             | ChangeError::QuorumLost(_)
             | ChangeError::Busy
             | ChangeError::TimedOut => ProposeError::TimedOut,

@@ -47,6 +47,7 @@ pub(super) fn reply(result: Result<(), ChangeError>) -> wire::ChangeMembersReply
         Err(ChangeError::NotReady) => (WireResult::NotReady, None),
         Err(ChangeError::TooManyLearners) => (WireResult::TooManyLearners, None),
         Err(ChangeError::QuorumLost(numbers)) => (WireResult::QuorumLost, Some(numbers.to_wire())),
+        Err(ChangeError::TooLarge) => (WireResult::TooLarge, None),
         Err(ChangeError::Busy) => (WireResult::Busy, None),
         Err(ChangeError::NoLeader) => (WireResult::NoLeader, None),
         Err(ChangeError::TimedOut) => (WireResult::TimedOut, None),
@@ -65,6 +66,7 @@ pub(super) fn read_reply(reply: wire::ChangeMembersReply) -> Result<(), ChangeEr
         Ok(WireResult::QuorumLost) => {
             ChangeError::QuorumLost(QuorumNumbers::of_wire(reply.numbers.unwrap_or_default()))
         }
+        Ok(WireResult::TooLarge) => ChangeError::TooLarge,
         Ok(WireResult::Busy) => ChangeError::Busy,
         Ok(WireResult::NoLeader) => ChangeError::NoLeader,
         // `Stopped` refers to the peer and not to this node. The result of the change is unknown.
@@ -106,6 +108,7 @@ mod tests {
             ChangeError::NotLearner,
             ChangeError::NotReady,
             ChangeError::TooManyLearners,
+            ChangeError::TooLarge,
             ChangeError::QuorumLost(lost),
             ChangeError::Busy,
             ChangeError::NoLeader,

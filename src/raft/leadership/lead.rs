@@ -284,6 +284,7 @@ impl Node {
             ProposeError::NoLeader | ProposeError::LeaderChanged => ChangeError::NoLeader,
             ProposeError::TooManyRequests => ChangeError::Busy,
             ProposeError::Stopped => ChangeError::Stopped,
+            ProposeError::TooLarge { .. } | ProposeError::Undecodable(_) => ChangeError::TooLarge,
         })
     }
 

@@ -27,6 +27,7 @@ use tokio::sync::oneshot;
 
 use super::locator::{LeaderLocator, RETRY_DELAY, Target};
 use super::outcome;
+use crate::log_command::LogCommand;
 use crate::own_proposals::{Finding, Leadership};
 use crate::transport::{CallError, Refused};
 use crate::types::{self, Waiter, Written};
@@ -65,7 +66,7 @@ pub(crate) enum Attempt {
 /// because only one task accesses it.
 struct Proposal {
     id: ProposalId,
-    encoded: Encoded,
+    encoded: LogCommand,
     slot: WriteSlot,
     /// The time after which the command is not sent again.
     latest: Instant,
@@ -215,6 +216,7 @@ impl Node {
         let encoded = command.encode_proposal(class, self.format(), id);
         // A write that waits must not be in memory twice.
         drop(command);
+        let encoded = LogCommand::check(encoded, self.wal())?;
 
         let latest = latest.max(deadline);
         let proposal = Proposal { id, encoded, slot, latest, entered: AtomicBool::default() };
@@ -395,7 +397,7 @@ impl Node {
     ) -> Result<Outcome, ProposeError> {
         self.check_backlog()?;
         let _pending = self.counters().proposal();
-        let encoded = command.encode_as(class, self.format());
+        let encoded = LogCommand::check(command.encode_as(class, self.format()), self.wal())?;
         let mut entered = false;
         let attempts = self.propose_here(&encoded, Some(term), &mut entered);
         let result = match tokio::time::timeout_at(deadline.into(), attempts).await {
@@ -411,7 +413,7 @@ impl Node {
     /// `term` if one is given.
     async fn propose_here(
         &self,
-        encoded: &Encoded,
+        encoded: &LogCommand,
         term: Option<Term>,
         entered: &mut bool,
     ) -> Result<Accepted, ProposeError> {
@@ -451,7 +453,7 @@ impl Node {
     /// Makes one attempt to append a command to this node's own log.
     async fn append_locally(
         &self,
-        encoded: &Encoded,
+        encoded: &LogCommand,
         term: Option<Term>,
         slot: WriteSlot,
     ) -> Attempt {
@@ -584,7 +586,7 @@ mod tests {
     #[test]
     fn outcome_includes_its_log_index() {
         let outcome = Outcome { revision: Revision::new(3), reply: Err(Refusal::NoSpace) };
-        let response = reply(Some(WireResult::Outcome(outcome::to_wire(outcome.clone()))));
+        let response = reply(Some(WireResult::Outcome(outcome::to_wire(outcome.clone()).unwrap())));
         let accepted = Accepted { outcome, index: LogIndex::new(7) };
         assert_eq!(classify(response), Attempt::Done(accepted));
     }

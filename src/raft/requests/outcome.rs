@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - Every reply has a protobuf field and every refusal has a number, and these never change.
+//! - Every whole reply has a protobuf field and every refusal has a number, and these never change.
 //! - `from_wire(to_wire(outcome)) == outcome`.
 
 use k3s_server_base::proto::node as wire;
@@ -44,8 +44,8 @@ fn refusal_of(wanted: u32) -> Option<Refusal> {
     REFUSALS.into_iter().find(|refusal| number(refusal) == wanted)
 }
 
-/// Converts an outcome to its wire form.
-pub(crate) fn to_wire(outcome: Outcome) -> wire::Outcome {
+/// Converts an outcome to its wire form. An outline has none.
+pub(crate) fn to_wire(outcome: Outcome) -> Option<wire::Outcome> {
     let reply = match outcome.reply {
         Err(refusal) => Wire::Refusal(number(&refusal)),
         Ok(Reply::Put(reply)) => Wire::Put(reply),
@@ -57,8 +57,9 @@ pub(crate) fn to_wire(outcome: Outcome) -> wire::Outcome {
         Ok(Reply::LeaseCheckpoint) => Wire::LeaseCheckpoint(wire::Nothing {}),
         Ok(Reply::Alarm(reply)) => Wire::Alarm(reply),
         Ok(Reply::Cluster(reply)) => Wire::Cluster(reply),
+        Ok(Reply::Outline(_)) => return None,
     };
-    wire::Outcome { revision: outcome.revision.get(), reply: Some(reply) }
+    Some(wire::Outcome { revision: outcome.revision.get(), reply: Some(reply) })
 }
 
 /// Converts an outcome from its wire form. Returns `None` for a variant of a newer release.
@@ -114,7 +115,7 @@ mod tests {
         let replies = every_reply().into_iter().map(Ok).chain(REFUSALS.into_iter().map(Err));
         for reply in replies {
             let outcome = Outcome { revision: Revision::new(42), reply };
-            let bytes = to_wire(outcome.clone()).encode_to_vec();
+            let bytes = to_wire(outcome.clone()).unwrap().encode_to_vec();
             let back = from_wire(wire::Outcome::decode(bytes.as_slice()).unwrap());
             assert_eq!(back, Some(outcome));
         }

@@ -26,10 +26,10 @@ use super::forward::{Accepted, Attempt};
 use super::outcome;
 use super::relay::MESSAGE_BYTES;
 use super::stream_order::StreamPosition;
+use crate::log_command::LogCommand;
 use crate::transport::{BoxStream, CallError, MESSAGE_BYTES_MAX, Refused};
 use crate::types::{self, NumberedResult, Waiter, Written};
 use crate::{Node, ProposeError};
-use k3s_server_base::limits;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::proto::node as wire;
 use k3s_server_base::proto::node::ProposeFailure;
@@ -152,13 +152,14 @@ impl Relayed {
         command: Bytes,
         term: Term,
     ) -> Result<(), ProposeError> {
-        let encoded = Encoded::from_log(command);
+        let encoded = LogCommand::check(Encoded::from_log(command), self.node.wal())?;
         self.node.wait_backlog().await?;
         if !self.node.may_append(self.from, &encoded).await {
             return Err(ProposeError::NoLeader);
         }
         let _open = self.position.keep_open().await.ok_or(ProposeError::NoLeader)?;
-        self.pending.push(self.admit(&encoded)?);
+        let guard = Arc::clone(self.node.proposal_lock()).try_read_owned();
+        self.pending.push(guard.map_err(|_closed| ProposeError::NoLeader)?);
 
         let waiter = Waiter::numbered(number, self.result_sender.clone());
         let mut write = self.node.raft().write(encoded).responder(waiter);
@@ -187,15 +188,6 @@ impl Relayed {
 
         let Ok(Some(end)) = query.await else { return proposed(number, Attempt::NotEntered(None)) };
         wire::Proposed { number, result: Some(WireResult::LogEnd(end.get())), ..Default::default() }
-    }
-
-    /// Checks that a forwarded command may enter the log. One that this release cannot decode would
-    /// stop every member, so it is rejected and the sender may try another leader.
-    fn admit(&self, encoded: &Encoded) -> Result<OwnedRwLockReadGuard<()>, ProposeError> {
-        let guard = Arc::clone(self.node.proposal_lock()).try_read_owned();
-        let guard = guard.map_err(|_closed| ProposeError::NoLeader)?;
-        let fits = encoded.bytes().len() as u64 <= limits::WAL_RECORD_BYTES_MAX;
-        (fits && encoded.decode().is_ok()).then_some(guard).ok_or(ProposeError::NoLeader)
     }
 
     async fn reply(&mut self, first: NumberedResult<Written>) -> wire::ProposeReply {
@@ -236,16 +228,25 @@ fn proposed(number: u64, attempt: Attempt) -> wire::Proposed {
         ..Default::default()
     };
     match attempt {
-        Attempt::Done(Accepted { outcome, index }) => wire::Proposed {
-            number,
-            result: Some(WireResult::Outcome(outcome::to_wire(outcome))),
-            index: index.get(),
-            ..Default::default()
+        Attempt::Done(Accepted { outcome, index }) => match outcome::to_wire(outcome) {
+            Some(outcome) => wire::Proposed {
+                number,
+                result: Some(WireResult::Outcome(outcome)),
+                index: index.get(),
+                ..Default::default()
+            },
+            // The follower gets the outcome when it applies the entry.
+            None => failed(ProposeFailure::LeaderChanged, None),
         },
         Attempt::NotEntered(leader) => failed(ProposeFailure::NotEntered, leader),
-        Attempt::Failed(ProposeError::NoLeader | ProposeError::TooManyRequests) => {
-            failed(ProposeFailure::NotEntered, None)
-        }
+        // The sender has made the same check. If it runs another release, another leader may take
+        // its command.
+        Attempt::Failed(
+            ProposeError::NoLeader
+            | ProposeError::TooManyRequests
+            | ProposeError::TooLarge { .. }
+            | ProposeError::Undecodable(_),
+        ) => failed(ProposeFailure::NotEntered, None),
         Attempt::Failed(ProposeError::Stopped) => failed(ProposeFailure::Stopped, None),
         // This wait has no deadline, so it cannot time out.
         Attempt::Unanswered

@@ -22,11 +22,12 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
 use super::checkpoint::CheckpointMark;
+use crate::log_command::LogCommand;
 use crate::types::{self, Entry, RaftLogId, RaftVote, TypeConfig};
 use k3s_server_base::limits::WAL_FRAME_BYTES_MAX;
 use k3s_server_base::mutants::{Mutant, is_planted};
 use k3s_server_base::types::{LogId, LogIndex};
-use k3s_server_store::command::{Class, Encoded};
+use k3s_server_store::command::Class;
 use k3s_server_store::wal::{self, LogRecord, Urgency, Wal};
 
 /// The maximum size of the entries that are read at once and sent in one message. It takes 40 ms on
@@ -94,7 +95,7 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 /// be mistaken for a whole one.
 fn without_command(mut entry: Entry) -> Entry {
     if let types::Payload::Normal(command) = &mut entry.payload {
-        *command = Encoded::from_log(Bytes::new());
+        *command = LogCommand::of_entry(Bytes::new());
     }
     entry
 }

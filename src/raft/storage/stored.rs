@@ -36,7 +36,7 @@ pub enum EntryContent {
 pub fn content(payload: &Bytes) -> Result<EntryContent, String> {
     Ok(match types::decode_payload(payload)? {
         Payload::Blank => EntryContent::Blank,
-        Payload::Normal(command) => EntryContent::Command(command),
+        Payload::Normal(command) => EntryContent::Command(Encoded::clone(&command)),
         Payload::Membership(membership) => {
             EntryContent::Voters(membership.voter_ids().map(NodeId::new).collect())
         }

@@ -50,7 +50,7 @@ fn command(value: &'static [u8]) -> Payload {
         value: Bytes::from_static(value),
         ..Default::default()
     };
-    Payload::Normal(Command::Put(put).encode())
+    crate::types::decode_payload(Command::Put(put).encode().bytes()).unwrap()
 }
 
 fn append() -> Append {

@@ -16,6 +16,7 @@ fn translate(error: ChangeError) -> MembershipError {
         ChangeError::NotLearner => MembershipError::NotLearner,
         ChangeError::NotReady => MembershipError::LearnerNotReady,
         ChangeError::TooManyLearners => MembershipError::TooManyLearners,
+        ChangeError::TooLarge => MembershipError::TooLarge,
         ChangeError::QuorumLost(_) => MembershipError::NotEnoughStarted,
         ChangeError::Busy => MembershipError::Unhealthy,
         ChangeError::NoLeader => MembershipError::NoLeader,

@@ -4,7 +4,8 @@ use crate::mvcc::{KeyRange, StoreView, WriteTxn};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::types::LeaseId;
 
-use super::{Refusal, Step, inner_header};
+use super::budget::CommandBudget;
+use super::{Refusal, ResponseBudget as _, Step, Stop, inner_header, range};
 
 /// Applies a standalone put. Unlike in a transaction, the lease is checked before the key.
 pub(super) fn put(txn: &mut WriteTxn<'_>, request: &pb::PutRequest) -> Step<pb::PutResponse> {
@@ -18,10 +19,7 @@ pub(super) fn put(txn: &mut WriteTxn<'_>, request: &pb::PutRequest) -> Step<pb::
 
 /// Applies a put whose lease and key have already been checked, including against the earlier
 /// operations of its transaction.
-pub(super) fn put_checked(
-    txn: &mut WriteTxn<'_>,
-    request: &pb::PutRequest,
-) -> Step<pb::PutResponse> {
+fn put_checked(txn: &mut WriteTxn<'_>, request: &pb::PutRequest) -> Step<pb::PutResponse> {
     let keeps = request.ignore_value || request.ignore_lease;
     let old = if keeps || request.prev_kv { txn.get(&request.key, None)? } else { None };
     let value = match &old {
@@ -42,18 +40,51 @@ pub(super) fn put_checked(
 pub(super) fn delete_range(
     txn: &mut WriteTxn<'_>,
     request: &pb::DeleteRangeRequest,
+    budget: &CommandBudget,
 ) -> Step<pb::DeleteRangeResponse> {
-    let response = delete_inner(txn, request)?;
+    let response = delete_inner(txn, request, budget)?;
     Ok(pb::DeleteRangeResponse { header: None, ..response })
+}
+
+/// Reads a range within a write. Above the budget, the response has only the count.
+pub(super) fn range_or_count(
+    txn: &WriteTxn<'_>,
+    request: &pb::RangeRequest,
+    budget: &CommandBudget,
+) -> Step<pb::RangeResponse> {
+    match range::range(txn, request, None, budget) {
+        Err(Stop::OverBudget) => {
+            let count = pb::RangeRequest { count_only: true, ..request.clone() };
+            range::range(txn, &count, None, budget)
+        }
+        result => result,
+    }
+}
+
+/// Applies a put inside a transaction. Above the budget, the response has no previous value.
+pub(super) fn put_within(
+    txn: &mut WriteTxn<'_>,
+    request: &pb::PutRequest,
+    budget: &CommandBudget,
+) -> Step<pb::PutResponse> {
+    let mut response = put_checked(txn, request)?;
+    response.prev_kv.take_if(|old| !budget.keep(old.key.len() + old.value.len()));
+    Ok(response)
 }
 
 pub(super) fn delete_inner(
     txn: &mut WriteTxn<'_>,
     request: &pb::DeleteRangeRequest,
+    budget: &CommandBudget,
 ) -> Step<pb::DeleteRangeResponse> {
     let range = KeyRange::new(request.key.clone(), request.range_end.clone());
     let prev_kvs = if request.prev_kv {
-        txn.scan(&range, StoreView::revision(txn), None)?.kvs
+        let previous = pb::RangeRequest {
+            key: request.key.clone(),
+            range_end: request.range_end.clone(),
+            ..pb::RangeRequest::default()
+        };
+        range_or_count(txn, &previous, budget)?.kvs
     } else {
         Vec::new()
     };

@@ -16,6 +16,8 @@
 //!   equal commands give equal stores.
 //! - Every command that can be decoded has an outcome. A rejected command changes only the id of
 //!   the last applied entry.
+//! - The response to a command has a fixed budget. Above it, the command is still applied, and the
+//!   reply is an [`Outline`].
 //! - Only a failure of the store is an `Err`. The batch is then rolled back, and the node must
 //!   stop.
 //!
@@ -46,6 +48,7 @@ use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::node::ClusterReply;
 use k3s_server_base::types::{LeaseId, LogId, Revision};
 
+use budget::CommandBudget;
 pub use budget::{ResponseBudget, Unbounded};
 pub use cluster::{flags, format, node, nodes, nodes_in, resets, resets_in};
 pub use known_nodes::KnownNodes;
@@ -92,6 +95,16 @@ pub enum Reply {
     LeaseCheckpoint,
     Alarm(pb::AlarmResponse),
     Cluster(ClusterReply),
+    /// The command was applied, but its response would have been too large.
+    Outline(Box<Outline>),
+}
+
+/// A response without its key-values, and the request with which they can be read from the store.
+#[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, reason = "each is named after its command")]
+pub enum Outline {
+    DeleteRange(pb::DeleteRangeRequest, pb::DeleteRangeResponse),
+    Txn(pb::TxnRequest, pb::TxnResponse),
 }
 
 /// The response to an applied command, and the store's revision after it.
@@ -136,7 +149,7 @@ pub struct Applied {
 }
 
 /// The reason why an operation stops early: a refusal, a store failure, or an exhausted response
-/// budget. The last never applies to commands, whose budget is unlimited.
+/// budget. The last never ends a command, which continues without its key-values.
 enum Stop {
     Refused(Refusal),
     Failed(StoreError),
@@ -183,11 +196,11 @@ fn into_result<T>(step: Step<T>) -> Result<Result<T, Refusal>, QueryError> {
     }
 }
 
-/// Converts a result like [`into_result`], for a step with an unlimited budget.
+/// Converts a result like [`into_result`], for a step that no budget can end.
 fn into_result_unbounded<T>(step: Step<T>) -> Result<Result<T, Refusal>, StoreError> {
     into_result(step).map_err(|error| match error {
         QueryError::Store(error) => error,
-        QueryError::OverBudget => unreachable!("an unbounded budget is never exhausted"),
+        QueryError::OverBudget => unreachable!("no budget ends this step"),
     })
 }
 
@@ -218,8 +231,22 @@ pub fn apply(txn: &mut WriteTxn<'_>, id: LogId, command: &Command) -> Result<App
 fn run(txn: &mut WriteTxn<'_>, command: &Command, leases: &mut Vec<LeaseChange>) -> Step<Reply> {
     match command {
         Command::Put(request) => kv::put(txn, request).map(Reply::Put),
-        Command::DeleteRange(request) => kv::delete_range(txn, request).map(Reply::DeleteRange),
-        Command::Txn(request) => txn::write(txn, request).map(Reply::Txn),
+        Command::DeleteRange(request) => {
+            let budget = CommandBudget::default();
+            let response = kv::delete_range(txn, request, &budget)?;
+            if budget.is_exceeded() {
+                return Ok(Reply::Outline(Outline::DeleteRange(request.clone(), response).into()));
+            }
+            Ok(Reply::DeleteRange(response))
+        }
+        Command::Txn(request) => {
+            let budget = CommandBudget::default();
+            let response = txn::write(txn, request, &budget)?;
+            if budget.is_exceeded() {
+                return Ok(Reply::Outline(Outline::Txn(request.clone(), response).into()));
+            }
+            Ok(Reply::Txn(response))
+        }
         Command::Compact(request) => {
             txn.compact(Revision::new(request.revision))??;
             Ok(Reply::Compact(pb::CompactionResponse { header: None }))

@@ -2,7 +2,7 @@
 
 use std::ops::AddAssign;
 
-use super::Reply;
+use super::{Outline, Reply};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::etcdserverpb::response_op::Response;
 
@@ -39,6 +39,10 @@ impl Operations {
             Reply::Put(_) => done.puts = 1,
             Reply::DeleteRange(_) => done.deletes = 1,
             Reply::Txn(response) => done.add_txn(response),
+            Reply::Outline(outline) => match &**outline {
+                Outline::DeleteRange(..) => done.deletes = 1,
+                Outline::Txn(_, response) => done.add_txn(response),
+            },
             Reply::Compact(_)
             | Reply::LeaseGrant(_)
             | Reply::LeaseRevoke(_)

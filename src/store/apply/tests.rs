@@ -6,6 +6,7 @@
     reason = "the model is as short as it can be, and its numbers are small"
 )]
 
+mod budget;
 mod model;
 pub(crate) mod random;
 mod rules;

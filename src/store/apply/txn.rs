@@ -22,45 +22,64 @@ use crate::mvcc::{KeyEntry, KeyRange, ReadTxn, StoreError, StoreView, WriteTxn};
 use k3s_server_base::proto::etcdserverpb as pb;
 use k3s_server_base::proto::mvccpb::KeyValue;
 
-use super::{Refusal, ResponseBudget, Step, Unbounded, kv, range};
+use super::budget::CommandBudget;
+use super::{Refusal, ResponseBudget, Step, kv, range};
 
 /// The executor of a transaction's operations: the writer, or a reader that rejects writes.
 trait Target {
-    type View: StoreView;
-    type Budget: ResponseBudget;
-
-    fn view(&self) -> &Self::View;
-    /// Returns the memory budget for the response.
-    fn budget(&self) -> &Self::Budget;
+    fn range(&self, request: &pb::RangeRequest) -> Step<pb::RangeResponse>;
     fn put(&mut self, request: &pb::PutRequest) -> Step<pb::PutResponse>;
     fn delete_range(&mut self, request: &pb::DeleteRangeRequest) -> Step<pb::DeleteRangeResponse>;
 }
 
-impl Target for WriteTxn<'_> {
-    type View = Self;
-    type Budget = Unbounded;
+/// The writer that executes a committed transaction, which it completes whatever the budget.
+struct Writer<'a, 'txn> {
+    txn: &'a mut WriteTxn<'txn>,
+    budget: &'a CommandBudget,
+}
 
-    fn view(&self) -> &Self {
-        self
-    }
-
-    fn budget(&self) -> &Unbounded {
-        &Unbounded
+impl Target for Writer<'_, '_> {
+    fn range(&self, request: &pb::RangeRequest) -> Step<pb::RangeResponse> {
+        kv::range_or_count(self.txn, request, self.budget)
     }
 
     fn put(&mut self, request: &pb::PutRequest) -> Step<pb::PutResponse> {
-        kv::put_checked(self, request)
+        kv::put_within(self.txn, request, self.budget)
     }
 
     fn delete_range(&mut self, request: &pb::DeleteRangeRequest) -> Step<pb::DeleteRangeResponse> {
-        kv::delete_inner(self, request)
+        kv::delete_inner(self.txn, request, self.budget)
     }
 }
 
-pub(super) fn write(txn: &mut WriteTxn<'_>, request: &pb::TxnRequest) -> Step<pb::TxnResponse> {
+pub(super) fn write(
+    txn: &mut WriteTxn<'_>,
+    request: &pb::TxnRequest,
+    budget: &CommandBudget,
+) -> Step<pb::TxnResponse> {
     let path = Path::choose(txn, request)?;
     path.check(txn, &mut Vec::new())?;
-    path.execute(txn)
+
+    let mut response = path.execute(&mut Writer { txn, budget })?;
+    if budget.is_exceeded() {
+        remove_key_values(&mut response);
+    }
+    Ok(response)
+}
+
+/// Turns a response into an outline. The decoder of the log has bounded the depth of the recursion.
+fn remove_key_values(response: &mut pb::TxnResponse) {
+    for op in response.responses.iter_mut().filter_map(|op| op.response.as_mut()) {
+        match op {
+            Response::ResponseRange(range) => {
+                range.kvs = Vec::new();
+                range.more = false;
+            }
+            Response::ResponsePut(put) => put.prev_kv = None,
+            Response::ResponseDeleteRange(delete) => delete.prev_kvs = Vec::new(),
+            Response::ResponseTxn(nested) => remove_key_values(nested),
+        }
+    }
 }
 
 pub(super) fn read(
@@ -132,11 +151,7 @@ impl<'a> Path<'a> {
         let mut responses = Vec::with_capacity(self.ops.len());
         for op in &self.ops {
             let response = match op {
-                Op::Range(request) => {
-                    let view = target.view();
-                    let budget = target.budget();
-                    Response::ResponseRange(range::range(view, request, None, budget)?)
-                }
+                Op::Range(request) => Response::ResponseRange(target.range(request)?),
                 Op::Put(request) => Response::ResponsePut(target.put(request)?),
                 Op::DeleteRange(request) => {
                     Response::ResponseDeleteRange(target.delete_range(request)?)
@@ -239,15 +254,8 @@ struct Reader<'a, R> {
 }
 
 impl<R: ResponseBudget> Target for Reader<'_, R> {
-    type View = ReadTxn;
-    type Budget = R;
-
-    fn view(&self) -> &ReadTxn {
-        self.view
-    }
-
-    fn budget(&self) -> &R {
-        self.budget
+    fn range(&self, request: &pb::RangeRequest) -> Step<pb::RangeResponse> {
+        range::range(self.view, request, None, self.budget)
     }
 
     fn put(&mut self, _: &pb::PutRequest) -> Step<pb::PutResponse> {

@@ -595,7 +595,7 @@ mod kind {
 }
 
 const LOG_ID_BYTES: usize = 24;
-const ENTRY_HEADER_BYTES: usize = 1 + LOG_ID_BYTES + 4;
+pub(super) const ENTRY_HEADER_BYTES: usize = 1 + LOG_ID_BYTES + 4;
 
 /// Returns the encoded length of a record.
 pub fn record_bytes(record: &LogRecord) -> usize {

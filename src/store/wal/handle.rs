@@ -175,6 +175,11 @@ impl Wal {
         Ok(())
     }
 
+    /// Returns the size of the largest payload that [`Self::append`] accepts in an entry.
+    pub fn payload_bytes_max(&self) -> usize {
+        self.shared.record_bytes_max() - format::ENTRY_HEADER_BYTES
+    }
+
     /// Makes everything appended before the call durable.
     pub fn flush(&self) -> impl Future<Output = Result<Durable, Failed>> + Send + use<> {
         let (sender, receiver) = oneshot::channel();
