@@ -18,6 +18,8 @@ pub use k3s_server_volumes as volumes;
 
 pub mod undelete;
 
+pub mod features;
+
 pub mod server;
 
 pub mod cli;

@@ -6,6 +6,7 @@
 pub mod boards;
 pub mod doctor;
 
+pub mod feature_client;
 pub mod k3s_history;
 pub mod k3s_version;
 

@@ -1,4 +1,4 @@
-//! Decides how long the daemon waits before it restarts its node or K3s by itself.
+//! Decides how long the daemon waits before it restarts its node, its child process or K3s.
 //!
 //! The first restart is immediate. A card or a link that fails repeatedly must not keep the other
 //! servers busy with resyncs, or break client connections every few seconds. The delay therefore
@@ -26,6 +26,11 @@ impl Backoff {
     /// Returns the backoff for a host whose address changes.
     pub const fn moving() -> Self {
         Self::new(Duration::from_secs(15), Duration::from_mins(10), Duration::from_mins(30))
+    }
+
+    /// Returns the backoff for a child process that has ended or hung.
+    pub const fn respawning() -> Self {
+        Self::new(Duration::from_secs(2), Duration::from_mins(5), Duration::from_mins(10))
     }
 
     const fn new(first: Duration, last: Duration, quiet: Duration) -> Self {

@@ -1,7 +1,14 @@
-//! Distinguishes a panic by which a library reports damaged input from a panic that is a bug.
+//! Distinguishes a panic that must stop the server from one that a caller contains: that of a
+//! library which reports damaged input, or that of a feature.
 
 use std::cell::Cell;
-use std::panic::UnwindSafe;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, UnwindSafe};
+use std::pin::pin;
+use std::task::Poll;
+
+/// The words with which a message names a panic. The journal has its place.
+pub const DESCRIPTION: &str = "an internal error (panic)";
 
 thread_local! {
     static IS_CAUGHT: Cell<bool> = const { Cell::new(false) };
@@ -14,6 +21,17 @@ pub fn catch<T>(work: impl FnOnce() -> T + UnwindSafe) -> std::thread::Result<T>
     let done = std::panic::catch_unwind(work);
     IS_CAUGHT.set(before);
     done
+}
+
+/// Runs a future, and returns `None` if it panics. The mark of [`catch`] belongs to a thread, so it
+/// is set for each poll. Work that the future gives to another task is not covered.
+pub async fn contain<T>(work: impl Future<Output = T>) -> Option<T> {
+    let mut work = pin!(work);
+    poll_fn(|context| match catch(AssertUnwindSafe(|| work.as_mut().poll(context))) {
+        Ok(polled) => polled.map(Some),
+        Err(_panic) => Poll::Ready(None),
+    })
+    .await
 }
 
 /// Returns whether [`catch`] would catch a panic on this thread.

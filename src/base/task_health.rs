@@ -17,17 +17,33 @@ use crate::timings::Timings;
 /// wakeup.
 const TICK: Duration = Duration::from_secs(1);
 
+/// The environment variable that names a test's fault file. With a line `FAULT NAME` there, the
+/// named task meets the fault `hang`, `panic`, `oversize`, `allocate` or `loop`.
+const FAULT_VARIABLE: &str = "K3S_SERVER_TEST_FAULT";
+
 tokio::task_local! {
     static CURRENT_TASK: Arc<TaskStatus>;
 }
 
-/// A background task that is stuck or keeps failing.
+/// A background task that does not do all of its work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskFailure {
     /// The task's name.
     pub name: String,
-    /// The error of the last iteration, or `None` if the task is stuck.
-    pub why: Option<String>,
+    pub fault: TaskFault,
+}
+
+/// The way in which a task fails.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TaskFault {
+    /// An iteration has not ended in time.
+    Stuck,
+    /// Every iteration fails. The text is the error of the last one.
+    Failing(String),
+    /// The task no longer runs, for this reason.
+    Stopped(String),
+    /// The task runs, but skips these objects to stay within its memory.
+    LeavesOut(String),
 }
 
 #[derive(Debug, Default)]
@@ -37,6 +53,8 @@ struct State {
     /// The start of the current run of failures, and the last error.
     failing: Option<(Instant, String)>,
     has_failed: bool,
+    /// The failures that the task has passed to [`report`].
+    reported: Vec<TaskFailure>,
 }
 
 struct TaskStatus {
@@ -53,14 +71,19 @@ impl TaskStatus {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn failure(&self) -> Option<TaskFailure> {
+    fn failures(&self) -> Vec<TaskFailure> {
         let state = self.state();
         let now = self.clock.now();
 
-        let failing = state.failing.as_ref().filter(|(since, _)| *since + self.timeout <= now);
-        let why = failing.map(|(_, why)| why.clone());
-        let hangs = state.due.is_some_and(|due| due <= now);
-        (hangs || why.is_some()).then(|| TaskFailure { name: self.name.to_owned(), why })
+        let fault = match &state.failing {
+            Some((since, why)) if *since + self.timeout <= now => {
+                Some(TaskFault::Failing(why.clone()))
+            }
+            _ if state.due.is_some_and(|due| due <= now) => Some(TaskFault::Stuck),
+            _ => None,
+        };
+        let own = fault.map(|fault| TaskFailure { name: self.name.to_owned(), fault });
+        own.into_iter().chain(state.reported.iter().cloned()).collect()
     }
 }
 
@@ -106,11 +129,11 @@ impl TaskHealth {
         CURRENT_TASK.scope(status, work)
     }
 
-    /// Returns the tasks that are stuck or have been failing for a while.
+    /// Returns the tasks that are stuck, have been failing for a while, or were reported.
     pub fn failing_tasks(&self) -> Vec<TaskFailure> {
         let mut all = self.all();
         all.retain(|status| 0 < status.strong_count());
-        all.iter().filter_map(|status| status.upgrade()?.failure()).collect()
+        all.iter().filter_map(Weak::upgrade).flat_map(|status| status.failures()).collect()
     }
 
     fn all(&self) -> MutexGuard<'_, Vec<Weak<TaskStatus>>> {
@@ -161,6 +184,18 @@ pub fn failed(why: impl Display) {
         .unwrap_or_default();
 }
 
+/// Reports failures that count at once, and until the calling task's next call of this function.
+/// They may be those of the tasks that it supervises.
+pub fn report(failures: Vec<TaskFailure>) {
+    CURRENT_TASK.try_with(|status| status.state().reported = failures).unwrap_or_default();
+}
+
+/// Reports a fault of the calling task, or with `None` its end, like [`report`].
+pub fn report_own(fault: Option<TaskFault>) {
+    let name = name().unwrap_or_default().to_owned();
+    report(Vec::from_iter(fault.map(|fault| TaskFailure { name, fault })));
+}
+
 /// Sets the current iteration's deadline to `time` from now, for long work such as a scrub.
 pub fn allow(time: Duration) {
     CURRENT_TASK
@@ -168,19 +203,33 @@ pub fn allow(time: Duration) {
         .unwrap_or_default();
 }
 
+/// Returns whether a test has planted this fault in the calling task. A release has no such faults.
+pub fn has_planted_fault(fault: &str) -> bool {
+    if cfg!(feature = "testkit")
+        && let Some(file) = std::env::var_os(FAULT_VARIABLE)
+    {
+        let wanted = format!("{fault} {}", name().unwrap_or_default());
+        return std::fs::read_to_string(file).is_ok_and(|all| all.lines().any(|it| it == wanted));
+    }
+    false
+}
+
 /// Faults that a test injects into a running server.
 #[cfg(feature = "testkit")]
 pub mod planted {
     use std::time::Duration;
 
-    /// The environment variable that names the fault file. When that file contains `hang NAME` or
-    /// `panic NAME`, the named task hangs or panics.
-    pub const VARIABLE: &str = "K3S_SERVER_TEST_FAULT";
+    use super::has_planted_fault;
+
+    /// Returns whether a test may plant faults in this process.
+    pub fn is_enabled() -> bool {
+        std::env::var_os(super::FAULT_VARIABLE).is_some()
+    }
 
     /// Runs `work` until a fault is injected into the task `name`. A hang starts an iteration that
     /// never ends.
     pub async fn in_task(name: &str, work: impl Future<Output = ()>) {
-        let Some(file) = std::env::var_os(VARIABLE) else { return work.await };
+        let Some(file) = std::env::var_os(super::FAULT_VARIABLE) else { return work.await };
         // A test finds the names of the running tasks as files in this directory.
         let running = std::path::Path::new(&file).with_extension("tasks").join(name);
         drop(std::fs::write(&running, ""));
@@ -190,9 +239,20 @@ pub mod planted {
                 () = &mut work => return drop(std::fs::remove_file(&running)),
                 () = tokio::time::sleep(Duration::from_millis(500)) => {}
             }
-            let planted = std::fs::read_to_string(&file).unwrap_or_default();
-            assert_ne!(planted, format!("panic {name}"), "a planted fault");
-            if planted == format!("hang {name}") {
+            assert!(!has_planted_fault("panic"), "a planted fault");
+            if has_planted_fault("allocate") {
+                let mut kept = Vec::new();
+                loop {
+                    kept.push(std::hint::black_box(vec![1_u8; 1 << 20]));
+                }
+            }
+            if has_planted_fault("loop") {
+                super::idle(async {}).await;
+                loop {
+                    std::hint::spin_loop();
+                }
+            }
+            if has_planted_fault("hang") {
                 super::idle(async {}).await;
                 return std::future::pending().await;
             }
@@ -209,15 +269,15 @@ mod tests {
     async fn task_is_reported_when_stuck_or_always_failing_but_never_while_idle() {
         let (duties, clock) = (TaskHealth::default(), host::env().clock);
         let (long, hour) = (Timings::usual().task_failure_timeout, Duration::from_hours(1));
-        let whys = || duties.failing_tasks().into_iter().map(|one| one.why).collect::<Vec<_>>();
+        let whys = || duties.failing_tasks().into_iter().map(|one| one.fault).collect::<Vec<_>>();
         let rounds = async {
             rest(&*clock, hour).await;
             allow(hour);
             clock.sleep(long).await;
             assert_eq!(whys(), []);
             clock.sleep(hour).await;
-            assert_eq!(whys(), [None]);
-            for expected in [vec![], vec![Some("disk full".to_owned())]] {
+            assert_eq!(whys(), [TaskFault::Stuck]);
+            for expected in [vec![], vec![TaskFault::Failing("disk full".to_owned())]] {
                 failed("disk full");
                 rest(&*clock, long * 2 / 3).await;
                 assert_eq!(whys(), expected);

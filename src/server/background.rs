@@ -1,18 +1,22 @@
 //! Lists the background tasks that run alongside a node. The operator sees a task's name in a
 //! notification when the task fails or is stuck.
+//!
+//! A panic stops the server, unless its task is spawned as a feature. Storage, Raft, leases,
+//! credentials and the exchange of reports are no features.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use super::contained;
 use super::context::ProcessContext;
+use super::feature_process::{self, Supervisor};
 use super::host::status_text;
 use super::live::LiveNode;
 use super::start::before_raft::CheckedNode;
 use super::tasks::Tasks;
 use super::upkeep::{certificates, contacts, failures, lost_peers, space};
 use super::wiring::defragment;
-use crate::undelete::records::recorder;
 use k3s_server_api::etcd::{self, Api, ApiSettings, Retention};
 use k3s_server_appliance::boards::{self, K3sWatch};
 use k3s_server_appliance::cluster_address::AddressController;
@@ -34,7 +38,6 @@ use k3s_server_data::recovery::{copied_card, split_brain};
 use k3s_server_k3s::node_sync;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{AutoCompaction, Config};
-use k3s_server_volumes::postponement;
 
 /// The components that the background tasks need.
 pub(super) struct TaskInputs<'a> {
@@ -55,7 +58,9 @@ impl TaskInputs<'_> {
         damaged: watch::Sender<u64>,
         stopping: watch::Receiver<bool>,
     ) -> Tasks {
-        let mut tasks = Tasks::new(&self.context.task_status, &self.context.env.clock);
+        let mut tasks = Tasks::new(self.context);
+        #[cfg(feature = "testkit")]
+        tasks.node.replace(self.node());
         self.start_peer_tasks(&mut tasks);
         self.start_cluster_tasks(&mut tasks);
         self.start_data_tasks(&mut tasks, scrubbing, damaged, stopping);
@@ -134,23 +139,24 @@ impl TaskInputs<'_> {
         let rollouts =
             RolloutCoordinator::new(self.node(), boards.clone()).with_db_dir(config.db_dir.clone());
         worker_endpoint.get_or_init(|| {
-            Box::new(WorkerEndpoint::new(
+            Box::new(contained::Workers(WorkerEndpoint::new(
                 rollouts.clone(),
                 self.live.decoded.clone(),
                 password.clone(),
                 self.config,
-            ))
+            )))
         });
 
         tasks.spawn(
             "exchange board reports",
             boards::exchange(boards.clone(), Arc::clone(transport)),
         );
-        tasks.spawn("monitor K3s", K3sWatch::new(config).run(boards.clone()));
-        tasks.spawn_idle("record the first day", boards::joins::mark_first_day(self.node()));
-        tasks.spawn("label Nodes", node_sync::members::follow(self.node()));
-        tasks.spawn("detect failed boards", lifecycle.clone().run());
-        tasks.spawn("monitor Nodes and pods", lifecycle.clone().monitor_pods());
+        tasks.spawn_feature("monitor K3s", K3sWatch::new(config).run(boards.clone()));
+        tasks
+            .spawn_idle_feature("record the first day", boards::joins::mark_first_day(self.node()));
+        tasks.spawn_feature("label Nodes", node_sync::members::follow(self.node()));
+        tasks.spawn_feature("detect failed boards", lifecycle.clone().run());
+        tasks.spawn_feature("monitor Nodes and pods", lifecycle.clone().monitor_pods());
 
         let address = AddressController {
             node: self.node(),
@@ -158,17 +164,23 @@ impl TaskInputs<'_> {
             handle: self.context.cluster_address.clone(),
             written: config.cluster_address,
         };
-        tasks.spawn("track the cluster address", address.follow());
-        tasks.spawn("hold the cluster address", address.run());
+        tasks.spawn_feature("track the cluster address", address.follow());
+        tasks.spawn_feature("hold the cluster address", address.run());
 
         let clock = Arc::clone(&node.env().clock);
-        tasks.spawn("report installed versions", InstalledSoftware::publish(boards.clone(), clock));
-        tasks.spawn("finalize upgrades", upgrade::release_format(self.node(), boards.changes()));
+        tasks.spawn_feature(
+            "report installed versions",
+            InstalledSoftware::publish(boards.clone(), clock),
+        );
+        tasks.spawn_feature(
+            "finalize upgrades",
+            upgrade::release_format(self.node(), boards.changes()),
+        );
         if let Some(schedule) = upgrade::UpgradeScheduler::of(config, node, boards, &rollouts) {
-            tasks.spawn("schedule automatic upgrades", schedule.run());
+            tasks.spawn_feature("schedule automatic upgrades", schedule.run());
         }
 
-        tasks.spawn(
+        tasks.spawn_feature(
             "relay poweroff requests",
             k3s_server_appliance::poweroff::relay::run(boards.clone()),
         );
@@ -180,8 +192,8 @@ impl TaskInputs<'_> {
             config: config.clone(),
             password: password.clone(),
         };
-        tasks.spawn("compare the configuration with the cluster's", watcher.run());
-        tasks.spawn("run rollouts", rollouts.run(BoardAgent::of_host(node.env(), config)));
+        tasks.spawn_feature("compare the configuration with the cluster's", watcher.run());
+        tasks.spawn_feature("run rollouts", rollouts.run(BoardAgent::of_host(node.env(), config)));
     }
 
     /// Starts the tasks that expire, compact, verify and back up the data.
@@ -193,7 +205,7 @@ impl TaskInputs<'_> {
         stopping: watch::Receiver<bool>,
     ) {
         let dir = &self.checked.dir;
-        let LiveNode { leases, backups, boards, claim_deletions, .. } = self.live;
+        let LiveNode { leases, backups, boards, .. } = self.live;
 
         let stop = stopped(stopping);
         tasks.spawn("expire leases", Arc::clone(leases).run(self.node(), self.settings, stop));
@@ -218,21 +230,17 @@ impl TaskInputs<'_> {
         };
         tasks.spawn("verify data on disk", scrub::run(scrubber));
 
-        tasks.spawn("list own backups", backup::run_own_files_check(backups.clone()));
-        tasks.spawn("create backups", backup::run(backups.clone()));
-        tasks.spawn("upload backups", backup::run_upload(backups.clone()));
-        tasks.spawn("find backups of a lost cluster", backup::lost_cluster::run(backups.clone()));
-        tasks.spawn(
-            "monitor volume backups",
-            k3s_server_volumes::monitor::run(self.node(), boards.clone(), self.config.clone()),
-        );
-        tasks.spawn(
-            "keep deleted volumes for a last copy",
-            postponement::task::run(self.node(), boards.clone(), claim_deletions.clone()),
+        tasks.spawn_feature("list own backups", backup::run_own_files_check(backups.clone()));
+        tasks.spawn_feature("create backups", backup::run(backups.clone()));
+        tasks.spawn_feature("upload backups", backup::run_upload(backups.clone()));
+        tasks.spawn_feature(
+            "find backups of a lost cluster",
+            backup::lost_cluster::run(backups.clone()),
         );
 
-        tasks
-            .spawn("record deleted objects", recorder::run(self.node(), self.settings.quota_bytes));
+        let supervisor =
+            Supervisor::new(self.node(), boards.clone(), self.config.clone(), self.settings);
+        tasks.spawn_feature(feature_process::TASK, supervisor.run());
 
         tasks.spawn(
             "monitor free space",
@@ -266,16 +274,19 @@ impl TaskInputs<'_> {
             peer_records: Arc::clone(peer_records),
             io_results: conditions::IoCheckResults::default(),
         };
-        tasks.spawn("read alarms and resets", conditions::run_io_checks(watched.clone()));
-        tasks.spawn("evaluate conditions", conditions::run(watched, monitor.clone()));
+        tasks.spawn_feature("read alarms and resets", conditions::run_io_checks(watched.clone()));
+        tasks.spawn_feature("evaluate conditions", conditions::run(watched, monitor.clone()));
 
-        tasks.spawn("report status to systemd", status_text::report_status(self.node(), *notifier));
-        tasks.spawn("log alarms", status_text::report_alarms(self.node()));
-        tasks.spawn(
+        tasks.spawn_feature(
+            "report status to systemd",
+            status_text::report_status(self.node(), *notifier),
+        );
+        tasks.spawn_feature("log alarms", status_text::report_alarms(self.node()));
+        tasks.spawn_feature(
             "count suppressed log entries",
             status_text::update_counts(env.clone(), repeats.clone()),
         );
-        tasks.spawn(
+        tasks.spawn_feature(
             "log split brain",
             split_brain::log_changes(self.node(), Arc::clone(peer_records)),
         );
@@ -284,7 +295,7 @@ impl TaskInputs<'_> {
         #[cfg(feature = "testkit")]
         tasks.spawn_idle("test the watchdog", super::upkeep::liveness::hang_on_signal(self.node()));
         if self.config.boolean("cluster-init") && self.config.cluster_servers.is_empty() {
-            tasks.spawn_idle(
+            tasks.spawn_idle_feature(
                 "check cluster-init after bootstrap",
                 copied_card::advise_first_server(self.node()),
             );

@@ -22,7 +22,6 @@ use k3s_server_k3s::node_sync::decoded::DecodedObjects;
 use k3s_server_raft::{self as raft, Node, NodeParts};
 use k3s_server_settings::config::Config;
 use k3s_server_store::watch::{Hub, Limits as WatchLimits};
-use k3s_server_volumes::postponement::task::ClaimDeletions;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -35,7 +34,6 @@ pub(super) struct LiveNode {
     pub(super) boards: ReportRegistry,
     pub(super) lifecycle: NodeFailureController,
     pub(super) decoded: DecodedObjects,
-    pub(super) claim_deletions: ClaimDeletions,
 }
 
 impl LiveNode {
@@ -49,8 +47,7 @@ impl LiveNode {
         let revision = dir.store.read()?.revision();
         let hub = Hub::new(revision, WatchLimits::default());
         let leases = Arc::new(Leases::new(Arc::clone(&env.clock), &dir.store)?);
-        let claim_deletions = ClaimDeletions::default();
-        let node = start_node(config, env, checked, &hub, &leases, &claim_deletions).await?;
+        let node = start_node(config, env, checked, &hub, &leases).await?;
         let source = source::BackupProducer::new(&node, &checked.pki, &checked.password, stopping);
         let is_trial = trial::dropin_in_force(config).is_some();
         let backups = BackupService::new(config, env, source, is_trial);
@@ -58,7 +55,7 @@ impl LiveNode {
         let boards = ReportRegistry::new(node.watch_status(), Arc::clone(&env.clock), run);
         let decoded = DecodedObjects::default();
         let lifecycle = NodeFailureController::new(node.clone(), boards.clone(), decoded.clone());
-        Ok(Self { node, hub, leases, backups, boards, lifecycle, decoded, claim_deletions })
+        Ok(Self { node, hub, leases, backups, boards, lifecycle, decoded })
     }
 
     /// Returns the components that handle requests from other servers.
@@ -112,7 +109,6 @@ async fn start_node(
     checked: &CheckedNode,
     hub: &Hub,
     leases: &Arc<Leases>,
-    claim_deletions: &ClaimDeletions,
 ) -> Result<Node, RunError> {
     let CheckedNode { dir, member, .. } = checked;
     let parts = NodeParts {
@@ -125,7 +121,6 @@ async fn start_node(
             Arc::new(WatchPublisher(hub.clone())),
             Arc::new(LeaseClocks { leases: Arc::clone(leases), store: dir.store.clone() }),
             Arc::new(NextStep { store: dir.store.clone(), clock: Arc::clone(&env.clock) }),
-            Arc::new(claim_deletions.clone()),
         ],
         transport: Arc::clone(&checked.transport),
         led_to: checked.peer_records.led_to(),

@@ -19,6 +19,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
+use super::contained;
 use super::wiring::health::NodeHealth;
 use super::wiring::metrics::{NodeMetrics, encode_without_node};
 use k3s_server_api::etcd;
@@ -195,7 +196,7 @@ impl MetricsServer {
             own_backups: backup::last_listing,
             network_port: network_port(&addresses, &config.node_ips),
         };
-        let pages = self.pages().merge(status_page.router());
+        let pages = self.pages().merge(contained::pages(status_page.router()));
 
         let (stop, stopped) = oneshot::channel();
         // The server also stops when the sender is dropped together with `self`.
@@ -240,7 +241,7 @@ impl MetricsServer {
             storage: etcd::CLUSTER_VERSION,
         };
         let health = Arc::<NodeHealth>::clone(&self.health);
-        http::router(health, Arc::clone(&self.metrics), version)
+        contained::pages(http::router(health, Arc::clone(&self.metrics), version))
     }
 
     /// Adds the metrics of the peer connections.

@@ -8,13 +8,15 @@
 //! results to the next by value, so nothing can be used before it exists.
 //!
 //! `start` bootstraps, joins or resumes a node. `background` lists the background tasks, and
-//! `tasks` owns them. `upkeep` has maintenance tasks, `host` integrates with the operating system,
-//! and `wiring` implements the traits through which modules call each other.
+//! `tasks` owns them. `feature_process` supervises the child process, and `contained` keeps the
+//! panics of request handlers from the datastore. `upkeep` has maintenance tasks, `host` integrates
+//! with the operating system, and `wiring` implements the traits through which modules call each
+//! other.
 //!
 //! # Invariants
 //!
-//! - [`Shutdown`] is the only way to stop. A signal, a panic, and a failure of the log, the store
-//!   or a listener all use it.
+//! - [`Shutdown`] is the only way to stop. A signal, a panic outside a feature, and a failure of
+//!   the log, the store or a listener all use it.
 //! - The server stops in this order: it accepts no new connections, finishes the requests in
 //!   progress, writes the state to disk, and closes the log.
 //!
@@ -24,9 +26,11 @@
 //! assembles.
 
 mod background;
+mod contained;
 mod context;
 mod error;
 mod error_code;
+mod feature_process;
 mod instance;
 mod live;
 mod metrics_server;

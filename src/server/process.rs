@@ -119,29 +119,31 @@ fn record_end(ended: &Result<(), RunError>, phases: &Phases) {
 
 /// Starts the background tasks that outlive node instances.
 fn start_process_tasks(config: &Config, context: &ProcessContext) -> Tasks {
-    let ProcessContext { env, task_status, dbus_state, condition_view, .. } = context;
-    let mut tasks = Tasks::new(task_status, &env.clock);
-    tasks.spawn_idle("serve D-Bus", super::host::run(Arc::clone(dbus_state), env.clone()));
+    let ProcessContext { env, dbus_state, condition_view, .. } = context;
+    let mut tasks = Tasks::new(context);
+    tasks.spawn_idle_feature("serve D-Bus", super::host::run(Arc::clone(dbus_state), env.clone()));
 
     let clock = Arc::clone(&env.clock);
-    tasks.spawn("monitor the power supply", async move { undervoltage::count(&*clock).await });
+    tasks.spawn_feature(
+        "monitor the power supply",
+        async move { undervoltage::count(&*clock).await },
+    );
     let clock = Arc::clone(&env.clock);
     let own_config = config.clone();
-    tasks.spawn(
-        "monitor K3s' address",
-        async move { own_address::follow(&own_config, &*clock).await },
-    );
+    tasks.spawn_feature("monitor K3s' address", async move {
+        own_address::follow(&own_config, &*clock).await
+    });
 
     let service =
         notify::NotifyService::new(config, Arc::clone(&env.clock), condition_view.clone());
     if let Some(receiver) = config.receiver() {
         let url = receiver.url.clone();
         let lookups = service.clone().remember_address(env.clone(), config.db_dir.clone(), url);
-        tasks.spawn("look up the receiver of notifications", lookups);
-        tasks.spawn("send notifications", service.clone().send_messages(receiver));
+        tasks.spawn_feature("look up the receiver of notifications", lookups);
+        tasks.spawn_feature("send notifications", service.clone().send_messages(receiver));
     }
     if let Some(url) = config.heartbeat_url() {
-        tasks.spawn("send heartbeats", service.call_heartbeat(url));
+        tasks.spawn_feature("send heartbeats", service.call_heartbeat(url));
     }
     tasks
 }

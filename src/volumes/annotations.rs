@@ -50,7 +50,7 @@ pub struct BackupAnnotations {
 impl BackupAnnotations {
     /// Applies the annotations of one object. Each replaces that of an earlier object.
     pub fn apply(&mut self, object: &str, annotations: &BTreeMap<String, String>) {
-        for (key, value) in annotations.iter().filter(|(key, _)| key.starts_with(BACKUP)) {
+        for (key, value) in &about_backups(annotations) {
             if let Err(reason) = self.set(key, value) {
                 let object = object.to_owned();
                 let key = key.clone();
@@ -79,7 +79,7 @@ impl BackupAnnotations {
                 self.are_plain_cards_allowed = boolean(value)?;
             }
             EXCLUDE if value.len() > EXCLUDE_BYTES_MAX => {
-                return Err(format!("found {} bytes, expected at most 16 KiB", value.len()));
+                return Err("found more than 16 KiB, expected at most that".to_owned());
             }
             EXCLUDE => {
                 let entries = value.split([',', '\n']).map(str::trim).filter(|it| !it.is_empty());
@@ -95,6 +95,24 @@ impl BackupAnnotations {
         }
         Ok(())
     }
+}
+
+/// Returns an object's annotations on backups, in a bounded size and with the same meaning. Of the
+/// unknown ones, only the first remains.
+pub fn about_backups(annotations: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut found = BTreeMap::new();
+    let mut has_unknown = false;
+
+    for (key, value) in annotations.iter().filter(|(key, _)| key.starts_with(BACKUP)) {
+        if [BACKUP, PAUSE, EXCLUDE, PLAIN_CARDS].contains(&key.as_str()) {
+            let end = value.ceil_char_boundary(EXCLUDE_BYTES_MAX + 1);
+            found.insert(key.clone(), value[..end].to_owned());
+        } else if !has_unknown {
+            has_unknown = true;
+            found.insert(key.clone(), shortened(value));
+        }
+    }
+    found
 }
 
 fn boolean(value: &str) -> Result<bool, String> {

@@ -16,11 +16,11 @@ use crate::failure::{Context as _, Result};
 use crate::records::BackupPolicy;
 use crate::state::{self, Volume, VolumeClusterState};
 use k3s_server_appliance::boards::record::{self, RevisedRecord};
+use k3s_server_appliance::feature_client::FeatureClient;
 use k3s_server_base::announce;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_cluster::client::ClientTarget;
 
 /// The name of the file in the datastore's directory.
 const FILE: &str = "volumes.json";
@@ -134,16 +134,17 @@ impl RememberedVolumes {
     /// a server whose data lags changes nothing.
     pub async fn reapply(
         &self,
-        datastore: &ClientTarget,
+        client: &FeatureClient,
         state: &VolumeClusterState,
         policy: &RevisedRecord<BackupPolicy>,
     ) -> Result<()> {
         let mut result = Ok(());
         for (name, node) in self.undone_moves(state) {
-            result = result.and(move_again(datastore, state, name, node).await);
+            result = result.and(move_again(client, state, name, node).await);
         }
         if let Some(later) = self.undone_policy(policy.value.as_ref(), policy.revision) {
-            let swapped = record::swap_through(datastore, policy.revision, Some(&later)).await;
+            let swapped =
+                record::swap_through(client.target(), policy.revision, Some(&later)).await;
             if swapped.cannot("keep the settings of volume backups")? {
                 tracing::info!("kept the settings of volume backups from before the restore");
             }
@@ -165,15 +166,14 @@ pub fn repeated_move(state: &VolumeClusterState, volume: &Volume, to: &str) -> R
 }
 
 async fn move_again(
-    datastore: &ClientTarget,
+    client: &FeatureClient,
     state: &VolumeClusterState,
     name: &str,
     node: &str,
 ) -> Result<()> {
     let Some(volume) = state.volumes.get(name) else { return Ok(()) };
-    let mut state = state.clone();
-    state.read_pods(datastore).await?;
-    if state::commit(datastore, repeated_move(&state, volume, node)?).await? {
+    let state = state.with_users_of(&client.view(), volume)?;
+    if state::commit(client.target(), repeated_move(&state, volume, node)?).await? {
         let claim = &volume.claim;
         let restored = &volume.node;
         announce!(

@@ -9,7 +9,7 @@ use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::NodeObject;
 
 /// The effect of some writes on a state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WriteEffect {
     None,
     Applied,
@@ -17,8 +17,8 @@ pub(crate) enum WriteEffect {
     NeedsRebuild,
 }
 
-/// Applies writes that have left the number of keys as it was. A new key then means that another
-/// one was deleted.
+/// Applies writes that no deletion has accompanied, or that have left the number of keys as it was.
+/// A new key then means that another one was deleted.
 pub(crate) fn apply(state: &mut VolumeClusterState, writes: &[KeyValue]) -> Result<WriteEffect> {
     let mut effect = WriteEffect::None;
     for write in writes {
@@ -36,7 +36,8 @@ pub(crate) fn apply(state: &mut VolumeClusterState, writes: &[KeyValue]) -> Resu
 /// Returns whether a write is that of a Node, and changes none of the fields that are decoded.
 fn is_unchanged_node(state: &VolumeClusterState, write: &KeyValue) -> bool {
     write.key.starts_with(NodeObject::PREFIX.as_bytes())
-        && NodeObject::read(&write.value).is_some_and(|node| state.nodes.contains(&node))
+        && NodeObject::read_for_placement(&write.value)
+            .is_some_and(|node| state.nodes.contains(&node))
 }
 
 /// Returns whether a write changes the existing cursor of the records of deleted objects, which an

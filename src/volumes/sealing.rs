@@ -1,32 +1,24 @@
-//! The daemon's part in keeping the passwords encrypted; `secrets` has the design.
+//! The monitor's part in keeping the passwords encrypted; `secrets` has the design.
 //!
 //! The leader encrypts a password that an earlier release has stored in the policy, and replaces
 //! the servers' secret in the same write.
 
-use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use crate::failure::{Context as _, Result};
-use crate::records::{BackupPolicy, RECORD_PREFIX};
+use crate::records::BackupPolicy;
 use crate::secrets::{self, ClusterKey, Keyring, STORE_DIRECTORY, SealedKeyring, StoreFacts};
-use crate::state::{self, VolumeClusterState};
+use crate::state::VolumeClusterState;
 use crate::store_location;
-use k3s_server_appliance::boards::{ReportRegistry, record};
-use k3s_server_appliance::conditions::formatting::unix;
-use k3s_server_base::env::Env;
-use k3s_server_base::env::threads::blocking;
+use k3s_server_appliance::feature_client::{FeatureClient, Leadership};
+use k3s_server_base::env::{Env, host};
 use k3s_server_base::hardware;
 use k3s_server_base::layout::TOKEN;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::{self, Password};
-use k3s_server_k3s::objects;
-use k3s_server_raft::{Node, Role};
-use k3s_server_settings::config::Config;
-use k3s_server_store::mvcc::{StoreError, StoreView as _};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -36,9 +28,11 @@ struct SecretsChange {
     encrypts_password: bool,
 }
 
-/// The state of the daemon's task.
+/// The state between two iterations of the monitor.
 #[derive(Default)]
 pub struct Sealer {
+    db_dir: PathBuf,
+    data_dir: PathBuf,
     /// The last attempt, if it has failed. It is not repeated with the same input.
     unreadable: Option<DecryptionAttempt>,
     /// The inputs with which the keyring was last found to need no change.
@@ -65,50 +59,49 @@ struct KeyringInputs {
 
 impl KeyringInputs {
     /// Returns `None` if one of them cannot be read, which the full check then reports.
-    fn read(node: &Node, config: &Config) -> Option<Self> {
+    fn read(state: &VolumeClusterState, db_dir: &Path, datastore: &ClientTarget) -> Option<Self> {
         let version = |path: PathBuf| {
             let metadata = path.metadata().ok()?;
             Some((metadata.ino(), metadata.modified().ok()?))
         };
-        let token = version(config.db_dir.join(TOKEN))?;
-        let key = version(ClusterKey::path_beside(&ClientTarget::of(config)))?;
+        let token = version(db_dir.join(TOKEN))?;
+        let key = version(ClusterKey::path_beside(datastore))?;
 
         Some(Self {
-            policy_revision: record::get::<BackupPolicy>(node).ok()?.revision,
-            record_revision: record::get::<SealedKeyring>(node).ok()?.revision,
+            policy_revision: state.policy_revision,
+            record_revision: state.sealed_revision,
             files: [token, key],
         })
     }
 }
 
 impl Sealer {
-    /// Publishes this server's [`StoreFacts`], and makes the change that is due.
+    pub fn new(db_dir: &Path, data_dir: &Path) -> Self {
+        Self { db_dir: db_dir.to_owned(), data_dir: data_dir.to_owned(), ..Self::default() }
+    }
+
+    /// Publishes this server's [`StoreFacts`], and makes the change that is due. `configured` has
+    /// the facts that follow from the configuration.
     pub async fn iterate(
         &mut self,
-        node: &Node,
-        boards: &ReportRegistry,
-        config: &Config,
+        client: &FeatureClient,
+        state: &VolumeClusterState,
+        configured: &StoreFacts,
     ) -> Result<()> {
-        let policy = record::get::<BackupPolicy>(node)
-            .map(|found| found.value.filter(BackupPolicy::has_begun));
-        let change = match policy.cannot("read the policy") {
-            Ok(Some(policy)) => blocking(|| self.decide(node, boards, config, &policy)),
-            Ok(None) => {
-                boards.publish(&StoreFacts::of(config));
-                return Ok(());
-            }
-            Err(failure) => Err(failure),
+        let Ok(policy) = state.policy() else {
+            client.publish(configured);
+            return Ok(());
         };
-        let is_volatile = blocking(|| self.is_default_volatile() && !has_lasting_directory(config));
-        let is_password_unreadable = self.unreadable.is_some();
-        boards.publish(&StoreFacts {
-            is_volatile,
-            is_password_unreadable,
-            ..StoreFacts::of(config)
+
+        let change = self.decide(client, state, policy);
+        client.publish(&StoreFacts {
+            is_volatile: self.is_default_volatile() && !has_lasting_directory(&self.data_dir),
+            is_password_unreadable: self.unreadable.is_some(),
+            ..configured.clone()
         });
+
         let Some(SecretsChange { transaction, encrypts_password }) = change? else { return Ok(()) };
-        let datastore = ClientTarget::of(config);
-        let written = tokio::time::timeout(WRITE_TIMEOUT, state::commit(&datastore, transaction));
+        let written = tokio::time::timeout(WRITE_TIMEOUT, client.commit(transaction));
         // After a conflict, or without a quorum, a later round decides again.
         if matches!(written.await, Ok(Ok(true))) && encrypts_password {
             tracing::info!(
@@ -139,28 +132,24 @@ impl Sealer {
     /// token or of the CA.
     fn decide(
         &mut self,
-        node: &Node,
-        boards: &ReportRegistry,
-        config: &Config,
+        client: &FeatureClient,
+        state: &VolumeClusterState,
         policy: &BackupPolicy,
     ) -> Result<Option<SecretsChange>> {
         let failed_before = self.unreadable.take();
-        if node.status().role != Role::Leader {
+        if client.leadership() != Leadership::ThisServer {
             return Ok(None);
         }
         // These are read first, so that a change during the check causes another one.
-        let inputs = KeyringInputs::read(node, config);
+        let inputs = KeyringInputs::read(state, &self.db_dir, client.target());
         if inputs.is_some() && inputs == self.up_to_date {
             return Ok(None);
         }
-        let env = node.env();
-
-        let keys = read_keys(node).cannot("read the datastore")?;
-        let state = VolumeClusterState::new(&keys, &boards.all(), unix(env.clock.wall()))?;
+        let env = &host::env();
         let encrypts_password = state.policy.as_ref().is_some_and(BackupPolicy::has_plain_secrets);
 
-        let key = ClusterKey::beside(&ClientTarget::of(config))?;
-        let Some(token) = token::load(env, &config.db_dir).cannot("read the token")? else {
+        let key = ClusterKey::beside(client.target())?;
+        let Some(token) = token::load(env, &self.db_dir).cannot("read the token")? else {
             return Ok(None);
         };
         let token = token.password;
@@ -180,7 +169,7 @@ impl Sealer {
             let recovered = if failed_before.as_ref() == Some(&attempt) {
                 None
             } else {
-                recover(record, &token, env, &config.db_dir)
+                recover(record, &token, env, &self.db_dir)
             };
 
             let keyring = recovered.unwrap_or_default().with_password_of(policy);
@@ -200,27 +189,14 @@ impl Sealer {
 }
 
 /// Returns whether the repositories follow a `data-dir` whose files survive a reboot.
-fn has_lasting_directory(config: &Config) -> bool {
-    let on_disk = store_location::in_data_dir(&config.data_dir);
+fn has_lasting_directory(data_dir: &Path) -> bool {
+    let on_disk = store_location::in_data_dir(data_dir);
     on_disk.exists() && !hardware::is_volatile(&on_disk)
 }
 
 fn without_password(policy: BackupPolicy) -> BackupPolicy {
     // `carry_over` relies on two policies with the same secret having the same password.
     BackupPolicy { password: String::new(), server_secret: secrets::random(), ..policy }
-}
-
-/// Reads this product's own keys, except for the records of the volumes.
-fn read_keys(node: &Node) -> std::result::Result<Vec<KeyValue>, StoreError> {
-    let view = node.store().read()?;
-    let mut keys = Vec::new();
-    view.visit(&objects::range_of(state::OWN_PREFIX), view.revision(), &mut |key, entry| {
-        if !key.starts_with(RECORD_PREFIX.as_bytes()) {
-            keys.push(view.load(key, entry)?);
-        }
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(keys)
 }
 
 /// Decrypts a record of another CA with the current token, or else with a former one.

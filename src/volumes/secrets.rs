@@ -166,6 +166,9 @@ pub struct StoreFacts {
     pub storage_path: Option<PathBuf>,
     /// Whether the server runs a trial restore, which only reads the real cluster's copies.
     pub is_trial: bool,
+    /// Whether the server's monitor does not run, so that another server has to do its share.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_monitor_stopped: bool,
 }
 
 impl StoreFacts {

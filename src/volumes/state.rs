@@ -9,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tonic::transport::Channel;
 
-use crate::annotations::{BACKUP, BackupAnnotations, InvalidAnnotation, PLAIN_CARDS};
+use crate::annotations::{
+    BACKUP, BackupAnnotations, InvalidAnnotation, PLAIN_CARDS, about_backups,
+};
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::pods::ClaimUser;
 use crate::protocol::{CopyOptions, store_address};
@@ -36,6 +38,7 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::schema::{
     Deployment, NodeObject, PersistentVolume, PersistentVolumeClaim, Pod, StatefulSet, Workload,
 };
+use k3s_server_k3s::objects::view::{DatastoreView, KeySpan};
 use k3s_server_k3s::objects::{self, Consistency, Object as _};
 
 /// The prefix of k3s-server's own records.
@@ -52,6 +55,9 @@ pub const NO_NODE: &str = "(any)";
 const JOB_DURATION_MAX: u64 = 24 * 3_600;
 
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
+
+/// The size of the pods and workloads that the monitor reads for one volume.
+const USERS_BYTES_MAX: usize = 8 << 20;
 
 /// The reason why a volume that is in use gets no copy although its owner has not excluded it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -302,7 +308,7 @@ impl VolumeClusterState {
             let deletion = serde_json::from_slice(value).cannot(format!("read {key}"))?;
             self.deletions.insert(name.to_owned(), deletion);
         } else if key.starts_with(NodeObject::PREFIX) {
-            self.nodes.extend(NodeObject::read(value));
+            self.nodes.extend(NodeObject::read_for_placement(value));
         } else if let Some(name) = key.strip_prefix(PersistentVolumeClaim::PREFIX) {
             let claim = PersistentVolumeClaim::read(value).unwrap_or_default();
             self.claims.insert(name.to_owned(), ClaimFacts::of(claim, stored.mod_revision));
@@ -433,6 +439,33 @@ impl VolumeClusterState {
                 .cannot("list the pods")?;
         }
         Ok(())
+    }
+
+    /// Returns the state with only those pods and workloads that use a volume, within a limit on
+    /// their memory. Blocks.
+    pub fn with_users_of(&self, view: &DatastoreView<'_>, volume: &Volume) -> Result<Self> {
+        let mut state = self.clone();
+        let mut users_bytes = 0;
+
+        for prefix in [Pod::PREFIX, Deployment::PREFIX, StatefulSet::PREFIX] {
+            let span = KeySpan::under(&format!("{prefix}{}/", volume.namespace()));
+            let read = view.each(span, &mut |stored| {
+                let users_before = state.users.len();
+                // Only a record or a volume can fail to be added.
+                drop(state.add(&stored));
+
+                let added = &state.users[users_before..];
+                let is_user = added.iter().any(|user| user.claims.contains(&volume.claim));
+                if is_user && users_bytes < USERS_BYTES_MAX {
+                    users_bytes += stored.value.len();
+                } else {
+                    state.users.truncate(users_before);
+                }
+                Ok(())
+            });
+            read.cannot("list the pods")?;
+        }
+        Ok(state)
     }
 
     /// Returns the stored volume as it is after a move to a node; `None` if nothing changes.
@@ -802,13 +835,12 @@ impl ClaimFacts {
         annotations.apply("", &claim.metadata.annotations);
         let mut owners = claim.metadata.owners.into_iter();
         let owning_pod = owners.find(|it| it.is_controller && it.kind == "Pod").map(|it| it.uid);
-        let all = claim.metadata.annotations.into_iter();
         Self {
             uid: claim.metadata.uid,
             revision,
             owning_pod,
             is_pause_forbidden: annotations.is_pause_forbidden,
-            annotations: all.filter(|(key, _)| key.starts_with(BACKUP)).collect(),
+            annotations: about_backups(&claim.metadata.annotations),
             is_bound: !claim.spec.volume_name.is_empty(),
             is_deleted: claim.metadata.deletion_timestamp.is_some(),
         }

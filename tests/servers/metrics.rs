@@ -65,6 +65,8 @@ fn launch(dir: &Path, [client, metrics, peer]: [u16; 3]) -> Child {
     {
         command.arg(flag).arg(format!("127.0.0.1:{port}"));
     }
+    // The feature process is a client too, whose requests would disturb the counts.
+    command.env("K3S_SERVER_TEST_NO_FEATURES", "1");
     let log = Stdio::from(log);
     command.arg("--db-dir").arg(dir.join("db"));
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap()

@@ -23,6 +23,7 @@ use k3s_server_base::proto::node::{BoardReport, BoardsReply, Nothing};
 use k3s_server_base::task_health;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::ClientTarget;
+use k3s_server_raft::transport::MESSAGE_BYTES_MAX;
 use k3s_server_raft::transport::{Method, Transport};
 use k3s_server_raft::{Member, member_from_wire, wire_member};
 
@@ -136,7 +137,8 @@ pub async fn fetch_reports_on(
     channel: Channel,
     earlier: &[ReportedBoard],
 ) -> Result<Vec<ReportedBoard>, RecordError> {
-    let reply = AdminClient::new(channel).boards(request_after(earlier)).await?;
+    let mut client = AdminClient::new(channel).max_decoding_message_size(3 * MESSAGE_BYTES_MAX);
+    let reply = client.boards(request_after(earlier)).await?;
     Ok(read_reply(reply.into_inner(), earlier))
 }
 

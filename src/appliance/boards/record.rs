@@ -17,6 +17,7 @@ use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::{ClientTarget, ConnectionError};
 use k3s_server_k3s::objects::ObjectChange;
 use k3s_server_k3s::objects::unless_changed;
+use k3s_server_k3s::objects::view::{DatastoreView, ReadError};
 use k3s_server_raft::{Node, ProposeError};
 use k3s_server_store::apply::Reply;
 use k3s_server_store::command::Command;
@@ -111,6 +112,11 @@ pub fn get<R: ClusterRecord>(node: &Node) -> Result<RevisedRecord<R>, RecordErro
 /// Reads a record directly from a store, for use before the node runs.
 pub fn get_stored<R: ClusterRecord>(store: &Store) -> Result<RevisedRecord<R>, RecordError> {
     found(store.beside_writer(|| store.read()?.get(&key::<R>(), None))?)
+}
+
+/// Reads a record from a view of the datastore.
+pub fn get_in<R: ClusterRecord>(view: &DatastoreView<'_>) -> Result<RevisedRecord<R>, ReadError> {
+    found(view.get(key::<R>())?).map_err(|error| ReadError::Failed(error.to_string()))
 }
 
 /// Writes the record, or deletes it if `value` is `None`, unless it has changed since `revision`.

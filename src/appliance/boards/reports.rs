@@ -183,6 +183,18 @@ impl ReportRegistry {
         }
     }
 
+    /// Sets a section of the local report that the feature process has sent.
+    pub fn publish_encoded(&self, name: String, json: String) {
+        self.own.send_modify(|report| Arc::make_mut(report).set_encoded(name, json));
+        self.others.send_modify(|_| ());
+    }
+
+    /// Removes the sections that a task has published, so that nothing acts on its old results.
+    pub fn withdraw(&self, task: &str) {
+        self.own.send_modify(|report| Arc::make_mut(report).withdraw(task));
+        self.others.send_modify(|_| ());
+    }
+
     /// Returns a section of the local report.
     pub fn own<S: ReportSection>(&self) -> Option<S> {
         self.own_shared().map(Arc::unwrap_or_clone)

@@ -9,6 +9,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use k3s_server_base::task_health;
+
 /// One named part of a server's report. Other releases read it, so a new field needs a default.
 pub trait ReportSection:
     Serialize + DeserializeOwned + Clone + PartialEq + Send + Sync + 'static
@@ -40,6 +42,8 @@ struct Section {
     changed_in: u64,
     /// The encoded form, which keeps the fields of later releases.
     json: String,
+    /// The local task that has published this content.
+    publisher: Option<&'static str>,
     /// The typed forms. A module may read a part of a section through a type of its own.
     values: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
 }
@@ -119,9 +123,28 @@ impl ServerReport {
         let section = Section {
             changed_in: self.id.version,
             json: serde_json::to_string(value).unwrap_or_default(),
+            publisher: task_health::name(),
             values: Mutex::new(vec![Arc::new(value.clone())]),
         };
         self.sections.insert(S::NAME.to_owned(), Arc::new(section));
+    }
+
+    /// Sets a section that another process has encoded.
+    pub(super) fn set_encoded(&mut self, name: String, json: String) {
+        self.id.version += 1;
+        let changed_in = self.id.version;
+        let publisher = task_health::name();
+        let section = Section { changed_in, json, publisher, values: Mutex::default() };
+        self.sections.insert(name, Arc::new(section));
+    }
+
+    /// Replaces the sections of a task by `null`, which every release reads as absent.
+    pub(super) fn withdraw(&mut self, task: &str) {
+        let of_task = self.sections.iter().filter(|(_, section)| section.publisher == Some(task));
+        let names: Vec<_> = of_task.map(|(name, _)| name.clone()).collect();
+        for name in names {
+            self.set_encoded(name, Value::Null.to_string());
+        }
     }
 
     /// Returns the message for a receiver that has the version `held` of this report, or none.
@@ -162,7 +185,8 @@ impl ServerReport {
 
         for (name, value) in sections {
             let json = value.to_string();
-            let section = Section { changed_in: id.version, json, values: Mutex::default() };
+            let section =
+                Section { changed_in: id.version, json, publisher: None, values: Mutex::default() };
             report.sections.insert(name, Arc::new(section));
         }
         Some(report)

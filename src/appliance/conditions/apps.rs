@@ -1,7 +1,6 @@
 //! Reports failing add-ons, and the apps that have not returned from a drain.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -10,19 +9,19 @@ use super::condition::{Kind, Severity};
 use super::formatting::{one_line, shell_word};
 use super::kubernetes::{board_of, has_k3s, is_down};
 use super::tracker::Finding;
-use crate::boards::ReportRegistry;
-use crate::boards::record::RecordError;
+use crate::feature_client::FeatureClient;
 use crate::node_failure::NodesSeen;
 use crate::rollout::apps::{AppReport, FailingAddOn, MissingApp, TroubledPod};
 use crate::rollout::drained_apps::ReturnWatch;
 use crate::rollout::{RolloutBoard, RolloutView};
-use k3s_server_base::env::threads::blocking;
-use k3s_server_base::task_health;
+use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::app::{AppPod, PodTrouble};
+use k3s_server_k3s::objects::memory::LeftOut;
 use k3s_server_k3s::objects::schema::Pod;
-use k3s_server_k3s::objects::{self, Object as _};
-use k3s_server_raft::Node;
-use k3s_server_store::mvcc::{ReadTxn, StoreError, StoreView as _};
+use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, ReadError};
+
+/// The number of add-on pods that are followed. K3s has about five, and one more for each board.
+const ADD_ON_PODS_MAX: usize = 1_000;
 
 /// The time that a running add-on gets to pass its readiness probe.
 const READY_TIME: Duration = Duration::from_mins(2);
@@ -53,19 +52,33 @@ struct AddOnPods {
 }
 
 impl AddOnPods {
-    fn read(&mut self, view: &ReadTxn) -> Result<Vec<AppPod>, StoreError> {
+    fn read(
+        &mut self,
+        view: &DatastoreView<'_>,
+        left_out: &mut LeftOut,
+    ) -> Result<Vec<AppPod>, ReadError> {
         let mut current = BTreeMap::new();
-        view.visit(&objects::range_of(Pod::PREFIX), view.revision(), &mut |key, entry| {
-            let pod = if entry.at.main > self.revision {
-                AppPod::read(&view.load(key, entry)?.value).filter(|pod| pod.is_add_on)
+        let mut is_complete = true;
+        view.each_entry(KeySpan::under(Pod::PREFIX), &mut |entry| {
+            let pod = if entry.mod_revision > self.revision {
+                let stored = view.get(entry.key.clone())?;
+                stored.and_then(|stored| AppPod::read(&stored.value)).filter(|pod| pod.is_add_on)
             } else {
-                self.pods.get(key).cloned()
+                self.pods.get(&entry.key).cloned()
             };
-            current.extend(pod.map(|pod| (Bytes::copy_from_slice(key), pod)));
-            Ok(ControlFlow::Continue(()))
+
+            if pod.is_some() && current.len() >= ADD_ON_PODS_MAX {
+                left_out.add(&entry.key);
+                is_complete = false;
+            } else {
+                current.extend(pod.map(|pod| (entry.key, pod)));
+            }
+            Ok(())
         })?;
 
-        *self = Self { pods: current, revision: view.revision().get() };
+        // A pod that was left out has to be decoded again.
+        let revision = if is_complete { view.revision() } else { 0 };
+        *self = Self { pods: current, revision };
         Ok(self.pods.values().cloned().collect())
     }
 }
@@ -78,37 +91,22 @@ struct PodFailure {
 }
 
 impl AppWatch {
-    /// Checks the local store, and publishes the result in this server's report.
-    pub(super) async fn publish(&mut self, node: &Node, reports: &ReportRegistry) {
-        if !reports.has_leader() {
-            return reports.publish(&None::<AppReport>);
-        }
-
-        match self.check(node, reports).await {
-            Ok(report) => reports.publish(&Some(report)),
-            Err(error) => {
-                reports.publish(&None::<AppReport>);
-                // A failed proposal means a lost quorum, which has its own condition.
-                if !matches!(error, RecordError::Propose(_)) {
-                    task_health::failed(error);
-                }
-            }
-        }
-    }
-
-    async fn check(
+    /// Checks the add-ons and the drained apps. Returns `None` if it is unknown whether the latter
+    /// have returned.
+    pub(super) async fn check(
         &mut self,
-        node: &Node,
-        reports: &ReportRegistry,
-    ) -> Result<AppReport, RecordError> {
-        let mut pods = blocking(|| self.add_ons.read(&node.store().read()?))?;
+        client: &FeatureClient,
+        nodes: &NodesSeen,
+        boards: &[RolloutBoard],
+        now: Instant,
+        left_out: &mut LeftOut,
+    ) -> Result<Option<AppReport>, ReadError> {
+        let mut pods = self.add_ons.read(&client.view(), left_out)?;
+        pods.retain(|pod| is_working(&pod.node, nodes, boards));
+        let failing_add_ons = self.failing_add_ons(&pods, now);
 
-        let view = RolloutView::shared(&reports.all());
-        let nodes = reports.own().unwrap_or_default();
-        pods.retain(|pod| is_working(&pod.node, &nodes, &view.boards));
-
-        let failing_add_ons = self.failing_add_ons(&pods, node.env().clock.now());
-        Ok(AppReport { drained: self.drained.check(node).await?, failing_add_ons })
+        let drained = self.drained.check(client, now, left_out).await?;
+        Ok(drained.map(|drained| AppReport { drained, failing_add_ons }))
     }
 
     fn failing_add_ons(&mut self, pods: &[AppPod], now: Instant) -> Vec<FailingAddOn> {

@@ -1,5 +1,6 @@
 //! Runs the checks that can block, because they read from the card or connect over the network.
 
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,10 +16,8 @@ use k3s_server_store::mvcc::StoreError;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use super::apps::AppWatch;
 use super::kubernetes::{self, node_of};
 use super::missing_servers::{self, GivenUp};
-use super::pods::{PodFacts, PodWatch};
 use super::quota::QuotaUsage;
 use super::sections::MissingServers;
 use super::space_by_kind::QuotaWatch;
@@ -82,7 +81,6 @@ pub(super) struct SlowFacts {
     pub(super) old_servicelb_namespace: Option<String>,
     /// See [`kubernetes::awaits_first_node`].
     pub(super) awaits_first_node: bool,
-    pub(super) pods: Arc<PodFacts>,
 }
 
 /// A channel that passes the I/O check results to the main condition task, which must never block
@@ -94,11 +92,11 @@ pub struct IoCheckResults(pub(super) watch::Sender<Option<SlowFacts>>);
 pub async fn run_io_checks(watched: IoCheckInputs) {
     let IoCheckInputs { node, path, io_results, .. } = &watched;
     let mut quota = QuotaWatch::default();
-    let mut pods = PodWatch::default();
-    let mut apps = AppWatch::default();
+    // The conditions must not rest on old results after this task has ended.
+    let _results = DropGuard::new(io_results, |results| drop(results.0.send_replace(None)));
     loop {
         let has_data = node.store().read().is_ok_and(|view| view.applied().is_some());
-        match blocking(|| stored(&watched, &mut pods)) {
+        match blocking(|| stored(&watched)) {
             Ok(mut facts) => {
                 facts.quota = quota.check(node, &watched.config);
                 let last_resync = blocking(|| (watched.last_resync)(path));
@@ -107,7 +105,6 @@ pub async fn run_io_checks(watched: IoCheckInputs) {
             }
             Err(error) => task_health::failed(error),
         }
-        apps.publish(node, &watched.boards).await;
 
         let pause = if has_data { CHECK_INTERVAL } else { EMPTY_STORE_CHECK_INTERVAL };
         task_health::rest(&*node.env().clock, Timings::of_process().pause(pause)).await;
@@ -116,7 +113,6 @@ pub async fn run_io_checks(watched: IoCheckInputs) {
 
 fn stored(
     IoCheckInputs { node, boards, decoded, config, .. }: &IoCheckInputs,
-    pods: &mut PodWatch,
 ) -> Result<SlowFacts, StoreError> {
     let view = node.store().read()?;
     let alarms = view.alarms()?.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
@@ -132,8 +128,6 @@ fn stored(
     let cluster = RolloutView::shared(&boards.all());
     let own_node = cluster.board(&config.node_name).map_or(&*config.node_name, node_of);
     probe::request(config, VolumeDirectories::of_node(&decoded.volumes(&view)?, own_node));
-    let nodes = boards.own().unwrap_or_default();
-    facts.pods = Arc::new(pods.check(&view, &nodes, &cluster.boards, node.env().clock.now())?);
 
     if let Some(reset) = apply::resets(&view)?.pop() {
         // If the record cannot be read, servers that the operator gave up on are reported as

@@ -17,6 +17,10 @@
 //! - Missing information is itself a condition: a server that sends no report never counts as
 //!   healthy.
 //! - Each server checks itself, so all servers show the same description and start time for it.
+//! - The pods and the apps are checked in the feature process (`workloads`), which has no access to
+//!   the store.
+//! - At most 20 conditions of one kind are kept, because several steps compare each with all
+//!   others.
 //! - Only `apps` needs a quorum, and writes: it updates the record of the apps after a drain.
 //! - No description contains a secret, because the status page has no authentication.
 
@@ -69,6 +73,7 @@ mod unreadable_objects;
 mod volumes;
 mod vxlan;
 mod worker_checks;
+mod workloads;
 
 #[cfg(test)]
 pub(crate) mod examples;
@@ -92,10 +97,11 @@ pub use sections::{BackupSummary, BoardMeasurements, MissingServers};
 pub use server_settings::keys_agreed_by_servers;
 pub use servers::BoardOverview;
 pub use task::run;
-pub use task_checks::publish_task_conditions;
-pub use tracker::Finding;
+pub use task_checks::{has_stopped_task, publish_task_conditions};
+pub use tracker::{Finding, limit_per_kind};
 pub use volumes::{CardCopies, VolumeCopy, VolumeOverview, VolumeReport};
 pub use vxlan::VxlanMismatch;
+pub use workloads::{check_workloads, withdraw_workloads};
 
 use crate::boards::ReportedBoard;
 

@@ -17,9 +17,9 @@ use super::sections::{BackupSummary, ConditionsSection, MissingServers};
 use super::sensors::Sensors;
 use super::setup_checks;
 use super::tracker::{Finding, FindingTracker};
+use super::workloads::PodReport;
 use super::{
-    after_pause, cluster_checks, kubernetes, local_checks, pods, probe_checks, resets,
-    worker_checks,
+    after_pause, cluster_checks, kubernetes, local_checks, probe_checks, resets, worker_checks,
 };
 use crate::boards::faults::{MEASURE_INTERVAL, Restarts, SupplyFault};
 use crate::boards::own_pause::OwnPause;
@@ -195,7 +195,7 @@ impl Checker {
             own: self.own.update(local_findings, now, self.facts.wall),
             cluster: self.cluster.update(cluster_findings, now, self.facts.wall),
             left_behind,
-            failing_pods: pods::failing_apps(&slow.pods, now),
+            failing_pods: self.pod_report().failing_apps,
             silenced: config.texts("silence-notices").into_iter().map(str::to_owned).collect(),
         };
 
@@ -205,6 +205,11 @@ impl Checker {
             boards.publish(&section);
             self.monitor.show(HealthOverview::of(&boards.all()));
         }
+    }
+
+    /// Returns what the feature process has last found. If that fails, a task's condition says so.
+    fn pod_report(&self) -> PodReport {
+        self.inputs.boards.own().unwrap_or_default()
     }
 
     /// Adds an event and a log entry if this process was paused since the last check.
@@ -289,7 +294,7 @@ impl Checker {
         findings
             .extend(super::setting_needs::evaluate(view, slow.old_servicelb_namespace.as_deref()));
         findings.extend(super::security_advice::overdue_updates(&view.boards, self.facts.wall));
-        findings.extend(pods::evaluate(&slow.pods, view, &boards.own().unwrap_or_default(), now));
+        findings.extend(self.pod_report().findings);
         findings.extend(super::apps::evaluate(view));
         findings.extend(super::memory_checks::evaluate(&view.boards));
 

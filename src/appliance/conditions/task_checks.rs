@@ -1,4 +1,4 @@
-//! Reports background tasks that are stuck or keep failing. The task that computes all other
+//! Reports background tasks that do not do all of their work. The task that computes all other
 //! conditions may itself be stuck, so these conditions have their own report section.
 
 use std::convert::Infallible;
@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::condition::{Condition, Kind};
 use super::formatting::{one_line, unix};
 use super::tracker::{Finding, FindingTracker};
-use crate::boards::{ReportRegistry, ReportSection};
-use k3s_server_base::task_health::{TaskFailure, TaskHealth};
+use crate::boards::{ReportRegistry, ReportSection, ReportedBoard};
+use k3s_server_base::task_health::{TaskFailure, TaskFault, TaskHealth};
 use k3s_server_base::timings::Timings;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,6 +23,20 @@ impl ReportSection for TaskConditions {
     const NAME: &str = "duties";
 }
 
+/// The report section that says whether a task of the server has stopped or is stuck.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+struct HasStoppedTask(bool);
+
+impl ReportSection for HasStoppedTask {
+    const NAME: &str = "has-stopped-task";
+}
+
+/// Returns whether a condition may be missing only because the task that finds it does not run.
+pub fn has_stopped_task(reports: &[ReportedBoard]) -> bool {
+    let mut responding = reports.iter().filter(|report| report.is_responding());
+    responding.any(|report| report.section() == Some(HasStoppedTask(true)))
+}
+
 /// Publishes the background task conditions of the server `name`, for as long as the process runs.
 pub async fn publish_task_conditions(
     task_health: &TaskHealth,
@@ -32,24 +46,39 @@ pub async fn publish_task_conditions(
     let mut tracker = FindingTracker::default();
     let clock = boards.clock();
     loop {
-        let found = finding(name, &task_health.failing_tasks()).into_iter().collect();
+        let failures = task_health.failing_tasks();
+        let mut faults = failures.iter().map(|failure| &failure.fault);
+        let has_stopped = faults.any(|it| matches!(it, TaskFault::Stopped(_) | TaskFault::Stuck));
+        boards.publish(&HasStoppedTask(has_stopped));
+
+        let found = finding(name, &failures).into_iter().collect();
         boards.publish(&TaskConditions(tracker.update(found, clock.now(), unix(clock.wall()))));
         clock.sleep(Timings::of_process().pause(CHECK_INTERVAL)).await;
     }
 }
 
 fn finding(name: &str, failures: &[TaskFailure]) -> Option<Finding> {
-    let describe = |TaskFailure { name: task_name, why }: &TaskFailure| match why {
-        Some(why) => format!("\"{task_name}\" keeps failing: {why}"),
-        None => format!("\"{task_name}\" is stuck"),
-    };
     let all = failures.iter().map(describe).reduce(|all, one| format!("{all}; {one}"))?;
-    let remedy = "fix the reported cause, if there is one; otherwise run `systemctl restart k3s-server` \
-         on that server";
-    let finding = Finding::new(
-        Kind::TaskFailing,
-        one_line(&format!("On {name}, the background task {all}")),
-        remedy,
-    );
-    Some(Finding { board: Some(name.to_owned()), ..finding })
+    let only_leave_out = failures.iter().all(|it| matches!(it.fault, TaskFault::LeavesOut(_)));
+    let remedy = if only_leave_out {
+        "delete the objects that are not needed, or make them smaller, with `kubectl`; the \
+         sentence names one of them by its key in the datastore"
+    } else {
+        "fix the reported cause, if there is one; otherwise run `systemctl restart k3s-server` \
+         on that server"
+    };
+
+    let sentence = one_line(&format!("On {name}, the background task {all}"));
+    Some(Finding::new(Kind::TaskFailing, sentence, remedy).on(name))
+}
+
+fn describe(TaskFailure { name, fault }: &TaskFailure) -> String {
+    match fault {
+        TaskFault::Stuck => format!("\"{name}\" is stuck"),
+        TaskFault::Failing(why) => format!("\"{name}\" keeps failing: {why}"),
+        TaskFault::Stopped(why) => format!("\"{name}\" has stopped: {why}"),
+        TaskFault::LeavesOut(objects) => {
+            format!("\"{name}\" leaves out {objects}, to stay within its memory")
+        }
+    }
 }

@@ -1,17 +1,25 @@
 //! Turns findings into conditions by tracking how long each has been present without interruption.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::condition::{Condition, Kind, Severity};
 
 /// The change of the wall clock, in seconds, above which a condition's start time is recomputed.
 const CLOCK_STEP_SECONDS: u64 = 5;
 
+/// The number of conditions of one kind that a list has.
+const OF_ONE_KIND_MAX: usize = 20;
+
 /// A problem detected by one run of the checks.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     /// The kind of the condition.
+    #[serde(serialize_with = "write_kind", deserialize_with = "read_kind")]
     pub kind: Kind,
     /// The affected board, or `None` for the whole cluster.
     pub board: Option<String>,
@@ -31,6 +39,16 @@ pub struct Finding {
     pub(super) grace_period: Duration,
     /// The time for which the condition is only a notice.
     pub(super) warning_after: Duration,
+}
+
+fn write_kind<S: Serializer>(kind: &Kind, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(kind.id())
+}
+
+fn read_kind<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Kind, D::Error> {
+    let id = String::deserialize(deserializer)?;
+    let kind = Kind::ALL.iter().find(|kind| kind.id() == id);
+    kind.copied().ok_or_else(|| D::Error::custom(format!("no condition has the id {id}")))
 }
 
 impl Finding {
@@ -148,13 +166,56 @@ impl FindingTracker {
                 conditions.push(finding.with(severity).into_condition(since));
             }
         }
-        conditions
+        limit_per_kind(conditions)
     }
+}
+
+/// Keeps the most severe conditions of each kind, in their order. The last one of a kind counts the
+/// others.
+pub fn limit_per_kind(conditions: Vec<Condition>) -> Vec<Condition> {
+    let mut kinds = BTreeMap::<_, Vec<_>>::new();
+    for (position, condition) in conditions.into_iter().enumerate() {
+        kinds.entry(condition.id.clone()).or_default().push((position, condition));
+    }
+
+    let mut kept = Vec::new();
+    for mut of_kind in kinds.into_values() {
+        let others = of_kind.len().saturating_sub(OF_ONE_KIND_MAX);
+        if others > 0 {
+            of_kind.sort_by_key(|(_, condition)| Reverse(condition.severity));
+            of_kind.truncate(OF_ONE_KIND_MAX);
+            let (_, last) = &mut of_kind[OF_ONE_KIND_MAX - 1];
+            last.sentence.push_str(&format!(" (and {others} more of this kind)"));
+        }
+        kept.extend(of_kind);
+    }
+
+    kept.sort_by_key(|(position, _)| *position);
+    kept.into_iter().map(|(_, condition)| condition).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn conditions_above_the_limit_of_their_kind_are_counted_and_the_worst_stay() {
+        let on_board = |number: usize| {
+            let severity = if number == 2_999 { Severity::Critical } else { Severity::Warning };
+            Finding::new(Kind::TooHot, "hot".to_owned(), "cool")
+                .on(&number.to_string())
+                .with(severity)
+        };
+        let mut found: Vec<_> = (0..3_000).map(on_board).collect();
+        found.push(Finding::new(Kind::NoQuorum, "lost".to_owned(), "wait"));
+
+        let conditions = FindingTracker::default().update(found, Instant::now(), 0);
+
+        assert_eq!(conditions.len(), 21);
+        assert_eq!(conditions[18].sentence, "hot (and 2980 more of this kind)");
+        assert_eq!(conditions[19].board.as_deref(), Some("2999"));
+        assert_eq!(conditions[20].sentence, "lost");
+    }
 
     #[test]
     fn start_time_is_stable_follows_clock_steps_and_resets_after_a_gap() {

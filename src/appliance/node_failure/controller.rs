@@ -17,13 +17,14 @@ use super::probe::{ProbeTarget, Prober};
 use super::readability;
 use super::writes::{CONTROLLERS, FailoverWriter, KUBELETS, mark_of};
 use crate::boards::{ReportRegistry, ReportSection, ReportedBoard, poweroff_files, silence};
-use crate::rollout::RolloutView;
+use crate::rollout::{RolloutBoard, RolloutView};
 use k3s_server_base::run_dir;
 use k3s_server_base::task_health;
 use k3s_server_base::types::NodeId;
 use k3s_server_k3s::generated_config::lease_policy::{self, ELECTED};
 use k3s_server_k3s::node_sync::decoded::DecodedObjects;
 use k3s_server_k3s::objects::Object as _;
+use k3s_server_k3s::objects::memory::LeftOut;
 use k3s_server_k3s::objects::schema::{self, NodeObject};
 use k3s_server_k3s::release::K3sVersion;
 use k3s_server_k3s::service::runs;
@@ -40,6 +41,10 @@ const POD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The longest time that a shutdown waits for its announcement to be written.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The number of addresses that are probed, which allows four for each of 64 workers. The boards
+/// come first, and Kubernetes' own timeouts apply to the other Nodes.
+const PROBED_ADDRESSES_MAX: usize = 288;
 
 impl ReportSection for FailoverSection {
     const NAME: &'static str = "failover";
@@ -77,6 +82,7 @@ struct StoredObjects {
     leases: BTreeMap<String, ControllerLease>,
     /// Each Node with the revision of its kubelet's lease.
     nodes: Vec<(Arc<NodeObject>, i64)>,
+    nodes_left_out: LeftOut,
     fence: Option<i64>,
 }
 
@@ -112,6 +118,7 @@ impl NodeFailureController {
         loop {
             if let Some(stored) = self.stored().await {
                 self.publish_nodes(&stored);
+                task_health::report_own(stored.nodes_left_out.fault());
                 let servers: Vec<_> = self.boards.all().iter().map(server).collect();
                 let has_k3s = has_k3s(&servers);
                 let decoded = self.decoded.clone();
@@ -184,6 +191,9 @@ impl NodeFailureController {
 
     async fn stored(&self) -> Option<StoredObjects> {
         let own = self.node.status().node;
+        let view = RolloutView::shared(&self.boards.all());
+        self.decoded.set_boards(view.boards.iter().map(node_name));
+
         let decoded = self.decoded.clone();
         self.store.read(move |view| stored(view, &decoded, own)).await
     }
@@ -194,7 +204,7 @@ impl NodeFailureController {
             return None;
         }
 
-        let StoredObjects { leases, nodes, fence } = self.stored().await?;
+        let StoredObjects { leases, nodes, fence, .. } = self.stored().await?;
         let run = match &self.directory {
             Some(directory) => runs::current(directory).ok()?,
             None => String::new(),
@@ -231,7 +241,8 @@ impl NodeFailureController {
                 self.store.mark(&node, kubelet, mark).await
             }
             FailoverAction::Evict { node, kubelet } => {
-                self.store.evict(&node, kubelet).await.map(|()| detector.evicted(&node))
+                let evicted = self.store.evict(&node, kubelet, self.decoded.clone()).await;
+                evicted.map(|()| detector.evicted(&node))
             }
             FailoverAction::Lift { fence } => self.store.lift_fence(fence).await,
         }
@@ -254,6 +265,11 @@ impl NodeFailureController {
         };
         self.boards.publish(&NodesSeen(stored.nodes.iter().map(seen).collect()));
     }
+}
+
+fn node_name(board: &RolloutBoard) -> &str {
+    let reported = board.state.as_ref().and_then(|state| state.facts.node.as_ref());
+    reported.map_or(&board.name, |node| node.as_str())
 }
 
 fn server(board: &ReportedBoard) -> MemberState {
@@ -289,6 +305,7 @@ fn probe_targets(
     }
 
     let shared = shared_addresses(nodes);
+    let mut addresses_left = PROBED_ADDRESSES_MAX;
     for (node, kubelet) in nodes {
         let server = server_of(servers, &node.metadata.name);
         if server.is_some_and(|server| server.is_reporting) {
@@ -300,7 +317,13 @@ fn probe_targets(
             .addresses()
             .into_iter()
             .filter(|address| *address != primary && !shared.contains(address));
-        let addresses = [primary].into_iter().chain(others).collect();
+        let addresses: Vec<_> = [primary].into_iter().chain(others).collect();
+
+        // A Node that responds only at an address that is not probed would count as down.
+        if addresses.len() > addresses_left {
+            continue;
+        }
+        addresses_left -= addresses.len();
 
         let target = ProbeTarget { addresses, kubelet: *kubelet, is_server: server.is_some() };
         targets.insert(node.metadata.name.clone(), target);
@@ -378,7 +401,9 @@ fn stored(
         }
     }
 
-    for node in decoded.nodes(view)?.readable {
+    let nodes = decoded.nodes(view)?;
+    stored.nodes_left_out = nodes.left_out;
+    for node in nodes.readable {
         let key = schema::KubernetesLease::key(&format!("{KUBELETS}{}", node.metadata.name));
         let kubelet = view.entry(&key, view.revision())?;
         stored.nodes.push((node, kubelet.map_or(0, |lease| lease.at.main)));

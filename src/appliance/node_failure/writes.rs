@@ -1,21 +1,25 @@
 //! Writes the failover actions to the datastore.
 
 use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 
 use super::decision::TaintReason;
 use super::pods::ObjectLookup;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
-use k3s_server_base::limits;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::{NodeId, unix_seconds};
+use k3s_server_base::{limits, panics};
 use k3s_server_k3s::generated_config::lease_policy::LEASE_SECONDS;
+use k3s_server_k3s::node_sync::decoded::DecodedObjects;
 use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject, Pod, Taint};
 use k3s_server_k3s::objects::{
     Object as _, ObjectChange, each_stored, lease, node, pod, unchanged, unless_changed,
@@ -28,8 +32,21 @@ use k3s_server_store::mvcc::{ReadTxn, StoreError};
 /// The timeout of a write. An action that times out is decided again.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The number of pods that are written concurrently.
+/// The number of pods that are written concurrently, and the size at which such a batch ends.
 const BATCH: usize = 32;
+const BATCH_BYTES: usize = 1 << 20;
+
+/// The number of pods of one Node that are changed. A kubelet runs at most 110 by default.
+const PODS_MAX: usize = 2_000;
+
+/// The number of pods in the cluster of which the Node is remembered during an eviction.
+const PLACEMENTS_MAX: usize = 20_000;
+
+/// The length of the longest name that Kubernetes accepts.
+const NAME_BYTES_MAX: usize = 253;
+
+/// A function that returns the new value of a pod at a time, if it changes.
+type PodChange = fn(&[u8], i64) -> Option<Vec<u8>>;
 
 /// The lifetime of a fence. It outlasts the lease, counted from the latest moment at which the
 /// holder can learn that its last renewal succeeded.
@@ -87,7 +104,12 @@ impl FailoverWriter {
         read: impl FnOnce(&ReadTxn) -> Result<T, StoreError> + Send + 'static,
     ) -> Option<T> {
         let store = self.0.store().clone();
-        tokio::task::spawn_blocking(move || read(&store.read()?)).await.ok()?.ok()
+        let read = move || panics::catch(AssertUnwindSafe(|| read(&store.read()?)));
+        match tokio::task::spawn_blocking(read).await.ok()? {
+            Ok(result) => result.ok(),
+            // The panic continues in the calling task, so that it ends only that one.
+            Err(panic) => resume_unwind(panic),
+        }
     }
 
     /// Releases leases and creates the fence in one transaction, so that neither happens without
@@ -140,26 +162,19 @@ impl FailoverWriter {
         kubelet: i64,
         mark: Option<TaintReason>,
     ) -> Option<()> {
-        let node_name = name.to_owned();
-        let now = self.now();
-        let (pods, stored_node) = self
-            .read(move |view| {
-                let pods = if mark.is_some() {
-                    pods_set_to_not_ready(view, &node_name, now)?
-                } else {
-                    Vec::new()
-                };
-                Ok((pods, view.get(&NodeObject::key(&node_name), None)?))
-            })
-            .await?;
-        let stored_node = stored_node?;
+        let mut count = 0;
+        if mark.is_some() {
+            let node_name = name.to_owned();
+            let pods = self.read(move |view| ready_pods(view, &node_name)).await?;
+            count = pods.len();
+            self.change_pods(pods, pod::not_ready, (name, kubelet)).await?;
+        }
 
-        let count = pods.len();
-        self.replace(pods, Some((name, kubelet))).await?;
-
+        let key = NodeObject::key(name);
+        let stored_node = self.read(move |view| view.get(&key, None)).await??;
         let new_taint = mark.and_then(|reason| taint(reason, kubelet));
         let changed_node = node::tainted(&stored_node.value, MARKS, new_taint.as_ref())?;
-        self.replace(vec![(stored_node, changed_node)], Some((name, kubelet))).await?;
+        self.replace(vec![(stored_node, changed_node)], (name, kubelet)).await?;
 
         let why = match mark {
             Some(TaintReason::Off) => "is not responding",
@@ -177,11 +192,17 @@ impl FailoverWriter {
         Some(())
     }
 
-    pub(super) async fn evict(&self, name: &str, kubelet: i64) -> Option<()> {
+    pub(super) async fn evict(
+        &self,
+        name: &str,
+        kubelet: i64,
+        decoded: DecodedObjects,
+    ) -> Option<()> {
         let here = name.to_owned();
-        let now = self.now();
-        let (names, pods) = self.read(move |view| pods_to_delete(view, &here, now)).await?;
-        self.replace(pods, Some((name, kubelet))).await?;
+        let pods = self.read(move |view| pods_to_delete(view, &decoded, &here)).await?;
+        let names: Vec<_> = pods.iter().map(SelectedPod::path).collect();
+        self.change_pods(pods, pod::deleted, (name, kubelet)).await?;
+
         if !names.is_empty() {
             let count = names.len();
             let names = names.join(", ");
@@ -194,24 +215,32 @@ impl FailoverWriter {
         Some(())
     }
 
-    /// Writes each value, unless its key has changed or the kubelet of the `silent` Node has
-    /// renewed its lease.
-    async fn replace(
+    /// Changes pods in batches, so that only a few of them are in memory.
+    async fn change_pods(
         &self,
-        all: Vec<(KeyValue, Vec<u8>)>,
-        silent: Option<(&str, i64)>,
+        mut pods: Vec<SelectedPod>,
+        change: PodChange,
+        silent: (&str, i64),
     ) -> Option<()> {
-        let is_silent = silent
-            .map(|(node, at)| unchanged(KubernetesLease::key(&format!("{KUBELETS}{node}")), at));
-        let write = |(stored, value): &(KeyValue, Vec<u8>)| {
-            let mut txn = unless_changed(stored, ObjectChange::Write(value.clone()));
-            txn.compare.extend(is_silent.clone());
-            self.write(txn)
-        };
-        for some in all.chunks(BATCH) {
-            join_all(some.iter().map(write)).await.into_iter().collect::<Option<()>>()?;
+        let now = self.now();
+        while !pods.is_empty() {
+            let (batch, rest) = self.read(move |view| take_batch(view, pods, change, now)).await?;
+            self.replace(batch, silent).await?;
+            pods = rest;
         }
         Some(())
+    }
+
+    /// Writes each value, unless its key has changed or the kubelet of the `silent` Node has
+    /// renewed its lease.
+    async fn replace(&self, batch: Changed, (node, renewed_at): (&str, i64)) -> Option<()> {
+        let is_silent = unchanged(KubernetesLease::key(&format!("{KUBELETS}{node}")), renewed_at);
+        let write = |(stored, value)| {
+            let mut txn = unless_changed(&stored, ObjectChange::Write(value));
+            txn.compare.push(is_silent.clone());
+            self.write(txn)
+        };
+        join_all(batch.into_iter().map(write)).await.into_iter().collect()
     }
 
     async fn write(&self, txn: TxnRequest) -> Option<()> {
@@ -234,53 +263,94 @@ impl FailoverWriter {
 
 type Changed = Vec<(KeyValue, Vec<u8>)>;
 
-/// Returns the names of the pods to delete from a Node, and their new values.
+/// A pod that has to be changed, as of the revision on which that decision rests.
+struct SelectedPod {
+    key: Bytes,
+    revision: i64,
+}
+
+impl SelectedPod {
+    fn of(stored: KeyValue) -> Self {
+        Self { key: stored.key, revision: stored.mod_revision }
+    }
+
+    /// Returns `NAMESPACE/NAME`.
+    fn path(&self) -> String {
+        String::from_utf8_lossy(&self.key).trim_prefix(Pod::PREFIX).to_owned()
+    }
+}
+
+/// Returns the new values of some of the pods, and the other pods.
+fn take_batch(
+    view: &ReadTxn,
+    mut pods: Vec<SelectedPod>,
+    change: PodChange,
+    now: i64,
+) -> Result<(Changed, Vec<SelectedPod>), StoreError> {
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    while batch.len() < BATCH
+        && bytes < BATCH_BYTES
+        && let Some(SelectedPod { key, revision }) = pods.pop()
+    {
+        if let Some(stored) = view.get(&key, None)?
+            && let Some(changed) = change(&stored.value, now)
+        {
+            bytes += changed.len();
+            batch.push((KeyValue { mod_revision: revision, ..stored }, changed));
+        }
+    }
+    Ok((batch, pods))
+}
+
+/// Returns the pods to delete from a Node.
 fn pods_to_delete(
     view: &ReadTxn,
+    decoded: &DecodedObjects,
     node_name: &str,
-    now: i64,
-) -> Result<(Vec<String>, Changed), StoreError> {
-    let mut untainted_nodes = Vec::new();
-    each_stored(view, NodeObject::PREFIX, &mut |stored| {
-        if let Some(node) = NodeObject::read(&stored.value)
-            && mark_of(&node).is_none()
-        {
-            untainted_nodes.push(node);
-        }
-    })?;
+) -> Result<Vec<SelectedPod>, StoreError> {
+    let nodes = decoded.nodes(view)?.readable.into_iter();
+    let untainted_nodes: Vec<_> =
+        nodes.filter(|node| mark_of(node).is_none()).map(Arc::unwrap_or_clone).collect();
 
     // Each placement is a controller, and a Node on which it has a pod.
     let mut placements = BTreeSet::new();
     each_pod(view, &mut |_, pod, _| {
         if let Some(controller) = pod.controller()
             && !pod.has_ended()
+            && controller.uid.len().max(pod.spec.node_name.len()) <= NAME_BYTES_MAX
+            && placements.len() < PLACEMENTS_MAX
         {
             placements.insert([controller.uid.clone(), pod.spec.node_name.clone()]);
         }
     })?;
+    // Without all placements, it is unknown which pods can run elsewhere.
+    if placements.len() == PLACEMENTS_MAX {
+        return Ok(Vec::new());
+    }
 
-    let mut names = Vec::new();
     let mut pods = Vec::new();
     each_pod(view, &mut |objects, pod, stored| {
         if pod.spec.node_name == node_name
+            && pods.len() < PODS_MAX
             && objects.is_deleted_early(&pod, &untainted_nodes, &placements)
-            && let Some(deleted) = pod::deleted(&stored.value, now)
+            && pod::deleted(&stored.value, 0).is_some()
         {
-            names.push(pod.path_of(&pod.metadata.name));
-            pods.push((stored, deleted));
+            pods.push(SelectedPod::of(stored));
         }
     })?;
-    Ok((names, pods))
+    Ok(pods)
 }
 
-/// Returns the pods of a Node, with new values in which they are not ready.
-fn pods_set_to_not_ready(view: &ReadTxn, node_name: &str, now: i64) -> Result<Changed, StoreError> {
+/// Returns the pods of a Node that have to be set to not ready.
+fn ready_pods(view: &ReadTxn, node_name: &str) -> Result<Vec<SelectedPod>, StoreError> {
     let mut pods = Vec::new();
     each_pod(view, &mut |_, pod, stored| {
         if pod.spec.node_name == node_name
-            && let Some(changed) = pod::not_ready(&stored.value, now)
+            && pods.len() < PODS_MAX
+            && pod::not_ready(&stored.value, 0).is_some()
         {
-            pods.push((stored, changed));
+            pods.push(SelectedPod::of(stored));
         }
     })?;
     Ok(pods)

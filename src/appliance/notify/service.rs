@@ -93,6 +93,13 @@ impl SharedConditionView {
         std::future::pending::<()>().await;
     }
 
+    /// Withdraws the report sections of a task that has stopped, so that another server sends.
+    pub fn withdraw(&self, task: &str) {
+        if let ConditionView::Boards(reports) = self.view() {
+            reports.withdraw(task);
+        }
+    }
+
     fn view(&self) -> ConditionView {
         self.0.borrow().clone()
     }
@@ -370,7 +377,11 @@ impl NotifyService {
         });
 
         let reports = boards.all();
-        state.notifier.observe(now, &conditions::list(&reports));
+        if conditions::has_stopped_task(&reports) {
+            state.observe_only(now, &conditions::list(&reports));
+        } else {
+            state.notifier.observe(now, &conditions::list(&reports));
+        }
         state.missing_url.observe(now, self.timings.pause(DELAY), &without_receiver(&reports));
 
         is_sender(&reports, "notify-url", notification_rank)

@@ -18,13 +18,23 @@ use super::record::apps::{MissingApp, TroubledPod};
 use super::record::plan::Rollout;
 use super::record::timeouts::Timeouts;
 use crate::boards::record::{self, ClusterRecord, RecordError};
+use crate::feature_client::FeatureClient;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::types::unix_seconds;
 use k3s_server_k3s::objects::app::{AppId, AppPod, PodTrouble};
+use k3s_server_k3s::objects::memory::LeftOut;
 use k3s_server_k3s::objects::schema::Pod;
+use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, ReadError};
 use k3s_server_k3s::objects::{Object as _, each_stored};
 use k3s_server_raft::Node;
-use k3s_server_store::mvcc::{ReadTxn, StoreError};
+use k3s_server_store::mvcc::StoreError;
+
+/// The number of apps in the record, which keeps it below the size of a request. A kubelet runs at
+/// most 110 pods by default.
+const APPS_MAX: usize = 1_000;
+
+/// The number of pods that one check keeps in memory.
+const PODS_MAX: usize = 10_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DrainedApps {
@@ -65,7 +75,7 @@ impl DrainedApps {
         for pod in pods.iter().filter(|pod| pod.is_ready && pod.node == node) {
             // A repeated drain must not lower the number from before its first attempt.
             let is_known = |app: &DrainedApp| app.id == pod.app && app.drain.board == drain.board;
-            if !self.apps.iter().any(is_known) {
+            if self.apps.len() < APPS_MAX && !self.apps.iter().any(is_known) {
                 let ready = pods.iter().filter(|it| it.is_ready && it.app == pod.app).count();
                 let id = pod.app.clone();
                 self.apps.push(DrainedApp { id, ready, drain: drain.clone(), is_overdue: false });
@@ -108,26 +118,44 @@ struct PresentApps {
 }
 
 impl PresentApps {
-    fn read(view: &ReadTxn, record: &DrainedApps) -> Result<Self, StoreError> {
+    fn read(
+        view: &DatastoreView<'_>,
+        record: &DrainedApps,
+        left_out: &mut LeftOut,
+    ) -> Result<Self, ReadError> {
         let mut present = Self::default();
-        let namespaces: BTreeSet<_> = record.apps.iter().map(|app| &app.id.namespace).collect();
+        let apps: BTreeSet<_> = record.apps.iter().map(|app| &app.id).collect();
+        let namespaces: BTreeSet<_> = apps.iter().map(|app| &app.namespace).collect();
+
         for namespace in namespaces {
-            present.pods.extend(stored_pods(view, &format!("{}{namespace}/", Pod::PREFIX))?);
+            view.each(KeySpan::under(&format!("{}{namespace}/", Pod::PREFIX)), &mut |stored| {
+                let pod = AppPod::read(&stored.value).filter(|pod| apps.contains(&pod.app));
+                if pod.is_some() && present.pods.len() >= PODS_MAX {
+                    left_out.add(&stored.key);
+                } else {
+                    present.pods.extend(pod);
+                }
+                Ok(())
+            })?;
         }
 
-        for app in &record.apps {
-            if let Some(replicas) = app.id.replicas(view)? {
-                present.replicas.insert(app.id.clone(), replicas);
+        for app in apps {
+            if let Some(replicas) = app.replicas(view)? {
+                present.replicas.insert(app.clone(), replicas);
             }
         }
         Ok(present)
     }
 }
 
-/// Returns the pods of apps under a key prefix. Blocks.
-fn stored_pods(view: &ReadTxn, prefix: &str) -> Result<Vec<AppPod>, StoreError> {
+/// Returns the ready pods of apps, up to a limit. Blocks.
+fn ready_pods(node: &Node) -> Result<Vec<AppPod>, StoreError> {
     let mut pods = Vec::new();
-    each_stored(view, prefix, &mut |stored| pods.extend(AppPod::read(&stored.value)))?;
+    each_stored(&node.store().read()?, Pod::PREFIX, &mut |stored| {
+        if pods.len() < PODS_MAX {
+            pods.extend(AppPod::read(&stored.value).filter(|pod| pod.is_ready));
+        }
+    })?;
     Ok(pods)
 }
 
@@ -140,13 +168,13 @@ pub(super) async fn record_before_drain(
     let Some(board) = rollout.current_node() else { return Ok(()) };
     let at = unix_seconds(node.env().clock.wall()).cast_signed();
     let drain = DrainStart { rollout: rollout.id, board: board.to_owned(), at };
-    let pods = blocking(|| stored_pods(&node.store().read()?, Pod::PREFIX))?;
+    let pods = blocking(|| ready_pods(node))?;
 
     loop {
         let stored = record::get::<DrainedApps>(node)?;
         let before = stored.value.unwrap_or_default();
         let mut next = before.clone();
-        next.add(&drain, drained.as_str(), &pods);
+        blocking(|| next.add(&drain, drained.as_str(), &pods));
 
         if next == before || record::swap(node, stored.revision, Some(&next)).await? {
             return Ok(());
@@ -159,25 +187,34 @@ pub(super) async fn record_before_drain(
 pub(crate) struct ReturnWatch(BTreeMap<(AppId, String), Instant>);
 
 impl ReturnWatch {
-    /// Removes the apps that have returned from the record, and returns the other ones.
-    pub(crate) async fn check(&mut self, node: &Node) -> Result<Vec<MissingApp>, RecordError> {
-        let stored = record::get::<DrainedApps>(node)?;
+    /// Removes the apps that have returned from the record, and returns the other ones. Returns
+    /// `None` if the record cannot be written, which the condition of a lost quorum explains.
+    pub(crate) async fn check(
+        &mut self,
+        client: &FeatureClient,
+        now: Instant,
+        left_out: &mut LeftOut,
+    ) -> Result<Option<Vec<MissingApp>>, ReadError> {
+        let view = client.view();
+        let stored = record::get_in::<DrainedApps>(&view)?;
         let Some(before) = stored.value else {
             self.0.clear();
-            return Ok(Vec::new());
+            return Ok(Some(Vec::new()));
         };
 
-        let rollout = record::get::<Rollout>(node)?.value;
+        let rollout = record::get_in::<Rollout>(&view)?.value;
         let in_step = rollout.as_ref().and_then(Rollout::current_node);
-        let present = blocking(|| PresentApps::read(&node.store().read()?, &before))?;
-        let next = self.review(&before, &present, in_step, node.env().clock.now());
+        let present = PresentApps::read(&view, &before, left_out)?;
+        let next = self.review(&before, &present, in_step, now);
 
         if next != before {
             // After a conflict, the next check reads what the other server has written.
             let value = if next.apps.is_empty() { None } else { Some(&next) };
-            record::swap(node, stored.revision, value).await?;
+            if client.commit(record::swapping(stored.revision, value)).await.is_err() {
+                return Ok(None);
+            }
         }
-        Ok(next.missing(&present))
+        Ok(Some(next.missing(&present)))
     }
 
     /// Returns the next record. `in_step` is the board whose step is in progress.

@@ -5,11 +5,15 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::datastore_error::DatastoreError;
+use crate::objects::memory::MemoryShare;
 use crate::objects::schema::{NodeObject, PersistentVolume};
 use crate::objects::{self, Consistency, Object as _};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
+
+/// The memory for the volumes that the daemon keeps.
+const STORED_BYTES_MAX: usize = 4 << 20;
 
 /// A PersistentVolume that is a directory of one node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -24,6 +28,13 @@ pub struct LocalVolume {
     pub size: String,
     /// The directory.
     pub path: String,
+}
+
+impl LocalVolume {
+    fn memory_bytes(&self) -> usize {
+        let Self { node, claim, name, size, path } = self;
+        size_of::<Self>() + node.len() + claim.len() + name.len() + size.len() + path.len()
+    }
 }
 
 impl fmt::Display for LocalVolume {
@@ -46,14 +57,18 @@ pub async fn fetch(connection: &ClientTarget) -> Result<Vec<LocalVolume>, Datast
     Ok(volumes)
 }
 
-/// Returns the volumes in the local store, by name.
-pub fn stored(view: &ReadTxn) -> Result<Vec<LocalVolume>, StoreError> {
-    let mut nodes = Vec::new();
+/// Returns the volumes in the local store, by name, as far as they fit into their memory. The
+/// volume monitor has the lower limit, and names the volumes above it.
+pub fn stored(view: &ReadTxn, nodes: &[NodeObject]) -> Result<Vec<LocalVolume>, StoreError> {
+    let mut share = MemoryShare::new(STORED_BYTES_MAX);
     let mut volumes = Vec::new();
-    let mut add_node = |one: KeyValue| nodes.extend(NodeObject::read(&one.value));
-    objects::each_stored(view, NodeObject::PREFIX, &mut add_node)?;
-    let mut add_volume = |one: KeyValue| volumes.extend(volume(&one.value, &nodes));
-    objects::each_stored(view, PersistentVolume::PREFIX, &mut add_volume)?;
+    objects::each_stored(view, PersistentVolume::PREFIX, &mut |stored| {
+        if let Some(volume) = volume(&stored.value, nodes)
+            && share.admit(volume.memory_bytes())
+        {
+            volumes.push(volume);
+        }
+    })?;
     Ok(volumes)
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::Object as _;
 use super::progress::{ContainerStatus, PodProgress};
 use super::schema::{Deployment, Pod, ReplicaSet, StatefulSet};
-use k3s_server_store::mvcc::{ReadTxn, StoreError};
+use super::view::{DatastoreView, ReadError};
 
 /// The priority classes of add-ons, such as CoreDNS, Traefik or a network plug-in.
 const ADD_ON_CLASSES: [&str; 2] = ["system-cluster-critical", "system-node-critical"];
@@ -46,7 +46,7 @@ impl AppId {
     }
 
     /// Returns the number of pods that the app should have, if its controller states one.
-    pub fn replicas(&self, view: &ReadTxn) -> Result<Option<usize>, StoreError> {
+    pub fn replicas(&self, view: &DatastoreView<'_>) -> Result<Option<usize>, ReadError> {
         let key = match self.kind.as_str() {
             "Deployment" => Deployment::key(&self.to_string()),
             "ReplicaSet" => ReplicaSet::key(&self.to_string()),
@@ -55,7 +55,7 @@ impl AppId {
         };
 
         // These kinds have the number in the same field.
-        let set = view.get(&key, None)?.and_then(|stored| ReplicaSet::read(&stored.value));
+        let set = view.get(key)?.and_then(|stored| ReplicaSet::read(&stored.value));
         Ok(set.and_then(|set| set.spec.replicas?.try_into().ok()))
     }
 }

@@ -9,6 +9,9 @@ use serde_json::{Map, Value as Json, json};
 pub const STORED_VERSION: &str = "apiextensions.k8s.io/v1beta1";
 pub const SERVED_VERSION: &str = "apiextensions.k8s.io/v1";
 
+/// The size of the largest request that the API server accepts.
+const REQUEST_BYTES_MAX: usize = 3 << 20;
+
 /// The fields that `v1beta1` has once if all versions agree, each with its name in a version.
 const SHARED_FIELDS: [(&str, &str); 4] = [
     ("validation", "schema"),
@@ -17,13 +20,21 @@ const SHARED_FIELDS: [(&str, &str); 4] = [
     ("selectableFields", "selectableFields"),
 ];
 
-/// Returns a definition of `v1beta1` as `v1`, or `None` if it has no versions.
+/// Returns a definition of `v1beta1` as `v1`, or `None` if it has no versions, or would be too
+/// large for a request.
 pub(super) fn served(mut definition: Json) -> Option<Json> {
     let spec = definition.get_mut("spec")?.as_object_mut()?;
     spec.remove("version");
     let shared = SHARED_FIELDS.map(|(field, in_version)| (in_version, spec.remove(field)));
 
-    for version in spec.get_mut("versions")?.as_array_mut()? {
+    let versions = spec.get_mut("versions")?.as_array_mut()?;
+    let shared_values = shared.iter().filter_map(|(_, value)| value.as_ref());
+    let shared_bytes: usize = shared_values.map(|value| value.to_string().len()).sum();
+    if versions.len().saturating_mul(shared_bytes) > REQUEST_BYTES_MAX {
+        return None;
+    }
+
+    for version in versions {
         let version = version.as_object_mut()?;
         for (field, value) in &shared {
             if let Some(value) = value {

@@ -15,10 +15,18 @@ use serde_json::{Value as Json, json};
 
 use super::compression::decompressed;
 use super::json::{items, labels};
+use super::memory::ENTRY_BYTES;
 use super::metadata::{self, Metadata, ObjectType};
+use super::outline::{ObjectOutline, tree_bytes};
 use super::schema::{NamedField, Pair, SecretObject};
 use super::wire::{self, EncodedFields, METADATA, SPEC, STATUS};
 use super::{Object, definition, volume};
+
+/// The memory for the tree of an object in [`Manifest::read_bounded`].
+const TREE_BYTES_MAX: usize = 16 << 20;
+
+/// The length of the longest namespace that the API server accepts.
+const NAMESPACE_BYTES_MAX: usize = 63;
 
 /// Fields of `ObjectMeta`.
 const ANNOTATIONS: u32 = 12;
@@ -121,6 +129,44 @@ impl Manifest {
             }
         };
         Some(Self { object_type, metadata, body })
+    }
+
+    /// Decodes a stored value like [`Self::read`], within a fixed amount of memory. Of a
+    /// definition, and of an object whose content is too large, only the type and the metadata
+    /// remain.
+    pub fn read_bounded(value: &[u8]) -> Option<Self> {
+        // Each of an object's references repeats its namespace.
+        Self::read_within_memory(value)
+            .filter(|it| it.metadata.namespace.len() <= NAMESPACE_BYTES_MAX)
+    }
+
+    /// Returns whether a value is so large that [`Self::read_bounded`] may refuse it for its size.
+    pub fn may_exceed_bounds(value: &[u8]) -> bool {
+        decompressed(value).is_some_and(|body| body.len() >= TREE_BYTES_MAX / ENTRY_BYTES)
+    }
+
+    fn read_within_memory(value: &[u8]) -> Option<Self> {
+        let body = decompressed(value)?;
+        if let Some((_, object)) = wire::envelope(&body) {
+            return if wire::has_too_many_entries(object) { None } else { Self::read(&body) };
+        }
+
+        let mut outline: ObjectOutline = serde_json::from_slice(&body).ok()?;
+        if outline.api_version == definition::STORED_VERSION {
+            definition::SERVED_VERSION.clone_into(&mut outline.api_version);
+        } else if tree_bytes(&body) <= TREE_BYTES_MAX {
+            return Self::read(&body);
+        }
+
+        let body = serde_json::to_vec(&outline).ok()?;
+        if tree_bytes(&body) <= TREE_BYTES_MAX { Self::read(&body) } else { None }
+    }
+
+    /// Estimates the memory that the decoded object takes.
+    pub fn memory_bytes(&self) -> usize {
+        let Metadata { labels, annotations, owners, managers, .. } = &self.metadata;
+        let entries = labels.len() + annotations.len() + owners.len() + managers.len();
+        self.body.len() + entries * ENTRY_BYTES
     }
 
     /// Converts an object in JSON.

@@ -6,7 +6,8 @@
 //! may compress that (`compression`). Its field numbers never change. [`schema`] declares the
 //! fields that are read. [`node`], [`pod`], [`volume`], [`lease`] and [`secret`] interpret them,
 //! and make changes with `wire`. This file looks up objects, in the local store or through a client
-//! connection. [`manifest`] prepares a stored object of any kind for the API server.
+//! connection; [`view`] does the latter within a limit on [`memory`]. [`manifest`] prepares a
+//! stored object of any kind for the API server.
 //!
 //! # Invariants
 //!
@@ -24,8 +25,10 @@ pub mod helm;
 pub mod json;
 pub mod lease;
 pub mod manifest;
+pub mod memory;
 pub mod metadata;
 pub mod node;
+mod outline;
 pub mod placement;
 pub mod pod;
 pub mod progress;
@@ -36,6 +39,7 @@ pub mod secret;
 pub mod selector;
 #[cfg(any(test, feature = "testkit"))]
 pub mod stored;
+pub mod view;
 pub mod volume;
 mod wire;
 
@@ -43,6 +47,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use self::view::{DatastoreView, KeySpan, ReadError};
 use crate::datastore_error::DatastoreError;
 use k3s_server_base::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
@@ -70,9 +75,18 @@ pub trait Object: prost::Message + Default {
         format!("{}{path}", Self::PREFIX).into()
     }
 
-    /// Decodes a stored value.
+    /// Decodes a stored value, unless it has more entries than any real object.
     fn read(value: &[u8]) -> Option<Self> {
-        Self::decode(&*wire::object(value)?).ok()
+        let object = wire::object(value)?;
+        if wire::has_too_many_entries(&object) {
+            return None;
+        }
+        Self::decode(&*object).ok()
+    }
+
+    /// Reads an object through etcd's API.
+    fn fetch(view: &DatastoreView<'_>, path: &str) -> Result<Option<Self>, ReadError> {
+        Ok(view.get(Self::key(path))?.and_then(|found| Self::read(&found.value)))
     }
 
     /// Reads an object from the local store.
@@ -81,14 +95,10 @@ pub trait Object: prost::Message + Default {
     }
 }
 
-/// Returns the first key after all keys under a prefix that ends in a slash.
-fn end_of(prefix: &str) -> Bytes {
-    format!("{}0", prefix.trim_end_matches('/')).into()
-}
-
 /// Returns the range of all keys under a prefix that ends in a slash.
 pub fn range_of(prefix: &str) -> KeyRange {
-    KeyRange::Span(prefix.to_owned().into(), end_of(prefix))
+    let KeySpan { start, end } = KeySpan::under(prefix);
+    KeyRange::Span(start, end)
 }
 
 /// Returns the first entry of the local store in `range` whose key satisfies `is_wanted`.
@@ -108,27 +118,15 @@ pub fn find_stored(
     Ok(found)
 }
 
-/// Calls `see` for every object under a prefix in the local store.
+/// Calls `see` for every object under a prefix in the local store. Objects are loaded one at a time
+/// to save memory.
 pub fn each_stored(
     view: &ReadTxn,
     prefix: &str,
     see: &mut dyn FnMut(KeyValue),
 ) -> Result<(), mvcc::StoreError> {
-    each_changed_since(view, prefix, 0, see)
-}
-
-/// Calls `see` for every object under a prefix in the local store that has changed since a
-/// revision. Objects are loaded one at a time to save memory.
-pub fn each_changed_since(
-    view: &ReadTxn,
-    prefix: &str,
-    since: i64,
-    see: &mut dyn FnMut(KeyValue),
-) -> Result<(), mvcc::StoreError> {
     view.visit(&range_of(prefix), view.revision(), &mut |key, entry| {
-        if since < entry.at.main {
-            see(view.load(key, entry)?);
-        }
+        see(view.load(key, entry)?);
         Ok(ControlFlow::Continue(()))
     })
 }
@@ -153,7 +151,7 @@ pub async fn each(
         KvClient::new(connection.open().await?).max_decoding_message_size(PAGE_BYTES_MAX);
     let mut range = RangeRequest {
         key: prefix.to_owned().into(),
-        range_end: end_of(prefix),
+        range_end: KeySpan::under(prefix).end,
         limit: PAGE,
         serializable: consistency == Consistency::Serializable,
         ..Default::default()

@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use prost::Message as _;
 
+use super::Object as _;
+use super::memory::ENTRY_BYTES;
 use super::schema::{NodeObject, ObjectCondition, Pair, Taint};
 use super::wire::{self, METADATA, SPEC, STATUS};
 use crate::release::K3sVersion;
@@ -22,6 +24,33 @@ pub(super) fn is_ready(conditions: &[ObjectCondition]) -> bool {
 }
 
 impl NodeObject {
+    /// Decodes a Node that is kept in memory, without its managed fields.
+    pub fn read_to_keep(value: &[u8]) -> Option<Self> {
+        let mut node = Self::read(value)?;
+        node.metadata.managed_fields = Vec::new();
+        Some(node)
+    }
+
+    /// Decodes what decides where pods and volumes can be, which no annotation does.
+    pub fn read_for_placement(value: &[u8]) -> Option<Self> {
+        let mut node = Self::read_to_keep(value)?;
+        node.metadata.annotations.clear();
+        Some(node)
+    }
+
+    /// Estimates the memory that the decoded Node takes.
+    pub fn memory_bytes(&self) -> usize {
+        let Self { metadata, spec, status } = self;
+        let entries = metadata.labels.len()
+            + metadata.annotations.len()
+            + metadata.owners.len()
+            + metadata.finalizers.len()
+            + spec.taints.len()
+            + status.conditions.len()
+            + status.addresses.len();
+        size_of::<Self>() + self.encoded_len() + entries * ENTRY_BYTES
+    }
+
     /// Returns whether the Node's `Ready` condition is true.
     pub fn is_ready(&self) -> bool {
         is_ready(&self.status.conditions)

@@ -86,7 +86,7 @@ pub fn deleted(pod: &[u8], unix_seconds: i64) -> Option<Vec<u8>> {
     let grace = read.spec.grace_seconds.max(1);
     wire::edited(pod, |pod| {
         pod.each(METADATA, |metadata| {
-            metadata.set_number(GENERATION, read.metadata.generation + 1);
+            metadata.set_number(GENERATION, read.metadata.generation.saturating_add(1));
             metadata.set(DELETION_TIMESTAMP, time(unix_seconds.saturating_add(grace)));
             metadata.set_number(DELETION_GRACE, grace);
         });

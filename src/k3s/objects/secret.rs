@@ -10,6 +10,7 @@ use thiserror::Error;
 use super::Object;
 use super::encryption::is_encrypted;
 use super::schema::{ConfigMap, SecretObject};
+use super::view::ReadError;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
 /// The keys for a CA certificate, and for the name of a ConfigMap with CA certificates.
@@ -33,6 +34,9 @@ pub enum SecretError {
     /// The store could not be read.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The datastore could not be read through its API.
+    #[error(transparent)]
+    Read(#[from] ReadError),
 }
 
 /// A function that returns the value of a key.

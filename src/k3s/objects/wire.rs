@@ -19,6 +19,10 @@ pub(super) const METADATA: u32 = 1;
 pub(super) const SPEC: u32 = 2;
 pub(super) const STATUS: u32 = 3;
 
+/// The number of entries in the largest object that is decoded, and the deepest level in `schema`.
+const ENTRIES_MAX: usize = 150_000;
+const ENTRY_DEPTH_MAX: usize = 10;
+
 /// A message as a list of field numbers, each with the encoded field.
 pub(super) struct EncodedFields(Vec<(u32, Vec<u8>)>);
 
@@ -44,6 +48,27 @@ pub(super) fn object(value: &[u8]) -> Option<Cow<'_, [u8]>> {
         Cow::Borrowed(value) => raw(value).map(Cow::from),
         Cow::Owned(value) => raw(&value).map(|object| object.to_vec().into()),
     }
+}
+
+/// Returns whether a message has so many entries that it would take tens of megabytes once it is
+/// decoded. An empty entry has two bytes in the message, and about a hundred in memory.
+pub(super) fn has_too_many_entries(message: &[u8]) -> bool {
+    message.len() > 2 * ENTRIES_MAX && count_entries(message, ENTRY_DEPTH_MAX) > ENTRIES_MAX
+}
+
+/// Counts the fields that have a length, at any level. Without a schema, a text may pass for a
+/// message, but each of its fields then takes at least eleven bytes.
+fn count_entries(mut message: &[u8], depth: usize) -> usize {
+    let mut count = 0;
+    while let Some((_, mut whole, content)) = next(&mut message) {
+        if matches!(encoding::decode_key(&mut whole), Ok((_, WireType::LengthDelimited))) {
+            count += 1;
+            if depth > 0 {
+                count += count_entries(content, depth - 1);
+            }
+        }
+    }
+    count
 }
 
 fn raw(value: &[u8]) -> Option<&[u8]> {

@@ -3,6 +3,7 @@
 //! The object exists for the whole life of the process. A server that waits hours for its peers can
 //! therefore report that, and a node that restarts with a new id keeps its bus name.
 
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -17,6 +18,7 @@ use k3s_server_appliance::conditions::{Condition, ConditionMonitor};
 use k3s_server_base::announce;
 use k3s_server_base::env::{BoxFuture, Env};
 use k3s_server_base::events::{EventId, trouble};
+use k3s_server_base::panics;
 use k3s_server_base::systemd::{Phases, StartupPhase};
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::pki::Names;
@@ -170,9 +172,16 @@ fn find<'s>(status: &'s Status, wanted: &str) -> Option<&'s Member> {
     named.or_else(|| status.members.iter().find(|member| member.id.to_string() == wanted))
 }
 
-impl DbusBackend for DbusState {
+/// Runs a method of a feature, whose panic must fail only the call.
+fn contained<'a, T>(
+    method: impl Future<Output = Result<T, String>> + Send + 'a,
+) -> BoxFuture<'a, Result<T, String>> {
+    Box::pin(async { panics::contain(method).await.ok_or(panics::DESCRIPTION)? })
+}
+
+impl DbusState {
     /// Returns the current values of all properties. Those of the node are empty while it starts.
-    fn reading(&self) -> PropertyValues {
+    fn properties(&self) -> PropertyValues {
         let report = self.phases.watch().borrow().clone();
         let mut reading = PropertyValues {
             state: report.phase.word().to_owned(),
@@ -221,6 +230,12 @@ impl DbusBackend for DbusState {
         reading.backup_trouble = node_status.backups.trouble.unwrap_or_default();
         reading
     }
+}
+
+impl DbusBackend for DbusState {
+    fn reading(&self) -> PropertyValues {
+        panics::catch(AssertUnwindSafe(|| self.properties())).unwrap_or_default()
+    }
 
     fn transfer_leadership<'a>(&'a self, to: &'a str) -> BoxFuture<'a, Result<String, String>> {
         Box::pin(async move {
@@ -255,13 +270,13 @@ impl DbusBackend for DbusState {
     }
 
     fn backup<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<String, String>> {
-        Box::pin(async move {
+        contained(async move {
             let path = self.running_backup_service()?.save_as(name).await?;
             Ok(path.display().to_string())
         })
     }
 
     fn reload(&self) -> BoxFuture<'_, Result<Vec<String>, String>> {
-        Box::pin(async { self.reload_configuration() })
+        contained(async { self.reload_configuration() })
     }
 }

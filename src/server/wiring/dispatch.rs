@@ -14,6 +14,7 @@ use k3s_server_api::etcd::Api;
 use k3s_server_appliance::boards::joins::JoinedBoard;
 use k3s_server_appliance::boards::{self, ReportRegistry};
 use k3s_server_base::env::BoxFuture;
+use k3s_server_base::panics;
 use k3s_server_base::proto::node::admit_reply::Result as AdmitResult;
 use k3s_server_base::proto::node::{AdmitReply, AdmitRequest};
 use k3s_server_base::types::NodeId;
@@ -108,9 +109,11 @@ impl RequestHandler for PeerDispatcher {
                 Box::pin(async move { admit(&node, &waiting, from, request).await })
             }
             Method::Lease => Box::pin(async move { leases::handle_forwarded(&api, request).await }),
-            Method::Report => {
-                Box::pin(async move { Ok(boards::handle_exchange(&boards, from, &request)) })
-            }
+            Method::Report => Box::pin(async move {
+                let exchange = async { boards::handle_exchange(&boards, from, &request) };
+                let reply = panics::contain(exchange).await;
+                reply.ok_or_else(|| Refused::Malformed(panics::DESCRIPTION.to_owned()))
+            }),
             Method::Hello
             | Method::Ping
             | Method::Append

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use k3s_server_appliance::boards::record;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
-use k3s_server_base::proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use k3s_server_base::proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects;
@@ -41,12 +43,17 @@ impl Records {
     /// Waits until every deletion up to now is recorded.
     pub async fn catch_up(&mut self) -> Result<()> {
         let request = PutRequest { key: REQUEST_KEY.into(), ..PutRequest::default() };
-        let requested = match self.0.put(request).await {
+        let requested = match self.0.put(request.clone()).await {
             Ok(response) => response.into_inner().header.map_or(0, |header| header.revision),
             // Nothing is recorded while writes are stopped, and nothing can be created either.
             Err(status) if status.code() == Code::ResourceExhausted => return Ok(()),
             Err(status) => return Err(refused(status)),
         };
+
+        // The recorders watch only deletions, and `mark_undeleted` reads the key's revision.
+        let deletion = DeleteRangeRequest { key: REQUEST_KEY.into(), ..Default::default() };
+        self.0.delete_range(deletion).await.map_err(refused)?;
+        self.0.put(request).await.map_err(refused)?;
 
         let began = Instant::now();
         while began.elapsed() < CATCH_UP_TIMEOUT {

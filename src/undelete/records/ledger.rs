@@ -7,7 +7,7 @@ use k3s_server_base::proto::etcdserverpb::RequestOp;
 use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::references::refers_to;
 use k3s_server_k3s::objects::registry::{self, RegistryKey};
-use k3s_server_store::mvcc::StoreError;
+use k3s_server_k3s::objects::view::ReadError;
 use prost::Message as _;
 
 use super::format::{self, Deletion, ObjectRecord, owner_tag, release_tag};
@@ -18,8 +18,7 @@ use crate::undelete::kinds;
 /// The space that all records may take together, unless the quota is small.
 const LIMIT_BYTES: u64 = 32 << 20;
 
-/// The space that is counted for the summary of a deletion. It also bounds their number, and so the
-/// memory of a ledger.
+/// The least space that is counted for the summary of a deletion.
 pub(super) const SUMMARY_BYTES: u64 = 8 << 10;
 
 /// The space that the store needs for a record in addition to its value and its key.
@@ -36,17 +35,27 @@ const DURATION_MAX: u64 = 600;
 const EXAMPLES_MAX: usize = 3;
 const LISTED_MAX: usize = 500;
 
+/// The number of volumes whose keys one write sets. The next write of the deletion sets further
+/// ones.
+const VOLUME_KEYS_MAX: usize = 100;
+
+/// The size of the texts in one list of a summary. The claims get four times as much.
+const LIST_BYTES_MAX: usize = 48 << 10;
+
 /// The facts about the datastore that the decisions depend on.
 pub(super) trait Lookup {
     /// Returns the revision in which a key was created, if it existed at a revision, or now for
     /// `None`.
-    fn created(&self, key: &str, at: Option<i64>) -> Result<Option<i64>, StoreError>;
+    fn created(&self, key: &str, at: Option<i64>) -> Result<Option<i64>, ReadError>;
+
+    /// Returns the id of the deletion that is stored as having the Secrets of a volume's app.
+    fn deletion_of(&self, volume: &str) -> Result<Option<i64>, ReadError>;
 
     /// Returns whether a volume still exists or has a copy.
-    fn has_data(&self, volume: &str) -> Result<bool, StoreError>;
+    fn has_data(&self, volume: &str) -> Result<bool, ReadError>;
 
     /// Returns whether a volume got its last copy on its first day.
-    fn is_short_lived(&self, volume: &str) -> Result<bool, StoreError>;
+    fn is_short_lived(&self, volume: &str) -> Result<bool, ReadError>;
 }
 
 /// The reading of a server's clock.
@@ -93,7 +102,7 @@ impl Ledger {
         object: &DeletedObject,
         now: Now,
         lookup: &dyn Lookup,
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), ReadError> {
         let Some(key) = RegistryKey::parse(&object.key) else { return Ok(()) };
         let namespace = kinds::home_namespace(&key);
 
@@ -121,8 +130,14 @@ impl Ledger {
 
         let is_essential = is_essential(&key, object.manifest.as_ref());
         if self.keep(&mut deletion, &object.key, &object.record, is_essential) {
+            let summary_before = summary_bytes(&deletion);
             deletion.objects += 1;
             summarize(&mut deletion, object, &key);
+            limit_lists(&mut deletion);
+
+            let growth = summary_bytes(&deletion).saturating_sub(summary_before);
+            deletion.bytes += growth;
+            self.used_bytes += growth;
         }
         if let Some((volume_key, volume)) = &object.volume {
             self.keep(&mut deletion, volume_key, volume, is_essential);
@@ -147,19 +162,24 @@ impl Ledger {
     }
 
     /// Returns the requests that store all changes.
-    pub(super) fn into_requests(self) -> Vec<RequestOp> {
+    pub(super) fn into_requests(self, lookup: &dyn Lookup) -> Result<Vec<RequestOp>, ReadError> {
         let mut requests: Vec<_> = self.changed().map(Deletion::storing).collect();
 
+        // `status` mentions `undelete` for a volume only if its app's passwords would be lost
+        // without.
         let mut deletion_of_volume = BTreeMap::new();
         for deletion in self.changed().filter(|deletion| self.has_secrets(deletion)) {
             deletion_of_volume.extend(deletion.volumes().map(|volume| (volume, deletion.id)));
         }
         for (volume, id) in deletion_of_volume {
-            requests.push(format::put(format::volume_key(volume), id.to_string()));
+            // A deletion with many claims would otherwise write all their keys with each object.
+            if requests.len() < VOLUME_KEYS_MAX && lookup.deletion_of(volume)? != Some(id) {
+                requests.push(format::put(format::volume_key(volume), id.to_string()));
+            }
         }
 
         requests.extend(self.records.into_iter().map(|(key, record)| format::put(key, record)));
-        requests
+        Ok(requests)
     }
 
     fn has_secrets(&self, deletion: &Deletion) -> bool {
@@ -182,7 +202,7 @@ impl Ledger {
         key: &RegistryKey<'_>,
         now: Now,
         lookup: &dyn Lookup,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<bool, ReadError> {
         if latest.id == object.revision {
             return Ok(true);
         }
@@ -220,7 +240,7 @@ impl Ledger {
         object: &DeletedObject,
         key: &RegistryKey<'_>,
         lookup: &dyn Lookup,
-    ) -> Result<Option<i64>, StoreError> {
+    ) -> Result<Option<i64>, ReadError> {
         let mut tags = vec![object.key.clone()];
         tags.extend(kinds::release(key, object.manifest.as_ref()).map(|it| release_tag(&it)));
         for owner in object.manifest.iter().flat_map(|manifest| &manifest.metadata.owners) {
@@ -282,6 +302,49 @@ impl Ledger {
         }
         deletion.is_incomplete = true;
         false
+    }
+}
+
+/// Returns the space that is counted for a summary. That is what it takes in memory, so the limit
+/// of the records also bounds a ledger.
+fn summary_bytes(deletion: &Deletion) -> u64 {
+    let Deletion { workloads, claims, needs, serves, .. } = deletion;
+    let texts = workloads.iter().chain(needs).chain(serves).chain(claims.keys());
+    let text_bytes: usize = texts.chain(claims.values()).map(String::len).sum();
+    SUMMARY_BYTES.max(4 * text_bytes as u64)
+}
+
+/// Cuts the lists of a summary, so that it fits into one request. Its objects keep their records.
+pub(super) fn limit_lists(deletion: &mut Deletion) {
+    let mut of_workloads = ListRoom(LIST_BYTES_MAX);
+    deletion.workloads.retain(|key| of_workloads.admit(key.len()));
+    let mut of_namespaces = ListRoom(LIST_BYTES_MAX);
+    deletion.serves.retain(|namespace| of_namespaces.admit(namespace.len()));
+    let mut of_claims = ListRoom(4 * LIST_BYTES_MAX);
+    deletion.claims.retain(|key, volume| of_claims.admit(key.len() + volume.len()));
+
+    // One workload can name any number of Secrets, which must not displace its claims or its
+    // release.
+    let mut of_settings = ListRoom(LIST_BYTES_MAX);
+    let mut of_others = ListRoom(LIST_BYTES_MAX);
+    deletion.needs.retain(|need| {
+        let resource = RegistryKey::parse(need).map(|key| key.resource);
+        let is_setting = matches!(resource, Some(registry::SECRETS | "configmaps"));
+        let room = if is_setting { &mut of_settings } else { &mut of_others };
+        room.admit(need.len())
+    });
+}
+
+/// The bytes that a list of a summary may still take.
+struct ListRoom(usize);
+
+impl ListRoom {
+    /// Takes the room for an entry with its quotes and its comma, and returns whether there was
+    /// any.
+    const fn admit(&mut self, text_bytes: usize) -> bool {
+        let Some(rest) = self.0.checked_sub(text_bytes + 3) else { return false };
+        self.0 = rest;
+        true
     }
 }
 

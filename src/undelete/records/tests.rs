@@ -1,6 +1,9 @@
 //! Tests of the recorder's decisions on a real store, with a simulated clock.
 
+mod limits;
+
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -8,9 +11,11 @@ use k3s_server_appliance::boards::record;
 use k3s_server_base::env::host;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
+use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::types::Revision;
+use k3s_server_k3s::objects::view::DatastoreView;
 use k3s_server_k3s::objects::{self, registry, stored};
-use k3s_server_store::mvcc::{DrainOn, KeyRange, Store, StoreOptions};
+use k3s_server_store::mvcc::{DrainOn, KeyRange, RevisionPosition, Store, StoreOptions};
 use k3s_server_volumes::records::{
     BackupTarget, DELETION_CURSOR_KEY, Generation, RECORD_PREFIX, VolumeRecord,
 };
@@ -22,10 +27,14 @@ use super::format::{self, Deletion, INDEX_PREFIX, ObjectRecord};
 use super::groups::DeletionGroup;
 use super::ledger::{self, Now};
 use super::steps::{Recorder, ServerState, Step};
+use super::write_limit::WriteLimit;
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 3_600;
 const DAY: u64 = 86_400;
+
+const WRITE_LIMIT: WriteLimit =
+    WriteLimit { bytes: 3 << 19, requests: k3s_server_base::limits::TXN_OPS_MAX };
 
 const CLAIMS: &str = registry::CLAIMS;
 
@@ -37,6 +46,8 @@ struct Server {
     store: Store,
     recorder: Recorder,
     state: ServerState,
+    /// The last revision whose deletions the recorder has been given.
+    watched: i64,
     _dir: TempDir,
 }
 
@@ -49,8 +60,9 @@ impl Server {
         let now = Now { seconds: 1_800_000_000, is_synchronized: true };
         Self {
             store: store.unwrap(),
-            recorder: Recorder::new(ledger::limit(None), instant),
-            state: ServerState { instant, now, is_leader: true, is_full: false },
+            recorder: Recorder::new(ledger::limit(None), WRITE_LIMIT, instant),
+            state: ServerState { instant, now, is_leader: true, is_full: false, has_alarm: false },
+            watched: 0,
             _dir: dir,
         }
     }
@@ -149,15 +161,34 @@ impl Server {
         self.state.now.seconds += seconds.cast_signed();
         let mut writes = 0;
         loop {
-            match self.recorder.next_step(&self.store.read().unwrap(), &self.state).unwrap() {
+            self.deliver_deletions();
+            let store = self.store.read().unwrap();
+            match self.recorder.next_step(&DatastoreView::new(&store), &self.state).unwrap() {
                 Step::Rest => return writes,
                 Step::ReadOn => {}
                 Step::Write(transaction) => {
+                    assert!(WRITE_LIMIT.allows(&transaction));
                     self.apply(&transaction);
+                    self.recorder.written();
                     writes += 1;
                 }
             }
         }
+    }
+
+    /// Gives the recorder the deletions that its watch would.
+    fn deliver_deletions(&mut self) {
+        let view = self.store.read().unwrap();
+        let from = RevisionPosition { main: self.watched + 1, sub: 0 };
+        view.changes(from, &mut |change| {
+            if change.kind() == EventType::Delete {
+                self.recorder.backlog.add(change.at.main, change.key());
+            }
+            Ok(ControlFlow::Continue(()))
+        })
+        .unwrap();
+        self.recorder.backlog.end_revision();
+        self.watched = view.revision().get();
     }
 
     fn compact(&self) {
@@ -400,7 +431,7 @@ fn records_last_thirty_days_of_a_right_clock_or_as_long_as_their_data() {
 }
 
 #[test]
-fn full_quota_keeps_only_apps_with_data_and_a_lost_history_is_marked() {
+fn full_quota_erases_nothing_and_a_lost_history_is_marked() {
     let mut server = Server::new();
     let mut copied = server.install("copied", "db", "a");
     copied.push(server.claim_with_copy("copied", "db"));
@@ -409,15 +440,15 @@ fn full_quota_keeps_only_apps_with_data_and_a_lost_history_is_marked() {
     server.state.is_full = true;
     let late = server.install("late", "db", "c");
     server.delete_all(&late[..1]);
-    server.pass(2 * MINUTE);
-    assert_eq!(Vec::from_iter(server.namespaces()), ["copied"]);
+    server.pass(2 * HOUR);
+    assert_eq!(Vec::from_iter(server.namespaces()), ["copied", "plain"]);
 
     server.compact();
     server.state.is_full = false;
     server.delete_all(&late[1..]);
     let groups = server.groups();
     let is_incomplete = Vec::from_iter(groups.iter().map(|group| group.first().is_incomplete));
-    assert_eq!(is_incomplete, [false, true]);
+    assert_eq!(is_incomplete, [false, false, true]);
 }
 
 #[test]

@@ -1,33 +1,30 @@
-//! The daemon's task that postpones the deletion of volumes, and ends that.
+//! The feature process's task that postpones the deletion of volumes, and ends that.
 //!
 //! It runs on every server, so it needs no handover. The first write wins, and the others fail
-//! their comparison. While no claim is being deleted, the task does not wake.
+//! their comparison. While no claim is being deleted, the task reads nothing but its watch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::{DEADLINE, Step, next_step};
 use crate::failure::{Context as _, Result};
-use crate::monitor::{BEFORE_ALL_WRITES, read_keys};
+use crate::monitor::reading::BoundedState;
 use crate::records::BackupPolicy;
 use crate::state::{Volume, VolumeClusterState};
-use k3s_server_appliance::boards::{ReportRegistry, record};
+use k3s_server_appliance::boards::record;
 use k3s_server_appliance::conditions::formatting::unix;
-use k3s_server_base::env::threads::blocking;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_appliance::feature_client::{FeatureClient, KeyWatch};
+use k3s_server_base::env::{Clock, host};
+use k3s_server_base::proto::etcdserverpb::{TxnRequest, WatchResponse};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
-use k3s_server_base::types::Revision;
 use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim};
-use k3s_server_raft::{AppliedBatch, Node, StoreObserver};
-use k3s_server_store::apply::Reply;
-use k3s_server_store::command::Command;
 
 /// The time between two looks while a last copy or a write is due, and while a pod still uses a
 /// deleted claim.
@@ -36,24 +33,44 @@ const INTERVAL_WHILE_USED: Duration = Duration::from_secs(30);
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Wakes the task in the moment in which a deletion is applied. Without a pod, Kubernetes releases
-/// the volume two writes later.
-#[derive(Clone, Default)]
-pub struct ClaimDeletions(Arc<Notify>);
+/// Wakes the task in the moment in which a claim is deleted. Without a pod, Kubernetes releases the
+/// volume two writes later.
+#[derive(Default)]
+struct ClaimDeletions(Option<KeyWatch>);
 
-impl StoreObserver for ClaimDeletions {
-    fn applied(&self, batch: &AppliedBatch) {
-        let events = batch.events.iter().flat_map(|revision| &revision.events);
-        if events.filter_map(|event| event.kv.as_ref()).any(is_part_of_deletion)
-            || batch.events.iter().any(|revision| revision.are_omitted())
-        {
-            self.0.notify_one();
+impl ClaimDeletions {
+    /// Starts the watch unless it runs. Its first response wakes the task, which then reads what
+    /// has happened before.
+    async fn open(&mut self, client: &FeatureClient) -> Result<()> {
+        if self.0.is_none() {
+            let prefixes = [PersistentVolumeClaim::PREFIX, PersistentVolume::PREFIX];
+            let watch = KeyWatch::of_prefixes(client.target(), &prefixes).await;
+            self.0 = Some(watch.cannot("watch the claims")?);
         }
+        Ok(())
     }
 
-    fn restored(&self, _revision: Revision) {
-        self.0.notify_one();
+    /// Waits until a deletion has made a step, or the watch has ended.
+    async fn wait(&mut self) {
+        let Some(watch) = &mut self.0 else { return std::future::pending().await };
+        let mut response = watch.next().await;
+        let mut is_due = false;
+
+        while let Some(received) = response.filter(|received| !received.canceled) {
+            is_due |= may_need_step(&received);
+            response = match watch.poll() {
+                Poll::Ready(next) => next,
+                Poll::Pending if is_due => return,
+                Poll::Pending => watch.next().await,
+            };
+        }
+        self.0 = None;
     }
+}
+
+fn may_need_step(response: &WatchResponse) -> bool {
+    let mut written = response.events.iter().filter_map(|event| event.kv.as_ref());
+    response.created || written.any(is_part_of_deletion)
 }
 
 fn is_part_of_deletion(written: &KeyValue) -> bool {
@@ -74,8 +91,8 @@ fn version_of(volume: &Volume) -> VolumeVersion {
 
 /// The task's state between two iterations.
 struct Postponer {
-    node: Node,
-    boards: ReportRegistry,
+    client: FeatureClient,
+    clock: Arc<dyn Clock>,
     /// The time at which this server first saw each released volume, by the UID of its claim. A
     /// power cut or a wrong clock therefore does not use up the deadline.
     released_at: BTreeMap<String, Instant>,
@@ -86,45 +103,51 @@ struct Postponer {
     writes: JoinSet<Option<VolumeVersion>>,
 }
 
-/// Runs the task for as long as the node runs.
-pub async fn run(node: Node, boards: ReportRegistry, deletions: ClaimDeletions) {
-    let clock = Arc::clone(&node.env().clock);
+/// Runs the task for as long as the process runs. It blocks its thread.
+pub async fn run(client: FeatureClient) {
+    let clock = host::env().clock;
+    let mut deletions = ClaimDeletions::default();
     let mut postponer = Postponer {
-        node,
-        boards,
+        client,
+        clock: Arc::clone(&clock),
         released_at: BTreeMap::new(),
         taken: BTreeMap::new(),
         writes: JoinSet::new(),
     };
 
     loop {
-        let interval = postponer.iterate().unwrap_or_else(|failure| {
+        let opened = deletions.open(&postponer.client).await;
+        let iterated = postponer.iterate().await;
+        let interval = opened.and(iterated).unwrap_or_else(|failure| {
             task_health::failed(failure);
-            Some(INTERVAL_WHILE_USED)
+            Some(INTERVAL)
         });
 
-        let woken = task_health::idle(deletions.0.notified());
-        let Some(interval) = interval else {
-            woken.await;
-            continue;
-        };
-        tokio::select! {
-            () = woken => {}
-            () = clock.sleep(Timings::of_process().pause(interval)) => {}
+        let woken = task_health::idle(deletions.wait());
+        match interval {
+            None => woken.await,
+            Some(interval) => tokio::select! {
+                () = woken => {}
+                () = clock.sleep(Timings::of_process().pause(interval)) => {}
+            },
+        }
+        // A server that ends each watch at once must not be asked again without a pause.
+        if deletions.0.is_none() {
+            clock.sleep(Timings::of_process().pause(INTERVAL)).await;
         }
     }
 }
 
 impl Postponer {
     /// Takes the steps that are due, and returns the time after which further ones may be.
-    fn iterate(&mut self) -> Result<Option<Duration>> {
+    async fn iterate(&mut self) -> Result<Option<Duration>> {
         while let Some(ended) = self.writes.try_join_next() {
             if let Ok(Some(unwritten)) = ended {
                 self.taken.remove(&unwritten);
             }
         }
-        let Some(state) = blocking(|| self.read_state())? else { return Ok(None) };
-        let now = self.node.env().clock.now();
+        let Some(state) = self.read_state().await? else { return Ok(None) };
+        let now = self.clock.now();
         let earlier_releases = std::mem::take(&mut self.released_at);
         let earlier_steps = std::mem::take(&mut self.taken);
 
@@ -145,15 +168,17 @@ impl Postponer {
         Ok(intervals.into_iter().min())
     }
 
-    /// Reads the local store, unless the cluster has never copied a volume.
-    fn read_state(&self) -> Result<Option<VolumeClusterState>> {
-        if record::get::<BackupPolicy>(&self.node).cannot("read the policy")?.value.is_none() {
+    /// Reads the state, unless the cluster has never copied a volume. The monitor names the objects
+    /// that are left out.
+    async fn read_state(&self) -> Result<Option<VolumeClusterState>> {
+        let policy = record::get_in::<BackupPolicy>(&self.client.view());
+        if policy.cannot("read the policy")?.value.is_none() {
             return Ok(None);
         }
-        let view = self.node.store().read().cannot("read the datastore")?;
-        let keys = read_keys(&view, BEFORE_ALL_WRITES)?;
-        let now = unix(self.node.env().clock.wall());
-        VolumeClusterState::new(&keys, &self.boards.all(), now).map(Some)
+
+        let reports = self.client.reports().await.cannot("read the servers' reports")?;
+        let read = BoundedState::read(&self.client.view(), &reports, unix(self.clock.wall()))?;
+        Ok(Some(read.state))
     }
 
     fn take(&mut self, step: Step, volume: &Volume) {
@@ -170,10 +195,10 @@ impl Postponer {
         };
 
         let Some(transaction) = step.transaction(volume) else { return };
-        let node = self.node.clone();
+        let client = self.client.clone();
         let version = version_of(volume);
         self.writes.spawn(async move {
-            let Some(has_changed_volume) = write(&node, transaction).await else {
+            let Some(has_changed_volume) = write(&client, transaction).await else {
                 return Some(version);
             };
             if has_changed_volume {
@@ -194,10 +219,6 @@ const fn interval_after(step: Step, volume: &Volume) -> Option<Duration> {
 
 /// Returns whether the comparison of a transaction held, or `None` without a quorum or with an
 /// alarm, which have their own conditions.
-async fn write(node: &Node, transaction: TxnRequest) -> Option<bool> {
-    let deadline = node.env().clock.now() + WRITE_TIMEOUT;
-    match node.propose(Command::Txn(transaction), deadline).await.ok()?.reply {
-        Ok(Reply::Txn(response)) => Some(response.succeeded),
-        Ok(_) | Err(_) => None,
-    }
+async fn write(client: &FeatureClient, transaction: TxnRequest) -> Option<bool> {
+    tokio::time::timeout(WRITE_TIMEOUT, client.commit(transaction)).await.ok()?.ok()
 }

@@ -15,6 +15,34 @@ use crate::support::machine::{LONG, Machine, until};
 
 const KEYS: [&str; 4] = ["rollout", "workers", "cluster-address", "format-hold"];
 
+/// The tasks whose panic stops the server; docs/internals/architecture.md lists their kinds.
+const FATAL_TASKS: [&str; 20] = [
+    "announce readiness",
+    "clear stale alarms",
+    "compact history",
+    "contact reinstalled members",
+    "detect storage failures",
+    "disconnect removed servers",
+    "exchange board reports",
+    "expire leases",
+    "free unused space",
+    "locate moved servers",
+    "monitor free space",
+    "publish conditions",
+    "renew datastore certificates",
+    "resume writes",
+    "save member addresses",
+    "test the watchdog",
+    "track critical flags",
+    "track token rotation",
+    "verify data on disk",
+    "verify identity and credentials",
+];
+
+pub(super) fn is_feature(task: &str) -> bool {
+    !FATAL_TASKS.contains(&task)
+}
+
 #[derive(Clone, Debug)]
 enum Fault {
     Hangs(String),
@@ -24,7 +52,7 @@ enum Fault {
 }
 
 /// Returns the names of the background tasks that run on every server of the cluster.
-fn tasks(cluster: &Cluster) -> Vec<String> {
+pub(super) fn tasks(cluster: &Cluster) -> Vec<String> {
     let of = |machine: &Machine| -> BTreeSet<String> {
         let files = fs::read_dir(machine.dir.join("fault.tasks")).unwrap();
         files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect()
@@ -52,7 +80,7 @@ fn faults(tasks: &[String], random: &mut Random) -> Vec<Fault> {
 }
 
 /// Returns the warnings and critical conditions, except those that the test machine causes.
-fn alarms(machine: &Machine) -> BTreeSet<String> {
+pub(super) fn alarms(machine: &Machine) -> BTreeSet<String> {
     let status = machine.cli(&["status", "-o", "json"]).json();
     let Some(all) = status["cluster"]["conditions"].as_array() else {
         return ["no answer".to_owned()].into();
@@ -64,7 +92,7 @@ fn alarms(machine: &Machine) -> BTreeSet<String> {
     all.map(|one| format!("{} {} {}", one["id"], one["board"], one["sentence"])).collect()
 }
 
-fn prepare(machine: &mut Machine, task_timeout: &'static str) {
+pub(super) fn prepare(machine: &mut Machine, task_timeout: &'static str) {
     fs::create_dir(machine.dir.join("fault.tasks")).unwrap();
     let file = machine.dir.join("fault").to_str().unwrap().to_owned().leak();
     machine.environment =
@@ -110,7 +138,9 @@ fn is_noticed(cluster: &mut Cluster, at: usize, fault: &Fault, limit: Duration) 
         Fault::Hangs(_) | Fault::Panics(_) | Fault::K3sDies => {
             drop(fs::remove_file(file));
             let victim = &mut cluster.machines[at];
-            if let Fault::Panics(task) = fault {
+            if let Fault::Panics(task) = fault
+                && !is_feature(task)
+            {
                 let (status, output) = victim.ended();
                 assert!(status != 0 && output.contains(&format!("\"{task}\"")), "{output}");
             } else {

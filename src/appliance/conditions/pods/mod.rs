@@ -1,17 +1,18 @@
 //! Finds the pods that do not run, and reports those for which a board or a local volume is at
 //! fault. The other ones are only counted.
 //!
-//! `watch` reads the pods from the local store, `cause` decides why each one waits, and `findings`
+//! `watch` reads the pods and `nodes` the Nodes, `cause` decides why each one waits, and `findings`
 //! groups them by Node. Only rollouts start test pods, because each one writes to every card.
 
 mod cause;
 mod findings;
 mod list;
+mod nodes;
 mod watch;
 
 pub(super) use findings::{evaluate, failing_apps};
 pub use list::PodList;
-pub(super) use watch::{PodFacts, PodWatch};
+pub(super) use watch::PodWatch;
 
 #[cfg(test)]
 mod tests;

@@ -1,18 +1,30 @@
-//! Follows the pods in the local store. A pod that runs is decoded again only when it changes or
-//! its Node fails, so a check of a healthy cluster reads little more than the keys.
+//! Follows the pods in the datastore. A pod that runs is decoded again only when it changes or its
+//! Node fails, so a check of a healthy cluster reads little more than the keys.
 
-use std::collections::BTreeMap;
-use std::ops::ControlFlow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use bytes::Bytes;
+use prost::Message as _;
+
 use super::cause::{self, LocalClaim, NodeProblem, PROGRESS_EVENTS, WaitCause};
+use super::nodes::NodeCache;
 use crate::conditions::kubernetes::{board_of, has_k3s, is_down};
 use crate::node_failure::{NodesSeen, ObjectLookup};
 use crate::rollout::RolloutBoard;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::Object as _;
+use k3s_server_k3s::objects::memory::{ENTRY_BYTES, LeftOut, MemoryShare};
 use k3s_server_k3s::objects::progress::{ObjectEvent, PodProgress, ProgressStatus};
 use k3s_server_k3s::objects::schema::{NodeObject, PersistentVolume, PersistentVolumeClaim, Pod};
-use k3s_server_k3s::objects::{Object as _, each_stored, range_of};
-use k3s_server_store::mvcc::{KeyRange, ReadTxn, StoreError, StoreView as _};
+use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, RangeSource, ReadError};
+
+/// The memory for what is kept of all pods. Half of it holds more than 10,000 ordinary ones.
+const PODS_BYTES_MAX: usize = 12 << 20;
+
+/// The number of claims of one pod that are examined, and the size of their volumes.
+const CLAIMS_MAX: usize = 64;
+const VOLUMES_BYTES_MAX: usize = 256 << 10;
 
 /// The conditions with which a ready Node refuses new pods.
 const NODE_PRESSURES: [&str; 4] =
@@ -42,10 +54,11 @@ pub(in crate::conditions) struct PodFacts {
     pub(super) waiting: Vec<WaitingPod>,
     /// The ready Nodes that refuse new pods, each with the type of its condition.
     pub(super) pressures: Vec<(String, String)>,
+    pub(in crate::conditions) left_out: LeftOut,
 }
 
 /// The state of a pod at its last check.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct KnownPod {
     revision: i64,
     node: String,
@@ -54,14 +67,34 @@ struct KnownPod {
     waiting: Option<WaitingPod>,
 }
 
-/// The known pods, by key.
+impl KnownPod {
+    fn memory_bytes(&self) -> usize {
+        let mut bytes = size_of::<Self>() + self.node.len();
+        if let Some(WaitingPod { namespace, name, uid, claims, cause, .. }) = &self.waiting {
+            bytes += namespace.len() + name.len() + uid.len();
+            bytes += claims.iter().map(|claim| ENTRY_BYTES + claim.len()).sum::<usize>();
+            if let WaitCause::Node(node, _) = cause {
+                bytes += node.len();
+            }
+        }
+        bytes
+    }
+}
+
+/// The state between two checks.
 #[derive(Debug, Default)]
-pub(in crate::conditions) struct PodWatch(BTreeMap<Vec<u8>, KnownPod>);
+pub(in crate::conditions) struct PodWatch {
+    /// The known pods, by key.
+    pods: BTreeMap<Bytes, KnownPod>,
+    nodes: NodeCache,
+}
 
 /// The inputs of one check.
 struct ClusterState<'a> {
-    view: &'a ReadTxn,
-    nodes: Vec<NodeObject>,
+    view: &'a DatastoreView<'a>,
+    nodes: &'a [NodeObject],
+    /// Whether `nodes` lacks some that exist.
+    lacks_nodes: bool,
     seen: &'a NodesSeen,
     boards: &'a [RolloutBoard],
     now: Instant,
@@ -71,44 +104,39 @@ impl PodWatch {
     /// Checks all pods. Blocks.
     pub(in crate::conditions) fn check(
         &mut self,
-        view: &ReadTxn,
+        datastore: &dyn RangeSource,
         seen: &NodesSeen,
         boards: &[RolloutBoard],
         now: Instant,
-    ) -> Result<PodFacts, StoreError> {
-        let mut before = std::mem::take(&mut self.0);
+    ) -> Result<PodFacts, ReadError> {
         if !has_k3s(boards) || seen.0.is_empty() {
+            *self = Self::default();
             return Ok(PodFacts::default());
         }
 
-        let mut nodes = Vec::new();
-        each_stored(view, NodeObject::PREFIX, &mut |stored| {
-            nodes.extend(NodeObject::read(&stored.value))
-        })?;
-        let cluster = ClusterState { view, nodes, seen, boards, now };
+        let view = &DatastoreView::new(datastore);
+        let mut left_out = self.nodes.update(view, seen)?;
+        let lacks_nodes = self.nodes.is_incomplete();
+        let cluster =
+            ClusterState { view, nodes: self.nodes.all(), lacks_nodes, seen, boards, now };
 
-        view.visit(&range_of(Pod::PREFIX), view.revision(), &mut |key, entry| {
-            let revision = entry.at.main;
-            let pod = match before.remove(key) {
-                Some(known)
-                    if known.revision == revision
-                        && known.is_settled
-                        && cluster.is_ready(&known.node) =>
-                {
-                    Some(known)
-                }
-                known => cluster.examine(
-                    &view.load(key, entry)?.value,
-                    revision,
-                    known.and_then(|it| it.waiting),
-                )?,
+        let mut share = MemoryShare::new(PODS_BYTES_MAX);
+        let mut pods = BTreeMap::new();
+        view.each_entry(KeySpan::under(Pod::PREFIX), &mut |entry| {
+            let Some(pod) = cluster.current(&entry, self.pods.get(&entry.key))? else {
+                return Ok(());
             };
-            self.0.extend(pod.map(|pod| (key.to_vec(), pod)));
-            Ok(ControlFlow::Continue(()))
+            if share.admit(entry.key.len() + pod.memory_bytes()) {
+                pods.insert(entry.key, pod);
+            } else {
+                left_out.add(&entry.key);
+            }
+            Ok(())
         })?;
+        self.pods = pods;
 
-        let waiting = self.0.values().filter_map(|pod| pod.waiting.clone()).collect();
-        Ok(PodFacts { waiting, pressures: cluster.pressures() })
+        let waiting = self.pods.values().filter_map(|pod| pod.waiting.clone()).collect();
+        Ok(PodFacts { waiting, pressures: cluster.pressures(), left_out })
     }
 }
 
@@ -133,12 +161,30 @@ impl ClusterState<'_> {
             .collect()
     }
 
+    /// Returns the state of the pod with this key. `known` is that of the last check.
+    fn current(
+        &self,
+        entry: &KeyValue,
+        known: Option<&KnownPod>,
+    ) -> Result<Option<KnownPod>, ReadError> {
+        if let Some(known) = known
+            && known.revision == entry.mod_revision
+            && known.is_settled
+            && self.is_ready(&known.node)
+        {
+            return Ok(Some(known.clone()));
+        }
+
+        let Some(stored) = self.view.get(entry.key.clone())? else { return Ok(None) };
+        self.examine(&stored.value, stored.mod_revision, known.and_then(|it| it.waiting.clone()))
+    }
+
     fn examine(
         &self,
         value: &[u8],
         revision: i64,
         before: Option<WaitingPod>,
-    ) -> Result<Option<KnownPod>, StoreError> {
+    ) -> Result<Option<KnownPod>, ReadError> {
         let Some(pod) = Pod::read(value) else { return Ok(None) };
         let node = pod.spec.node_name.clone();
         let is_leaving = pod.metadata.deletion_timestamp.is_some();
@@ -155,7 +201,7 @@ impl ClusterState<'_> {
         pod: Pod,
         value: &[u8],
         before: Option<WaitingPod>,
-    ) -> Result<Option<WaitingPod>, StoreError> {
+    ) -> Result<Option<WaitingPod>, ReadError> {
         let status = PodProgress::read(value).unwrap_or_default().status;
         let claims = self.local_claims(&pod)?;
         let node = &pod.spec.node_name;
@@ -201,7 +247,11 @@ impl ClusterState<'_> {
         claims: &[LocalClaim],
     ) -> Option<WaitCause> {
         let cause =
-            cause::of_unscheduled(pod, status, claims, &self.nodes, &|node| self.is_ready(node))?;
+            cause::of_unscheduled(pod, status, claims, self.nodes, &|node| self.is_ready(node))?;
+
+        if self.lacks_nodes && matches!(cause, WaitCause::Node(_, NodeProblem::Removed)) {
+            return None;
+        }
 
         // Nothing needs the pod of a DaemonSet while its Node is down.
         let is_of_daemon_set = pod.controller().is_some_and(|owner| owner.kind == "DaemonSet");
@@ -212,56 +262,64 @@ impl ClusterState<'_> {
     }
 
     fn cause_on_unready_node(&self, pod: &Pod) -> Option<WaitCause> {
-        let read_object = |key: &[u8]| Some(self.view.get(key, None).ok()??.value);
+        let read_object = |key: &[u8]| Some(self.view.get(key.to_vec()).ok()??.value);
         if !ObjectLookup(&read_object).waits_for_node(pod) {
             return None;
         }
         Some(WaitCause::Node(pod.spec.node_name.clone(), NodeProblem::DownWithPod))
     }
 
-    fn local_claims(&self, pod: &Pod) -> Result<Vec<LocalClaim>, StoreError> {
+    /// Returns the local claims of a pod, each once, and up to the limits for one pod.
+    fn local_claims(&self, pod: &Pod) -> Result<Vec<LocalClaim>, ReadError> {
+        let used = pod.spec.volumes.iter().filter_map(|volume| volume.source.claim.as_ref());
+        let mut names = BTreeSet::new();
+        let mut volumes_bytes = 0;
         let mut found = Vec::new();
-        for used in pod.spec.volumes.iter().filter_map(|volume| volume.source.claim.as_ref()) {
+
+        for used in used.filter(|used| names.insert(&used.name)).take(CLAIMS_MAX) {
             let name = pod.path_of(&used.name);
-            let Some(claim) = PersistentVolumeClaim::get(self.view, &name)? else { continue };
-            let volume = PersistentVolume::get(self.view, &claim.spec.volume_name)?;
+            let Some(claim) = PersistentVolumeClaim::fetch(self.view, &name)? else { continue };
+            let mut volume = PersistentVolume::fetch(self.view, &claim.spec.volume_name)?;
 
             let annotations = &claim.metadata.annotations;
             let is_local_path =
                 annotations.get(PROVISIONER).is_some_and(|it| it.contains("local-path"));
             let node = match &volume {
-                Some(volume) => volume.path().and_then(|_| volume.node(&self.nodes)),
+                Some(volume) => volume.path().and_then(|_| volume.node(self.nodes)),
                 None if is_local_path => annotations.get(SELECTED_NODE).cloned(),
                 None => None,
             };
-            if let Some(node) = node {
-                found.push(LocalClaim { name, node, volume });
+            let Some(node) = node else { continue };
+
+            if let Some(volume) = &mut volume {
+                volume.metadata.annotations.clear();
+                volume.metadata.managed_fields = Vec::new();
+                volumes_bytes += volume.encoded_len();
+            }
+            found.push(LocalClaim { name, node, volume });
+            if volumes_bytes > VOLUMES_BYTES_MAX {
+                break;
             }
         }
         Ok(found)
     }
 
-    fn newest_event(&self, pod: &Pod) -> Result<Option<ObjectEvent>, StoreError> {
+    fn newest_event(&self, pod: &Pod) -> Result<Option<ObjectEvent>, ReadError> {
         let key =
             |end: char| ObjectEvent::key(&format!("{}{end}", pod.path_of(&pod.metadata.name)));
         let mut newest = None;
         let mut newest_revision = 0;
-        self.view.visit(
-            &KeyRange::Span(key('.'), key('/')),
-            self.view.revision(),
-            &mut |key, entry| {
-                let revision = entry.at.main;
-                if newest_revision < revision
-                    && let Some(event) = ObjectEvent::read(&self.view.load(key, entry)?.value)
-                    && event.object.uid == pod.metadata.uid
-                    && PROGRESS_EVENTS.contains(&&*event.reason)
-                {
-                    newest = Some(event);
-                    newest_revision = revision;
-                }
-                Ok(ControlFlow::Continue(()))
-            },
-        )?;
+        self.view.each(KeySpan { start: key('.'), end: key('/') }, &mut |stored| {
+            if newest_revision < stored.mod_revision
+                && let Some(event) = ObjectEvent::read(&stored.value)
+                && event.object.uid == pod.metadata.uid
+                && PROGRESS_EVENTS.contains(&&*event.reason)
+            {
+                newest = Some(event);
+                newest_revision = stored.mod_revision;
+            }
+            Ok(())
+        })?;
         Ok(newest)
     }
 }
