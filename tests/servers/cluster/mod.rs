@@ -43,5 +43,6 @@ mod processors;
 mod reset;
 mod restore;
 mod serving;
+mod shared_faults;
 mod undelete;
 mod upgrade;
