@@ -60,7 +60,22 @@ macro_rules! targets {
 }
 
 targets!(
-    bolt, command, config, flags, identity, join, pki, requests, snapshot, token, wal, wal_frame,
+    bolt,
+    command,
+    config,
+    flags,
+    identity,
+    join,
+    objects_json,
+    objects_protobuf,
+    pki,
+    records,
+    releases,
+    requests,
+    snapshot,
+    token,
+    wal,
+    wal_frame,
     wal_tools
 );
 

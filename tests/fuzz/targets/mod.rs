@@ -11,6 +11,7 @@ mod flags;
 mod identity;
 mod join;
 mod memory;
+mod objects;
 mod pki;
 pub mod requests;
 mod snapshot;
@@ -77,11 +78,39 @@ pub const ALL: &[Target] = &[
         run: join::run,
     },
     Target {
+        name: "objects_json",
+        inputs: 4_000,
+        seeds: objects::json_seeds,
+        dictionary: objects::JSON_DICTIONARY,
+        run: objects::run_json,
+    },
+    Target {
+        name: "objects_protobuf",
+        inputs: 1_500,
+        seeds: objects::protobuf_seeds,
+        dictionary: objects::PROTOBUF_DICTIONARY,
+        run: objects::run_protobuf,
+    },
+    Target {
         name: "pki",
         inputs: 3_000,
         seeds: pki::seeds,
         dictionary: pki::DICTIONARY,
         run: pki::run,
+    },
+    Target {
+        name: "records",
+        inputs: 3_000,
+        seeds: objects::record_seeds,
+        dictionary: objects::JSON_DICTIONARY,
+        run: objects::run_records,
+    },
+    Target {
+        name: "releases",
+        inputs: 1_000,
+        seeds: objects::release_seeds,
+        dictionary: objects::JSON_DICTIONARY,
+        run: objects::run_release,
     },
     Target {
         name: "requests",
