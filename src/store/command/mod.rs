@@ -13,6 +13,7 @@
 //!   check.
 
 mod format;
+mod short_lease;
 
 use bytes::Bytes;
 
@@ -169,13 +170,14 @@ impl Command {
 
     /// Returns the command's urgency: how long it may wait to share an fsync.
     ///
-    /// Kubernetes' lease renewals are most of an idle cluster's writes, and their clients wait 5
-    /// seconds or more. An API server renews its masterlease and its peer lease with a new lease
-    /// each time, so that grant, recognised by its TTL, counts as a renewal. Other grants are not
-    /// delayed, because an event or a lock waits for them. No other client request is delayed.
+    /// Kubernetes' lease renewals are most of an idle cluster's writes, and their clients can wait
+    /// for seconds, unless the lease is short. An API server renews its masterlease and its peer
+    /// lease with a new lease each time, so that grant, recognised by its TTL, counts as a renewal.
+    /// Other grants are not delayed, because an event or a lock waits for them. No other client
+    /// request is delayed.
     pub fn class(&self) -> Class {
         let renews = match self {
-            Self::Put(put) => is_lease_key(&put.key),
+            Self::Put(put) => may_wait(put),
             Self::Txn(txn) => only_renews(txn),
             Self::LeaseGrant(grant) => grant.ttl == MASTERLEASE_TTL_SECS,
             Self::LeaseCheckpoint(_) => true,
@@ -198,23 +200,34 @@ fn format_byte(format: u32) -> u8 {
 /// The keys that Kubernetes renews periodically. The event `idle` of `make test-k3s` fails if a
 /// release of K3s has more of them.
 const LEASE_PREFIXES: [&[u8]; 3] =
-    [b"/registry/leases/", b"/registry/masterleases/", b"/registry/peerserverleases/"];
+    [LEASE_OBJECTS, b"/registry/masterleases/", b"/registry/peerserverleases/"];
+
+/// The prefix of the objects of the kind Lease, which have a duration.
+const LEASE_OBJECTS: &[u8] = b"/registry/leases/";
 
 /// The TTL that API servers request every ten seconds: Kubernetes' `DefaultEndpointReconcilerTTL`.
 const MASTERLEASE_TTL_SECS: i64 = 15;
 
-/// Returns whether a write of this key is a renewal, which may wait to share an fsync.
+/// Returns whether a write of this key is a renewal.
 pub fn is_lease_key(key: &[u8]) -> bool {
     LEASE_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// Returns whether the transaction writes, and every write in either branch is a put of a
-/// Kubernetes lease.
+/// Returns whether a put is a renewal that may wait to share an fsync.
+fn may_wait(put: &pb::PutRequest) -> bool {
+    if put.key.starts_with(LEASE_OBJECTS) {
+        return !short_lease::is_short(&put.value);
+    }
+    is_lease_key(&put.key)
+}
+
+/// Returns whether the transaction writes, and every write in either branch is a renewal that may
+/// wait.
 fn only_renews(txn: &pb::TxnRequest) -> bool {
     let mut puts = 0;
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
-            Some(Request::RequestPut(put)) if is_lease_key(&put.key) => puts += 1,
+            Some(Request::RequestPut(put)) if may_wait(put) => puts += 1,
             Some(Request::RequestRange(_)) => {}
             Some(
                 Request::RequestPut(_) | Request::RequestDeleteRange(_) | Request::RequestTxn(_),
@@ -271,6 +284,40 @@ mod tests {
         assert_eq!(txn(&["/registry/leases/a", "/registry/pods/a"]).class(), Class::Urgent);
         assert_eq!(txn(&[]).class(), Class::Urgent);
         assert_eq!(Command::Put(put("/registry/leases/a")).class(), Class::Lease);
+    }
+
+    /// Returns a Lease as the API server stores it, with a duration of less than 128 seconds.
+    fn stored_lease(seconds: u8) -> Vec<u8> {
+        let mut stored = b"k8s\0\n\x1f\n\x16coordination.k8s.io/v1\x12\x05Lease".to_vec();
+        stored.extend(b"\x12\x11\n\x05\n\x03web\x12\x08\n\x04pi-1\x10");
+        stored.push(seconds);
+        stored.extend(b"\x1a\0\"\0");
+        stored
+    }
+
+    #[test]
+    fn renewal_of_a_short_lease_does_not_wait() {
+        let lease = "/registry/leases/kube-system/web";
+        let without_duration = b"k8s\0\x12\x08\x12\x06\n\x04pi-1".to_vec();
+
+        for (key, value, expected) in [
+            (lease, stored_lease(3), Class::Urgent),
+            (lease, stored_lease(9), Class::Urgent),
+            (lease, stored_lease(10), Class::Lease),
+            (lease, stored_lease(40), Class::Lease),
+            (lease, without_duration, Class::Lease),
+            (lease, stored_lease(3)[..50].to_vec(), Class::Lease),
+            (lease, b"k8s:enc:aescbc:v1:key:".to_vec(), Class::Lease),
+            ("/registry/masterleases/10.0.0.1", stored_lease(3), Class::Lease),
+        ] {
+            let put = pb::PutRequest { value: value.into(), ..put(key) };
+            let request = Some(Request::RequestPut(put.clone()));
+            let success = vec![pb::RequestOp { request }];
+            let update = Command::Txn(pb::TxnRequest { success, ..Default::default() });
+
+            assert_eq!(update.class(), expected, "{put:?}");
+            assert_eq!(Command::Put(put).class(), expected);
+        }
     }
 
     #[test]
