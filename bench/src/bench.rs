@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Cluster;
 use crate::limit::{self, Limit};
 use crate::load::watchers::Watchers;
-use crate::load::{Recorder, apps, burst, kubernetes, puts, updates};
+use crate::load::{Recorder, apps, burst, kubernetes, puts, short_leases, updates};
 use crate::measures::{Measures, between};
 use crate::plan::{Group, OtherWrites, StalledCard, Work};
 use crate::rig::Medium;
@@ -26,6 +26,9 @@ const CARD_BYTES: u64 = 3 << 30;
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A rate that is low enough for writes never to share a batch.
 const ISOLATED_WRITES_S: f64 = 5.0;
+
+/// The longest run of `short-leases`, which counts renewals and so need not include a checkpoint.
+const SHORT_LEASES_SECONDS: f64 = 180.0;
 
 /// The durations and the data location of a benchmark run.
 #[derive(Clone, Debug)]
@@ -87,7 +90,9 @@ pub async fn run_group(
     }
     for work in fresh {
         let case = match work {
-            Work::Idle | Work::Apps => wear(group, work, subjects, settings).await?,
+            Work::Idle | Work::Apps | Work::KubeVip | Work::ShortLeases => {
+                wear(group, work, subjects, settings).await?
+            }
             _ => alone(group, work, subjects, settings).await?,
         };
         done(case)?;
@@ -172,6 +177,11 @@ async fn rounds(
 
 /// Returns whether a subject runs a workload. kine is a single server, and accepts only updates.
 fn runs_workload(subject: &Subject, group: &Group, work: Work) -> bool {
+    // A lease's duration matters only with the `wal-linger` of an SD card.
+    if matches!(work, Work::KubeVip | Work::ShortLeases) {
+        return subject.kind == Kind::Etcd || !subject.settings.is_empty();
+    }
+
     let updates = matches!(work, Work::Update { .. } | Work::PowerCut);
     subject.kind != Kind::Kine || (group.servers == 1 && updates)
 }
@@ -436,7 +446,10 @@ async fn wear(
     }
     // Let the election and the preallocation of log segments finish first.
     tokio::time::sleep(Duration::from_secs_f64(settings.idle_seconds.min(30.0))).await;
-    let length = Duration::from_secs_f64(settings.idle_seconds);
+    let length = Duration::from_secs_f64(match work {
+        Work::ShortLeases => settings.idle_seconds.min(SHORT_LEASES_SECONDS),
+        _ => settings.idle_seconds,
+    });
     let mut before = Vec::new();
     let mut tasks = Vec::new();
     for cluster in &clusters {
@@ -449,7 +462,8 @@ async fn wear(
         let recorder = task.await?;
         let after = cluster.sample().await?;
         report_failure(&case.name, &cluster.subject.name, &recorder);
-        let measures = between(&before, &after, &recorder);
+        let mut measures = between(&before, &after, &recorder);
+        measures.extend(short_leases::measures(&recorder));
         case.rounds.insert(cluster.subject.name.clone(), vec![measures]);
     }
     Ok(case)
@@ -462,8 +476,12 @@ async fn simulate_cluster(
 ) -> Recorder {
     let recorder = Recorder::new();
     let mut clients = vec![kubernetes::spawn(&connections, &recorder)];
-    if work == Work::Apps {
-        clients.push(apps::spawn(&connections, &recorder));
+    let hold = |elections| short_leases::spawn(elections, &connections, &recorder);
+    match work {
+        Work::Apps => clients.push(apps::spawn(&connections, &recorder)),
+        Work::KubeVip => clients.push(hold(&[short_leases::KUBE_VIP])),
+        Work::ShortLeases => clients.push(hold(&short_leases::ALL)),
+        _ => {}
     }
 
     recorder.run_for(length).await;

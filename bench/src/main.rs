@@ -140,7 +140,10 @@ fn measure(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let kine = options.get("kine").map(|program| Subject::kine(PathBuf::from(program)));
     subjects.extend(kine.clone());
     let others = options.get("other").into_iter().flat_map(|programs| programs.split(','));
-    subjects.extend(others.map(|program| ours.another(PathBuf::from(program))));
+    for other in others.map(|program| ours.another(PathBuf::from(program))) {
+        let other_sd = other.with(&format!("{}-sd", other.name), "storage-medium: sd");
+        subjects.extend([other, other_sd]);
+    }
     let results = results_directory(&options);
     let named: Vec<&Subject> = [&etcd, &ours].into_iter().chain(&kine).collect();
     let heading = heading(&named, &settings, arguments);

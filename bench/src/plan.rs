@@ -57,6 +57,10 @@ pub enum Work {
     Idle,
     /// The same cluster with add-ons, GitOps and a CronJob.
     Apps,
+    /// The idle cluster with kube-vip's lease of 5 s.
+    KubeVip,
+    /// The idle cluster with leases of 3, 5 and 15 s, whose late renewals are counted.
+    ShortLeases,
     /// The memory usage when idle, with 100 MB of data, and with 10,000 watchers. Needs a new
     /// cluster.
     Memory,
@@ -89,6 +93,8 @@ impl Work {
             self,
             Self::Idle
                 | Self::Apps
+                | Self::KubeVip
+                | Self::ShortLeases
                 | Self::Memory
                 | Self::NewMember
                 | Self::CatchUp
@@ -127,6 +133,8 @@ impl fmt::Display for Work {
             Self::Roll => write!(f, "roll"),
             Self::Idle => write!(f, "idle"),
             Self::Apps => write!(f, "apps"),
+            Self::KubeVip => write!(f, "kube-vip"),
+            Self::ShortLeases => write!(f, "short-leases"),
             Self::Memory => write!(f, "memory"),
             Self::NewMember => write!(f, "new-member"),
             Self::CatchUp => write!(f, "catch-up"),
@@ -183,6 +191,8 @@ pub fn everything() -> Vec<Group> {
         Work::Upkeep,
         Work::Idle,
         Work::Apps,
+        Work::KubeVip,
+        Work::ShortLeases,
         Work::Memory,
         Work::NewMember,
         Work::CatchUp,

@@ -34,6 +34,18 @@ const MORE: &[&str] = &[
     "gb_per_day",
     "nand_gb_per_day",
     "flushes_s",
+    "lease_3s_late",
+    "lease_3s_renewals",
+    "lease_3s_p50_ms",
+    "lease_3s_max_ms",
+    "lease_5s_late",
+    "lease_5s_renewals",
+    "lease_5s_p50_ms",
+    "lease_5s_max_ms",
+    "lease_15s_late",
+    "lease_15s_renewals",
+    "lease_15s_p50_ms",
+    "lease_15s_max_ms",
     "events_s",
     "cpu_us_per_event",
     "rss_added_mib",
@@ -78,6 +90,9 @@ const MORE: &[&str] = &[
     "rss_100mb_mib",
     "rss_10k_watchers_added_mib",
 ];
+
+/// The ends of the names of the cases whose bytes are extrapolated to a day.
+const WEAR_CASES: [&str; 4] = ["/idle", "/apps", "/kube-vip", "/short-leases"];
 
 /// Writes the results of all cases to `dir`, as JSON, as a table and as plots.
 pub fn write(
@@ -160,7 +175,7 @@ fn seconds(case: &Case, subject: &str) -> Option<f64> {
 fn more(case: &Case) -> String {
     let mut output = Vec::new();
     for measure in MORE {
-        let is_wear_case = case.name.ends_with("/idle") || case.name.ends_with("/apps");
+        let is_wear_case = WEAR_CASES.iter().any(|work| case.name.ends_with(work));
         let is_wear = measure.ends_with("per_day") || *measure == "flushes_s";
         if is_wear && !is_wear_case {
             continue;

@@ -47,7 +47,18 @@ impl Object {
         lease: i64,
     ) {
         let options = (lease != 0).then(|| PutOptions::new().with_lease(lease));
-        let value = random.object(self.size);
+        self.write(client, recorder, operation, random.object(self.size), options).await;
+    }
+
+    /// Works like [`Self::update`], with a value that the caller has chosen.
+    pub(super) async fn write(
+        &mut self,
+        client: &mut KvClient,
+        recorder: &Recorder,
+        operation: &str,
+        value: Vec<u8>,
+        options: Option<PutOptions>,
+    ) {
         let bytes = self.key.len() + value.len();
         let transaction = Txn::new()
             .when([Compare::mod_revision(self.key.clone(), CompareOp::Equal, self.revision)])

@@ -4,6 +4,7 @@ pub mod apps;
 pub mod burst;
 pub mod kubernetes;
 pub mod puts;
+pub mod short_leases;
 pub mod updates;
 pub mod watchers;
 
