@@ -16,6 +16,7 @@ impl Validator<'_> {
             let what = "docker and container-runtime-endpoint select two container runtimes";
             self.warn("docker", what, "remove one of them");
         }
+        self.vpn_auth();
         if self.boolean("agent") {
             return;
         }
@@ -139,6 +140,8 @@ mod tests {
             ("server: https://pi-1:6443\npeer-listen: 127.0.0.1:2380\n", &[2]),
             ("server: https://127.0.0.1:2390\npeer-listen: 127.0.0.1:2380\n", &[]),
             ("agent: true\ndocker: true\ncontainer-runtime-endpoint: /run/crio.sock\n", &[2]),
+            ("agent: true\nvpn-auth: tskey-auth-k\n", &[2]),
+            ("vpn-auth: tskey-auth-k\nvpn-auth-file: /etc/vpn\n", &[]),
         ] {
             assert_eq!(warned_lines(file), lines, "{file}");
         }

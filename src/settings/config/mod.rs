@@ -66,6 +66,7 @@ mod usable_networks;
 mod validate;
 mod values;
 mod volume_backups;
+mod vpn_auth;
 mod yaml;
 
 use std::fmt;
