@@ -24,6 +24,7 @@ pub mod joins;
 mod k3s_health;
 mod k3s_probe;
 pub(crate) mod kubelet_uptime;
+pub(crate) mod neighbours;
 pub(crate) mod own_pause;
 pub mod poweroff_files;
 pub mod poweroff_request;

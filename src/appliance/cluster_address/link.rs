@@ -1,7 +1,7 @@
 //! Finds the interface that connects this host to the network of the cluster address.
 
+use std::io;
 use std::net::Ipv4Addr;
-use std::{fs, io};
 
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
@@ -9,6 +9,7 @@ use nix::sys::socket::{LinkAddr, SockaddrStorage};
 
 use super::interface::INTERFACE;
 use super::protocol::{AddressObstacle, MacAddress, NetworkLink};
+use crate::boards::neighbours::gateway;
 
 /// One IPv4 address of this host, with its interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,17 +127,6 @@ fn as_hardware(entry: &InterfaceAddress) -> Option<LinkAddr> {
 
 fn as_ipv4(address: SockaddrStorage) -> Option<Ipv4Addr> {
     Some(address.as_sockaddr_in()?.ip())
-}
-
-/// Returns a router that is reached through this interface.
-fn gateway(interface: &str) -> Option<Ipv4Addr> {
-    let of_route = |line: &str| {
-        let mut columns = line.split_whitespace();
-        columns.next().filter(|name| *name == interface)?;
-        let gateway = u32::from_str_radix(columns.nth(1)?, 16).ok().filter(|bits| *bits != 0)?;
-        Some(Ipv4Addr::from(gateway.to_ne_bytes()))
-    };
-    fs::read_to_string("/proc/net/route").ok()?.lines().find_map(of_route)
 }
 
 #[cfg(test)]

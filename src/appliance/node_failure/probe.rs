@@ -4,6 +4,9 @@
 //! A running kernel responds to a TCP connection attempt, if only by refusing it. A firewall may
 //! drop the attempt, so several ports and all addresses of the Node are tried. A timeout counts as
 //! evidence only for a board that has responded before, or that does not even respond to ARP.
+//!
+//! Neither counts once the kubelet has renewed its lease meanwhile. A firewall then drops the
+//! probes, or the board is at another site that has the same private network as this one.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -18,6 +21,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::decision::Reachability;
+use crate::boards::neighbours::ArpTable;
 use k3s_server_base::env::Clock;
 use k3s_server_base::limits::ROUND_TRIP_MAX;
 
@@ -38,6 +42,14 @@ const FALLBACK_PORTS: [u16; 2] = [10250, 6443];
 /// The most addresses that are probed because they have a worker's MAC address.
 const ALIASES_MAX: usize = 4;
 
+/// The number of failed ARP lookups that are ignored for an address that has never resolved. The
+/// failure is then confirmed only after the next renewal of a kubelet at another site.
+const IGNORED_FIRST_LOOKUPS: u32 = 4;
+
+/// The number of refuted failures after which a kind of check no longer counts for an address. One
+/// may be a fault that was repaired. Several mean that another device has the address at times.
+const REFUTATIONS_MAX: u32 = 2;
+
 /// A board to probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ProbeTarget {
@@ -49,13 +61,65 @@ pub(super) struct ProbeTarget {
     pub(super) is_server: bool,
 }
 
+/// The history of one kind of check, which tells whether its failure shows that the board is down.
+#[derive(Clone, Debug, Default)]
+struct CheckHistory {
+    failure: Option<CheckFailure>,
+    /// The number of failures during which the kubelet went on renewing its lease.
+    refutations: u32,
+}
+
+/// The failed checks since the last successful one.
+#[derive(Clone, Copy, Debug)]
+struct CheckFailure {
+    checks: u32,
+    /// The revision of the kubelet's lease at the last check.
+    kubelet: i64,
+    /// The number of times that this revision has changed.
+    renewals: u32,
+}
+
+impl CheckHistory {
+    const fn record_success(&mut self) {
+        self.failure = None;
+    }
+
+    fn record_failure(&mut self, kubelet: i64) {
+        let failure = self.failure.get_or_insert(CheckFailure { checks: 0, kubelet, renewals: 0 });
+        failure.checks = failure.checks.saturating_add(1);
+        if failure.kubelet == kubelet {
+            return;
+        }
+
+        failure.kubelet = kubelet;
+        failure.renewals = failure.renewals.saturating_add(1);
+        // A single renewal may have been under way when the board failed, or when it returned.
+        if failure.renewals == 2 {
+            self.refutations = self.refutations.saturating_add(1);
+        }
+    }
+
+    /// Returns the number of failed checks in a row that show that the board is down.
+    const fn conclusive_failures(&self) -> u32 {
+        match self.failure {
+            Some(CheckFailure { checks, renewals: 0, .. })
+                if self.refutations < REFUTATIONS_MAX =>
+            {
+                checks
+            }
+            Some(_) | None => 0,
+        }
+    }
+}
+
 #[derive(Clone, Debug)]
 struct ProbeState {
     target: ProbeTarget,
     /// Whether the board is known to respond while it runs, so that a timeout is evidence.
     responds_when_up: bool,
-    /// The revision of the kubelet's lease at the first of the current run of timeouts.
-    kubelet_at_first_timeout: Option<i64>,
+    connections: CheckHistory,
+    /// The ARP lookups of the primary address.
+    lookups: CheckHistory,
     /// The MAC address that the primary address had when it last resolved.
     mac: Option<String>,
     /// Other IP addresses with that MAC address. A worker that gets a new address from DHCP appears
@@ -65,11 +129,12 @@ struct ProbeState {
 }
 
 impl ProbeState {
-    const fn new(target: ProbeTarget) -> Self {
+    fn new(target: ProbeTarget) -> Self {
         Self {
             responds_when_up: target.is_server,
             target,
-            kubelet_at_first_timeout: None,
+            connections: CheckHistory::default(),
+            lookups: CheckHistory::default(),
             mac: None,
             aliases: Vec::new(),
             reachability: Reachability::Unknown,
@@ -78,7 +143,15 @@ impl ProbeState {
 
     fn record(&mut self, has_responded: bool, arp: &ArpTable) {
         let ProbeTarget { addresses, kubelet, is_server } = &self.target;
-        self.mac = arp.mac_of(addresses[0]).or_else(|| self.mac.take());
+
+        // The kernel may have dropped the entry, which is neither a success nor a failure.
+        let is_unresolved = arp.is_unresolved(addresses[0]);
+        if let Some(mac) = arp.mac_of(addresses[0]) {
+            self.mac = Some(mac);
+            self.lookups.record_success();
+        } else if is_unresolved {
+            self.lookups.record_failure(*kubelet);
+        }
 
         // The cluster address has the MAC address of a server for a while after that server failed.
         self.aliases = match &self.mac {
@@ -92,18 +165,20 @@ impl ProbeState {
 
         if has_responded {
             self.responds_when_up = true;
-            self.kubelet_at_first_timeout = None;
+            self.connections.record_success();
             self.reachability = Reachability::Responding;
             return;
         }
 
-        // If the kubelet renews its lease while the probes time out, a firewall is dropping them.
-        let first_renewal = *self.kubelet_at_first_timeout.get_or_insert(*kubelet);
-        if first_renewal != *kubelet {
-            self.responds_when_up = false;
-        }
+        self.connections.record_failure(*kubelet);
 
-        let is_down = self.responds_when_up || arp.is_unresolved(addresses[0]);
+        let ignored_lookups = if self.mac.is_some() { 0 } else { IGNORED_FIRST_LOOKUPS };
+        let has_left_network =
+            is_unresolved && self.lookups.conclusive_failures() > ignored_lookups;
+        let has_stopped_responding =
+            self.responds_when_up && self.connections.conclusive_failures() > 0;
+
+        let is_down = has_left_network || has_stopped_responding;
         self.reachability = if is_down { Reachability::Down } else { Reachability::Unknown };
     }
 }
@@ -144,8 +219,7 @@ impl Prober {
             .await;
 
             if !probed.is_empty() {
-                let arp = std::fs::read_to_string("/proc/net/arp").unwrap_or_default();
-                let arp = ArpTable::parse(&arp);
+                let arp = ArpTable::read();
                 let mut states = self.states();
                 for ((name, old), has_responded) in probed.iter().zip(results) {
                     if let Some(state) = states.get_mut(name)
@@ -178,33 +252,6 @@ async fn responds_at(address: IpAddr, port: u16, delay: Duration) -> bool {
     match TcpStream::connect((address, port)).await {
         Ok(_stream) => true,
         Err(error) => error.kind() == ErrorKind::ConnectionRefused,
-    }
-}
-
-/// The kernel's IPv4 neighbours, each with its MAC address unless resolution has failed.
-struct ArpTable(Vec<(IpAddr, Option<String>)>);
-
-impl ArpTable {
-    fn parse(text: &str) -> Self {
-        let row = |line: &str| {
-            let columns: Vec<_> = line.split_whitespace().collect();
-            let [address, _, flags, mac, ..] = columns[..] else { return None };
-            Some((address.parse().ok()?, (flags != "0x0").then(|| mac.to_owned())))
-        };
-        Self(text.lines().filter_map(row).collect())
-    }
-
-    fn mac_of(&self, address: IpAddr) -> Option<String> {
-        self.0.iter().filter(|row| row.0 == address).find_map(|row| row.1.clone())
-    }
-
-    fn addresses_of(&self, mac: &str) -> impl Iterator<Item = IpAddr> {
-        self.0.iter().filter(move |row| row.1.as_deref() == Some(mac)).map(|row| row.0)
-    }
-
-    /// Returns whether the kernel has sent ARP requests for the address and received no reply.
-    fn is_unresolved(&self, address: IpAddr) -> bool {
-        self.0.iter().any(|row| row.0 == address) && self.mac_of(address).is_none()
     }
 }
 
@@ -242,6 +289,73 @@ mod tests {
             worker.target.kubelet = kubelet;
             worker.record(has_responded, &ArpTable::parse(&[HEADER, arp].concat()));
             assert_eq!(worker.reachability, expected, "{has_responded} {arp} {kubelet}");
+        }
+    }
+
+    /// Records the probes of one interval of the kubelet, and returns how many of them conclude
+    /// that the board is down.
+    fn probe_for_ten_seconds(board: &mut ProbeState, has_responded: bool, arp: &str) -> usize {
+        let arp = ArpTable::parse(&[HEADER, arp].concat());
+        let mut down = 0;
+        for _ in 0..5 {
+            board.record(has_responded, &arp);
+            if board.reachability == Reachability::Down {
+                down += 1;
+            }
+        }
+        down
+    }
+
+    /// Works like [`probe_for_ten_seconds`] for half a minute in which the kubelet renews its
+    /// lease.
+    fn probe_during_renewals(board: &mut ProbeState, has_responded: bool, arp: &str) -> [usize; 3] {
+        [(); 3].map(|()| {
+            board.target.kubelet += 1;
+            probe_for_ten_seconds(board, has_responded, arp)
+        })
+    }
+
+    #[test]
+    fn worker_at_another_site_with_the_same_network_is_never_confirmed_down() {
+        let mut worker = board(false);
+
+        // One probe is too few for a confirmation.
+        assert_eq!(probe_during_renewals(&mut worker, false, UNRESOLVED), [1, 0, 0]);
+        // The kernel drops the entry, and then the kubelet is late.
+        assert_eq!(probe_for_ten_seconds(&mut worker, false, OTHER), 0);
+        assert_eq!(probe_for_ten_seconds(&mut worker, false, UNRESOLVED), 0);
+    }
+
+    #[test]
+    fn worker_that_was_off_from_the_start_stays_down() {
+        let mut worker = board(false);
+        assert_eq!(probe_for_ten_seconds(&mut worker, false, UNRESOLVED), 1);
+        assert_eq!(probe_for_ten_seconds(&mut worker, false, UNRESOLVED), 5);
+    }
+
+    #[test]
+    fn worker_behind_a_firewall_is_down_as_soon_as_its_address_no_longer_resolves() {
+        let mut worker = board(false);
+        assert_eq!(probe_during_renewals(&mut worker, false, RESOLVED), [0, 0, 0]);
+        assert_eq!(probe_for_ten_seconds(&mut worker, false, UNRESOLVED), 5);
+    }
+
+    #[test]
+    fn worker_that_has_responded_after_one_refuted_failure_is_down_at_once() {
+        let mut worker = board(false);
+        probe_during_renewals(&mut worker, false, UNRESOLVED);
+        probe_during_renewals(&mut worker, true, RESOLVED);
+        assert_eq!(probe_for_ten_seconds(&mut worker, false, UNRESOLVED), 5);
+    }
+
+    #[test]
+    fn phone_that_has_the_address_of_a_distant_worker_at_times_misleads_only_once() {
+        let mut worker = board(false);
+        probe_during_renewals(&mut worker, false, UNRESOLVED);
+
+        for expected in [[5, 0, 0], [0, 0, 0], [0, 0, 0]] {
+            probe_during_renewals(&mut worker, true, RESOLVED);
+            assert_eq!(probe_during_renewals(&mut worker, false, UNRESOLVED), expected);
         }
     }
 
