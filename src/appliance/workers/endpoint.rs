@@ -510,7 +510,10 @@ impl WorkerEndpoint {
             return WorkerResponse { poweroff: Some(poweroff), ..WorkerResponse::default() };
         }
 
+        // K3s writes its addresses only when it starts. A running K3s keeps them, because its board
+        // may lack one only for a moment, as during a restart of Tailscale.
         if let Some(node) = &state.facts.node
+            && state.k3s != K3sState::Ready
             && !addresses.is_empty()
         {
             address::forget_of_worker(&self.server.node, &self.decoded, node.as_str(), addresses)

@@ -38,8 +38,8 @@ pub async fn forget_former(
     objects::change(connection, NodeObject::key(node), |value| forgetting(value, is_gone)).await
 }
 
-/// Removes a worker's stale address from its Node, given the addresses in the worker's report. A
-/// failure is retried with the next report.
+/// Removes a worker's stale address from its Node, given the addresses in the worker's report. K3s
+/// must not be ready on that worker. A failure is retried with the next report.
 pub async fn forget_of_worker(
     server: &raft::Node,
     decoded: &DecodedObjects,
