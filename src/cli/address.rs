@@ -103,6 +103,9 @@ fn print(overview: Option<&AddressOverview>, out: &mut dyn Write) -> Result<(), 
     for (server, obstacle) in &overview.obstacles {
         writeln!(out, "{server} cannot hold the address: it {obstacle}")?;
     }
+    if let Some(sentence) = overview.isolation() {
+        writeln!(out, "{sentence}; `k3s-server status` shows the fix")?;
+    }
     if overview.holder.is_some() {
         return Ok(());
     }

@@ -64,6 +64,9 @@ const BURST: Duration = Duration::from_millis(300);
 /// later.
 const RECHECK: Duration = Duration::from_secs(5);
 
+/// The time after which a server reports that it receives none of the holder's announcements.
+const ISOLATED_AFTER: Duration = Duration::from_secs(30);
+
 /// The maximum number of claiming devices that are tracked.
 const CLAIMS_MAX: usize = 16;
 
@@ -95,6 +98,10 @@ pub struct AddressReport {
     pub obstacle: Option<AddressObstacle>,
     /// The MAC address of a device that keeps claiming the address and is not a server.
     pub conflict: Option<MacAddress>,
+    /// Whether the server could hold the address, and gets the holder's reports but none of its
+    /// announcements. One of the two is then at another site, or a switch separates them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_isolated_from_holder: bool,
 }
 
 impl ReportSection for AddressReport {
@@ -207,6 +214,8 @@ pub struct AddressElection {
     /// release.
     renewed: Option<Instant>,
     outranked_since: Option<Instant>,
+    /// The reported holder whose announcements are missing, and the time since which they are.
+    silent_holder: Option<(NodeId, Instant)>,
     claims: BTreeMap<MacAddress, Claim>,
     /// The last time at which a server was seen claiming the address. `released` is the time at
     /// which a report withdrew such a claim.
@@ -233,6 +242,7 @@ impl AddressElection {
             release_reason: None,
             renewed: None,
             outranked_since: None,
+            silent_holder: None,
             claims: BTreeMap::new(),
             served: None,
             released: None,
@@ -266,6 +276,7 @@ impl AddressElection {
             Some(_) => view.fitness.min(HolderFitness::Alive),
         };
         self.review_claims(now, view);
+        self.review_announcements(now, view);
         if !self.has_received(now, view, FRESH) {
             self.last_not_receiving = Some(now);
         }
@@ -362,6 +373,22 @@ impl AddressElection {
             .iter()
             .find(|(_, claim)| claim.last.duration_since(claim.unknown_since) >= grace_period);
         self.report.conflict = foreign.map(|(mac, _)| *mac);
+    }
+
+    /// Detects a holder whose announcements do not arrive. This server still yields to it, because
+    /// a switch with port isolation would otherwise get two holders in one network.
+    fn review_announcements(&mut self, now: Instant, view: &ElectionView) {
+        let lacks_claims = self.report.fitness != HolderFitness::Unfit && self.claims.is_empty();
+        let holder = view.near().find(|other| other.report.holds);
+
+        self.silent_holder = match (holder, self.silent_holder) {
+            _ if !lacks_claims => None,
+            (Some(holder), Some((id, since))) if id == holder.id => Some((id, since)),
+            (Some(holder), _) => Some((holder.id, now)),
+            (None, _) => None,
+        };
+        self.report.is_isolated_from_holder =
+            self.silent_holder.is_some_and(|(_, since)| now >= since + ISOLATED_AFTER);
     }
 
     fn has_better_candidate(&self, now: Instant) -> bool {
@@ -508,5 +535,33 @@ mod tests {
         assert!((0..5).all(|second| conflict(second, &[HOLDER], &[HOLDER]).is_none()));
         assert_eq!(conflict(5, &[], &[]), None);
         assert_eq!(conflict(6, &[], &[HOLDER]), Some(HOLDER));
+    }
+
+    #[test]
+    fn server_without_the_holders_announcements_reports_that_and_does_not_take_the_address() {
+        let mac = MacAddress([2, 0, 0, 0, 0, 1]);
+        let link = Ok(NetworkLink { mac, macs: vec![mac] });
+        let outside = Err(AddressObstacle::Outside(Vec::new()));
+        let report = AddressReport { holds: true, macs: vec![HOLDER], ..AddressReport::default() };
+        let others = vec![OtherServer { id: NodeId::new(2), silent_for: Duration::ZERO, report }];
+        let view = ElectionView { own: NodeId::new(1), fitness: HolderFitness::Ready, others };
+        let mut election = AddressElection::new([10, 0, 0, 50].into());
+        let mut now = Instant::now();
+
+        for (seconds, link, claims, is_isolated) in [
+            (60, &link, vec![HOLDER], false),
+            (25, &link, vec![], false),
+            (10, &link, vec![], true),
+            (1, &link, vec![HOLDER], false),
+            (60, &outside, vec![], false),
+        ] {
+            for _ in 0..seconds {
+                now += Duration::from_secs(1);
+                let observed = ArpObservations { claims: claims.clone(), ..<_>::default() };
+                election.handle_response(now, Ok(UnitResponse { link: link.clone(), observed }));
+                assert_eq!(election.step(now, &view).want, DesiredState::Release);
+            }
+            assert_eq!(election.report().is_isolated_from_holder, is_isolated, "{seconds} s");
+        }
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::Ipv4Addr;
 
-use super::election::{AddressReport, SILENCE};
+use super::election::{AddressReport, HolderFitness, SILENCE};
 use super::protocol::{AddressObstacle, MacAddress};
 use crate::boards::ReportedBoard;
 
@@ -18,15 +18,32 @@ pub struct AddressOverview {
     pub conflict: Option<MacAddress>,
     /// The servers that cannot hold the address, each with the reason.
     pub obstacles: Vec<(String, AddressObstacle)>,
+    /// The servers that could hold the address, and get none of the holder's announcements.
+    pub isolated: Vec<String>,
+    /// The number of servers that hold the address or could do so.
+    pub candidates: usize,
 }
 
 impl AddressOverview {
+    /// The fix for [`Self::isolation`].
+    pub const ISOLATION_FIX: &str = "if these servers are at different sites, change the network \
+        in the router of each site that is not to have the address\n\
+        or, if they are in one network, turn off port isolation in the switch, or client \
+        isolation in the access point";
+
     /// Builds the overview, or returns `None` if the cluster has no address. Ignores the reports of
     /// unreachable servers.
     pub fn of(boards: &[ReportedBoard]) -> Option<Self> {
         let address =
             boards.iter().find(|board| board.is_own)?.section::<AddressReport>()?.address?;
-        let mut overview = Self { address, holder: None, conflict: None, obstacles: Vec::new() };
+        let mut overview = Self {
+            address,
+            holder: None,
+            conflict: None,
+            obstacles: Vec::new(),
+            isolated: Vec::new(),
+            candidates: 0,
+        };
         for board in boards.iter().filter(|board| board.silent_for < SILENCE) {
             let report = board.section::<AddressReport>();
             let Some(report) = report.filter(|one| one.address == Some(address)) else {
@@ -36,6 +53,11 @@ impl AddressOverview {
             let name = &board.member.name;
             if report.holds && overview.holder.is_none() {
                 overview.holder = Some(name.clone());
+            } else if report.is_isolated_from_holder {
+                overview.isolated.push(name.clone());
+            }
+            if report.fitness != HolderFitness::Unfit {
+                overview.candidates += 1;
             }
             overview.conflict = overview.conflict.or(report.conflict);
             if let Some(obstacle) = report.obstacle {
@@ -43,6 +65,22 @@ impl AddressOverview {
             }
         }
         Some(overview)
+    }
+
+    /// Returns the sentence about servers that the holder's announcements do not reach, if there
+    /// are any.
+    pub fn isolation(&self) -> Option<String> {
+        let holder = self.holder.as_ref()?;
+        if self.isolated.is_empty() {
+            return None;
+        }
+
+        Some(format!(
+            "{holder} holds the cluster address {}, but its ARP announcements do not reach {}, so \
+             the address may not respond there",
+            self.address,
+            self.isolated.join(" and ")
+        ))
     }
 }
 

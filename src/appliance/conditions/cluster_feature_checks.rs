@@ -13,6 +13,7 @@ use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::cluster_address;
+use crate::cluster_address::protocol::AddressObstacle;
 use crate::rollout::board::certificates::{day, is_overdue};
 use crate::rollout::record::window::UpgradeSchedule;
 use crate::rollout::{Rollout, RolloutState, RolloutView};
@@ -151,11 +152,19 @@ fn address(seen: &cluster_address::AddressOverview) -> Vec<Finding> {
     for (name, obstacle) in &seen.obstacles {
         let sentence = format!("{name} cannot hold the cluster address: {address} {obstacle}");
         let finding = Finding::new(Kind::AddressUnusable, one_line(&sentence), obstacle.fix());
+        // A server at another site is no fault while the address can move between two others.
+        let is_harmless = matches!(obstacle, AddressObstacle::Outside(_)) && seen.candidates >= 2;
+        let severity = if is_harmless { Severity::Notice } else { Severity::Warning };
         findings.push(Finding {
             board: Some(one_line(name)),
             grace_period: OBSTACLE_GRACE_PERIOD,
-            ..finding
+            ..finding.with(severity)
         });
+    }
+
+    if let Some(sentence) = seen.isolation() {
+        let fix = cluster_address::AddressOverview::ISOLATION_FIX;
+        findings.push(Finding::new(Kind::AddressUnusable, one_line(&sentence), fix));
     }
 
     if seen.holder.is_none() && findings.is_empty() {
@@ -173,7 +182,8 @@ fn address(seen: &cluster_address::AddressOverview) -> Vec<Finding> {
 mod tests {
     use super::*;
     use crate::cluster_address::AddressReport;
-    use crate::cluster_address::protocol::{AddressObstacle, MacAddress};
+    use crate::cluster_address::election::HolderFitness;
+    use crate::cluster_address::protocol::MacAddress;
     use crate::conditions::examples::{WALL, board, rollout};
     use crate::rollout::RolloutReport;
 
@@ -234,6 +244,40 @@ mod tests {
                  wg0, which has no ARP",
             ]
         );
+    }
+
+    fn candidate() -> AddressReport {
+        let address = Some([10, 0, 0, 50].into());
+        AddressReport { address, fitness: HolderFitness::Ready, ..AddressReport::default() }
+    }
+
+    #[test]
+    fn holder_whose_announcements_do_not_arrive_is_a_warning() {
+        let isolated = AddressReport { is_isolated_from_holder: true, ..candidate() };
+        let holder = AddressReport { holds: true, ..candidate() };
+
+        assert_eq!(
+            found(&[board(1).with(&isolated), board(2).with(&isolated), board(3).with(&holder)]),
+            [
+                "warning: pi-3 holds the cluster address 10.0.0.50, but its ARP announcements do not \
+              reach pi-1 and pi-2, so the address may not respond there"
+            ]
+        );
+        assert!(found(&[board(1).with(&candidate()), board(3).with(&holder)]).is_empty());
+    }
+
+    #[test]
+    fn server_in_another_network_is_a_warning_only_if_the_address_cannot_move() {
+        let outside = AddressReport {
+            fitness: HolderFitness::Unfit,
+            obstacle: Some(AddressObstacle::Outside(vec!["10.9.0.0/24".to_owned()])),
+            ..candidate()
+        };
+        let holder = AddressReport { holds: true, ..candidate() };
+        let boards = [board(1).with(&outside), board(2).with(&holder), board(3).with(&candidate())];
+
+        assert!(matches!(&found(&boards)[..], [only] if only.starts_with("notice: pi-1 ")));
+        assert!(matches!(&found(&boards[..2])[..], [only] if only.starts_with("warning: pi-1 ")));
     }
 
     #[test]
