@@ -60,7 +60,7 @@ pub(super) fn run(
     let name = call.config().map_or_else(|_| "this board".to_owned(), |it| it.node_name.clone());
     let see_journal =
         format!("see `journalctl -u {}`, and run `poweroff` on each board", command::UNIT);
-    let has_list = command::begin(&name, args.timeout)
+    let has_list = command::begin(&name, args.timeout, call.out)
         .map_err(|error| failed(format!("cannot begin to power off: {error}")).fix(&see_journal))?;
     let Some(request) = command::follow(args.timeout, call.out)? else {
         return Err(failed("this board has not begun to power off in time").fix(see_journal));

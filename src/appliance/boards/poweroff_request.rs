@@ -57,6 +57,9 @@ pub struct PoweroffBoard {
     pub is_down: bool,
     pub stage: PoweroffStage,
     pub dpkg_wait: DpkgWait,
+    /// The MAC address of the board's router, if the board has reported it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub router: Option<String>,
 }
 
 impl PoweroffBoard {

@@ -23,7 +23,7 @@ const QUIET_TIME: Duration = Duration::from_secs(2);
 
 /// Starts to power the cluster off. `own_name` names this board if the daemon has not listed it.
 /// Returns whether the daemon has listed any boards; if not, only this one powers off.
-pub fn begin(own_name: &str, timeout: Duration) -> io::Result<bool> {
+pub fn begin(own_name: &str, timeout: Duration, out: &mut dyn Write) -> io::Result<bool> {
     let mut boards: BoardList = read(DAEMON, BOARDS).unwrap_or_default();
     let boot = boot();
     let has_list = !boards.is_empty();
@@ -33,6 +33,7 @@ pub fn begin(own_name: &str, timeout: Duration) -> io::Result<bool> {
     let own = boards.entry(name).or_default();
     own.boot = Some(boot);
     own.is_origin = true;
+    let distant = describe_distant_boards(&boards);
 
     let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     let request = PoweroffRequest { deadline: now() + i64::from(timeout), timeout, boards };
@@ -42,7 +43,32 @@ pub fn begin(own_name: &str, timeout: Duration) -> io::Result<bool> {
         write::<()>(TURN, COMMAND, None)?;
         return Err(error);
     }
+
+    if let Some(line) = distant {
+        // The request has been made, so a closed terminal is no failure to begin.
+        let _printed = writeln!(out, "{line}");
+    }
     Ok(has_list)
+}
+
+/// Returns the line about the boards that have another router than the one with the command.
+fn describe_distant_boards(boards: &BoardList) -> Option<String> {
+    let own_router = boards.values().find(|board| board.is_origin)?.router.as_ref()?;
+    let mut distant = Vec::new();
+    for (name, board) in boards {
+        if !board.is_down && board.router.as_ref().is_some_and(|router| router != own_router) {
+            distant.push(name.as_str());
+        }
+    }
+
+    if distant.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "boards behind another router power off too, and stay off until somebody switches them on \
+         there: {}",
+        distant.join(", ")
+    ))
 }
 
 /// Prints the progress of all boards until this one powers off. Returns the last state, or `None`
@@ -157,6 +183,26 @@ mod tests {
     fn board(name: &str, stage: PoweroffStage) -> (String, PoweroffBoard) {
         let boot = Some(name.to_owned());
         (name.to_owned(), PoweroffBoard { boot, stage, ..PoweroffBoard::default() })
+    }
+
+    #[test]
+    fn only_boards_that_are_known_to_have_another_router_are_named() {
+        let line = |routers: [Option<&str>; 3]| {
+            let mut boards = BoardList::new();
+            for (name, router) in ["pi-1", "pi-2", "pi-3"].into_iter().zip(routers) {
+                let router = router.map(str::to_owned);
+                let board = PoweroffBoard { is_origin: name == "pi-1", router, ..<_>::default() };
+                boards.insert(name.to_owned(), board);
+            }
+            describe_distant_boards(&boards)
+        };
+        let home = Some("02:00:00:00:00:01");
+        let elsewhere = Some("02:00:00:00:00:02");
+
+        assert!(line([home, home, elsewhere]).unwrap().ends_with(": pi-3"));
+        assert!(line([elsewhere, home, home]).unwrap().ends_with(": pi-2, pi-3"));
+        assert_eq!(line([home, home, None]), None);
+        assert_eq!(line([None, home, home]), None);
     }
 
     #[test]

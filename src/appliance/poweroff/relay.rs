@@ -43,6 +43,7 @@ fn boards(view: &RolloutView, NodesSeen(mut nodes): NodesSeen) -> BoardList {
         let entry = PoweroffBoard {
             boot: facts.and_then(|it| it.boot.clone()),
             is_worker: board.is_worker,
+            router: board.state.as_ref().and_then(|state| state.router.clone()),
             is_down: facts.is_none() && is_not_ready,
             ..PoweroffBoard::default()
         };

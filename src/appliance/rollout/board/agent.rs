@@ -9,6 +9,7 @@ use super::leftovers;
 use super::mailbox::{FileMailbox, Mailbox};
 use crate::boards::K3sState;
 use crate::boards::faults::WorkerFaults;
+use crate::boards::neighbours;
 use crate::boards::probe::ProbeResults;
 use crate::rollout::record::action::RolloutAction;
 use crate::rollout::record::job::{BoardState, JobOrder, JobState, JobTask, RootState};
@@ -54,13 +55,15 @@ const INVENTORY: Duration = Duration::from_secs(20);
 /// The interval at which the configuration files and the [`UnitReports`] are read.
 const FILES_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the board's other units have left in files. The detection of a dead board needs none of it.
+/// What the board's other units and its kernel provide in files. The detection of a dead board
+/// needs none of it.
 #[derive(Clone)]
 struct UnitReports {
     conflicts: Vec<String>,
     reboot_keys: Vec<String>,
     probe: ProbeResults,
     memory: Option<MemoryReport>,
+    router: Option<String>,
 }
 
 /// The last reading of the [`UnitReports`], with the state of K3s and the job at that time.
@@ -200,7 +203,7 @@ impl BoardAgent {
         let wants_renewal = self.renews && is_due && is_ready;
         let is_shutting_down = run_dir::of_handover().is_some_and(|it| runs::is_shutting_down(&it));
         let missing = self.missing(is_ready, now);
-        let UnitReports { conflicts, reboot_keys, probe, memory } =
+        let UnitReports { conflicts, reboot_keys, probe, memory, router } =
             self.unit_reports(k3s, job.as_ref(), now);
         BoardState {
             datastore_problem: None,
@@ -210,6 +213,7 @@ impl BoardAgent {
             reboot_keys,
             probe,
             faults: WorkerFaults::default(),
+            router,
             memory,
             settings: if lacks_root { None } else { self.settings(job.as_ref(), now) },
             k3s,
@@ -238,12 +242,15 @@ impl BoardAgent {
         let is_ready = k3s == K3sState::Ready;
         let reboot_keys = self.config.as_ref().map(|config| leftovers::observe(config, is_ready));
         let conflicts = run_dir::of_handover().map(|it| conflicts::published(&it));
+        let previous_router = self.unit_reports.take().and_then(|known| known.reports.router);
         let reports = UnitReports {
             conflicts: conflicts.unwrap_or_default(),
             reboot_keys: reboot_keys.unwrap_or_default(),
             // Like the inventory, the probe exists only beside the package's unit.
             probe: self.inventory.as_ref().map(|_| ProbeResults::read()).unwrap_or_default(),
             memory: MemoryReport::of_daemon(),
+            // The kernel may drop the router from its table while nothing is sent there.
+            router: neighbours::router_mac().or(previous_router),
         };
         self.unit_reports =
             Some(KnownReports { at: now, k3s, job: job.cloned(), reports: reports.clone() });

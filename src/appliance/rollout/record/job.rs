@@ -262,6 +262,9 @@ pub struct BoardState {
     /// Whether the host is shutting down.
     #[serde(rename = "goes_down")]
     pub is_shutting_down: bool,
+    /// The MAC address of the board's router, by which boards at other sites are recognized.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub router: Option<String>,
 }
 
 impl BoardState {
