@@ -7,6 +7,8 @@
 //! consumers show is read here, so that they cannot disagree.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::{Instant, SystemTime};
 
 use k3s_server_base::env::{Clock, host};
@@ -22,6 +24,12 @@ use k3s_server_raft::{self as raft, Member, Node, Role};
 use k3s_server_settings::critical_flags::date;
 use k3s_server_store::mvcc::{Counts, Store, StoreError, StoreSize};
 use k3s_server_store::wal;
+
+/// The fix for a board in another network. It may join and report at other addresses of a server,
+/// but all other traffic uses the server's own.
+pub const NODE_IP_FIX: &str = "connect all boards with a VPN such as Tailscale, write each \
+    server's VPN address as `node-ip` into its /etc/k3s/config.yaml, and run `systemctl restart \
+    k3s-server` on one server after the other";
 
 /// The status of a running server, without the figures of its store.
 #[derive(Clone, Debug, Default)]
@@ -55,6 +63,8 @@ pub struct Outage {
     pub voters: usize,
     /// The name and address of each voter that does not respond.
     pub silent: Vec<(String, String)>,
+    /// The address of this server, if none of its interfaces has it.
+    pub missing_address: Option<IpAddr>,
 }
 
 /// The size, revisions and alarms of the store at one moment.
@@ -104,11 +114,25 @@ pub fn own_name(node: &Node) -> String {
     own.map_or_else(|| "a running server".to_owned(), |member| member.name.clone())
 }
 
+/// Returns the address of the local member, if no interface of this host has it.
+pub fn missing_address(own: &Member) -> Option<IpAddr> {
+    let peer: SocketAddr = own.peer_urls.first()?.strip_prefix("https://")?.parse().ok()?;
+    // Binding sends nothing, and also succeeds for the loopback addresses that no interface lists.
+    match UdpSocket::bind((peer.ip(), 0)) {
+        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Some(peer.ip()),
+        Ok(_) | Err(_) => None,
+    }
+}
+
 impl Outage {
     /// Returns the current outage of a running node, if there is one.
     pub fn of(node: &Node) -> Option<Self> {
         let silence = node.watch_quorum_loss().borrow().clone()?;
-        Some(Self::among(&node.status().members, silence.since, &silence.silent))
+        let status = node.status();
+        let own = status.members.iter().find(|member| member.id == status.node);
+
+        let outage = Self::among(&status.members, silence.since, &silence.silent);
+        Some(Self { missing_address: own.and_then(missing_address), ..outage })
     }
 
     /// Describes an outage in which the `silent` ones among `members` do not respond.
@@ -121,7 +145,7 @@ impl Outage {
         let silent = voters().filter(|member| silent.contains(&member.id)).map(address);
         let mut silent: Vec<_> = silent.collect();
         silent.sort();
-        Self { since, voters: voters().count(), silent }
+        Self { since, voters: voters().count(), silent, missing_address: None }
     }
 
     /// Returns one line that states which servers writes are waiting for, and since when.
@@ -152,6 +176,20 @@ impl Outage {
     /// Returns the fix to suggest to the operator of the running server `name`. The safest
     /// choice comes first.
     pub fn fix(&self, name: &str) -> String {
+        if let Some(address) = self.missing_address {
+            return fix_steps::numbered([
+                format!(
+                    "no interface of {name} has its address {address}: check its network cable"
+                ),
+                "or, if that is the address of a VPN, start the VPN and renew its key if that has \
+                 expired; `tailscale status` shows this for Tailscale"
+                    .to_owned(),
+                format!(
+                    "or, if the address has changed, correct `node-ip` in /etc/k3s/config.yaml on \
+                     {name}, and run `systemctl restart k3s-server` there"
+                ),
+            ]);
+        }
         if self.missing() == 0 {
             return "wait; if the outage continues, check that each server can reach port 2380 of \
                     the others"
@@ -296,6 +334,24 @@ mod tests {
                 format!("writes have been blocked since {since}, waiting for {expected}")
             );
         }
+    }
+
+    #[test]
+    fn server_that_lacks_its_own_address_is_told_so_and_not_to_reset_the_cluster() {
+        let member = |host: &str| Member {
+            peer_urls: vec![format!("https://{host}:2380")],
+            ..Member::default()
+        };
+        assert_eq!(missing_address(&member("127.0.0.2")), None);
+
+        // No host has this address, which is reserved for documentation.
+        let missing_address = missing_address(&member("203.0.113.255"));
+        let silent = vec![("pi-2".to_owned(), "100.64.0.2:2380".to_owned())];
+        let outage = Outage { since: Instant::now(), voters: 2, silent, missing_address };
+        let fix = outage.fix("pi-1");
+
+        assert!(fix.contains("203.0.113.255") && fix.contains("VPN"), "{fix}");
+        assert!(!fix.contains("--cluster-reset"), "{fix}");
     }
 
     #[test]

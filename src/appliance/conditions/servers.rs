@@ -1,5 +1,6 @@
 //! Summarizes one server from its report, and reports servers that are not responding.
 
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use k3s_server_base::fix_steps;
@@ -116,7 +117,7 @@ pub(super) fn outage_in_reports(boards: &[BoardOverview], now: Instant) -> Optio
         .filter(|board| !board.is_reachable())
         .map(|board| (board.name.clone(), board.host.clone()))
         .collect();
-    Some(Outage { since: now, voters: voters.len(), silent })
+    Some(Outage { since: now, voters: voters.len(), silent, missing_address: None })
 }
 
 /// Returns the name of the server that evaluates the conditions.
@@ -128,6 +129,11 @@ pub(super) fn has_quorum(boards: &[BoardOverview]) -> bool {
     let voters = || boards.iter().filter(|board| board.is_voter);
     let reachable = voters().filter(|board| board.is_reachable()).count();
     reachable == voters().count() || majority(voters().count()) <= reachable
+}
+
+/// Returns whether a host is in 100.64.0.0/10, from which Tailscale and NetBird assign addresses.
+fn is_tailscale_address(host: &str) -> bool {
+    host.parse::<Ipv4Addr>().is_ok_and(|address| matches!(address.octets(), [100, 64..128, ..]))
 }
 
 /// Reports a server that is not responding. The fix suggests removing it only if there is a quorum,
@@ -149,6 +155,12 @@ pub(super) fn unreachable_server(board: &BoardOverview, has_quorum: bool) -> Opt
     };
 
     let mut choices = vec![first_choice];
+    if board.card_failure.is_none() && is_tailscale_address(host) {
+        choices.push(format!(
+            "or, if it is running, check its VPN, and that `ping -s 1200 {host}` gets responses: \
+             a link may lose only large packets"
+        ));
+    }
     if has_quorum {
         choices.push(format!(
             "or, if its SD card is dead, `k3s-server config new-board {name}` prints the file for \
@@ -165,4 +177,28 @@ pub(super) fn unreachable_server(board: &BoardOverview, has_quorum: bool) -> Opt
         lasted: board.unreachable_for?,
         ..finding.with(severity)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conditions::examples::board;
+
+    #[test]
+    fn fix_for_an_unreachable_server_names_the_vpn_only_at_the_address_of_one() {
+        for (host, is_of_vpn) in [
+            ("100.64.0.2", true),
+            ("100.127.9.9", true),
+            ("100.128.0.2", false),
+            ("10.0.0.2", false),
+        ] {
+            let away = BoardOverview {
+                host: host.to_owned(),
+                unreachable_for: Some(UNREACHABLE),
+                ..BoardOverview::of(&board(2), None)
+            };
+            let fix = unreachable_server(&away, true).unwrap().remedy;
+            assert_eq!(fix.contains(&format!("`ping -s 1200 {host}`")), is_of_vpn, "{fix}");
+        }
+    }
 }

@@ -1,6 +1,9 @@
-//! Tells the cluster why this server is about to exit, so that the cluster's `status` can name it.
+//! Tells the cluster why this server cannot take part, so that the cluster's `status` can name it.
 
 use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 
 use super::endpoint::WorkerRequest;
 use crate::boards::config_report::Refusal;
@@ -12,6 +15,7 @@ use k3s_server_settings::config::{Config, ServerUrl};
 
 /// The longest time by which the report delays the exit.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Sends the refusal, with a proof of the token, to the first server that accepts it.
 pub async fn report(config: &Config, env: &Env, refusal: Refusal) {
     let refusal = Refusal {
@@ -39,17 +43,23 @@ async fn send(config: &Config, env: &Env, message: &[u8]) -> Option<()> {
         .filter_map(|url| ServerUrl::parse(url).ok())
         .collect();
     urls.extend(config.named_servers());
-    for url in urls {
-        let attempt = async {
-            for address in names::addresses(url.host(), url.join_port()).await.ok()? {
-                if let Ok(session) = WorkerSession::open_to_any_release(env, address).await {
-                    return session.prove(env, &token.password, message.to_vec().into()).await.ok();
-                }
-            }
-            None
-        };
-        if attempt.await.is_some() {
+
+    // A server in another network may wait in vain at all of the members' own addresses.
+    let mut sessions: FuturesUnordered<_> = urls.iter().map(|url| open(env, url)).collect();
+    while let Some(session) = sessions.next().await {
+        if let Some(session) = session
+            && session.prove(env, &token.password, message.to_vec().into()).await.is_ok()
+        {
             return Some(());
+        }
+    }
+    None
+}
+
+async fn open(env: &Env, url: &ServerUrl) -> Option<WorkerSession> {
+    for address in names::addresses(url.host(), url.join_port()).await.ok()? {
+        if let Ok(session) = WorkerSession::open_to_any_release(env, address).await {
+            return Some(session);
         }
     }
     None

@@ -9,8 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::server::context::ProcessContext;
+use k3s_server_appliance::boards::config_report::Refusal;
 use k3s_server_appliance::conditions::BlockedStartup;
 use k3s_server_appliance::notify::ConditionView;
+use k3s_server_appliance::workers::refusal;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
 use k3s_server_base::proto::node::{Order, StoredMembership};
@@ -20,10 +22,11 @@ use k3s_server_cluster::identity;
 use k3s_server_cluster::peers::Peers;
 use k3s_server_cluster::split_brain::{orders, splits};
 use k3s_server_cluster::start_check::{self, LackOfSpace, PeerRecords};
-use k3s_server_cluster::status::Outage;
+use k3s_server_cluster::status::{NODE_IP_FIX, Outage, missing_address};
 use k3s_server_data::data_dir::DataDir;
 use k3s_server_raft::Member;
 use k3s_server_raft::storage::stored;
+use k3s_server_settings::config::Config;
 
 /// The delay before missing peers are reported. Servers that boot together find each other within
 /// this time.
@@ -36,7 +39,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct MissingPeers {
     /// The voters, plus this server. Empty if no voters are known.
     members: Vec<Member>,
-    own: NodeId,
+    /// The members from which a new server has to get its data. Empty for any other server.
+    contacts: Vec<Member>,
+    own: Member,
     peers: Peers,
     peer_records: Arc<PeerRecords>,
 }
@@ -69,15 +74,31 @@ impl MissingPeers {
         if !members.is_empty() && members.iter().all(|member| member.id != own.id) {
             members.push(Member { learner: true, ..own.clone() });
         }
-        Self { members, own: own.id, peers: peers.clone(), peer_records: Arc::clone(peer_records) }
+
+        let mut contacts = match contacts {
+            Some(membership) if members.is_empty() => start_check::others(membership, own.id),
+            Some(_) | None => Vec::new(),
+        };
+        contacts.retain(|member| !member.learner);
+        Self {
+            members,
+            contacts,
+            own: own.clone(),
+            peers: peers.clone(),
+            peer_records: Arc::clone(peer_records),
+        }
     }
 
     /// Reports the wait to the journal, systemd, `status`, the health endpoint and the notifier,
     /// until the future is dropped.
-    pub(crate) async fn report_wait(&self, context: &ProcessContext) -> Infallible {
+    pub(crate) async fn report_wait(
+        &self,
+        context: &ProcessContext,
+        config: &Config,
+    ) -> Infallible {
         let clock = &context.env.clock;
         let since = clock.now();
-        let own = self.members.iter().find(|member| member.id == self.own);
+        let own = self.members.iter().find(|member| member.id == self.own.id);
         let name = own.map_or("a running server", |member| &member.name);
         let mut reporter = WaitReporter {
             context,
@@ -95,19 +116,28 @@ impl MissingPeers {
             if let Some(lack) = lack {
                 reporter.report_lack_of_space(lack);
             }
-            if clock.now().saturating_duration_since(since) < REPORT_DELAY
-                || self.members.is_empty()
-            {
+            if clock.now().saturating_duration_since(since) < REPORT_DELAY {
+                continue;
+            }
+            if self.members.is_empty() {
+                if lack.is_none() {
+                    reporter
+                        .report_unreachable_contacts(&self.unreachable_contacts(), config)
+                        .await;
+                }
                 continue;
             }
 
             let unreachable = self.unreachable_peers();
-            let outage = Outage::among(&self.members, since, &unreachable);
+            let outage = Outage {
+                missing_address: missing_address(&self.own),
+                ..Outage::among(&self.members, since, &unreachable)
+            };
             let splits = self.peer_records.splits.all(clock.now());
             let order = self.peer_records.order();
             context.monitor.publish_blocked_startup(&BlockedStartup {
                 members: &self.members,
-                own: self.own,
+                own: self.own.id,
                 outage: &outage,
                 lack,
                 splits: &splits,
@@ -126,11 +156,17 @@ impl MissingPeers {
         }
     }
 
+    /// Returns the name and the peer URLs of each contact to which there is no connection.
+    fn unreachable_contacts(&self) -> Vec<String> {
+        let unreachable = self.contacts.iter().filter(|member| !self.peers.is_connected(member.id));
+        unreachable.map(|it| format!("{} ({})", it.name, it.peer_urls.join(", "))).collect()
+    }
+
     fn unreachable_peers(&self) -> BTreeSet<NodeId> {
         self.members
             .iter()
             .map(|member| member.id)
-            .filter(|id| *id != self.own && !self.peers.is_connected(*id))
+            .filter(|id| *id != self.own.id && !self.peers.is_connected(*id))
             .collect()
     }
 }
@@ -168,6 +204,27 @@ impl WaitReporter<'_> {
         self.set_status(sentence);
     }
 
+    /// Reports the servers that a new one cannot reach, although one of them has let it join.
+    async fn report_unreachable_contacts(&mut self, contacts: &[String], config: &Config) {
+        let reason = format!("it cannot reach {}", contacts.join(", "));
+        let sentence = format!("this server waits to join, because {reason}");
+        if contacts.is_empty() || self.status == sentence {
+            return;
+        }
+
+        let fix = format!(
+            "start those servers, and open that port in their firewalls; or, if the new server is \
+             in another network, {NODE_IP_FIX}"
+        );
+        tracing::warn!("{sentence}; {fix}");
+        self.context.notifier.status(&sentence);
+        self.context.phases.set(StartupPhase::Meeting, format!("{sentence}; fix: {fix}"));
+        self.status = sentence;
+
+        let refusal = Refusal { reason, fix, ..Refusal::default() };
+        Box::pin(refusal::report(config, &self.context.env, refusal)).await;
+    }
+
     fn log_split(&mut self, split: Option<&str>) {
         if split != self.logged_split.as_deref()
             && let Some(split) = split
@@ -183,10 +240,11 @@ impl WaitReporter<'_> {
 
         if self.status != sentence {
             self.context.notifier.status(&sentence);
-            let fix = outage.fix(self.name);
-            self.context.phases.set(StartupPhase::Meeting, format!("{sentence}; fix: {fix}"));
             self.status.clone_from(&sentence);
         }
+        // The fix also changes when this server's address comes or goes.
+        let fix = outage.fix(self.name);
+        self.context.phases.set(StartupPhase::Meeting, format!("{sentence}; fix: {fix}"));
 
         if self.logged_peers.as_ref() != Some(&unreachable) {
             let fix = outage.remedy_in_one_line(self.name);

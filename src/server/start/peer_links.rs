@@ -239,7 +239,7 @@ impl PeerLinks {
         let waits = async {
             tokio::select! {
                 decision = check.run() => decision,
-                never = missed.report_wait(context) => match never {},
+                never = missed.report_wait(context, &follower.config) => match never {},
                 never = backups.keep_listed() => match never {},
             }
         };
