@@ -5,6 +5,7 @@
 //! state on to all other servers, which a changing temperature or time must not cause.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -57,6 +58,9 @@ pub struct WorkerFaults {
     /// The start of the day that a clock shows which is not set, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unset_clock_day: Option<i64>,
+    /// The addresses of the volume stores, if the worker has a job and reaches none of them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreachable_stores: Vec<SocketAddr>,
     /// The result of the comparison of clocks, which the server that gets the report adds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clock_difference: Option<ClockDifference>,

@@ -1,21 +1,28 @@
 //! Starts root's volume agent on the boards that have a backup or a restore to do.
 //!
 //! The package `k3s-server-volumes` decides which boards these are. A server reads its own report,
-//! and a worker gets the result in the response to its next report.
+//! and a worker gets the result in the response to its next report. A worker whose agent reaches no
+//! store says so in its reports, because the agent itself cannot.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::io;
-use std::path::Path;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use super::server_report::ReportSection;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
+use k3s_server_cluster::status::NODE_IP_FIX;
 use k3s_server_k3s::credentials::read_below;
 
 /// The file in the daemon's runtime directory for which `k3s-server-volume-agent.path` waits.
 const FILE: &str = "volume-jobs";
+
+/// The file in root's directory with the stores that the agent has tried in vain.
+const UNREACHABLE_FILE: &str = "unreachable-stores";
 
 /// The section that a server reports once volume backups have been turned on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,4 +69,44 @@ impl AgentRequest {
         small_file::withdraw(&directory.join(FILE))?;
         Ok(serde_json::from_slice(&bytes?)?)
     }
+}
+
+/// The addresses of the volume stores, while the agent of this board reaches none of them.
+#[derive(Debug)]
+pub struct UnreachableStores {
+    /// Root's directory next to the daemon's.
+    directory: PathBuf,
+}
+
+impl UnreachableStores {
+    pub fn beside(daemon_directory: &Path) -> Self {
+        let name = Path::new(run_dir::TURN).file_name().unwrap_or_default();
+        Self { directory: daemon_directory.with_file_name(name) }
+    }
+
+    /// Records that the agent has reached none of these stores.
+    pub fn publish(&self, stores: &[SocketAddr]) -> io::Result<()> {
+        fs::create_dir_all(&self.directory)?;
+        small_file::publish_json(&self.directory.join(UNREACHABLE_FILE), Some(&stores), 0o644)
+    }
+
+    /// Records that the agent has reached a store.
+    pub fn withdraw(&self) -> io::Result<()> {
+        small_file::withdraw(&self.directory.join(UNREACHABLE_FILE)).map(drop)
+    }
+
+    pub fn read(&self) -> Vec<SocketAddr> {
+        small_file::read_json(&self.directory.join(UNREACHABLE_FILE)).unwrap_or_default()
+    }
+}
+
+/// Returns the choices for a board that cannot connect to the volume store at this address.
+pub fn unreachable_store_fix(store: SocketAddr) -> String {
+    let port = store.port();
+    let server = store.ip();
+    format!(
+        "if {server} has a firewall, open TCP port {port} in it: `ufw allow {port}/tcp`\n\
+         or, if the board is in another network and has no route to {server}, {NODE_IP_FIX}\n\
+         or else see `journalctl -u k3s-server-volume-store` on that server"
+    )
 }

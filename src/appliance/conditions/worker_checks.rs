@@ -1,5 +1,6 @@
 //! Raises for workers the conditions that a server raises about its own hardware and system.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::condition::{Condition, Kind};
@@ -9,12 +10,17 @@ use super::local_checks::{
 };
 use super::tracker::Finding;
 use crate::boards::faults::{ClockDifference, WorkerFaults};
+use crate::boards::volume_jobs::unreachable_store_fix;
 use crate::rollout::RolloutBoard;
 use k3s_server_base::timings::Timings;
 
 /// The grace period for a worker's clock. It is longer than a server's, so that a server with the
 /// wrong time is known first.
 const CLOCK_GRACE_PERIOD: Duration = Duration::from_secs(45);
+
+/// The grace period for a worker that reaches no volume store. A store may be starting, and the
+/// agent pauses for 30 s after it has given up.
+const STORE_GRACE_PERIOD: Duration = Duration::from_secs(45);
 
 /// Returns the findings for the faults that the workers report. `active` are the current
 /// conditions.
@@ -49,6 +55,7 @@ fn of_worker(name: &str, faults: &WorkerFaults, active: &[Condition]) -> Vec<Fin
     findings.extend(faults.hot_celsius.map(|celsius| too_hot(name, celsius)));
     findings.extend(faults.card_wear.as_ref().map(|wear| worn_card(name, &one_line(wear))));
     findings.extend(faults.k3s_restarts.map(|count| crash_loop(name, count)));
+    findings.extend(unreachable_stores(name, &faults.unreachable_stores));
 
     if !faults.ignored_keys.is_empty() {
         findings.push(ignored_settings(name, &one_line(&faults.ignored_keys.join(", "))));
@@ -60,6 +67,18 @@ fn of_worker(name: &str, faults: &WorkerFaults, active: &[Condition]) -> Vec<Fin
         findings.extend(differing_clock(name, difference, active));
     }
     findings
+}
+
+fn unreachable_stores(name: &str, stores: &[SocketAddr]) -> Option<Finding> {
+    let fix = unreachable_store_fix(*stores.first()?);
+    let addresses: Vec<_> = stores.iter().map(SocketAddr::to_string).collect();
+    let sentence = format!(
+        "The volumes on {name} get no copies, because it reaches no volume store at {}",
+        addresses.join(", ")
+    );
+
+    let grace_period = Timings::of_process().pause(STORE_GRACE_PERIOD);
+    Some(Finding { grace_period, ..Finding::new(Kind::VolumeBackupFailed, sentence, &fix) })
 }
 
 fn differing_clock(
@@ -104,6 +123,7 @@ mod tests {
             (json!({ "supply": "of-a-later-release" }), Kind::UnderVoltage),
             (json!({ "hot_celsius": 86 }), Kind::TooHot),
             (json!({ "card_wear": "used\n\u{1b}[2Jup" }), Kind::CardDamaged),
+            (json!({ "unreachable_stores": ["10.0.0.1:2382"] }), Kind::VolumeBackupFailed),
             (json!({ "k3s_restarts": 3 }), Kind::K3sRestarting),
             (json!({ "ignored_keys": ["memory-reserve"] }), Kind::ConfigurationWrong),
             (json!({ "unset_clock_day": 0, "clock_difference": {} }), Kind::ClockWrong),

@@ -195,6 +195,10 @@ pub async fn run(config: &Config, env: &Env) {
         }
         link.publish(response.as_ref().err().map(|why| worker.problem(why)));
 
+        if let Ok(response) = &response {
+            sensors.note_volume_jobs(response.has_volume_jobs);
+        }
+
         let response = response.unwrap_or_default();
         probe::FileQuery::publish(response.file_query.as_ref());
         leftovers::receive_from_server(&response.leftovers);

@@ -8,6 +8,7 @@ use std::time::Instant;
 use crate::boards::faults::{
     self, ClockReading, MEASURE_INTERVAL, RESTARTS, Restarts, SupplyFault, WorkerFaults,
 };
+use crate::boards::volume_jobs::UnreachableStores;
 use k3s_server_base::env::Clock;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::hardware;
@@ -53,6 +54,15 @@ impl WorkerSensors {
         let restarts = self.restarts.count_recent(Some(restart_count), now);
         self.faults.k3s_restarts = if restarts >= RESTARTS { Some(restarts) } else { None };
         self.faults.clone()
+    }
+
+    /// Takes note of whether the worker has a volume job. Without one the agent does not run, so
+    /// its last failure is outdated.
+    pub(super) fn note_volume_jobs(&mut self, has_jobs: bool) {
+        self.faults.unreachable_stores = match run_dir::own() {
+            Some(own) if has_jobs => UnreachableStores::beside(own).read(),
+            Some(_) | None => Vec::new(),
+        };
     }
 
     fn measure(&mut self, clock: &dyn Clock) {

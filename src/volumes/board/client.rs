@@ -26,9 +26,10 @@ use crate::protocol::{
     JobResult, LAST_FAILURE, RepositorySession, RequestProgress, SessionRequest, VolumeJob,
     store_address,
 };
-use k3s_server_appliance::boards::volume_jobs::AgentRequest;
+use k3s_server_appliance::boards::volume_jobs::{
+    AgentRequest, UnreachableStores, unreachable_store_fix,
+};
 use k3s_server_base::env::host;
-use k3s_server_base::fix_steps;
 use k3s_server_base::limits::{HOST_TIMEOUT, PEER_TIMEOUT};
 use k3s_server_cluster::access::REPOSITORY_PATH;
 use k3s_server_cluster::pki::{self, CertificateClock, CertificateIdentity, CertificateRole};
@@ -82,13 +83,8 @@ fn any_store<T>(stores: &[SocketAddr], call: impl Fn(SocketAddr) -> Result<T>) -
 
 /// Returns the failure for a store that accepts no connection.
 fn not_accepted(store: SocketAddr, cause: &dyn Display) -> VolumeFailure {
-    let port = store.port();
-    let server = store.ip();
     let message = format!("cannot connect to the volume store at {store}: {cause}");
-    VolumeFailure::other(message).with_fix(fix_steps::numbered([
-        format!("if {server} has a firewall, open TCP port {port} in it: `ufw allow {port}/tcp`"),
-        "otherwise see `journalctl -u k3s-server-volume-store` there".to_owned(),
-    ]))
+    VolumeFailure::other(message).with_fix(unreachable_store_fix(store))
 }
 
 /// Downloads a store's CA certificate over an unverified connection, and checks its hash.
@@ -103,13 +99,40 @@ fn download_authority(store: SocketAddr, hash: &str) -> Result<Vec<u8>> {
     Ok(pem)
 }
 
+/// Returns the first store that responds, with its CA certificate. While none does, the daemon is
+/// told, because it has another connection to the servers.
+fn find_store(
+    stores: &[SocketAddr],
+    hash: &str,
+    unreachable: &UnreachableStores,
+) -> Result<(SocketAddr, Vec<u8>)> {
+    let found = any_store(stores, |store| {
+        let downloaded = download_authority(store, hash);
+        if downloaded.is_err()
+            && stores.last() == Some(&store)
+            && let Err(error) = unreachable.publish(stores)
+        {
+            tracing::debug!(%error, "cannot tell the daemon that no store responds");
+        }
+        Ok((store, downloaded?))
+    })?;
+
+    if let Err(error) = unreachable.withdraw() {
+        tracing::warn!(%error, "cannot tell the daemon that a store responds again");
+    }
+    Ok(found)
+}
+
 impl StoreClient {
     /// Downloads the CA certificate, and verifies it by its hash before any secret is sent.
-    pub(super) fn connect(request: AgentRequest, scratch: &Path) -> Result<Self> {
+    pub(super) fn connect(
+        request: AgentRequest,
+        unreachable: &UnreachableStores,
+        scratch: &Path,
+    ) -> Result<Self> {
         let AgentRequest { board, key, authority: hash, servers } = request;
         let mut stores: Vec<_> = servers.iter().filter_map(|url| store_address(url)).collect();
-        let (responding, pem) =
-            any_store(&stores, |store| Ok((store, download_authority(store, &hash)?)))?;
+        let (responding, pem) = find_store(&stores, &hash, unreachable)?;
         // Later calls begin with the store that is known to run.
         stores.sort_by_key(|store| *store != responding);
 

@@ -34,7 +34,7 @@ use self::client::{JobLink, StoreClient};
 use self::directories::Inspection;
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::{JobResult, VolumeJob, VolumeTask};
-use k3s_server_appliance::boards::volume_jobs::AgentRequest;
+use k3s_server_appliance::boards::volume_jobs::{AgentRequest, UnreachableStores};
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
 
@@ -44,7 +44,8 @@ pub fn run(daemon_directory: &Path, scratch: &Path) -> Result<()> {
     let lock = File::open(scratch).cannot(format!("open {}", scratch.display()))?;
     lock.try_lock().cannot("exclude other agents on this board")?;
     let request = AgentRequest::take(daemon_directory).cannot("read the daemon's request")?;
-    let client = StoreClient::connect(request, scratch)?;
+    let client =
+        StoreClient::connect(request, &UnreachableStores::beside(daemon_directory), scratch)?;
     loop {
         // A survey that fails must not keep the board from its backups.
         if let Err(failure) = survey::run(&client, scratch) {

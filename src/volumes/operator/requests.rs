@@ -506,23 +506,33 @@ fn progress(
     }
 
     let waited = state.now.abs_diff(request.time);
-    Ok(describe_wait(working_node, busy.as_ref(), waited).unwrap_or(request.progress))
+    Ok(describe_wait(state, working_node, busy.as_ref(), waited).unwrap_or(request.progress))
 }
 
 /// Returns the lines that explain a wait for a node, once that has taken long enough to need them.
-fn describe_wait(node: &str, busy: Option<&BusyBoard<'_>>, seconds: u64) -> Option<String> {
+fn describe_wait(
+    state: &VolumeClusterState,
+    node: &str,
+    busy: Option<&BusyBoard<'_>>,
+    seconds: u64,
+) -> Option<String> {
     match busy {
         Some(busy) if seconds >= SHORT_JOB => Some(busy.explanation()),
-        None if seconds > SLOW_START => Some(format!("waiting, because {}", unresponsive(node))),
+        None if seconds > SLOW_START => {
+            Some(format!("waiting, because {}", unresponsive(state, node)))
+        }
         Some(_) | None => None,
     }
 }
 
 /// Describes a node that runs no job, and has not responded all the same.
-pub(super) fn unresponsive(node: &str) -> String {
+pub(super) fn unresponsive(state: &VolumeClusterState, node: &str) -> String {
+    let stores: Vec<_> = state.boards.iter().filter_map(|it| Some(it.store?.to_string())).collect();
+    let stores = if stores.is_empty() { "a store".to_owned() } else { stores.join(" or ") };
     format!(
-        "the volume agent of {node} is checking its directories and copies, does not run, or is \
-         blocked by a firewall at the servers' port 2382; see `journalctl -u \
+        "the volume agent of {node} is checking its directories and copies, does not run, or \
+         cannot reach {stores}: a firewall may block that port, and a board in another network \
+         needs servers that have their VPN address as `node-ip`; see `journalctl -u \
          k3s-server-volume-agent` there"
     )
 }
@@ -545,7 +555,7 @@ impl WaitNotices {
         node: &str,
         busy: Option<&BusyBoard<'_>>,
     ) -> Option<String> {
-        let text = describe_wait(node, busy, state.now.abs_diff(self.began))?;
+        let text = describe_wait(state, node, busy, state.now.abs_diff(self.began))?;
         let is_new = self.printed.insert(text.clone());
         if is_new { Some(text) } else { None }
     }

@@ -105,7 +105,8 @@ impl<A: ClusterAccess> Operator<A> {
 
     fn wait_failure(&self, state: &VolumeClusterState, node: &str) -> VolumeFailure {
         let busy = self.busy_board(state, node);
-        busy.as_ref().map_or_else(|| VolumeFailure::other(unresponsive(node)), BusyBoard::failure)
+        busy.as_ref()
+            .map_or_else(|| VolumeFailure::other(unresponsive(state, node)), BusyBoard::failure)
     }
 }
 
