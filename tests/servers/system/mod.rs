@@ -42,6 +42,7 @@ mod nodes;
 mod notifying;
 mod one_line;
 mod opened_backups;
+mod other_networks;
 mod package;
 mod pod_check;
 mod real_k3s;

@@ -82,6 +82,14 @@ fn register(host: &Host, address: &str) {
     store(host, &format!("/registry/minions/{}", host.name()), &[&metadata, &status]);
 }
 
+/// Stores the Node of a worker through the datastore of `server`.
+pub fn register_worker(server: &Host, name: &str, address: &str) {
+    let hint = field(12, &[&text(1, "k3s.io/internal-ip"), &text(2, address)]);
+    let status = field(3, &[&field(5, &[&text(1, "InternalIP"), &text(2, address)])]);
+    let metadata = field(1, &[&text(1, name), &hint]);
+    store(server, &format!("/registry/minions/{name}"), &[&metadata, &status]);
+}
+
 fn move_to(host: &Host, address: &str) {
     host.shell(&format!(
         "ip -4 address flush eth0; ip address add {address}/24 dev eth0; ip route add default via 10.88.0.254"
