@@ -258,10 +258,8 @@ mod tests {
 
         assert_eq!(
             found(&[board(1).with(&isolated), board(2).with(&isolated), board(3).with(&holder)]),
-            [
-                "warning: pi-3 holds the cluster address 10.0.0.50, but its ARP announcements do not \
-              reach pi-1 and pi-2, so the address may not respond there"
-            ]
+            ["warning: pi-3 holds the cluster address 10.0.0.50, but its ARP announcements \
+                 do not reach pi-1 and pi-2, so the address may not respond there"]
         );
         assert!(found(&[board(1).with(&candidate()), board(3).with(&holder)]).is_empty());
     }

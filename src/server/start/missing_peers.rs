@@ -121,9 +121,8 @@ impl MissingPeers {
             }
             if self.members.is_empty() {
                 if lack.is_none() {
-                    reporter
-                        .report_unreachable_contacts(&self.unreachable_contacts(), config)
-                        .await;
+                    let contacts = self.unreachable_contacts();
+                    reporter.report_unreachable_contacts(&contacts, config).await;
                 }
                 continue;
             }

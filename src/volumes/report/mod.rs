@@ -15,6 +15,7 @@ use crate::records::{BackupPolicy, BackupTarget, FOUND_WITHOUT_VOLUME, Repositor
 use crate::restore::advice;
 use crate::state::{Volume, VolumeClusterState};
 use crate::{choice, last_copy, policy, schedule};
+use k3s_server_appliance::boards::volume_jobs::unreachable_store_fix;
 use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
 use k3s_server_appliance::conditions::{
     CardCopies, Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport,
@@ -414,12 +415,14 @@ fn late_copy(
         return overdue_after(state, volume, deadline, &cause, &fix);
     }
 
-    // An agent that reaches no store cannot report that.
-    let fix = if record.repositories.is_empty() {
-        let firewall = "if the servers have a firewall, open TCP port 2382 in it to all boards";
-        fix_steps::numbered([firewall, &retry(volume)])
-    } else {
-        retry(volume)
+    // An agent that reaches no store cannot record that.
+    let fix = match state.store_of(target) {
+        Ok(store) if record.repositories.is_empty() => {
+            let choices = unreachable_store_fix(store);
+            let last_step = retry(volume);
+            fix_steps::numbered(choices.lines().chain([last_step.as_str()]))
+        }
+        Ok(_) | Err(_) => retry(volume),
     };
     overdue_after(state, volume, deadline, &cause, &fix)
 }

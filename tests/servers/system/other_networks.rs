@@ -89,6 +89,7 @@ fn new_server_that_cannot_reach_the_own_address_of_another_says_so_on_both() {
     assert_mentions(&second.command(&["k3s-server", "status"]).1, &["10.88.0.1:2380", "node-ip"]);
 
     apply_node_ip(first, &condition.remedy);
+    second.shell(quoted(&condition.remedy, "systemctl restart"));
     second.ready();
 }
 
