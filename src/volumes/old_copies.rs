@@ -13,7 +13,7 @@ use crate::records::{
     BackupTarget, DirectoryState, Generation, REPLACED, Repository, VolumeDirectory, VolumeRecord,
 };
 use crate::retention;
-use crate::state::VolumeClusterState;
+use crate::state::{Volume, VolumeClusterState};
 use k3s_server_appliance::conditions::formatting::size;
 
 /// The content of an [`OldCopy`].
@@ -101,6 +101,13 @@ impl OldCopy {
             }
             OldData::Directory(directory) => needed.directory() == Some(directory),
         }
+    }
+
+    /// Returns whether this is the newest data of a deleted claim, with which `undelete` would
+    /// bring its app back.
+    pub fn is_last_of_deleted_claim(&self, state: &VolumeClusterState) -> bool {
+        !state.volumes.contains_key(&self.volume)
+            && choice::lines(state, &[&self.volume]).iter().any(|data| self.holds(state, data))
     }
 
     /// Returns whether the cluster can only drop its entry, because the repository is unreadable or
@@ -200,21 +207,56 @@ fn is_renamed_and_unused(state: &VolumeClusterState, directory: &VolumeDirectory
     exists && is_renamed && !state.volumes.values().any(|volume| volume.path.starts_with(path))
 }
 
+/// Returns the directories among a volume's candidates whose changes are nowhere else, and which
+/// the operator had not seen when the volume moved.
+pub fn left_behind<'a>(volume: &Volume, candidates: &'a [Candidate]) -> Vec<&'a Candidate> {
+    let newest = choice::newest(candidates);
+
+    let mut found = Vec::new();
+    for candidate in candidates {
+        let has_changes = candidate.directory().is_some_and(|it| it.changes.is_some());
+        let is_superseded = newest.iter().any(|it| it.descends_from(&candidate.id));
+        if has_changes && !is_superseded && !candidate.is_live_directory_of(volume) {
+            found.push(candidate);
+        }
+    }
+    found
+}
+
+/// The old copies, by whether the operator may delete them without naming the data.
+#[derive(Debug, Default)]
+pub struct OldCopies {
+    pub deletable: Vec<OldCopy>,
+    /// The directories that were [`left_behind`], also while their boards are off.
+    pub left_behind: Vec<OldCopy>,
+}
+
 /// Returns all old copies, except for the newest data of a claim in use, which a restore needs.
-pub fn all(state: &VolumeClusterState) -> Vec<OldCopy> {
-    let mut all: Vec<_> = state.records.keys().flat_map(|name| of_volume(state, name)).collect();
-    let claims: BTreeSet<_> = all.iter().map(|it| &state.record(&it.volume).claim).collect();
+pub fn all(state: &VolumeClusterState) -> OldCopies {
+    let deletable: Vec<_> = state.records.keys().flat_map(|name| of_volume(state, name)).collect();
+    let claims: BTreeSet<_> = deletable.iter().map(|it| &state.record(&it.volume).claim).collect();
     let used =
         state.bound_volumes().filter(|it| it.exclusion.is_none() && claims.contains(&it.claim));
-    for needed in used.flat_map(|it| choice::newest(&choice::candidates(state, it))) {
-        all.retain(|copy| !copy.holds(state, &needed));
+
+    let mut all = OldCopies { deletable, left_behind: Vec::new() };
+    for volume in used {
+        let candidates = choice::candidates(state, volume);
+        for data in left_behind(volume, &candidates) {
+            let is_its_directory = |copy: &mut OldCopy| {
+                matches!(copy.data, OldData::Directory(_)) && copy.holds(state, data)
+            };
+            all.left_behind.extend(all.deletable.extract_if(.., is_its_directory));
+        }
+        for needed in choice::newest(&candidates) {
+            all.deletable.retain(|copy| !copy.holds(state, &needed));
+        }
     }
     all
 }
 
 /// Returns the old copies whose space `volume forget` can free.
 pub fn freeable(state: &VolumeClusterState) -> Vec<OldCopy> {
-    all(state).into_iter().filter(|it| !it.is_only_listed(state)).collect()
+    all(state).deletable.into_iter().filter(|it| !it.is_only_listed(state)).collect()
 }
 
 /// Returns the generation of a volume that has this number, unless it is the newest in its place.

@@ -43,6 +43,14 @@ impl ForgetCommand {
         })
     }
 
+    /// Returns the directories that the command keeps, because only they have some changes.
+    fn left_behind(&self, state: &VolumeClusterState) -> Result<Vec<OldCopy>> {
+        let volumes = self.whole_volumes(state)?;
+        let mut all = old_copies::all(state).left_behind;
+        all.retain(|copy| volumes.contains(&copy.volume));
+        Ok(all)
+    }
+
     fn select(&self, state: &VolumeClusterState) -> Result<Vec<OldCopy>> {
         let Some(text) = &self.claim else { return Ok(old_copies::freeable(state)) };
         if let Some(number) = self.at {
@@ -52,9 +60,10 @@ impl ForgetCommand {
         if names == [text] && !state.gets_new_copies(text) {
             return Ok(old_copies::of_volume(state, text));
         }
-        let mut all = old_copies::all(state);
+        let mut all = old_copies::all(state).deletable;
         all.retain(|it| names.contains(&&*it.volume));
-        if all.is_empty() && state.gets_new_copies(names[0]) {
+        if all.is_empty() && state.gets_new_copies(names[0]) && self.left_behind(state)?.is_empty()
+        {
             let fix = format!(
                 "to delete its present copies, first exclude the claim, or delete it and its PersistentVolume {}",
                 names[0]
@@ -86,6 +95,14 @@ impl<A: ClusterAccess> Operator<A> {
             ));
         }
 
+        for kept in command.left_behind(&state)? {
+            let claim = &state.record(&kept.volume).claim;
+            self.access.print(&format!(
+                "Keeping {kept}, which has changes that {claim} lacks; to give them up, first run \
+                 `k3s-server volume backup {claim} --force`"
+            ));
+        }
+
         let offered = state.bound_volumes().flat_map(|it| choice::predecessors(&state, it));
         let offered = BTreeSet::from_iter(offered.map(|it| it.volume));
         for copy in &all {
@@ -93,6 +110,8 @@ impl<A: ClusterAccess> Operator<A> {
                 "; this cluster cannot read it, so its files stay"
             } else if offered.contains(&copy.volume) {
                 "; the claim was created again, and does NOT have this data"
+            } else if copy.is_last_of_deleted_claim(&state) {
+                "; the claim was deleted, and `undelete` NEEDS this to bring its data back"
             } else {
                 ""
             };

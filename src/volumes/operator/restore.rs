@@ -30,6 +30,8 @@ struct RestoreSummary {
     planned: BTreeSet<String>,
     has_changes: bool,
     needs_backup: BTreeSet<String>,
+    /// The volumes that have left their nodes, or would do so without `--dry-run`.
+    moved: BTreeSet<String>,
     failures: Vec<VolumeFailure>,
     /// The failures of the volumes that were left out because their boards are unreachable.
     skipped: Vec<VolumeFailure>,
@@ -68,7 +70,9 @@ impl<A: ClusterAccess> Operator<A> {
         let state = self.reserve_planned_boards(command).await?;
         let volumes = command.volumes(&state)?;
         let mut summary = self.restore_apps(&state, command, &volumes).await?;
-        for line in remarks(&state, command, &volumes) {
+        let mut lines = newer_claims(&state, &summary.moved);
+        lines.extend(remarks(&state, command, &volumes));
+        for line in lines {
             self.access.print(&line);
         }
 
@@ -232,6 +236,9 @@ impl<A: ClusterAccess> Operator<A> {
                 self.access.print(&line);
             }
             if command.is_dry_run {
+                let moves =
+                    plan.destinations.iter().filter(|(name, to)| state.volumes[*name].node != **to);
+                summary.moved.extend(moves.map(|(name, _)| name.clone()));
                 return Ok(());
             }
 
@@ -288,6 +295,7 @@ impl<A: ClusterAccess> Operator<A> {
         for (name, order) in orders {
             let volume = existing(state, &name)?;
             if order.node != volume.node {
+                summary.moved.insert(name.clone());
                 self.access.print(&format!(
                     "{}: moved from {} to {}",
                     volume.label(),
@@ -420,6 +428,29 @@ fn unbound(state: &VolumeClusterState, command: &RestoreCommand) -> Option<Volum
     let claim = without_volume(state, command).into_iter().find(waits)?;
     let failure = VolumeFailure::other("it has no volume yet, because no pod has used it");
     Some(failure.with_fix("start its app, and repeat the command").of(claim))
+}
+
+/// Returns a line for each claim of a running board whose namespace has gone back to a copy, because
+/// it was moved off a dead board. `state` is from before the move. A database and the files that it
+/// refers to usually have separate pods, so only the namespace shows that they belong together.
+fn newer_claims(state: &VolumeClusterState, moved: &BTreeSet<String>) -> Vec<String> {
+    let (current, on_dead_boards): (Vec<_>, Vec<_>) =
+        state.bound_volumes().partition(|volume| state.is_up(&volume.node));
+
+    let mut lines = Vec::new();
+    for volume in current {
+        let neighbours = on_dead_boards.iter().filter(|it| it.namespace() == volume.namespace());
+        let older: Vec<_> =
+            neighbours.filter(|it| moved.contains(&it.name)).map(|it| &*it.claim).collect();
+        if !older.is_empty() {
+            lines.push(format!(
+                "{}: has lost nothing, so its data may be NEWER than that of {}",
+                volume.claim,
+                older.join(", ")
+            ));
+        }
+    }
+    lines
 }
 
 /// Returns the lines on the data that a command without a claim leaves where it is.

@@ -10,8 +10,8 @@ use crate::restore::command::{RestoreCommand, undelete_command};
 use crate::restore::plan::RestoreProgress;
 use crate::restore::selection::is_established;
 use crate::state::{Volume, VolumeClusterState};
-use crate::{apps, changes, survey};
-use k3s_server_appliance::conditions::formatting::to_the_minute;
+use crate::{apps, changes, old_copies, survey};
+use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
 use k3s_server_appliance::conditions::{Kind, Severity};
 use k3s_server_base::fix_steps;
 
@@ -272,7 +272,8 @@ fn stale_directory(
 ) -> Option<Problem> {
     let live = candidates.iter().find(|it| it.is_live_directory_of(volume))?;
     let Some(other) = choice::newest(candidates).into_iter().find(|newest| newest != live) else {
-        return candidates.iter().find_map(|other| left_behind(state, volume, live, other));
+        let mut others = old_copies::left_behind(volume, candidates).into_iter();
+        return left_behind(state, volume, live, others.find(|it| it.obstacle.is_none())?);
     };
 
     let relation = if choice::has_started_empty(volume, candidates) {
@@ -291,19 +292,14 @@ fn with_step(fix: &str, step: &str) -> String {
     fix_steps::numbered(fix_steps::steps(fix).into_iter().chain([step]))
 }
 
-/// Returns the problem of a directory whose changes are nowhere else, and which the operator has
-/// not seen when the volume moved.
+/// Returns the problem of a volume that lacks the changes in the directory `other`.
 fn left_behind(
     state: &VolumeClusterState,
     volume: &Volume,
     own: &Candidate,
     other: &Candidate,
 ) -> Option<Problem> {
-    let directory =
-        other.directory().filter(|it| it.changes.is_some() && other.obstacle.is_none())?;
-    if other == own || own.descends_from(&other.id) {
-        return None;
-    }
+    let directory = other.directory()?;
     let place = format!("{}:{}", directory.node, directory.path.display());
     let cause = format!("lacks changes up to {} that only {place} has", to_the_minute(other.time));
     let restore = VolumeRestore { state, volume, command: &RestoreCommand::default() };
@@ -314,64 +310,98 @@ fn left_behind(
     Some(Problem::of(state, volume, Kind::VolumeDirectoryLeftBehind, &cause, fix).since(other.time))
 }
 
-/// Returns the notice on a claim that was created again, and has not got its earlier data.
+/// Returns the notice on a claim that was created again, and has not got its earlier data. The
+/// claims of one namespace share a notice, whichever boards they are on.
 fn recreated(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
     // The commands of the fix need the last copy.
     if state.other_volumes(volume).into_iter().any(|name| state.awaits_last_copy(name)) {
         return None;
     }
     let earlier = choice::predecessors(state, volume);
-    let largest = earlier.first()?;
-    let namespace = volume.namespace();
+    let time = to_the_minute(earlier.first()?.time);
+
+    let cause = match earlier.len() {
+        1 => format!("was created again without its earlier data from {time}"),
+        count => format!("was created again without the data of its {count} earlier volumes"),
+    };
+    let fix = match undeletion_fix(state, volume, &earlier) {
+        Some(fix) => fix,
+        None => earlier_data_fix(state, volume, &earlier)?,
+    };
+
+    let mut problem = Problem::of(state, volume, Kind::VolumeClaimRecreated, &cause, fix);
+    problem.finding.board = None;
+    problem.finding.app = Some(one_line(volume.namespace()));
+    Some(problem.with(Severity::Notice).since(volume.created_at))
+}
+
+fn dismissal(scope: &str) -> String {
+    format!("keep the new data, and end this notice: `k3s-server volume dismiss {scope}`")
+}
+
+/// Returns the fix that brings earlier data back together with its Secrets, if those are recorded.
+/// The password of a new installation would not open that data.
+fn undeletion_fix(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    earlier: &[Candidate],
+) -> Option<String> {
+    let command = earlier.iter().find_map(|data| undelete_command(state, &data.volume))?;
+    let namespace = fix_steps::quoted(volume.namespace());
+    let undeletion = if earlier.len() > 1 {
+        format!("see the earlier installations: `k3s-server undelete {namespace} --dry-run`")
+    } else {
+        format!("bring back the earlier data with its Secrets: `{command}`")
+    };
+
+    // An app that was installed several times was most likely deleted on purpose.
+    let of_namespace = dismissal(&format!("--namespace {namespace}"));
+    let (first, second) = if is_established(state, volume) {
+        (dismissal(&volume.claim), undeletion)
+    } else if earlier.len() > 1 {
+        (of_namespace, undeletion)
+    } else {
+        (undeletion, of_namespace)
+    };
+    Some(fix_steps::numbered([first, format!("or {second}")]))
+}
+
+/// Returns the fix that gives a recreated claim its earlier data without any Secrets.
+fn earlier_data_fix(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    earlier: &[Candidate],
+) -> Option<String> {
+    let scope = format!("--namespace {}", volume.namespace());
     let command = &RestoreCommand {
-        namespace: Some(namespace.to_owned()),
+        namespace: Some(volume.namespace().to_owned()),
         may_restart: true,
         ..RestoreCommand::default()
     };
     let restore = VolumeRestore { state, volume, command };
-    let dismiss = |scope: &str| {
-        format!("keep the new data, and end this notice: `k3s-server volume dismiss {scope}`")
-    };
-    let scope = format!("--namespace {namespace}");
-    let mut undeletions = undeletions(&restore, &earlier);
-    let fix = if !undeletions.is_empty() {
-        if is_established(state, volume) {
-            undeletions.insert(0, dismiss(&volume.claim));
-        } else {
-            undeletions.push(dismiss(&scope));
-        }
-        undeletions.iter_mut().skip(1).for_each(|step| step.insert_str(0, "or "));
-        fix_steps::numbered(undeletions)
-    } else if is_established(state, volume) {
-        restore.offer(String::new(), Some(dismiss(&volume.claim)), &earlier).fix?
+
+    // Only the largest data is offered, so that the notice does not grow with each installation.
+    let largest = Vec::from_iter(earlier.iter().find(|data| data.obstacle.is_none()).cloned());
+    let mut fix = if is_established(state, volume) {
+        restore.offer(String::new(), Some(dismissal(&volume.claim)), &largest).fix?
     } else if works(state, command) {
         let fix = format!(
             "if the app has its earlier passwords, bring back the earlier data: `k3s-server \
              volume restore {scope} --restart`"
         );
-        with_step(&fix, &format!("or {}", dismiss(&scope)))
+        with_step(&fix, &format!("or {}", dismissal(&scope)))
     } else {
         let refusal = try_command(state, volume, command).err().and_then(|failure| failure.fix);
-        let fix = refusal.or_else(|| restore.offer(String::new(), None, &earlier).fix)?;
-        with_step(&fix, &format!("or {}", dismiss(&volume.claim)))
+        let fix = match refusal {
+            Some(fix) if earlier.len() == 1 || largest.is_empty() => fix,
+            Some(_) | None => restore.offer(String::new(), None, &largest).fix?,
+        };
+        with_step(&fix, &format!("or {}", dismissal(&volume.claim)))
     };
-    let cause = format!(
-        "was created again without its earlier data, which is in {}",
-        restore.describe(largest)
-    );
-    let problem = Problem::of(state, volume, Kind::VolumeClaimRecreated, &cause, fix);
-    Some(problem.with(Severity::Notice).since(volume.created_at))
-}
 
-/// Returns the steps that bring earlier data back together with its recorded Secrets. The password
-/// of a new installation would not open that data.
-fn undeletions(restore: &VolumeRestore<'_>, earlier: &[Candidate]) -> Vec<String> {
-    let mut steps = Vec::new();
-    for data in earlier {
-        let Some(command) = undelete_command(restore.state, &data.volume) else { continue };
-        let what =
-            if earlier.len() > 1 { restore.describe(data) } else { "the earlier data".into() };
-        steps.push(format!("bring back {what} with its Secrets: `{command}`"));
+    if earlier.len() > 1 {
+        let list = format!("or see all earlier data: `k3s-server volume list {}`", volume.claim);
+        fix = with_step(&fix, &list);
     }
-    steps
+    Some(fix)
 }

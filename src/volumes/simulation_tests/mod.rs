@@ -17,6 +17,7 @@
 //!
 //! `VOLUME_SEED=7` repeats one run, and `VOLUME_SEEDS=5000` makes more of them.
 
+mod advice;
 mod boards;
 mod busy_boards;
 mod deletions;

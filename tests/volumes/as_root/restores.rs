@@ -72,6 +72,8 @@ fn a_volume_moves_off_a_dead_board_whose_data_is_kept_when_it_returns() {
     });
     assert_eq!(shell(&lab.replaced(OWNER)[0], "cat data"), "never-copied\n");
     lab.condition("volume-directory-left-behind");
+    lab.succeeds(&["forget", "--all", "--yes"]);
+    assert_eq!(shell(&lab.replaced(OWNER)[0], "cat data"), "never-copied\n");
     // The app is stopped, so the way back takes the data that has no copy yet.
     lab.succeeds(&["restore", CLAIM, "--to=pi-2"]);
     assert_eq!(shell(&lab.volume(OWNER), "cat data"), "newer\n");
