@@ -178,7 +178,8 @@ fn damage(BoardFacts { name, damage, worn, is_only_server, .. }: &BoardFacts) ->
             "on {name}, find the newest backup with `k3s-server etcd-snapshot list`"
         ));
         steps.push(format!(
-            "on {name}, run `k3s-server restore BACKUP` with that file, which loses the later changes"
+            "on {name}, run `k3s-server restore BACKUP` with that file, which loses the later \
+             changes; this ends the condition, but the card still needs the next step"
         ));
     }
     steps.push(FAILING_CARD_REMEDY.to_owned());

@@ -215,36 +215,46 @@ fn split_volumes_steps(node: &str, claim: &str, volumes: &VolumeReport) -> Vec<S
     enable.into_iter().chain([restore]).collect()
 }
 
+/// Returns whether the move of a lost Node's volumes lets a pod start elsewhere.
+fn moves_with_its_volumes(pod: &WaitingPod, report: &VolumeReport) -> bool {
+    let can_move = |claim: &String| {
+        report.volumes.iter().any(|it| it.claim == *claim && it.move_command.is_some())
+    };
+    pod.claims.iter().any(can_move)
+}
+
+/// Returns the fix for the pods of a lost Node. Each step stays in the fix until it is done, because
+/// it is listed for as long as a pod needs it.
 fn lost_node_steps(
     node: &str,
     problem: &NodeProblem,
     pods: &[&WaitingPod],
     report: &VolumeReport,
 ) -> Vec<String> {
-    let mut steps = Vec::new();
-    if *problem == NodeProblem::DownWithPod {
-        steps.push(format!(
-            "make sure that it is powered off, and run `kubectl taint node {node} \
-             {OUT_OF_SERVICE}=nodeshutdown:NoExecute`; this deletes its pods, and those with a \
-             controller and no local volume start elsewhere"
-        ));
-    }
     let here = report.volumes.iter().filter(|volume| volume.node == node);
     let moves: BTreeSet<_> = here.filter_map(|volume| volume.move_command.as_ref()).collect();
-    steps.extend(
-        moves.iter().map(|it| format!("run `{it}` to go on from the last copies of its volumes")),
-    );
-    let has_claims = pods.iter().any(|pod| !pod.claims.is_empty());
-    if *problem != NodeProblem::DownWithPod && has_claims && moves.is_empty() {
+    let mut steps: Vec<_> = moves
+        .iter()
+        .map(|it| format!("run `{it}` to go on from the last copies of its volumes"))
+        .collect();
+
+    if *problem == NodeProblem::DownWithPod {
+        if !pods.iter().all(|pod| moves_with_its_volumes(pod, report)) {
+            steps.push(format!(
+                "make sure that it is powered off, and run `kubectl taint node {node} \
+                 {OUT_OF_SERVICE}=nodeshutdown:NoExecute`; this deletes its pods, and those with a \
+                 controller and no local volume start elsewhere; when the board is back, \
+                 `k3s-server status` prints the command that removes the taint"
+            ));
+        }
+    } else if moves.is_empty() && pods.iter().any(|pod| !pod.claims.is_empty()) {
         steps.push(
-            "if its disk is lost and `k3s-server volume list` shows no copy, delete the \
-                    pods' claims and create them again, empty"
+            "if its disk is lost and `k3s-server volume list` shows no copy, delete the pods' \
+             claims and create them again, empty"
                 .to_owned(),
         );
     }
-    if *problem == NodeProblem::DownWithPod {
-        steps.push(format!("run `kubectl taint node {node} {OUT_OF_SERVICE}-` when it is back"));
-    }
+
     let first = format!("bring {node} back");
     match &mut steps[..] {
         [] => vec![first],

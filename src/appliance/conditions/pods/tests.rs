@@ -7,8 +7,8 @@ use prost::Message as _;
 
 use super::*;
 use crate::boards::K3sState;
-use crate::conditions::VolumeReport;
 use crate::conditions::examples::rollout;
+use crate::conditions::{VolumeOverview, VolumeReport};
 use crate::node_failure::{NodeSeen, NodesSeen};
 use crate::rollout::{BoardState, RolloutBoard, RolloutState, RolloutView};
 use k3s_server_base::env::host;
@@ -25,6 +25,7 @@ struct Case {
     events: Vec<(&'static str, &'static str)>,
     nodes: Vec<NodeObject>,
     view: RolloutView,
+    volumes: VolumeReport,
 }
 
 type Change = fn(&mut Case);
@@ -37,7 +38,8 @@ impl Case {
         let state = Some(BoardState { k3s: K3sState::Ready, ..BoardState::default() });
         let boards = vec![RolloutBoard { name: "pi-2".into(), state, ..RolloutBoard::default() }];
         let view = RolloutView { boards, ..RolloutView::default() };
-        Self { pod, progress: PodProgress::default(), events: Vec::new(), nodes, view }
+        let volumes = VolumeReport::default();
+        Self { pod, progress: PodProgress::default(), events: Vec::new(), nodes, view, volumes }
     }
 
     fn waits(&mut self, reason: &str, message: &str) {
@@ -104,7 +106,7 @@ impl Case {
         let now = start + Duration::from_mins(minutes);
         let [_, facts] = [start, now]
             .map(|at| watch.check(&store.read().unwrap(), &seen, &self.view.boards, at).unwrap());
-        match evaluate(&facts, &self.view, &VolumeReport::default(), now).first() {
+        match evaluate(&facts, &self.view, &self.volumes, now).first() {
             Some(finding) => format!("{} {}", finding.kind.id(), finding.remedy),
             None if failing_apps(&facts, now).count == 1 => "app".to_owned(),
             None => "nothing".to_owned(),
@@ -160,6 +162,24 @@ fn scheduled_pod_is_an_alarm_only_if_its_board_or_its_volume_is_at_fault() {
             ),
         ],
     );
+}
+
+#[test]
+fn taint_is_advised_only_for_a_pod_that_does_not_move_with_its_volume() {
+    let mut case = Case::new();
+    case.lose_board();
+    case.volumes.volumes = vec![VolumeOverview {
+        claim: "default/files-pi-2".into(),
+        node: "pi-2".into(),
+        move_command: Some("the move".into()),
+        ..VolumeOverview::default()
+    }];
+    let found = case.result_after(30);
+    assert!(found.contains("the move") && !found.contains("taint"), "{found}");
+
+    case.pod.spec.volumes.clear();
+    case.pod.metadata.owners.clear();
+    assert!(case.result_after(30).contains("NoExecute"));
 }
 
 #[test]
