@@ -110,8 +110,9 @@ fn notice_on_missing_updates_ends_with_its_cause_or_when_silenced() {
     let lab = Lab::boot(1);
     let host = &lab.hosts[0];
     host.write("/etc/systemd/system-preset/10-k3s-server-first-boot.preset", "");
+    // The image was baked today, from a base with old packages.
     host.shell(
-        "touch -d '61 days ago' /var/lib/dpkg/info/*.list /etc/systemd/system-preset/*
+        "touch -d '61 days ago' /var/lib/dpkg/info/*.list
          touch /var/lib/dpkg/status",
     );
 

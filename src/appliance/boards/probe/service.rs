@@ -164,7 +164,8 @@ fn check_registries(settings: &K3sSettings) -> RegistriesCheck {
     RegistriesCheck { file: RegistriesFile::at(&path), fault: FaultyRegistries::at(path) }
 }
 
-/// Returns when the image was built or last updated, by a rollout or by hand.
+/// Returns when the image's packages were installed or last updated, by a rollout or by hand. The
+/// time of the bake does not count, because the bake upgrades none of them.
 fn image_updated_at() -> Option<i64> {
     // An update replaces at least one of these every few weeks, but an installation rarely does.
     const PACKAGES: [&str; 6] =
@@ -174,8 +175,7 @@ fn image_updated_at() -> Option<i64> {
     }
 
     let lists = PACKAGES.map(|package| format!("/var/lib/dpkg/info/{package}.list"));
-    let markers = [PathBuf::from(IMAGE_MARKER), turn_file(super::KEPT_BACK)];
-    let files = lists.iter().map(PathBuf::from).chain(markers);
+    let files = lists.iter().map(PathBuf::from).chain([turn_file(super::KEPT_BACK)]);
     files.filter_map(|file| Some(fs::metadata(file).ok()?.mtime())).max()
 }
 
