@@ -26,18 +26,20 @@ pub(super) fn board(
             header {
                 h3 { (words(&board.name)) }
                 @if overview.shared.holder() == Some(&board.name) { span.role { "address" } }
-                span class={ "role " (board.role()) } { (board.role()) }
+                @if !board.is_leader || overview.has_quorum() {
+                    span class={ "role " (board.role()) } { (board.role()) }
+                }
             }
             p.quiet {
                 (words(&board.host))
                 @if let Some(model) = measurements.and_then(|measurements| measurements.model.as_ref()) { " · " (model) }
             }
             @match (board.unreachable_for, measurements) {
-                (Some(_), _) if !board.has_reported => p.note {
+                (Some(_), _) if !board.has_reported => p.note data-key="note" {
                     "No response since " (words(own_name)) " started. It may have been away for longer."
                 },
-                (Some(silent), _) => p.note { "No response for " (span(silent.as_secs())) "." },
-                (None, None) => p.note { "No report yet: the server is starting." },
+                (Some(silent), _) => p.note data-key="note" { "No response for " (span(silent.as_secs())) "." },
+                (None, None) => p.note data-key="note" { "No report yet: the server is starting." },
                 (None, Some(measurements)) => (facts(board, measurements)),
             }
             @if let Some(graph) = graph {
@@ -45,7 +47,7 @@ pub(super) fn board(
                 (graph::bytes(graph, measurements.is_none_or(|measurements| measurements.counters.card_bytes.is_some())))
             }
             @if let Some(measurements) = measurements {
-                p.quiet.last {
+                p.quiet.last data-key="versions" {
                     @if let Some(card) = &measurements.card { (card) " · " }
                     "k3s-server " (measurements.release)
                     @if let Some(end) = overview.shared.certificates.get(&board.name) {

@@ -73,8 +73,11 @@ fn summary(overview: &HealthOverview) -> String {
         (1, all) => format!("1 of {all} servers is responding"),
         (_, all) => format!("{responding} of {all} servers are responding"),
     }];
-    let leader = overview.boards.iter().find(|board| board.is_leader);
-    parts.extend(leader.map(|leader| format!("{} is the leader", leader.name)));
+    // A leader that has lost its followers steps down only after a timeout.
+    if overview.has_quorum() {
+        let leader = overview.boards.iter().find(|board| board.is_leader);
+        parts.extend(leader.map(|leader| format!("{} is the leader", leader.name)));
+    }
     parts.extend(overview.shared.address.iter().map(|address| format!("address {address}")));
     parts.join(" · ")
 }

@@ -101,7 +101,9 @@ fn untrusted_text_is_escaped_everywhere() {
     let escaped = "&quot;&gt;&lt;script&gt;x&lt;/script&gt;&amp;";
     let (page, expected) = (worst_page(hostile), worst_page(harmless));
     assert!(50 < expected.matches(harmless).count());
-    assert!(expected.contains("<ol class=\"steps\"><li><code>harmless</code></li><li>"));
+    assert!(
+        expected.contains("<ol class=\"steps\"><li><code tabindex=\"0\">harmless</code></li><li>")
+    );
     assert_eq!(page, expected.replace(harmless, escaped));
 
     let monitor = ConditionMonitor::new("pi-1", Arc::new(ManualClock::new()));
@@ -141,20 +143,28 @@ fn startup_page_lists_the_choices_of_a_fix_and_does_not_name_the_phase() {
 
     let page = render(&PageContent { phase, ..content("pi-1", &showing(Default::default())) });
 
-    assert!(page.contains("<li>start it</li><li>or run <code>reset</code></li></ul>"), "{page}");
+    assert!(
+        page.contains("<li>start it</li><li>or run <code tabindex=\"0\">reset</code></li></ul>"),
+        "{page}"
+    );
     assert!(!page.contains(StartupPhase::Meeting.word()), "{page}");
 }
 
 #[test]
 fn choices_in_one_line_are_a_list_but_a_command_stays_whole() {
     let fix = super::text::fix("wait; or run `a; or b`; then check").into_string();
-    assert!(fix.contains("<li>wait</li><li>or run <code>a; or b</code>; then check</li>"), "{fix}");
+    assert!(
+        fix.contains(
+            "<li>wait</li><li>or run <code tabindex=\"0\">a; or b</code>; then check</li>"
+        ),
+        "{fix}"
+    );
 }
 
 #[test]
 fn command_that_was_cut_off_cannot_be_selected_as_one() {
     let text = super::text::prose("run `a`, then `rm /var/li…").into_string();
-    assert_eq!(text, "run <code>a</code>, then rm /var/li…");
+    assert_eq!(text, "run <code tabindex=\"0\">a</code>, then rm /var/li…");
 }
 
 #[test]
@@ -193,4 +203,19 @@ fn page_states_the_age_of_its_overview_for_the_script() {
     clock.advance(Duration::from_secs(14));
 
     assert!(render(&content("pi-1", &monitor)).contains("data-age-millis=\"14000\""));
+}
+
+#[test]
+fn leader_that_has_not_stepped_down_yet_is_not_named_without_a_quorum() {
+    let page = |silent_for| {
+        let mut reports = [1, 2, 3].map(board);
+        reports[1..].iter_mut().for_each(|report| report.silent_for = silent_for);
+        let mut overview = HealthOverview::of(&reports);
+        overview.boards[0].is_leader = true;
+        render(&content("pi-1", &showing(overview)))
+    };
+
+    for text in [" is the leader", ">leader<"] {
+        assert!(page(Duration::ZERO).contains(text) && !page(UNREACHABLE).contains(text), "{text}");
+    }
 }

@@ -26,13 +26,17 @@ pub(super) fn code(text: &str) -> Html {
     html! { code { (words(text)) } }
 }
 
-/// Renders text, with the parts between backticks as code. A command that lacks its closing
-/// backtick has been cut off, and stays ordinary text.
+/// Renders text, with the parts between backticks as commands that the Tab key reaches. A command
+/// that lacks its closing backtick has been cut off, and stays ordinary text.
 pub(super) fn prose(text: &str) -> Html {
     let parts: Vec<&str> = text.split('`').collect();
     html! {
         @for (at, part) in parts.iter().enumerate() {
-            @if at % 2 == 1 && at + 1 < parts.len() { (code(part)) } @else { (words(part)) }
+            @if at % 2 == 1 && at + 1 < parts.len() {
+                code tabindex="0" { (words(part)) }
+            } @else {
+                (words(part))
+            }
         }
     }
 }

@@ -4,6 +4,8 @@
 const OLD_AFTER = 25000;
 const TIMEOUT = 8000;
 const RETRY_INTERVAL = 5000;
+// The elements that a reader may be looking at, including the parts of a graph.
+const ANCHORS = "h2, h3, p, li, dd, figcaption, .plot, .axis";
 const INTERVAL = 1000 * Number(document.body.dataset.refreshSeconds);
 
 // The monotonic clock stops while a phone sleeps, and the wall clock can be set back.
@@ -121,7 +123,7 @@ function keepingPosition(change) {
   const isShown = (element) => element.getClientRects().length > 0;
 
   // At the top, the reader should see a new condition appear.
-  const texts = view && view.pageTop > 0 ? document.querySelectorAll("h2, h3, p, li, dd") : [];
+  const texts = view && view.pageTop > 0 ? document.querySelectorAll(ANCHORS) : [];
   const anchors = Array.from(texts, (element) => ({ element, before: offset(element) }))
     .filter(({ element, before }) => before >= 0 && isShown(element));
   const selected = anchors.filter((it) => it.before < view.height && isInUse(it.element));
@@ -192,11 +194,13 @@ function updateChildren(parent, wanted) {
   });
 }
 
-// The clipboard's API needs HTTPS, so a tap only selects the command.
-document.addEventListener("click", (event) => {
+// The clipboard's API needs HTTPS, so a tap or the Tab key only selects the command.
+function selectCommand(event) {
   const command = event.target.closest("code");
   if (command) getSelection().selectAllChildren(command);
-});
+}
+document.addEventListener("click", selectCommand);
+document.addEventListener("focusin", selectCommand);
 
 // No timer runs in a frozen tab, whose title stays visible.
 document.addEventListener("freeze", markAsOld);

@@ -4,6 +4,7 @@
 //! The page's time limits are asserted on the simulated clock of `clock.js`.
 
 mod chromium;
+mod panels;
 
 use std::fs;
 
@@ -30,6 +31,11 @@ const VISIBLE_TEXT: &str = "document.body.innerText";
 
 fn page_of(machine: &Machine) -> String {
     format!("http://{}/", machine.at(2381))
+}
+
+/// Runs a k3s-server command in the network namespace of a server.
+fn run(server: &Machine, arguments: &[&str]) -> CommandResult {
+    CommandResult::of(&mut inside(server.place.unwrap().own, &server.program(arguments)))
 }
 
 /// Opens a server's page at `url`, and waits until it shows the servers.
@@ -186,8 +192,7 @@ fn as_root_page_stays_while_its_server_starts_and_long_names_wrap() {
     server.place = Some(lan.place(0));
     server.configure("cluster-init: true\n");
     server.up();
-    let save = server.program(&["etcd-snapshot", "save"]);
-    CommandResult::of(&mut inside(server.place.unwrap().own, &save)).done();
+    run(server, &["etcd-snapshot", "save"]).done();
     let browser = &mut open(server, &page_of(server));
     update_until_shown(browser, ".files code");
     assert_no_text_is_cut(browser);
@@ -232,13 +237,13 @@ fn assert_no_text_is_cut(browser: &mut Browser) {
     }
 }
 
-/// Asserts that no word with a hyphen spans two lines, and that the page is not too wide.
+/// Asserts that no word spans two lines, and that the page is not too wide.
 fn assert_no_word_is_broken(browser: &mut Browser) {
     let broken_words = r"(() => {
         const broken = [];
         const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
         while (texts.nextNode()) {
-            for (const word of texts.currentNode.data.matchAll(/\S*-\S*/g)) {
+            for (const word of texts.currentNode.data.matchAll(/\S*-\S*|\w+/g)) {
                 const range = new Range();
                 range.setStart(texts.currentNode, word.index);
                 range.setEnd(texts.currentNode, word.index + word[0].length);
@@ -269,8 +274,7 @@ fn as_root_hostile_name_stays_text_and_no_other_script_runs() {
 
     // The name arrives with an update, in the error of a backup.
     fs::write(&directory, "no directory").unwrap();
-    let save = server.program(&["etcd-snapshot", "save"]);
-    assert_ne!(CommandResult::of(&mut inside(server.place.unwrap().own, &save)).status, 0);
+    assert_ne!(run(server, &["etcd-snapshot", "save"]).status, 0);
     update_until_shown(browser, &condition("backup-failed"));
 
     assert_mentions(&browser.text(VISIBLE_TEXT), &[name]);
