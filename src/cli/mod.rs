@@ -14,6 +14,7 @@ mod address;
 mod admin;
 mod call;
 mod check;
+mod columns;
 mod config;
 mod doctor;
 mod environment;
@@ -72,38 +73,39 @@ const WIDTH_MAX: usize = 100;
 #[derive(Subcommand)]
 enum Command {
     Status(status::StatusArgs),
-    Doctor(doctor::DoctorArgs),
-    Check(check::CheckArgs),
+    Upgrade(upgrade::UpgradeArgs),
+    Reboot(rollout::RebootArgs),
+    Poweroff(poweroff::PoweroffArgs),
     #[command(subcommand)]
-    Notify(notify::NotifyCommand),
+    Config(config::ConfigCommand),
+    #[command(subcommand)]
+    Volume(volume::VolumeSubcommand),
+    Undelete(undelete::UndeleteArgs),
 
     Install(install::InstallArgs),
     #[command(subcommand)]
     K3s(k3s::K3sCommand),
     Import(import::ImportArgs),
-    #[command(subcommand)]
-    Config(config::ConfigCommand),
     Kubeconfig(kubeconfig::KubeconfigArgs),
     Address(address::AddressArgs),
-    Token(token::TokenArgs),
+    #[command(subcommand)]
+    Notify(notify::NotifyCommand),
 
-    Upgrade(upgrade::UpgradeArgs),
     Restart(rollout::RestartArgs),
-    Reboot(rollout::RebootArgs),
-    Poweroff(poweroff::PoweroffArgs),
     #[command(subcommand)]
     Rollout(rollout::RolloutCommand),
     #[command(subcommand)]
-    Flags(flags::FlagsCommand),
-    #[command(subcommand)]
     Member(member::MemberCommand),
+    Token(token::TokenArgs),
+    #[command(subcommand)]
+    Flags(flags::FlagsCommand),
+
+    Check(check::CheckArgs),
+    Doctor(doctor::DoctorArgs),
 
     #[command(subcommand)]
     EtcdSnapshot(snapshot::EtcdSnapshotCommand),
     Restore(restore::RestoreArgs),
-    Undelete(undelete::UndeleteArgs),
-    #[command(subcommand)]
-    Volume(volume::VolumeSubcommand),
     #[command(subcommand)]
     Quarantine(quarantine::QuarantineCommand),
     ResolveSplit(resolve_split::ResolveSplitArgs),
@@ -135,11 +137,12 @@ enum Command {
 }
 
 /// The headings of the help's command list, each with the first command below it.
-const HEADINGS: [(&str, &str); 5] = [
-    ("Inspect", "status"),
+const HEADINGS: [(&str, &str); 6] = [
+    ("Everyday tasks", "status"),
     ("Set up", "install"),
-    ("Operate", "upgrade"),
-    ("Back up and recover", "etcd-snapshot"),
+    ("Maintain the cluster", "restart"),
+    ("Find a fault on this board", "check"),
+    ("Back up and repair the datastore", "etcd-snapshot"),
     ("For systemd units and scripts", "server"),
 ];
 

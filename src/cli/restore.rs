@@ -37,7 +37,7 @@ use super::prompt::confirm;
 /// The service's account.
 const ACCOUNT: &str = "k3s-server";
 
-/// Restore a backup for the whole cluster
+/// Take the WHOLE cluster back to a backup; for one app, see `undelete` and `volume`
 ///
 /// Run this as root on one server. The command reads the backup, names the servers whose data it
 /// replaces, and asks for confirmation. It then restarts this server with the backup's data, and

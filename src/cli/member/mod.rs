@@ -401,7 +401,7 @@ pub(super) fn print_quorum(
     for advice in advice(quorum) {
         writeln!(out, "{advice}")?;
     }
-    print_closed_client_ports(roll, out)?;
+    write!(out, "{}", closed_client_ports(roll))?;
     if roll.leader().is_none() {
         writeln!(out, "there is no leader")?;
     }
@@ -411,19 +411,19 @@ pub(super) fn print_quorum(
     Ok(())
 }
 
-fn print_closed_client_ports(roll: &ClusterMembers, out: &mut dyn Write) -> io::Result<()> {
+/// Returns the lines on the servers that respond only on the peer port; empty if there are none.
+pub(super) fn closed_client_ports(roll: &ClusterMembers) -> String {
     let affected = roll.rows.iter().filter(|row| row.is_only_on_peer_port);
     let names: Vec<&str> = affected.map(MemberEntry::name).collect();
     if names.is_empty() {
-        return Ok(());
+        return String::new();
     }
 
     let problem = format!(
         "no response on port 2379 from {}; the servers need that port to copy each other's backups",
         names.join(", ")
     );
-    writeln!(out, "{}", hanging("", &problem))?;
-    writeln!(out, "{}", hanging("  fix: ", &firewall_fix(2379)))
+    format!("{}\n{}\n", hanging("", &problem), hanging("  fix: ", &firewall_fix(2379)))
 }
 
 /// Formats a member's addresses without the scheme and the default ports. The JSON output has the

@@ -1,7 +1,9 @@
 //! The lines of `status` about backups: the newest known one, and this server's own files.
 
 use k3s_server_appliance::conditions::formatting::{size, to_the_minute};
-use k3s_server_appliance::conditions::{BackupSummary, HealthOverview, KnownBackups, OwnBackups};
+use k3s_server_appliance::conditions::{
+    BackupSummary, HealthOverview, KnownBackups, NewestBackup, OwnBackups,
+};
 use k3s_server_base::env::host;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::backups_request::Operation;
@@ -13,6 +15,7 @@ use k3s_server_settings::config::Config;
 use serde_json::{Value as Json, json};
 use tokio::sync::watch;
 
+use super::summary::age;
 use super::{DISK_TIMEOUT, line};
 
 /// The label of the line with this server's own files.
@@ -20,6 +23,8 @@ pub(super) const OWN_LABEL: &str = "own backups";
 
 /// The name under which a server reports a bucket among the holders of a backup.
 const BUCKET: &str = "S3";
+
+const NONE_KNOWN: &str = "none known";
 
 /// Requests the backups of the running server `name`. That needs no quorum.
 pub(super) async fn of_running(name: &str, connection: &ClientTarget) -> OwnBackups {
@@ -58,7 +63,8 @@ pub(super) fn lines(
     let mut text = String::new();
     if let Some(seen) = &status.backups {
         let known = overview.map(|overview| overview.known_backups.clone()).unwrap_or_default();
-        line(&mut text, "backup", &(newest(seen, &known, own) + &problems(seen)));
+        let newest = newest(seen, &known, own).map_or(NONE_KNOWN.to_owned(), |it| describe(&it));
+        line(&mut text, "backup", &(newest + &problems(seen)));
     }
 
     match own {
@@ -74,8 +80,29 @@ pub(super) fn lines(
     text
 }
 
-/// Describes the newest backup. The server's own status has it even if the reports are missing.
-fn newest(seen: &BackupStatus, known: &KnownBackups, own: Option<&OwnBackups>) -> String {
+/// Describes the newest backup by its age and its places, for the summary.
+pub(super) fn summary(
+    status: &ServerStatus,
+    overview: &HealthOverview,
+    own: Option<&OwnBackups>,
+    now: i64,
+) -> String {
+    let seen = status.backups.clone().unwrap_or_default();
+    let text = match newest(&seen, &overview.known_backups, own) {
+        Some(backup) => {
+            format!("the newest is {} old, on {}", age(backup.made, now), backup.places())
+        }
+        None => NONE_KNOWN.to_owned(),
+    };
+    text + &problems(&seen)
+}
+
+/// Returns the newest backup. The server's own status has it even if the reports are missing.
+fn newest(
+    seen: &BackupStatus,
+    known: &KnownBackups,
+    own: Option<&OwnBackups>,
+) -> Option<NewestBackup> {
     let of_status = BackupSummary {
         name: seen.name.clone(),
         made: seen.made,
@@ -88,8 +115,12 @@ fn newest(seen: &BackupStatus, known: &KnownBackups, own: Option<&OwnBackups>) -
         local.push(&of_status);
     }
 
-    let Some(mut backup) = known.newest(local) else { return "none known".to_owned() };
+    let mut backup = known.newest(local)?;
     backup.is_in_s3 |= backup.name == seen.name && seen.servers.iter().any(|it| it == BUCKET);
+    Some(backup)
+}
+
+fn describe(backup: &NewestBackup) -> String {
     let made = to_the_minute(backup.made);
     format!("{made}, {}: {} on {}", size(backup.bytes), backup.name, backup.places())
 }

@@ -4,10 +4,15 @@
 //! queries each member for its Raft status, and reads this board's hardware state directly. If the
 //! server does not respond, the command shows its last startup phase, the state of its systemd unit
 //! and its identity on disk.
+//!
+//! `summary` is the default output of a server that is serving. In every other state, and with
+//! `--details`, the command prints all that it knows.
 
 mod backups;
+mod conditions;
 mod overview;
 mod server;
+mod summary;
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
@@ -18,6 +23,7 @@ use clap::Args;
 use serde_json::{Value as Json, json};
 
 use self::server::{running, server_json};
+use self::summary::{Summary, labelled};
 use super::admin::AdminError;
 use super::call::CommandContext;
 use super::failure::{CommandFailure, Exit};
@@ -26,8 +32,9 @@ use super::options::{OutputFormat, TableOrJson, TargetFlags};
 use crate::undelete::listing;
 use crate::undelete::records::client::DeletionIndex;
 use k3s_server_appliance::boards::{self, silence};
-use k3s_server_appliance::conditions::formatting::size;
-use k3s_server_appliance::conditions::{self, HealthOverview, OwnBackups};
+use k3s_server_appliance::conditions::formatting::{size, unix};
+use k3s_server_appliance::conditions::{HealthOverview, OwnBackups, of_local_probe};
+use k3s_server_appliance::rollout::{RolloutBoard, RolloutView};
 use k3s_server_base::env::{host, threads};
 use k3s_server_base::hardware::{self, BoardHardware, Card, Importance, Mount, THROTTLING_CELSIUS};
 use k3s_server_base::proto::node::admin_client::AdminClient;
@@ -65,8 +72,9 @@ struct Page {
     server: Result<(ServerStatus, Option<ClusterMembers>), String>,
     /// The state of all boards, or `None` if the server does not respond.
     overview: Option<HealthOverview>,
-    /// The volumes that exist on only one board.
-    volumes: Vec<LocalVolume>,
+    workers: Vec<RolloutBoard>,
+    /// The volumes that exist on only one board, or `None` if they were not read.
+    volumes: Option<Vec<LocalVolume>>,
     /// The recorded deletions, if a deleted volume has left copies.
     deletions: DeletionIndex,
     /// The backups on this server, or `None` if they were not listed.
@@ -115,13 +123,13 @@ struct Disk {
     identity: Result<Option<Identity>, String>,
 }
 
-/// Show the status of this server and the cluster
+/// Show whether all is well, and the fix for each problem
 ///
-/// Prints the cluster and its members, the Raft log and its fsync latency, the bytes written today,
-/// the SD card's model and health (if the kernel reports them), and any missing board settings with
-/// the file to edit. Then it lists all boards, and every active condition with its fix.
+/// Prints a headline, the boards, and a line each for the backups, the volumes and the apps. The
+/// active conditions follow with their fixes, the most urgent one last.
 ///
-/// If the server does not respond, prints its last startup phase and the identity stored on disk.
+/// If the server is not serving, prints the details. If it does not respond, these are its last
+/// startup phase and the identity stored on disk.
 #[derive(Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(super) struct StatusArgs {
@@ -129,6 +137,10 @@ pub(super) struct StatusArgs {
     target: TargetFlags,
     #[command(flatten)]
     format: TableOrJson,
+    /// Also print the leader, the Raft log and its fsync latency, the bytes written today, the SD
+    /// card's model and health, the quarantined data, and the advice on this board's settings
+    #[arg(long)]
+    details: bool,
     /// Print the status repeatedly, at this interval (2 seconds if no value is given)
     #[arg(short, long, value_name = "SECONDS", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "2", value_parser = clap::value_parser!(u64).range(1..=3600))]
@@ -151,6 +163,7 @@ pub(super) fn run(args: &StatusArgs, call: &mut CommandContext<'_>) -> Result<()
                 OutputFormat::Json | OutputFormat::Yaml => {
                     writeln!(call.out, "{:#}", page.as_json())?
                 }
+                OutputFormat::Text if args.details => page.print_details(call.out)?,
                 OutputFormat::Text => page.print(call.out)?,
             }
             call.out.flush()?;
@@ -195,6 +208,10 @@ async fn reports(
     Some(all)
 }
 
+fn workers(reports: &[boards::ReportedBoard]) -> Vec<RolloutBoard> {
+    RolloutView::shared(reports).boards.iter().filter(|board| board.is_worker).cloned().collect()
+}
+
 /// Returns the cluster's state as this board's server sees it, or `None` if it does not respond.
 pub(super) fn fetch_overview(config: &Config) -> Option<HealthOverview> {
     let connection = ClientTarget::of(config);
@@ -223,7 +240,7 @@ async fn inspect_board(config: &Config) -> BoardHardware {
     if is_worker(config) {
         // The probe would name a missing disk a second time.
         if found.is_empty() {
-            found = conditions::of_local_probe(&config.node_name);
+            found = of_local_probe(&config.node_name);
         }
         found.extend(link::state().and_then(Result::err).map(|it| (it.why, it.fix)));
     }
@@ -271,13 +288,15 @@ impl Page {
             (Err(_), _) => None,
         };
 
+        let workers = reports.as_deref().map(workers).unwrap_or_default();
         let overview = reports.filter(|all| !all.is_empty()).map(|all| HealthOverview::of(&all));
         let known_volumes = overview.as_ref().map_or(&[][..], |overview| &overview.volumes);
 
         Self {
             deletions: listing::deletions_to_offer(connection, known_volumes).await,
             own_backups,
-            volumes: volumes.unwrap_or_default(),
+            workers,
+            volumes,
             token_cost: if worker_of.is_some() { link::token_cost() } else { None },
             worker_of,
             server,
@@ -318,19 +337,63 @@ impl Page {
         }
     }
 
+    fn local_volumes(&self) -> &[LocalVolume] {
+        self.volumes.as_deref().unwrap_or_default()
+    }
+
+    /// Prints the summary. A server that cannot write needs the details for its repair, and its
+    /// headline may not show the outage yet.
     fn print(&self, out: &mut dyn Write) -> io::Result<()> {
+        let Ok((status, roll)) = &self.server else { return self.print_details(out) };
+        let Some(overview) = &self.overview else { return self.print_details(out) };
+        if !self.serves() || !status.writes_wait.is_empty() {
+            return self.print_details(out);
+        }
+
+        let now = unix(host::env().clock.wall());
+        let summary = Summary {
+            overview,
+            workers: &self.workers,
+            volumes: self.volumes.as_deref(),
+            deletions: &self.deletions,
+            backup: backups::summary(status, overview, self.own_backups.as_ref(), now),
+            local_problems: self.local_problems(status, roll.as_ref()),
+            now,
+        };
+        write!(out, "{}", summary.text())
+    }
+
+    /// Describes the problems that no condition reports.
+    fn local_problems(&self, status: &ServerStatus, roll: Option<&ClusterMembers>) -> String {
+        let mut text = String::new();
+        if !self.has_k3s {
+            text += &labelled("K3s", NO_K3S);
+        }
+        if !status.notice.is_empty() {
+            text += &labelled("note", &status.notice);
+        }
+        if self.board.missing.iter().any(|missing| missing.weight == Importance::Advised) {
+            text += &labelled("advice", "`k3s-server status --details` has advice on this board");
+        }
+
+        text += &missing_settings(&self.board, Importance::Needed);
+        text += &roll.map(member::closed_client_ports).unwrap_or_default();
+        text
+    }
+
+    fn print_details(&self, out: &mut dyn Write) -> io::Result<()> {
         match &self.server {
             Ok((status, roll)) => {
                 let backups =
                     backups::lines(status, self.overview.as_ref(), self.own_backups.as_ref());
                 write!(out, "{}", running(status, &backups))?;
                 write!(out, "{}", self.surroundings())?;
-                writeln!(out)?;
+                writeln!(out, "{}", advice(&self.board))?;
                 match (&self.overview, roll) {
                     (Some(cluster), _) => overview::print(
                         cluster,
                         roll.as_ref(),
-                        &self.volumes,
+                        self.local_volumes(),
                         &self.deletions,
                         out,
                     )?,
@@ -344,9 +407,10 @@ impl Page {
             Err(why) => {
                 write!(out, "{}", self.stopped(why))?;
                 write!(out, "{}", self.surroundings())?;
+                write!(out, "{}", advice(&self.board))?;
             }
         }
-        write!(out, "{}", advice(&self.board))
+        Ok(())
     }
 
     /// Describes a server that does not respond.
@@ -477,7 +541,7 @@ impl Page {
             "serves": self.serves(),
             "worker_of": self.worker_of,
             "server": server,
-            "cluster": self.overview.as_ref().map(|all| overview::as_json(all, &self.volumes)),
+            "cluster": self.overview.as_ref().map(|all| overview::as_json(all, self.local_volumes())),
             "own_backups": self.own_backups.as_ref().map(backups::own_as_json),
             "phase": self.report,
             "unit": self.unit.as_ref().map(|unit| json!({
@@ -587,16 +651,20 @@ const fn clock(synchronized: Option<bool>) -> &'static str {
 
 /// Lists the board's missing settings with their fixes, the required ones first.
 fn advice(board: &BoardHardware) -> String {
+    missing_settings(board, Importance::Needed) + &missing_settings(board, Importance::Advised)
+}
+
+fn missing_settings(board: &BoardHardware, weight: Importance) -> String {
+    let mark = if weight == Importance::Needed { "MISSING" } else { "advice" };
     let mut text = String::new();
-    for weight in [Importance::Needed, Importance::Advised] {
-        for missing in board.missing.iter().filter(|missing| missing.weight == weight) {
-            let mark = if weight == Importance::Needed { "MISSING" } else { "advice" };
-            let what = hanging(&format!("{mark}: "), &missing.what);
-            let _always = writeln!(text, "{what}\n{}", hanging("  fix: ", &missing.fix));
-        }
+    for missing in board.missing.iter().filter(|missing| missing.weight == weight) {
+        let what = hanging(&format!("{mark}: "), &missing.what);
+        let _always = writeln!(text, "{what}\n{}", hanging("  fix: ", &missing.fix));
     }
     text
 }
 
+#[cfg(test)]
+mod summary_tests;
 #[cfg(test)]
 mod tests;

@@ -1,29 +1,56 @@
-//! The cluster-wide part of `status`: all boards and the active conditions.
+//! The cluster-wide part of `status --details` and of the JSON output.
 
 use std::cmp::Reverse;
 use std::io::{self, Write};
 
 use serde_json::{Value as Json, json};
 
+use super::conditions;
 use crate::cli::member::{self, ClusterMembers};
 use crate::cli::table;
 use crate::undelete::listing;
 use crate::undelete::records::client::DeletionIndex;
-use k3s_server_appliance::conditions::formatting::{one_line, size, to_the_minute, unix};
+use k3s_server_appliance::conditions::formatting::{one_line, size, unix};
 use k3s_server_appliance::conditions::{
-    BoardOverview, CardCopies, ClusterOverview, Condition, ConditionGroup, HealthOverview,
+    BoardOverview, CardCopies, ClusterOverview, HealthOverview,
 };
 use k3s_server_appliance::rollout::board::certificates::day;
 use k3s_server_base::env::host;
-use k3s_server_base::fix_steps;
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 
 /// The most volumes without a copy that are named.
 const NAMED_VOLUMES_MAX: usize = 10;
 
-/// Prints the overview. The health summary and the conditions come last, because the end of a long
-/// output is what stays visible in a terminal.
+/// The volumes, by whether they have a copy.
+pub(super) struct CopyCoverage {
+    pub(super) copied: Vec<LocalVolume>,
+    /// The volumes whose only copies cannot be read now.
+    pub(super) unreachable: Vec<LocalVolume>,
+    pub(super) uncopied: Vec<LocalVolume>,
+}
+
+impl CopyCoverage {
+    pub(super) fn of(volumes: &[LocalVolume], overview: &HealthOverview) -> Self {
+        let (copied, others): (Vec<_>, Vec<_>) =
+            volumes.iter().cloned().partition(|volume| has_copy(volume, overview));
+        let (unreachable, uncopied) =
+            others.into_iter().partition(|volume| has_unreachable_copy(volume, overview));
+        Self { copied, unreachable, uncopied }
+    }
+}
+
+/// Describes the pods that fail for a reason of their own, if there are any.
+pub(super) fn failing_pods(overview: &HealthOverview) -> Option<String> {
+    let failing = &overview.failing_pods;
+    match failing.count {
+        0 => None,
+        1 => Some(format!("1 pod fails: {failing}")),
+        count => Some(format!("{count} pods fail: {failing}")),
+    }
+}
+
+/// Prints the boards, the state of the cluster, and the conditions.
 pub(super) fn print(
     overview: &HealthOverview,
     members: Option<&ClusterMembers>,
@@ -45,19 +72,15 @@ pub(super) fn print(
     }
     print_volumes(overview, volumes, deletions, out)?;
 
-    let failing = &overview.failing_pods;
-    if failing.count > 0 {
-        let pods = if failing.count == 1 { "pod fails" } else { "pods fail" };
-        writeln!(out, "apps: {} {pods}: {failing}", failing.count)?;
+    if let Some(failing) = failing_pods(overview) {
+        writeln!(out, "apps: {failing}")?;
     }
 
     if let Some(silenced) = overview.silenced_summary() {
         writeln!(out, "{}", hanging("silenced: ", &silenced))?;
     }
 
-    writeln!(out, "{}", overview.headline())?;
-    let groups = ConditionGroup::all(&overview.conditions);
-    groups.iter().try_for_each(|group| condition(&group.summary(), overview, out))
+    write!(out, "{}", conditions::list_with_headline(overview))
 }
 
 /// Prints how many volumes have a copy, which ones have none, and the size of old copies.
@@ -67,14 +90,11 @@ fn print_volumes(
     deletions: &DeletionIndex,
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    let (copied, uncopied): (Vec<_>, Vec<_>) =
-        volumes.iter().cloned().partition(|volume| has_copy(volume, overview));
+    let CopyCoverage { copied, unreachable, uncopied } = CopyCoverage::of(volumes, overview);
     if !copied.is_empty() {
         writeln!(out, "volumes: {} with a copy; see `k3s-server volume list`", copied.len())?;
     }
 
-    let (unreachable, uncopied): (Vec<_>, Vec<_>) =
-        uncopied.into_iter().partition(|volume| has_unreachable_copy(volume, overview));
     if !unreachable.is_empty() {
         let count = unreachable.len();
         writeln!(out, "volumes: {count} whose copy is unreachable; see `k3s-server volume list`")?;
@@ -97,8 +117,7 @@ fn print_volumes(
         writeln!(out, "{}", hanging("volumes: ", &offer))?;
     }
     if let Some(space) = overview.old_copies_bytes.map(size) {
-        let command = "k3s-server volume forget --all";
-        writeln!(out, "volumes: old copies take about {space}; `{command}` deletes them")?;
+        writeln!(out, "volumes: old copies take about {space}; see `k3s-server volume list`")?;
     }
     Ok(())
 }
@@ -204,18 +223,6 @@ fn row(board: &BoardOverview, roll: Option<&ClusterMembers>) -> [String; 8] {
     .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
 }
 
-fn condition(
-    condition: &Condition,
-    overview: &HealthOverview,
-    out: &mut dyn Write,
-) -> io::Result<()> {
-    let Condition { id, severity, since, sentence, remedy, .. } = condition;
-    let lead = format!("{}: ", severity.word().to_uppercase());
-    let or_earlier = if overview.may_have_begun_earlier(condition) { " or earlier" } else { "" };
-    let what = format!("{sentence} ({id}, since {}{or_earlier})", to_the_minute(*since));
-    writeln!(out, "{}\n{}", hanging(&lead, &what), fix_steps::wrapped("  fix: ", remedy))
-}
-
 pub(super) fn as_json(overview: &HealthOverview, volumes: &[LocalVolume]) -> Json {
     let shared = &overview.shared;
     let board = |board: &BoardOverview| {
@@ -282,7 +289,7 @@ mod tests {
     use super::*;
     use k3s_server_appliance::boards::{K3sHealth, K3sState};
     use k3s_server_appliance::conditions::{
-        BoardMeasurements, Severity, VolumeCopy, VolumeOverview,
+        BoardMeasurements, Condition, Severity, VolumeCopy, VolumeOverview,
     };
 
     #[test]

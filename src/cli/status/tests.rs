@@ -81,7 +81,8 @@ fn page(server: Result<(ServerStatus, Option<ClusterMembers>), String>) -> Page 
         token_cost: None,
         server,
         overview: None,
-        volumes: Vec::new(),
+        workers: Vec::new(),
+        volumes: None,
         own_backups: None,
         configured: true,
         report: Some(PhaseReport {

@@ -1,5 +1,6 @@
 //! `k3s-server volume list`: shows the volumes, or all data of one claim.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
@@ -7,16 +8,22 @@ use serde_json::{Value as Json, json};
 
 use crate::cli::failure::CommandFailure;
 use crate::cli::options::OutputFormat;
-use crate::cli::table;
+use crate::cli::{columns, table};
 use k3s_server_appliance::conditions::formatting::{one_line, size, span, to_the_minute};
-use k3s_server_appliance::conditions::{CardCopies, VolumeCopy, VolumeOverview};
+use k3s_server_appliance::conditions::{CardCopies, VolumeCopy, VolumeOverview, VolumeReport};
 use k3s_server_base::fix_steps;
+use k3s_server_base::wrap::hanging;
 use k3s_server_volumes::choice::{self, Choice, LiveDirectory};
 use k3s_server_volumes::records::{Generation, Repository};
 use k3s_server_volumes::restore::advice::VolumeRestore;
 use k3s_server_volumes::restore::command::{self, RestoreCommand};
 use k3s_server_volumes::state::VolumeClusterState;
 use k3s_server_volumes::{old_copies, policy, report};
+
+/// The most claims whose old copies are named.
+const OLD_COPIES_MAX: usize = 5;
+
+const HEADING: [&str; 6] = ["CLAIM", "NODE", "SIZE", "LAST COPY", "OLDEST COPY", "COPY ON"];
 
 pub(super) fn describe_policy(state: &VolumeClusterState) -> String {
     if state.trial_server().is_some() {
@@ -66,54 +73,68 @@ pub(super) fn volumes(
         return Ok(writeln!(out, "{json:#}")?);
     }
 
-    let mut old_bytes = BTreeMap::<String, u64>::new();
-    for copy in old_copies::freeable(state) {
-        *old_bytes.entry(label(state, &copy.volume)).or_default() += copy.bytes;
-    }
-
-    // The deleted volumes of a claim share the row of its present one, which comes first.
+    // The deleted volumes of a claim share the rows of its present one, which comes first.
     let mut labels = BTreeSet::new();
     let mut rows = Vec::new();
     for volume in &report.volumes {
-        let label = label(state, &volume.name);
-        let is_first = labels.insert(label.clone());
-        if is_first {
-            rows.push(row(state, volume, old_bytes.get(&label).copied(), label));
+        if labels.insert(label(state, &volume.name)) {
+            rows.extend(rows_of(&shown_name(state, volume), volume, state.now));
         }
     }
-    let heading = ["CLAIM", "NODE", "COPY ON", "AGE", "SIZE", "KEPT", "OLD COPIES", "OLDEST"];
-    table::draw(heading, &rows, out)?;
-    if let Some(usage) = CardCopies::summary(&report.cards) {
-        writeln!(out, "The {usage}.")?;
-    }
+    writeln!(out, "{}", columns::aligned(HEADING, &rows))?;
 
+    for remark in remarks(state, &report) {
+        writeln!(out, "{}", hanging("", &remark))?;
+    }
+    for condition in &report.conditions {
+        let lead = format!("{}: ", condition.severity.word().to_uppercase());
+        writeln!(out, "{}", hanging(&lead, &condition.sentence))?;
+        writeln!(out, "{}", fix_steps::wrapped("  fix: ", &condition.remedy))?;
+    }
+    Ok(())
+}
+
+/// Returns the sentences below the table.
+fn remarks(state: &VolumeClusterState, report: &VolumeReport) -> Vec<String> {
+    let mut remarks = Vec::new();
     for volume in &report.volumes {
         let has_note = !volume.node.is_empty() && !volume.note.is_empty();
         if has_note && (state.is_enabled() || is_released(state, volume)) {
-            writeln!(out, "{}: {}", label(state, &volume.name), volume.note)?;
+            remarks.push(format!("{}: {}", label(state, &volume.name), volume.note));
         }
     }
-    if !old_bytes.is_empty() {
-        writeln!(
-            out,
-            "`k3s-server volume list CLAIM` shows old copies, and `k3s-server volume forget CLAIM` deletes them."
-        )?;
-    }
-    for line in unreadable_repositories(state) {
-        writeln!(out, "{}", one_line(&line))?;
-    }
-    writeln!(out, "{}", describe_policy(state))?;
+    remarks.extend(unreadable_repositories(state).iter().map(|line| one_line(line)));
 
-    for condition in &report.conditions {
-        let severity = condition.severity.word().to_uppercase();
-        writeln!(
-            out,
-            "{severity}: {}\n{}",
-            condition.sentence,
-            fix_steps::wrapped("  fix: ", &condition.remedy)
-        )?;
+    remarks.push(describe_policy(state));
+    remarks.extend(CardCopies::summary(&report.cards).map(|usage| format!("The {usage}.")));
+    remarks.extend(describe_old_copies(state));
+    remarks
+}
+
+/// Names the claims with the largest old copies, if there are any.
+fn describe_old_copies(state: &VolumeClusterState) -> Option<String> {
+    let mut bytes_by_claim = BTreeMap::<String, u64>::new();
+    for copy in old_copies::freeable(state) {
+        *bytes_by_claim.entry(label(state, &copy.volume)).or_default() += copy.bytes;
     }
-    Ok(())
+    if bytes_by_claim.is_empty() {
+        return None;
+    }
+
+    let mut claims = Vec::from_iter(bytes_by_claim);
+    claims.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    let largest = claims.iter().take(OLD_COPIES_MAX);
+    let mut list: Vec<_> =
+        largest.map(|(claim, bytes)| format!("{claim} ({})", size(*bytes))).collect();
+    if claims.len() > OLD_COPIES_MAX {
+        list.push(format!("and {} more", claims.len() - OLD_COPIES_MAX));
+    }
+
+    Some(format!(
+        "Deleted or replaced data is kept for {}. `k3s-server volume list CLAIM` shows these old \
+         copies, and `k3s-server volume forget CLAIM` deletes them.",
+        list.join(", ")
+    ))
 }
 
 /// Returns the name by which commands find an existing or deleted volume.
@@ -129,32 +150,52 @@ fn is_released(state: &VolumeClusterState, volume: &VolumeOverview) -> bool {
     state.volumes.get(&volume.name).is_some_and(|volume| volume.is_released)
 }
 
-fn row(
-    state: &VolumeClusterState,
-    volume: &VolumeOverview,
-    old: Option<u64>,
-    label: String,
-) -> [String; 8] {
-    let each = |none: &str, text: &dyn Fn(&VolumeCopy) -> String| {
-        volume
-            .copies
-            .iter()
-            .map(text)
-            .reduce(|all, next| format!("{all}, {next}"))
-            .unwrap_or(none.into())
+/// Returns a volume's name in the table. That of a PersistentVolume would say nothing to a reader.
+fn shown_name(state: &VolumeClusterState, volume: &VolumeOverview) -> String {
+    if is_released(state, volume) {
+        format!("{} (released)", volume.claim)
+    } else {
+        label(state, &volume.name)
+    }
+}
+
+/// Returns a row for each place that has a copy of a volume. Only the first one names the volume.
+fn rows_of(name: &str, volume: &VolumeOverview, now: i64) -> Vec<[String; 6]> {
+    let mut rows = Vec::new();
+    for copy in &volume.copies {
+        let last = ago(copy.time, now);
+        let oldest = ago(copy.oldest_time.unwrap_or(copy.time), now);
+        rows.push([String::new(), String::new(), size(copy.bytes), last, oldest, place(copy)]);
+    }
+    if rows.is_empty() {
+        rows.push(["", "", "-", "none", "-", "-"].map(str::to_owned));
+    }
+
+    rows[0][0] = name.to_owned();
+    rows[0][1] = if volume.node.is_empty() { "deleted" } else { &volume.node }.to_owned();
+    rows
+}
+
+/// Formats a past time with one letter for its unit, as `kubectl` does.
+fn ago(then: i64, now: i64) -> String {
+    let age = span(now.saturating_sub(then).try_into().unwrap_or(0));
+    let (number, unit) = age.split_once(' ').unwrap_or_default();
+    format!("{number}{unit:.1} ago")
+}
+
+/// Returns the place of a copy without the path of a disk, which the line on the policy has.
+fn place(copy: &VolumeCopy) -> String {
+    let mut text = match copy.target.split_once(':') {
+        Some((server, _path)) => format!("{server}'s disk"),
+        None => copy.target.clone(),
     };
-    let newest = volume.copies.iter().max_by_key(|copy| copy.time);
-    [
-        // The name of a PersistentVolume would leave no width for the other columns.
-        if is_released(state, volume) { format!("{} (released)", volume.claim) } else { label },
-        if volume.node.is_empty() { "(deleted)" } else { &volume.node }.to_owned(),
-        each("none", &VolumeCopy::place),
-        each("-", &|it| it.age(state.now) + if it.is_unverified { " (unverified)" } else { "" }),
-        newest.map_or("-".to_owned(), |copy| size(copy.bytes)),
-        each("0", &|copy| copy.generations.to_string()),
-        old.map_or("-".to_owned(), size),
-        each("-", &|copy| copy.reach(state.now)),
-    ]
+    if copy.is_unreachable {
+        text += " (unreachable)";
+    }
+    if copy.is_unverified {
+        text += " (unverified)";
+    }
+    text
 }
 
 /// Returns a line for each repository that cannot be read.
@@ -273,4 +314,45 @@ pub(super) fn history(
         writeln!(out, "The repositories are named {}.", one_line(name))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+
+    #[test]
+    fn usual_names_fit_in_80_columns_with_a_row_for_each_copy() {
+        const NOW: i64 = 1_800_000_000;
+        let copy = |target: &str| VolumeCopy {
+            target: target.to_owned(),
+            time: NOW - 119 * 60,
+            oldest_time: Some(NOW - 28 * 86_400),
+            bytes: 238 << 20,
+            ..VolumeCopy::default()
+        };
+
+        let mut rows = Vec::new();
+        for (claim, node, copies) in [
+            ("default/cache", "pi-3", vec![]),
+            ("nextcloud/data-nextcloud-postgresql-0", "pi-2", vec![copy("pi-1")]),
+            ("wiki/wiki-files", "pi-1", vec![copy("pi-2"), copy("pi-3:/mnt/usb/volumes")]),
+            ("photos/library", "", vec![copy("pi-3")]),
+        ] {
+            let volume = VolumeOverview { node: node.to_owned(), copies, ..Default::default() };
+            rows.extend(rows_of(claim, &volume, NOW));
+        }
+
+        expect![[r#"
+            CLAIM            NODE     SIZE       LAST COPY  OLDEST COPY  COPY ON
+            default/cache    pi-3     -          none       -            -
+            nextcloud/data-nextcloud-postgresql-0
+                             pi-2     238.0 MiB  119m ago   28d ago      pi-1
+            wiki/wiki-files  pi-1     238.0 MiB  119m ago   28d ago      pi-2
+                                      238.0 MiB  119m ago   28d ago      pi-3's disk
+            photos/library   deleted  238.0 MiB  119m ago   28d ago      pi-3
+        "#]]
+        .assert_eq(&columns::aligned(HEADING, &rows));
+    }
 }

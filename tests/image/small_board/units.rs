@@ -10,7 +10,7 @@ pub fn limits_are_in_the_kernel(lab: &mut Lab) {
         ("cat memory.max memory.swap.max cpu.weight pids.max", "402653184\n0\n500\n256"),
         ("cat /proc/$(cat cgroup.procs)/oom_score_adj", "-900"),
         ("grep -o '\\[.*\\]' /sys/block/sda/queue/scheduler", "[mq-deadline]"),
-        ("k3s-server status | grep -c 'USB card reader'", "1"),
+        ("k3s-server status --details | grep -c 'USB card reader'", "1"),
         ("systemd-inhibit --list | grep -c k3s-server", "1"),
         ("journalctl -b -q -g 'inherited credential|ordering cycle|Unknown key' || :", ""),
     ] {

@@ -220,7 +220,7 @@ pub fn stuck_pods(scene: &mut Scene<'_>) {
     }
     until("the apps are counted without an alarm", || {
         let status = scene.run(&["status"]);
-        status.contains("All is well") && status.contains("apps: 5 pods")
+        status.contains("All is well") && status.contains(" 5 pods fail")
     });
     scene.host(0).shell("systemctl stop registry");
     for pod in scene.api.list(&format!("{PODS}?labelSelector=!app")) {

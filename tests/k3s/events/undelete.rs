@@ -208,14 +208,10 @@ pub fn undelete_app(scene: &mut Scene<'_>) {
 
     back_up(scene);
     delete_namespace(scene);
-    eventually("`status` names the command first", || {
+    eventually("`status` names the command, and none that deletes the copies", || {
         let (_, status) = scene.command(&["status"]);
-        let undelete = status.find(&format!("`k3s-server undelete {NAMESPACE}`"));
-        if undelete.is_some() && undelete < status.find("volume forget") {
-            Ok(())
-        } else {
-            Err(status)
-        }
+        let has_undelete = status.contains(&format!("`k3s-server undelete {NAMESPACE}`"));
+        if has_undelete && !status.contains("volume forget") { Ok(()) } else { Err(status) }
     });
     undelete(scene, "after the namespace was deleted", &expected);
     upgrade(scene, "second", &expected);

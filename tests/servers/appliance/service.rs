@@ -147,7 +147,7 @@ fn status_shows_a_running_and_a_stopped_server() {
     let seen = init.notified("READY=1");
     assert!(seen.iter().any(|line| line.starts_with("STATUS=")), "{seen:#?}");
     let nowhere = [("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/nonexistent")];
-    let shown = CommandResult::of(server.program(&["status"]).envs(nowhere));
+    let shown = CommandResult::of(server.program(&["status", "--details"]).envs(nowhere));
     let page = shown.out;
     assert_eq!(shown.status, 0, "{page}{}", shown.err);
     let node = format!("{:x}", server.id());

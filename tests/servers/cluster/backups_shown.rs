@@ -53,7 +53,8 @@ fn newest_backup_stays_known_when_its_only_holder_dies() {
 
     until("pi-3 is away", || status(first)["cluster"]["backup"]["servers_away"] == json!(["pi-3"]));
     assert_eq!(status(first)["cluster"]["backup"]["servers"], json!([]));
-    assert_mentions(&first.run(&["status"]), &[&name, "(away)"]);
+    assert_mentions(&first.run(&["status"]), &["pi-3 (away)"]);
+    assert_mentions(&first.run(&["status", "--details"]), &[&name, "(away)"]);
     shows(first, "/", &[&name, "pi-3 (away)"]);
 }
 

@@ -273,3 +273,24 @@ fn clock_of_a_worker_is_compared_only_if_its_report_has_the_time() {
     report_until(json!({ "at": three_days_ago, "synced": false }), "clock-wrong", true);
     report_until(Value::Null, "clock-wrong", false);
 }
+
+#[test]
+fn status_begins_with_the_headline_and_leaves_raft_to_the_details() {
+    let server = Machine::configured("pi-1", "cluster-init: true\n").started();
+    let key = worker_client::register(&server, "w-1");
+    let report = json!({ "name": "w-1", "key": key, "state": { "k3s": "ready" } });
+    server.run(&["etcd-snapshot", "save"]);
+
+    let text = until("the row of the worker", || {
+        worker_client::send_blocking(&server, None, &report).unwrap();
+        let text = server.run(&["status"]);
+        if one_line(&text).contains("w-1 worker yes ready") { Ok(text) } else { Err(text) }
+    });
+
+    assert!(text.lines().next().unwrap().contains("No redundancy"), "{text}");
+    assert_mentions(&one_line(&text), &["pi-1 server yes", "old, on pi-1", "volumes:", "apps:"]);
+    let details = server.run(&["status", "--details"]);
+    for word in [" term ", "fsyncs", "voter", "LAG"] {
+        assert!(details.contains(word) && !text.contains(word), "{word}:\n{text}\n{details}");
+    }
+}

@@ -53,7 +53,7 @@ fn etcd_snapshot_commands_work_as_in_k3s() {
     let first = items.iter().find(|item| item["spec"]["snapshotName"] == name).unwrap();
     assert_eq!(first["kind"], "ETCDSnapshotFile");
     assert_eq!(first["status"]["size"], bytes.len().to_string());
-    let status = server.cli(&["status"]).out;
+    let status = server.cli(&["status", "--details"]).out;
     assert!(status.contains("before-pi-1-"), "{status}");
 
     let gone = server.cli(&["etcd-snapshot", "delete", name]).done();
@@ -70,7 +70,7 @@ fn etcd_snapshot_commands_work_as_in_k3s() {
     server.stop();
     server.up();
     server.wait_until("lists the backups after a restart", |server| {
-        server.cli(&["status"]).out.contains("on-demand-pi-1-")
+        server.cli(&["status", "--details"]).out.contains("on-demand-pi-1-")
     });
 }
 

@@ -44,7 +44,7 @@ fn servers_and_workers_count_under_voltage_across_a_restart() {
         host.shell(&format!("echo 0 >{ALARM}"));
         until("the event has ended", || under_voltage(host)["lasting"] == false);
     }
-    let page = host.run(&["k3s-server", "status"]);
+    let page = host.run(&["k3s-server", "status", "--details"]);
     assert_mentions(&page, &["61 °C", "UNDER-VOLTAGE"]);
     let json = host.status().json;
     assert_eq!(json["supply"]["under_voltage_count"], 2);

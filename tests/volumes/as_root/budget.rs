@@ -76,9 +76,9 @@ fn volume_that_replaces_its_files_gives_up_its_oldest_generations_and_a_small_on
     assert_eq!(lab.generations(), [3, 4, 5, 6]);
     assert_eq!(lab.state().record(SMALL).generations()[0].number, 1);
     let listed = lab.cluster.any().run(&["volume", "list"]);
-    assert!(listed.contains("OLDEST") && listed.contains("MiB on pi-1."), "{listed}");
+    assert!(listed.contains("OLDEST COPY") && listed.contains("MiB on pi-1."), "{listed}");
     until("status shows the limit and the reach", || {
-        let status = lab.cluster.any().run(&["status"]);
+        let status = lab.cluster.any().run(&["status", "--details"]);
         ["All is well", "copies take", "reach back", CLAIM].iter().all(|it| status.contains(it))
     });
     assert_restores(&mut lab);

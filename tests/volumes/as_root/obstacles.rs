@@ -57,7 +57,7 @@ fn earlier_copies_of_an_encrypted_volume_are_reported_and_a_disk_still_gets_new_
 
     assert!(!has_repository(&lab));
     until("status names the volume", || {
-        let status = lab.cluster.any().run(&["status"]);
+        let status = lab.cluster.any().run(&["status", "--details"]);
         status.contains("All is well") && status.contains("encrypted")
     });
 }

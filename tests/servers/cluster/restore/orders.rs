@@ -309,7 +309,7 @@ fn restore_is_undone_from_the_data_that_any_server_has_quarantined() {
     run_confirmed(machine, quoted(missing["remedy"].as_str().unwrap(), "k3s-server member remove"));
     until("pi-3 is no longer reported", || listed(machine, "server-away", Some("pi-3")).is_none());
 
-    assert!(machine.command(&["status"]).1.contains(&former[0]));
+    assert!(machine.command(&["status", "--details"]).1.contains(&former[0]));
     let before = quarantined(machine);
     let delete = ["quarantine", "delete", &former[0]];
     for refused in [&delete[..], &[&delete[..], &["wal", "--yes"]].concat()] {
