@@ -343,6 +343,7 @@ fn merged(
         if current_node.is_some_and(|node| is_expected_during_step(condition, node, wall)) {
             condition.severity = Severity::Notice;
             condition.sentence.push_str(" (expected: a rollout is working on that node)");
+            condition.remedy.clear();
         }
     }
 
@@ -525,7 +526,10 @@ mod tests {
 
     #[test]
     fn rollout_step_downgrades_only_expected_conditions_of_its_own_node() {
-        let warning = |kind, board| condition(kind, Some(board), Severity::Warning, 0);
+        let warning = |kind, board| Condition {
+            remedy: "check it".to_owned(),
+            ..condition(kind, Some(board), Severity::Warning, 0)
+        };
         let all = vec![
             warning(Kind::ServerAway, "pi-2"),
             warning(Kind::TooHot, "pi-2"),
@@ -535,6 +539,7 @@ mod tests {
         let all = merged(all, &[], Some("pi-2"), 600);
         let quiet: Vec<_> = all.iter().filter(|one| !one.is_alarm()).map(Condition::key).collect();
         assert_eq!(quiet, [("server-away", Some("pi-2"), None)]);
+        assert!(all.iter().all(|one| one.remedy.is_empty() != one.is_alarm()), "{all:?}");
     }
 
     #[test]

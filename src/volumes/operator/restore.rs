@@ -430,9 +430,10 @@ fn unbound(state: &VolumeClusterState, command: &RestoreCommand) -> Option<Volum
     Some(failure.with_fix("start its app, and repeat the command").of(claim))
 }
 
-/// Returns a line for each claim of a running board whose namespace has gone back to a copy, because
-/// it was moved off a dead board. `state` is from before the move. A database and the files that it
-/// refers to usually have separate pods, so only the namespace shows that they belong together.
+/// Returns a line for each claim of a running board whose namespace has gone back to a copy,
+/// because it was moved off a dead board. `state` is from before the move. A database and the files
+/// that it refers to usually have separate pods, so only the namespace shows that they belong
+/// together.
 fn newer_claims(state: &VolumeClusterState, moved: &BTreeSet<String>) -> Vec<String> {
     let (current, on_dead_boards): (Vec<_>, Vec<_>) =
         state.bound_volumes().partition(|volume| state.is_up(&volume.node));

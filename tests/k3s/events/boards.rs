@@ -126,5 +126,14 @@ pub fn out_of_service(scene: &mut Scene<'_>) {
         pending.is_some_and(|pod| json!(scene.conditions()).to_string().contains(&pod.name))
     });
     scene.power_on(at);
-    scene.host(0).shell(commands[1]);
+    let removal = eventually("the taint of the ready Node is reported", || {
+        let conditions = scene.conditions();
+        let fixes = conditions.iter().filter_map(|condition| condition["remedy"].as_str());
+        let mut commands = fixes.flat_map(|fix| fix.split('`'));
+        commands
+            .find(|it| it.ends_with("out-of-service-"))
+            .map(str::to_owned)
+            .ok_or(conditions.clone())
+    });
+    scene.host(0).shell(&removal);
 }

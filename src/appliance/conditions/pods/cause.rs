@@ -52,8 +52,6 @@ pub(super) enum NodeProblem {
     /// This claim of the pod is on another Node than its first one.
     SplitVolumes(String),
     Cordoned,
-    /// The Node is back, but still has the operator's taint.
-    OutOfService,
     /// The only possible Node has a taint, lacks resources, or is ruled out by the pod.
     Unsuitable,
     /// The kubelet or containerd does not get the pod started.
@@ -118,9 +116,6 @@ impl Nodes<'_> {
             None => NodeProblem::Removed,
             Some(_) if !(self.is_ready)(name) => NodeProblem::Down,
             Some(node) if node.spec.unschedulable => NodeProblem::Cordoned,
-            Some(node) if node.spec.taints.iter().any(|it| it.key == OUT_OF_SERVICE) => {
-                NodeProblem::OutOfService
-            }
             Some(_) => NodeProblem::Unsuitable,
         };
         WaitCause::Node(name.to_owned(), problem)

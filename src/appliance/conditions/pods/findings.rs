@@ -49,14 +49,16 @@ pub(in crate::conditions) fn evaluate(
     now: Instant,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
+    for node in &facts.out_of_service {
+        findings.push(out_of_service(&shell_word(node)).on(&board_name(view, node)));
+    }
     for (node, kind) in &facts.pressures {
         findings.push(pressure(&shell_word(node), kind).on(&board_name(view, node)));
     }
 
     for ((node, problem), pods) in pods_to_report(facts, view, volumes, now) {
         let mut finding = describe(&shell_word(node), problem, &pods, volumes);
-        finding.is_independent =
-            matches!(problem, NodeProblem::Cordoned | NodeProblem::OutOfService);
+        finding.is_independent = *problem == NodeProblem::Cordoned;
 
         // The taint for a lost board would let the pods of a running board run twice.
         let is_online = board_of(&view.boards, node).is_some_and(|board| board.state.is_some());
@@ -94,11 +96,11 @@ fn pods_to_report<'a>(
             NodeProblem::DownWithPod
             | NodeProblem::Down
             | NodeProblem::Removed
-            | NodeProblem::SplitVolumes(_)
-            | NodeProblem::OutOfService => true,
+            | NodeProblem::SplitVolumes(_) => true,
             // A drain may take long, and the rollout has its own timeouts.
             NodeProblem::Cordoned => board_in_rollout != Some(&board_name(view, node)),
-            NodeProblem::Unsuitable | NodeProblem::Runtime => is_late(pod, now),
+            NodeProblem::Unsuitable => is_late(pod, now) && !facts.out_of_service.contains(node),
+            NodeProblem::Runtime => is_late(pod, now),
             NodeProblem::VolumeNotMounted => {
                 is_late(pod, now) && !pod.claims.iter().any(|claim| lacks_directory(claim, volumes))
             }
@@ -127,6 +129,16 @@ fn waits_for_restore(pod: &WaitingPod, report: &VolumeReport) -> bool {
 
 fn lacks_directory(claim: &str, report: &VolumeReport) -> bool {
     report.volumes.iter().any(|volume| volume.lacks_directory && volume.claim == claim)
+}
+
+/// Describes a ready Node with the taint for a lost board. No pod has to wait for it: the pods of
+/// DaemonSets, such as ServiceLB's, are not even created.
+fn out_of_service(node: &str) -> Finding {
+    let sentence =
+        format!("The Node {node} runs no pods, because it is still marked as out of service");
+    let fix = format!("run `kubectl taint node {node} {OUT_OF_SERVICE}-`");
+    let finding = Finding::new(Kind::PodsNotStarting, sentence, &fix);
+    Finding { warning_after: WARNING_AFTER, is_independent: true, ..finding }
 }
 
 fn pressure(node: &str, kind: &str) -> Finding {
@@ -158,10 +170,6 @@ fn describe(
         NodeProblem::Cordoned => (
             format!("Pods can run only on {node}, which is cordoned"),
             vec![format!("run `kubectl uncordon {node}`")],
-        ),
-        NodeProblem::OutOfService => (
-            format!("Pods can run only on {node}, which is still marked as out of service"),
-            vec![format!("run `kubectl taint node {node} {OUT_OF_SERVICE}-`")],
         ),
         NodeProblem::Unsuitable => (
             format!("Pods can run only on {node}, but the scheduler does not place them there"),
@@ -223,8 +231,8 @@ fn moves_with_its_volumes(pod: &WaitingPod, report: &VolumeReport) -> bool {
     pod.claims.iter().any(can_move)
 }
 
-/// Returns the fix for the pods of a lost Node. Each step stays in the fix until it is done, because
-/// it is listed for as long as a pod needs it.
+/// Returns the fix for the pods of a lost Node. Each step stays in the fix until it is done,
+/// because it is listed for as long as a pod needs it.
 fn lost_node_steps(
     node: &str,
     problem: &NodeProblem,

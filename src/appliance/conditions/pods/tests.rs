@@ -183,6 +183,24 @@ fn taint_is_advised_only_for_a_pod_that_does_not_move_with_its_volume() {
 }
 
 #[test]
+fn taint_is_reported_once_its_node_is_ready_although_no_pod_waits() {
+    let tainted: Change = |it| {
+        it.nodes[0]
+            .spec
+            .taints
+            .push(Taint { key: cause::OUT_OF_SERVICE.into(), ..Taint::default() });
+        it.pod.status.phase = "Succeeded".into();
+    };
+    assert_results(
+        tainted,
+        &[
+            (|_| (), "pods-not-starting", "taint node pi-2 node.kubernetes.io/out-of-service-`"),
+            (Case::lose_board, "nothing", ""),
+        ],
+    );
+}
+
+#[test]
 fn pod_gets_time_to_start() {
     assert_eq!(Case::new().result_after(1), "nothing");
 }

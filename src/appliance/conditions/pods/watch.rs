@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::cause::{self, LocalClaim, NodeProblem, PROGRESS_EVENTS, WaitCause};
+use super::cause::{self, LocalClaim, NodeProblem, OUT_OF_SERVICE, PROGRESS_EVENTS, WaitCause};
 use super::nodes::NodeCache;
 use crate::conditions::kubernetes::{board_of, has_k3s, is_down};
 use crate::node_failure::{NodesSeen, ObjectLookup};
@@ -54,6 +54,8 @@ pub(in crate::conditions) struct PodFacts {
     pub(super) waiting: Vec<WaitingPod>,
     /// The ready Nodes that refuse new pods, each with the type of its condition.
     pub(super) pressures: Vec<(String, String)>,
+    /// The ready Nodes that still have the operator's taint for a lost board.
+    pub(super) out_of_service: Vec<String>,
     pub(in crate::conditions) left_out: LeftOut,
 }
 
@@ -136,7 +138,12 @@ impl PodWatch {
         self.pods = pods;
 
         let waiting = self.pods.values().filter_map(|pod| pod.waiting.clone()).collect();
-        Ok(PodFacts { waiting, pressures: cluster.pressures(), left_out })
+        Ok(PodFacts {
+            waiting,
+            pressures: cluster.pressures(),
+            out_of_service: cluster.out_of_service(),
+            left_out,
+        })
     }
 }
 
@@ -145,6 +152,13 @@ impl ClusterState<'_> {
     /// ready.
     fn is_ready(&self, node: &str) -> bool {
         self.seen.0.get(node).is_none_or(|node| node.is_ready)
+    }
+
+    fn out_of_service(&self) -> Vec<String> {
+        let has_taint =
+            |node: &&NodeObject| node.spec.taints.iter().any(|it| it.key == OUT_OF_SERVICE);
+        let names = self.nodes.iter().filter(has_taint).map(|node| node.metadata.name.clone());
+        names.filter(|name| self.is_ready(name)).collect()
     }
 
     fn pressures(&self) -> Vec<(String, String)> {
