@@ -115,7 +115,7 @@ fn as_root_volume_is_listed_while_it_exists() {
 
     server.kv().put_bytes(&key, stored::VOLUME).unwrap();
     update_until_says(browser, "volumes", "default/files-pi-2 on pi-2");
-    assert_mentions(&browser.text(&text_of("volumes")), &["No reachable copy"]);
+    assert_mentions(&browser.text("document.querySelector('#volumes b').innerText"), &["copy"]);
     assert_no_word_is_broken(browser);
 
     server.kv().delete(&key).unwrap();

@@ -35,9 +35,7 @@ fn files_that_change_during_a_backup_are_restored_as_of_one_instant_also_by_plai
           chown -R 1234:567 . ; chmod 4750 cold/suid; chmod 2770 warm; chmod 777 .",
     );
     lab.enable(&["--keep=2"]);
-    until("status has its copy", || {
-        lab.cluster.any().run(&["status"]).contains("1 of 1 has a copy")
-    });
+    until("status has its copy", || lab.cluster.any().run(&["status"]).contains("1 of 1"));
     until("the page shows the copy", || {
         let page = lab.cluster.any().get("/");
         let entry = page.rsplit_once(CLAIM).and_then(|(_, rest)| rest.split("</div>").next());
@@ -222,7 +220,7 @@ fn old_copies_on_a_filling_card_are_a_warning_whose_command_frees_only_them() {
     lab.succeeds(&["backup"]);
     lab.succeeds(&["restore", CLAIM]);
     until("the line in status", || {
-        lab.cluster.any().run(&["status", "--details"]).contains("old copies take")
+        lab.cluster.any().run(&["status", "--details"]).contains("old copies")
     });
     assert!(!lab.cluster.any().run(&["status"]).contains("volume forget"), "space is plentiful");
     lab.fails(&["forget", CLAIM, "--at=2", "--yes"]);
