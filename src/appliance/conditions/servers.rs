@@ -143,7 +143,10 @@ pub(super) fn unreachable_server(board: &BoardOverview, has_quorum: bool) -> Opt
     let (sentence, first_choice) = match &board.card_failure {
         Some(CardFailure { error }) => (
             format!("{name} ({host}) has stopped, because its storage failed: {}", one_line(error)),
-            format!("switch {name} off and on, then run `k3s-server doctor` there"),
+            format!(
+                "switch {name} off and on, then run `k3s-server doctor` there, even if this \
+                 warning has ended"
+            ),
         ),
         None => (
             format!("{name} ({host}) is not responding"),
